@@ -109,6 +109,11 @@ impl Activity {
         }
     }
 
+    /// The trace of the local transaction, or an empty text.
+    pub fn traceparent(&self) -> String {
+        self.state().origin.traceparent.clone()
+    }
+
     /// Records a write or a locking read in a global transaction.
     pub fn note_statement(
         &self,

@@ -50,7 +50,7 @@ fn main() -> ExitCode {
 
 async fn run() -> ExitCode {
     let arguments = Arguments::parse();
-    log::init(arguments.log, "info,openraft=warn");
+    log::init(arguments.log, "info,openraft=warn,rskafka=off");
     socket::raise_open_file_limit();
     let config =
         arguments.config.as_deref().map_or_else(|| arguments.flags.config(), atone_proxy::Config::load);

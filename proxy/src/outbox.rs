@@ -1,45 +1,50 @@
 //! Delivers the messages in a database's outbox, at least once, and removes old barrier rows.
 //!
-//! Every proxy of the database delivers. A proxy claims a message in the database, and has the coordinator call the
-//! target. Only the oldest message of a key can be claimed, which keeps that key in order. Each target has its own
-//! slots, so a dead one holds up no other.
+//! Every proxy of the database delivers, with one loop for each target. A **lane** is the messages of one key. A proxy claims
+//! the first message of a lane in the database, which keeps all proxies off that lane. It then has the coordinator deliver
+//! a **run** of the lane's messages in order, and deletes them together.
+
+mod delivery;
+mod run;
+mod schedule;
 
 use crate::{
-    backend::{Backend, BackendError, Due, Fate},
+    backend::{Backend, BackendError, MAX_SIGNALLED, Settlement},
     phase_two::Backends,
+    tasks,
 };
 use atone_protocol::{
-    CallError, Client, TxStatus,
-    primaries::Standing,
-    targets::{OutboxList, OutboxRequest, backoff},
+    Client, TxStatus,
+    targets::{OutboxList, OutboxRequest, OutboxSize},
 };
+use delivery::Delivery;
 use futures_util::future::join_all;
-use std::{
-    collections::{BTreeSet, HashMap},
-    sync::Arc,
-    time::Duration,
-};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep, sleep_until},
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
+use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
-/// How often the outbox is read without a signal. That finds the messages of a proxy that has died.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const WAITING_INTERVAL: Duration = Duration::from_secs(2);
 const PURGE_INTERVAL: Duration = Duration::from_secs(600);
-/// The most messages in flight for one target.
-const SLOTS: usize = 32;
-/// What a delivery may take beyond its target's timeout. A claim lasts this much longer again.
-const MARGIN: Duration = Duration::from_secs(1);
-/// The pause for a message whose target is not configured.
-const UNKNOWN_TARGET_PAUSE: Duration = Duration::from_secs(30);
+/// The first and the longest pause between attempts to migrate. Each may hold up publishers briefly.
+const MIGRATION_PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+/// A larger outbox is counted less often, so that counting reads about this many rows a second.
+const COUNTED_PER_S: u64 = 5_000;
+/// The bounds of that interval, in seconds.
+const COUNT_INTERVAL_S: (u64, u64) = (2, 60);
+/// The most targets with a loop. Applications can write any name into the outbox.
+const MAX_TARGETS: usize = 1_000;
 
 /// Runs the background work for a database's outbox and barrier, forever.
 pub async fn run(backend: Arc<Backend>, coordinator: Client) {
     let messaging = backend.messaging();
     let outbox = async {
         if messaging.outbox {
-            tokio::join!(deliver_all(&backend, &coordinator), watch_waiting(&backend, &coordinator));
+            let (found, targets) = mpsc::channel(1);
+            tokio::join!(
+                migrate(&backend),
+                dispatch(&backend, &coordinator, targets),
+                measure(&backend, &coordinator, found),
+                watch_waiting(&backend, &coordinator)
+            );
         }
     };
     let barrier = async {
@@ -62,110 +67,84 @@ fn log<T>(backend: &Backend, result: Result<T, BackendError>) -> Option<T> {
     result.ok()
 }
 
-async fn deliver_all(backend: &Arc<Backend>, coordinator: &Client) {
-    let (mut tasks, mut retries) = (JoinSet::new(), BTreeSet::<Instant>::new());
-    // The target and id of the message in each task.
-    let mut running: HashMap<tokio::task::Id, (String, String)> = HashMap::new();
+async fn migrate(backend: &Backend) {
+    let (mut pause, longest) = MIGRATION_PAUSES;
+    while !backend.messaging().is_migrated() {
+        sleep(pause).await;
+        pause = longest.min(pause * 2);
+        if let Err(error) = backend.migrate_outbox().await {
+            tracing::warn!(resource = backend.name(), %error, "cannot migrate atone.outbox, so messages have no delay or trace; will retry");
+        }
+    }
+}
+
+/// Starts a loop for each target that has messages, and passes the signals of sessions on to it.
+async fn dispatch(backend: &Arc<Backend>, coordinator: &Client, mut found: mpsc::Receiver<String>) {
+    let (mut loops, mut targets) = (JoinSet::new(), HashMap::<String, mpsc::Sender<_>>::new());
     loop {
-        retries = retries.split_off(&Instant::now());
-        // A copy holds messages that the primary has delivered, or will.
-        let acts = coordinator.connected() && coordinator.standing(backend.name()) == Some(Standing::Primary);
-        let targets = if acts { log(backend, backend.due_targets().await) } else { None };
-        for target in targets.unwrap_or_default() {
-            let free = SLOTS - running.values().filter(|(of, _)| *of == target).count();
-            let due = if free > 0 { log(backend, backend.due_messages(&target, free).await) } else { None };
-            for due in due.unwrap_or_default() {
-                let message = (target.clone(), due.message.id.clone());
-                if !running.values().any(|known| *known == message) {
-                    running.insert(
-                        tasks.spawn(deliver(backend.clone(), coordinator.clone(), due)).id(),
-                        message,
-                    );
-                }
+        let work: Vec<_> = tokio::select! {
+            signals = backend.messaging().signals() => signals.into_iter().map(|(target, lane)| (target, Some(lane))).collect(),
+            Some(target) = found.recv() => vec![(target, None)],
+            Some(_) = loops.join_next() => {
+                targets.retain(|_, signals| !signals.is_closed());
+                continue;
+            }
+        };
+        for (target, lane) in work {
+            if !targets.contains_key(&target) && targets.len() < MAX_TARGETS {
+                let (signals, signalled) = mpsc::channel(MAX_SIGNALLED);
+                let delivery = Delivery::new(backend.clone(), coordinator.clone(), target.clone());
+                loops.spawn(tasks::contain("message delivery", delivery.run(signalled)));
+                targets.insert(target.clone(), signals);
+            }
+            if let (Some(signals), Some(lane)) = (targets.get(&target), lane) {
+                // The loop's scan makes up for a dropped signal.
+                let _ = signals.try_send(lane);
             }
         }
-        let poll = Instant::now() + POLL_INTERVAL;
-        let mut ended = tokio::select! {
-            Some(ended) = tasks.join_next_with_id() => Some(ended),
-            () = backend.messaging().changed.notified() => None,
-            () = sleep_until(retries.first().map_or(poll, |retry| poll.min(*retry))) => None,
-        };
-        while let Some(result) = ended.take().or_else(|| tasks.try_join_next_with_id()) {
-            let (task, pause) = result.unwrap_or_else(|panic| (panic.id(), None));
-            running.remove(&task);
-            retries.extend(pause.filter(|pause| *pause < POLL_INTERVAL).map(|pause| Instant::now() + pause));
-        }
     }
 }
 
-/// Makes one attempt. Returns the pause until the next, if there is one.
-async fn deliver(backend: Arc<Backend>, coordinator: Client, due: Due) -> Option<Duration> {
-    let Some(pause) = log(&backend, attempt(&backend, &coordinator, due).await) else {
-        // The message may still be due. Keep its slot, so that it is not tried again at once.
-        sleep(POLL_INTERVAL).await;
-        return None;
-    };
-    pause
-}
-
-async fn attempt(
-    backend: &Backend,
-    coordinator: &Client,
-    due: Due,
-) -> Result<Option<Duration>, BackendError> {
-    let id = due.message.id.clone();
-    let policy = match backend.messaging().policy(coordinator, &due.message.target).await {
-        Ok(policy) => policy,
-        Err(error) => {
-            let pause = Some(if matches!(error, CallError::Refused(_)) {
-                UNKNOWN_TARGET_PAUSE
-            } else {
-                POLL_INTERVAL
-            });
-            return backend
-                .fail_message((&id, due.attempts), &error.to_string(), pause)
-                .await
-                .map(|()| pause);
+/// Counts the messages for the metrics and the leader. That also finds the targets of other proxies' messages.
+async fn measure(backend: &Backend, coordinator: &Client, found: mpsc::Sender<String>) {
+    loop {
+        let mut total = 0;
+        if let Some(backlogs) = log(backend, backend.measure_outbox().await) {
+            total = backlogs.iter().map(|backlog| backlog.messages).sum();
+            for backlog in backlogs.iter().filter(|backlog| backlog.state != "gave_up") {
+                // The receiver lives as long as this future.
+                let _ = found.send(backlog.target.clone()).await;
+            }
+            let measured = Some(OutboxSize { resource: backend.name().to_owned(), backlogs });
+            if coordinator.connected() {
+                coordinator.report_outbox(OutboxList { measured, ..OutboxList::default() });
+            }
         }
-    };
-    let (budget, attempt) = (policy.timeout + MARGIN, due.attempts.saturating_add(1));
-    if !backend.claim_message(&due, budget + MARGIN).await? {
-        // Another proxy has it, and will probably take the next one too.
-        sleep(Duration::from_millis(5)).await;
-        return Ok(None);
+        sleep(Duration::from_secs((total / COUNTED_PER_S).clamp(COUNT_INTERVAL_S.0, COUNT_INTERVAL_S.1)))
+            .await;
     }
-    let (why, pause) = match coordinator.deliver(due.message, budget).await {
-        Ok(()) => return backend.delete_message(&id).await.map(|()| None),
-        Err(CallError::Refused(why)) if policy.max_attempts.is_some_and(|limit| attempt >= limit) => {
-            tracing::warn!(resource = backend.name(), id, attempt, "gave up on a message: {why}");
-            (why.to_string(), None)
-        }
-        Err(error) => (error.to_string(), Some(backoff(attempt, rand::random()))),
-    };
-    backend.fail_message((&id, attempt), &why, pause).await.map(|()| pause)
 }
 
 /// Settles the messages whose local transaction committed after phase two had looked for them.
 async fn watch_waiting(backend: &Backend, coordinator: &Client) {
     loop {
-        log(backend, backend.measure_outbox().await);
         for xid in log(backend, backend.awaited_xids().await).unwrap_or_default() {
             let status = match xid.parse() {
                 Ok(xid) => coordinator.status(xid).await,
                 Err(_) => Ok(None),
             };
-            let fate = match status {
+            let settlement = match status {
                 Ok(Some((TxStatus::Active, _))) => continue,
-                Ok(Some((TxStatus::Committed, _))) => Fate::Deliver,
+                Ok(Some((TxStatus::Committed, _))) => Settlement::Deliver,
                 Ok(Some((TxStatus::RollingBack | TxStatus::Blocked | TxStatus::RolledBack, _))) => {
-                    Fate::Discard
+                    Settlement::Discard
                 }
-                Ok(None) => Fate::Unknown,
+                Ok(None) => Settlement::Unknown,
                 Err(_) => break,
             };
-            log(backend, backend.settle_messages(&xid, fate).await);
+            log(backend, backend.settle_messages(&xid, settlement).await);
         }
-        sleep(2 * POLL_INTERVAL).await;
+        sleep(WAITING_INTERVAL).await;
     }
 }
 

@@ -58,6 +58,27 @@ groups:
         annotations:
           summary: "A tenth of the lock waits last over 250 ms."
           description: "Run atone top for the hottest rows, and atone locks tree."
+      - alert: AtoneCallsKeepFailing
+        expr: sum(atone_target_calls_failing) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A confirm, cancel, action or compensation keeps failing."
+          description: "Run atone health for the target and the error."
+      - alert: AtoneMessageBacklog
+        expr: max by (database, target) (atone_proxy_outbox_age_seconds{state="ready"}) > 60
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Messages from {{ $labels.database }} to {{ $labels.target }} are waiting."
+          description: "Run atone messages list for the error."
+      - alert: AtoneMessagesGivenUp
+        expr: max by (database, target) (atone_proxy_outbox_messages{state="gave_up"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Messages from {{ $labels.database }} to {{ $labels.target }} were given up."
+          description: "Run atone messages list for the error, then atone messages retry."
       - alert: AtoneProxyPanicked
         expr: increase(atone_proxy_panics_total[15m]) > 0 or (atone_proxy_panics_total > 0 unless atone_proxy_panics_total offset 15m)
         labels: { severity: warning }

@@ -138,6 +138,7 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         | Answer::Registered(_)
         | Answer::ReadChecked { .. }
         | Answer::Policy(_)
+        | Answer::Undelivered(_)
         | Answer::Accepted
         | Answer::Lease(_)
         | Answer::Reserved { .. }

@@ -109,7 +109,7 @@ impl Cluster {
         self.inbox.export_to(queue);
     }
 
-    /// Sets the targets, before the node starts.
+    /// Sets or replaces the targets.
     pub fn set_targets(&self, targets: Targets) {
         self.inbox.set_targets(targets);
     }

@@ -62,18 +62,33 @@ pub struct Otlp {
 pub struct TargetConfig {
     /// The name that applications use.
     pub name: String,
-    /// An HTTP or AMQP URL.
+    /// The URL of a service or a broker.
     pub url: String,
     /// AMQP: the exchange.
     pub exchange: Option<String>,
     /// AMQP: the routing key. The default is the message's key.
     pub routing_key: Option<String>,
+    /// Kafka and RocketMQ: the topic.
+    pub topic: Option<String>,
+    /// Kafka: whether to connect with TLS.
+    pub tls: Option<bool>,
+    /// HTTPS and Kafka: the CA certificates to trust in place of the system's.
+    pub ca_file: Option<PathBuf>,
+    /// Kafka: the SASL mechanism.
+    pub sasl: Option<String>,
+    /// Headers for every call. Untyped, because the parser's errors would show their values.
+    pub headers: Option<toml::Value>,
+    /// The most calls at a time.
+    pub max_concurrency: Option<u64>,
+    /// The pause after the first failed attempt.
+    pub retry_initial_ms: Option<u64>,
+    /// The longest pause between attempts.
+    pub retry_max_ms: Option<u64>,
     /// The most attempts of one call. The default is no limit.
     pub max_attempts: Option<u32>,
     /// The limit for one attempt.
-    #[serde(default = "default_target_timeout")]
-    pub timeout_ms: u64,
-    /// A file with the key that signs HTTP calls, or with the AMQP password.
+    pub timeout_ms: Option<u64>,
+    /// A file with the key that signs HTTP calls, or with the broker's password.
     pub secret_file: Option<PathBuf>,
     /// An environment variable that holds it.
     pub secret_env: Option<String>,
@@ -87,10 +102,6 @@ impl std::fmt::Debug for TargetConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TargetConfig").field("name", &self.name).finish_non_exhaustive()
     }
-}
-
-fn default_target_timeout() -> u64 {
-    5_000
 }
 
 fn default_service_name() -> String {
@@ -154,8 +165,17 @@ impl Config {
         let read = |source| ConfigError::Read { path: path.to_owned(), source };
         let text = std::fs::read_to_string(path).map_err(read)?;
         toml::from_str(&text)
-            .map_err(|error| ConfigError::Parse { path: path.to_owned(), why: error.to_string() })
+            .map_err(|error| ConfigError::Parse { path: path.to_owned(), why: describe(&error, &text) })
     }
+}
+
+/// A parser's error with its line and key. The rest of the line may hold a secret.
+fn describe(error: &toml::de::Error, text: &str) -> String {
+    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+    let index = before.matches('\n').count();
+    let key = text.lines().nth(index).and_then(|line| line.split_once('=')).map(|(key, _)| key.trim());
+    let key = key.filter(|key| !key.contains([' ', ':'])).map(|key| format!(", key {key}"));
+    format!("line {}{}: {}\n", index + 1, key.unwrap_or_default(), error.message())
 }
 
 #[cfg(test)]

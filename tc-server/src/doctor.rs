@@ -54,6 +54,11 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     found
 }
 
+/// Tries to reach each target. One that is down is no fault of the configuration: it may start later.
+pub async fn probe_targets(config: &Config) -> Vec<Finding> {
+    crate::targets::Targets::new(&config.targets).unwrap_or_default().probe().await
+}
+
 /// The result of the check for blocked rollbacks.
 pub fn blocked_rollbacks(count: u64) -> Finding {
     match count {

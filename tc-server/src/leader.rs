@@ -10,6 +10,7 @@ mod checks;
 mod commit;
 mod database_deadlock;
 mod deadlock;
+mod delivery_problems;
 mod driver;
 mod enlistment;
 mod inspect;
@@ -27,6 +28,7 @@ mod reservations;
 mod reserve;
 mod resolve;
 mod rollback;
+mod sagas;
 mod sessions;
 #[cfg(feature = "planted-bugs")]
 mod stale;
@@ -38,12 +40,12 @@ mod wait;
 mod waiters;
 
 pub use activity::{Actor, Finished, Sample, Wait, WaitKind};
-pub use callbacks::Saga;
 pub use memory::{ProxyInfo, Waiting};
 pub use origins::Record;
 pub use proxies::{SessionId, TaskTarget};
 pub use requests::LeaderRef;
 pub use resolve::Resolved;
+pub use sagas::Saga;
 pub use sessions::Sessions;
 
 use crate::clock::Clock;
@@ -63,7 +65,7 @@ pub struct Inbox {
     effects: Mutex<Effects>,
     wake: Notify,
     exporter: OnceLock<mpsc::Sender<Finished>>,
-    targets: OnceLock<Targets>,
+    targets: Mutex<Targets>,
 }
 
 impl Inbox {
@@ -78,13 +80,13 @@ impl Inbox {
         let _ = self.exporter.set(queue);
     }
 
-    /// Sets the targets, once.
+    /// Sets or replaces the targets.
     pub fn set_targets(&self, targets: Targets) {
-        let _ = self.targets.set(targets);
+        targets.replace(&mut self.targets());
     }
 
-    fn targets(&self) -> &Targets {
-        self.targets.get_or_init(Targets::default)
+    fn targets(&self) -> MutexGuard<'_, Targets> {
+        self.targets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn take(&self) -> Effects {
@@ -102,6 +104,7 @@ pub struct Leader {
     memory: Mutex<Memory>,
     activity: Mutex<activity::Observations>,
     accepted: begin::Accepted,
+    failing_calls: delivery_problems::FailingCalls,
     leases: enlistment::Leases,
     primaries: primaries::Signals,
     /// Signalled when task reports wait to be proposed.
@@ -138,6 +141,7 @@ impl Leader {
             memory,
             activity: Mutex::default(),
             accepted: begin::Accepted::default(),
+            failing_calls: delivery_problems::FailingCalls::default(),
             leases: enlistment::Leases::default(),
             primaries: primaries::Signals::default(),
             reported,

@@ -200,6 +200,12 @@ impl Running {
         self.cluster.failed().await
     }
 
+    /// Checks the targets of this configuration. The returned function makes them replace the current ones.
+    pub fn prepare_targets(&self, config: &Config) -> Result<impl FnOnce() + use<>, String> {
+        let (targets, cluster) = (Targets::new(&config.targets)?, Arc::clone(&self.cluster));
+        Ok(move || cluster.set_targets(targets))
+    }
+
     /// Lets a proxy in this process call the coordinator directly.
     pub fn in_process(&self) -> InProcess {
         self.service.in_process()

@@ -16,13 +16,14 @@ mod phase_one;
 mod phase_two;
 mod pivot;
 mod resolve;
+mod saga_ids;
 mod stored;
 mod topology;
 mod transaction;
 mod undo_counts;
 mod view;
 
-pub use callbacks::{Callback, Kind, SagaId, Step, StoredKinds};
+pub use callbacks::{Callback, CallbackData, Kind, NewSaga, SagaId, Step, StoredKinds};
 pub use enlistment::{EnlistedTable, Enlistment, EnlistmentChange, Enlistments};
 pub use entry::{Command, Effects, Entry, Reply, Resolution};
 pub use key::{Key, Keys};
@@ -48,6 +49,10 @@ pub const FIRST_UPGRADE: u8 = 5;
 
 /// The maximum timeout of a transaction.
 pub const MAX_TIMEOUT_MS: u64 = 600_000;
+/// The maximum timeout of a saga.
+pub const MAX_SAGA_TIMEOUT_MS: u64 = 30 * 86_400_000;
+/// The first format with long sagas, the ids of forgotten ones, and headers.
+pub const CALLBACK_FORMAT: u8 = 6;
 /// The default timeout of a transaction.
 pub const DEFAULT_TIMEOUT_MS: u64 = 60_000;
 /// An xid older than this can have no live branch, so it may be forgotten.
@@ -97,6 +102,9 @@ pub struct State {
     /// Snapshots store it after the enlisted tables.
     #[serde(skip_serializing)]
     topology: Topology,
+    /// Snapshots store it after the topology.
+    #[serde(skip_serializing)]
+    callback_data: CallbackData,
 }
 
 impl State {
@@ -168,12 +176,21 @@ impl State {
             sagas: BTreeMap::new(),
             enlistments: self.enlistments.clone(),
             topology: self.topology.clone(),
+            callback_data: self.callback_data.clone(),
         }
     }
 
     /// A checksum that is equal on all nodes that have applied the same entries.
     pub fn hash(&self) -> u32 {
-        let all = (self, self.additions(), self.origins(), self.kinds(), &self.enlistments, &self.topology);
+        let all = (
+            self,
+            self.additions(),
+            self.origins(),
+            self.kinds(),
+            &self.enlistments,
+            &self.topology,
+            &self.callback_data,
+        );
         crc32fast::hash(&postcard::to_stdvec(&all).unwrap_or_default())
     }
 }

@@ -1,20 +1,27 @@
 //! The services and brokers that the coordinator may call. A client names a target and a path below it, never a URL.
 
 mod amqp;
+mod capacity;
 mod http;
+mod kafka;
+mod rocketmq;
+mod settings;
+
+pub use atone_protocol::targets::Failure;
+pub use http::retry_after;
 
 use crate::config::TargetConfig;
-use atone_protocol::targets::Policy;
-use futures_util::future::BoxFuture;
+use atone_protocol::targets::{Headers, Policy};
+use capacity::Capacity;
+use futures_util::future::{BoxFuture, join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-const MAX_TIMEOUT_MS: u64 = 60_000;
 const MAX_PATH: usize = 1_024;
+const TOO_LARGE: &str = "the message is too large for the broker";
 
 /// One attempt to reach a target.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Call {
     /// The path below the target's URL. Empty for a message.
     pub path: String,
@@ -24,29 +31,22 @@ pub struct Call {
     pub key: String,
     /// The body.
     pub payload: Arc<str>,
+    /// Further headers.
+    pub headers: Headers,
 }
 
 impl Call {
+    /// The partition or queue of a message, out of `count`, as Kafka's Java client chooses it.
+    fn partition(&self, count: usize) -> usize {
+        let key = if self.key.is_empty() { &self.token } else { &self.key };
+        (murmur2::murmur2(key.as_bytes(), murmur2::KAFKA_SEED) & 0x7fff_ffff) as usize % count
+    }
+
     fn content_type(&self) -> &'static str {
         match serde_json::from_str::<serde::de::IgnoredAny>(&self.payload) {
             Ok(_) => "application/json",
             Err(_) => "text/plain; charset=utf-8",
         }
-    }
-}
-
-/// Why a call failed.
-#[derive(Debug, Clone)]
-pub struct Failure {
-    /// The reason, for display.
-    pub why: String,
-    /// The service answered 409. After a saga's action, this is final.
-    pub declined: bool,
-}
-
-impl From<String> for Failure {
-    fn from(why: String) -> Self {
-        Self { why, declined: false }
     }
 }
 
@@ -57,6 +57,12 @@ pub trait Transport: Send + Sync {
 
     /// Whether it can run a TCC branch or a saga step. A broker cannot, because it does not answer for the service.
     fn has_paths(&self) -> bool;
+
+    /// Connects without sending a call.
+    fn probe(&self) -> BoxFuture<'_, Result<(), Failure>>;
+
+    /// Forgets its connections after a timeout, because their host may have disappeared.
+    fn reset(&self) {}
 }
 
 /// A configured target.
@@ -65,13 +71,26 @@ pub struct Target {
     pub policy: Policy,
     /// How it is reached.
     pub transport: Box<dyn Transport>,
+    pub(crate) capacity: Arc<Capacity>,
+    headers: Headers,
 }
 
 impl Target {
-    /// Makes one attempt, within the target's timeout.
+    /// A target that adds these headers to every call.
+    pub fn new(policy: Policy, transport: Box<dyn Transport>, headers: Headers) -> Self {
+        Self { policy, transport, capacity: Arc::new(Capacity::new(&policy)), headers }
+    }
+
+    /// Makes one attempt, within the target's timeout. The target's own headers take precedence.
     pub async fn call(&self, call: Call) -> Result<(), Failure> {
-        let answer = tokio::time::timeout(self.policy.timeout, self.transport.call(call)).await;
-        answer.unwrap_or_else(|_| {
+        let mut headers = self.headers.clone();
+        call.headers.iter().for_each(|(name, value)| headers.add(name, value));
+        self.in_time(self.transport.call(Call { headers, ..call })).await
+    }
+
+    async fn in_time(&self, attempt: BoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
+        tokio::time::timeout(self.policy.timeout, attempt).await.unwrap_or_else(|_| {
+            self.transport.reset();
             Err(format!("no answer within {} ms", self.policy.timeout.as_millis()).into())
         })
     }
@@ -79,7 +98,7 @@ impl Target {
 
 /// All targets, by tenant and name.
 #[derive(Default)]
-pub struct Targets(BTreeMap<(String, String), Target>);
+pub struct Targets(BTreeMap<(String, String), Arc<Target>>);
 
 impl Targets {
     /// Checks the settings and reads the secrets. It does not connect.
@@ -88,16 +107,39 @@ impl Targets {
         for config in configs {
             let wrong = |why| format!("[[target]] '{}': {why}", config.name);
             let key = (config.tenant.clone(), config.name.clone());
-            if targets.insert(key, open(config).map_err(wrong)?).is_some() {
+            if targets.insert(key, Arc::new(open(config).map_err(wrong)?)).is_some() {
                 return Err(wrong("another target has this name".to_owned()));
             }
         }
         Ok(Self(targets))
     }
 
+    /// Takes the place of `old`. Calls that are under way still count towards an unchanged `max_concurrency`.
+    pub fn replace(mut self, old: &mut Self) {
+        for (key, new) in &mut self.0 {
+            if let (Some(new), Some(old)) = (Arc::get_mut(new), old.0.get(key))
+                && new.policy.max_concurrency == old.policy.max_concurrency
+            {
+                new.capacity = Arc::clone(&old.capacity);
+            }
+        }
+        *old = self;
+    }
+
+    /// Tries to reach each target, and describes the results.
+    pub async fn probe(&self) -> Vec<Result<String, String>> {
+        join_all(self.0.iter().map(async |((_, name), target)| {
+            match target.in_time(target.transport.probe()).await {
+                Ok(()) => Ok(format!("target '{name}' is reachable")),
+                Err(failure) => Err(format!("target '{name}' cannot be used now: {}", failure.why)),
+            }
+        }))
+        .await
+    }
+
     /// A tenant's target.
-    pub fn find(&self, tenant: &str, name: &str) -> Result<&Target, String> {
-        self.0.get(&(tenant.to_owned(), name.to_owned())).ok_or_else(|| {
+    pub fn find(&self, tenant: &str, name: &str) -> Result<Arc<Target>, String> {
+        self.0.get(&(tenant.to_owned(), name.to_owned())).cloned().ok_or_else(|| {
             format!("unknown target '{name:.64}': add a [[target]] with this name to the coordinator's configuration")
         })
     }
@@ -106,7 +148,7 @@ impl Targets {
 /// Targets without a tenant, by name.
 impl FromIterator<(String, Target)> for Targets {
     fn from_iter<I: IntoIterator<Item = (String, Target)>>(targets: I) -> Self {
-        Self(targets.into_iter().map(|(name, target)| ((String::new(), name), target)).collect())
+        Self(targets.into_iter().map(|(name, target)| ((String::new(), name), Arc::new(target))).collect())
     }
 }
 
@@ -115,31 +157,14 @@ fn open(config: &TargetConfig) -> Result<Target, String> {
     if !(1..=64).contains(&config.name.len()) || !config.name.chars().all(plain) {
         return Err("name: use 1 to 64 letters, digits, '-', '_' and '.'".into());
     }
-    if config.max_attempts == Some(0) {
-        return Err("max_attempts: must be at least 1; leave it out to retry without a limit".into());
-    }
-    if !(1..=MAX_TIMEOUT_MS).contains(&config.timeout_ms) {
-        return Err(format!("timeout_ms: must be 1 to {MAX_TIMEOUT_MS}"));
-    }
-    let secret = match (&config.secret_file, &config.secret_env) {
-        (None, None) => None,
-        (Some(file), None) => {
-            Some(std::fs::read_to_string(file).map_err(|e| format!("secret_file {}: {e}", file.display()))?)
-        }
-        (None, Some(name)) => Some(std::env::var(name).map_err(|e| format!("secret_env {name}: {e}"))?),
-        (Some(_), Some(_)) => return Err("give secret_file or secret_env, not both".into()),
+    let (scheme, secret) = (settings::scheme(config)?, settings::secret(config)?);
+    let transport: Box<dyn Transport> = match scheme {
+        settings::Scheme::Http => Box::new(http::Http::new(config, secret)?),
+        settings::Scheme::Amqp => Box::new(amqp::Amqp::new(config, secret)?),
+        settings::Scheme::Kafka => Box::new(kafka::Kafka::new(config, secret)?),
+        settings::Scheme::RocketMq => Box::new(rocketmq::RocketMq::new(config, secret)?),
     };
-    let secret = secret.as_deref().map(str::trim);
-    if secret == Some("") {
-        return Err("the secret is empty".into());
-    }
-    let timeout = Duration::from_millis(config.timeout_ms);
-    let transport: Box<dyn Transport> = match config.url.split_once("://") {
-        Some(("http" | "https", _)) => Box::new(http::Http::new(config, secret, timeout)?),
-        Some(("amqp" | "amqps", _)) => Box::new(amqp::Amqp::new(config, secret)?),
-        _ => return Err("url: must start with http://, https://, amqp:// or amqps://".into()),
-    };
-    Ok(Target { policy: Policy { max_attempts: config.max_attempts, timeout }, transport })
+    Ok(Target::new(settings::policy(config)?, transport, settings::headers(config)?))
 }
 
 /// Fails unless the path stays below its target. Escapes, `;` and `\` are refused too, because some servers turn them
@@ -191,10 +216,22 @@ mod tests {
             ("url = 'http://127.0.0.1'\nmax_attempts = 0", "max_attempts"),
             ("url = 'http://127.0.0.1'\nexchange = 'x'", "exchange"),
             ("url = 'amqp://127.0.0.1'", "exchange"),
+            ("url = 'http://127.0.0.1'\nmax_concurrency = 0", "max_concurrency"),
+            ("url = 'http://127.0.0.1'\nretry_initial_ms = 9\nretry_max_ms = 8", "retry_max_ms"),
+            ("url = 'http://127.0.0.1'\nheaders = 'sesame'", "headers"),
+            ("url = 'http://127.0.0.1'\nheaders.Host = 'sesame'", "headers"),
+            ("url = 'http://127.0.0.1'\nheaders.A.env = 'ATONE_UNSET'", "headers"),
+            ("url = 'http://127.0.0.1'\ntopic = 't'", "topic"),
+            ("url = 'kafka://127.0.0.1:1'", "topic"),
+            ("url = 'kafka://u:sesame@127.0.0.1:1/t'\ntopic = 't'", "url"),
+            ("url = 'kafka://u:sesame@127.0.0.1:1'\ntopic = 't'", "sasl"),
+            ("url = 'kafka://127.0.0.1:1'\ntopic = 't'\nca_file = 'ca'", "ca_file"),
+            ("url = 'rocketmq://key@127.0.0.1:1'\ntopic = 't'", "url"),
         ] {
             let config = toml::from_str(&format!("name = 'a'\n{settings}")).unwrap();
             let error = Targets::new(&[config]).err().unwrap();
             assert!(error.starts_with(&format!("[[target]] 'a': {key}")), "{error}");
+            assert!(!error.contains("sesame"), "{error}");
         }
     }
 }

@@ -6,6 +6,8 @@ mod spans;
 use crate::cluster::Cluster;
 use crate::config::Otlp;
 use crate::leader::Finished;
+use crate::targets::{Failure, retry_after};
+use atone_protocol::targets::{FailureKind, Policy};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +23,16 @@ const BATCH: usize = 512;
 /// How long a batch that is not full waits for more.
 const DELAY: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How a batch is sent again, while later transactions wait in the queue.
+const RETRIES: Policy = Policy {
+    max_attempts: Some(5),
+    timeout: TIMEOUT,
+    max_concurrency: 1,
+    retry_initial: DELAY,
+    retry_max: TIMEOUT,
+};
+/// The statuses after which OTLP allows a retry.
+const RETRYABLE: [u16; 4] = [429, 502, 503, 504];
 /// OpenTelemetry's variable for request headers. They often hold a secret, so they are not in the file.
 const HEADERS: &str = "OTEL_EXPORTER_OTLP_HEADERS";
 
@@ -49,7 +61,11 @@ impl Exporter {
         let headers = headers.ok_or(format!("{HEADERS}: expected name=value pairs, separated by commas"))?;
         let tls =
             TlsConfig::builder().unversioned_rustls_crypto_provider(Arc::new(aws_lc_rs::default_provider()));
-        let agent = ureq::Agent::config_builder().timeout_global(Some(TIMEOUT)).max_redirects(0).proxy(None);
+        let agent = ureq::Agent::config_builder()
+            .timeout_global(Some(TIMEOUT))
+            .max_redirects(0)
+            .http_status_as_error(false)
+            .proxy(None);
         Ok(Self {
             agent: agent.tls_config(tls.build()).build().into(),
             url,
@@ -66,9 +82,8 @@ impl Exporter {
         async move {
             let mut batch = Vec::new();
             while finished.recv_many(&mut batch, BATCH).await > 0 {
-                let (exporter, count, batch) = (exporter.clone(), batch.len(), std::mem::take(&mut batch));
-                let sent = tokio::task::spawn_blocking(move || exporter.send(&batch)).await;
-                let error = sent.map_err(|error| error.to_string()).flatten().err();
+                let count = batch.len();
+                let error = exporter.export(std::mem::take(&mut batch).into()).await.err();
                 if let (Some(error), Some(node)) = (&error, cluster.node()) {
                     node.metrics.traces_dropped.inc_by(count as u64);
                     if !failing {
@@ -86,7 +101,21 @@ impl Exporter {
         }
     }
 
-    fn send(&self, batch: &[Finished]) -> Result<(), String> {
+    async fn export(self: &Arc<Self>, batch: Arc<[Finished]>) -> Result<(), String> {
+        let mut attempts = 0;
+        loop {
+            let (exporter, batch) = (Arc::clone(self), Arc::clone(&batch));
+            let sent = tokio::task::spawn_blocking(move || exporter.send(&batch)).await;
+            let Err(failure) = sent.map_err(|error| error.to_string())? else { return Ok(()) };
+            attempts += 1;
+            if RETRIES.gives_up(&failure, attempts) {
+                return Err(failure.why);
+            }
+            tokio::time::sleep(RETRIES.pause(&failure, attempts, rand::random())).await;
+        }
+    }
+
+    fn send(&self, batch: &[Finished]) -> Result<(), Failure> {
         let spans: Vec<Value> =
             batch.iter().flat_map(|one| spans::of(one, self.settings.sample_ratio)).collect();
         if spans.is_empty() {
@@ -101,11 +130,16 @@ impl Exporter {
         let mut response = request.send(body.to_string()).map_err(|error| error.to_string())?;
         // The connection is reused only after its response has been read.
         let _ = response.body_mut().read_to_vec();
-        if response.status().is_success() {
-            Ok(())
-        } else {
-            Err(format!("http status: {}", response.status()))
-        }
+        let kind = match response.status() {
+            status if status.is_success() => return Ok(()),
+            status if RETRYABLE.contains(&status.as_u16()) => FailureKind::Failed,
+            _ => FailureKind::Permanent,
+        };
+        Err(Failure {
+            why: format!("http status: {}", response.status()),
+            kind,
+            retry_after: retry_after(response.headers()),
+        })
     }
 }
 

@@ -97,6 +97,15 @@ pub fn program(name: &str, packages: &[&str]) -> Result<PathBuf> {
     find(name).or_fail(format!("{} was installed, but {name} is not on PATH", packages.join(" ")))
 }
 
+/// Downloads the dependencies of a Maven project, and writes their class path to a file.
+pub fn class_path(pom: &Path, file: &Path) -> Result<()> {
+    let (mut resolve, _lock) = (Command::new(program("mvn", &["maven"])?), lock("maven")?);
+    resolve.args(["--quiet", "--batch-mode", "--file"]).arg(pom);
+    resolve.arg("org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath");
+    resolve.arg(format!("-Dmaven.repo.local={}", cache().join("maven").display()));
+    run(resolve.arg(format!("-Dmdep.outputFile={}", file.display()))).map(drop)
+}
+
 /// Whether this process runs as root.
 pub fn is_root() -> bool {
     static ROOT: LazyLock<bool> =

@@ -49,11 +49,11 @@ pub enum Function {
     Commit,
     /// `atone_rollback([xid])`
     Rollback,
-    /// `atone_tcc(target, confirm_path, cancel_path[, payload])`
+    /// `atone_tcc(target, confirm_path, cancel_path[, payload[, headers]])`
     Tcc,
     /// `atone_barrier(token)`
     Barrier,
-    /// `atone_publish(target, key, payload)`
+    /// `atone_publish(target, key, payload[, delay_ms])`
     Publish,
     /// `SET @atone_xid` or `SET atone.xid`: joins with a value, leaves without one.
     SetXid,
@@ -90,8 +90,8 @@ impl Function {
             Self::Begin | Self::Create => arguments <= 2,
             Self::Xid | Self::Leave => arguments == 0,
             Self::Join | Self::JoinLocal | Self::SetXid | Self::Barrier => arguments == 1,
-            Self::Tcc => matches!(arguments, 3 | 4),
-            Self::Publish => arguments == 3,
+            Self::Tcc => matches!(arguments, 3..=5),
+            Self::Publish => matches!(arguments, 3 | 4),
             Self::Commit | Self::Rollback => arguments <= 1,
         }
     }

@@ -383,7 +383,7 @@ impl Databases {
         keep_running("catalog monitor", &stop, move || watch_catalog(served.clone()));
         let (served, client) = (backend.clone(), connection.client.clone());
         // The task name is released: the health page counts panics by it.
-        keep_running("relay", &stop, move || crate::outbox::run(served.clone(), client.clone()));
+        keep_running("outbox", &stop, move || crate::outbox::run(served.clone(), client.clone()));
         if shared.embedded {
             let (served, mut claim) = (backend.clone(), ready.claim.take());
             keep_running("embedded coordinator claim", &stop, move || keep(served.clone(), claim.take()));

@@ -22,6 +22,11 @@ impl Embedded {
         self.0.as_ref().map(Running::in_process)
     }
 
+    /// Checks the targets of a reloaded configuration. The returned function applies them.
+    pub fn prepare_targets(&self, config: &Config) -> Result<Option<impl FnOnce() + use<>>, String> {
+        self.0.as_ref().zip(settings(config)).map(|(running, own)| running.prepare_targets(&own?)).transpose()
+    }
+
     /// Waits until it fails, and returns the reason.
     pub async fn failure(&self) -> String {
         match &self.0 {
@@ -43,6 +48,11 @@ impl Embedded {
 pub fn examine(config: &Config) -> Option<Vec<Result<String, String>>> {
     settings(config)
         .map(|own| own.map_or_else(|why| vec![Err(why)], |own| atone_tc_server::doctor::examine(&own)))
+}
+
+/// Tries to reach its targets.
+pub async fn probe_targets(config: &Config) -> Vec<Result<String, String>> {
+    atone_tc_server::doctor::probe_targets(&translate(config).unwrap_or_default()).await
 }
 
 /// The result of the `doctor` check for blocked rollbacks.

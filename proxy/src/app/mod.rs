@@ -94,7 +94,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
                 Request::Shutdown => break None,
                 // A new database may be slow to connect, and must not delay shutdown.
                 Request::Reload => tokio::select! {
-                    () = reload(&mut config, &mut served, &mut coordinators, &listeners) => {}
+                    () = reload(&mut config, &mut served, &mut coordinators, &listeners, &embedded) => {}
                     () = signals.end() => break None,
                 },
             },
@@ -133,15 +133,20 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     failed.map_or(Ok(()), Err)
 }
 
-/// Applies the databases in the file. An invalid file or an unusable database changes nothing.
+/// Applies the databases and targets in the file. An invalid file or an unusable database changes nothing.
 async fn reload(
     config: &mut Config,
     served: &mut Databases,
     coordinators: &mut Coordinators,
     listeners: &Listeners,
+    embedded: &Embedded,
 ) {
     let new = match config.reread() {
         Ok(new) => new,
+        Err(error) => return tracing::error!("reload failed, configuration unchanged: {error}"),
+    };
+    let apply_targets = match embedded.prepare_targets(&new) {
+        Ok(apply) => apply,
         Err(error) => return tracing::error!("reload failed, configuration unchanged: {error}"),
     };
     if let Err(error) = listeners.renew_certificate() {
@@ -153,6 +158,7 @@ async fn reload(
             return tracing::error!("reload failed, configuration unchanged: {}: {error}", config.source());
         }
     }
+    apply_targets.into_iter().for_each(|apply| apply());
     let fixed = config.fixed(&new);
     if !fixed.is_empty() {
         tracing::warn!(keys = fixed.join(", "), "these changed keys take effect only after a restart");

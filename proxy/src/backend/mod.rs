@@ -32,7 +32,7 @@ pub use entry::{Entry, ForeignKeys, Neighborhood, Parent, Reach, Reference, Tabl
 pub use error::{BackendError, Cause};
 pub use hold::Hold;
 pub use mysql::{Login, MySql, Visibility};
-pub use outbox::{Due, Fate, Messaging};
+pub use outbox::{Due, Lane, MAX_SIGNALLED, Messaging, Setback, Settlement};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
 pub use postgres::{

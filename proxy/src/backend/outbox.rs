@@ -3,24 +3,34 @@
 //! Applications insert into both in their own local transactions, so whatever is read back is treated as their input.
 //! Rows are changed by primary key only, which never waits for an application's uncommitted insert.
 
+mod claims;
+
+pub use claims::{Due, Lane, Setback};
+
 use super::{Backend, BackendError, Side};
 use crate::config::Database;
 use atone_protocol::{
     CallError, Client, Xid,
-    targets::{MAX_LISTED, Message, OutboxEntry, OutboxRequest, Policy},
+    targets::{Backlog, MAX_LISTED, Message, OutboxEntry, OutboxRequest, Policy},
 };
 use dashmap::DashMap;
 use std::{
+    collections::BTreeSet,
     fmt::Write,
-    sync::Arc,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 use tokio::sync::Notify;
 
 /// How long a target's policy is cached.
-const POLICY_TTL: Duration = Duration::from_secs(30);
+const POLICY_TTL: Duration = Duration::from_secs(5);
 /// The most rows that one statement of the background work reads.
 const CHUNK: usize = 500;
+/// The most signalled lanes that wait for the outbox task. It finds further ones by itself.
+pub const MAX_SIGNALLED: usize = 10_000;
 
 /// The SQL that differs between the dialects.
 pub(super) struct Syntax {
@@ -32,6 +42,14 @@ pub(super) struct Syntax {
     pub insert: (&'static str, &'static str),
     /// A DELETE from the barrier table that uses its primary key.
     pub delete_barriers: &'static str,
+    /// What starts a statement that must use indexes. The planner's statistics lag behind a growing backlog.
+    pub by_index: &'static str,
+    /// The outbox, to be searched by the index with this name.
+    pub outbox_by: fn(&str) -> String,
+    /// What precedes that in a DELETE.
+    pub delete_from: &'static str,
+    /// Repeats a query with `{key}` and `{limit}` for each key and limit.
+    pub for_each_key: fn(&str, &[(String, usize)]) -> String,
     pub create_outbox: &'static str,
     pub create_barrier: &'static str,
 }
@@ -41,8 +59,11 @@ pub struct Messaging {
     pub outbox: bool,
     /// How long barrier rows are kept. `None`: there is no barrier table.
     pub barrier: Option<Duration>,
-    /// Signals that messages may have become ready.
-    pub changed: Notify,
+    /// The outbox has version 2, which stores traces and lets applications delay a message.
+    migrated: AtomicBool,
+    /// The targets and lanes in which messages may have become ready.
+    signalled: Mutex<Vec<(String, Lane)>>,
+    changed: Notify,
     policies: DashMap<String, (Policy, Instant)>,
 }
 
@@ -50,7 +71,32 @@ impl Messaging {
     pub(super) fn new(config: &Database) -> Self {
         let retention = Duration::from_secs(u64::from(config.barrier_retention_days.get()) * 86_400);
         let barrier = config.barrier.then_some(retention);
-        Self { outbox: config.outbox, barrier, changed: Notify::new(), policies: DashMap::new() }
+        Self {
+            outbox: config.outbox,
+            barrier,
+            migrated: AtomicBool::new(false),
+            signalled: Mutex::default(),
+            changed: Notify::new(),
+            policies: DashMap::new(),
+        }
+    }
+
+    pub fn is_migrated(&self) -> bool {
+        self.migrated.load(Relaxed)
+    }
+
+    /// Tells the outbox task that messages may have become ready in these targets and lanes.
+    pub fn signal(&self, lanes: impl IntoIterator<Item = (String, Lane)>) {
+        let mut signalled = self.signalled.lock().unwrap_or_else(PoisonError::into_inner);
+        signalled.extend(lanes);
+        signalled.truncate(MAX_SIGNALLED);
+        self.changed.notify_one();
+    }
+
+    /// Waits for such signals.
+    pub async fn signals(&self) -> Vec<(String, Lane)> {
+        self.changed.notified().await;
+        std::mem::take(&mut self.signalled.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// A target's policy. A known one is used while no coordinator answers, so that publishing continues.
@@ -70,15 +116,9 @@ impl Messaging {
     }
 }
 
-/// A message that is due, and the attempts that it has had.
-pub struct Due {
-    pub message: Message,
-    pub attempts: u32,
-}
-
 /// What happens to the messages of a global transaction.
 #[derive(Clone, Copy)]
-pub enum Fate {
+pub enum Settlement {
     Deliver,
     Discard,
     /// The coordinator no longer knows the outcome, so an operator must decide.
@@ -102,6 +142,18 @@ impl Backend {
         hex + after
     }
 
+    /// Like [`Self::text`], but shorter where it can be. Only for service connections, whose settings are known.
+    fn literal(&self, text: &str) -> String {
+        match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+            true => format!("'{text}'"),
+            false => self.text(text),
+        }
+    }
+
+    fn literals(&self, texts: &[&str]) -> String {
+        Vec::from_iter(texts.iter().map(|text| self.literal(text))).join(",")
+    }
+
     /// The rows of a query as text, and the primary that it ran on.
     async fn select<const N: usize>(&self, sql: &str) -> Result<(Vec<[String; N]>, Arc<str>), BackendError> {
         let (rows, primary) = match &self.side {
@@ -119,12 +171,26 @@ impl Backend {
         }
     }
 
-    /// Runs a statement that ends with `id =` for each id. For a list, MySQL may choose a scan, which would wait.
-    async fn change_each(&self, sql: &str, ids: impl Iterator<Item = &String>) -> Result<(), BackendError> {
-        for id in ids {
-            self.change(&format!("{sql} {}", self.text(id))).await?;
+    /// Updates the messages with these ids that meet a condition, and returns their number.
+    async fn update_messages(&self, set: &str, condition: &str, ids: &[&str]) -> Result<u64, BackendError> {
+        let table = (self.syntax().outbox_by)("PRIMARY");
+        // `IS TRUE` keeps the planner off the condition's index.
+        self.change_by_id(&format!("UPDATE {table} SET {set} WHERE ({condition}) IS TRUE AND"), ids).await
+    }
+
+    pub async fn delete_messages(&self, ids: &[&str]) -> Result<u64, BackendError> {
+        let Syntax { delete_from, outbox_by, .. } = self.syntax();
+        self.change_by_id(&format!("{delete_from} {} WHERE", outbox_by("PRIMARY")), ids).await
+    }
+
+    async fn change_by_id(&self, start: &str, ids: &[&str]) -> Result<u64, BackendError> {
+        let mut changed = 0;
+        for ids in ids.chunks(CHUNK) {
+            changed += self
+                .change(&format!("{}{start} id IN ({})", self.syntax().by_index, self.literals(ids)))
+                .await?;
         }
-        Ok(())
+        Ok(changed)
     }
 
     /// Creates the enabled tables that are missing.
@@ -142,7 +208,7 @@ impl Backend {
             let created = match &self.side {
                 Side::MySql(mysql) => mysql.change(create).await.map(drop),
                 Side::Postgres(postgres) => {
-                    postgres.create_table(create, self.account.allow_publication).await
+                    postgres.change_schema(create, self.account.allow_publication).await
                 }
             };
             // Another proxy may have created it meanwhile.
@@ -150,6 +216,27 @@ impl Backend {
                 return created;
             }
         }
+        // A prepared branch may lock the table until this proxy finishes it. The outbox task tries again, and logs why.
+        let _ = self.migrate_outbox().await;
+        Ok(())
+    }
+
+    /// Brings the outbox to version 2. Proxies of 0.2.0 can still use it.
+    pub async fn migrate_outbox(&self) -> Result<(), BackendError> {
+        if !self.messaging.outbox || self.messaging.is_migrated() {
+            return Ok(());
+        }
+        let probe = || self.select::<1>("SELECT traceparent FROM atone.outbox LIMIT 0");
+        if probe().await.is_err() {
+            let migrated = match &self.side {
+                Side::MySql(mysql) => mysql.migrate_outbox().await,
+                Side::Postgres(postgres) => postgres.migrate_outbox(self.account.allow_publication).await,
+            };
+            if migrated.is_err() && probe().await.is_err() {
+                return migrated;
+            }
+        }
+        self.messaging.migrated.store(true, Relaxed);
         Ok(())
     }
 
@@ -159,115 +246,79 @@ impl Backend {
         format!("{before} atone.barrier (token, created_at) VALUES ({}, {now}){after}", self.text(token))
     }
 
-    /// The statement with which a session publishes a message.
-    pub fn outbox_insert(&self, Message { id, target, key, payload }: &Message, xid: Option<Xid>) -> String {
+    /// The statement with which a session publishes a message. A delayed one counts as created when it is due, so it holds up
+    /// no other until then.
+    pub fn outbox_insert(&self, message: &Message, xid: Option<Xid>, delay: Duration) -> String {
+        let Message { id, target, key, payload, traceparent, .. } = message;
         let Syntax { now, insert: (before, after), .. } = self.syntax();
         let (xid, state) = xid.map_or((String::new(), "ready"), |xid| (xid.to_string(), "waiting"));
         let texts = [id, &xid, target, key, payload].map(|text| self.text(text)).join(", ");
+        let (mut columns, mut values) = match delay.as_micros() {
+            0 => ("created_at".to_owned(), (*now).to_owned()),
+            delay => ("created_at, next_at".to_owned(), format!("{now} + {delay}, {now} + {delay}")),
+        };
+        if !traceparent.is_empty() && self.messaging.is_migrated() {
+            columns += ", traceparent";
+            values += &format!(", {}", self.text(traceparent));
+        }
         format!(
-            "{before} atone.outbox (id, xid, target, message_key, payload, state, created_at) \
-             VALUES ({texts}, '{state}', {now}){after}"
+            "{before} atone.outbox (id, xid, target, message_key, payload, state, {columns}) \
+             VALUES ({texts}, '{state}', {values}){after}"
         )
     }
 
-    /// The targets that have messages to deliver now.
-    pub async fn due_targets(&self) -> Result<Vec<String>, BackendError> {
-        let now = self.syntax().now;
-        let sql =
-            format!("SELECT DISTINCT target FROM atone.outbox WHERE state = 'ready' AND next_at <= {now}");
-        Ok(self.select(&sql).await?.0.into_iter().map(|[target]| target).collect())
-    }
-
-    /// The oldest due messages of a target that are not behind another one with their key.
-    pub async fn due_messages(&self, target: &str, limit: usize) -> Result<Vec<Due>, BackendError> {
-        let (now, name) = (self.syntax().now, self.text(target));
-        let sql = format!(
-            "SELECT id, message_key, payload, attempts FROM atone.outbox m \
-             WHERE state = 'ready' AND target = {name} AND next_at <= {now} AND (message_key = '' OR id = ( \
-             SELECT id FROM atone.outbox h WHERE h.target = m.target AND h.message_key = m.message_key \
-             AND h.state <> 'gave_up' ORDER BY h.created_at, h.id LIMIT 1)) ORDER BY created_at LIMIT {limit}"
-        );
-        let due = |[id, key, payload, attempts]: [String; 4]| Due {
-            message: Message { id, target: target.to_owned(), key, payload },
-            attempts: attempts.parse().unwrap_or_default(),
-        };
-        Ok(self.select(&sql).await?.0.into_iter().map(due).collect())
-    }
-
-    /// Counts an attempt, and keeps other proxies off the message for `lease`. False if one of them was first.
-    pub async fn claim_message(&self, due: &Due, lease: Duration) -> Result<bool, BackendError> {
-        let (now, id, attempts) = (self.syntax().now, self.text(&due.message.id), due.attempts);
-        let sql = format!(
-            "UPDATE atone.outbox SET attempts = attempts + 1, next_at = {now} + {} \
-             WHERE id = {id} AND attempts = {attempts} AND state = 'ready' AND next_at <= {now}",
-            lease.as_micros()
-        );
-        Ok(self.change(&sql).await? == 1)
-    }
-
-    pub async fn delete_message(&self, id: &str) -> Result<(), BackendError> {
-        self.change(&format!("DELETE FROM atone.outbox WHERE id = {}", self.text(id))).await.map(drop)
-    }
-
-    /// Records that an attempt failed. Without a `pause`, the message is given up.
-    pub async fn fail_message(
-        &self,
-        (id, attempt): (&str, u32),
-        why: &str,
-        pause: Option<Duration>,
-    ) -> Result<(), BackendError> {
-        let next = match pause {
-            Some(pause) => format!("next_at = {} + {}", self.syntax().now, pause.as_micros()),
-            None => "state = 'gave_up'".to_owned(),
-        };
-        // Any database encoding can store ASCII.
-        let why: String = why.chars().map(|c| if c.is_ascii_graphic() { c } else { ' ' }).take(255).collect();
-        let (id, why) = (self.text(id), self.text(&why));
-        let sql = format!(
-            "UPDATE atone.outbox SET {next}, last_error = {why} WHERE id = {id} AND attempts = {attempt}"
-        );
-        self.change(&sql).await.map(drop)
-    }
-
     /// Applies the outcome of a global transaction to its messages. Returns the primary that it ran on.
-    pub async fn settle_messages(&self, xid: &str, fate: Fate) -> Result<Arc<str>, BackendError> {
-        let sql = format!("SELECT id FROM atone.outbox WHERE xid = {} AND state = 'waiting'", self.text(xid));
-        let (ids, primary) = self.select::<1>(&sql).await?;
-        let change = match fate {
-            Fate::Deliver => "UPDATE atone.outbox SET state = 'ready' WHERE state = 'waiting' AND id =",
-            Fate::Discard => "DELETE FROM atone.outbox WHERE id =",
-            Fate::Unknown => {
-                "UPDATE atone.outbox SET state = 'gave_up', last_error = 'the outcome of its transaction is unknown' \
-                 WHERE state = 'waiting' AND id ="
-            }
+    pub async fn settle_messages(&self, xid: &str, settlement: Settlement) -> Result<Arc<str>, BackendError> {
+        const WAITING: &str = "state = 'waiting'";
+        const UNKNOWN: &str = "state = 'gave_up', last_error = 'the outcome of its transaction is unknown'";
+        let (Syntax { by_index, outbox_by, .. }, xid) = (self.syntax(), self.literal(xid));
+        let sql = format!(
+            "{by_index}SELECT id, target, message_key FROM {} WHERE xid = {xid} AND {WAITING}",
+            outbox_by("of_xid")
+        );
+        let (rows, primary) = self.select::<3>(&sql).await?;
+        let ids = Vec::from_iter(rows.iter().map(|[id, ..]| id.as_str()));
+        match settlement {
+            Settlement::Deliver => self.update_messages("state = 'ready'", WAITING, &ids).await?,
+            Settlement::Discard => self.delete_messages(&ids).await?,
+            Settlement::Unknown => self.update_messages(UNKNOWN, WAITING, &ids).await?,
         };
-        self.change_each(change, ids.iter().flatten()).await?;
-        self.messaging.changed.notify_one();
+        self.messaging.signal(rows.into_iter().map(|[id, target, key]| (target, Lane::of(&id, &key))));
         Ok(primary)
     }
 
-    /// Some of the transactions that messages wait for, oldest first.
-    pub async fn awaited_xids(&self) -> Result<Vec<String>, BackendError> {
+    /// Some of the transactions that messages wait for.
+    pub async fn awaited_xids(&self) -> Result<BTreeSet<String>, BackendError> {
+        let (by_index, table) = (self.syntax().by_index, (self.syntax().outbox_by)("due"));
         let sql = format!(
-            "SELECT DISTINCT xid FROM atone.outbox WHERE state = 'waiting' ORDER BY xid LIMIT {CHUNK}"
+            "{by_index}SELECT xid FROM {table} WHERE state = 'waiting' ORDER BY target, created_at LIMIT {CHUNK}"
         );
         Ok(self.select(&sql).await?.0.into_iter().map(|[xid]| xid).collect())
     }
 
-    /// Updates the metrics of the outbox.
-    pub async fn measure_outbox(&self) -> Result<(), BackendError> {
-        let now = self.syntax().now;
+    /// The SQL for a message's state, as operators see it.
+    fn shown_state(&self) -> String {
+        format!(
+            "CASE WHEN state = 'ready' AND created_at > (SELECT {}) THEN 'delayed' ELSE state END",
+            self.syntax().now
+        )
+    }
+
+    /// Counts the messages, and updates the metrics. It reads every row.
+    pub async fn measure_outbox(&self) -> Result<Vec<Backlog>, BackendError> {
+        let (now, state) = (self.syntax().now, self.shown_state());
         let sql = format!(
-            "SELECT target, state, count(*), {now} - min(created_at) FROM atone.outbox GROUP BY target, state LIMIT 300"
+            "SELECT target, {state}, count(*), {now} - min(created_at) FROM atone.outbox GROUP BY 1, 2 LIMIT {CHUNK}"
         );
-        let backlog = |[target, state, count, age]: [String; 4]| crate::metrics::database::Backlog {
+        let backlog = |[target, state, count, age]: [String; 4]| Backlog {
             target,
             state,
             messages: count.parse().unwrap_or_default(),
-            age: Duration::from_micros(age.parse().unwrap_or_default()),
+            age_ms: age.parse().unwrap_or(0) / 1000,
         };
-        self.metrics.set_backlog(self.select(&sql).await?.0.into_iter().map(backlog).collect());
-        Ok(())
+        let backlogs: Vec<_> = self.select(&sql).await?.0.into_iter().map(backlog).collect();
+        self.metrics.set_backlog(backlogs.clone());
+        Ok(backlogs)
     }
 
     /// The oldest undelivered messages that an operator asks for. If they are retried, their attempts start again.
@@ -276,9 +327,10 @@ impl Backend {
         let filters = filters.iter().filter(|(_, value)| !value.is_empty());
         let filter: String =
             filters.map(|(column, value)| format!(" AND {column} = {}", self.text(value))).collect();
+        let state = self.shown_state();
         let (now, states) = (self.syntax().now, if request.retry { "= 'gave_up'" } else { "<> ''" });
         let sql = format!(
-            "SELECT id, xid, target, message_key, state, attempts, {now} - created_at, last_error FROM atone.outbox \
+            "SELECT id, xid, target, message_key, {state}, attempts, {now} - created_at, last_error FROM atone.outbox \
              WHERE state {states}{filter} ORDER BY created_at LIMIT {MAX_LISTED}"
         );
         let entry = |[id, xid, target, key, state, attempts, age, error]: [String; 8]| {
@@ -287,9 +339,11 @@ impl Backend {
         };
         let entries: Vec<_> = self.select(&sql).await?.0.into_iter().map(entry).collect();
         if request.retry {
-            let again = "UPDATE atone.outbox SET state = 'ready', attempts = 0, next_at = 0 WHERE state = 'gave_up' AND id =";
-            self.change_each(again, entries.iter().map(|entry| &entry.id)).await?;
-            self.messaging.changed.notify_one();
+            let ids = Vec::from_iter(entries.iter().map(|entry| entry.id.as_str()));
+            self.update_messages("state = 'ready', attempts = 0, next_at = 0", "state = 'gave_up'", &ids)
+                .await?;
+            self.messaging
+                .signal(entries.iter().map(|entry| (entry.target.clone(), Lane::of(&entry.id, &entry.key))));
         }
         Ok(entries)
     }

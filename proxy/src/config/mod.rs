@@ -184,8 +184,7 @@ impl Config {
             ("[tls]", &self.tls, &new.tls),
             ("[[gateway]]", &self.gateways, &new.gateways),
         ];
-        let changed = keys.into_iter().filter(|(_, old, new)| differ(old, new)).map(|(key, ..)| key);
-        changed.chain((self.targets != new.targets).then_some("[[target]]")).collect()
+        keys.into_iter().filter(|(_, old, new)| differ(old, new)).map(|(key, ..)| key).collect()
     }
 
     fn check(&self) -> Result<(), String> {

@@ -1,5 +1,6 @@
 //! Metrics of one database. Every label value is listed here, so cardinality is bounded.
 
+use atone_protocol::targets::Backlog;
 use atone_protocol::{
     TaskKind,
     metrics::{Counter, Latency, Scrape, labels},
@@ -95,16 +96,6 @@ pub struct UndoTableStats {
 impl UndoTableStats {
     /// Counting stops here, so that it stays cheap when the table grows.
     pub const MAX_COUNTED: u64 = 10_000;
-}
-
-/// The messages of one target that are in one state.
-#[derive(Debug, Clone)]
-pub struct Backlog {
-    pub target: String,
-    pub state: String,
-    pub messages: u64,
-    /// The age of the oldest.
-    pub age: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -240,7 +231,7 @@ fn render_backlog(scrape: &mut Scrape, all: &[(&str, &DatabaseMetrics)]) {
     scrape.gauges(
         "atone_proxy_outbox_age_seconds",
         "Age of the oldest undelivered message",
-        series(|one| one.age.as_secs()),
+        series(|one| one.age_ms / 1000),
     );
 }
 

@@ -100,6 +100,7 @@ fn acceptors(
     let certificate = chain.first().ok_or("contains no certificate")?.clone();
     let both =
         CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider()).map_err(|e| e.to_string())?;
+    atone_protocol::tls::install_provider();
     let mysql = ServerConfig::builder()
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(both)));

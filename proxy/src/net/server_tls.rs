@@ -28,6 +28,7 @@ pub fn connector(settings: &ServerTls) -> TlsConnector {
     roots.add_parsable_certificates(settings.roots.iter().cloned());
     let algorithms = crypto::aws_lc_rs::default_provider().signature_verification_algorithms;
     let verifier = Verifier { mode: settings.mode, roots, trusted: settings.roots.clone(), algorithms };
+    atone_protocol::tls::install_provider();
     let config = ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     TlsConnector::from(Arc::new(match &settings.identity {
         Some(identity) => {

@@ -169,12 +169,15 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
             .await
             .map(|(inspection, primary)| (TaskOutcome::Inspection(Box::new(inspection)), primary)),
         TaskKind::Release | TaskKind::Discard => {
-            let fate = if task.kind == TaskKind::Release {
-                crate::backend::Fate::Deliver
+            let settlement = if task.kind == TaskKind::Release {
+                crate::backend::Settlement::Deliver
             } else {
-                crate::backend::Fate::Discard
+                crate::backend::Settlement::Discard
             };
-            backend.settle_messages(&xid.to_string(), fate).await.map(|primary| (TaskOutcome::Done, primary))
+            backend
+                .settle_messages(&xid.to_string(), settlement)
+                .await
+                .map(|primary| (TaskOutcome::Done, primary))
         }
         TaskKind::Forget => {
             forget::forget(backend, &[(xid, branch)]).await.map(|primary| (TaskOutcome::Done, primary))

@@ -19,6 +19,7 @@ use crate::{
     },
 };
 use atone_undo_log::{
+    carrier,
     control::{Argument, Control, Function},
     postgres::{Class, quote},
 };
@@ -27,23 +28,21 @@ use std::sync::Arc;
 /// The OID of `text`.
 const TEXT: u32 = 25;
 
-/// The OIDs of `bigint`, `smallint` and `integer`. Drivers may declare a timeout as one of these and send it
-/// in binary.
-const INTEGERS: [u32; 3] = [20, 21, 23];
+/// The OIDs with which a client leaves a parameter's type open.
+const UNDECLARED: [u32; 2] = [0, 705];
 
 /// Execute of all rows of the unnamed portal, and Sync.
 const EXECUTE_AND_SYNC: &[u8] = b"E\0\0\0\x09\0\0\0\0\0S\0\0\0\x04";
 const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
 
 /// The placeholder that is prepared on the server instead: the same parameters and one `text` column.
-/// Parameters are `text` unless the client declared an integer type.
+/// Parameters are `text` unless the client declared a type.
 pub fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
     let count = parameter_count(control);
     let list: String = (1..=count).map(|n| format!(", ${n}::pg_catalog.text")).collect();
     let text =
         format!("SELECT pg_catalog.concat(''::pg_catalog.text{list}) AS {}", quote(control.column_name()));
-    let kind = |at| if is_integer(types, at) { types[at] } else { TEXT };
-    (text, (0..count).map(kind).collect())
+    (text, (0..count).map(|at| parameter_type(types, at)).collect())
 }
 
 fn parameter_count(control: &Control) -> usize {
@@ -54,8 +53,27 @@ fn parameter_count(control: &Control) -> usize {
     params.max().unwrap_or(0)
 }
 
-fn is_integer(types: &[u32], at: usize) -> bool {
-    types.get(at).is_some_and(|kind| INTEGERS.contains(kind))
+fn parameter_type(types: &[u32], at: usize) -> u32 {
+    types.get(at).copied().filter(|oid| !UNDECLARED.contains(oid)).unwrap_or(TEXT)
+}
+
+/// The arguments as text.
+fn read_arguments(control: &Control, types: &[u32], bind: &Bind) -> Result<Vec<Option<String>>, ClientError> {
+    let read = |argument: &Argument| match argument {
+        Argument::Text(text) => Ok(Some(text.clone())),
+        Argument::Null => Ok(None),
+        Argument::Param(at) => match bind.text(*at, parameter_type(types, *at)) {
+            Ok(Some(bytes)) if control.function.carries_data() => {
+                String::from_utf8(bytes).map(Some).map_err(|_| ClientError::misuse(NOT_UTF8))
+            }
+            Ok(bytes) => Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())),
+            Err(_) => Err(ClientError::misuse(format!(
+                "cannot read the binary parameter ${}; pass it as text",
+                at + 1
+            ))),
+        },
+    };
+    control.arguments.iter().map(read).collect()
 }
 
 /// Whether this is a control statement that the server need not hear of, because no transaction is open there.
@@ -93,16 +111,7 @@ pub async fn execute_control(
 ) -> Result<(), End> {
     let Class::Control(control) = prepared.class() else { return Ok(()) };
     let local = std::mem::take(&mut conn.state.local);
-    let arguments: Vec<Option<String>> = control
-        .arguments
-        .iter()
-        .map(|argument| match argument {
-            Argument::Text(text) => Some(text.clone()),
-            Argument::Null => None,
-            Argument::Param(at) if is_integer(&prepared.types, *at) => bind.integer(*at),
-            Argument::Param(at) => bind.text(*at),
-        })
-        .collect();
+
     if control.function == Function::Xid {
         txn.send(conn).await?;
     } else {
@@ -116,11 +125,13 @@ pub async fn execute_control(
         // The SET runs on the server with its own Sync, which would commit the writes.
         return txn.refuse(conn, &ClientError::misuse(WRITTEN)).await;
     }
-    if control.function.carries_data()
-        && bind.values.iter().flatten().any(|value| str::from_utf8(value).is_err())
-    {
-        return txn.refuse(conn, &ClientError::misuse(NOT_UTF8)).await;
-    }
+    let arguments = match read_arguments(control, &prepared.types, bind) {
+        Ok(arguments) => arguments,
+        Err(error) => return txn.refuse(conn, &error).await,
+    };
+    carrier::traceparent(prepared.text.as_bytes())
+        .into_iter()
+        .for_each(|value| txn.binding.activity().note_trace(value));
     match control::execute(&mut ControlCall { conn, txn, joining }, control.function, &arguments).await {
         Err(ControlError::End(end)) => Err(end),
         Err(ControlError::Refused(failure)) => txn.refuse(conn, &failure).await,

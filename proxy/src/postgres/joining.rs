@@ -289,7 +289,9 @@ async fn join_bind(
         return Ok(());
     }
     let bind = (!carried.settings.is_empty()).then(|| Bind::read(body)).flatten();
-    let assigned = assigned(carried, |at| bind.as_ref()?.text(at))?;
+    let assigned = assigned(carried, |at| {
+        Some(String::from_utf8_lossy(bind.as_ref()?.values.get(at)?.as_deref()?).into_owned())
+    })?;
     if !assigned.is_empty() && !conn.state.block {
         return Err(ClientError::misuse(NOT_OPEN).into());
     }

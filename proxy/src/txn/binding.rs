@@ -3,16 +3,14 @@
 use super::{ClientError, Retry, open_branch::OpenBranch, tag::Tag};
 use crate::{
     activity::{Activity, Phase},
+    backend::{Lane, MAX_SIGNALLED},
     isolation::deadlock,
     phase_two::Subscription,
     resource::Resource,
 };
 use atone_protocol::{TxStatus, Xid, open_branches::BranchEnd};
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -32,8 +30,8 @@ pub struct Binding {
     pub inherited: bool,
     /// The last inherited xid that was found committed.
     committed: Option<Xid>,
-    /// The open local transaction has published a message.
-    published: AtomicBool,
+    /// The targets and lanes of the messages that the open local transaction has published.
+    published: Mutex<Vec<(String, Lane)>>,
     /// Of the running write.
     pub retry: Retry,
     pub open_branch: OpenBranch,
@@ -68,7 +66,7 @@ impl Binding {
             tag: None,
             inherited: false,
             committed: None,
-            published: AtomicBool::new(false),
+            published: Mutex::default(),
             retry: Retry::default(),
         }
     }
@@ -79,15 +77,18 @@ impl Binding {
     }
 
     /// Has the outbox task woken when the local transaction ends.
-    pub(super) fn note_published(&mut self) {
-        *self.published.get_mut() = true;
+    pub(super) fn note_published(&mut self, target: String, lane: Lane) {
+        let published = self.published.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if published.len() < MAX_SIGNALLED {
+            published.push((target, lane));
+        }
     }
 
     /// Shows operators, and the outbox task, what the session does next.
     pub fn show(&self, phase: Phase) {
-        if self.published.load(Relaxed) && phase == Phase::idle(false) {
-            self.published.store(false, Relaxed);
-            self.resource.backend.messaging().changed.notify_one();
+        let mut published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
+        if !published.is_empty() && phase == Phase::idle(false) {
+            self.resource.backend.messaging().signal(std::mem::take(&mut *published));
         }
         self.activity.set_phase(phase, self.joined());
     }

@@ -4,15 +4,21 @@ use super::{
     ClientError, ErrorKind,
     control::{ControlError, ControlSession},
 };
-use crate::ids;
+use crate::{backend::Lane, ids};
 use atone_protocol::{
     CallError, Refusal, Xid,
     planted::{Bug, planted},
-    targets::{MAX_KEY, MAX_TOKEN, Message, Operation, TargetRequest, Tcc, check_payload, reversed_token},
+    targets::{
+        Headers, MAX_KEY, MAX_TOKEN, Message, Operation, TargetRequest, Tcc, check_payload, reversed_token,
+    },
 };
+use std::time::Duration;
 
 /// Why an argument that is not UTF-8 is refused.
 pub const NOT_UTF8: &str = "the arguments of this function must be UTF-8 text";
+
+/// The longest delay of a message: 365 days.
+const MAX_DELAY_MS: u64 = 365 * 86_400_000;
 
 fn invalid(why: impl Into<String>) -> ClientError {
     ClientError::new(ErrorKind::InvalidValue, why)
@@ -33,7 +39,7 @@ fn failed(xid: Option<Xid>, error: &CallError) -> ClientError {
 /// Registers a TCC branch, and returns the barrier token for its try.
 pub(super) async fn tcc(
     session: &mut impl ControlSession,
-    [target, confirm, cancel, payload]: [Option<&str>; 4],
+    [target, confirm, cancel, payload, headers]: [Option<&str>; 5],
 ) -> Result<String, ClientError> {
     let binding = session.binding();
     let xid = binding.joined().ok_or_else(|| {
@@ -41,6 +47,9 @@ pub(super) async fn tcc(
     })?;
     let (branch, payload) = (ids::branch(), payload.unwrap_or_default().to_owned());
     check_payload(payload.len()).map_err(invalid)?;
+    let mut headers: Headers = serde_json::from_str(headers.unwrap_or("{}"))
+        .map_err(|_| invalid("the headers must be a JSON object of strings"))?;
+    headers.add_trace(&binding.activity().traceparent());
     let tcc = Tcc {
         xid,
         branch,
@@ -48,6 +57,7 @@ pub(super) async fn tcc(
         confirm: required(confirm, "confirm path")?.to_owned(),
         cancel: required(cancel, "cancel path")?.to_owned(),
         payload,
+        headers,
     };
     let added = binding.resource().coordinator.add_branch(TargetRequest::Tcc(tcc)).await;
     added.map_err(|error| failed(Some(xid), &error))?;
@@ -85,7 +95,7 @@ pub(super) async fn barrier<S: ControlSession>(
 /// Inserts a message into the outbox, and returns its id.
 pub(super) async fn publish<S: ControlSession>(
     session: &mut S,
-    [target, key, payload]: [Option<&str>; 3],
+    [target, key, payload, delay]: [Option<&str>; 4],
 ) -> Result<String, ControlError<S::End>> {
     let (resource, xid) = (session.binding().resource().clone(), session.binding().joined());
     let (backend, coordinator) = (&resource.backend, &resource.coordinator);
@@ -100,6 +110,13 @@ pub(super) async fn publish<S: ControlSession>(
     check_payload(payload.len()).map_err(invalid)?;
     if key.len() > MAX_KEY {
         return Err(invalid(format!("the key of a message has at most {MAX_KEY} bytes")).into());
+    }
+    let delay = delay.unwrap_or("0").parse().ok().filter(|ms| *ms <= MAX_DELAY_MS).map(Duration::from_millis);
+    let delay =
+        delay.ok_or_else(|| invalid(format!("the delay must be 0 to {MAX_DELAY_MS} milliseconds")))?;
+    if !delay.is_zero() && !backend.messaging().is_migrated() {
+        let why = "cannot delay a message until atone.outbox is migrated; see the proxy's log";
+        return Err(ClientError::new(ErrorKind::Unavailable, why).into());
     }
     backend.messaging().policy(coordinator, target).await.map_err(|error| failed(xid, &error))?;
     let xid = super::tag::unless_late(session.binding()).await;
@@ -117,13 +134,20 @@ pub(super) async fn publish<S: ControlSession>(
         coordinator.add_branch(branch).await.map_err(|error| failed(Some(xid), &error))?;
     }
     let id = ids::xid().to_string();
-    let message = Message { id, target: target.to_owned(), key: key.to_owned(), payload: payload.to_owned() };
+    let message = Message {
+        id,
+        target: target.to_owned(),
+        key: key.to_owned(),
+        payload: payload.to_owned(),
+        traceparent: session.binding().activity().traceparent(),
+        is_retry: None,
+    };
     let awaited = xid.filter(|_| !planted(Bug::DeliverBeforeDecision));
-    session.insert("atone.outbox", &backend.outbox_insert(&message, awaited)).await?;
-    if xid.is_none() {
-        session.binding().note_published();
-    } else {
+    session.insert("atone.outbox", &backend.outbox_insert(&message, awaited, delay)).await?;
+    if xid.is_some() {
         session.binding().open_branch.has_published = session.in_local_transaction();
+    } else if delay.is_zero() {
+        session.binding().note_published(message.target, Lane::of(&message.id, key));
     }
     Ok(message.id)
 }

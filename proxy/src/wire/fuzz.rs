@@ -86,7 +86,7 @@ pub fn postgres_wire(body: &[u8]) {
     let _ = (message::parameter(body), message::rows_of(message::command_tag(body)));
     let _ = (startup::read(body), startup::without_channel_binding(body));
     if let Some(bind) = Bind::read(body) {
-        let _ = (bind.text(0), bind.integer(1));
+        let _ = [20, 25, 2950, 3802].map(|oid| bind.text(1, oid));
         let mut built = Vec::new();
         build::bind(&mut built, &bind);
         assert_eq!(Bind::read(&built[5..]), Some(bind));

@@ -1,4 +1,4 @@
-// Rates, blocked rollbacks, the oldest transactions and the hottest rows.
+// Rates, blocked rollbacks, delivery problems, the oldest transactions and the hottest rows.
 import { get } from "../api.js";
 import { series } from "../charts.js";
 import { duration, el, section, table, xidLink } from "../dom.js";
@@ -30,10 +30,22 @@ const HOT_ROW = [
   ["Time waited", (row) => duration(row.waited_ms), "number"],
 ];
 
+/** @type {Record<string, string>} */
+const PROBLEM_NAMES = { failing_calls: "Calls keep failing", backlog: "Backlog", gave_up: "Messages given up" };
+/** @type {import("../dom.js").Column[]} */
+const PROBLEM = [
+  ["Problem", (problem) => PROBLEM_NAMES[problem.kind] ?? problem.kind],
+  ["Target", (problem) => problem.target],
+  ["Where", (problem) => (problem.xid ? xidLink(problem.xid) : el("a", { href: "#/messages" }, problem.resource))],
+  ["Count", (problem) => problem.count, "number"],
+  ["Oldest", (problem) => duration(problem.age_ms), "number"],
+  ["Last error", (problem) => problem.error ?? "", "text"],
+];
+
 /** @returns {import("../dom.js").Page} */
 export default function overview() {
   async function load() {
-    const { now, history, blocked, oldest, hot_rows } = await get("overview");
+    const { now, history, blocked, oldest, hot_rows, delivery_problems = [] } = await get("overview");
     const charts = CHARTS.map(([title, field]) =>
       series(
         title,
@@ -45,6 +57,8 @@ export default function overview() {
     return [
       el("div", { class: "charts" }, charts),
       now.blocked > 0 && el("section", { class: "alarm" }, el("h2", {}, `Blocked rollbacks: ${now.blocked}`), stuck),
+      delivery_problems.length > 0 &&
+        el("section", { class: "alarm" }, el("h2", {}, "Delivery problems"), table(delivery_problems, PROBLEM, "")),
       section("Oldest active transactions", table(oldest, TRANSACTION, "No transaction is active.")),
       section("Hottest rows", table(hot_rows, HOT_ROW, "No session has recently waited for a global lock.")),
     ];

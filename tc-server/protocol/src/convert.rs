@@ -6,7 +6,7 @@ use crate::messages::{
     Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
 };
 use crate::reservations::Ticket;
-use crate::targets::Policy;
+
 use crate::wire::{self, answer, coordinator_message, proxy_message, refusal, task_report};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, VERSION, Xid};
 use std::time::Duration;
@@ -332,9 +332,8 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::ReadChecked { mark, again } => {
             answer::Body::ReadChecked(wire::ReadChecked { mark: Some(mark.into()), again })
         }
-        Answer::Policy(Policy { max_attempts, timeout }) => {
-            answer::Body::Policy(wire::Policy { max_attempts, timeout_ms: ms(timeout) })
-        }
+        Answer::Policy(policy) => answer::Body::Policy(policy.into()),
+        Answer::Undelivered(failure) => answer::Body::Undelivered(failure.into()),
         Answer::Unavailable(why) => refused(refusal::Body::Unavailable(why)),
         Answer::NotLeader(leader) => refused(refusal::Body::NotLeader(wire::NotLeader { leader })),
     };
@@ -379,10 +378,8 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
             let mark = r.mark.ok_or_else(|| missing("a mark"))?.into();
             Answer::ReadChecked { mark, again: r.again }
         }
-        answer::Body::Policy(p) => Answer::Policy(Policy {
-            max_attempts: p.max_attempts,
-            timeout: Duration::from_millis(p.timeout_ms),
-        }),
+        answer::Body::Policy(policy) => Answer::Policy(policy.into()),
+        answer::Body::Undelivered(failure) => Answer::Undelivered(failure.into()),
         answer::Body::Refusal(r) => refusal_from_wire(r)?,
     })
 }

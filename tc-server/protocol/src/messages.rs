@@ -5,7 +5,7 @@ use crate::enlistment::{EnlistmentRequest, Lease};
 use crate::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use crate::primaries::{Evidence, Verdict};
 use crate::reservations::{Reserve, Ticket};
-use crate::targets::{OutboxList, OutboxRequest, Policy, TargetRequest};
+use crate::targets::{Failure, OutboxList, OutboxRequest, Policy, TargetRequest};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::time::Duration;
 
@@ -338,6 +338,8 @@ pub enum Answer {
     Lease(Lease),
     /// How a target is called.
     Policy(Policy),
+    /// Why a message was not delivered.
+    Undelivered(Failure),
     /// The outcome is unknown. Send the request again with the same ids.
     Unavailable(String),
     /// The leader's address; empty if there is no leader.

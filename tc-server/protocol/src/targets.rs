@@ -1,6 +1,12 @@
 //! Requests that concern targets, the services and brokers named in the coordinator's configuration, and barrier
 //! tokens.
 
+mod headers;
+mod retries;
+
+pub use headers::Headers;
+pub use retries::{Failure, FailureKind, Policy};
+
 use crate::{BranchId, Lineage, Xid};
 use std::time::Duration;
 
@@ -12,6 +18,9 @@ pub const MAX_KEY: usize = 255;
 pub const MAX_TOKEN: usize = 128;
 /// The most messages that a proxy lists for one database.
 pub const MAX_LISTED: usize = 1_000;
+
+/// How long a message waits in the coordinator for its target's capacity before it is handed back.
+pub const MAX_QUEUE_WAIT: Duration = Duration::from_secs(1);
 
 /// A proxy's request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +51,7 @@ pub enum TargetRequest {
     },
     /// Asks for the [`Policy`] of the target with this name.
     Policy(String),
-    /// Makes one attempt to deliver a message. A failure is answered as `Invalid`.
+    /// Makes one attempt to deliver a message.
     Deliver(Message),
 }
 
@@ -71,10 +80,12 @@ pub struct Tcc {
     pub cancel: String,
     /// The body of both calls.
     pub payload: String,
+    /// Further headers of both calls.
+    pub headers: Headers,
 }
 
 /// A message from an outbox.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Message {
     /// Its id, which is the same in every attempt.
     pub id: String,
@@ -84,21 +95,10 @@ pub struct Message {
     pub key: String,
     /// The body.
     pub payload: String,
-}
-
-/// How a target is called.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Policy {
-    /// `None`: no limit.
-    pub max_attempts: Option<u32>,
-    /// The limit for one attempt.
-    pub timeout: Duration,
-}
-
-/// The pause after this many failed attempts. `jitter` is a random number from 0 to 1.
-pub fn backoff(failures: u32, jitter: f64) -> Duration {
-    let full = Duration::from_millis(50 << failures.min(10)).min(Duration::from_secs(30));
-    full.mul_f64(0.5 + jitter / 2.0)
+    /// The trace in which it was published, or empty.
+    pub traceparent: String,
+    /// Whether an earlier attempt has failed. A proxy of 0.2.0 does not say, and cannot read a [`Failure`].
+    pub is_retry: Option<bool>,
 }
 
 /// An operator's request for the undelivered messages of a proxy's databases.
@@ -114,7 +114,7 @@ pub struct OutboxRequest {
     pub retry: bool,
 }
 
-pub use crate::wire::{OutboxEntry, OutboxList};
+pub use crate::wire::{Backlog, OutboxEntry, OutboxList, OutboxSize};
 
 /// What a service is asked to do for a branch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

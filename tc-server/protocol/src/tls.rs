@@ -110,3 +110,10 @@ impl Tls {
         Arc::clone(&now.1)
     }
 }
+
+/// Makes aws-lc-rs the default of rustls. Call it before using a library that takes the default: the Kafka client links
+/// a second provider, and rustls panics if it has to choose.
+pub fn install_provider() {
+    // This fails only if it was installed before.
+    let _ = tokio_rustls::rustls::crypto::aws_lc_rs::default_provider().install_default();
+}

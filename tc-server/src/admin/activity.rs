@@ -150,6 +150,7 @@ pub(super) async fn overview(
         blocked,
         oldest,
         hot_rows: hot.collect(),
+        delivery_problems: leader.delivery_problems(),
     }))
 }
 

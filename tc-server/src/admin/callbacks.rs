@@ -7,15 +7,15 @@ use super::{ApiError, SharedAdmin, api_error, limit, parameters};
 use crate::api::{self, BranchBody, RetryBody, SagaBody, StepBody};
 use crate::clock::wall_ms;
 use crate::leader::{LeaderRef, Saga};
-use crate::state::{Callback, DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS};
+use crate::state::{CALLBACK_FORMAT, Callback, DEFAULT_TIMEOUT_MS, MAX_SAGA_TIMEOUT_MS, State};
 use atone_protocol::messages::{Answer, Request};
-use atone_protocol::targets::{Operation, OutboxEntry, OutboxRequest, TargetRequest, Tcc};
+use atone_protocol::targets::{Headers, Operation, OutboxEntry, OutboxRequest, TargetRequest, Tcc};
 use atone_protocol::tls::Peer;
 use atone_protocol::{BranchId, TxStatus, Xid};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use serde_json::value::RawValue;
 use std::time::Duration;
 
@@ -29,16 +29,29 @@ fn payload(value: Option<Box<RawValue>>) -> String {
     })
 }
 
+/// Adds the request's `traceparent`. During a rolling upgrade the log has no place for it.
+fn traced(leader: &LeaderRef, request: &HeaderMap, mut headers: Headers) -> Headers {
+    if let Some(parent) =
+        request.get("traceparent").filter(|_| leader.node().read(State::format) >= CALLBACK_FORMAT)
+    {
+        headers.add_trace(parent.to_str().unwrap_or_default());
+    }
+    headers
+}
+
 pub(super) async fn tcc(
     Shared(admin): Shared<SharedAdmin>,
     Path(text): Path<String>,
+    request: HeaderMap,
     bytes: Bytes,
 ) -> Result<(StatusCode, Json<api::TccBranch>), ApiError> {
     let leader = admin.leader()?;
     let (xid, branch) = (xid(&admin, &text)?, BranchId::new(rand::random()));
-    let BranchBody { target, confirm, cancel, payload: value } = body(&bytes)?;
+    let BranchBody { target, confirm, cancel, headers, payload: value } = body(&bytes)?;
+    let headers = traced(&leader, &request, headers);
     let tenant = leader.node().read(|state| state.transaction(xid).map(|tx| tx.tenant.clone()));
-    let request = TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload: payload(value) });
+    let request =
+        TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload: payload(value), headers });
     match leader.answer_for(&tenant.unwrap_or_default(), Request::Target(request)).await {
         Answer::Registered(_) => {
             let token = Operation::Try.token(xid, branch);
@@ -52,13 +65,17 @@ pub(super) async fn tcc(
 pub(super) async fn saga(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
+    request: HeaderMap,
     bytes: Bytes,
 ) -> Result<(StatusCode, Json<api::Outcome>), ApiError> {
     let leader = admin.leader()?;
-    let SagaBody { steps, id, name, timeout_ms, wait, tenant } = body(&bytes)?;
+    let SagaBody { steps, id, name, timeout_ms, wait, headers, tenant } = body(&bytes)?;
+    let headers = traced(&leader, &request, headers);
     let timeout_ms = timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS);
-    if !(1..=MAX_TIMEOUT_MS).contains(&timeout_ms) {
-        return Err(ApiError::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
+    if !(1..=MAX_SAGA_TIMEOUT_MS).contains(&timeout_ms) {
+        return Err(ApiError::bad(format!(
+            "timeout_ms {timeout_ms} is not between 1 and {MAX_SAGA_TIMEOUT_MS}"
+        )));
     }
     let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
     let steps = steps.into_iter().map(|StepBody { target, action, compensate, payload: value }| Callback {
@@ -68,7 +85,15 @@ pub(super) async fn saga(
         payload: payload(value).into(),
     });
     let (new, name) = (Xid::new(wall_ms(), rand::random()), name.or_else(|| id.clone()).unwrap_or_default());
-    let saga = Saga { xid: new, name, timeout_ms, tenant, id, steps: steps.collect() };
+    let saga = Saga {
+        xid: new,
+        name,
+        timeout_ms,
+        tenant: tenant.clone(),
+        id: id.clone(),
+        steps: steps.collect(),
+        headers,
+    };
     let begin = async {
         let xid = leader.begin_saga(saga).await.map_err(|answer| api_error(new, answer, None))?;
         let xid =
@@ -80,8 +105,11 @@ pub(super) async fn saga(
     if wait {
         leader.settled(xid, Duration::from_millis(timeout_ms) + COMPENSATION_WAIT).await;
     }
-    let (status, reason) =
-        leader.node().read(|state| state.status(xid)).ok_or_else(|| ApiError::unknown(xid))?;
+    let by_id = |state: &State| Some((state.saga_outcome(&tenant, id.as_ref()?)?, String::new()));
+    let (status, reason) = leader
+        .node()
+        .read(|state| state.status(xid).or_else(|| by_id(state)))
+        .ok_or_else(|| ApiError::unknown(xid))?;
     let code = match status {
         TxStatus::Committed => StatusCode::OK,
         TxStatus::Active => StatusCode::ACCEPTED,

@@ -68,6 +68,7 @@ pub(super) async fn health(
         (Some(leader), _) => {
             body.proxies = Some(leader.proxies().into_iter().map(proxy).collect());
             body.refused_servers = Some(leader.refused_servers());
+            body.delivery_problems = Some(leader.delivery_problems());
         }
         (None, Some((id, address))) => {
             match Caller(&principal, &headers)
@@ -77,6 +78,7 @@ pub(super) async fn health(
                 Ok(page) if page.leader == Some(id) => {
                     body.proxies = page.proxies;
                     body.refused_servers = page.refused_servers;
+                    body.delivery_problems = page.delivery_problems;
                 }
                 Ok(_) => body.proxies_unknown = Some("the leader has just changed".to_owned()),
                 Err(why) => body.proxies_unknown = Some(format!("cannot ask the leader: {why}")),

@@ -75,11 +75,13 @@ fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
         (state.counts(), blocked, state.unfinished().count(), state.locks().len())
     });
     let counts = leader.counts();
+    let failing = leader.failing_targets().iter().map(|problem| problem.count as usize).sum();
     for (name, help, value) in [
         ("atone_transactions_active", "Undecided global transactions", active),
         ("atone_transactions_unfinished", "Decided global transactions still in phase two", unfinished),
         ("atone_transactions_blocked", "Blocked rollbacks that need an operator", blocked),
         ("atone_transactions_known", "Global transactions in memory", known),
+        ("atone_target_calls_failing", "Saga steps and TCC branches that keep failing", failing),
         ("atone_locks", "Global locks held", locks),
         ("atone_lock_waiters", "Requests waiting for a global lock", counts.waiters),
         ("atone_proxies", "Connected proxies", counts.proxies),

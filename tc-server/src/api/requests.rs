@@ -3,6 +3,7 @@
 //! The handlers check for required fields, so that an error can say what to send.
 
 use crate::state::Resolution;
+use atone_protocol::targets::Headers;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -37,13 +38,16 @@ pub struct ResolveBody {
     pub by: String,
 }
 
-/// Registers a TCC branch. Only `payload` is optional.
+/// Registers a TCC branch. Only `headers` and `payload` are optional.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct BranchBody {
     pub target: String,
     pub confirm: String,
     pub cancel: String,
+    /// Further headers of each call.
+    #[schemars(with = "std::collections::BTreeMap<String, String>")]
+    pub headers: Headers,
     /// The body of each call. A string is sent as its content.
     #[schemars(with = "Option<serde_json::Value>")]
     pub payload: Option<Box<RawValue>>,
@@ -60,6 +64,9 @@ pub struct SagaBody {
     pub timeout_ms: Option<u64>,
     /// Whether to wait for the outcome.
     pub wait: bool,
+    /// Further headers of each call.
+    #[schemars(with = "std::collections::BTreeMap<String, String>")]
+    pub headers: Headers,
     pub tenant: String,
 }
 

@@ -402,6 +402,25 @@ pub struct Overview {
     pub blocked: Vec<TransactionSummary>,
     pub oldest: Vec<TransactionSummary>,
     pub hot_rows: Vec<HotRow>,
+    pub delivery_problems: Vec<DeliveryProblem>,
+}
+
+/// Calls or messages that do not reach their target.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DeliveryProblem {
+    /// `failing_calls`, `backlog` or `gave_up`.
+    pub kind: String,
+    pub target: String,
+    /// For messages: their database.
+    pub resource: Option<String>,
+    pub count: u64,
+    /// The age of the oldest.
+    pub age_ms: u64,
+    /// For calls: the oldest transaction.
+    pub xid: Option<String>,
+    /// For calls: its last error.
+    pub error: Option<String>,
 }
 
 /// The rates in an interval, and the counts at its end.
@@ -555,6 +574,8 @@ pub struct Health {
     pub blocked_rollbacks: Option<Vec<BlockedRollback>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused_servers: Option<Vec<RefusedServer>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delivery_problems: Option<Vec<DeliveryProblem>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxies: Option<Vec<Proxy>>,
     /// Why the proxies cannot be listed.

@@ -1,10 +1,10 @@
 //! The coordinator's binary: arguments, signals and exit code. Everything else is in the library.
 
 use atone_protocol::{log, socket};
-use atone_tc_server::{Config, doctor, start};
+use atone_tc_server::{Config, Running, doctor, start};
 use clap::Parser;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -15,7 +15,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 ///
 /// Proxies connect over gRPC (`listen`), and operators and monitoring over HTTP (`http`). When both ports are
 /// open, it prints `atone-tc ready grpc=… http=…`. SIGTERM and SIGINT shut it down cleanly. RUST_LOG sets the
-/// log level (default: info).
+/// log level (default: info). SIGHUP reloads the targets.
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {
@@ -34,7 +34,7 @@ struct Arguments {
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     // openraft logs every failed message to a dead node. Atone logs the changes that matter itself.
-    log::init(arguments.log, "info,openraft=off");
+    log::init(arguments.log, "info,openraft=off,rskafka=off");
     socket::raise_open_file_limit();
     if let Some(file) = arguments.config.as_ref().filter(|_| arguments.check) {
         let found = doctor::check(file);
@@ -42,6 +42,12 @@ async fn main() -> ExitCode {
             match found {
                 Ok(text) => println!("ok    {text}"),
                 Err(text) => println!("FAIL  {text}"),
+            }
+        }
+        for probed in doctor::probe_targets(&Config::load(file).unwrap_or_default()).await {
+            match probed {
+                Ok(text) => println!("ok    {text}"),
+                Err(text) => println!("note  {text}"),
             }
         }
         return if found.iter().all(Result::is_ok) { ExitCode::SUCCESS } else { ExitCode::FAILURE };
@@ -60,7 +66,7 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
         Some(path) => Config::load(path)?,
         None => Config::default(),
     };
-    let of = arguments.config.map(|path| format!("{}: ", path.display())).unwrap_or_default();
+    let of = arguments.config.as_ref().map(|path| format!("{}: ", path.display())).unwrap_or_default();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut reload = signal(SignalKind::hangup())?;
@@ -77,12 +83,17 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
             _ = terminate.recv() => break None,
             _ = interrupt.recv() => break None,
             why = running.failed() => break Some(why),
-            _ = reload.recv() => tracing::warn!(
-                "SIGHUP ignored: certificates and tokens reload automatically, and other settings need a \
-                 restart"
-            ),
+            _ = reload.recv() => match reload_targets(&running, arguments.config.as_deref()) {
+                Ok(()) => tracing::info!("reloaded the targets; other keys take effect only after a restart"),
+                Err(why) => tracing::error!("reload failed, configuration unchanged: {why}"),
+            },
         }
     };
     running.stop().await;
     failed.map_or(Ok(()), |why| Err(format!("stopped after a fatal error: {why}").into()))
+}
+
+fn reload_targets(running: &Running, file: Option<&Path>) -> Result<(), String> {
+    let config = Config::load(file.ok_or("there is no --config")?).map_err(|error| error.to_string())?;
+    running.prepare_targets(&config).map(|apply| apply())
 }

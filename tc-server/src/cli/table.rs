@@ -260,6 +260,7 @@ pub(super) fn health(answer: &api::Health, cluster: Option<&api::Cluster>) -> St
     for refused in answer.refused_servers.iter().flatten() {
         text += &format!("\nREFUSED for proxy {}: {}\n", cell(&refused.proxy), cell(&refused.reason));
     }
+    text += &delivery_problems(answer.delivery_problems.as_deref().unwrap_or_default());
     if let Some(cluster) = cluster {
         text += "\nnodes\n";
         text += &table(
@@ -284,6 +285,27 @@ pub(super) fn health(answer: &api::Health, cluster: Option<&api::Cluster>) -> St
         None => text,
         why => text + &format!("unknown: {}\n", cell(why)),
     }
+}
+
+/// Empty if there are none.
+pub(super) fn delivery_problems(problems: &[api::DeliveryProblem]) -> String {
+    if problems.is_empty() {
+        return String::new();
+    }
+    let rows = table(
+        problems,
+        "",
+        &[
+            ("problem", |problem| cell(&problem.kind)),
+            ("target", |problem| cell(&problem.target)),
+            ("resource", |problem| cell(&problem.resource)),
+            ("count", |problem| cell(&problem.count)),
+            ("oldest", |problem| duration(problem.age_ms)),
+            ("xid", |problem| cell(&problem.xid)),
+            ("error", |problem| cell(&problem.error)),
+        ],
+    );
+    format!("\nDELIVERY problems; see atone messages list and atone tx show\n{rows}")
 }
 
 #[cfg(test)]

@@ -284,9 +284,11 @@ impl Leader {
         Sample { at: self.now(), totals, active, locks, waiters, waits: self.activity().ended_waits }
     }
 
-    /// Takes samples and logs origins, forever.
+    /// Takes samples, and logs origins and delivery problems, forever.
     pub async fn observe(&self) {
+        let mut problems = BTreeSet::new();
         loop {
+            self.log_delivery_problems(&mut problems);
             let sample = self.sample();
             self.activity().add_sample(sample);
             let entries = self.read_origins(|state, origins| origins.to_log(state, sample.at));

@@ -4,52 +4,38 @@
 //! new leader starts it again.
 
 use super::Leader;
-use super::requests::{Watch, plain, unavailable};
+
 use super::rollback::truncate_reason;
-use crate::state::{Callback, Entry, Kind, SagaId, Step, Transaction};
+use crate::state::{CALLBACK_FORMAT, Callback, Entry, FIRST_UPGRADE, Kind, Step, Transaction};
 use crate::targets::{Call, Failure, Target, check_path};
 use atone_protocol::messages::Answer;
 use atone_protocol::planted::{Bug, planted};
-use atone_protocol::targets::{self, MAX_KEY, Message, Operation, TargetRequest, Tcc, check_payload};
-use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
+use atone_protocol::targets::{
+    FailureKind, Headers, MAX_KEY, MAX_QUEUE_WAIT, Message, Operation, Policy, TargetRequest, Tcc,
+    check_payload,
+};
+use atone_protocol::{BranchId, Refusal, Xid};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
-/// The most steps in a saga.
-const MAX_STEPS: usize = 100;
 /// The pause before an entry is proposed again.
 const PROPOSE_PAUSE: Duration = Duration::from_millis(100);
+/// The pause for a message whose target is not configured.
+const UNKNOWN_TARGET_PAUSE: Duration = Duration::from_secs(30);
 
-/// A request to run a saga.
-pub struct Saga {
-    /// Its xid, unless its id is taken.
-    pub xid: Xid,
-    /// A label for operators.
-    pub name: String,
-    /// It is rolled back after this time.
-    pub timeout_ms: u64,
-    /// The owning tenant, or empty.
-    pub tenant: String,
-    /// Requests with the same id are one saga.
-    pub id: Option<String>,
-    /// The steps, in order.
-    pub steps: Vec<Callback>,
-}
-
-fn invalid(why: String) -> Answer {
+pub(super) fn invalid(why: String) -> Answer {
     Answer::Refused(Refusal::Invalid(why))
 }
 
 impl Leader {
-    fn target(&self, tenant: &str, name: &str) -> Result<&Target, String> {
+    fn target(&self, tenant: &str, name: &str) -> Result<Arc<Target>, String> {
         self.inbox.targets().find(tenant, name)
     }
 
-    fn check_callback(&self, tenant: &str, callback: &Callback) -> Result<(), String> {
+    pub(super) fn check_callback(&self, tenant: &str, callback: &Callback) -> Result<(), String> {
         if !self.target(tenant, &callback.target)?.transport.has_paths() {
             return Err(format!("target '{}' is a broker, which takes only messages", callback.target));
         }
@@ -67,18 +53,28 @@ impl Leader {
                     .map_or_else(invalid, |target| Answer::Policy(target.policy));
             }
             TargetRequest::Deliver(message) => {
-                return self
-                    .deliver(tenant, message)
-                    .await
-                    .map_or_else(|failure| invalid(failure.why), |()| Answer::Done);
+                let reads_failures = message.is_retry.is_some();
+                return match self.deliver(tenant, message).await {
+                    Ok(()) => Answer::Done,
+                    Err(failure) if reads_failures => Answer::Undelivered(failure),
+                    Err(Failure { why, kind: FailureKind::Busy, .. }) => Answer::Unavailable(why),
+                    Err(failure) => invalid(failure.why),
+                };
             }
-            TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload }) => {
+            TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload, headers }) => {
                 let callback =
                     Callback { target, forward: confirm, backward: cancel, payload: payload.into() };
-                if let Err(why) =
-                    self.check_callback(tenant, &callback).and_then(|()| check_path(&callback.backward))
+                if let Err(why) = self
+                    .check_callback(tenant, &callback)
+                    .and_then(|()| check_path(&callback.backward))
+                    .and_then(|()| headers.check())
                 {
                     return invalid(why);
+                }
+                if !headers.is_empty() {
+                    return self
+                        .propose_in(CALLBACK_FORMAT, Entry::TccWithHeaders(xid, branch, callback, headers))
+                        .await;
                 }
                 let resource = callback.resource();
                 Entry::AddBranch { xid, branch, resource, lineage: None, kind: Kind::Tcc(Box::new(callback)) }
@@ -92,7 +88,12 @@ impl Leader {
                 Entry::AddBranch { xid, branch, resource, lineage, kind: Kind::Xa }
             }
         };
-        match self.upgrade().await {
+        self.propose_in(FIRST_UPGRADE, entry).await
+    }
+
+    /// Proposes an entry that needs this log format.
+    pub(super) async fn propose_in(&self, format: u8, entry: Entry) -> Answer {
+        match self.require_format(format).await {
             Ok(()) => self.propose(entry).await,
             Err(why) => Answer::Unavailable(why),
         }
@@ -101,61 +102,31 @@ impl Leader {
     async fn deliver(
         &self,
         tenant: &str,
-        Message { id, target, key, payload }: Message,
+        Message { id, target, key, payload, traceparent, is_retry }: Message,
     ) -> Result<(), Failure> {
         check_payload(payload.len())?;
         // A client can write to the outbox table directly.
         if key.len() > MAX_KEY || id.parse::<Xid>().is_err() {
             return Err("the message was not written by atone_publish".to_owned().into());
         }
-        let call = Call { path: String::new(), token: id, key, payload: payload.into() };
-        self.call(self.target(tenant, &target)?, call).await
+        let unknown =
+            |why| Failure { why, kind: FailureKind::InProgress, retry_after: Some(UNKNOWN_TARGET_PAUSE) };
+        let target = self.target(tenant, &target).map_err(unknown)?;
+        // The proxy's claim on the message must outlast the wait and the call.
+        let slot =
+            tokio::time::timeout(MAX_QUEUE_WAIT, target.capacity.for_message(is_retry == Some(true))).await;
+        let _slot =
+            slot.map_err(|_| Failure::new(FailureKind::Busy, "the target is at its max_concurrency"))?;
+        let mut headers = Headers::default();
+        headers.add_trace(&traceparent);
+        self.call(&target, Call { path: String::new(), token: id, key, payload: payload.into(), headers })
+            .await
     }
 
     async fn call(&self, target: &Target, call: Call) -> Result<(), Failure> {
         let result = target.call(call).await;
         self.node.metrics.calls[usize::from(result.is_err())].inc();
         result
-    }
-
-    /// Begins a saga. Returns its xid, which is that of an earlier request with the same id, or `None` if that had
-    /// other steps.
-    pub async fn begin_saga(&self, saga: Saga) -> Result<Option<Xid>, Answer> {
-        let Saga { xid, name, timeout_ms, tenant, id, steps } = saga;
-        if !(1..=MAX_STEPS).contains(&steps.len()) {
-            return Err(invalid(format!("a saga needs 1 to {MAX_STEPS} steps")));
-        }
-        if name.len().max(id.as_ref().map_or(0, String::len)) > 256 {
-            return Err(invalid("the name and the id of a saga may have at most 256 bytes".to_owned()));
-        }
-        check_payload(steps.iter().map(|step| step.payload.len()).sum()).map_err(invalid)?;
-        steps.iter().try_for_each(|step| self.check_callback(&tenant, step)).map_err(invalid)?;
-        self.upgrade().await.map_err(Answer::Unavailable)?;
-        let id = id.map(|id| SagaId { id, digest: digest(&steps) });
-        let entry = Entry::Saga { xid, name, timeout_ms, tenant: tenant.clone(), id: id.clone(), steps };
-        match (self.proposer.propose(entry).await.map_or_else(unavailable, plain), id) {
-            (Answer::Done, None) => Ok(Some(xid)),
-            (Answer::Done, Some(id)) => Ok(self.node.read(|state| {
-                state.saga(&tenant, &id.id).filter(|(_, known)| **known == id).map(|(xid, _)| xid)
-            })),
-            (refused, _) => Err(refused),
-        }
-    }
-
-    /// Waits until a transaction is committed, rolled back or blocked, or the time is up.
-    pub async fn settled(self: &Arc<Self>, xid: Xid, wait: Duration) {
-        let (mut watch, deadline) = (Watch::new(self, xid), Instant::now() + wait);
-        let running = |tx: &Transaction| {
-            matches!(tx.status(), TxStatus::Active | TxStatus::RollingBack) && !tx.is_blocked()
-        };
-        while self.node.read(|state| state.transaction(xid).is_some_and(running)) {
-            tokio::select! {
-                biased;
-                () = watch.changed() => {}
-                () = self.leadership_lost() => return,
-                () = tokio::time::sleep_until(deadline) => return,
-            }
-        }
     }
 
     /// Runs the steps of all transactions as they become due, forever.
@@ -203,42 +174,60 @@ impl Leader {
         }
     }
 
-    /// Returns the entry that records the outcome, or `None` once the call is no longer due.
-    async fn call_until_done(&self, xid: Xid, branch: BranchId, operation: Operation) -> Option<Entry> {
-        let mut attempts = 0_u32;
-        loop {
-            let (tenant, callback) = self.node.read(|state| {
-                let tx = state
-                    .transaction(xid)
-                    .filter(|tx| tx.steps().contains(&Step::Call(branch, operation)))?;
-                Some((tx.tenant.clone(), tx.branches.get(&branch)?.kind.callback()?.clone()))
-            })?;
-            let Callback { target: name, forward, backward, payload } = callback;
+    /// The tenant and target of a call, and the call itself, if it is due.
+    fn due_call(&self, xid: Xid, branch: BranchId, operation: Operation) -> Option<(String, String, Call)> {
+        self.read_origins(|state, origins| {
+            let tx =
+                state.transaction(xid).filter(|tx| tx.steps().contains(&Step::Call(branch, operation)))?;
+            let Callback { target, forward, backward, payload } = tx.branch(branch)?.kind.callback()?.clone();
             let path = if matches!(operation, Operation::Cancel | Operation::Compensate) {
                 backward
             } else {
                 forward
             };
-            let call = Call { path, token: operation.token(xid, branch), key: String::new(), payload };
-            // The target may have been removed from this node's configuration.
-            let (result, limit) = match self.target(&tenant, &name) {
-                Ok(target) => (self.call(target, call).await, target.policy.max_attempts),
-                Err(why) => (Err(why.into()), None),
+            let mut headers = state.headers(xid, branch).cloned().unwrap_or_default();
+            origins.of(xid).origins(tx).for_each(|origin| headers.add_trace(&origin.traceparent));
+            let call =
+                Call { path, token: operation.token(xid, branch), key: String::new(), payload, headers };
+            Some((tx.tenant.clone(), target, call))
+        })
+    }
+
+    /// Returns the entry that records the outcome, or `None` once the call is no longer due.
+    async fn call_until_done(&self, xid: Xid, branch: BranchId, operation: Operation) -> Option<Entry> {
+        let (mut attempts, mut is_retry) = (0_u32, false);
+        let (tenant, name, _) = self.due_call(xid, branch, operation)?;
+        let failing = self.failing_calls.track((xid, Step::Call(branch, operation)));
+        loop {
+            let capacity = self.target(&tenant, &name).map(|target| Arc::clone(&target.capacity));
+            let slot = match &capacity {
+                Ok(capacity) => Some(capacity.for_callback(is_retry).await),
+                Err(_) => None,
             };
-            attempts = attempts.saturating_add(1);
-            let error = result.as_ref().err().map(|failure| failure.why.as_str());
-            self.record_attempt(xid, branch, operation, error);
+            // During the wait, the saga may have timed out and the target may have been changed or removed.
+            let (.., call) = self.due_call(xid, branch, operation)?;
+            let (result, policy) = match self.target(&tenant, &name) {
+                Ok(target) => (self.call(&target, call).await, target.policy),
+                Err(why) => (Err(why.into()), Policy::default()),
+            };
+            drop(slot);
+            let error = result.as_ref().err();
+            if error.is_none_or(Failure::is_attempt) {
+                attempts = attempts.saturating_add(1);
+                self.record_attempt(xid, branch, operation, error.map(|failure| failure.why.as_str()));
+            }
             let acts = operation == Operation::Action;
             let ignored =
                 planted(Bug::TccWithoutRetry) && matches!(operation, Operation::Confirm | Operation::Cancel);
-            let Some(Failure { why, declined }) = result.err().filter(|_| !ignored) else {
+            let Some(failure) = result.err().filter(|_| !ignored) else {
                 return Some(if acts {
                     Entry::Acted { xid, branch }
                 } else {
                     Entry::Done { xid, branches: vec![branch] }
                 });
             };
-            let exhausted = limit.is_some_and(|limit| attempts >= limit);
+            let (why, declined, exhausted) =
+                (&failure.why, failure.kind == FailureKind::Declined, policy.gives_up(&failure, attempts));
             let forward_only = self.node.read(|state| state.is_forward_only(xid));
             if acts && (declined || exhausted && !forward_only) {
                 let reason = truncate_reason(format!("step {} on {name} failed: {why}", branch.as_u64()));
@@ -256,13 +245,15 @@ impl Leader {
                 tracing::warn!(%xid, %branch, "a branch is blocked and needs an operator: {reason}");
                 return Some(Entry::Blocked { xid, branch, reason });
             }
+            failing.record(&name, &failure, attempts);
+            is_retry = true;
             let jitter = self.memory().jobs.jitter();
-            tokio::time::sleep(targets::backoff(attempts, jitter)).await;
+            tokio::time::sleep(policy.pause(&failure, attempts, jitter)).await;
         }
     }
 }
 
-fn digest<const N: usize>(value: &impl serde::Serialize) -> [u8; N] {
+pub(super) fn digest<const N: usize>(value: &impl serde::Serialize) -> [u8; N] {
     let hash = Sha256::digest(postcard::to_stdvec(value).unwrap_or_default());
     std::array::from_fn(|at| hash[at])
 }

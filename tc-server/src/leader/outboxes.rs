@@ -1,4 +1,4 @@
-//! Asks the proxies for the undelivered messages of their databases. The leader stores nothing about them.
+//! Asks the proxies for the undelivered messages of their databases. The leader keeps only their counts.
 
 use super::Leader;
 use super::proxies::SessionId;
@@ -59,9 +59,19 @@ impl Leader {
         all
     }
 
-    /// Handles a proxy's reply.
+    /// Handles a proxy's reply or measurement.
     pub fn report_outbox(&self, proxy: SessionId, list: OutboxList) {
-        if let Some(reply) = self.memory().outbox_requests.pending.remove(&(proxy, list.request)) {
+        if let Some(size) = list.measured {
+            let proxies = &mut self.memory().proxies;
+            if proxies.is_at_primary(proxy, &size.resource)
+                && let Some(served) = proxies
+                    .sessions
+                    .get_mut(&proxy)
+                    .and_then(|session| session.resources.get_mut(&size.resource))
+            {
+                served.outbox = Some((tokio::time::Instant::now(), size.backlogs));
+            }
+        } else if let Some(reply) = self.memory().outbox_requests.pending.remove(&(proxy, list.request)) {
             // Nobody listens after the timeout.
             let _ = reply.send(list);
         }

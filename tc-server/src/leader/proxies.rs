@@ -4,10 +4,12 @@ use super::succession::Succession;
 use crate::state::{Branch, Topology, Transaction};
 use atone_protocol::messages::ToProxy;
 use atone_protocol::primaries::Verdict;
+use atone_protocol::targets::Backlog;
 use atone_protocol::{BranchId, Lineage, Resource, SIGNED_UNDO, TaskId, VERDICTS, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 /// Maximum outstanding tasks per proxy. Below the capacity of the client's task queue.
 pub(super) const OUTSTANDING: usize = 256;
@@ -37,6 +39,8 @@ pub(super) struct Served {
     pub address: String,
     /// The last one that the proxy was sent.
     verdict: Option<Verdict>,
+    /// When the proxy last measured the outbox, and what it found.
+    pub outbox: Option<(Instant, Vec<Backlog>)>,
 }
 
 /// The database and tenant of a branch, which determine the proxies that may run its tasks.
@@ -114,7 +118,7 @@ impl Proxies {
             });
             database.connect(id, resource, version >= VERDICTS);
             self.databases.insert(name.clone(), database);
-            served.insert(name, Served { lineage, address, verdict: None });
+            served.insert(name, Served { lineage, address, verdict: None, outbox: None });
         }
         let outstanding = BTreeSet::new();
         self.sessions.insert(id, Session { name, tenant, version, resources: served, outbox, outstanding });

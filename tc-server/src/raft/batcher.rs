@@ -172,7 +172,12 @@ impl Batcher {
                 | Entry::RegisterSigned { keys, shared, .. } => keys.len() + shared.len(),
                 // A key takes about 32 bytes.
                 Entry::AddBranch { kind, .. } => kind.bytes() / 32,
-                Entry::Saga { steps, .. } => steps.iter().map(|step| 1 + step.payload.len() / 32).sum(),
+                Entry::TccWithHeaders(_, _, callback, headers) => {
+                    (callback.payload.len() + headers.bytes()) / 32
+                }
+                Entry::Saga(saga) | Entry::SagaWithHeaders(saga, _) => {
+                    saga.steps.iter().map(|step| 1 + step.payload.len() / 32).sum()
+                }
                 _ => 0,
             };
             (proposal.entries.len(), proposal.entries.iter().map(keys).sum())

@@ -2,7 +2,7 @@
 //! bytes). The checksum covers version and image; before version 3, only the image.
 
 use crate::raft::recover::REPLACE_NODE;
-use crate::state::{FORMAT, State, StateV1, StateV2, StateV3, StoredKinds, Topology};
+use crate::state::{CallbackData, FORMAT, State, StateV1, StateV2, StateV3, StoredKinds, Topology};
 use openraft::{BasicNode, SnapshotMeta};
 use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// The snapshot format. Version 2 added shared locks and resolutions and dropped the stored lock table.
 /// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records,
-/// the kinds of branches and the enlisted tables. Version 6 added the pivot of a saga and the topology.
+/// the kinds of branches and the enlisted tables. Version 6 added the pivot of a saga, the topology, headers and
+/// the ids of forgotten sagas.
 const VERSION: u8 = FORMAT;
 /// The format that is written until the cluster is upgraded, because a snapshot may be sent to an older node.
 const PREVIOUS: u8 = 4;
@@ -69,9 +70,13 @@ impl Image {
             additions.map_or((PREVIOUS, Vec::new()), |bytes| (self.state.format(), bytes));
         // Empty sections at the end are left out.
         let (origins, kinds) = (self.state.origins(), self.state.kinds());
-        if *self.state.topology() != Topology::default() {
+        let callback_data = Some(self.state.callback_data()).filter(|data| **data != CallbackData::default());
+        if callback_data.is_some() || *self.state.topology() != Topology::default() {
             let sections = (origins, kinds, self.state.enlistments(), self.state.topology());
             additions = postcard::to_extend(&sections, additions)?;
+            if let Some(data) = callback_data {
+                additions = postcard::to_extend(data, additions)?;
+            }
         } else if !self.state.enlistments().is_empty() {
             additions = postcard::to_extend(&(origins, kinds, self.state.enlistments()), additions)?;
         } else if kinds != StoredKinds::default() {
@@ -108,6 +113,7 @@ impl Image {
                     image.state.add_kinds(section(&mut rest)?);
                     image.state.add_enlistments(section(&mut rest)?);
                     image.state.add_topology(section(&mut rest)?);
+                    image.state.add_callback_data(section(&mut rest)?);
                     Ok(image)
                 },
             ),

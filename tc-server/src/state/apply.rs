@@ -86,8 +86,11 @@ impl State {
                 self.expire(xid, &mut effects);
                 self.add_branch((xid, branch), (resource, lineage), kind)
             }
-            Entry::Saga { xid, name, timeout_ms, tenant, id, steps } => {
-                self.begin_saga((xid, name, timeout_ms, tenant), id, steps, &mut effects)
+            Entry::Saga(saga) => self.begin_saga(saga, None, &mut effects),
+            Entry::SagaWithHeaders(saga, headers) => self.begin_saga(saga, Some(headers), &mut effects),
+            Entry::TccWithHeaders(xid, branch, callback, headers) => {
+                self.expire(xid, &mut effects);
+                self.add_tcc(xid, branch, callback, headers)
             }
             Entry::Acted { xid, branch } => {
                 self.expire(xid, &mut effects);
@@ -157,9 +160,7 @@ impl State {
         while let Some((at, xid)) = self.next_to_forget(self.clock) {
             self.expiries.remove(&(at, xid));
             let tx = self.transactions.remove(&xid);
-            if let Some(Transaction { tenant, saga: Some(saga), .. }) = tx.as_deref() {
-                self.sagas.remove(&(tenant.clone(), saga.id.clone()));
-            }
+            tx.iter().for_each(|tx| self.forget_saga(xid, tx));
             let committed = tx.map(|tx| tx.decision == Some(Decision::Commit));
             effects.forgotten.push(xid);
             match committed.filter(|_| !past_horizon(xid, self.clock)) {
@@ -167,6 +168,7 @@ impl State {
                 None => self.forgotten = self.forgotten.max(xid.begun_ms()),
             }
         }
+        self.callback_data.ended_sagas.expire(self.clock);
         while let Some(xid) = self.next_outcome_to_forget(self.clock) {
             self.outcomes.remove_oldest();
             self.forgotten = self.forgotten.max(xid.begun_ms());
@@ -180,7 +182,7 @@ impl State {
         let Some(tx) = self.transactions.get(&xid) else { return };
         if tx.decision.is_none() && tx.deadline_at <= self.clock {
             if self.is_forward_only(xid) {
-                return self.extend_deadline(xid);
+                return self.extend_deadline(xid, MAX_TIMEOUT_MS);
             }
             let seconds = (tx.deadline_at - tx.begun_at) as f64 / 1000.0;
             self.totals.timed_out += 1;
@@ -199,6 +201,7 @@ impl State {
             return;
         }
         self.unfinished.remove(&xid);
+        self.callback_data.headers.remove(&xid);
         let tx = Arc::make_mut(tx);
         tx.finished_at = Some(self.clock);
         tx.record_event(self.clock, EventKind::Finished, None, "");

@@ -1,11 +1,16 @@
 //! Branches without an undo record: TCC branches, saga steps, messages and XA branches.
 
 use super::apply::invalid;
-use super::{Branch, BranchStatus, Decision, Effects, EventKind, Reply, State, Transaction};
+use super::saga_ids::EndedSagas;
+use super::{
+    Branch, BranchStatus, CALLBACK_FORMAT, Decision, Effects, EventKind, MAX_SAGA_TIMEOUT_MS, Reply, State,
+    Transaction,
+};
 use atone_protocol::planted::{Bug, planted};
-use atone_protocol::targets::{MAX_PAYLOAD, Operation};
-use atone_protocol::{BranchId, Lineage, Xid};
+use atone_protocol::targets::{Headers, MAX_PAYLOAD, Operation};
+use atone_protocol::{BranchId, Lineage, TxStatus, Xid};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The most bytes of payload in one transaction. They are in memory on every node until their branch is done.
@@ -52,6 +57,31 @@ pub struct SagaId {
     pub id: String,
     /// A hash of the steps, which tells a repeated request from a reused id.
     pub digest: [u8; 16],
+}
+
+/// A saga to begin.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct NewSaga {
+    /// The transaction.
+    pub xid: Xid,
+    /// A label for operators.
+    pub name: String,
+    /// How long its actions may take.
+    pub timeout_ms: u64,
+    /// The tenant that owns it.
+    pub tenant: String,
+    /// The client's id for it.
+    pub id: Option<SagaId>,
+    /// The steps, in order.
+    pub steps: Vec<Callback>,
+}
+
+/// What version 6 adds for sagas and TCC branches.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct CallbackData {
+    /// The headers of unfinished transactions: by TCC branch, and under `None` for all steps of a saga.
+    pub(super) headers: BTreeMap<Xid, BTreeMap<Option<BranchId>, Arc<Headers>>>,
+    pub(super) ended_sagas: EndedSagas,
 }
 
 /// What the leader does next for a transaction's callbacks.
@@ -149,10 +179,50 @@ impl Transaction {
 }
 
 impl State {
-    /// The retained saga with this id.
-    pub fn saga(&self, tenant: &str, id: &str) -> Option<(Xid, &SagaId)> {
-        let xid = *self.sagas.get(&(tenant.to_owned(), id.to_owned()))?;
-        Some((xid, self.transaction(xid)?.saga.as_deref()?))
+    /// The saga with this id, and the hash of its steps.
+    pub fn saga(&self, tenant: &str, id: &str) -> Option<(Xid, [u8; 16])> {
+        match self.sagas.get(&(tenant.to_owned(), id.to_owned())) {
+            Some(xid) => Some((*xid, self.transaction(*xid)?.saga.as_deref()?.digest)),
+            None => self.callback_data.ended_sagas.find(tenant, id).map(|ended| (ended.xid, ended.digest)),
+        }
+    }
+
+    /// The outcome of a saga of which only the id is retained.
+    pub fn saga_outcome(&self, tenant: &str, id: &str) -> Option<TxStatus> {
+        let ended = self.callback_data.ended_sagas.find(tenant, id)?;
+        Some(if ended.committed { TxStatus::Committed } else { TxStatus::RolledBack })
+    }
+
+    pub(super) fn forget_saga(&mut self, xid: Xid, tx: &Transaction) {
+        let Some(saga) = &tx.saga else { return };
+        self.sagas.remove(&(tx.tenant.clone(), saga.id.clone()));
+        if self.format >= CALLBACK_FORMAT {
+            self.callback_data.ended_sagas.insert(xid, tx);
+        }
+    }
+
+    /// The headers that a client gave for the calls of a branch.
+    pub fn headers(&self, xid: Xid, branch: BranchId) -> Option<&Headers> {
+        let is_tcc = matches!(self.transaction(xid)?.branch(branch)?.kind, Kind::Tcc(_));
+        Some(self.callback_data.headers.get(&xid)?.get(&is_tcc.then_some(branch))?)
+    }
+
+    /// What version 6 stores after the topology.
+    pub fn callback_data(&self) -> &CallbackData {
+        &self.callback_data
+    }
+
+    /// Completes a state that was read from a snapshot.
+    pub fn add_callback_data(&mut self, data: CallbackData) {
+        self.callback_data = data;
+    }
+
+    pub(super) fn add_tcc(&mut self, xid: Xid, id: BranchId, callback: Callback, headers: Headers) -> Reply {
+        let reply = self.add_branch((xid, id), (callback.resource(), None), Kind::Tcc(Box::new(callback)));
+        if let Reply::Registered(_) = reply {
+            self.callback_data.headers.entry(xid).or_default().entry(Some(id)).or_insert(Arc::new(headers));
+        }
+        reply
     }
 
     pub(super) fn add_branch(
@@ -183,14 +253,13 @@ impl State {
     /// Begins a saga with all its steps. Nothing is done if its id is taken.
     pub(super) fn begin_saga(
         &mut self,
-        (xid, name, timeout_ms, tenant): (Xid, String, u64, String),
-        id: Option<SagaId>,
-        steps: Vec<Callback>,
+        NewSaga { xid, name, timeout_ms, tenant, id, steps }: NewSaga,
+        headers: Option<Headers>,
         effects: &mut Effects,
     ) -> Reply {
         let key = id.as_ref().map(|saga| (tenant.clone(), saga.id.clone()));
         if self.transactions.contains_key(&xid)
-            || key.as_ref().is_some_and(|key| self.sagas.contains_key(key))
+            || key.as_ref().is_some_and(|(tenant, id)| self.saga(tenant, id).is_some())
         {
             return Reply::Done;
         }
@@ -203,6 +272,8 @@ impl State {
             let kind = Kind::Saga { callback: Box::new(callback), acted: false };
             self.add_branch((xid, BranchId::new(number)), (resource, None), kind);
         }
+        self.extend_deadline(xid, timeout_ms.clamp(1, MAX_SAGA_TIMEOUT_MS));
+        self.callback_data.headers.extend(headers.map(|headers| (xid, [(None, Arc::new(headers))].into())));
         effects.moved.push(xid);
         reply
     }

@@ -2,8 +2,9 @@
 //!
 //! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change.
 
-use super::{Callback, EnlistmentChange, Key, Keys, Kind, Millis, SagaId, TopologyChange};
+use super::{Callback, EnlistmentChange, Key, Keys, Kind, Millis, NewSaga, TopologyChange};
 use atone_protocol::activity::Origin;
+use atone_protocol::targets::Headers;
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -212,20 +213,7 @@ pub enum Entry {
         kind: Kind,
     },
     /// Begins a transaction whose branches are the steps of a saga.
-    Saga {
-        /// The transaction.
-        xid: Xid,
-        /// A label for operators.
-        name: String,
-        /// How long its actions may take.
-        timeout_ms: u64,
-        /// The tenant that owns it.
-        tenant: String,
-        /// The client's id for it.
-        id: Option<SagaId>,
-        /// The steps, in order.
-        steps: Vec<Callback>,
-    },
+    Saga(NewSaga),
     /// The action of a saga step has succeeded.
     Acted {
         /// The transaction.
@@ -258,6 +246,10 @@ pub enum Entry {
         /// The reason, for display.
         reason: String,
     },
+    /// `Saga` with headers for all its calls.
+    SagaWithHeaders(NewSaga, Headers),
+    /// Registers a TCC branch with headers for its calls.
+    TccWithHeaders(Xid, BranchId, Callback, Headers),
 }
 
 /// How an operator ends a branch that cannot finish by itself.

@@ -3,7 +3,7 @@
 //! Once that step is due, its action may have run and cannot be reversed. Only its own refusal then rolls the saga back.
 //! Otherwise the saga goes forward, or a step blocks until an operator resolves it.
 
-use super::{Effects, MAX_TIMEOUT_MS, Reply, State, Transaction};
+use super::{Effects, Reply, State, Transaction};
 use atone_protocol::{BranchId, Xid};
 use std::sync::Arc;
 
@@ -56,10 +56,10 @@ impl State {
     }
 
     /// Every undecided transaction has a deadline, so one that must not time out gets a new one.
-    pub(super) fn extend_deadline(&mut self, xid: Xid) {
+    pub(super) fn extend_deadline(&mut self, xid: Xid, timeout_ms: u64) {
         let Some(tx) = self.transactions.get_mut(&xid).map(Arc::make_mut) else { return };
         self.deadlines.remove(&(tx.deadline_at, xid));
-        tx.deadline_at = self.clock.saturating_add(MAX_TIMEOUT_MS);
+        tx.deadline_at = self.clock.saturating_add(timeout_ms);
         self.deadlines.insert((tx.deadline_at, xid));
     }
 }

@@ -107,6 +107,7 @@ impl From<StateV4> for State {
             sagas: BTreeMap::new(),
             enlistments: BTreeMap::new(),
             topology: super::Topology::default(),
+            callback_data: super::CallbackData::default(),
         }
     }
 }

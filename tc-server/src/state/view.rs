@@ -73,6 +73,7 @@ impl State {
         self.deadlines.first().is_some_and(|(at, _)| *at <= now)
             || self.next_to_forget(now).is_some()
             || self.next_outcome_to_forget(now).is_some()
+            || self.callback_data.ended_sagas.has_expired(now)
     }
 
     /// The next finished transaction to drop, or to reduce to its outcome.

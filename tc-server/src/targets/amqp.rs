@@ -1,17 +1,16 @@
 //! Publishes to a RabbitMQ exchange. A message counts as delivered once the broker has routed and confirmed it.
 
-use super::{Call, Failure, Transport};
+use super::{Call, Failure, TOO_LARGE, Transport};
 use crate::config::TargetConfig;
+use atone_protocol::targets::FailureKind;
 use futures_util::future::BoxFuture;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::uri::AMQPUri;
 use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
 use std::sync::{Arc, PoisonError};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 
-/// The most concurrent publications to one target.
-const CALLS: usize = 64;
 /// AMQP's delivery mode for messages that survive a restart of the broker.
 const PERSISTENT: u8 = 2;
 
@@ -22,16 +21,21 @@ pub(super) struct Amqp {
     connection: Mutex<Option<Arc<Connection>>>,
     /// A channel has one publication at a time, because a returned message does not say which one it was.
     idle: std::sync::Mutex<Vec<Channel>>,
-    calls: Semaphore,
 }
 
 impl Amqp {
-    pub(super) fn new(config: &TargetConfig, password: Option<&str>) -> Result<Self, String> {
+    pub(super) fn new(config: &TargetConfig, password: Option<String>) -> Result<Self, String> {
+        atone_protocol::tls::install_provider();
         // The parser's message would show the password.
         let mut uri: AMQPUri =
             config.url.parse().map_err(|_| "url: expected amqp://user:password@host:port/vhost")?;
         if let Some(password) = password {
-            password.clone_into(&mut uri.authority.userinfo.password);
+            uri.authority.userinfo.password = password;
+        }
+        // The parser replaces an IPv6 address with `localhost`.
+        let server = config.url.split(['/', '?']).nth(2).and_then(|authority| authority.rsplit('@').next());
+        if let Some((address, _)) = server.and_then(|server| server.strip_prefix('[')?.split_once(']')) {
+            address.clone_into(&mut uri.authority.host);
         }
         let exchange = config
             .exchange
@@ -40,8 +44,8 @@ impl Amqp {
         if exchange.len().max(config.routing_key.as_ref().map_or(0, String::len)) > 255 {
             return Err("exchange and routing_key: at most 255 bytes".into());
         }
-        let (routing_key, calls) = (config.routing_key.clone(), Semaphore::new(CALLS));
-        Ok(Self { uri, exchange, routing_key, connection: Mutex::default(), idle: Default::default(), calls })
+        let routing_key = config.routing_key.clone();
+        Ok(Self { uri, exchange, routing_key, connection: Mutex::default(), idle: Default::default() })
     }
 
     async fn channel(&self) -> lapin::Result<Channel> {
@@ -67,10 +71,11 @@ impl Amqp {
     }
 
     async fn publish(&self, call: Call) -> lapin::Result<Confirmation> {
-        let _permit = self.calls.acquire().await;
         let channel = self.channel().await?;
         let mut headers = FieldTable::default();
-        headers.insert("Atone-Key".into(), AMQPValue::LongString(call.key.as_str().into()));
+        for (name, value) in call.headers.iter().chain([("Atone-Key", call.key.as_str())]) {
+            headers.insert(name.into(), AMQPValue::LongString(value.into()));
+        }
         let properties = BasicProperties::default()
             .with_message_id(call.token.as_str().into())
             .with_content_type(call.content_type().into())
@@ -97,6 +102,10 @@ impl Transport for Amqp {
                 Ok(Confirmation::Nack(_) | Confirmation::NotRequested) => {
                     "the broker did not accept the message".to_owned()
                 }
+                // RabbitMQ gives this the code of any failed precondition.
+                Err(error) if error.to_string().contains("is larger than") => {
+                    return Err(Failure::new(FailureKind::Permanent, format!("{TOO_LARGE}: {error}")));
+                }
                 Err(error) => error.to_string(),
             };
             Err(why.into())
@@ -105,5 +114,25 @@ impl Transport for Amqp {
 
     fn has_paths(&self) -> bool {
         false
+    }
+
+    fn probe(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async { self.channel().await.map(drop).map_err(|error| error.to_string().into()) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ip_address_stays_the_host() {
+        for (server, host) in
+            [("u:p@[::1]:5673/%2f", "::1"), ("[::1]", "::1"), ("127.0.0.2/%2f", "127.0.0.2")]
+        {
+            let config =
+                toml::from_str(&format!("name = 'a'\nexchange = ''\nurl = 'amqp://{server}'")).unwrap();
+            assert_eq!(Amqp::new(&config, None).unwrap().uri.authority.host, host);
+        }
     }
 }

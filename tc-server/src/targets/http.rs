@@ -1,128 +1,186 @@
-//! Calls a target with HTTP POST. Redirects are not followed.
+//! Calls a target with HTTP POST, over a pool of connections. Redirects are not followed.
 
-use super::{Call, Failure, Transport};
+use super::{Call, Failure, Transport, settings};
 use crate::clock::wall_ms;
 use crate::config::TargetConfig;
+use atone_protocol::targets::{FailureKind, Headers};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::BoxFuture;
 use hmac::{Hmac, Mac};
+use http_body_util::{BodyExt, Limited};
+use hyper::header::RETRY_AFTER;
+use hyper::{HeaderMap, Request, StatusCode, Uri};
+use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::{Client, connect::HttpConnector};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use sha2::Sha256;
-use std::io::Read;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::Semaphore;
-use tokio_rustls::rustls::crypto::aws_lc_rs;
-use ureq::http::{StatusCode, Uri};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use std::error::Error;
+use std::time::{Duration, SystemTime};
+use tower::ServiceExt;
 
-/// The most concurrent calls to one target.
-const CALLS: usize = 64;
-/// How much of a response is read. The connection is reused only if that is all of it.
-const MAX_RESPONSE: u64 = 16 << 10;
+/// The longest response that is read. After a longer one, the connection is closed.
+const MAX_RESPONSE: usize = 16 << 10;
+/// How long the body of a response may take. The status alone decides.
+const BODY_TIMEOUT: Duration = Duration::from_millis(250);
+/// Below the keep-alive time of common servers (gunicorn: 2 s), so that no call meets a closing connection.
+const KEEP_ALIVE: Duration = Duration::from_millis(1500);
 /// The ASCII characters that are escaped in a header.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+/// A shorter part of a header's value is not taken for a secret.
+const MIN_SECRET: usize = 6;
 
 pub(super) struct Http {
-    client: Arc<Client>,
-    calls: Arc<Semaphore>,
-}
-
-struct Client {
-    agent: ureq::Agent,
-    url: String,
+    connector: HttpsConnector<HttpConnector>,
+    client: Client<HttpsConnector<HttpConnector>, String>,
+    url: Uri,
+    /// The `Authorization` for a user and password in the URL.
+    basic: Option<String>,
     signer: Option<Hmac<Sha256>>,
 }
 
 impl Http {
-    pub(super) fn new(
-        config: &TargetConfig,
-        secret: Option<&str>,
-        timeout: Duration,
-    ) -> Result<Self, String> {
-        let is_base = |url: Uri| url.host().is_some() && url.query().is_none();
-        if !config.url.parse().is_ok_and(is_base) || config.url.contains('#') {
-            return Err(
-                "url: expected a URL without a query, such as \"http://127.0.0.1:9000/payments\"".into()
-            );
-        }
-        if config.exchange.is_some() || config.routing_key.is_some() {
-            return Err("exchange and routing_key: only for an amqp:// URL".into());
-        }
-        let mut tls =
-            TlsConfig::builder().unversioned_rustls_crypto_provider(Arc::new(aws_lc_rs::default_provider()));
-        if config.url.starts_with("https") {
-            let roots = rustls_native_certs::load_native_certs().certs;
-            tls = tls
-                .root_certs(RootCerts::from(roots.iter().map(|der| Certificate::from_der(der).to_owned())));
-        }
-        let agent = ureq::Agent::config_builder()
-            .timeout_global(Some(timeout))
-            .max_redirects(0)
-            .proxy(None)
-            .http_status_as_error(false)
-            .max_idle_connections(CALLS)
-            .max_idle_connections_per_host(CALLS)
-            .user_agent(concat!("atone/", env!("CARGO_PKG_VERSION")))
-            .tls_config(tls.build());
-        let signer = secret.map(|secret| Hmac::new_from_slice(secret.as_bytes())).transpose();
-        let signer = signer.map_err(|error| format!("the secret: {error}"))?;
-        let client = Client { agent: agent.build().into(), url: config.url.clone(), signer };
-        Ok(Self { client: Arc::new(client), calls: Arc::new(Semaphore::new(CALLS)) })
-    }
-}
-
-impl Transport for Http {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move {
-            let permit = Arc::clone(&self.calls).acquire_owned().await.map_err(|error| error.to_string())?;
-            let (client, (done, answer)) = (Arc::clone(&self.client), tokio::sync::oneshot::channel());
-            // Not the runtime's blocking pool, which dead targets could fill while the log needs it.
-            let thread = std::thread::Builder::new().name("target".to_owned()).spawn(move || {
-                // Nobody listens after the timeout.
-                let _ = done.send(client.post(&call));
-                drop(permit);
+    pub(super) fn new(config: &TargetConfig, secret: Option<String>) -> Result<Self, String> {
+        let is_base = |url: &Uri| url.host().is_some() && url.query().is_none() && !config.url.contains('#');
+        let url = config.url.parse().ok().filter(is_base);
+        let url =
+            url.ok_or("url: expected a URL without a query, such as \"http://127.0.0.1:9000/payments\"")?;
+        let basic =
+            url.authority().and_then(|authority| authority.as_str().rsplit_once('@')).map(|(account, _)| {
+                let (user, password) = account.split_once(':').unwrap_or((account, ""));
+                format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))
             });
-            thread.map_err(|error| error.to_string())?;
-            answer.await.map_err(|error| error.to_string())?
+        let mut tcp = HttpConnector::new();
+        tcp.set_nodelay(true);
+        tcp.enforce_http(false);
+        let connector = HttpsConnector::from((tcp, settings::tls(config)?));
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(KEEP_ALIVE)
+            .build(connector.clone());
+        let signer = secret.map(|secret| Hmac::new_from_slice(secret.as_bytes())).transpose();
+        Ok(Self {
+            connector,
+            client,
+            url,
+            basic,
+            signer: signer.map_err(|error| format!("the secret: {error}"))?,
         })
     }
 
-    fn has_paths(&self) -> bool {
-        true
-    }
-}
-
-impl Client {
-    fn post(&self, call: &Call) -> Result<(), Failure> {
-        let url = match call.path.as_str() {
-            "" => self.url.clone(),
-            path => format!("{}/{}", self.url.trim_end_matches('/'), path.trim_start_matches('/')),
+    fn request(&self, call: &Call) -> hyper::http::Result<Request<String>> {
+        let mut request = match call.path.trim_start_matches('/') {
+            "" => Request::post(&self.url),
+            path => Request::post(format!("{}/{path}", self.url.to_string().trim_end_matches('/'))),
         };
-        let mut request =
-            self.agent.post(url).content_type(call.content_type()).header("Atone-Barrier", &call.token);
+        request = request.header("atone-barrier", &call.token).header("content-length", call.payload.len());
         if !call.key.is_empty() {
-            request = request.header("Atone-Key", utf8_percent_encode(&call.key, ESCAPED).to_string());
+            request = request.header("atone-key", utf8_percent_encode(&call.key, ESCAPED).to_string());
         }
         if let Some(mut signer) = self.signer.clone() {
             let now = wall_ms() / 1000;
             signer.update(format!("{now}.{}.{}.", call.token, call.path).as_bytes());
             signer.update(call.payload.as_bytes());
             request =
-                request.header("Atone-Signature", format!("t={now},v1={:x}", signer.finalize().into_bytes()));
+                request.header("atone-signature", format!("t={now},v1={:x}", signer.finalize().into_bytes()));
         }
-        let response = request.send(&*call.payload).map_err(|error| error.to_string())?;
-        let (status, mut body) = (response.status(), Vec::new());
-        // The status alone decides.
-        let _ = response.into_body().into_reader().take(MAX_RESPONSE).read_to_end(&mut body);
-        if status.is_success() {
-            return Ok(());
+        let basic = self.basic.as_deref().map(|basic| ("authorization", basic));
+        let defaults = [
+            ("content-type", call.content_type()),
+            ("accept", "*/*"),
+            ("user-agent", concat!("atone/", env!("CARGO_PKG_VERSION"))),
+        ];
+        for (name, value) in basic.into_iter().chain(call.headers.iter()).chain(defaults) {
+            if request.headers_ref().is_some_and(|headers| !headers.contains_key(name)) {
+                request = request.header(name, value);
+            }
         }
-        let text: String =
-            String::from_utf8_lossy(&body).chars().filter(|c| !c.is_control()).take(200).collect();
+        request.body(call.payload.as_ref().to_owned())
+    }
+
+    async fn post(&self, call: Call) -> Result<(), Failure> {
+        let request = self.request(&call).map_err(|error| root_cause(&error))?;
+        let (head, body) =
+            self.client.request(request).await.map_err(|error| root_cause(&error))?.into_parts();
+        let body = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, MAX_RESPONSE).collect()).await;
+        let kind = match head.status {
+            status if status.is_success() => return Ok(()),
+            StatusCode::CONFLICT => FailureKind::Declined,
+            StatusCode::TOO_EARLY => FailureKind::InProgress,
+            _ => FailureKind::Failed,
+        };
+        let text = excerpt(&body.ok().and_then(Result::ok).unwrap_or_default().to_bytes(), &call.headers);
         let separator = if text.is_empty() { "" } else { ": " };
         Err(Failure {
-            why: format!("HTTP {}{separator}{text}", status.as_u16()),
-            declined: status == StatusCode::CONFLICT,
+            why: format!("HTTP {}{separator}{text}", head.status.as_u16()),
+            kind,
+            retry_after: retry_after(&head.headers),
         })
+    }
+}
+
+impl Transport for Http {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(self.post(call))
+    }
+
+    fn has_paths(&self) -> bool {
+        true
+    }
+
+    fn probe(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async {
+            self.connector
+                .clone()
+                .oneshot(self.url.clone())
+                .await
+                .map(drop)
+                .map_err(|error| root_cause(&*error))
+        })
+    }
+}
+
+fn root_cause(error: &dyn Error) -> Failure {
+    error.source().map_or_else(|| error.to_string().into(), root_cause)
+}
+
+/// The start of a response, for display. A service may repeat the token that it refuses.
+fn excerpt(body: &[u8], sent: &Headers) -> String {
+    let secrets = sent.iter().flat_map(|(_, value)| value.split(' ')).filter(|part| part.len() >= MIN_SECRET);
+    let text =
+        secrets.fold(String::from_utf8_lossy(body).into_owned(), |text, secret| text.replace(secret, "***"));
+    text.chars().filter(|c| !c.is_control()).take(200).collect()
+}
+
+/// The pause that a response asks for, in seconds or as a date.
+pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
+    let until_date = || httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::now()).ok();
+    text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into())).or_else(until_date)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_has_two_forms() {
+        let read = |text: &str| retry_after(&HeaderMap::from_iter([(RETRY_AFTER, text.parse().unwrap())]));
+        assert_eq!(read("5"), Some(Duration::from_secs(5)));
+        assert!(read("Fri, 01 Jan 2100 00:00:00 GMT").is_some());
+        assert_eq!(["-1", "soon", "Sat, 01 Jan 2000 00:00:00 GMT"].map(read), [None; 3]);
+    }
+
+    #[test]
+    fn an_excerpt_hides_a_repeated_token() {
+        let sent = Headers::from_iter([("Authorization".to_owned(), "Bearer sesame".to_owned())]);
+        assert_eq!(excerpt(b"token sesame has expired\n", &sent), "token *** has expired");
+    }
+
+    #[test]
+    fn an_account_in_the_url_is_sent_as_basic_authentication() {
+        let http =
+            Http::new(&toml::from_str("name = 'a'\nurl = 'http://u:p@127.0.0.1'").unwrap(), None).unwrap();
+        assert_eq!(http.request(&Call::default()).unwrap().headers()["authorization"], "Basic dTpw");
     }
 }

@@ -270,11 +270,17 @@ async fn an_application_that_rolls_back_over_http_is_no_operator() {
 async fn finished_transactions_are_exported_under_the_applications_trace() {
     let spans = Arc::new(Mutex::new(Vec::<Value>::new()));
     let received = spans.clone();
+    let is_up = Arc::new(Mutex::new(false));
     let collect = async move |axum::Json(mut body): axum::Json<Value>| {
+        // The first batch must be sent again.
+        if !std::mem::replace(&mut *is_up.lock().unwrap(), true) {
+            return axum::http::StatusCode::SERVICE_UNAVAILABLE;
+        }
         received
             .lock()
             .unwrap()
             .append(body["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array_mut().unwrap());
+        axum::http::StatusCode::OK
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());

@@ -9,6 +9,7 @@ mod fences;
 mod http_api;
 mod lineages;
 mod lock_waits;
+mod long_sagas;
 mod phases;
 mod process;
 mod read_checks;

@@ -2,7 +2,7 @@
 
 use crate::stored_forms::{T0, golden, image, is_read};
 use atone_protocol::{BranchId, TxStatus, Xid};
-use atone_tc_server::state::{Callback, Command, Entry};
+use atone_tc_server::state::{Callback, Command, Entry, NewSaga};
 
 /// The entries up to the success of the first `acted` of three steps.
 fn saga(format: u8, acted: u64) -> (Xid, Vec<Entry>) {
@@ -13,8 +13,14 @@ fn saga(format: u8, acted: u64) -> (Xid, Vec<Entry>) {
         payload: "".into(),
     };
     let (xid, steps) = (Xid::new(T0, 1), ["/undo", "", ""].map(step).to_vec());
-    let begin =
-        Entry::Saga { xid, name: String::new(), timeout_ms: 1_000, tenant: String::new(), id: None, steps };
+    let begin = Entry::Saga(NewSaga {
+        xid,
+        name: String::new(),
+        timeout_ms: 1_000,
+        tenant: String::new(),
+        id: None,
+        steps,
+    });
     let acted = (1..=acted).map(|step| Entry::Acted { xid, branch: BranchId::new(step) });
     (xid, [Entry::Upgrade { format }, begin].into_iter().chain(acted).collect())
 }

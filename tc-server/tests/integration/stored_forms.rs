@@ -5,7 +5,7 @@
 
 use atone_protocol::{BranchId, Lineage, LockKey, UndoKey, Xid};
 use atone_tc_server::raft::{Image, LogError, Record, Recovered, Segments};
-use atone_tc_server::state::{Callback, Command, Entry, Kind, Resolution, SagaId, State};
+use atone_tc_server::state::{Callback, Command, Entry, Kind, NewSaga, Resolution, SagaId, State};
 use openraft::{CommittedLeaderId, EntryPayload, LogId, Vote};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -392,7 +392,7 @@ fn kinds_in_version_5_are_read_for_ever() {
     };
     let (id, steps) = (Some(SagaId { id: "s".into(), digest: [7; 16] }), vec![callback.clone(); 2]);
     let entries = vec![
-        Entry::Saga { xid, name, timeout_ms: 600_000, tenant, id, steps },
+        Entry::Saga(NewSaga { xid, name, timeout_ms: 600_000, tenant, id, steps }),
         Entry::Acted { xid, branch },
         add_branch(8, Kind::Tcc(callback.into())),
         add_branch(9, Kind::Messages),

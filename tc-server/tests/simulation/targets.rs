@@ -85,7 +85,8 @@ impl Targets {
 pub fn configure(targets: &Weak<Targets>, alive: &CancellationToken) -> parts::Targets {
     let target = |(name, max_attempts): (&str, _)| {
         let transport = Box::new(Link { targets: targets.clone(), alive: alive.clone() });
-        (name.to_owned(), Target { policy: Policy { max_attempts, timeout: TIMEOUT }, transport })
+        let policy = Policy { max_attempts, timeout: TIMEOUT, max_concurrency: 8, ..Policy::default() };
+        (name.to_owned(), Target::new(policy, transport, Default::default()))
     };
     [(PATIENT, None), (LIMITED, Some(2))].into_iter().map(target).collect()
 }
@@ -105,5 +106,9 @@ impl Transport for Link {
 
     fn has_paths(&self) -> bool {
         true
+    }
+
+    fn probe(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async { Ok(()) })
     }
 }

@@ -127,6 +127,15 @@ macro_rules! common {
                 self.restart()
             }
 
+            /// Replaces a text in its configuration, and sends SIGHUP.
+            pub fn reload_with(&mut self, old: &str, new: &str) -> Result<()> {
+                let file = self.0.dir.join("config.toml");
+                let text = std::fs::read_to_string(&file).or_fail(file.display())?;
+                std::fs::write(&file, text.replace(old, new)).or_fail(file.display())?;
+                crate::install::run(Command::new("kill").args(["-s", "HUP", &self.pid()?.to_string()]))
+                    .map(drop)
+            }
+
             /// Its process id.
             pub fn pid(&mut self) -> Result<u32> {
                 Ok(self.0.process()?.pid())

@@ -49,3 +49,9 @@ impl Certificates {
         text.replace("CERTS", &self.0.path().display().to_string())
     }
 }
+
+/// Chooses the provider for the TLS clients in this process. The workspace links two, and rustls then has no default.
+pub fn install_provider() {
+    // This fails only if it was installed before.
+    let _ = tokio_rustls::rustls::crypto::aws_lc_rs::default_provider().install_default();
+}

@@ -23,20 +23,43 @@ pub fn enter() -> Result<bool> {
     if std::env::var_os(INSIDE).is_some() {
         return Ok(true);
     }
-    let own = || {
-        let mut command = Command::new("unshare");
-        command.args(["--net", "--mount", "--"]);
-        command
-    };
-    let trial = own().args(["ip", "link", "add", "bridge0", "type", "bridge"]).output();
+
+    let trial = unshare().args(["ip", "link", "add", "bridge0", "type", "bridge"]).output();
     if !trial.is_ok_and(|output| output.status.success()) {
         return Ok(false);
     }
-    let mut again = own();
-    again.args(["sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]);
-    again.arg(std::env::current_exe().or_fail("this program")?).args(std::env::args_os().skip(1));
-    let error = again.env(INSIDE, "yes").env("CARGO_NET_OFFLINE", "true").exec();
+    let error = this_program_inside()?.args(std::env::args_os().skip(1)).exec();
     Err(Failure::new(format!("restarting in a private network: {error}")))
+}
+
+/// Runs the body of a test in a new network namespace, by starting that test again. Downloads must happen before.
+pub async fn isolate(body: impl AsyncFnOnce()) {
+    if std::env::var_os(INSIDE).is_some() {
+        return body().await;
+    }
+    let test = std::thread::current().name().expect("a test's thread has its name").to_owned();
+    let output = this_program_inside()
+        .unwrap()
+        .args(["--exact", "--include-ignored", &test])
+        .output()
+        .expect("unshare runs");
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && text.contains("1 passed"), "{text}");
+}
+
+fn unshare() -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--net", "--mount", "--"]);
+    command
+}
+
+fn this_program_inside() -> Result<Command> {
+    let mut command = unshare();
+    command
+        .args(["sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""])
+        .arg(std::env::current_exe().or_fail("this program")?);
+    command.env(INSIDE, "yes").env("CARGO_NET_OFFLINE", "true");
+    Ok(command)
 }
 
 /// A host with its own address.

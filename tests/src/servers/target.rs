@@ -4,6 +4,7 @@ use crate::wait;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// A call that has arrived.
@@ -28,6 +29,21 @@ impl Call {
 struct Record {
     calls: Vec<Call>,
     statuses: BTreeMap<String, u16>,
+    /// How long the calls with a body take.
+    delays: BTreeMap<String, Duration>,
+    running: usize,
+    most_running: usize,
+}
+
+impl Record {
+    fn begin(&mut self, call: Call) -> (u16, Option<Duration>) {
+        let answer =
+            (self.statuses.get(&call.path).copied().unwrap_or(200), self.delays.get(&call.body).copied());
+        self.calls.push(call);
+        self.running += 1;
+        self.most_running = self.most_running.max(self.running);
+        answer
+    }
 }
 
 /// The service. It stops when it is dropped.
@@ -45,10 +61,14 @@ impl Target {
         let (port, record) = (listener.local_addr()?.port(), Arc::new(Mutex::new(Record::default())));
         let (shared, (stop, stopped)) = (record.clone(), oneshot::channel::<()>());
         let answer = move |uri: Uri, headers: HeaderMap, body: String| async move {
-            let mut record = shared.lock().unwrap();
-            record.calls.push(Call { path: uri.path().to_owned(), headers, body });
-            let status = record.statuses.get(uri.path()).copied().unwrap_or(200);
-            (StatusCode::from_u16(status).unwrap(), [("location", "/redirected")])
+            let (status, delay) =
+                shared.lock().unwrap().begin(Call { path: uri.path().to_owned(), headers, body });
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
+            shared.lock().unwrap().running -= 1;
+            let header = if status == 429 { ("retry-after", "600") } else { ("location", "/redirected") };
+            (StatusCode::from_u16(status).unwrap(), [header])
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::spawn(move || {
@@ -71,6 +91,16 @@ impl Target {
     /// Answers calls to this path with this status from now on.
     pub fn answer(&self, path: &str, status: u16) {
         self.record.lock().unwrap().statuses.insert(path.to_owned(), status);
+    }
+
+    /// Takes this long for calls with this body from now on.
+    pub fn delay(&self, body: &str, delay: Duration) {
+        self.record.lock().unwrap().delays.insert(body.to_owned(), delay);
+    }
+
+    /// The most calls that it has had at a time.
+    pub fn concurrency(&self) -> usize {
+        self.record.lock().unwrap().most_running
     }
 
     /// The calls so far whose path starts with `prefix`.

@@ -2,12 +2,14 @@
 
 mod applications;
 mod blog;
+mod brokers;
 mod command_line;
 mod connection_limits;
 mod console;
 mod coordinator;
 mod coordinator_identity;
 mod copies;
+mod delivery;
 mod demo;
 mod deployment;
 mod drivers_mysql;

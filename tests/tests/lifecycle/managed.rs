@@ -41,6 +41,7 @@ fn verified_url(database: &Database, parameters: &str) -> String {
 }
 
 async fn mysql_session(port: u16, user: (&str, &str)) -> Session {
+    atone_tests::servers::certificates::install_provider();
     let tls =
         SslOpts::default().with_danger_accept_invalid_certs(true).with_danger_skip_domain_validation(true);
     Session::MySql(Box::new(Conn::new(sql::options(port, user, Some("shop")).ssl_opts(tls)).await.unwrap()))
@@ -96,6 +97,7 @@ async fn mariadb() {
 async fn postgres_session(port: u16, user: (&str, &str), trusted: &str) -> Session {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(trusted).unwrap()).unwrap();
+    atone_tests::servers::certificates::install_provider();
     let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     stream.write_all(&SSL_REQUEST).await.unwrap();

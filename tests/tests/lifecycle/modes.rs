@@ -15,22 +15,28 @@ use serde_json::{Value, json};
 /// Quotes, a backslash and text beyond ASCII.
 const AWKWARD: &str = r#"{"name": "O'Hara \\ é 😀", "table": "atone.undo_log"}"#;
 
-struct Setup {
-    target: Target,
-    session: Session,
-    direct: Session,
-    proxy: Proxy,
-    coordinator: Coordinator,
-    database: Database,
+pub struct Setup {
+    pub target: Target,
+    pub session: Session,
+    pub direct: Session,
+    pub proxy: Proxy,
+    pub coordinator: Coordinator,
+    pub database: Database,
 }
 
 fn coordinator(target: &Target) -> Coordinator {
-    let targets = [("pay", ""), ("events", ""), ("dead", ""), ("notify", "max_attempts = 3")];
+    let targets = [
+        ("pay", ""),
+        ("events", ""),
+        ("dead", ""),
+        ("notify", "max_attempts = 3\nretry_initial_ms = 100"),
+        ("narrow", "max_concurrency = 4\ntimeout_ms = 60000"),
+    ];
     let sections: String = targets.iter().map(|(name, keys)| target.section(name, keys)).collect();
     Coordinator::start_with(Profile::Debug, &sections).unwrap()
 }
 
-async fn setup(kind: Kind) -> Setup {
+pub async fn setup(kind: Kind) -> Setup {
     let (database, target) = (Database::lease(kind).unwrap(), Target::start().unwrap());
     let (direct, coordinator) = (create_shop(&database).await, coordinator(&target));
     let section = section(&database.url()) + "outbox = true\nbarrier = true\n";
@@ -38,7 +44,7 @@ async fn setup(kind: Kind) -> Setup {
     Setup { target, session: app(kind, port(&proxy)).await, direct, proxy, coordinator, database }
 }
 
-async fn until_value(session: &mut Session, sql: &str, expected: &str) {
+pub async fn until_value(session: &mut Session, sql: &str, expected: &str) {
     wait::until(&format!("{sql} is {expected}"), async || {
         let value = run(session, sql).await;
         if value == expected { Ok(()) } else { Err(value) }
@@ -46,7 +52,7 @@ async fn until_value(session: &mut Session, sql: &str, expected: &str) {
     .await;
 }
 
-async fn until_page(api: &Api, path: &str, pointer: &str, expected: &str) -> Value {
+pub async fn until_page(api: &Api, path: &str, pointer: &str, expected: &str) -> Value {
     wait::until(&format!("{path} has {pointer} = {expected}"), async || {
         let page = api.get(path).unwrap().1;
         if page.pointer(pointer).is_some_and(|value| value == expected) { Ok(page) } else { Err(page) }
@@ -54,7 +60,7 @@ async fn until_page(api: &Api, path: &str, pointer: &str, expected: &str) -> Val
     .await
 }
 
-fn bodies(calls: &[Call]) -> Vec<&str> {
+pub fn bodies(calls: &[Call]) -> Vec<&str> {
     calls.iter().map(|call| call.body.as_str()).collect()
 }
 

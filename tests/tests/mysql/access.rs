@@ -51,6 +51,7 @@ impl World {
 }
 
 async fn connect(port: u16, user: (&str, &str), tls: bool) -> Result<Conn, mysql_async::Error> {
+    atone_tests::servers::certificates::install_provider();
     let tls = tls.then(|| SslOpts::default().with_danger_accept_invalid_certs(true));
     Conn::new(sql::options(port, user, None).ssl_opts(tls)).await
 }

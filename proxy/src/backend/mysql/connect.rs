@@ -106,6 +106,7 @@ fn is_about_tls(error: &Error) -> bool {
 fn ssl_options(tls: &ServerTls) -> SslOpts {
     let identity =
         tls.identity.clone().map(|own| ClientIdentity::new(own.chain_pem.into(), own.key_pem.into()));
+    atone_protocol::tls::install_provider();
     let options = SslOpts::default().with_client_identity(identity);
     if tls.mode < SslMode::VerifyCa {
         return options.with_danger_accept_invalid_certs(true);

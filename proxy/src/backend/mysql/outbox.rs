@@ -1,6 +1,6 @@
 //! The outbox and barrier tables on MySQL. Their texts are binary, so that no collation makes two of them equal.
 
-use super::MySql;
+use super::{MySql, connect::close_quietly};
 use crate::backend::{BackendError, outbox::Syntax};
 use mysql_async::{Row, Value, prelude::Queryable};
 use std::sync::Arc;
@@ -10,6 +10,10 @@ pub(in crate::backend) const SYNTAX: Syntax = Syntax {
     hex: ("X'", "'"),
     insert: ("INSERT IGNORE INTO", ""),
     delete_barriers: "DELETE atone.barrier FROM atone.barrier FORCE INDEX (PRIMARY)",
+    by_index: "",
+    outbox_by: |index| format!("atone.outbox FORCE INDEX ({index})"),
+    delete_from: "DELETE atone.outbox FROM",
+    for_each_key,
     create_outbox: "CREATE TABLE IF NOT EXISTS atone.outbox (
         id VARBINARY(26) NOT NULL PRIMARY KEY,
         xid VARBINARY(26) NOT NULL,
@@ -21,6 +25,7 @@ pub(in crate::backend) const SYNTAX: Syntax = Syntax {
         attempts INT NOT NULL DEFAULT 0,
         next_at BIGINT NOT NULL DEFAULT 0,
         last_error VARBINARY(255) NOT NULL DEFAULT '',
+        traceparent VARBINARY(55) NOT NULL DEFAULT '',
         KEY due (state, target, created_at),
         KEY in_order (target, message_key, created_at),
         KEY of_xid (xid)
@@ -32,7 +37,33 @@ pub(in crate::backend) const SYNTAX: Syntax = Syntax {
     ) ENGINE = InnoDB",
 };
 
+/// From version 1 to 2. Publishers queue behind it, so it does not wait long.
+const MIGRATION: [&str; 2] = [
+    "SET SESSION lock_wait_timeout = 1, innodb_lock_wait_timeout = 1",
+    "ALTER TABLE atone.outbox ADD traceparent VARBINARY(55) NOT NULL DEFAULT ''",
+];
+
+fn for_each_key(query: &str, keys: &[(String, usize)]) -> String {
+    let each =
+        keys.iter().map(|(key, limit)| query.replace("{limit}", &limit.to_string()).replace("{key}", key));
+    format!("({})", Vec::from_iter(each).join(") UNION ALL ("))
+}
+
 impl MySql {
+    pub(in crate::backend) async fn migrate_outbox(&self) -> Result<(), BackendError> {
+        let mut conn = self.connector.connect().await?;
+        let migrated = self
+            .in_time(async {
+                for sql in MIGRATION {
+                    conn.query_drop(sql).await.map_err(|error| self.wrap(error))?;
+                }
+                Ok(())
+            })
+            .await;
+        close_quietly(conn).await;
+        migrated
+    }
+
     pub(in crate::backend) async fn select_text(
         &self,
         sql: &str,

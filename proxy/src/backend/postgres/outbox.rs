@@ -10,9 +10,14 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(in crate::backend) const SYNTAX: Syntax = Syntax {
     now: "(EXTRACT(epoch FROM pg_catalog.statement_timestamp()) * 1000000)::pg_catalog.int8",
-    hex: ("pg_catalog.convert_from(pg_catalog.decode('", "', 'hex'), 'UTF8')"),
+    // Without COLLATE, the text has the collation of the encoding's name, which no index serves.
+    hex: ("pg_catalog.convert_from(pg_catalog.decode('", "', 'hex'), 'UTF8') COLLATE pg_catalog.\"default\""),
     insert: ("INSERT INTO", " ON CONFLICT DO NOTHING RETURNING 1"),
     delete_barriers: "DELETE FROM atone.barrier",
+    by_index: "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off; ",
+    outbox_by: |_| "atone.outbox".to_owned(),
+    delete_from: "DELETE FROM",
+    for_each_key,
     create_outbox: "CREATE TABLE atone.outbox ( \
         id varchar(26) PRIMARY KEY, \
         xid varchar(26) NOT NULL, \
@@ -23,19 +28,39 @@ pub(in crate::backend) const SYNTAX: Syntax = Syntax {
         created_at bigint NOT NULL, \
         attempts integer NOT NULL DEFAULT 0, \
         next_at bigint NOT NULL DEFAULT 0, \
-        last_error varchar(255) NOT NULL DEFAULT ''); \
+        last_error varchar(255) NOT NULL DEFAULT '', \
+            traceparent varchar(55) NOT NULL DEFAULT ''); \
         CREATE INDEX ON atone.outbox (state, target, created_at); \
         CREATE INDEX ON atone.outbox (target, message_key, created_at); \
         CREATE INDEX ON atone.outbox (xid); \
         REVOKE ALL ON atone.outbox FROM PUBLIC; \
-        GRANT INSERT (id, xid, target, message_key, payload, state, created_at) ON atone.outbox TO PUBLIC",
+        GRANT INSERT (id, xid, target, message_key, payload, state, created_at, next_at, traceparent) \
+            ON atone.outbox TO PUBLIC",
     create_barrier: "CREATE TABLE atone.barrier (token varchar(128) PRIMARY KEY, created_at bigint NOT NULL); \
         CREATE INDEX ON atone.barrier (created_at); \
         REVOKE ALL ON atone.barrier FROM PUBLIC; \
         GRANT INSERT (token, created_at) ON atone.barrier TO PUBLIC",
 };
 
+/// From version 1 to 2. Publishers queue behind it, so it does not wait long.
+const MIGRATION: &str = "SET LOCAL lock_timeout = '200ms'; \
+    ALTER TABLE atone.outbox ADD traceparent varchar(55) NOT NULL DEFAULT ''; \
+    GRANT INSERT (next_at, traceparent) ON atone.outbox TO PUBLIC";
+
+fn for_each_key(query: &str, keys: &[(String, usize)]) -> String {
+    let values = Vec::from_iter(keys.iter().map(|(key, limit)| format!("({key}, {limit})"))).join(",");
+    let query = query.replace("{key}", "lane.key").replace("{limit}", "lane.size");
+    format!("SELECT found.* FROM (VALUES {values}) lane (key, size), LATERAL ({query}) found")
+}
+
 impl Postgres {
+    pub(in crate::backend) async fn migrate_outbox(
+        &self,
+        allow_publication: bool,
+    ) -> Result<(), BackendError> {
+        self.change_schema(MIGRATION, allow_publication).await
+    }
+
     async fn simple(&self, sql: &str) -> Result<(Vec<SimpleQueryMessage>, Arc<str>), BackendError> {
         let (mut session, primary) = self.query_connection().await?;
         let answer = tokio::time::timeout(TIMEOUT, session.ask().simple_query(sql)).await;
@@ -64,8 +89,8 @@ impl Postgres {
         }
     }
 
-    /// Adds a table to the schema `atone`, unless that would stop a subscriber.
-    pub(in crate::backend) async fn create_table(
+    /// Adds a table or a column to the schema `atone`, unless that would stop a subscriber.
+    pub(in crate::backend) async fn change_schema(
         &self,
         sql: &str,
         allow_publication: bool,

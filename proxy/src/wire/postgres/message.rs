@@ -125,26 +125,40 @@ impl Bind {
         reader.0.is_empty().then_some(Self { portal, statement, formats, values, results })
     }
 
-    /// The value of a text-like parameter, as text.
-    pub fn text(&self, at: usize) -> Option<String> {
-        let value = self.values.get(at)?.as_deref()?;
-        Some(String::from_utf8_lossy(value).into_owned())
-    }
-
-    /// The value of an integer parameter, in either format, as text.
-    pub fn integer(&self, at: usize) -> Option<String> {
-        let value = self.values.get(at)?.as_deref()?;
+    /// The text form of a parameter of the type with this OID, or `None` for NULL.
+    pub fn text(&self, at: usize, oid: u32) -> Result<Option<Vec<u8>>, Undecodable> {
+        let Some(Some(value)) = self.values.get(at) else { return Ok(None) };
         let format = if self.formats.len() == 1 { self.formats.first() } else { self.formats.get(at) };
-        if format != Some(&1) {
-            return self.text(at);
+        if format == Some(&1) {
+            binary_to_text(oid, value).map(Some).ok_or(Undecodable)
+        } else {
+            Ok(Some(value.clone()))
         }
-        let number = match value.len() {
-            2 => i64::from(i16::from_be_bytes(value.try_into().ok()?)),
-            4 => i64::from(i32::from_be_bytes(value.try_into().ok()?)),
-            _ => i64::from_be_bytes(value.try_into().ok()?),
-        };
-        Some(number.to_string())
     }
+}
+
+/// A binary value is malformed, or the proxy cannot convert its type.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Undecodable;
+
+fn binary_to_text(oid: u32, value: &[u8]) -> Option<Vec<u8>> {
+    let text = match oid {
+        // Unspecified, bytea, name, text, json, xml, unknown, char and varchar.
+        0 | 17 | 19 | 25 | 114 | 142 | 705 | 1042 | 1043 => return Some(value.to_vec()),
+        // jsonb starts with its version.
+        3802 => return value.strip_prefix(&[1]).map(<[u8]>::to_vec),
+        20 => i64::from_be_bytes(value.try_into().ok()?).to_string(),
+        21 => i16::from_be_bytes(value.try_into().ok()?).to_string(),
+        23 => i32::from_be_bytes(value.try_into().ok()?).to_string(),
+        700 => f32::from_be_bytes(value.try_into().ok()?).to_string(),
+        701 => f64::from_be_bytes(value.try_into().ok()?).to_string(),
+        2950 => {
+            let uuid = format!("{:032x}", u128::from_be_bytes(value.try_into().ok()?));
+            [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &uuid[part]).join("-")
+        }
+        _ => return None,
+    };
+    Some(text.into_bytes())
 }
 
 /// The fields of an ErrorResponse or NoticeResponse.

@@ -75,8 +75,8 @@ fn everything_is_answered_in_the_end() {
 }
 
 #[test]
-fn integers_are_read_in_either_format() {
-    let value = |bytes: &[u8], formats: &[u16]| {
+fn parameters_are_read_by_their_type_and_format() {
+    let value = |oid, bytes: &[u8], formats: &[u16]| {
         let bind = Bind {
             portal: Vec::new(),
             statement: Vec::new(),
@@ -84,15 +84,17 @@ fn integers_are_read_in_either_format() {
             values: vec![None, Some(bytes.to_vec())],
             results: Vec::new(),
         };
-        (bind.integer(0), bind.integer(1))
+        assert_eq!(bind.text(0, oid), Ok(None));
+        bind.text(1, oid).map_or("refused".to_owned(), |text| String::from_utf8(text.unwrap()).unwrap())
     };
-    let number = |text: &str| (None, Some(text.to_owned()));
-    assert_eq!(value(b"30000", &[]), number("30000"));
-    assert_eq!(value(b"30000", &[0]), number("30000"));
-    assert_eq!(value(&30_000_i16.to_be_bytes(), &[1]), number("30000"));
-    assert_eq!(value(&(-5_i32).to_be_bytes(), &[0, 1]), number("-5"));
-    assert_eq!(value(&600_000_i64.to_be_bytes(), &[1, 1]), number("600000"));
-    assert_eq!(value(&[1, 2, 3], &[1]), (None, None));
+    assert_eq!(value(23, b"30000", &[]), "30000");
+    assert_eq!(value(23, b"30000", &[1, 0]), "30000");
+    assert_eq!(value(21, &200_i16.to_be_bytes(), &[1]), "200");
+    assert_eq!(value(23, &(-5_i32).to_be_bytes(), &[0, 1]), "-5");
+    assert_eq!(value(20, &30_000_i64.to_be_bytes(), &[1]), "30000");
+    assert_eq!(value(2950, &255_u128.to_be_bytes(), &[1]), "00000000-0000-0000-0000-0000000000ff");
+    assert_eq!(value(3802, b"\x01{}", &[1]), "{}");
+    assert_eq!([value(23, b"123", &[1]), value(1082, b"date", &[1])], ["refused"; 2]);
 }
 
 proptest! {

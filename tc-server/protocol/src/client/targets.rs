@@ -3,7 +3,7 @@
 use super::{CallError, Client, Outgoing, TIMEOUT};
 use crate::convert::proxy_to_wire;
 use crate::messages::{Answer, FromProxy, Request};
-use crate::targets::{Message, OutboxList, OutboxRequest, Policy, TargetRequest};
+use crate::targets::{Failure, FailureKind, Message, OutboxList, OutboxRequest, Policy, TargetRequest};
 use std::time::Duration;
 
 /// Starts to handle an operator's request, and later calls [`Client::report_outbox`]. It must not block.
@@ -26,12 +26,16 @@ impl Client {
         }
     }
 
-    /// Has the coordinator make one attempt to deliver a message. A refusal says why the attempt failed.
-    pub async fn deliver(&self, message: Message, budget: Duration) -> Result<(), CallError> {
-        match self.call(Request::Target(TargetRequest::Deliver(message)), budget).await? {
-            Answer::Done => Ok(()),
-            answer => Err(self.unexpected(&answer)),
-        }
+    /// Has the coordinator make one attempt to deliver a message.
+    pub async fn deliver(&self, message: Message, budget: Duration) -> Result<(), Failure> {
+        let error = match self.call(Request::Target(TargetRequest::Deliver(message)), budget).await {
+            Ok(Answer::Done) => return Ok(()),
+            Ok(Answer::Undelivered(failure)) => return Err(failure),
+            Err(CallError::Refused(why)) => return Err(why.to_string().into()),
+            Ok(answer) => self.unexpected(&answer),
+            Err(error) => error,
+        };
+        Err(Failure::new(FailureKind::Busy, error.to_string()))
     }
 
     /// A way to get the client back that does not keep its connection open.

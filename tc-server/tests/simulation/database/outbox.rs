@@ -30,6 +30,7 @@ pub struct Due {
     pub id: Xid,
     pub key: u8,
     pub attempts: u32,
+    pub read_at: Instant,
 }
 
 /// The committed rows, by message id.
@@ -57,32 +58,36 @@ impl Outbox {
         self.rows.is_empty()
     }
 
-    /// The due messages. With `in_order`, only those that are not behind another one with their key.
-    pub fn due(&self, in_order: bool) -> Vec<Due> {
+    /// The due messages at the start of each key. Without `in_order`, every due message is a run of its own.
+    pub fn runs(&self, in_order: bool) -> Vec<Vec<Due>> {
         let mut rows: Vec<_> = self.rows.iter().collect();
-        rows.sort_by_key(|(id, row)| (row.message.created_at, **id));
-        let mut keys = BTreeSet::new();
-        rows.retain(|(_, row)| keys.insert(row.message.key) || !in_order);
-        rows.retain(|(_, row)| row.is_due());
-        rows.iter().map(|(id, row)| Due { id: **id, key: row.message.key, attempts: row.attempts }).collect()
+        rows.sort_by_key(|(id, row)| (row.message.key, row.message.created_at, **id));
+        let due = |(id, row): &(&Xid, &Row)| {
+            row.is_due().then(|| Due {
+                id: **id,
+                key: row.message.key,
+                attempts: row.attempts,
+                read_at: Instant::now(),
+            })
+        };
+        let lanes = rows.chunk_by(|(_, one), (_, next)| in_order && one.message.key == next.message.key);
+        lanes.map(|lane| Vec::from_iter(lane.iter().map_while(due))).filter(|run| !run.is_empty()).collect()
     }
 
-    /// Counts an attempt, and keeps other proxies off the message for `lease`. False if one of them was first.
-    pub fn claim(&mut self, due: Due, lease: Duration) -> bool {
-        let row = self.rows.get_mut(&due.id).filter(|row| row.attempts == due.attempts && row.is_due());
-        let Some(row) = row else { return false };
-        (row.attempts, row.next_at) = (row.attempts + 1, Instant::now() + lease);
-        true
+    /// Keeps other proxies off the message until a time. False if one of them was first.
+    pub fn claim(&mut self, due: Due, until: Instant) -> bool {
+        let row = self.rows.get_mut(&due.id).filter(|row| row.next_at <= due.read_at);
+        row.map(|row| row.next_at = until).is_some()
     }
 
-    pub fn delete(&mut self, id: Xid) {
-        self.rows.remove(&id);
+    pub fn delete(&mut self, ids: &[Xid]) {
+        self.rows.retain(|id, _| !ids.contains(id));
     }
 
-    /// Records that an attempt failed.
-    pub fn postpone(&mut self, id: Xid, attempt: u32, pause: Duration) {
-        if let Some(row) = self.rows.get_mut(&id).filter(|row| row.attempts == attempt) {
-            row.next_at = Instant::now() + pause;
+    /// Records that an attempt failed, unless another proxy has claimed the message since.
+    pub fn postpone(&mut self, due: Due, claimed_until: Instant, pause: Duration) {
+        if let Some(row) = self.rows.get_mut(&due.id).filter(|row| row.next_at <= claimed_until) {
+            (row.attempts, row.next_at) = (due.attempts + 1, Instant::now() + pause);
         }
     }
 

@@ -6,7 +6,7 @@ use crate::client::BUDGET;
 use crate::database::{Connection, Due, Published, Refused};
 use crate::targets::{PATIENT, TIMEOUT};
 use atone_protocol::messages::{Answer, Request};
-use atone_protocol::targets::{Message, TargetRequest, backoff};
+use atone_protocol::targets::{MAX_QUEUE_WAIT, Message, Policy, TargetRequest};
 use atone_protocol::{Lineage, TxStatus, Xid};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,8 @@ use tokio::time::{Instant, sleep};
 const KEYS: u8 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const WAITING_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a run starts further messages.
+const RUN_TIME: Duration = Duration::from_millis(500);
 /// What a delivery may take beyond its target's timeout. A claim lasts this much longer again.
 const MARGIN: Duration = Duration::from_secs(1);
 
@@ -61,32 +63,41 @@ impl Proxy {
             if !self.databases[database].has_messages() {
                 continue;
             }
-            let due = self.databases[database].outbox(self.number, move |outbox| outbox.due(in_order)).await;
-            for due in due.map(|(due, _)| due).unwrap_or_default() {
+            let due = self.databases[database].outbox(self.number, move |outbox| outbox.runs(in_order)).await;
+            for run in due.map(|(due, _)| due).unwrap_or_default() {
                 let me = Arc::clone(&self);
                 // After an error, the claim expires.
-                self.run(async move { me.attempt(database, due).await.unwrap_or_default() });
+                self.run(async move { me.deliver(database, run).await.unwrap_or_default() });
             }
         }
     }
 
-    async fn attempt(&self, database: usize, due: Due) -> Result<(), Refused> {
-        let (database, budget, attempt) = (&self.databases[database], TIMEOUT + MARGIN, due.attempts + 1);
-        if !database.outbox(self.number, move |outbox| outbox.claim(due, budget + MARGIN)).await?.0 {
+    async fn deliver(&self, database: usize, run: Vec<Due>) -> Result<(), Refused> {
+        let (database, budget, first) =
+            (&self.databases[database], MAX_QUEUE_WAIT + TIMEOUT + MARGIN, run[0]);
+        let (until, mut delivered) = (first.read_at + RUN_TIME + budget + MARGIN, Vec::new());
+        if !database.outbox(self.number, move |outbox| outbox.claim(first, until)).await?.0 {
             return Ok(());
         }
-        let (id, key) = (due.id.to_string(), due.key.to_string());
-        let message = Message { id, target: PATIENT.to_owned(), key, payload: String::new() };
-        let delivered = match self.call(Request::Target(TargetRequest::Deliver(message)), budget).await {
-            Some(answer) => answer == Answer::Done,
-            None => self.env.has(Bug::UnansweredIsDelivered),
-        };
-        let pause = backoff(attempt, self.env.random(0.0..1.0));
-        let record = database.outbox(self.number, move |outbox| match delivered {
-            true => outbox.delete(due.id),
-            false => outbox.postpone(due.id, attempt, pause),
-        });
-        record.await.map(drop)
+        for due in run {
+            let (id, key, is_retry) = (due.id.to_string(), due.key.to_string(), Some(due.attempts > 0));
+            let message = Message { id, target: PATIENT.to_owned(), key, is_retry, ..Message::default() };
+            let answer = self.call(Request::Target(TargetRequest::Deliver(message)), budget).await;
+            if !answer.map_or(self.env.has(Bug::UnansweredIsDelivered), |answer| answer == Answer::Done) {
+                let pause = Policy::default().pause(
+                    &String::new().into(),
+                    due.attempts + 1,
+                    self.env.random(0.0..1.0),
+                );
+                database.outbox(self.number, move |outbox| outbox.postpone(due, until, pause)).await?;
+                break;
+            }
+            delivered.push(due.id);
+            if first.read_at.elapsed() > RUN_TIME {
+                break;
+            }
+        }
+        database.outbox(self.number, move |outbox| outbox.delete(&delivered)).await.map(drop)
     }
 
     /// Applies a decision to the messages that wait for it. Returns the primary that it ran on.

@@ -30,15 +30,22 @@ impl Scenario {
             return false;
         }
         let (confirm, cancel) = (Operation::Confirm.as_str().into(), Operation::Cancel.as_str().into());
-        let tcc =
-            Tcc { xid, branch, target: self.any_target(), confirm, cancel, payload: branch.to_string() };
+        let tcc = Tcc {
+            xid,
+            branch,
+            target: self.any_target(),
+            confirm,
+            cancel,
+            payload: branch.to_string(),
+            headers: Default::default(),
+        };
         let answer = self.request(Request::Target(TargetRequest::Tcc(tcc)), BUDGET).await;
         matches!(answer, Some(Answer::Registered(_))) && (early || self.call_try(xid, branch).await)
     }
 
     async fn call_try(&self, xid: Xid, branch: BranchId) -> bool {
         let (path, token) = (Operation::Try.as_str().to_owned(), Operation::Try.token(xid, branch));
-        let call = Call { path, token, key: String::new(), payload: branch.to_string().into() };
+        let call = Call { path, token, payload: branch.to_string().into(), ..Call::default() };
         matches!(timeout(TIMEOUT, Arc::clone(&self.targets).call(call)).await, Ok(Ok(())))
     }
 
@@ -54,7 +61,15 @@ impl Scenario {
         let (steps, timeout_ms): (Vec<_>, _) = ((0..count).map(step).collect(), self.env.random(300..6_000));
         for _ in 0..3 {
             let (xid, name, tenant) = (self.env.new_xid(), String::new(), String::new());
-            let saga = Saga { xid, name, timeout_ms, tenant, id: Some(id.clone()), steps: steps.clone() };
+            let saga = Saga {
+                xid,
+                name,
+                timeout_ms,
+                tenant,
+                id: Some(id.clone()),
+                steps: steps.clone(),
+                headers: Default::default(),
+            };
             let answer = self.on_a_leader(async |leader| {
                 let Some(xid) = leader.begin_saga(saga).await.ok()? else {
                     self.env.violate(|| format!("the saga {id} is said to have other steps"));

@@ -61,7 +61,7 @@ impl Participant {
             return Err(why.into());
         }
         if call.path == DECLINE {
-            return Err(Failure { why: "HTTP 409".to_owned(), declined: true });
+            return Err(Failure::new(atone_protocol::targets::FailureKind::Declined, "HTTP 409"));
         }
         let (of, operation) = parse(&call.token).expect("it was checked");
         let runs = self.pass_barrier(of, operation);

@@ -1,0 +1,53 @@
+//! The ids of sagas that are no longer retained in full. Each stays idempotent for a day after its saga's end.
+//!
+//! There can be millions, so only a hash of the id is kept. They are grouped by the time when they expire, and the copies
+//! for snapshots share a group until it changes.
+
+use super::{Decision, Millis, Transaction};
+use atone_protocol::Xid;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+const RETENTION_MS: u64 = 86_400_000;
+const GROUP_MS: u64 = 15 * 60_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) struct EndedSaga {
+    pub xid: Xid,
+    /// The hash of its steps.
+    pub digest: [u8; 16],
+    pub committed: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct EndedSagas(BTreeMap<Millis, Arc<BTreeMap<[u8; 16], EndedSaga>>>);
+
+fn key(tenant: &str, id: &str) -> [u8; 16] {
+    let hash = Sha256::digest(format!("{}:{tenant}{id}", tenant.len()));
+    std::array::from_fn(|at| hash[at])
+}
+
+impl EndedSagas {
+    /// Adds a finished transaction, if it is a saga with an id.
+    pub fn insert(&mut self, xid: Xid, tx: &Transaction) {
+        let (Some(saga), Some(finished_at)) = (&tx.saga, tx.finished_at) else { return };
+        let expiry = (finished_at - finished_at % GROUP_MS).saturating_add(GROUP_MS + RETENTION_MS);
+        let ended = EndedSaga { xid, digest: saga.digest, committed: tx.decision == Some(Decision::Commit) };
+        Arc::make_mut(self.0.entry(expiry).or_default()).insert(key(&tx.tenant, &saga.id), ended);
+    }
+
+    pub fn find(&self, tenant: &str, id: &str) -> Option<EndedSaga> {
+        let key = key(tenant, id);
+        self.0.values().find_map(|group| group.get(&key)).copied()
+    }
+
+    pub fn has_expired(&self, now: Millis) -> bool {
+        self.0.keys().next().is_some_and(|expiry| *expiry <= now)
+    }
+
+    pub fn expire(&mut self, now: Millis) {
+        self.0.retain(|expiry, _| *expiry > now);
+    }
+}

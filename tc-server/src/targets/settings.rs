@@ -1,0 +1,166 @@
+//! Checks the keys of a `[[target]]` that several kinds of target share. No error shows a secret.
+
+use crate::config::TargetConfig;
+use atone_protocol::targets::{Headers, Policy};
+use percent_encoding::percent_decode_str;
+use std::time::Duration;
+use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+const MAX_TIMEOUT_MS: u64 = 60_000;
+const MAX_PAUSE_MS: u64 = 86_400_000;
+const MAX_CONCURRENCY: u64 = 1_024;
+/// The first pause of a target with `max_attempts`, so that a few attempts outlast a restart of the service.
+const LIMITED_RETRY_INITIAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Scheme {
+    Http,
+    Amqp,
+    Kafka,
+    RocketMq,
+}
+
+/// The kind of a target. Fails if it has a key of another kind.
+pub(super) fn scheme(config: &TargetConfig) -> Result<Scheme, String> {
+    let scheme = match config.url.split_once("://") {
+        Some(("http" | "https", _)) => Scheme::Http,
+        Some(("amqp" | "amqps", _)) => Scheme::Amqp,
+        Some(("kafka", _)) => Scheme::Kafka,
+        Some(("rocketmq", _)) => Scheme::RocketMq,
+        _ => {
+            return Err(
+                "url: must start with http://, https://, amqp://, amqps://, kafka:// or rocketmq://".into()
+            );
+        }
+    };
+    let why = if scheme != Scheme::Amqp && (config.exchange.is_some() || config.routing_key.is_some()) {
+        "exchange and routing_key: only for an amqp:// URL"
+    } else if scheme != Scheme::Kafka && (config.tls.is_some() || config.sasl.is_some()) {
+        "tls and sasl: only for a kafka:// URL"
+    } else if matches!(scheme, Scheme::Http | Scheme::Amqp) && config.topic.is_some() {
+        "topic: only for a kafka:// or rocketmq:// URL"
+    } else if config.ca_file.is_some() && !uses_tls(config) {
+        "ca_file: only for an https:// URL, or with tls = true"
+    } else {
+        return Ok(scheme);
+    };
+    Err(why.into())
+}
+
+pub(super) fn policy(config: &TargetConfig) -> Result<Policy, String> {
+    let within = |key: &str, value: Option<u64>, most: u64| match value {
+        Some(value) if !(1..=most).contains(&value) => Err(format!("{key}: must be 1 to {most}")),
+        value => Ok(value),
+    };
+    let duration = |key, value, most| within(key, value, most).map(|value| value.map(Duration::from_millis));
+    let (default, max_attempts) = (Policy::default(), config.max_attempts);
+    if max_attempts == Some(0) {
+        return Err("max_attempts: must be at least 1; leave it out to retry without a limit".into());
+    }
+    let initial = duration("retry_initial_ms", config.retry_initial_ms, MAX_PAUSE_MS)?;
+    let longest = duration("retry_max_ms", config.retry_max_ms, MAX_PAUSE_MS)?;
+    let retry_max = longest.unwrap_or(default.retry_max.max(initial.unwrap_or_default()));
+    let usual = if max_attempts.is_some() { LIMITED_RETRY_INITIAL } else { default.retry_initial };
+    let retry_initial = initial.unwrap_or(usual.min(retry_max));
+    if retry_max < retry_initial {
+        return Err("retry_max_ms: must be at least retry_initial_ms".into());
+    }
+    let timeout = duration("timeout_ms", config.timeout_ms, MAX_TIMEOUT_MS)?.unwrap_or(default.timeout);
+    let calls = within("max_concurrency", config.max_concurrency, MAX_CONCURRENCY)?;
+    let max_concurrency = calls.map_or(default.max_concurrency, |calls| calls as usize);
+    Ok(Policy { max_attempts, timeout, max_concurrency, retry_initial, retry_max })
+}
+
+fn variable(name: &str) -> Result<String, String> {
+    std::env::var(name).map_err(|_| format!("the environment variable {name} is not set to UTF-8 text"))
+}
+
+pub(super) fn secret(config: &TargetConfig) -> Result<Option<String>, String> {
+    let secret = match (&config.secret_file, &config.secret_env) {
+        (None, None) => return Ok(None),
+        (Some(file), None) => std::fs::read_to_string(file)
+            .map_err(|error| format!("secret_file {}: {error}", file.display()))?,
+        (None, Some(name)) => variable(name).map_err(|why| format!("secret_env: {why}"))?,
+        (Some(_), Some(_)) => return Err("give secret_file or secret_env, not both".into()),
+    };
+    match secret.trim() {
+        "" => Err("the secret is empty".into()),
+        secret => Ok(Some(secret.to_owned())),
+    }
+}
+
+pub(super) fn headers(config: &TargetConfig) -> Result<Headers, String> {
+    const FORM: &str = r#"headers: expected { Name = "value", Other = { env = "VARIABLE" } }"#;
+    let Some(table) = &config.headers else { return Ok(Headers::default()) };
+    let header = |(name, value): (&String, &toml::Value)| {
+        let source =
+            value.as_table().filter(|table| table.len() == 1).and_then(|table| table.get("env")?.as_str());
+        let value = match source {
+            Some(source) => variable(source).map_err(|why| format!("headers: {why}"))?.trim().to_owned(),
+            None => value.as_str().ok_or(FORM)?.to_owned(),
+        };
+        Ok::<_, String>((name.clone(), value))
+    };
+    let headers: Headers = table.as_table().ok_or(FORM)?.iter().map(header).collect::<Result<_, _>>()?;
+    headers.check().map(|()| headers)
+}
+
+pub(super) fn uses_tls(config: &TargetConfig) -> bool {
+    config.tls == Some(true) || config.url.starts_with("https://")
+}
+
+pub(super) fn tls(config: &TargetConfig) -> Result<ClientConfig, String> {
+    let mut roots = RootCertStore::empty();
+    if let Some(file) = &config.ca_file {
+        let certificates = CertificateDer::pem_file_iter(file)
+            .map_err(|error| format!("ca_file {}: {error}", file.display()))?;
+        if roots.add_parsable_certificates(certificates.map_while(Result::ok)).0 == 0 {
+            return Err(format!("ca_file {}: it has no certificate", file.display()));
+        }
+    } else if uses_tls(config) {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    atone_protocol::tls::install_provider();
+    Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
+}
+
+/// Where the messages for Kafka or RocketMQ go.
+pub(super) struct Destination {
+    /// `host:port` of the servers that know the others.
+    pub servers: Vec<String>,
+    /// A user and a password.
+    pub login: Option<(String, String)>,
+    pub topic: String,
+}
+
+impl Destination {
+    pub fn new(config: &TargetConfig, secret: Option<String>) -> Result<Self, String> {
+        let (scheme, rest) = config.url.split_once("://").unwrap_or_default();
+        let (account, servers) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let servers: Vec<_> =
+            servers.trim_end_matches('/').split([',', ';']).map(|server| server.trim().to_owned()).collect();
+        let is_server = |server: &String| {
+            server.rsplit_once(':').is_some_and(|(host, port)| {
+                !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok()
+            })
+        };
+        if !servers.iter().all(is_server) {
+            return Err(format!(
+                "url: expected {scheme}://host:port, or {scheme}://user@host:port,host:port"
+            ));
+        }
+        let (user, password) = account.split_once(':').unwrap_or((account, ""));
+        let [user, password] =
+            [user, password].map(|text| percent_decode_str(text).decode_utf8_lossy().into_owned());
+        let password = secret.unwrap_or(password);
+        if user.is_empty() != password.is_empty() {
+            return Err("url: a login needs both a user in the URL, and secret_file or secret_env".into());
+        }
+        let plain = |c: char| c.is_ascii_alphanumeric() || "-_.%|".contains(c);
+        let topic =
+            config.topic.clone().filter(|topic| (1..=249).contains(&topic.len()) && topic.chars().all(plain));
+        let topic = topic.ok_or("topic: required, with 1 to 249 letters, digits, '-', '_' and '.'")?;
+        Ok(Self { servers, login: (!user.is_empty()).then_some((user, password)), topic })
+    }
+}
