@@ -25,21 +25,16 @@ pub struct Java {
 impl Java {
     pub fn install() -> Result<Self> {
         let jdk = ["default-jdk-headless"];
-        let (java, javac, maven) =
-            (program("java", &jdk)?, program("javac", &jdk)?, program("mvn", &["maven"])?);
+        let (java, javac) = (program("java", &jdk)?, program("javac", &jdk)?);
         let (sources, mut hasher) = (workspace().join("tests/benches/comparison/java"), DefaultHasher::new());
         for file in SOURCES {
             fs::read(sources.join(file)).or_fail(file)?.hash(&mut hasher);
         }
         let dir = install::once(&format!("seata-{:x}", hasher.finish()), |dir| {
             install::step("installing Seata and compiling the load generator");
-            let _lock = install::lock("maven")?;
+
             for part in ["client", "server"] {
-                let mut resolve = Command::new(&maven);
-                resolve.args(["--quiet", "--batch-mode", "--file"]).arg(sources.join(part).join("pom.xml"));
-                resolve.arg("org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath");
-                resolve.arg(format!("-Dmaven.repo.local={}", install::cache().join("maven").display()));
-                run(resolve.arg(format!("-Dmdep.outputFile={}", dir.join(part).display())))?;
+                install::class_path(&sources.join(part).join("pom.xml"), &dir.join(part))?;
             }
             let jars = fs::read_to_string(dir.join("client")).or_fail("the client's class path")?;
             let mut compile = Command::new(javac);

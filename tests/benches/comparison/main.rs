@@ -2,6 +2,7 @@
 //!
 //! Run `cargo bench --bench comparison -- --help` for the parts and options.
 
+mod backlog;
 mod branch_cpu;
 mod java;
 mod lab;
@@ -59,6 +60,9 @@ fn measure(options: &Options) -> Result<()> {
         }
         if options.parts.contains(&Part::Modes) {
             modes::measure(options).await?;
+        }
+        if options.parts.contains(&Part::Backlog) {
+            backlog::measure(options).await?;
         }
         Ok(())
     })

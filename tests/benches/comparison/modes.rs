@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// The clients of a throughput measurement.
-const CLIENTS: usize = 16;
+pub const CLIENTS: usize = 16;
 /// The messages of a latency measurement.
 const SAMPLES: usize = 300;
 /// The pause before each of them, after which the relay is idle.
@@ -28,13 +28,13 @@ struct Received {
     last: Instant,
 }
 
-struct Target {
-    section: String,
+pub struct Target {
+    pub section: String,
     received: watch::Receiver<Received>,
 }
 
 impl Target {
-    async fn start() -> Result<Self> {
+    pub async fn start() -> Result<Self> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.or_fail("a port")?;
         let address = listener.local_addr().or_fail("a port")?;
         let (sender, received) = watch::channel(Received { calls: 0, last: Instant::now() });
@@ -46,12 +46,12 @@ impl Target {
         Ok(Self { section: format!("[[target]]\nname = \"sink\"\nurl = \"http://{address}\"\n"), received })
     }
 
-    fn calls(&self) -> u64 {
+    pub fn calls(&self) -> u64 {
         self.received.borrow().calls
     }
 
     /// Waits for this many calls in all. Returns when the last one arrived.
-    async fn until(&self, calls: u64) -> Result<Instant> {
+    pub async fn until(&self, calls: u64) -> Result<Instant> {
         let mut received = self.received.clone();
         let arrived = tokio::time::timeout(wait::TIMEOUT, received.wait_for(|all| all.calls >= calls)).await;
         Ok(arrived.or_fail("waiting for a message")?.or_fail("the target has stopped")?.last)

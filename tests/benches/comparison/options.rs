@@ -12,13 +12,14 @@ parts (default: all)
   tables    CPU time of a PostgreSQL branch among many tables
   rollback  time to write and roll back many rows
   modes     latency and rate of messages, and rate of sagas
+  backlog   rate at which 10,000 and 100,000 waiting messages are delivered
 
 options
   --cells LIST    for seata: SERVER:WORKLOAD:CLIENTS, such as mysql:update:16,postgres:hot:64
                   workloads: update, order (SELECT, UPDATE, INSERT), hot (one row), rollback
   --modes LIST    for seata: local, xa, seata, seata-sync (flushes its log), atone (tagged statements),
                   atone-session (atone_join); default: all
-  --servers LIST  for cpu, rollback and modes: mysql, mariadb, postgres; default: mysql,postgres
+  --servers LIST  for cpu, rollback, modes and backlog: mysql, mariadb, postgres; default: mysql,postgres
   --seconds N     length of one measurement (3)
   --rounds N      interleaved rounds (3)
   --warm FACTOR   scales the JVMs' warm-up (1)
@@ -37,12 +38,13 @@ const WORKLOADS: [(&str, Workload); 4] = [
     ("hot", Workload::Hot),
     ("rollback", Workload::Rollback),
 ];
-const PARTS: [(&str, Part); 5] = [
+const PARTS: [(&str, Part); 6] = [
     ("seata", Part::Seata),
     ("cpu", Part::Cpu),
     ("tables", Part::Tables),
     ("rollback", Part::Rollback),
     ("modes", Part::Modes),
+    ("backlog", Part::Backlog),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,6 +54,7 @@ pub enum Part {
     Tables,
     Rollback,
     Modes,
+    Backlog,
 }
 
 /// `Bench.java` defines these.
