@@ -1,14 +1,16 @@
 //! The product's binaries, built from this workspace once per test process.
 
-use crate::{Context, Result, install};
+use crate::{Context, Result, install, tier};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
+const PACKAGES: [&str; 4] = ["atone-protocol", "atone-proxy", "atone-tc-server", "atone-undo-log"];
+
 /// How the binaries are built.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Profile {
-    /// With failpoints.
+    /// With failpoints and assertions. The full tier optimises it, because its large runs would otherwise time out.
     Debug,
     /// Without optimisation, for the shortest first build.
     Demo,
@@ -82,7 +84,10 @@ fn build(profile: Profile) -> Result<Binaries> {
         Profile::Demo => command.args(["--profile=demo", "--workspace"]).stderr(Stdio::inherit()),
         // `--examples` selects the dependency features of `cargo test`, so that no dependency is compiled again.
         Profile::Debug | Profile::Previous(_) | Profile::Prebuilt(_) => {
-            command.args(["--workspace", "--examples"])
+            let optimise = |package| format!("--config=profile.dev.package.{package}.opt-level=1");
+            command
+                .args(["--workspace", "--examples"])
+                .args(tier::pick(&[][..], &PACKAGES).iter().map(optimise))
         }
         Profile::Planted(_) => command.args([
             "--workspace",
