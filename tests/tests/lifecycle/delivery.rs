@@ -134,9 +134,9 @@ async fn a_dead_target_and_hanging_keys_hold_up_no_other_message() {
     until_value(direct, &format!("{COUNT} WHERE attempts > 0"), "13").await;
     target.delay("bad", Duration::from_secs(600));
     target.answer("/narrow", 200);
-    run(direct, "UPDATE atone.outbox SET next_at = 0 WHERE payload = 'bad'").await;
-    let claimed = format!("{COUNT} WHERE payload = 'bad' AND next_at > (UNIX_TIMESTAMP() + 40) * 1000000");
-    until_value(direct, &claimed, "2").await;
+    // A claim lasts longer than any pause.
+    let claimed = "next_at > (UNIX_TIMESTAMP() + 40) * 1000000";
+    until_value(direct, &format!("{COUNT} WHERE {claimed}"), "2").await;
     run(
         session,
         "SELECT atone_publish('narrow', '0', 'behind'); SELECT atone_publish('narrow', 'other', 'good')",

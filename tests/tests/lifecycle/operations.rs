@@ -322,7 +322,7 @@ async fn reload_adds_and_removes_databases_without_affecting_others() {
         Err(_) => Ok(()),
     })
     .await;
-    assert!(postgres::sql::one(&idle, "SELECT 1").await.is_err(), "an idle session has ended");
+    wait::until("the idle session is closed", async || idle.is_closed().then_some(()).ok_or(())).await;
     busy.query_drop("COMMIT").await.unwrap();
     assert_eq!(sql::commit(&mut busy).await.unwrap(), "committed", "{xid} was none of its business");
 

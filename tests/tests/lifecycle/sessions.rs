@@ -1,8 +1,9 @@
 //! What a DBA sees of real sessions, and the files for monitoring.
 
-use crate::deployment::{app, create_shop, doctor, run};
+use crate::deployment::{app, create_shop, doctor, port, run, section, start};
 use atone_tests::api::{Api, atone};
 use atone_tests::servers::binaries::{Profile, workspace};
+use atone_tests::servers::target::Target;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy, ports};
 use atone_tests::wait;
 use serde_json::{Value, json};
@@ -141,8 +142,12 @@ async fn every_metric_of_the_dashboard_and_the_alerts_exists() {
         "[[gateway]]\nlisten = 0\nupstream = \"http://127.0.0.1:{}\"\nroutes = [\"* /\"]",
         ports::free()
     );
-    let proxy = Proxy::start_with(Profile::Debug, None, &[&database], &gateway).unwrap();
-    let mut session = app(Kind::Maria, proxy.port(Kind::Maria)).await;
+    let target = Target::start().unwrap();
+    let proxy =
+        start(&(section(&database.url()) + "outbox = true\n" + &target.section("events", "") + &gateway))
+            .unwrap();
+    let mut session = app(Kind::Maria, port(&proxy)).await;
+    run(&mut session, "SELECT atone_publish('events', 'k', '', 600000)").await;
     run(&mut session, "SELECT atone_begin(); UPDATE t SET v = 1; SELECT atone_commit()").await;
     wait::until("every metric is exported", async || {
         let scrapes =
