@@ -24,7 +24,7 @@ pub async fn measure(options: &Options) -> Result<()> {
         let mut proxy = Proxy::launch(options.profile, None, &[section], &target.section)?;
         let mut direct = Session::open_as(SERVICE, kind, server.database.port(), "shop").await?;
         let idle = proxy.reset_peak_memory()?;
-        for keys in [1, 1_000] {
+        for keys in [1_000, 1] {
             let mut rounds = Vec::new();
             for _ in 0..options.rounds {
                 let published = publish(kind, proxy.port_of(&server.name()), keys, options.seconds).await?;
