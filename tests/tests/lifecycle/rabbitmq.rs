@@ -1,6 +1,7 @@
 //! Messages to a real RabbitMQ.
 
 use crate::deployment::{app, create_shop, port, run, section, start};
+use crate::modes::until_value;
 use atone_tests::install::{self, apt};
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
@@ -44,6 +45,7 @@ impl Broker {
             ("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1"),
             ("RABBITMQ_NODE_PORT", &port.to_string()),
             ("RABBITMQ_DIST_PORT", &node_port),
+            ("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "-rabbit max_message_size 100000"),
             // Schedulers that spin make it start very slowly on a busy machine.
             (
                 "ERL_FLAGS",
@@ -92,4 +94,7 @@ async fn messages_wait_for_the_broker_and_for_a_queue_and_arrive_in_order() {
         assert_eq!(message.data, number.to_string().as_bytes());
         assert_eq!(message.properties.message_id().as_ref().unwrap().as_str(), id);
     }
+    run(&mut session, &format!("SELECT atone_publish('events', 'posts', '{}')", "x".repeat(200_000))).await;
+    until_value(&mut direct, "SELECT state FROM atone.outbox WHERE last_error LIKE '%too large%'", "gave_up")
+        .await;
 }
