@@ -5,6 +5,7 @@ use atone_protocol::{BranchId, Lineage, Xid};
 use aws_lc_rs::hmac;
 use std::{
     fmt,
+    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -63,9 +64,9 @@ pub enum Blocker {
 /// transaction that is not ours.
 type Waits = Vec<(u64, Vec<Option<Xid>>)>;
 
-/// The last result of the query for lock waits, and its time.
+/// The last result of the query for lock waits, and when that query ran.
 #[derive(Default)]
-pub(super) struct WaitCache(tokio::sync::Mutex<Option<(Instant, Waits)>>);
+pub(super) struct WaitCache(tokio::sync::Mutex<Option<(Range<Instant>, Waits)>>);
 
 impl Backend {
     pub fn xa_name(&self, xid: Xid, branch: BranchId) -> XaName {
@@ -104,14 +105,22 @@ impl Backend {
         }
     }
 
-    /// What a connection in the global transaction `xid` waits for, if that is a prepared transaction.
-    pub async fn prepared_blocker(&self, connection: u64, xid: Xid) -> Result<Option<Blocker>, BackendError> {
+    /// What a connection in the global transaction `xid` waits for, if that is a prepared transaction. A result from
+    /// before its statement `began` is ignored, because it may show the wait of the previous one.
+    pub async fn prepared_blocker(
+        &self,
+        connection: u64,
+        xid: Xid,
+        began: Instant,
+    ) -> Result<Option<Blocker>, BackendError> {
         let mut cache = self.prepared_waits.0.lock().await;
-        if cache.as_ref().is_none_or(|(at, _)| at.elapsed() >= WAITS_FRESH) {
+        if cache.as_ref().is_none_or(|(ran, _)| ran.end.elapsed() >= WAITS_FRESH) {
+            let start = Instant::now();
             let waits = self.waits_for_prepared().await?;
-            *cache = Some((Instant::now(), waits));
+            *cache = Some((start..Instant::now(), waits));
         }
-        let found = cache.iter().flat_map(|(_, waits)| waits).filter(|(waiter, _)| *waiter == connection);
+        let current = cache.iter().filter(|(ran, _)| ran.start >= began);
+        let found = current.flat_map(|(_, waits)| waits).filter(|(waiter, _)| *waiter == connection);
         let own = |xids: &[Option<Xid>]| !xids.is_empty() && xids.iter().all(|other| *other == Some(xid));
         let own = found.map(|(_, xids)| own(xids)).max();
         Ok(own.map(|own| if own { Blocker::Own } else { Blocker::Other }))

@@ -128,8 +128,9 @@ impl PreparedWait {
         limit: Duration,
     ) -> T {
         if let Some(wait) = wait {
+            let began = Instant::now();
             tokio::time::sleep(POLL_INTERVAL).await;
-            Box::pin(wait.interrupt_when_blocked(backend, waiter, limit)).await;
+            Box::pin(wait.interrupt_when_blocked(backend, waiter, began, limit)).await;
         }
         std::future::pending().await
     }
@@ -138,11 +139,12 @@ impl PreparedWait {
         &self,
         backend: &Backend,
         (connection, xid): (u64, Xid),
+        began: Instant,
         limit: Duration,
     ) {
         let mut since = None;
         let error = loop {
-            match backend.prepared_blocker(connection, xid).await {
+            match backend.prepared_blocker(connection, xid, began).await {
                 Ok(Some(Blocker::Own)) => {
                     break ClientError::misuse(format!(
                         "the statement needs a row that an earlier local transaction of global transaction {xid} has \

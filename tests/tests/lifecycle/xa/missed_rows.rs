@@ -84,6 +84,14 @@ pub async fn check(setup: &mut Setup, first: &mut Session, later: &mut Session) 
     for sql in MISSES.map(|sql| tagged(sql, &xid)) {
         assert_eq!(later.query(&sql).await.expect_err(&sql).0, refused, "{sql}");
     }
+    // The wait of one statement is not taken for that of the next.
+    let slow = if postgres { "pg_sleep(0.3) IS NULL" } else { "SLEEP(0.3)" };
+    run(
+        later,
+        &tagged(&format!("BEGIN; UPDATE t SET v = CASE WHEN {slow} THEN 0 ELSE v END WHERE id = 2"), &xid),
+    )
+    .await;
+    run(later, "ROLLBACK").await;
     run(later, "BEGIN").await;
     assert_eq!(later.execute(&tagged(MISSES[1], &xid)).await.unwrap_err().0, refused);
     run(later, "ROLLBACK").await;
