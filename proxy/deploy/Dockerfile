@@ -19,9 +19,9 @@ VOLUME /var/lib/atone
 WORKDIR /etc/atone
 # http of proxy.toml.
 EXPOSE 7092
-# Checks liveness. Load balancers check readiness at /v1/health.
+# Checks liveness. Load balancers check readiness at /v1/health/serving.
 HEALTHCHECK CMD ["curl", "--fail", "--silent", "--max-time", "3", "http://127.0.0.1:7092/v1/health/alive"]
-# Allow more time than drain_timeout_s: docker stop --time 40
+# Allow more time than shutdown_delay_s plus drain_timeout_s: docker stop --time 40
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["atone-proxy"]
 CMD ["--config", "/etc/atone/proxy.toml"]

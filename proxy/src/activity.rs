@@ -59,6 +59,8 @@ struct State {
     phase: Phase,
     /// When its local transaction first wrote or locked in a global one.
     started: Option<Instant>,
+    /// When it last left [`Phase::Idle`].
+    busy_since: Option<Instant>,
 }
 
 impl State {
@@ -95,9 +97,15 @@ impl Activity {
     pub fn set_phase(&self, phase: Phase, xid: Option<Xid>) {
         let mut state = self.state();
         (state.phase, state.xid) = (phase, xid);
+        state.busy_since = (phase != Phase::Idle).then(|| state.busy_since.unwrap_or_else(Instant::now));
         if phase == Phase::Idle {
             state.end_local_transaction();
         }
+    }
+
+    /// Whether its local transaction began before this time.
+    pub fn is_in_transaction_since(&self, time: Instant) -> bool {
+        self.state().busy_since.is_some_and(|since| since < time)
     }
 
     /// Records the trace of the local transaction, unless it has one or this is not a valid `traceparent`.

@@ -37,5 +37,5 @@ mod tasks;
 mod txn;
 mod wire;
 
-pub use app::{check::run as check_tables, doctor::run as doctor, run};
+pub use app::{check::run as check_tables, doctor::run as doctor, recovery::run as recover, run};
 pub use config::{Config, Flags};

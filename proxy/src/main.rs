@@ -2,7 +2,7 @@
 
 use atone_protocol::{log, socket};
 use clap::Parser;
-use std::{path::PathBuf, process::ExitCode};
+use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -16,7 +16,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[command(version)]
 struct Arguments {
     /// The configuration file (TOML). It needs at least one [[database]] with name, listen and url.
-    #[arg(long, value_name = "FILE", required_unless_present = "database", conflicts_with = "Flags")]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["database", "for_cli"], conflicts_with = "Flags")]
     config: Option<PathBuf>,
     #[command(flatten)]
     flags: atone_proxy::Flags,
@@ -30,6 +30,9 @@ struct Arguments {
     /// Print that list as JSON.
     #[arg(long, requires = "check_tables")]
     json: bool,
+    /// The command line of `atone`, for its commands that need the databases.
+    #[arg(long, hide = true, num_args = 1.., allow_hyphen_values = true)]
+    for_cli: Option<Vec<OsString>>,
     /// The log format on standard error: text or json. RUST_LOG sets the level.
     #[arg(long, value_name = "FORM", default_value = "text", env = "ATONE_LOG")]
     log: log::Format,
@@ -50,6 +53,11 @@ fn main() -> ExitCode {
 
 async fn run() -> ExitCode {
     let arguments = Arguments::parse();
+    if let Some(command_line) = arguments.for_cli {
+        let Err(error) = Box::pin(atone_proxy::recover(command_line)).await else { return ExitCode::SUCCESS };
+        eprintln!("atone: {}", error.to_string().replace(char::is_control, " "));
+        return ExitCode::FAILURE;
+    }
     log::init(arguments.log, "info,openraft=warn,rskafka=off");
     socket::raise_open_file_limit();
     let config =

@@ -4,8 +4,8 @@ use crate::{
     backend::{Backend, Reach},
     config::WriteRules,
     isolation::{
-        deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite, lock_check::LockCheck,
-        read_committed::UndoMarks, reservations::Reservations,
+        ddl_queue::DdlWatch, deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite,
+        lock_check::LockCheck, read_committed::UndoMarks, reservations::Reservations,
     },
     net::Packets,
     phase_two::RollbackSignals,
@@ -31,6 +31,7 @@ pub struct Resource {
     /// Undo marks for `read_committed`.
     pub marks: UndoMarks,
     pub enlistment: Arc<Enlistment>,
+    pub ddl: DdlWatch,
     pub monitor: Arc<DeadlockMonitor>,
 }
 
@@ -44,7 +45,7 @@ impl Resource {
     ) -> LockCheck<'a> {
         LockCheck {
             coordinator: &self.coordinator,
-            resource: self.backend.name(),
+            backend: &self.backend,
             marks: &self.marks,
             xid,
             connection,
@@ -75,7 +76,9 @@ impl Resource {
 
     /// Holds a lease on the enlisted tables whenever there are local writes, forever.
     pub async fn keep_lease(self: Arc<Self>) {
-        self.enlistment.keep_lease(&self.coordinator, self.backend.name()).await;
+        if !self.backend.is_read_only() {
+            self.enlistment.keep_lease(&self.coordinator, self.backend.name()).await;
+        }
     }
 
     /// Fetches an undo mark if none is known, or none fresh enough for a local transaction that `begins`.

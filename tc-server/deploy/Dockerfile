@@ -11,7 +11,7 @@ COPY . .
 RUN cargo build --release --locked -p atone-tc-server --bin atone-tc --bin atone
 
 FROM debian:bookworm-slim
-RUN apt-get update && apt-get install --yes --no-install-recommends curl && rm -rf /var/lib/apt/lists/*
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 8091 --home-dir /var/lib/atone --create-home atone
 COPY --from=build /atone/target/release/atone-tc /atone/target/release/atone /usr/local/bin/
 USER atone

@@ -14,8 +14,15 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The coordinator cluster has no leader, so writes fail."
+          summary: "The coordinator cluster has no leader, so global transactions and writes to their tables fail."
           description: "Run atone cluster status, and start the missing nodes."
+      - alert: AtoneProcessDown
+        expr: up{job=~"atone.*"} == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The proxy or coordinator {{ $labels.instance }} does not answer."
+          description: "Check its process and its log. This rule needs scrape jobs whose names start with atone."
       - alert: AtoneNodeBehind
         expr: atone_raft_behind > 1000
         for: 5m

@@ -171,6 +171,9 @@ fn leader_routes() -> Vec<Route> {
         Route::post("/v1/transactions/{xid}/branches/{branch}/resolve", "resolve_branch", branches::resolve)
             .body::<api::ResolveBody>()
             .reply::<api::Resolved>(&[200]),
+        Route::post("/v1/transactions/{xid}/decide", "decide_in_doubt", transactions::decide)
+            .body::<api::InDoubtBody>()
+            .reply::<api::Outcome>(&[200]),
         Route::post("/v1/transactions/{xid}/branches", "register_tcc_branch", callbacks::tcc)
             .body::<api::BranchBody>()
             .reply::<api::TccBranch>(&[201]),

@@ -4,6 +4,7 @@
 
 mod requests;
 mod responses;
+mod rows;
 
 pub use requests::*;
 pub use responses::*;

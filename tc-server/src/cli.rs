@@ -8,6 +8,7 @@ mod files;
 mod http;
 mod messages;
 mod primary;
+pub mod recovery;
 mod rows;
 mod table;
 mod token;
@@ -74,6 +75,8 @@ enum Work {
         #[arg(long, value_name = "FILE")]
         config: std::path::PathBuf,
     },
+    #[command(flatten)]
+    Recovery(recovery::Recovery),
     /// Print a completion script for a shell.
     ///
     /// For bash, add this to ~/.bashrc: source <(atone completions bash)
@@ -199,6 +202,21 @@ enum Tx {
         /// The reason, recorded in the timeline.
         #[arg(long)]
         reason: Option<String>,
+        #[command(flatten)]
+        who: Who,
+    },
+    /// Decide a transaction that is in doubt after `atone-tc --force-new-cluster`.
+    ///
+    /// The lost nodes may have decided it, and finished some branches. Run `atone tx show XID --rows --all` first, and choose
+    /// the outcome that matches those.
+    Decide {
+        /// The transaction.
+        xid: String,
+        /// The outcome. A saga that has steps left goes on after commit.
+        outcome: api::Verdict,
+        /// The reason, recorded in the timeline and the audit log.
+        #[arg(long)]
+        reason: String,
         #[command(flatten)]
         who: Who,
     },
@@ -329,6 +347,7 @@ pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
         Work::Certs(command) => Ok(certs::run(command)?.into()),
         Work::Token(command) => Ok(token::run(command)?.into()),
         Work::Check { config } => Ok(doctor::check_tables(config, arguments.json)?.into()),
+        Work::Recovery(_) => Err(doctor::hand_over().into()),
         Work::Doctor { config } => Ok(doctor::run(config)?.into()),
         Work::Completions { shell } => {
             let mut script = Vec::new();
@@ -404,6 +423,10 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
                 api::ResolveBody { how: Some(how.resolution()), reason: reason.clone(), by: who.name() };
             let page = path(xid, &format!("branches/{}/resolve", http::segment(branch)));
             server.post(&page, &body)?.show(table::resolved)
+        }
+        Command::Tx(Tx::Decide { xid, outcome, reason, who }) => {
+            let body = api::InDoubtBody { outcome: Some(*outcome), reason: reason.clone(), by: who.name() };
+            server.post(&path(xid, "decide"), &body)?.show(table::decided)
         }
         Command::Messages(command) => command.run(&server)?,
         Command::Primary(command) => command.run(&server)?,

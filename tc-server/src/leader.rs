@@ -177,7 +177,14 @@ impl Leader {
     /// The log position to report to proxies.
     pub fn reached(&self) -> LogPosition {
         let (cluster, run) = (self.node.cluster().to_string(), format!("{:016x}", self.run));
-        LogPosition { cluster, entry: self.applied(), run, since: self.since, former: self.former.clone() }
+        LogPosition {
+            cluster,
+            entry: self.applied(),
+            run,
+            since: self.since,
+            former: self.former.clone(),
+            predecessors: Vec::new(),
+        }
     }
 
     /// The proposer for this term.

@@ -17,6 +17,7 @@ mod message;
 mod node;
 mod peers;
 mod read_barrier;
+mod rebuild;
 mod recover;
 mod segments;
 mod snapshot;
@@ -34,6 +35,7 @@ pub use message::{
 };
 pub use node::{Node, NodeError, Options};
 pub use peers::{MAX_PEER_MESSAGE, PeerError, Peers};
+pub use rebuild::{Rebuild, predecessors};
 #[doc(hidden)]
 pub use recover::{LogError, Recovered};
 #[doc(hidden)]

@@ -131,7 +131,8 @@ impl Service {
         mut inbound: Inbound,
     ) -> Result<Response<<Self as Coordinator>::SessionStream>, Status> {
         let leader = self.leader()?;
-        let log = leader.reached().to_string();
+        let predecessors = crate::raft::predecessors(self.cluster.directory().path());
+        let log = atone_protocol::client::LogPosition { predecessors, ..leader.reached() }.to_string();
         let first = tokio::time::timeout(HELLO, inbound.try_next())
             .await
             .map_err(|_| Status::deadline_exceeded("no hello"))??

@@ -265,6 +265,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "mysql postgres",
             "record",
             "table",
+            "alter",
             "control token unsupported",
         ],
     ),

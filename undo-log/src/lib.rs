@@ -11,6 +11,7 @@
 //!
 //! The crate has no I/O, clock, randomness or async code. It knows rows, but no transactions.
 
+pub mod alter;
 pub mod carrier;
 pub mod control;
 pub mod display;

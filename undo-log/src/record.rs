@@ -4,9 +4,12 @@
 //! (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
 //! Decoding never panics.
 
+mod adapt;
 mod codec;
 #[cfg(test)]
 mod tests;
+
+pub use adapt::Dropped;
 
 use crate::table::{Column, Row, Table};
 
@@ -84,24 +87,6 @@ impl Shape {
             columns: table.columns.clone(),
             key: table.key.parts.iter().map(|p| p.column as u32).collect(),
         }
-    }
-
-    /// Describes a relevant difference from the table's current definition, if any.
-    pub fn difference(&self, now: &Table) -> Option<String> {
-        let shape = Self::of(now);
-        let same =
-            |then: &Column, now: &Column| then.name == now.name && then.kind.means_the_same_as(&now.kind);
-        let all_same = || self.columns.iter().zip(&shape.columns).all(|(then, now)| same(then, now));
-        if self.columns.len() != shape.columns.len() || !all_same() {
-            let missing = self.columns.iter().find(|then| !shape.columns.iter().any(|now| same(then, now)));
-            let added = shape.columns.iter().find(|now| !self.columns.iter().any(|then| same(then, now)));
-            return Some(match (missing, added) {
-                (Some(c), _) => format!("column {} was changed or dropped", c.name),
-                (None, Some(c)) => format!("column {} was added", c.name),
-                (None, None) => "its columns were reordered".into(),
-            });
-        }
-        (shape.key != self.key).then(|| "its key was changed".into())
     }
 }
 

@@ -203,24 +203,28 @@ impl Table {
             true => (0..self.columns.len()).collect(),
             false => self.keys().flat_map(|k| &k.parts).map(|p| p.column).collect(),
         };
+        self.project(&Vec::from_iter(used))
+    }
+
+    /// The table with only these columns, in this order. They must include its row key. Other keys are dropped with their columns.
+    pub fn project(&self, used: &[usize]) -> Self {
         let place = |column: usize| used.iter().position(|c| *c == column);
         let key = |key: &Key| {
-            let part =
-                |p: &KeyPart| KeyPart { column: place(p.column).unwrap_or_default(), prefix: p.prefix };
-            Key { name: key.name.clone(), parts: key.parts.iter().map(part).collect() }
+            let part = |p: &KeyPart| Some(KeyPart { column: place(p.column)?, prefix: p.prefix });
+            Some(Key { name: key.name.clone(), parts: key.parts.iter().map(part).collect::<Option<_>>()? })
         };
         Self {
             schema: self.schema.clone(),
             name: self.name.clone(),
             columns: used.iter().map(|c| self.columns[*c].clone()).collect(),
-            key: key(&self.key),
-            uniques: self.uniques.iter().map(key).collect(),
+            key: key(&self.key).unwrap_or_else(Key::whole_row),
+            uniques: self.uniques.iter().filter_map(key).collect(),
             derived: self.derived.clone(),
-            referenced: self.referenced.iter().map(key).collect(),
+            referenced: self.referenced.iter().filter_map(key).collect(),
             parents: self
                 .parents
                 .iter()
-                .map(|p| Parent { table: p.table.clone(), key: key(&p.key) })
+                .filter_map(|p| Some(Parent { table: p.table.clone(), key: key(&p.key)? }))
                 .collect(),
             auto_increment: self.auto_increment.and_then(place),
             insert_order: self.insert_order.clone(),
@@ -228,6 +232,20 @@ impl Table {
             storage: used.iter().map(|c| self.storage(*c)).collect(),
             only: self.only,
         }
+    }
+
+    /// Whether a key of any kind uses this column.
+    pub fn is_in_a_key(&self, column: &str) -> bool {
+        let (at, names) = (self.column(column), [column.to_owned()]);
+        self.keys().flat_map(|key| &key.parts).any(|part| Some(part.column) == at)
+            || self.derived.iter().any(|key| key.follows(&names))
+    }
+
+    /// Whether a row has the same lock keys in both definitions.
+    pub fn has_the_keys_of(&self, other: &Self) -> bool {
+        let [ours, theirs] =
+            [self, other].map(|table| Self { insert_order: Vec::new(), ..table.keys_only() });
+        ours == theirs
     }
 
     /// Whether it has no other unique key and no foreign key.

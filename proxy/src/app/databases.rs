@@ -7,20 +7,21 @@ use super::{
     address, bind,
     coordinators::{Coordinators, TenantConnection, keep_running, until},
     http::Status,
-    listener::Listeners,
+    listener::{Listener, Listeners},
     monitor::{watch, watch_catalog},
     waiting::{Arrival, WaitingDatabase},
 };
 use crate::{
     backend::{Backend, Claim, keep},
     config::{Account, Database},
-    isolation::{deadlock::DeadlockMonitor, read_committed::UndoMarks},
+    isolation::{ddl_queue::DdlWatch, deadlock::DeadlockMonitor, read_committed::UndoMarks},
     metrics::sessions::SessionCounter,
-    phase_two::{Backends, RollbackSignals},
+    phase_two::{Backends, RollbackSignals, await_deletions},
     resource::Resource,
     tasks,
 };
 use atone_protocol::tls::Tls;
+use futures_util::future::join_all;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
@@ -31,7 +32,7 @@ use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// State shared by all databases. Only a restart changes it.
 pub struct SharedState {
@@ -74,6 +75,8 @@ struct ServedDatabase {
     ready: PreparedDatabase,
     /// Weak, so that the socket closes with its listener task and no client waits in its backlog.
     listener: Weak<TcpListener>,
+    /// What accepts its clients, until the guard is dropped.
+    accepting: (Arc<Listener>, DropGuard),
     connection: Arc<TenantConnection>,
     sessions: Arc<SessionCounter>,
     /// Stops the listener, and ends sessions between local transactions.
@@ -87,6 +90,8 @@ struct ServedDatabase {
 pub struct Reconfiguration {
     gone: Vec<String>,
     new: Vec<(PreparedDatabase, Arc<TcpListener>)>,
+    /// Those that keep their sessions, each with a backend that has tried the new credentials, certificates and limits.
+    renewed: Vec<(Database, Arc<Backend>)>,
     waiting: Vec<(Arc<WaitingDatabase>, Arc<TcpListener>)>,
 }
 
@@ -103,7 +108,9 @@ impl Reconfiguration {
         let mut joining: BTreeMap<String, Backends> = BTreeMap::new();
         for (ready, _) in &self.new {
             let of_tenant = joining.entry(ready.tenant.clone()).or_default();
-            of_tenant.insert(ready.config.name.clone(), ready.backend.clone());
+            if !ready.config.read_only {
+                of_tenant.insert(ready.config.name.clone(), ready.backend.clone());
+            }
         }
         joining
     }
@@ -120,6 +127,9 @@ impl Reconfiguration {
     }
 
     async fn abandon(self) {
+        for (_, backend) in self.renewed {
+            backend.close().await;
+        }
         for (ready, _) in self.new {
             drop(ready.claim);
             ready.backend.close().await;
@@ -212,11 +222,17 @@ impl Databases {
                         }
                         Err(error) => return Err(error.to_string()),
                     };
-                    change.new.push((self.claim(database, tenant, &backend, &listener).await?, listener));
+                    if known.is_some_and(|known| known.keeps_sessions(database, &backend)) {
+                        change.renewed.push((database.clone(), backend.clone()));
+                    } else {
+                        change.new.push((self.claim(database, tenant, &backend, &listener).await?, listener));
+                    }
                     backend
                 }
             };
-            if let Some(other) = seen.insert(backend.primary_info().primary, &database.name) {
+            if !database.read_only
+                && let Some(other) = seen.insert(backend.primary_info().primary, &database.name)
+            {
                 return Err(same_server(other, &database.name));
             }
         }
@@ -232,11 +248,11 @@ impl Databases {
         listener: &TcpListener,
     ) -> Result<PreparedDatabase, String> {
         let ours = self.databases.values().any(|one| one.ready.backend.lineage() == backend.lineage());
-        let claim = match self.shared.embedded && !ours {
+        let claim = match self.shared.embedded && !ours && !config.read_only {
             true => backend.claim().await.map_err(|e| e.to_string())?,
             false => None,
         };
-        let (config, account) = (config.clone(), backend.account().clone());
+        let (config, account) = (config.clone(), Account::clone(&backend.account()));
         Ok(PreparedDatabase {
             config,
             account,
@@ -274,9 +290,10 @@ impl Databases {
         let listener =
             waits.and_then(|(_, listener)| listener.upgrade()).ok_or("it is no longer configured")?;
         let primary = backend.primary_info().primary;
-        if let Some(other) =
-            self.databases.values().find(|one| one.ready.backend.primary_info().primary == primary)
-        {
+        if let Some(other) = self.databases.values().find(|one| {
+            !(config.read_only || one.ready.config.read_only)
+                && one.ready.backend.primary_info().primary == primary
+        }) {
             return Err(same_server(&other.ready.config.name, &config.name));
         }
         let ready =
@@ -284,7 +301,7 @@ impl Databases {
         let change = Reconfiguration {
             gone: vec![config.name.clone()],
             new: vec![(ready, listener)],
-            waiting: Vec::new(),
+            ..Reconfiguration::default()
         };
         change.accepted_by(coordinators).await
     }
@@ -307,11 +324,17 @@ impl Databases {
     }
 
     /// Applies a prepared change. Removed and changed databases drain their sessions first.
-    pub fn change(&mut self, change: Reconfiguration, coordinators: &mut Coordinators) {
+    pub fn change(&mut self, mut change: Reconfiguration, coordinators: &mut Coordinators) {
         for one in change.gone.iter().filter_map(|name| self.databases.remove(name)) {
             one.closing.cancel();
             let drain = self.shared.drain;
             tasks::spawn("drain removed database", async move { one.retire(drain).await });
+        }
+        for (config, backend) in std::mem::take(&mut change.renewed) {
+            if let Some(one) = self.databases.get_mut(&config.name) {
+                one.renew(config, &backend);
+            }
+            tasks::spawn("reload", async move { backend.close().await });
         }
         for (one, _) in change.gone.iter().filter_map(|name| self.waiting.remove(name)) {
             one.stop.cancel();
@@ -367,6 +390,10 @@ impl Databases {
             lock_wait: shared.lock_wait,
             marks: UndoMarks::default(),
             enlistment: Arc::default(),
+            ddl: DdlWatch {
+                closed: connection.client.closed_tables(backend.name()),
+                backend: backend.clone(),
+            },
             monitor: monitor.clone(),
         });
         // A session may turn on `read_committed` inside a transaction that it began earlier, so a mark must
@@ -376,7 +403,9 @@ impl Databases {
         tasks::spawn("initial undo mark", until(stop.clone(), mark));
         let leasing = resource.clone();
         keep_running("lease", &stop, move || leasing.clone().keep_lease());
-        backend.announce_to(connection.client.clone());
+        if !backend.is_read_only() {
+            backend.announce_to(connection.client.clone());
+        }
         let (served, client, bound) = (backend.clone(), connection.client.clone(), monitor.clone());
         keep_running("primary monitor", &stop, move || watch(served.clone(), client.clone(), bound.clone()));
         let served = backend.clone();
@@ -384,17 +413,18 @@ impl Databases {
         let (served, client) = (backend.clone(), connection.client.clone());
         // The task name is released: the health page counts panics by it.
         keep_running("outbox", &stop, move || crate::outbox::run(served.clone(), client.clone()));
-        if shared.embedded {
+        if shared.embedded && !backend.is_read_only() {
             let (served, mut claim) = (backend.clone(), ready.claim.take());
             keep_running("embedded coordinator claim", &stop, move || keep(served.clone(), claim.take()));
         }
         let (served, waits) = (backend.clone(), monitor.clone());
         keep_running("deadlock monitor", &stop, move || waits.clone().watch(served.clone()));
         connection.watch(monitor, backend.clone());
-        let accepting = shared.listeners.add(&ready.config, resource, sessions.clone(), closing.clone());
+        let accepting =
+            shared.listeners.add(&ready.config, resource, sessions.clone(), closing.clone(), None);
         let weak_listener = Arc::downgrade(&listener);
-        keep_running("listener", &stop, move || accepting.clone().serve(listener.clone()));
-        ServedDatabase { ready, listener: weak_listener, connection, sessions, closing, stop }
+        let accepting = accept(accepting, listener, &stop);
+        ServedDatabase { ready, accepting, listener: weak_listener, connection, sessions, closing, stop }
     }
 
     /// ` name=address` for each database, in the order of the configuration file.
@@ -407,6 +437,15 @@ impl Databases {
         order.iter().map(of).collect()
     }
 
+    /// Waits until the undo records of committed transactions are deleted. Another cluster could not take over otherwise.
+    pub async fn flush_deletions(&self) {
+        let writable = self
+            .databases
+            .values()
+            .filter(|one| !one.ready.config.read_only && one.connection.client.connected());
+        join_all(writable.map(|one| await_deletions(&one.ready.backend, &one.connection.client))).await;
+    }
+
     /// Closes the service connections.
     pub async fn close(&self) {
         for one in self.databases.values() {
@@ -415,7 +454,35 @@ impl Databases {
     }
 }
 
+fn accept(
+    listener: Arc<Listener>,
+    socket: Arc<TcpListener>,
+    stop: &CancellationToken,
+) -> (Arc<Listener>, DropGuard) {
+    let (serving, stop) = (listener.clone(), stop.child_token());
+    keep_running("listener", &stop, move || serving.clone().serve(socket.clone()));
+    (listener, stop.drop_guard())
+}
+
+impl PreparedDatabase {
+    /// Whether a reload changes only credentials, certificates and limits.
+    fn keeps_sessions(&self, config: &Database, new: &Backend) -> bool {
+        let old = &self.backend;
+        self.config.has_the_rules_of(config)
+            && old.address() == new.address()
+            && (config.read_only || old.lineage() == new.lineage())
+    }
+}
+
 impl ServedDatabase {
+    fn renew(&mut self, config: Database, tried: &Backend) {
+        self.ready.backend.reconnect_like(tried);
+        if let Some(socket) = self.listener.upgrade() {
+            self.accepting = accept(self.accepting.0.renewed(&config), socket, &self.stop);
+        }
+        (self.ready.config, self.ready.account) = (config, Account::clone(&tried.account()));
+    }
+
     /// Drains the sessions, leaves phase two to other proxies, and closes the service connections.
     async fn retire(self, drain: Duration) {
         let Self { ready: PreparedDatabase { backend, address, .. }, connection, sessions, stop, .. } = self;

@@ -41,6 +41,7 @@ pub async fn run(config: Result<Config, String>) -> bool {
                 found.push(upstream(gateway).await);
             }
             found.extend(coordinators(&config).await);
+            found.extend(coordinator_trouble(&config).await);
             found
         }
         Err(error) => vec![Finding::Fail(error)],
@@ -79,6 +80,16 @@ async fn ports(config: &Config) -> Vec<Finding> {
         });
     }
     found
+}
+
+/// Why the proxy that runs with this file has no coordinator. It may be refusing one that is reachable.
+async fn coordinator_trouble(config: &Config) -> Option<Finding> {
+    let page: serde_json::Value =
+        serde_json::from_str(health_page(config.http).await?.split_once("\r\n\r\n")?.1).ok()?;
+    Some(Finding::Fail(format!(
+        "the running proxy has no coordinator: {}",
+        page["coordinator_trouble"].as_str()?
+    )))
 }
 
 /// An application that is down is no fault of the proxy: it may start later.

@@ -55,6 +55,8 @@ pub async fn probe_targets(config: &Config) -> Vec<Result<String, String>> {
     atone_tc_server::doctor::probe_targets(&translate(config).unwrap_or_default()).await
 }
 
+/// The command line of `atone`, some of whose commands run in this program.
+pub use atone_tc_server::cli::recovery as command_line;
 /// The result of the `doctor` check for blocked rollbacks.
 pub use atone_tc_server::doctor::blocked_rollbacks;
 

@@ -49,7 +49,18 @@ pub struct HttpState {
     pub shutdown: CancellationToken,
 }
 
-/// Serves `GET /v1/health` (readiness), `GET /v1/health/alive` (liveness) and `GET /metrics`.
+impl Status {
+    /// Whether it has databases, and all are down.
+    fn reaches_no_database(&self) -> bool {
+        let is_down = |backend: &Backend| backend.probe_failure().is_some_and(|error| error.is_unreachable());
+        self.backends.len() + self.waiting.len() > 0
+            && self.backends.iter().all(|(backend, _)| is_down(backend))
+    }
+}
+
+const NO_DATABASE: &str = "no database is reachable";
+
+/// Serves the health pages and the metrics.
 pub async fn serve(listener: std::net::TcpListener, page: HttpState) {
     let run = async || match listener.try_clone().and_then(TcpListener::from_std) {
         Ok(listener) => route(listener, page.clone()).await,
@@ -62,6 +73,7 @@ async fn route(listener: TcpListener, page: HttpState) {
     let router = Router::new()
         .route("/v1/health", get(health))
         .route("/v1/health/alive", get(async || Json(BTreeMap::from([("status", "alive")]))))
+        .route("/v1/health/serving", get(serving))
         .route("/metrics", get(scrape))
         .layer(middleware::from_fn(contain))
         .with_state(page);
@@ -74,6 +86,18 @@ async fn route(listener: TcpListener, page: HttpState) {
 async fn contain(request: Request, next: Next) -> Response {
     let response = tasks::contain("http request", next.run(request)).await;
     response.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+}
+
+/// For load balancers. Unlike [`health`] it ignores the coordinator, which reads and many writes do not need.
+async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
+    let (code, status) = if page.shutdown.is_cancelled() {
+        (StatusCode::SERVICE_UNAVAILABLE, "ending")
+    } else if page.status_view.borrow().reaches_no_database() {
+        (StatusCode::SERVICE_UNAVAILABLE, NO_DATABASE)
+    } else {
+        (StatusCode::OK, "serving")
+    };
+    (code, Json(BTreeMap::from([("status", status)])))
 }
 
 async fn health(State(page): State<HttpState>) -> impl IntoResponse {
@@ -95,6 +119,8 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         refused: BTreeMap<String, String>,
         /// Databases that have not been available since the start, with the reason.
         waiting: BTreeMap<String, String>,
+        /// Databases to which the service account cannot connect now, with the reason.
+        unreachable: BTreeMap<String, String>,
         /// The number of panics since the start, by task.
         panics: BTreeMap<&'static str, u64>,
     }
@@ -125,6 +151,8 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         "a task has panicked"
     } else if !coordinator_connected {
         "no coordinator"
+    } else if status_view.reaches_no_database() {
+        NO_DATABASE
     } else if !refused.is_empty() {
         "a database is refused"
     } else {
@@ -142,6 +170,13 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         primaries,
         refused,
         waiting,
+        unreachable: status_view
+            .backends
+            .iter()
+            .filter_map(|(backend, _)| {
+                Some((backend.name().to_owned(), backend.probe_failure()?.to_string()))
+            })
+            .collect(),
         panics: panics.into_iter().map(|(task, panics)| (task, panics.count)).collect(),
     };
     (code, Json(health))

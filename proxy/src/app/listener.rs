@@ -84,12 +84,13 @@ impl Listeners {
         resource: Arc<Resource>,
         sessions: Arc<SessionCounter>,
         stop: CancellationToken,
+        previous: Option<&Listener>,
     ) -> Arc<Listener> {
         let account = resource.backend.account();
         if let Some(warning) = &account.warning {
             tracing::warn!(resource = config.name, "{warning}");
         }
-        let route = Route::new(config, account, self.tls.clone());
+        let route = Route::new(config, &account, self.tls.clone(), previous.map(Listener::route));
         let frontend = match resource.backend.mysql().cloned() {
             Some(backend) => Frontend::MySql(Arc::new(mysql::Frontend::new(
                 resource,
@@ -148,6 +149,22 @@ pub struct Listener {
 }
 
 impl Listener {
+    fn route(&self) -> &Route {
+        match &self.frontend {
+            Frontend::MySql(frontend) => &frontend.route,
+            Frontend::Postgres(frontend) => &frontend.route,
+        }
+    }
+
+    /// A listener for the same resource, with new certificates and limits.
+    pub fn renewed(&self, config: &Database) -> Arc<Self> {
+        let resource = match &self.frontend {
+            Frontend::MySql(frontend) => &frontend.resource,
+            Frontend::Postgres(frontend) => &frontend.resource,
+        };
+        self.shared.add(config, resource.clone(), self.sessions.clone(), self.stop.clone(), Some(self))
+    }
+
     /// Accepts clients until it is stopped.
     pub async fn serve(self: Arc<Self>, socket: Arc<TcpListener>) {
         loop {
@@ -172,9 +189,9 @@ impl Listener {
     }
 
     /// `None`: there was no session.
-    async fn connection(self: Arc<Self>, client: TcpStream) -> Option<()> {
+    async fn connection(self: Arc<Self>, mut client: TcpStream) -> Option<()> {
         socket::configure(&client);
-        let (origin, peer) = (Origin::of(&client).ok()?, client.peer_addr().ok()?);
+        let (origin, peer) = self.route().origin(&mut client).await?;
         match &self.frontend {
             Frontend::MySql(frontend) => {
                 let (session, _ticket) = Box::pin(frontend.accept(client, origin)).await?;

@@ -9,6 +9,7 @@ mod gateways;
 mod http;
 mod listener;
 mod monitor;
+pub mod recovery;
 mod signals;
 mod waiting;
 
@@ -106,10 +107,14 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         }
     };
     let shutdown = async {
+        ending.cancel();
+        if failed.is_none() && config.shutdown_delay_s > 0 {
+            tracing::info!("shutting down: not ready, but serving for {} s more", config.shutdown_delay_s);
+            tokio::time::sleep(Duration::from_secs(config.shutdown_delay_s)).await;
+        }
         let limit = Duration::from_secs(config.drain_timeout_s);
         tracing::info!(sessions = metrics.open(), "shutting down: draining sessions (timeout {limit:?})");
         let deadline = Instant::now() + limit;
-        ending.cancel();
         // The gateways' requests still need their databases. An endless response must leave the sessions some time.
         gateways.drain(limit - limit / 5).await;
         accepting.cancel();
@@ -119,6 +124,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
                 "drain timeout: the databases will roll back the open transactions"
             );
         }
+        served.flush_deletions().await;
         stop.cancel();
         // This comes first: each PostgreSQL connection is a task that ends only when it is closed.
         served.close().await;

@@ -49,16 +49,19 @@ pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<Dea
         } else if last.elapsed() < IDLE_PROBE_INTERVAL
             && !matches!(coordinator.standing(backend.name()), Some(Standing::Undecided(_)))
             && !sessions.has_bound_sessions()
+            && backend.probe_failure().is_none()
             && backend.skip_probe().await
         {
             backend.metrics().reached(true);
             continue;
         }
         (last, round) = (Instant::now(), coordinator.probe_round(backend.name()));
-        let probed = backend.probe().await;
-        backend.metrics().reached(probed.is_ok());
-        if let Err(error) = probed {
-            tracing::debug!(resource = backend.name(), %error, "cannot identify the primary");
+        let failure = backend.probe().await.err();
+        if let Some(error) = failure.as_ref().filter(|_| backend.probe_failure().is_none()) {
+            tracing::warn!(resource = backend.name(), %error, "the service account cannot connect");
+        }
+        backend.set_probe_failure(failure);
+        if backend.probe_failure().is_some() {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }

@@ -111,6 +111,11 @@ impl Backend {
     }
 }
 
+/// How long the owner must have been silent before this cluster replaces it.
+pub(super) fn expiry(now: &LogPosition, owner: &str) -> Duration {
+    if now.succeeds(owner) { Duration::ZERO } else { EXPIRY }
+}
+
 fn conflict(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
     let Known { cluster, run, entry, alive, open } = known;
     if now.cluster == *cluster {
@@ -118,11 +123,13 @@ fn conflict(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
             format!(
                 "its log lacks entry {entry}, which it had reached when database '{name}' was last \
                      used: it was restored from an old backup, and would treat committed transactions as \
-                     undecided. Start it with its newest data. If that is lost, check the transactions of \
-                     that period manually, then run DELETE FROM atone.coordinators in the database, and \
-                     restart all its proxies"
+                     undecided. Start it with its newest data. If that is lost, stop it and run \
+                 atone-tc --force-new-cluster"
             )
         });
+    }
+    if now.succeeds(cluster) {
+        return None;
     }
     if *alive {
         return Some(format!(
@@ -137,9 +144,8 @@ fn conflict(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
         format!(
             "it belongs to cluster {}, but database '{name}' has undo records of cluster {cluster}: \
                  this coordinator was probably started on an empty data_dir. Start the coordinators of \
-                 {cluster} again. If their data is lost, check the unfinished transactions manually \
-                 (SELECT xid, created_at FROM atone.undo_log WHERE status = 'NORMAL'), then run DELETE \
-                 FROM atone.undo_log in the database",
+                 {cluster} again. If their data is lost, resolve the records with atone orphans. If the database is a \
+             restored copy, run atone adopt",
             now.cluster
         )
     })
@@ -157,6 +163,7 @@ mod tests {
             run: run.into(),
             since,
             former: Vec::new(),
+            predecessors: Vec::new(),
         };
         for (now, (alive, open), why) in [
             (log("a", "x", 5), (true, true), None),

@@ -42,8 +42,17 @@ impl Finding {
 
 /// Runs the startup checks on a database.
 pub async fn examine(name: &str, account: &Account) -> Vec<Finding> {
+    let for_reads = || vec![Finding::of(name, Ok(()), "it can be served for reads")];
     let examining = async {
         match account.dialect {
+            Dialect::MySql if account.read_only => {
+                MySql::open(name, account).await?.close().await;
+                Ok(for_reads())
+            }
+            Dialect::Postgres if account.read_only => {
+                Postgres::open(name, account).await?.close().await;
+                Ok(for_reads())
+            }
             Dialect::MySql => MySql::examine(name, account).await,
             Dialect::Postgres => Postgres::examine(name, account).await,
         }

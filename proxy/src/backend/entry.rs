@@ -82,6 +82,30 @@ impl Entry {
         std::iter::once(&self.name).chain(&self.parents).chain(children).map(|name| enlisted_name(name))
     }
 
+    /// The entry with only these columns. See [`Table::project`].
+    pub fn project(&self, used: &[usize]) -> Self {
+        Self {
+            name: self.name.clone(),
+            table: self.table.as_ref().map(|table| table.project(used)).map_err(Clone::clone),
+            layout: self.layout.as_ref().map(|layout| layout.project(used)),
+            created: self.created.clone(),
+            triggers: self.triggers.clone(),
+            quiet: self.quiet.clone(),
+            cascades: self.cascades.clone(),
+            parents: self.parents.clone(),
+            foreign_keys: self.foreign_keys.clone(),
+            index_values: self.index_values.clone(),
+            confirmed: Confirmed::default(),
+            ..*self
+        }
+    }
+
+    /// The tables that reference it, as lock keys name them.
+    pub fn children(&self) -> impl Iterator<Item = String> {
+        let children = self.quiet.iter().flat_map(|keys| &keys.children);
+        children.map(|Reference { child: (schema, name), .. }| format!("{schema}.{name}"))
+    }
+
     /// Whether the definition and the side effects of a write are the same.
     pub fn acts_like(&self, other: &Self) -> bool {
         (&self.table, &self.triggers, self.fires) == (&other.table, &other.triggers, other.fires)

@@ -8,6 +8,7 @@ mod claim;
 mod coordinators;
 pub mod coverage;
 mod doctor;
+mod enlisted;
 mod entry;
 mod error;
 mod hold;
@@ -16,8 +17,11 @@ mod load_turns;
 mod mysql;
 mod outbox;
 mod pool_limits;
+mod portable;
 mod postgres;
 mod primary;
+mod recovery;
+mod reloadable;
 mod schema_version;
 mod shared_query;
 mod ttl_cache;
@@ -50,9 +54,10 @@ use crate::{
 use atone_protocol::{Client, Lineage};
 use pool_limits::PoolLimits;
 use primary::Server;
+use reloadable::Reloadable;
 use std::{
     num::NonZeroU64,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
     time::{Duration, Instant},
 };
 use tokio::sync::Notify;
@@ -73,7 +78,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A database, as the service account uses it.
 pub struct Backend {
     name: String,
-    account: Account,
+    account: Reloadable<Account>,
+    mode: Mode,
+    database: String,
+    read_only: bool,
+    /// Why the last probe failed.
+    probe_failure: Mutex<Option<Arc<BackendError>>>,
+    enlisted: enlisted::Enlisted,
     /// Signals that the primary should be probed.
     probe_requested: Notify,
     usage: Usage,
@@ -104,7 +115,12 @@ impl Backend {
         let side = opened.unwrap_or_else(|| Err(BackendError::panicked(&config.name)))?;
         let backend = Self {
             name: config.name.clone(),
-            account,
+            mode: account.mode,
+            database: account.database.clone(),
+            read_only: account.read_only,
+            account: Reloadable::new(account),
+            probe_failure: Mutex::default(),
+            enlisted: Default::default(),
             probe_requested: Notify::new(),
             usage: Usage::default(),
             metrics: DatabaseMetrics::default(),
@@ -114,8 +130,12 @@ impl Backend {
             side,
             row_lock_waits: Default::default(),
         };
+        if backend.read_only {
+            return Ok(backend);
+        }
         let finish = async {
             backend.check_xa().await?;
+            backend.create_enlisted_table().await;
             backend.create_messaging_tables().await
         };
         if let Err(error) = Box::pin(finish).await {
@@ -142,13 +162,45 @@ impl Backend {
     }
 
     /// The address and credentials of the service account.
-    pub fn account(&self) -> &Account {
-        &self.account
+    pub fn account(&self) -> Arc<Account> {
+        self.account.get()
+    }
+
+    /// Takes over the credentials, certificates and pool sizes of another backend for the same database.
+    pub fn reconnect_like(&self, other: &Self) {
+        match (&self.side, &other.side) {
+            (Side::MySql(ours), Side::MySql(theirs)) => ours.reconnect_like(theirs),
+            (Side::Postgres(ours), Side::Postgres(theirs)) => ours.reconnect_like(theirs),
+            (Side::MySql(_) | Side::Postgres(_), _) => return,
+        }
+        self.account.copy_from(&other.account);
+        self.request_probe();
+    }
+
+    /// It serves only reads, and the coordinator does not know it.
+    pub fn is_read_only(&self) -> bool {
+        self.read_only
+    }
+
+    pub fn read_only_error(&self) -> BackendError {
+        let what = "it has read_only = true. Use the primary to write, to lock rows, for read_committed and to begin or join \
+            a global transaction";
+        BackendError::misconfigured(&self.name, what)
+    }
+
+    /// Why the last probe of the primary failed, if it did.
+    pub fn probe_failure(&self) -> Option<Arc<BackendError>> {
+        self.probe_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub fn set_probe_failure(&self, failure: Option<BackendError>) {
+        self.metrics.reached(failure.is_none());
+        *self.probe_failure.lock().unwrap_or_else(PoisonError::into_inner) = failure.map(Arc::new);
     }
 
     /// The configured address of the server.
     pub fn address(&self) -> String {
-        let Account { host, port, database, .. } = &self.account;
+        let Account { host, port, database, .. } = &*self.account();
         match &self.side {
             Side::MySql(_) => format!("{host}:{port}"),
             // A dump may be restored into another database of the same server.
@@ -158,7 +210,7 @@ impl Backend {
 
     /// How a local transaction becomes a branch.
     pub fn mode(&self) -> Mode {
-        self.account.mode
+        self.mode
     }
 
     pub fn metrics(&self) -> &DatabaseMetrics {
@@ -167,7 +219,7 @@ impl Backend {
 
     /// PostgreSQL: the database that is protected.
     pub fn database(&self) -> &str {
-        &self.account.database
+        &self.database
     }
 
     /// For sessions that speak MySQL.
@@ -197,6 +249,14 @@ impl Backend {
         let snapshot = tokio::time::timeout(CONNECT_TIMEOUT, learn).await;
         if let Err(error) = snapshot.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone()))) {
             tracing::debug!(resource = self.name, %error, "cannot read view and routine definitions");
+        }
+    }
+
+    /// Clears the catalog cache after a schema change.
+    pub fn forget_tables(&self) {
+        match &self.side {
+            Side::MySql(mysql) => mysql.catalog.forget(),
+            Side::Postgres(postgres) => postgres.forget_tables(),
         }
     }
 
@@ -248,6 +308,9 @@ impl Backend {
             return false;
         }
         let unused = async {
+            if self.read_only {
+                return self.select::<1>("SELECT 1").await.map(|_| true);
+            }
             if let Side::MySql(mysql) = &self.side {
                 mysql.check_writable().await?;
             }
@@ -276,6 +339,9 @@ impl Backend {
 
     /// Whether this server is the primary. Probes again if a different one is cached.
     pub async fn is_primary(&self, server: &str) -> Result<bool, BackendError> {
+        if self.read_only {
+            return Err(self.read_only_error());
+        }
         self.usage.note_use();
         if self.usage.is_stale() {
             // As after any failed probe, the known primary then stays.

@@ -7,7 +7,7 @@ mod claims;
 
 pub use claims::{Due, Lane, Setback};
 
-use super::{Backend, BackendError, Side};
+use super::{Backend, BackendError, Side, portable::Syntax};
 use crate::config::Database;
 use atone_protocol::{
     CallError, Client, Xid,
@@ -16,7 +16,6 @@ use atone_protocol::{
 use dashmap::DashMap;
 use std::{
     collections::BTreeSet,
-    fmt::Write,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -31,28 +30,6 @@ const POLICY_TTL: Duration = Duration::from_secs(5);
 const CHUNK: usize = 500;
 /// The most signalled lanes that wait for the outbox task. It finds further ones by itself.
 pub const MAX_SIGNALLED: usize = 10_000;
-
-/// The SQL that differs between the dialects.
-pub(super) struct Syntax {
-    /// The server's time in microseconds. All proxies use this one clock.
-    pub now: &'static str,
-    /// What stands before and after a text in hexadecimal.
-    pub hex: (&'static str, &'static str),
-    /// What stands before and after an INSERT that skips an existing key and reports whether it inserted.
-    pub insert: (&'static str, &'static str),
-    /// A DELETE from the barrier table that uses its primary key.
-    pub delete_barriers: &'static str,
-    /// What starts a statement that must use indexes. The planner's statistics lag behind a growing backlog.
-    pub by_index: &'static str,
-    /// The outbox, to be searched by the index with this name.
-    pub outbox_by: fn(&str) -> String,
-    /// What precedes that in a DELETE.
-    pub delete_from: &'static str,
-    /// Repeats a query with `{key}` and `{limit}` for each key and limit.
-    pub for_each_key: fn(&str, &[(String, usize)]) -> String,
-    pub create_outbox: &'static str,
-    pub create_barrier: &'static str,
-}
 
 /// What a database has enabled, and the state that its sessions share with its outbox task.
 pub struct Messaging {
@@ -126,51 +103,6 @@ pub enum Settlement {
 }
 
 impl Backend {
-    fn syntax(&self) -> &'static Syntax {
-        match &self.side {
-            Side::MySql(_) => &super::mysql::SYNTAX,
-            Side::Postgres(_) => &super::postgres::SYNTAX,
-        }
-    }
-
-    fn text(&self, text: &str) -> String {
-        let (before, after) = self.syntax().hex;
-        let hex = text.bytes().fold(before.to_owned(), |mut sql, byte| {
-            let _ = write!(sql, "{byte:02x}");
-            sql
-        });
-        hex + after
-    }
-
-    /// Like [`Self::text`], but shorter where it can be. Only for service connections, whose settings are known.
-    fn literal(&self, text: &str) -> String {
-        match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
-            true => format!("'{text}'"),
-            false => self.text(text),
-        }
-    }
-
-    fn literals(&self, texts: &[&str]) -> String {
-        Vec::from_iter(texts.iter().map(|text| self.literal(text))).join(",")
-    }
-
-    /// The rows of a query as text, and the primary that it ran on.
-    async fn select<const N: usize>(&self, sql: &str) -> Result<(Vec<[String; N]>, Arc<str>), BackendError> {
-        let (rows, primary) = match &self.side {
-            Side::MySql(mysql) => Box::pin(mysql.select_text(sql)).await?,
-            Side::Postgres(postgres) => Box::pin(postgres.select_text(sql)).await?,
-        };
-        Ok((rows.into_iter().filter_map(|row| row.try_into().ok()).collect(), primary))
-    }
-
-    /// Returns the number of changed rows.
-    async fn change(&self, sql: &str) -> Result<u64, BackendError> {
-        match &self.side {
-            Side::MySql(mysql) => Box::pin(mysql.change(sql)).await,
-            Side::Postgres(postgres) => Box::pin(postgres.change(sql)).await,
-        }
-    }
-
     /// Updates the messages with these ids that meet a condition, and returns their number.
     async fn update_messages(&self, set: &str, condition: &str, ids: &[&str]) -> Result<u64, BackendError> {
         let table = (self.syntax().outbox_by)("PRIMARY");
@@ -201,20 +133,7 @@ impl Backend {
             (enabled.barrier.is_some(), "atone.barrier", syntax.create_barrier),
         ];
         for (_, table, create) in tables.into_iter().filter(|(enabled, ..)| *enabled) {
-            let probe = format!("SELECT 1 FROM {table} LIMIT 0");
-            if self.select::<1>(&probe).await.is_ok() {
-                continue;
-            }
-            let created = match &self.side {
-                Side::MySql(mysql) => mysql.change(create).await.map(drop),
-                Side::Postgres(postgres) => {
-                    postgres.change_schema(create, self.account.allow_publication).await
-                }
-            };
-            // Another proxy may have created it meanwhile.
-            if created.is_err() && self.select::<1>(&probe).await.is_err() {
-                return created;
-            }
+            self.create_table(table, create).await?;
         }
         // A prepared branch may lock the table until this proxy finishes it. The outbox task tries again, and logs why.
         let _ = self.migrate_outbox().await;
@@ -230,7 +149,7 @@ impl Backend {
         if probe().await.is_err() {
             let migrated = match &self.side {
                 Side::MySql(mysql) => mysql.migrate_outbox().await,
-                Side::Postgres(postgres) => postgres.migrate_outbox(self.account.allow_publication).await,
+                Side::Postgres(postgres) => postgres.migrate_outbox(self.account().allow_publication).await,
             };
             if migrated.is_err() && probe().await.is_err() {
                 return migrated;

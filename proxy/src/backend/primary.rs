@@ -88,6 +88,18 @@ pub(super) trait Server: Sync {
     /// Clears everything cached from the old primary.
     fn forget(&self);
 
+    /// Replaces the pools, after the settings for new connections have changed.
+    fn renew_pools(&self) {
+        let mut now = self.primary().now();
+        let pools = self.pools(&now.0.primary);
+        let old = Self::disconnect(std::mem::replace(&mut now.1, pools));
+        crate::tasks::spawn("connections with old settings", async move {
+            // Requests that wait for the old pools still get their connections.
+            tokio::time::sleep(super::CONNECT_TIMEOUT).await;
+            old.await;
+        });
+    }
+
     /// Probes the address, unless `unless` holds once this probe's turn comes: a concurrent probe may have
     /// been enough.
     fn probe(

@@ -84,6 +84,15 @@ impl Tx {
         on!(&mut self.side, tx => tx.entry(schema, table).await)
     }
 
+    /// Prepares for steps that omit these columns, and so may evaluate their defaults.
+    pub async fn expect_defaults(&mut self, table: &Table, columns: &[&str]) -> Result<(), BackendError> {
+        match &mut self.side {
+            // A default cannot call a stored function.
+            Open::MySql(_) => Ok(()),
+            Open::Postgres(tx) => tx.expect_defaults(table, columns).await,
+        }
+    }
+
     /// Reads rows by key, in any order, and locks them unless the transaction is read-only. Missing rows are
     /// omitted. None if a key does not match its type. With `keeps_keys`, others may go on adding children to them.
     pub async fn rows(

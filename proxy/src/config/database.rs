@@ -29,6 +29,9 @@ pub struct Database {
     /// How a local transaction becomes a branch.
     #[serde(default)]
     pub mode: Mode,
+    /// The server is a replica, which is served for reads only.
+    #[serde(default)]
+    pub read_only: bool,
     /// Whether writes outside global transactions are checked. The default is `guard`.
     pub local_writes: Option<LocalWrites>,
     /// What becomes of a write whose trace names a committed transaction.
@@ -54,6 +57,9 @@ pub struct Database {
     /// PostgreSQL: roles whose tables' code may run with the rights of the service account.
     #[serde(default)]
     pub trusted_owners: Vec<String>,
+    /// PostgreSQL: statements on the tables of other owners run as those, even if the tables have no code.
+    #[serde(default)]
+    always_run_as_owner: bool,
     /// PostgreSQL: create the schema `atone` although a publication FOR ALL TABLES would publish it.
     #[serde(default)]
     pub allow_publication: bool,
@@ -79,6 +85,8 @@ pub struct Database {
     treat_as_local: Networks,
     #[serde(default)]
     treat_as_encrypted: Networks,
+    #[serde(default)]
+    proxy_protocol_from: Networks,
 }
 
 /// How a local transaction becomes a branch.
@@ -135,6 +143,8 @@ pub struct Access {
     pub treat_as_local: Networks,
     /// Clients whose plaintext connections satisfy the server's TLS rules.
     pub treat_as_encrypted: Networks,
+    /// Load balancers, whose connections start with a PROXY protocol header.
+    pub proxy_protocol_from: Networks,
 }
 
 fn default_barrier_retention() -> NonZeroU16 {
@@ -176,6 +186,15 @@ pub enum Dialect {
     Postgres,
 }
 
+/// PostgreSQL: when a statement of the service account runs as the table's owner.
+#[derive(Clone, PartialEq)]
+pub struct OwnerPolicy {
+    /// Roles whose tables' code may run with the rights of the service account.
+    pub trusted: Vec<String>,
+    /// The tables of other roles count as having code.
+    pub always_run_as_owner: bool,
+}
+
 /// A database's address and service account.
 #[derive(Clone, PartialEq)]
 pub struct Account {
@@ -194,10 +213,11 @@ pub struct Account {
     pub user: String,
     /// Password.
     pub password: String,
-    /// PostgreSQL: roles whose tables' code may run with the rights of this account.
-    pub trusted_owners: Vec<String>,
+    pub owners: OwnerPolicy,
     /// PostgreSQL: the schema `atone` may be created although it would be published.
     pub allow_publication: bool,
+    /// The schema `atone` is neither checked nor created.
+    pub read_only: bool,
     /// How its branches are finished.
     pub mode: Mode,
     /// The most connections of this account; at least [`MIN_SERVICE_CONNECTIONS`].
@@ -213,6 +233,9 @@ impl Database {
         let wrong = |what: &str| Err(format!("database '{}': {what}", self.name));
         if !self.trusted_owners.is_empty() && self.account()?.dialect != Dialect::Postgres {
             return wrong("trusted_owners applies only to PostgreSQL; remove it");
+        }
+        if self.always_run_as_owner && self.account()?.dialect != Dialect::Postgres {
+            return wrong("always_run_as_owner applies only to PostgreSQL; remove it");
         }
         if self.allow_publication && self.account()?.dialect != Dialect::Postgres {
             return wrong("allow_publication applies only to PostgreSQL; remove it");
@@ -234,10 +257,32 @@ impl Database {
         if let Some((key, _)) = limits.iter().find(|(_, limit)| *limit == 0) {
             return wrong(&format!("{key}: must be at least 1"));
         }
+        if self.read_only
+            && (self.outbox || self.barrier || self.mode != Mode::At || self.local_writes.is_some())
+        {
+            return wrong(
+                "read_only = true cannot be combined with mode, local_writes, outbox or barrier; remove those",
+            );
+        }
         if self.allow_from.as_ref().is_some_and(Networks::is_empty) {
             return wrong("allow_from is empty and would refuse every client; remove it to allow all");
         }
         self.write_rules().check().or_else(|what| wrong(&what))
+    }
+
+    /// Whether `new` differs only in its URL, password and connection limits.
+    pub fn has_the_rules_of(&self, new: &Self) -> bool {
+        *new == Self {
+            url: new.url.clone(),
+            password_file: new.password_file.clone(),
+            password_env: new.password_env.clone(),
+            max_service_connections: new.max_service_connections,
+            service_idle_timeout_s: new.service_idle_timeout_s,
+            max_connections: new.max_connections,
+            max_handshakes: new.max_handshakes,
+            max_handshakes_per_address: new.max_handshakes_per_address,
+            ..self.clone()
+        }
     }
 
     /// Which writes need a global transaction, and which tables stay outside all of them.
@@ -269,6 +314,7 @@ impl Database {
             require_tls: self.require_tls,
             treat_as_local: self.treat_as_local.clone(),
             treat_as_encrypted: self.treat_as_encrypted.clone(),
+            proxy_protocol_from: self.proxy_protocol_from.clone(),
         }
     }
 
@@ -300,9 +346,9 @@ impl Database {
             socket,
             user: user.to_owned(),
             password: self.password(url.get(Key::Password), environment)?,
-            trusted_owners: self.trusted_owners.clone(),
+            owners: OwnerPolicy { trusted: self.trusted_owners.clone(), always_run_as_owner: self.always_run_as_owner },
             allow_publication: self.allow_publication,
-            mode: self.mode,
+            mode: self.mode, read_only: self.read_only,
             max_connections: self.max_service_connections,
             idle_timeout: Duration::from_secs(self.service_idle_timeout_s),
             warning: (!url.without_effect.is_empty()).then(|| {

@@ -11,7 +11,7 @@ mod url;
 mod write_rules;
 
 pub use address::Networks;
-pub use database::{Access, Account, Database, Dialect, Mode};
+pub use database::{Access, Account, Database, Dialect, Mode, OwnerPolicy};
 pub use flags::Flags;
 pub use gateway::Gateway;
 pub use server_tls::{ServerTls, SslMode};
@@ -65,6 +65,9 @@ pub struct Config {
     /// How long sessions may take to finish their local transactions at shutdown, in seconds.
     #[serde(default = "default_drain")]
     pub drain_timeout_s: u64,
+    /// How long the proxy keeps serving after SIGTERM while it reports not ready, in seconds.
+    #[serde(default)]
+    pub shutdown_delay_s: u64,
     /// The databases.
     #[serde(default, rename = "database")]
     pub databases: Vec<Database>,
@@ -169,7 +172,7 @@ impl Config {
     pub fn fixed(&self, new: &Self) -> Vec<&'static str> {
         // These are paths, addresses and numbers, so their debug output is complete and holds no secret.
         let differ = |old: &dyn Debug, new: &dyn Debug| format!("{old:?}") != format!("{new:?}");
-        let keys: [(&str, &dyn Debug, &dyn Debug); 13] = [
+        let keys: [(&str, &dyn Debug, &dyn Debug); 14] = [
             ("coordinators", &self.coordinators, &new.coordinators),
             ("data_dir", &self.data_dir, &new.data_dir),
             ("http", &self.http, &new.http),
@@ -181,6 +184,7 @@ impl Config {
             ("lock_wait_timeout_ms", &self.lock_wait_timeout_ms, &new.lock_wait_timeout_ms),
             ("max_rows", &self.max_rows, &new.max_rows),
             ("drain_timeout_s", &self.drain_timeout_s, &new.drain_timeout_s),
+            ("shutdown_delay_s", &self.shutdown_delay_s, &new.shutdown_delay_s),
             ("[tls]", &self.tls, &new.tls),
             ("[[gateway]]", &self.gateways, &new.gateways),
         ];
@@ -202,6 +206,9 @@ impl Config {
         }
         if !self.targets.0.is_empty() && !self.coordinators.is_empty() {
             return Err("[[target]]: only for the embedded coordinator; put it into each tc.toml".into());
+        }
+        if self.shutdown_delay_s > 3_600 {
+            return Err("shutdown_delay_s: at most 3600".into());
         }
         if self.max_rows == 0 {
             return Err("max_rows: must be at least 1".into());

@@ -2,7 +2,10 @@
 
 use super::grpc_web;
 use crate::{config, tasks};
-use axum::{body::Body, response::Response};
+use axum::{
+    body::{Body, HttpBody},
+    response::Response,
+};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::{
     HeaderMap, Method, Request, StatusCode, Uri, Version,
@@ -49,6 +52,8 @@ impl Failure {
 /// The application, with a pool of connections to it.
 pub struct Upstream {
     client: Client<HttpConnector, Body>,
+    /// Opens a new connection for each request.
+    unpooled: Client<HttpConnector, Body>,
     authority: Authority,
     http2: bool,
 }
@@ -65,15 +70,17 @@ impl Upstream {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let client = Client::builder(TokioExecutor::new())
+        let mut builder = Client::builder(TokioExecutor::new());
+        let client = builder
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(KEEP_ALIVE)
             .http1_preserve_header_case(true)
             .http1_title_case_headers(true)
             .http2_only(config.upstream_http2)
-            .build(connector);
-        Self { client, authority: config.upstream.0.clone(), http2: config.upstream_http2 }
+            .build(connector.clone());
+        let unpooled = builder.pool_max_idle_per_host(0).build(connector);
+        Self { client, unpooled, authority: config.upstream.0.clone(), http2: config.upstream_http2 }
     }
 
     /// Turns a client's request into one for the application.
@@ -119,7 +126,14 @@ impl Upstream {
     /// Streams a request and its response.
     pub async fn relay(&self, mut request: Request<Body>) -> Result<Response, Failure> {
         let client = request.headers().contains_key(UPGRADE).then(|| hyper::upgrade::on(&mut request));
-        let mut response = self.send(request).await?;
+        // The application may close a kept connection just as the request arrives.
+        let is_repeatable = request.method().is_safe() && request.body().is_end_stream();
+        let (head, body) = request.into_parts();
+        let again = is_repeatable.then(|| Request::from_parts(head.clone(), Body::empty()));
+        let mut response = match (self.send(&self.client, Request::from_parts(head, body)).await, again) {
+            (Err(Failure::Broken), Some(again)) => self.send(&self.unpooled, again).await?,
+            (response, _) => response?,
+        };
         match (response.status(), client) {
             (StatusCode::SWITCHING_PROTOCOLS, Some(client)) => {
                 tasks::spawn("gateway tunnel", tunnel(client, hyper::upgrade::on(&mut response)));
@@ -137,7 +151,7 @@ impl Upstream {
         if grpc_web::is_grpc_web(request.headers()) {
             grpc_web::request_uncompressed(request.headers_mut());
         }
-        let (mut head, body) = self.send(request).await?.into_parts();
+        let (mut head, body) = self.send(&self.client, request).await?.into_parts();
         remove_hop_by_hop(&mut head.headers);
         let body = Limited::new(body, limit).collect().await.map_err(|error| {
             if error.is::<LengthLimitError>() {
@@ -165,8 +179,12 @@ impl Upstream {
         Ok(Complete { response: Response::from_parts(head, body), grpc_status })
     }
 
-    async fn send(&self, request: Request<Body>) -> Result<Response, Failure> {
-        let mut response = self.client.request(request).await.map_err(|error| {
+    async fn send(
+        &self,
+        client: &Client<HttpConnector, Body>,
+        request: Request<Body>,
+    ) -> Result<Response, Failure> {
+        let mut response = client.request(request).await.map_err(|error| {
             self.failed(&error, if error.is_connect() { Failure::Unreachable } else { Failure::Broken })
         })?;
         // The client's connection has its own version.

@@ -8,9 +8,10 @@
 //! regularly takes over.
 
 use super::{
+    ddl_queue::Closure,
     deadlock::DeadlockMonitor,
     interrupt::{Interrupt, InterruptGate},
-    lock_check::LockRequest,
+    lock_check::{LockRequest, read_only},
 };
 use crate::{
     backend::{Backend, Reach, Tables},
@@ -50,7 +51,7 @@ pub struct FenceSite {
 }
 
 /// The transaction that holds a fence, and its only branch.
-type Holder = (Xid, BranchId);
+pub(super) type Holder = (Xid, BranchId);
 
 impl Fence {
     /// Lifts the fence and waits until that has taken effect.
@@ -67,37 +68,60 @@ impl FenceSite {
         let deadline = Instant::now() + wait;
         let left = || deadline.saturating_duration_since(Instant::now());
         let holder = loop {
-            let holder = self.take(left()).await?;
-            let Err(error) = self.await_free(left().min(DRAIN)).await else { break holder };
-            self.release(holder).await;
-            if left().is_zero() {
-                return Err(error);
+            match self.try_raise(left()).await {
+                Ok(holder) => break holder,
+                Err(CallError::Refused(_)) if !left().is_zero() => self.await_free(left()).await?,
+                Err(error) => return Err(error),
             }
-            self.await_free(left()).await?;
         };
+        Ok(self.stand(holder, interrupt, None))
+    }
+
+    /// Raises the fence, and lifts it again unless the current holders finish soon.
+    pub(super) async fn try_raise(&self, wait: Duration) -> Result<Holder, CallError> {
+        let holder = self.take(wait).await?;
+        let free = self.await_free(wait.min(DRAIN)).await;
+        if free.is_err() {
+            self.release(holder).await;
+        }
+        free.map(|()| holder)
+    }
+
+    /// Keeps a raised fence up. The tables of DDL stay closed until it is lifted.
+    pub(super) fn stand(self, holder: Holder, interrupt: Interrupt, ddl: Option<Closure>) -> Fence {
         let ((lift, asked), (done, lifted)) = (oneshot::channel(), oneshot::channel());
         tasks::spawn("fence", async move {
-            self.keep(holder, Arc::new(InterruptGate::new(interrupt)), asked).await;
+            self.keep(holder, Arc::new(InterruptGate::new(interrupt)), asked, ddl).await;
             drop(done);
         });
-        Ok(Fence { lift, lifted })
+        Fence { lift, lifted }
     }
 
     /// Waits until no global transaction holds a lock in these tables.
     pub async fn await_free(&self, wait: Duration) -> Result<(), CallError> {
+        if self.backend.is_read_only() {
+            return Err(read_only(&self.backend));
+        }
         let mut wanted = LockRequest::default();
         wanted.reach(&self.reach);
         self.coordinator.check(wanted.into_request(self.backend.name(), None, self.session, wait)).await
     }
 
-    async fn keep(&self, mut holder: Holder, gate: Arc<InterruptGate>, mut lift: oneshot::Receiver<()>) {
+    async fn keep(
+        &self,
+        mut holder: Holder,
+        gate: Arc<InterruptGate>,
+        mut lift: oneshot::Receiver<()>,
+        ddl: Option<Closure>,
+    ) {
         loop {
             // A transaction that waits at the fence holds row locks. If the statement waits for those, that
-            // is a deadlock.
-            let _running = self.monitor.begin(self.session, holder.0, gate.clone());
+            // is a deadlock. DDL is not its victim: it has had its turn, and that wait is short.
+            let _running = ddl.is_none().then(|| self.monitor.begin(self.session, holder.0, gate.clone()));
             if timeout(RENEW, &mut lift).await.is_ok() {
                 break;
             }
+            ddl.iter().for_each(Closure::renew);
             // Renewal must not queue: the requests ahead of it are waiting for this same fence.
             match self.take(Duration::ZERO).await {
                 Ok(next) => {
@@ -125,6 +149,9 @@ impl FenceSite {
 
     async fn take(&self, wait: Duration) -> Result<Holder, CallError> {
         let Self { backend, coordinator, .. } = self;
+        if backend.is_read_only() {
+            return Err(read_only(backend));
+        }
         let (xid, branch) = (ids::xid(), ids::branch());
         coordinator.begin(xid, &format!("fence of connection {}", self.session), LEASE).await?;
         let shared = match &self.reach {

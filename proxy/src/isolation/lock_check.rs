@@ -7,15 +7,18 @@ use super::{
     read_committed::UndoMarks,
 };
 use crate::{
-    backend::{Reach, Tables},
+    backend::{Backend, Reach, Tables},
     net::Packets,
 };
 use atone_protocol::{CallError, Check, CheckRead, Client, LockKey, Refusal, UndoMark, Xid};
 use atone_undo_log::table::Captured;
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 /// How many globally locked rows one SKIP LOCKED attempt looks for.
 pub const HELD_ROWS_PER_ATTEMPT: usize = 64;
+
+/// How often a check without an answer looks whether the coordinator is gone.
+const OUTAGE_POLL: Duration = Duration::from_millis(250);
 
 /// The keys and tables that must be free of global locks.
 #[derive(Debug, Clone, Default)]
@@ -114,7 +117,7 @@ impl CheckError {
 /// Lock checks on behalf of one session.
 pub struct LockCheck<'a> {
     pub coordinator: &'a Client,
-    pub resource: &'a str,
+    pub backend: &'a Backend,
     pub marks: &'a UndoMarks,
     /// The session's global transaction. Its own locks are no conflict.
     pub xid: Option<Xid>,
@@ -130,8 +133,12 @@ impl LockCheck<'_> {
         if wanted.is_empty() {
             return Ok(());
         }
-        let request = wanted.into_request(self.resource, self.xid, self.connection, wait);
-        unless_gone(self.client, self.coordinator.check(request)).await
+        let Tables { written, referred } = &wanted.tables;
+        let tables =
+            wanted.locks.tables().into_iter().map(str::to_owned).chain(written.union(referred).cloned());
+        let tables = (!wanted.everything).then(|| tables.collect());
+        let request = wanted.into_request(self.backend.name(), self.xid, self.connection, wait);
+        self.answer(tables, pin!(self.coordinator.check(request))).await
     }
 
     /// Waits until the current writers of a read's tables are decided. `Some`: rows were undone, so read again with this mark.
@@ -146,7 +153,7 @@ impl LockCheck<'_> {
         };
         let request = CheckRead {
             xid: self.xid,
-            resource: self.resource.to_owned(),
+            resource: self.backend.name().to_owned(),
             tables,
             everything,
             since: read.since,
@@ -154,7 +161,37 @@ impl LockCheck<'_> {
             session: self.connection,
             holds_rows: read.holds_rows,
         };
-        unless_gone(self.client, self.marks.check(self.coordinator, request)).await
+        let tables = (!everything).then(|| request.tables.clone());
+        self.answer(tables, pin!(self.marks.check(self.coordinator, request))).await
+    }
+
+    /// The coordinator's answer. Without a coordinator, a check passes if none of its `tables` is enlisted. `None` stands for all.
+    async fn answer<T: Default>(
+        &mut self,
+        tables: Option<Vec<String>>,
+        mut request: impl Future<Output = Result<T, CallError>> + Unpin,
+    ) -> Result<T, CheckError> {
+        let (backend, coordinator) = (self.backend, self.coordinator);
+        if backend.is_read_only() {
+            return Err(CheckError::Call(Box::new(read_only(backend))));
+        }
+        let is_unenlisted = async || {
+            let Ok(enlisted) = Box::pin(backend.enlisted_tables()).await else { return false };
+            tables
+                .as_ref()
+                .map_or(enlisted.is_empty(), |tables| !tables.iter().any(|table| enlisted.contains(table)))
+        };
+        let answer = async {
+            while coordinator.connected() {
+                match tokio::time::timeout(OUTAGE_POLL, &mut request).await {
+                    Ok(Err(CallError::Unavailable(_))) if is_unenlisted().await => return Ok(T::default()),
+                    Ok(answer) => return answer,
+                    Err(_) => {}
+                }
+            }
+            if is_unenlisted().await { Ok(T::default()) } else { request.await }
+        };
+        unless_gone(self.client, answer).await
     }
 
     /// Waits until every transaction that holds rows of these tables now is decided. Later ones are not waited for.
@@ -202,6 +239,11 @@ impl LockCheck<'_> {
         }
         Ok(first.map(|conflict| HeldRows { rows, conflict }))
     }
+}
+
+/// A replica's name has no locks, so every check would pass.
+pub(super) fn read_only(backend: &Backend) -> CallError {
+    CallError::Refused(Refusal::Invalid(backend.read_only_error().to_string()))
 }
 
 async fn unless_gone<T>(

@@ -18,6 +18,11 @@ pub struct Locks {
 }
 
 impl Locks {
+    /// The tables of its keys.
+    pub fn tables(&self) -> BTreeSet<&str> {
+        self.exclusive.iter().chain(&self.shared).map(|key| key.table.as_str()).collect()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.exclusive.is_empty() && self.shared.is_empty()
     }

@@ -33,6 +33,8 @@ pub struct Reservations {
     expected: Reserved,
     /// For those that have.
     kept: Reserved,
+    /// The fence keys of the closed tables that the local transaction uses.
+    entered: Reserved,
 }
 
 #[derive(Default)]
@@ -68,6 +70,7 @@ impl Reservations {
             session,
             expected: Reserved::default(),
             kept: Reserved::default(),
+            entered: Reserved::default(),
         }
     }
 
@@ -98,6 +101,7 @@ impl Reservations {
         parents.subtract(&locks);
         for wanted in [&mut locks, &mut parents] {
             wanted.subtract(&self.kept.locks);
+            wanted.subtract(&self.entered.locks);
             wanted.subtract(&self.expected.locks);
         }
         if locks.is_empty() && parents.is_empty()
@@ -155,7 +159,24 @@ impl Reservations {
         self.coordinator.release(former.tickets);
     }
 
-    /// The local transaction has ended.
+    /// Makes DDL on the tables of these fence keys wait until [`Self::leave_tables`].
+    pub fn enter_tables(&mut self, xid: Xid, mut keys: Locks) {
+        self.expected.locks.subtract(&keys);
+        keys.subtract(&self.entered.locks);
+        if !keys.is_empty() {
+            self.entered.locks.extend(&keys);
+            let request = self.request(Some(xid), keys);
+            self.entered.tickets.push(request.ticket);
+            self.coordinator.hold(request);
+        }
+    }
+
+    /// The session is outside any local transaction.
+    pub fn leave_tables(&mut self) {
+        self.coordinator.release(std::mem::take(&mut self.entered).tickets);
+    }
+
+    /// The local transaction holds no row locks any more.
     pub fn release(&mut self) {
         self.keep_only(None, Locks::default());
     }
@@ -164,6 +185,7 @@ impl Reservations {
 impl Drop for Reservations {
     fn drop(&mut self) {
         self.release();
+        self.leave_tables();
     }
 }
 

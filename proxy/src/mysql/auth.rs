@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     backend::Login,
+    net::route::Origin,
     net::{Packets, password_key::encrypt},
     txn::ClientError,
     wire::mysql::{
@@ -22,6 +23,7 @@ use std::io;
 /// One authentication exchange, at connect or for COM_CHANGE_USER.
 pub struct AuthExchange<'a> {
     pub frontend: &'a Frontend,
+    pub origin: Origin,
     pub client: &'a mut Packets,
     /// The next sequence id towards the client.
     pub to_client: u8,
@@ -68,7 +70,7 @@ impl AuthExchange<'_> {
         let check = AccountCheck {
             mysql: &frontend.mysql,
             resource: frontend.resource.backend.name(),
-            masking: frontend.route.masking(self.client.origin()?, self.client, self.database),
+            masking: frontend.route.masking(self.origin, self.client, self.database),
             user: user.split(|byte| *byte == 0).next().unwrap_or_default(),
         };
         let (must_check, proves) = (check.masking.any(), self.client.is_tls() && frontend.mysql.is_mariadb());

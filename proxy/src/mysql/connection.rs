@@ -17,8 +17,8 @@ use super::{
     transaction_start::{TransactionStart, note_opened},
 };
 use crate::{
-    isolation::reservations::Reservations,
-    net::Packets,
+    isolation::{ddl_queue::QueuedDdl, reservations::Reservations},
+    net::{Packets, route::Origin},
     resource::Resource,
     txn::ClientError,
     wire::mysql::{
@@ -89,6 +89,7 @@ pub struct Connection {
     pub resource: Arc<Resource>,
     pub frontend: Arc<Frontend>,
     pub client: Packets,
+    pub origin: Origin,
     pub server: ServerConnection,
     pub state: ProtocolState,
     pub settings: SessionSettings,
@@ -96,6 +97,8 @@ pub struct Connection {
     pub diagnostics: DiagnosticsArea,
     pub transaction_start: TransactionStart,
     pub reservations: Reservations,
+    /// Keeps global transactions from the tables of its LOCK TABLES … WRITE.
+    pub table_lock: Option<Box<QueuedDdl>>,
 }
 
 impl Connection {

@@ -62,11 +62,11 @@ impl Frontend {
                 return refuse(client, &error::unreachable(resource, &cause.to_string())).await;
             }
         };
-        let handshake = Box::pin(handshake::authenticate(self, client, database, &ticket));
+        let handshake = Box::pin(handshake::authenticate(self, client, database, origin, &ticket));
         match timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok(Some(connected))) => {
                 ticket.authenticated();
-                return Some((Session::new(self.clone(), connected), ticket));
+                return Some((Session::new(self.clone(), connected, origin), ticket));
             }
             Ok(Ok(None)) => {}
             Ok(Err(error)) => tracing::debug!(resource, %error, "client handshake failed"),

@@ -10,6 +10,7 @@ use crate::{
     net::{
         Packets,
         admission::{Full, Ticket},
+        route::Origin,
     },
     txn::{ClientError, ErrorKind},
     wire::mysql::{
@@ -45,6 +46,7 @@ pub async fn authenticate(
     frontend: &Frontend,
     mut client: Packets,
     mut database: Packets,
+    origin: Origin,
     ticket: &Ticket,
 ) -> io::Result<Option<Connected>> {
     let route = &frontend.route;
@@ -78,7 +80,7 @@ pub async fn authenticate(
     let refuse = async |mut client: Packets, error: ClientError| {
         client.send(&error.payload(), to_client).await.map(|()| None)
     };
-    if route.access.require_tls && !route.is_encrypted(client.origin()?, &client) {
+    if route.access.require_tls && !route.is_encrypted(origin, &client) {
         return refuse(client, access::tls_required()).await;
     }
     if answer.schema.as_ref().is_some_and(|s| s.eq_ignore_ascii_case(b"atone")) {
@@ -106,6 +108,7 @@ pub async fn authenticate(
     let (request, to_database) = frames(&own, if database.is_tls() { 2 } else { 1 });
     let exchange = AuthExchange {
         frontend,
+        origin,
         client: &mut client,
         to_client,
         database: &mut database,

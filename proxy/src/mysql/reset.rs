@@ -43,6 +43,7 @@ pub async fn change_user(conn: &mut Connection, binding: &Binding, command: Comm
     conn.server.give_back_multi_statements().await?;
     let exchange = AuthExchange {
         frontend: &conn.frontend,
+        origin: conn.origin,
         client: &mut conn.client,
         to_client: 1,
         database: &mut conn.server.packets,

@@ -41,7 +41,7 @@ pub enum Full {
 
 /// Counts the connections of one listener.
 pub struct Admission {
-    limits: Limits,
+    limits: Mutex<Limits>,
     state: Mutex<State>,
 }
 
@@ -115,7 +115,18 @@ impl State {
 
 impl Admission {
     pub fn new(limits: Limits) -> Arc<Self> {
-        Arc::new(Self { limits, state: Mutex::default() })
+        Arc::new(Self { limits: Mutex::new(limits), state: Mutex::default() })
+    }
+
+    /// Changes the limits. Open connections stay.
+    pub fn with_limits(self: &Arc<Self>, limits: Limits) -> Arc<Self> {
+        *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits;
+        self.state().dispatch(limits);
+        self.clone()
+    }
+
+    fn limits(&self) -> Limits {
+        *self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -143,7 +154,7 @@ impl Ticket {
         {
             let mut state = self.admission.state();
             state.waiting.push((self.address, sender));
-            state.dispatch(self.admission.limits);
+            state.dispatch(self.admission.limits());
         }
         if let Stage::Waiting(receiver) = &mut self.stage {
             time::timeout(WAIT, receiver).await.ok().and_then(Result::ok).ok_or(Full::Unauthenticated)??;
@@ -162,7 +173,7 @@ impl Ticket {
 
     fn is_contended(&self) -> bool {
         let state = self.admission.state();
-        let full = !state.has_room(self.admission.limits);
+        let full = !state.has_room(self.admission.limits());
         state.waiting.iter().any(|(from, _)| full || *from == self.address)
     }
 
@@ -194,7 +205,7 @@ impl Ticket {
                 counts.handshakes -= usize::from(handshake);
             }),
         }
-        state.dispatch(self.admission.limits);
+        state.dispatch(self.admission.limits());
     }
 }
 

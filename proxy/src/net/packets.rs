@@ -151,6 +151,7 @@ impl Packets {
     /// Reads exactly one frame. A client that requests TLS may send the start of the handshake with it.
     pub async fn lone_packet(&mut self, limit: usize) -> io::Result<Packet> {
         self.fill_exactly(HEADER).await?;
+        super::proxy_protocol::refuse_header(&self.buffer)?;
         let (length, _) = header(&self.buffer).unwrap_or_default();
         if length > limit.min(MAX_PAYLOAD - 1) {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("packet exceeds {limit} bytes")));
@@ -296,6 +297,7 @@ impl Packets {
     /// Reads exactly one startup packet, including its length.
     pub async fn startup(&mut self, limit: usize) -> io::Result<Vec<u8>> {
         self.fill_exactly(4).await?;
+        super::proxy_protocol::refuse_header(&self.buffer)?;
         let length = self.buffer.first_chunk::<4>().map_or(0, |l| u32::from_be_bytes(*l)) as usize;
         if !(8..=limit).contains(&length) {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid startup packet length"));

@@ -4,13 +4,13 @@ use super::{
     Packets, Stream,
     admission::{Admission, Limits},
     client_tls::ClientTls,
-    server_tls,
+    proxy_protocol, server_tls,
 };
 use crate::config::{Access, Account, Database, SslMode};
 use atone_protocol::socket;
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -20,6 +20,9 @@ use tokio_rustls::TlsConnector;
 
 /// How long the database may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a load balancer may take to send its header.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the handshakes of one database need, in either protocol.
 pub struct Route {
@@ -39,11 +42,11 @@ pub struct Origin {
 }
 
 impl Origin {
-    pub fn of(client: &TcpStream) -> io::Result<Self> {
-        let address = client.peer_addr()?.ip().to_canonical();
+    fn of(peer: SocketAddr) -> Self {
+        let address = peer.ip().to_canonical();
         // The host's other addresses do not count: the servers' rules for localhost do not cover them either.
         let same_host = address == Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST;
-        Ok(Self { address, same_host })
+        Self { address, same_host }
     }
 }
 
@@ -68,7 +71,13 @@ impl Masking {
 }
 
 impl Route {
-    pub fn new(config: &Database, account: &Account, client_tls: Option<Arc<ClientTls>>) -> Self {
+    /// After a reload, the connections of the `previous` route still count.
+    pub fn new(
+        config: &Database,
+        account: &Account,
+        client_tls: Option<Arc<ClientTls>>,
+        previous: Option<&Self>,
+    ) -> Self {
         let limits = Limits {
             connections: config.max_connections.unwrap_or(usize::MAX),
             handshakes: config.max_handshakes,
@@ -82,7 +91,38 @@ impl Route {
             has_certificate: account.tls.identity.is_some(),
             connector: server_tls::connector(&account.tls),
         };
-        Self { access: config.access(), admission: Admission::new(limits), client_tls, server }
+        let admission = previous
+            .map_or_else(|| Admission::new(limits), |previous| previous.admission.with_limits(limits));
+        Self { access: config.access(), admission, client_tls, server }
+    }
+
+    /// Where a new connection comes from. `None`: it must be closed.
+    pub async fn origin(&self, client: &mut TcpStream) -> Option<(Origin, SocketAddr)> {
+        let peer = client.peer_addr().ok()?;
+        if !self.access.proxy_protocol_from.contains(peer.ip()) {
+            return Some((Origin::of(peer), peer));
+        }
+        let _counted = self.admission.arrive(peer.ip()).ok()?;
+        let header = tokio::time::timeout(HEADER_TIMEOUT, proxy_protocol::read(client)).await;
+        match header.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(named) => {
+                // The localhost of another machine is that machine.
+                let real = named
+                    .filter(|named| !named.ip().to_canonical().is_loopback() || Origin::of(peer).same_host)
+                    .unwrap_or(peer);
+                Some((Origin::of(real), real))
+            }
+            // A plain health check.
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) =>
+            {
+                None
+            }
+            Err(error) => {
+                tracing::warn!(%peer, "refused a client in proxy_protocol_from without a valid PROXY header: {error}");
+                None
+            }
+        }
     }
 
     pub fn allows(&self, origin: Origin) -> bool {

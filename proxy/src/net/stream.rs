@@ -1,6 +1,6 @@
 //! A connection that can be upgraded to TLS.
 
-use super::{Packets, route::Origin};
+use super::Packets;
 use std::{
     io,
     pin::Pin,
@@ -32,15 +32,6 @@ impl Stream {
 impl Packets {
     pub fn is_socket(&self) -> bool {
         matches!(self.stream.socket, Stream::Socket(_))
-    }
-
-    /// Where a client's connection comes from.
-    pub fn origin(&self) -> io::Result<Origin> {
-        match &self.stream.socket {
-            Stream::Plain(stream) => Origin::of(stream),
-            Stream::Client(stream) => Origin::of(stream.get_ref().0),
-            Stream::Socket(_) | Stream::Database(_) => Err(io::Error::other("not a client's connection")),
-        }
     }
 
     /// The certificate of a database.

@@ -3,12 +3,12 @@
 
 use super::{
     Signer,
-    restore::{decode, rows_of, same_table},
+    restore::{adapt_table, decode, rows_of},
 };
 use crate::backend::{Backend, BackendError, Tx};
 use atone_protocol::{InspectedColumn, InspectedRow, Inspection};
 use atone_undo_log::{
-    record::UndoRecord,
+    record::{Dropped, UndoRecord},
     reverse::first_images,
     table::{ColumnKind, Row},
 };
@@ -51,14 +51,14 @@ async fn inspect_in(
     if status != "NORMAL" {
         return Ok(inspection);
     }
-    let record = match decode(signer, parts) {
+    let mut record = match decode(signer, parts) {
         Ok(record) => record,
         Err(why) => return Ok(Inspection { trouble: why, ..inspection }),
     };
     let mut current = vec![None; record.rows.len()];
     let mut known = Vec::with_capacity(record.tables.len());
-    for (at, shape) in record.tables.iter().enumerate() {
-        let read = match same_table(tx, shape).await? {
+    for at in 0..record.tables.len() {
+        let read = match adapt_table(tx, &mut record, at, Dropped::Refuse).await? {
             Ok(entry) => rows_of(tx, &record, (at, &entry), &mut current).await?,
             Err(why) => Err(why),
         };

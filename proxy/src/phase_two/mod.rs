@@ -7,6 +7,7 @@ mod guard;
 mod in_flight;
 mod inspect;
 mod maintenance;
+pub mod orphans;
 mod restore;
 mod rollback_signal;
 mod runner;
@@ -17,10 +18,11 @@ mod sweep;
 mod tests;
 pub mod xa;
 
+pub use forget::await_deletions;
 pub use guard::{Probe, resolve};
 pub use rollback_signal::{RollbackSignals, Subscription};
 pub use runner::{Backends, Runner};
-pub use signature::Signer;
+pub use signature::{Signer, SigningKey};
 
 use crate::backend::Backend;
 use std::time::Duration;

@@ -9,7 +9,7 @@ use super::{
 use crate::backend::{Backend, BackendError, Entry, Tx};
 use atone_protocol::failpoint;
 use atone_undo_log::{
-    record::{Shape, UndoRecord},
+    record::{Dropped, UndoRecord},
     reverse::{Verdict, as_found, first_images, force, reverse},
     table::{Row, Table},
 };
@@ -128,13 +128,14 @@ pub(super) struct Undo<'a> {
 impl Undo<'_> {
     async fn run(&mut self, forced: bool) -> Result<(), Stop> {
         let mut record = self.record().await?;
-        let entries = self.entries(&record).await?;
+        let dropped = if forced { Dropped::Skip } else { Dropped::Refuse };
+        let entries = self.entries(&mut record, dropped).await?;
         let tables: Vec<Table> = entries.iter().filter_map(|e| e.table.as_ref().ok().cloned()).collect();
         let begun = Instant::now();
         let current = self.current(&record, &entries).await?;
         if begun.elapsed() > RECHECK_AFTER {
             // The row locks now prevent DDL, but the tables may have been altered during the wait.
-            let now = self.entries(&record).await?;
+            let now = self.entries(&mut record, dropped).await?;
             if let Some((entry, _)) = entries.iter().zip(&now).find(|(before, now)| !before.acts_like(now)) {
                 return Err(Stop::Failed(BackendError::Timeout(entry.name.clone())));
             }
@@ -180,13 +181,12 @@ impl Undo<'_> {
         decode(self.signer, self.tx.parts(self.signer.xid, self.signer.branch).await?).map_err(Stop::Blocked)
     }
 
-    /// The current entries of the record's tables. Columns and key must be unchanged, and no trigger may
-    /// fire.
-    async fn entries(&mut self, record: &UndoRecord) -> Result<Vec<Arc<Entry>>, Stop> {
+    /// The current entries of the record's tables, adapted to it. No trigger may fire.
+    async fn entries(&mut self, record: &mut UndoRecord, dropped: Dropped) -> Result<Vec<Arc<Entry>>, Stop> {
         let mut entries = Vec::new();
-        for shape in &record.tables {
-            let name = format!("{}.{}", shape.schema, shape.name);
-            let entry = same_table(self.tx, shape).await?.map_err(Stop::Blocked)?;
+        for at in 0..record.tables.len() {
+            let entry = adapt_table(self.tx, record, at, dropped).await?.map_err(Stop::Blocked)?;
+            let name = &entry.name;
             if !entry.triggers.is_empty() {
                 return Err(Stop::Blocked(format!(
                     "table {name} has triggers now, which the undo would fire"
@@ -239,23 +239,41 @@ pub(super) fn decode(signer: Signer<'_>, parts: Vec<(u16, Vec<u8>)>) -> Result<U
     UndoRecord::decode(signer.verify(&bytes)?).map_err(|e| e.to_string())
 }
 
-/// The current entry of a record's table, or why its rows cannot be compared.
-pub(super) async fn same_table(
+/// Adapts the record and the current entry of its table `at` to each other, or describes why the rows cannot be compared.
+pub(super) async fn adapt_table(
     tx: &mut Tx,
-    shape: &Shape,
+    record: &mut UndoRecord,
+    at: usize,
+    dropped: Dropped,
 ) -> Result<Result<Arc<Entry>, String>, BackendError> {
+    let shape = &record.tables[at];
     let name = format!("{}.{}", shape.schema, shape.name);
     let Some(entry) = tx.entry(&shape.schema, &shape.name).await? else {
         return Ok(Err(format!("table {name} no longer exists")));
     };
-    let changed = match &entry.table {
-        Err(why) => Some(why.clone()),
-        Ok(table) => shape.difference(table),
+    let adapted = entry
+        .table
+        .as_ref()
+        .map_err(Clone::clone)
+        .and_then(|table| Ok((table, record.adapt(at, table, dropped)?)));
+    let altered = |why: String| Ok(Err(format!("table {name} was altered: {why}")));
+    let (table, used) = match adapted {
+        Ok((table, used)) if used.iter().copied().eq(0..table.columns.len()) => return Ok(Ok(entry)),
+        Ok(adapted) => adapted,
+        Err(why) => return altered(why),
     };
-    Ok(match changed {
-        Some(why) => Err(format!("table {name} was altered: {why}")),
-        None => Ok(entry),
-    })
+    let new = table.columns.iter().enumerate().filter(|(at, _)| !used.contains(at));
+    let new: Vec<&str> = new.map(|(_, column)| column.name.as_str()).collect();
+    // The undo could not find the rows that reference it.
+    let mut referenced = table.referenced.iter().flat_map(|key| &key.parts);
+    if let Some(part) = referenced.find(|part| !used.contains(&part.column)) {
+        return altered(format!(
+            "a foreign key references the new column {}",
+            table.columns[part.column].name
+        ));
+    }
+    tx.expect_defaults(table, &new).await?;
+    Ok(Ok(Arc::new(entry.project(&used))))
 }
 
 /// Whether the branch only updated rows of this table, and changed no value that a foreign key references.

@@ -2,7 +2,7 @@
 //! `maintenance`.
 
 use super::{
-    RollbackSignals, Signer, forget,
+    RollbackSignals, Signer, SigningKey, forget,
     guard::{Probe, resolve},
     inspect,
     maintenance::Maintenance,
@@ -140,7 +140,12 @@ fn contained(
 /// Runs a task, and returns its outcome and the primary's identity.
 async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
     let Task { xid, branch, undo_key, .. } = *task;
-    let signer = Signer { xid, branch, resource: backend.name(), key: undo_key };
+    let signer = Signer {
+        xid,
+        branch,
+        resource: backend.name(),
+        key: undo_key.map_or(SigningKey::Unsigned, SigningKey::Known),
+    };
     let begun = Instant::now();
     let undo = async |mode| {
         let (restored, primary) = restore(backend, signer, mode).await?;

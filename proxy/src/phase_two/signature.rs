@@ -10,22 +10,31 @@ use aws_lc_rs::{constant_time, hmac};
 const VERSION: u8 = 4;
 const TAG_LENGTH: usize = 32;
 
+/// The key of a branch's record.
+#[derive(Debug, Clone, Copy)]
+pub enum SigningKey {
+    Known(UndoKey),
+    /// A proxy of release 0.1 registered the branch. Its record is not signed.
+    Unsigned,
+    /// It was lost with the coordinator's data. An operator vouches for the record.
+    Lost,
+}
+
 /// Everything that an undo record is bound to.
 #[derive(Debug, Clone, Copy)]
 pub struct Signer<'a> {
     pub xid: Xid,
     pub branch: BranchId,
     pub resource: &'a str,
-    /// None for a branch that a proxy of release 0.1 registered. Its record is not signed.
-    pub key: Option<UndoKey>,
+    pub key: SigningKey,
 }
 
 impl Signer<'_> {
     /// The stored form of an encoded record.
     pub fn sign(&self, record: Vec<u8>) -> Vec<u8> {
         match self.key {
-            Some(key) => [&[VERSION], self.tag(key, &record).as_ref(), &record].concat(),
-            None => record,
+            SigningKey::Known(key) => [&[VERSION], self.tag(key, &record).as_ref(), &record].concat(),
+            SigningKey::Unsigned | SigningKey::Lost => record,
         }
     }
 
@@ -35,8 +44,9 @@ impl Signer<'_> {
         let matches =
             |key, tag, record| constant_time::verify_slices_are_equal(self.tag(key, record).as_ref(), tag);
         match (self.key, signed) {
-            (None, None) => Ok(stored),
-            (Some(key), Some((tag, record))) if matches(key, tag, record).is_ok() => Ok(record),
+            (SigningKey::Unsigned | SigningKey::Lost, None) => Ok(stored),
+            (SigningKey::Lost, Some((_, record))) => Ok(record),
+            (SigningKey::Known(key), Some((tag, record))) if matches(key, tag, record).is_ok() => Ok(record),
             _ => Err("the undo record is not authentic: it was damaged or replaced after the proxy wrote it"),
         }
     }
@@ -58,7 +68,7 @@ mod tests {
     use atone_undo_log::record::UndoRecord;
 
     fn signer() -> Signer<'static> {
-        let key = Some(UndoKey(*b"0123456789abcdef"));
+        let key = SigningKey::Known(UndoKey(*b"0123456789abcdef"));
         Signer { xid: Xid::from_u128(1), branch: BranchId::new(2), resource: "orders", key }
     }
 
@@ -82,8 +92,8 @@ mod tests {
             Signer { xid: Xid::from_u128(9), ..signer() },
             Signer { branch: BranchId::new(9), ..signer() },
             Signer { resource: "stock", ..signer() },
-            Signer { key: Some(UndoKey([0; 16])), ..signer() },
-            Signer { key: None, ..signer() },
+            Signer { key: SigningKey::Known(UndoKey([0; 16])), ..signer() },
+            Signer { key: SigningKey::Unsigned, ..signer() },
         ] {
             assert!(other.verify(&stored).is_err(), "{other:?}");
         }
@@ -94,6 +104,6 @@ mod tests {
         }
         // Only a branch that was registered without a key accepts an unsigned record.
         assert!(signer().verify(&record).is_err());
-        assert_eq!(Signer { key: None, ..signer() }.verify(&record), Ok(&record[..]));
+        assert_eq!(Signer { key: SigningKey::Unsigned, ..signer() }.verify(&record), Ok(&record[..]));
     }
 }

@@ -80,7 +80,12 @@ impl World {
     }
 
     async fn end(&self, number: u64, mode: Mode) -> Restored {
-        let signer = Signer { xid: xid(), branch: BranchId::new(number), resource: "", key: None };
+        let signer = Signer {
+            xid: xid(),
+            branch: BranchId::new(number),
+            resource: "",
+            key: super::SigningKey::Unsigned,
+        };
         restore(&self.backend, signer, mode).await.unwrap().0
     }
 

@@ -131,7 +131,7 @@ async fn sweep(
             }
             Ok(None) if reported.insert((xid, branch)) => {
                 let name = backend.xa_name(xid, branch);
-                tracing::error!(%xid, resource, %name, "the coordinator does not know this prepared transaction; commit or roll it back by hand");
+                tracing::error!(%xid, resource, %name, "the coordinator does not know this prepared transaction; see atone orphans list");
                 continue;
             }
             Ok(None | Some((TxStatus::Active, _))) | Err(_) => continue,

@@ -19,14 +19,14 @@ fn sqlstate(kind: ErrorKind) -> &'static str {
         ErrorKind::LockTimeout => "55P03",
         ErrorKind::Cancelled => "57014",
         ErrorKind::Deadlock => "40P01",
-        ErrorKind::Retry => "40001",
+        ErrorKind::Retry | ErrorKind::TableChanged => "40001",
         // read_only_sql_transaction: a finished global transaction accepts no more writes.
         ErrorKind::Finished => "25006",
         ErrorKind::Unavailable => "08006",
         ErrorKind::InDoubt => "08007",
         ErrorKind::NotPrimary | ErrorKind::Shutdown => "57P01",
         ErrorKind::Protocol => "08P01",
-        ErrorKind::TableChanged | ErrorKind::Server(_) | ErrorKind::Internal => "XX000",
+        ErrorKind::Server(_) | ErrorKind::Internal => "XX000",
     }
 }
 

@@ -96,7 +96,7 @@ impl Frontend {
             let backend = &frontend.resource.backend;
             // The identity of a primary ends with the name of the database.
             let identity = backend.primary_info().primary.strip_suffix(backend.database()).map(str::to_owned);
-            ((&backend.account().host, backend.account().port), identity)
+            ((backend.account().host.clone(), backend.account().port), identity)
         });
         ours.0 == theirs.0 || ours.1.is_some() && ours.1 == theirs.1
     }

@@ -132,7 +132,9 @@ pub fn relaying(
             return Relaying::Intercept;
         }
         if tag == b'P' {
-            return Relaying::Pass(None);
+            let may_wait =
+                (!carried.tags.is_empty() || txn.binding.is_local()) && !conn.resource.ddl.closed.is_empty();
+            return if may_wait { Relaying::Intercept } else { Relaying::Pass(None) };
         }
         tag::read(&carried, &[])
     };
@@ -148,7 +150,11 @@ pub fn relaying(
     // An outstanding ReadyForQuery may end the transaction that the recorded tag belongs to.
     let fits =
         xid.is_none() || (xid.map(|tag| tag.xid) == joined || may_join) && relay.pending.readies() == 0;
-    if reads && fits { Relaying::Pass(xid) } else { Relaying::Intercept }
+    if reads && fits && conn.resource.ddl.closed.is_empty() {
+        Relaying::Pass(xid)
+    } else {
+        Relaying::Intercept
+    }
 }
 
 /// Whether a message may write unseen, in a transaction that could try to join later.

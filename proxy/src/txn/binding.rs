@@ -13,9 +13,13 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
+use tokio_util::sync::CancellationToken;
 
 /// How often an idle local transaction asks the coordinator whether its global transaction is still active.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The same, at shutdown.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Which global transaction a session is in, if any.
 pub struct Binding {
@@ -198,6 +202,16 @@ impl Binding {
         tokio::select! {
             () = bound.rollback.signalled() => {}
             () = poll => {}
+        }
+    }
+
+    /// Waits for `stop`, and then for as long as the session is bound to an undecided transaction.
+    pub async fn may_close(&self, stop: &CancellationToken) {
+        stop.cancelled().await;
+        while let Some(xid) = self.xid()
+            && let Ok(Some((TxStatus::Active, _))) = Box::pin(self.resource.coordinator.status(xid)).await
+        {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 

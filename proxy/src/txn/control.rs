@@ -129,7 +129,10 @@ async fn begin<S: ControlSession>(
 async fn create(binding: &Binding, name: Option<&str>, timeout: Option<&str>) -> Result<Xid, ClientError> {
     let (timeout, xid) = (parse_timeout(timeout)?, ids::xid());
     let begun = binding.resource().coordinator.begin_pipelined(xid, name.unwrap_or_default(), timeout).await;
-    begun.map_err(|error| ClientError::call(xid, &error))?;
+    begun.map_err(|error| match &error {
+        CallError::Unavailable(cause) => ClientError::not_executed(cause),
+        CallError::Refused(_) => ClientError::call(xid, &error),
+    })?;
     binding.resource().coordinator.report_details(binding.activity().describe_begin(xid));
     Ok(xid)
 }
@@ -157,6 +160,7 @@ async fn join<S: ControlSession>(
         }
         Ok(Some((status, reason))) => CallError::Refused(Refusal::Finished { status, reason }),
         Ok(None) => CallError::Refused(Refusal::Unknown),
+        Err(CallError::Unavailable(cause)) => return Err(ClientError::not_executed(&cause).into()),
         Err(error) => error,
     };
     Err(ClientError::call(xid, &error).into())

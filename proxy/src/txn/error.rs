@@ -220,6 +220,19 @@ impl ClientError {
         timeout.unwrap_or_else(|| Self::refused(xid, refusal))
     }
 
+    /// DDL did not get its turn.
+    pub fn ddl(error: &CallError) -> Self {
+        match error {
+            CallError::Unavailable(cause) => Self::not_executed(cause),
+            CallError::Refused(refusal) => Self::reservation(None, refusal),
+        }
+    }
+
+    /// A statement needs the coordinator before it can run.
+    pub fn not_executed(cause: &str) -> Self {
+        Self::new(ErrorKind::Unavailable, format!("{cause}. The statement was not executed"))
+    }
+
     pub fn cancelled() -> Self {
         Self::new(ErrorKind::Cancelled, "the statement was cancelled while it waited for a global lock")
     }
@@ -289,9 +302,14 @@ impl ClientError {
     pub fn commit_failed(xid: Option<Xid>, error: &CommitError) -> Self {
         let of = xid.map(|xid| format!(" of global transaction {xid}")).unwrap_or_default();
         match error {
-            CommitError::Call(error) => {
-                xid.map_or_else(|| Self::local_write_check(error), |xid| Self::call(xid, error))
-            }
+            CommitError::Call(error) => match (xid, &**error) {
+                (None, error) => Self::local_write_check(error),
+                (Some(_), CallError::Unavailable(cause)) => Self::new(
+                    ErrorKind::Unavailable,
+                    format!("{cause}. The local transaction{of} was rolled back"),
+                ),
+                (Some(_), CallError::Refused(refusal)) => Self::refused(xid, refusal),
+            },
             CommitError::Database(error) => Self::database(error.code, &error.message()),
             CommitError::NotFound(table, inserted, found) => {
                 Self::inserted_rows_not_found(table, *inserted, *found)

@@ -13,7 +13,7 @@ use crate::{
         locks::Locks,
     },
     metrics::database::BranchOutcome,
-    phase_two::{Probe, Signer, resolve, xa},
+    phase_two::{Probe, Signer, SigningKey, resolve, xa},
 };
 use atone_protocol::{BranchId, CallError, Client, Refusal, Register, TxStatus, UndoKey, Xid, failpoint};
 use atone_undo_log::{record::UndoRecord, table::Row};
@@ -112,6 +112,14 @@ pub trait Local {
         branch: &mut Branch,
     ) -> impl Future<Output = Result<AfterImages, CommitError>> + Send;
 
+    /// Like [`Self::images`], after it has turned out that a table was altered just before its first write. `None` if the
+    /// captured rows cannot be converted.
+    fn recapture(
+        &mut self,
+        _: &mut Branch,
+    ) -> impl Future<Output = Result<Option<AfterImages>, CommitError>> + Send {
+        async { Ok(None) }
+    }
     /// The largest row that one reverse statement can write back.
     fn row_limit(&self) -> usize;
 
@@ -279,6 +287,9 @@ impl<L: Local> PhaseOne<'_, L> {
         if self.inherited {
             late.clone_from(&locks);
         }
+        for table in locks.tables() {
+            self.backend.record_enlisted(table, self.primary).await.map_err(CommitError::Backend)?;
+        }
         failpoint::reach("proxy.before_register").await;
         *registered = true;
         let (request, coordinator) = (self.request(branch.id, key, locks), self.coordinator);
@@ -317,8 +328,14 @@ impl<L: Local> PhaseOne<'_, L> {
         };
         answer.map_err(|e| refused(e, registered))?;
         failpoint::reach("proxy.after_register").await;
-        unchanged(same)?;
-        record(branch, &after?)
+        let after = match same.map_err(CommitError::Backend)? {
+            None => after?,
+            Some(table) if after.is_err() => return Err(CommitError::Changed(table)),
+            Some(table) => {
+                Box::pin(self.local.recapture(branch)).await?.ok_or(CommitError::Changed(table))?
+            }
+        };
+        record(branch, &after)
     }
 
     fn request(&self, branch: BranchId, key: UndoKey, locks: Locks) -> Register {
@@ -343,7 +360,8 @@ impl<L: Local> PhaseOne<'_, L> {
     ) -> Result<CommitOutcome, CommitError> {
         let largest =
             record.changes.iter().filter_map(|c| c.before.as_ref()).map(Row::size).max().unwrap_or(0);
-        let signer = Signer { xid: self.xid, branch: id, resource: self.backend.name(), key: Some(key) };
+        let signer =
+            Signer { xid: self.xid, branch: id, resource: self.backend.name(), key: SigningKey::Known(key) };
         let bytes = signer.sign(record.encode());
         let parts: Vec<&[u8]> = bytes.chunks(self.local.part_limit().clamp(1024, PART_LIMIT)).collect();
         if largest > self.local.row_limit() || parts.len() > PARTS_LIMIT {
@@ -443,14 +461,6 @@ impl<L: Local> PhaseOne<'_, L> {
             }
         }
         Err(CommitError::InDoubt)
-    }
-}
-
-fn unchanged(found: Result<Option<String>, BackendError>) -> Result<(), CommitError> {
-    match found {
-        Ok(None) => Ok(()),
-        Ok(Some(table)) => Err(CommitError::Changed(table)),
-        Err(error) => Err(CommitError::Backend(error)),
     }
 }
 

@@ -4,6 +4,7 @@
 //! idempotent, so after a broken connection it is sent again under the same id to the current leader. The
 //! proxy, not this module, decides what an outcome means to a session.
 
+mod closed_tables;
 mod connection;
 mod enlistment;
 mod in_process;
@@ -24,6 +25,7 @@ use crate::reservations::MAX_WAIT_WITH_ROW_LOCKS;
 use crate::tls::Tls;
 use crate::wire::proxy_message::Body;
 use crate::{BranchId, Refusal, TxStatus, Xid};
+pub use closed_tables::ClosedTables;
 use connection::{Connection, Outgoing};
 pub use in_process::InProcess;
 pub use log_position::{LogPosition, LogVerifier};
@@ -52,6 +54,12 @@ pub(crate) const MAX_REQUEST: usize = 16 << 20;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a commit or rollback, which may have to query databases.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// After this long without a stream, it is an outage and not an election. Calls then fail without being sent.
+const OUTAGE: Duration = Duration::from_secs(5);
+/// They still wait for one more attempt to connect, in this many steps, because a coordinator may just be back.
+const RECONNECT_STEPS: usize = 7;
+const RECONNECT_STEP: Duration = Duration::from_millis(50);
 
 /// The coordinators' addresses and the proxy's identity.
 #[derive(Debug, Clone)]
@@ -122,11 +130,14 @@ impl Driver {
 struct Shared {
     addresses: String,
     connected: AtomicBool,
+    /// When the last stream ended, or the client was created.
+    disconnected_at: Mutex<Instant>,
     /// Why the last connection attempt failed.
     trouble: Mutex<String>,
     ids: AtomicU64,
     calls: Semaphore,
     primaries: Primaries,
+    closed_tables: closed_tables::Registry,
     open_branches: open_branches::Registry,
     /// Signalled when the stream must be reopened with a new hello.
     reconnect: Notify,
@@ -152,6 +163,10 @@ enum RetryReason {
 const RETRY_REASONS: [&str; 3] = ["connection lost", "not the leader", "unavailable"];
 
 impl Shared {
+    fn disconnected_at(&self) -> MutexGuard<'_, Instant> {
+        self.disconnected_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn trouble(&self) -> MutexGuard<'_, String> {
         self.trouble.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -180,12 +195,14 @@ impl Client {
         let shared = Arc::new(Shared {
             addresses: options.coordinators.join(", "),
             connected: AtomicBool::new(false),
+            disconnected_at: Mutex::new(Instant::now()),
             trouble: Mutex::default(),
             ids: AtomicU64::new(1),
             calls: Semaphore::new(CALLS),
             primaries: Primaries::new(&options.resources),
             open_branches: open_branches::Registry::new(),
             reconnect: Notify::new(),
+            closed_tables: closed_tables::Registry::default(),
             log: Mutex::default(),
             verifier: OnceLock::new(),
             in_process: OnceLock::new(),
@@ -385,6 +402,12 @@ impl Client {
     }
 
     async fn call(&self, request: Request, budget: Duration) -> Result<Answer, CallError> {
+        // A decision is worth waiting for, and nothing waits for the report of a failed branch.
+        if !self.connected()
+            && !matches!(request, Request::Commit { .. } | Request::Rollback { .. } | Request::Failed { .. })
+        {
+            self.fail_in_outage().await?;
+        }
         let body = request_to_wire(request);
         let size = connection::size(&body);
         if size > MAX_REQUEST {
@@ -403,6 +426,25 @@ impl Client {
             }
             Err(_) => Err(self.unavailable(&why, budget)),
         }
+    }
+
+    async fn fail_in_outage(&self) -> Result<(), CallError> {
+        let outage = self.shared.disconnected_at().elapsed();
+        if outage < OUTAGE {
+            return Ok(());
+        }
+        for _ in 0..RECONNECT_STEPS {
+            tokio::time::sleep(RECONNECT_STEP).await;
+            if self.connected() {
+                return Ok(());
+            }
+        }
+        let (addresses, why) =
+            (&self.shared.addresses, self.trouble().unwrap_or_else(|| "not connected".to_owned()));
+        Err(CallError::Unavailable(format!(
+            "no answer from the coordinator at {addresses} for {} s ({why})",
+            outage.as_secs()
+        )))
     }
 
     /// Sends the request until the answer is neither `Unavailable` nor `NotLeader`.
@@ -436,7 +478,7 @@ impl Client {
 
     fn unavailable(&self, why: &str, budget: Duration) -> CallError {
         CallError::Unavailable(format!(
-            "no answer from the coordinator at {} within {} s ({why}); the outcome is unknown",
+            "no answer from the coordinator at {} within {} s ({why})",
             self.shared.addresses,
             budget.as_secs()
         ))

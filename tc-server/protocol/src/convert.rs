@@ -406,6 +406,9 @@ fn refusal_from_wire(refusal: wire::Refusal) -> Result<Answer, WireError> {
 pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
     let body = match message {
         ToProxy::Task(task) => return task_to_wire(task),
+        ToProxy::DdlNotice(resource, tables) => {
+            coordinator_message::Body::DdlNotice(wire::DdlNotice { resource, tables })
+        }
         ToProxy::Verdict(verdict) => coordinator_message::Body::Verdict(verdict.into()),
         ToProxy::Outbox(request) => coordinator_message::Body::OutboxRequest(request.into()),
         ToProxy::Sessions(request) => coordinator_message::Body::SessionRequest(request.into()),

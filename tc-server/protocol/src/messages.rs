@@ -166,6 +166,8 @@ pub enum ToProxy {
     Outbox(OutboxRequest),
     /// Whether the proxy's server is the primary.
     Verdict(Verdict),
+    /// A resource, and all its tables that DDL has closed.
+    DdlNotice(String, Vec<String>),
 }
 
 impl From<Task> for ToProxy {

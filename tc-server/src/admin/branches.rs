@@ -8,7 +8,7 @@ use crate::api::{self, ResolveBody};
 use crate::leader::{LeaderRef, Resolved, TaskTarget};
 use crate::state::{Branch, BranchStatus, Resolution, Transaction};
 use atone_protocol::messages::Answer;
-use atone_protocol::{BranchId, InspectedColumn, InspectedRow, Inspection, Refusal, Xid};
+use atone_protocol::{BranchId, Inspection, Refusal, Xid};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
@@ -70,36 +70,9 @@ pub(super) async fn rows(
 
 fn page(xid: Xid, id: BranchId, branch: Branch, inspection: Inspection) -> api::BranchRows {
     api::BranchRows {
-        xid: xid.to_string(),
-        branch: id.to_string(),
-        resource: branch.resource,
         status: branch.status.as_str().to_owned(),
         reason: branch.reason,
-        record: inspection.record,
-        in_the_way: inspection.in_the_way,
-        as_left: inspection.as_left,
-        as_before: inspection.as_before,
-        unknown: inspection.unknown,
-        trouble: inspection.trouble,
-        rows: inspection.rows.into_iter().map(row).collect(),
-        more: inspection.more,
-    }
-}
-
-/// A column has `before`, `after` and `current` only where that row exists. JSON null is SQL NULL.
-fn row(row: InspectedRow) -> api::Row {
-    let column = |column: InspectedColumn| api::Column {
-        column: column.name,
-        before: row.before.then_some(column.before),
-        after: row.after.then_some(column.after),
-        current: row.current.then_some(column.current),
-        differs: column.differs,
-    };
-    api::Row {
-        table: row.table,
-        key: row.key,
-        state: row.state,
-        columns: row.columns.into_iter().map(column).collect(),
+        ..api::BranchRows::new(xid, id, &branch.resource, inspection)
     }
 }
 

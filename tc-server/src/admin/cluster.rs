@@ -62,7 +62,15 @@ pub(super) async fn show(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::
     // A restarted former leader considers itself the leader until it hears from the new one.
     let leads = admin.cluster.leader().is_some();
     members.iter_mut().filter(|member| member.node == me.node).for_each(|member| member.leads &= leads);
-    let description = join_all(members.iter().map(|member| node.describe(&member.address))).await;
+    let description = join_all(members.iter().map(|member| async {
+        // An embedded coordinator answers no peer requests.
+        if member.node == me.node {
+            Ok(admin.cluster.describe())
+        } else {
+            node.describe(&member.address).await
+        }
+    }))
+    .await;
     let last = description.iter().flatten().map(|description| description.applied).max().unwrap_or_default();
     let lines: Vec<_> = members
         .iter()

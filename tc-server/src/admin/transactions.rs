@@ -277,3 +277,30 @@ pub(super) async fn locks(
     });
     Ok(Json(api::Locks { locks: rows }))
 }
+
+pub(super) async fn decide(
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
+    Path(text): Path<String>,
+    bytes: Bytes,
+) -> JsonResult<api::Outcome> {
+    let (leader, xid) = (admin.leader()?, xid(&admin, &text)?);
+    let api::InDoubtBody { outcome: verdict, reason, by } = body(&bytes)?;
+    let verdict = verdict.filter(|_| !reason.trim().is_empty());
+    let commit = verdict.ok_or_else(|| ApiError::bad("\"outcome\" and \"reason\" are required"))?
+        == api::Verdict::Commit;
+    let event = event(
+        if commit { "decide commit" } else { "decide rollback" },
+        xid.to_string(),
+        (&by, &reason),
+        &principal,
+    )?;
+    let decided = leader.decide_in_doubt(xid, commit, event.who.clone(), event.why.clone());
+    let act = async {
+        match decided.await {
+            Answer::Status(status, _) => Ok(outcome(xid, status)),
+            answer => Err(api_error(xid, answer, None)),
+        }
+    };
+    Ok(Json(audited(&admin.audit, event, act, |page| page.status.clone()).await?))
+}

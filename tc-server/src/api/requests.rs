@@ -28,6 +28,24 @@ pub struct DecideBody {
     pub by: String,
 }
 
+/// An operator's decision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    Commit,
+    Rollback,
+}
+
+/// Decides a transaction that is in doubt. `outcome` and `reason` are required.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct InDoubtBody {
+    pub outcome: Option<Verdict>,
+    pub reason: String,
+    /// The name for the audit log.
+    pub by: String,
+}
+
 /// Resolves a branch. All fields are required, but a token makes `by` optional.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]

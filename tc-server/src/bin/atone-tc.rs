@@ -1,6 +1,7 @@
 //! The coordinator's binary: arguments, signals and exit code. Everything else is in the library.
 
 use atone_protocol::{log, socket};
+use atone_tc_server::cli::recovery::{Confirmation, force_new_cluster};
 use atone_tc_server::{Config, Running, doctor, start};
 use clap::Parser;
 use std::io::Write;
@@ -25,6 +26,11 @@ struct Arguments {
     /// Check the configuration against this machine and exit, with 1 if a check fails.
     #[arg(long, requires = "config")]
     check: bool,
+    /// Make this stopped node the only member of a new cluster, and exit. Use it only if most nodes have lost their data.
+    #[arg(long, conflicts_with = "check")]
+    force_new_cluster: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
     /// The format of the log on standard error: text or json.
     #[arg(long, value_name = "FORMAT", default_value = "text", env = "ATONE_LOG")]
     log: log::Format,
@@ -66,6 +72,12 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
         Some(path) => Config::load(path)?,
         None => Config::default(),
     };
+    if arguments.force_new_cluster {
+        return force_new_cluster(&config.data_dir, &arguments.confirmation);
+    }
+    if arguments.confirmation.is_given() {
+        return Err("--yes, --reason and --by need --force-new-cluster".into());
+    }
     let of = arguments.config.as_ref().map(|path| format!("{}: ", path.display())).unwrap_or_default();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

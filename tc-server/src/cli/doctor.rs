@@ -1,6 +1,7 @@
 //! `atone doctor` and `atone check`: they run the program that a configuration file belongs to. The checks live in
 //! those programs.
 
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -48,9 +49,22 @@ pub(super) fn check_tables(file: &Path, json: bool) -> Result<String, DoctorErro
     run_program("atone-proxy", if json { &["--check-tables", "--json"] } else { &["--check-tables"] }, file)
 }
 
-fn run_program(name: &str, flags: &[&str], file: &Path) -> Result<String, DoctorError> {
+/// Replaces this process with the proxy's program, which runs the same command line.
+pub(super) fn hand_over() -> DoctorError {
+    let program = program("atone-proxy");
+    DoctorError::Missing {
+        source: Command::new(&program).arg("--for-cli").args(std::env::args_os()).exec(),
+        program,
+    }
+}
+
+fn program(name: &str) -> PathBuf {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(name));
-    let program = beside.filter(|path| path.exists()).unwrap_or_else(|| name.into());
+    beside.filter(|path| path.exists()).unwrap_or_else(|| name.into())
+}
+
+fn run_program(name: &str, flags: &[&str], file: &Path) -> Result<String, DoctorError> {
+    let program = program(name);
     let status = Command::new(&program).args(flags).arg("--config").arg(file).status();
     match status.map_err(|source| DoctorError::Missing { program, source })?.success() {
         true => Ok(String::new()),

@@ -58,6 +58,9 @@ pub enum CallError {
     /// The coordinator refused the request.
     #[error("{0}")]
     Refused(String),
+    /// The coordinator does not know what the request names.
+    #[error("{0}")]
+    NotFound(String),
     /// The coordinator is temporarily unavailable.
     #[error("{0}")]
     Unavailable(String),
@@ -257,6 +260,7 @@ fn read<T: DeserializeOwned>(
     match (Some(body.error).filter(|error| !error.is_empty()), body.status.flatten()) {
         (Some(error), _) if body.untried == Some(true) => Err(CallError::Untried(error)),
         (Some(error), _) if status.as_u16() == 503 => Err(CallError::Unavailable(error)),
+        (Some(error), _) if status.as_u16() == 404 => Err(CallError::NotFound(error)),
         (Some(error), _) => Err(CallError::Refused(error)),
         (None, Some(state)) => Err(CallError::Refused(format!("the coordinator at {url} is {state}"))),
         (None, None) => Err(unexpected()),

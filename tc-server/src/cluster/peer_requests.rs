@@ -35,7 +35,8 @@ impl Cluster {
         }
     }
 
-    fn describe(&self) -> Description {
+    /// What this node says about itself.
+    pub fn describe(&self) -> Description {
         Description {
             member_of: self.identity().map(|me| (me.cluster, me.node)),
             http: self.addresses.http.clone(),

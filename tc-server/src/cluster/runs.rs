@@ -61,8 +61,18 @@ mod tests {
         let path = directory.path();
         let former: Vec<_> = (0..KEPT as u64).map(|at| (format!("r{at}"), at)).collect();
         let expected = [&former[1..], &[("now".to_owned(), 500)]].concat();
-        store(path, LogPosition { cluster: "c".into(), entry: 501, run: "now".into(), since: 500, former })
-            .unwrap();
+        store(
+            path,
+            LogPosition {
+                cluster: "c".into(),
+                entry: 501,
+                run: "now".into(),
+                since: 500,
+                former,
+                predecessors: Vec::new(),
+            },
+        )
+        .unwrap();
         assert_eq!(load(path), expected);
         forget(path).and_then(|()| forget(path)).unwrap();
         assert_eq!(load(path), []);

@@ -64,6 +64,10 @@ enum Known {
 impl Leader {
     /// Commits, or returns the actual outcome.
     pub async fn commit(self: &Arc<Self>, xid: Xid, by: &str) -> Answer {
+        // The guard insert would take a deleted undo record for a failed branch.
+        if self.node.read(|state| state.is_in_doubt(xid)) {
+            return Answer::Refused(Refusal::Invalid(crate::state::IN_DOUBT.to_owned()));
+        }
         let mut watch = Watch::new(self, xid);
         let deadline = Instant::now() + RESOLVE;
         let answer = self.decide_commit(xid, by, &mut watch, deadline).await;

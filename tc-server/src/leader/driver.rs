@@ -109,6 +109,7 @@ impl Leader {
     pub fn disconnect(&self, id: SessionId) {
         let left = self.with(|state, memory| {
             memory.waiters.reservations.disconnect(id, state);
+            memory.announce_ddl();
             memory.disconnect(id)
         });
         self.node.metrics.count_retries(RetryReason::ProxyGone, left);

@@ -12,10 +12,14 @@ use super::wait::{LockRequest, LockTable};
 use super::waiters::Waiters;
 use super::{Leader, jobs};
 use crate::state::{Entry, Lock, State};
+use atone_protocol::messages::ToProxy;
 use atone_protocol::{BranchId, LockKey, Task, TaskId, TaskKind, TxStatus, UndoKey, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
 use tokio::time::Instant;
+
+/// The most keys of a table that are searched for their holders. The others are found once these are free.
+const MAX_SEARCHED: usize = 10_000;
 
 pub(super) struct Memory {
     pub proxies: Proxies,
@@ -70,6 +74,18 @@ impl Waiting<'_> {
 }
 
 impl LockTable for State {
+    fn holders_in(&self, Lock { resource, key }: &Lock) -> Vec<(Xid, TxStatus, Lock)> {
+        let mut seen = BTreeSet::new();
+        let keys = self.locks().of_table(resource, &key.table).take(MAX_SEARCHED);
+        let firsts = keys
+            .flat_map(|(key, hold)| hold.holders().map(move |xid| (xid, key)))
+            .filter(|(xid, _)| seen.insert(*xid));
+        let status = |xid| self.transaction(xid).map_or(TxStatus::Active, |tx| tx.status());
+        firsts
+            .map(|(xid, key)| (xid, status(xid), Lock { resource: resource.clone(), key: key.to_lock_key() }))
+            .collect()
+    }
+
     fn others(&self, want: &LockRequest, xid: Option<Xid>) -> Vec<(Xid, TxStatus)> {
         let status = |who| (who, self.transaction(who).map_or(TxStatus::Active, |tx| tx.status()));
         let hold = self.locks().hold(&want.lock.resource, &want.lock.key);
@@ -115,6 +131,18 @@ impl Memory {
         };
         for (session, task) in self.jobs.reconcile(xid, tasks) {
             self.release(session, task);
+        }
+    }
+
+    /// Tells the proxies which tables DDL has closed, where that may have changed.
+    pub fn announce_ddl(&mut self) {
+        for (resource, tables) in self.waiters.reservations.take_ddl_changes() {
+            for session in
+                self.proxies.sessions.values().filter(|session| session.resources.contains_key(&resource))
+            {
+                // Without it, that proxy's transactions meet the fence at Register.
+                let _ = session.outbox.try_send(ToProxy::DdlNotice(resource.clone(), tables.clone()));
+            }
         }
     }
 

@@ -3,6 +3,9 @@
 //! A reservation waits for other transactions' global locks, through their undo, and for conflicting reservations. Two
 //! local transactions never conflict here: their database orders them. Only a global lock makes a reservation fail.
 //! If other reservations keep it too long, or in a cycle, it overtakes them and meets their row locks in the database.
+//!
+//! DDL reserves the fence keys of its tables. It waits for all that hold or have reserved keys there, and other
+//! transactions that request those fence keys wait for it.
 
 use super::proxies::SessionId;
 use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle};
@@ -64,6 +67,9 @@ pub(super) struct Reservations {
     by_lock: BTreeMap<Lock, Queue>,
     by_party: BTreeSet<(Party, Position)>,
     waiting: BTreeSet<(Party, Position)>,
+    /// The granted reservations of DDL, and the resources for which those have changed.
+    ddl: BTreeSet<Position>,
+    ddl_changes: BTreeSet<String>,
 }
 
 impl Reservation {
@@ -84,6 +90,10 @@ impl Reservation {
         want.shared = held.others(&want, self.xid).is_empty();
         self.parents.insert(want.lock.clone());
         self.wants.push(want);
+    }
+
+    pub fn is_ddl(&self) -> bool {
+        self.xid.is_none() && self.wants.first().is_some_and(|want| want.lock.key.is_fence())
     }
 
     pub fn party(&self) -> Party {
@@ -154,6 +164,10 @@ impl Reservations {
     pub fn grant(&mut self, position: Position) {
         let Some(reservation) = self.all.get_mut(&position) else { return };
         reservation.stage = Stage::Granted;
+        if reservation.is_ddl() {
+            self.ddl.insert(position);
+            self.ddl_changes.insert(reservation.connection.resource.clone());
+        }
         self.waiting.remove(&(reservation.party(), position));
         for want in &reservation.wants {
             if let Some(queue) = self.by_lock.get_mut(&want.lock) {
@@ -178,6 +192,9 @@ impl Reservations {
 
     pub fn remove(&mut self, position: Position, held: Held<'_>) {
         let Some(reservation) = self.all.remove(&position) else { return };
+        if self.ddl.remove(&position) {
+            self.ddl_changes.insert(reservation.connection.resource.clone());
+        }
         self.by_party.remove(&(reservation.party(), position));
         self.waiting.remove(&(reservation.party(), position));
         for want in &reservation.wants {
@@ -225,7 +242,10 @@ impl Reservations {
                 .then_some(Blocker::Parent(xid, status)),
             false => Some(Blocker::Lock(xid, status)),
         };
-        let mut found: Vec<_> = held.others(want, own.xid).into_iter().filter_map(blocker).collect();
+        let mut found: Vec<_> = match own.is_ddl() {
+            true => self.users_of(&want.lock, held, own.stage != Stage::Overtaking),
+            false => held.others(want, own.xid).into_iter().filter_map(blocker).collect(),
+        };
         if own.stage == Stage::Overtaking {
             return found;
         }
@@ -234,7 +254,9 @@ impl Reservations {
             (own.xid != other.xid && !own.has_same_owner(other) && !(want.shared && *shared))
                 .then_some((other, *shared))
         };
-        if own.xid.is_some_and(|xid| held.holds(&want.lock, xid)) {
+        if own.xid.is_some_and(|xid| held.holds(&want.lock, xid))
+            || want.lock.key.is_fence() && self.is_awaited_by_ddl(own, queue, held)
+        {
             return found;
         }
         found.extend(queue.granted.iter().filter_map(conflicting).map(|(other, _)| Blocker::Granted(other)));
@@ -252,6 +274,42 @@ impl Reservations {
         found
     }
 
+    /// The global transactions that hold keys in the table of a fence key and, `with_reservations`, that have reserved some.
+    fn users_of(&self, fence: &Lock, held: Held<'_>, with_reservations: bool) -> Vec<Blocker<'_>> {
+        let mut first = fence.clone();
+        first.key.index.clear();
+        let of_table = self.by_lock.range(first..).take_while(|(lock, _)| {
+            with_reservations && (&lock.resource, &lock.key.table) == (&fence.resource, &fence.key.table)
+        });
+        let positions = of_table.flat_map(|(lock, queue)| {
+            queue.granted.keys().chain(queue.waiting.keys().filter(|_| !lock.key.is_fence()))
+        });
+        let reserved = positions.collect::<BTreeSet<_>>().into_iter().map(|position| &self.all[position]);
+        let holders = held.holders_in(fence).into_iter().map(|(xid, status, _)| Blocker::Lock(xid, status));
+        holders.chain(reserved.filter(|other| other.xid.is_some()).map(Blocker::Granted)).collect()
+    }
+
+    /// Whether the DDL in a fence key's queue needs this reservation's transaction to finish.
+    fn is_awaited_by_ddl(&self, own: &Reservation, queue: &Queue, held: Held<'_>) -> bool {
+        let ddl = queue.granted.keys().filter(|position| own.xid.is_some() && self.ddl.contains(position));
+        let mut users = ddl
+            .flat_map(|position| &self.all[position].wants)
+            .flat_map(|want| self.users_of(&want.lock, held, true));
+        users.any(|user| user.party() == own.party())
+    }
+
+    /// Each resource whose DDL has changed since the last call, with its closed tables.
+    pub fn take_ddl_changes(&mut self) -> Vec<(String, Vec<String>)> {
+        let changed = std::mem::take(&mut self.ddl_changes);
+        let locks = || self.ddl.iter().flat_map(|position| &self.all[position].wants).map(|want| &want.lock);
+        let closed = |resource: String| {
+            let tables: BTreeSet<_> =
+                locks().filter(|lock| lock.resource == resource).map(|lock| lock.key.table.clone()).collect();
+            (resource, tables.into_iter().collect())
+        };
+        changed.into_iter().map(closed).collect()
+    }
+
     /// The conflict with a global lock whose holder has such a status.
     pub fn lock_conflict(
         &self,
@@ -261,7 +319,12 @@ impl Reservations {
     ) -> Option<Refusal> {
         self.blockers(position, held).find_map(|(want, blocker)| {
             let Blocker::Lock(holder, status) = blocker else { return None };
-            is_meant(status).then(|| conflict(&want.lock, holder, status))
+            is_meant(status).then(|| {
+                let rows =
+                    if self.all[&position].is_ddl() { held.holders_in(&want.lock) } else { Vec::new() };
+                let row = rows.iter().find(|(xid, ..)| *xid == holder);
+                conflict(row.map_or(&want.lock, |(_, _, lock)| lock), holder, status)
+            })
         })
     }
 

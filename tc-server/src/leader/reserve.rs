@@ -8,6 +8,7 @@ use super::requests::wants;
 use super::reservations::{Position, Reservation};
 use super::wait::Connection;
 use crate::state::State;
+use atone_protocol::enlistment::enlisted_name;
 use atone_protocol::messages::Answer;
 use atone_protocol::reservations::{MAX_WAIT, Reserve, Ticket};
 use atone_protocol::{Refusal, TxStatus};
@@ -16,6 +17,12 @@ use tokio::time::Instant;
 
 /// How often a waiter looks for what does not wake it: a blocked rollback, its own decision, or a late cycle.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
+/// Nothing wakes DDL, which waits for whole tables.
+const DDL_REVIEW_INTERVAL: Duration = Duration::from_millis(20);
+/// The least wait of DDL on a table in use. Transactions that have only read it, or are inserting, show themselves meanwhile.
+const DDL_SETTLE: Duration = Duration::from_millis(200);
+/// A table is in use if it got a lock this many milliseconds ago.
+const IN_USE_MS: u64 = 2_000;
 /// After this time, an unfinished undo is assumed to need the waiter's row locks, if any session is blocked by them.
 const UNDO_GRACE: Duration = Duration::from_secs(1);
 
@@ -111,7 +118,9 @@ impl Leader {
     /// Reserves keys whose row locks a session has already.
     pub fn hold(&self, stream: SessionId, reserve: &Reserve) {
         if let Some(position) = self.queue_reservation(stream, reserve) {
-            self.memory().waiters.reservations.grant(position);
+            let mut memory = self.memory();
+            memory.waiters.reservations.grant(position);
+            memory.announce_ddl();
         }
     }
 
@@ -121,13 +130,30 @@ impl Leader {
             for ticket in tickets {
                 memory.waiters.reservations.release((stream, *ticket), state);
             }
+            memory.announce_ddl();
         });
+    }
+
+    /// `None` if the reservation is not for DDL.
+    fn ddl_tables_in_use(&self, position: Position) -> Option<bool> {
+        self.with(|state, memory| {
+            let own = memory.waiters.reservations.get(position).filter(|own| own.is_ddl())?;
+            let set = state.enlistments().get(&own.connection.resource);
+            let mut tables =
+                own.wants.iter().filter_map(|want| set?.tables.get(&enlisted_name(&want.lock.key.table)));
+            Some(tables.any(|table| table.used_at() + IN_USE_MS > self.now()))
+        })
     }
 
     pub(super) async fn await_reservation(&self, position: Position, wait: Duration) -> Answer {
         let since = Instant::now();
         let mut attempt =
             Attempt { position, deadline: since + wait.min(MAX_WAIT), waited: false, undo: None };
+        let ddl = self.ddl_tables_in_use(position);
+        if ddl == Some(true) {
+            tokio::time::sleep(DDL_SETTLE.min(wait)).await;
+        }
+        let interval = if ddl.is_some() { DDL_REVIEW_INTERVAL } else { REVIEW_INTERVAL };
         let (answer, waiting) = self.with(|state, memory| {
             let answer = attempt.decide(state, memory);
             let reservations = &memory.waiters.reservations;
@@ -163,7 +189,7 @@ impl Leader {
                     memory.waiters.break_cycles_of(&party, state);
                 }
             });
-            let review = attempt.deadline.min(Instant::now() + REVIEW_INTERVAL);
+            let review = attempt.deadline.min(Instant::now() + interval);
             if let Ok(Some(refusal)) = tokio::time::timeout_at(review, wakeup.woken()).await {
                 return Answer::Refused(refusal);
             }

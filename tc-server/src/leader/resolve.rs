@@ -23,6 +23,11 @@ pub struct Resolved {
 }
 
 impl Leader {
+    /// Logs an operator's decision on a transaction that is in doubt.
+    pub async fn decide_in_doubt(&self, xid: Xid, commit: bool, by: String, reason: String) -> Answer {
+        self.propose(Entry::Decide { xid, commit, by, reason }).await
+    }
+
     /// Logs the resolution and waits until the branch is done or blocked again, or the time is up. The error
     /// is the refusal.
     pub async fn resolve(

@@ -20,6 +20,8 @@ pub(super) trait LockTable {
 
     /// Whether `xid` already holds the lock in either mode.
     fn holds(&self, lock: &Lock, xid: Xid) -> bool;
+    /// The holders of keys in the table of this fence key, each with its status and its first key.
+    fn holders_in(&self, fence: &Lock) -> Vec<(Xid, TxStatus, Lock)>;
 }
 
 /// A borrowed lock table.

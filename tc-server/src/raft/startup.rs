@@ -74,7 +74,7 @@ impl LoadedNode {
     }
 
     /// The last index in the log or the snapshot.
-    fn last(&self) -> u64 {
+    pub(super) fn last(&self) -> u64 {
         let logged = self.recovered.entries.keys().next_back().copied();
         let kept = self.image.as_ref().and_then(|image| image.meta.last_log_id).map(|id| id.index);
         logged.max(kept).unwrap_or_default()

@@ -26,6 +26,18 @@ impl State {
         self.clock = self.clock.max(at);
         let mut effects = Effects::default();
         let reply = match entry {
+            Entry::Commit { xid, .. }
+            | Entry::CommitBy { xid, .. }
+            | Entry::Rollback { xid, .. }
+            | Entry::RollbackBy { xid, .. }
+            | Entry::Failed { xid, .. }
+                if self.is_in_doubt(xid) =>
+            {
+                invalid(super::IN_DOUBT)
+            }
+            Entry::RollbackOnly { xid, .. } if self.is_in_doubt(xid) => Reply::Done,
+            Entry::Rebuilt => self.doubt_undecided(),
+            Entry::Decide { xid, commit, by, reason } => self.decide(xid, commit, &by, reason, &mut effects),
             Entry::Begin { xid, name, timeout_ms } => self.begin(xid, name, timeout_ms, String::new()),
             Entry::BeginFor { xid, name, timeout_ms, tenant } => self.begin(xid, name, timeout_ms, tenant),
             Entry::Led { .. } => Reply::Done,

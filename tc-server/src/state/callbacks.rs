@@ -145,6 +145,7 @@ impl Transaction {
             branches.map(move |(id, _)| Step::Call(id, operation))
         };
         match self.decision {
+            None if self.is_in_doubt() => Vec::new(),
             None => match self.saga_steps().find(|(_, b)| b.kind.needs_action()) {
                 Some((_, step)) if step.status == BranchStatus::Blocked => Vec::new(),
                 Some((id, _)) if self.rollback_only.is_none() => vec![Step::Call(id, Operation::Action)],

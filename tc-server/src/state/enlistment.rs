@@ -46,6 +46,11 @@ pub enum EnlistmentChange {
 }
 
 impl EnlistedTable {
+    /// When it last got a lock.
+    pub fn used_at(&self) -> Millis {
+        self.used_at
+    }
+
     /// Whether it may leave the set at `now`, unless it still has a lock.
     pub fn is_idle(&self, now: Millis) -> bool {
         u128::from(now.saturating_sub(self.used_at)) > RETIRE_AFTER.as_millis()

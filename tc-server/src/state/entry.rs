@@ -250,6 +250,19 @@ pub enum Entry {
     SagaWithHeaders(NewSaga, Headers),
     /// Registers a TCC branch with headers for its calls.
     TccWithHeaders(Xid, BranchId, Callback, Headers),
+    /// The cluster was rebuilt from one node, so its undecided transactions are in doubt.
+    Rebuilt,
+    /// An operator decides a transaction that is in doubt.
+    Decide {
+        /// The transaction.
+        xid: Xid,
+        /// Otherwise it rolls back.
+        commit: bool,
+        /// The operator's name.
+        by: String,
+        /// The reason, for display.
+        reason: String,
+    },
 }
 
 /// How an operator ends a branch that cannot finish by itself.

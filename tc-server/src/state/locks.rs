@@ -113,12 +113,25 @@ impl Locks {
 
     /// The first key in a table that another transaction holds, ignoring fences.
     pub fn held_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
+        self.of_table(resource, table)
+            .find_map(|(key, hold)| Some((key, hold.conflicting(but, false).next()?)))
+    }
+
+    /// The held keys of a table, without fences.
+    pub fn of_table<'a>(
+        &'a self,
+        resource: &str,
+        table: &str,
+    ) -> impl Iterator<Item = (&'a Key, &'a Hold)> + use<'a> {
         let first = first_of(table);
         let from: (Bound<&dyn Identity>, _) = (Bound::Included(&first), Bound::Unbounded);
-        let keys = self.resources.get(resource)?.range::<dyn Identity, _>(from);
-        keys.take_while(|(key, _)| key.table() == table)
-            .filter(|(key, _)| !key.is_fence())
-            .find_map(|(key, hold)| Some((key, hold.conflicting(but, false).next()?)))
+        let keys = self
+            .resources
+            .get(resource)
+            .map(|keys| keys.range::<dyn Identity, _>(from))
+            .into_iter()
+            .flatten();
+        keys.take_while(move |(key, _)| key.table() == first.table).filter(|(key, _)| !key.is_fence())
     }
 
     /// The first existence lock in a table that another transaction holds exclusively.

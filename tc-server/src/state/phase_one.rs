@@ -35,6 +35,9 @@ impl State {
         if let Some(reason) = &tx.rollback_only {
             return Reply::Refused(Refusal::RollbackOnly { reason: reason.clone() });
         }
+        if tx.is_in_doubt() {
+            return invalid(super::IN_DOUBT);
+        }
         if tx.deadline_at > self.clock.saturating_add(super::MAX_TIMEOUT_MS) {
             return invalid("a saga with a timeout over 10 minutes takes no further branches");
         }

@@ -201,6 +201,7 @@ impl Transaction {
     /// Why it was or must be rolled back; empty otherwise.
     pub fn reason(&self) -> &str {
         match &self.decision {
+            None if self.is_in_doubt() => super::IN_DOUBT,
             None => self.rollback_only.as_deref().unwrap_or_default(),
             Some(Decision::Commit) => "",
             Some(Decision::Rollback(reason)) => reason,

@@ -7,6 +7,7 @@ mod common;
 mod enlistment;
 mod fences;
 mod http_api;
+mod in_doubt;
 mod lineages;
 mod lock_waits;
 mod long_sagas;

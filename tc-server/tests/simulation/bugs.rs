@@ -55,6 +55,10 @@ pub enum Bug {
     AcknowledgeWhileBusy,
     /// A proxy skips lock checks after its lease has run out.
     ExpiredLease,
+    /// Without a coordinator, a local writer reads the database's enlisted tables before it has locked the row.
+    EnlistedReadEarly,
+    /// A branch is registered although its table is not recorded in the database.
+    EnlistedNotRecorded,
     /// A client gets the reply to its write before the leader knows of the open branch.
     ReplyBeforeOpen,
     /// A proxy does not give a new leader its open branches.
@@ -91,7 +95,10 @@ impl Mix {
                     | UnansweredIsDelivered
                     | AnyMessageOrder
             ),
-            leases: matches!(bug, AcknowledgeWhileBusy | ExpiredLease),
+            leases: matches!(
+                bug,
+                AcknowledgeWhileBusy | ExpiredLease | EnlistedReadEarly | EnlistedNotRecorded
+            ),
         }
     }
 }
@@ -124,6 +131,8 @@ pub const BUGS: &[(&str, Bug)] = &[
     ("xid_before_accepted", Bug::XidBeforeAccepted),
     ("acknowledge_while_busy", Bug::AcknowledgeWhileBusy),
     ("expired_lease", Bug::ExpiredLease),
+    ("enlisted_read_early", Bug::EnlistedReadEarly),
+    ("enlisted_not_recorded", Bug::EnlistedNotRecorded),
     ("reply_before_open", Bug::ReplyBeforeOpen),
     ("open_branch_forgotten", Bug::OpenBranchForgotten),
     ("copy_claims_succession", Bug::CopyClaimsSuccession),

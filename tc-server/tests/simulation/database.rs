@@ -158,9 +158,15 @@ pub struct Database {
     state: Mutex<State>,
     /// A lock was freed, or a session ended.
     freed: Notify,
+    /// `atone.enlisted`.
+    enlisted: Mutex<std::collections::BTreeSet<String>>,
 }
 
 impl Database {
+    pub fn enlisted(&self) -> MutexGuard<'_, std::collections::BTreeSet<String>> {
+        self.enlisted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub fn new(env: &Arc<Env>, checker: &Arc<Checker>, number: usize) -> Arc<Self> {
         let state = State {
             epoch: 1,
@@ -175,7 +181,14 @@ impl Database {
             commits: Vec::new(),
         };
         let (env, checker) = (Arc::clone(env), Arc::clone(checker));
-        Arc::new(Self { number, env, checker, state: Mutex::new(state), freed: Notify::new() })
+        Arc::new(Self {
+            number,
+            env,
+            checker,
+            state: Mutex::new(state),
+            freed: Notify::new(),
+            enlisted: Mutex::default(),
+        })
     }
 
     /// The resource's name.

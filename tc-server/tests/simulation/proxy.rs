@@ -105,7 +105,10 @@ impl Proxy {
                     ToProxy::Verdict(verdict) => {
                         worker.run(async move { performer.take_verdict(verdict).await })
                     }
-                    ToProxy::DeadlockRequest(_) | ToProxy::Sessions(_) | ToProxy::Outbox(_) => {}
+                    ToProxy::DeadlockRequest(_)
+                    | ToProxy::Sessions(_)
+                    | ToProxy::Outbox(_)
+                    | ToProxy::DdlNotice(..) => {}
                 }
             }
         });
@@ -244,6 +247,9 @@ impl Proxy {
         }
         if self.env.mix.xa && self.env.with_percent(35) {
             return self.prepare(connection, of, database, images).await;
+        }
+        if !self.env.has(Bug::EnlistedNotRecorded) {
+            self.databases[database].enlisted().extend(images.iter().map(|image| table(image.row)));
         }
         let register = self.register(of, database, &Vec::from_iter(images.iter().map(|image| image.row)));
         if self.env.has(Bug::CommitBeforeRegister) {

@@ -8,6 +8,7 @@ mod indirect_writes;
 mod large_statements;
 mod late_tags;
 mod lock_waits;
+mod migrations;
 mod orms;
 mod rights;
 mod schema_changes;

@@ -372,3 +372,27 @@ async fn without_a_coordinator_the_client_sees_no_success() {
     let unknown = pending.await.unwrap();
     assert_eq!((unknown.outcome(), &unknown.body["status"]), ((503, "unknown"), &json!("unknown")));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_safe_request_is_sent_again_when_its_connection_closes() {
+    let (upstream, port) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), ports::free());
+    let section = format!(
+        "[[gateway]]\nlisten = \"127.0.0.1:{port}\"\nupstream = \"http://{}\"\nroutes = [\"* /tx/*\"]",
+        upstream.local_addr().unwrap()
+    );
+    tokio::spawn(async move {
+        for answers in [false, true].into_iter().cycle() {
+            let (mut stream, mut head) = (upstream.accept().await.unwrap().0, Vec::new());
+            while !head.ends_with(b"\r\n\r\n") {
+                head.push(stream.read_u8().await.unwrap());
+            }
+            if answers {
+                stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").await.unwrap();
+            }
+        }
+    });
+    let coordinator = Coordinator::start(Profile::Debug).unwrap();
+    let _proxy = Proxy::launch(Profile::Debug, Some(&coordinator.grpc()), &[], &section).unwrap();
+    assert_eq!(Api::new(port).get_text("/plain").unwrap().0, 204);
+    assert_eq!(Api::new(port).post_text("/plain", "").unwrap().0, 502);
+}

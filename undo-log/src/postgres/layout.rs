@@ -54,6 +54,27 @@ impl Layout {
         self.fields.iter().find(|field| field.column == Some(column)).map_or(0, |field| field.kind)
     }
 
+    /// The layout that decodes rows of [`Table::project`].
+    pub fn project(&self, used: &[usize]) -> Self {
+        let field = |field: &Field| Field {
+            column: used.iter().position(|at| Some(*at) == field.column),
+            ..field.clone()
+        };
+        Self {
+            fields: self.fields.iter().map(field).collect(),
+            forms: used.iter().map(|at| self.forms[*at].clone()).collect(),
+            nullable: used.iter().map(|at| self.nullable[*at]).collect(),
+            ..self.clone()
+        }
+    }
+
+    /// Whether a row in binary form has its columns.
+    pub fn fits(&self, bytes: &[u8]) -> bool {
+        record(bytes).is_some_and(|values| {
+            values.iter().map(|(kind, _)| kind).eq(self.fields.iter().map(|field| &field.kind))
+        })
+    }
+
     /// The key columns that only the server can fold.
     fn folds(&self, table: &Table) -> Vec<usize> {
         let folded = |column: &usize| self.forms.get(*column) == Some(&Form::Folded);

@@ -46,8 +46,9 @@ impl MySql {
             return Ok(found);
         }
         // The pools may lead to a former primary, and are closed to a read-only server. Clients can still log in.
-        let _turn = self.connector.unpooled_lookups.acquire().await;
-        let mut conn = self.connector.connect().await?;
+        let connector = self.connector.get();
+        let _turn = connector.unpooled_lookups.acquire().await;
+        let mut conn = self.connector.get().connect().await?;
         let found = read(&mut conn, self.mariadb, Some(user)).await;
         close_quietly(conn).await;
         found.map_err(|error| self.wrap(error))

@@ -3,7 +3,7 @@
 use super::MySql;
 use crate::backend::{
     BackendError, UNDO_LOG,
-    coordinators::{EXPIRY, Known},
+    coordinators::{EXPIRY, Known, expiry},
 };
 use atone_protocol::client::LogPosition;
 use mysql_async::prelude::Queryable;
@@ -24,7 +24,7 @@ impl MySql {
     /// Records the owner, unless the row has changed from `before` or was refreshed meanwhile.
     pub async fn trust(&self, now: &LogPosition, before: Option<&str>) -> Result<bool, BackendError> {
         let LogPosition { cluster, entry, run, .. } = now;
-        let (mut conn, _) = self.query_connection().await?;
+        let (mut conn, _) = self.write_connection().await?;
         let done = match before {
             None => {
                 let insert = "INSERT IGNORE INTO atone.coordinators (one, cluster, run, entry, seen) VALUES (1, ?, ?, ?, NOW(6))";
@@ -34,7 +34,7 @@ impl MySql {
                 let update = format!(
                     "UPDATE atone.coordinators SET cluster = ?, run = ?, entry = ?, seen = NOW(6) \
                      WHERE one = 1 AND cluster = ? AND UNIX_TIMESTAMP() - UNIX_TIMESTAMP(seen) >= {}",
-                    EXPIRY.as_secs()
+                    expiry(now, before).as_secs()
                 );
                 conn.exec_drop(update, (cluster, run, entry, before)).await
             }
@@ -48,7 +48,7 @@ impl MySql {
         // Each assignment sees the earlier ones. An old leader's position never overwrites a newer leader's.
         let update = "UPDATE atone.coordinators SET run = IF(entry <= ?, ?, run), entry = IF(run = ?, GREATEST(entry, ?), entry), \
             seen = NOW(6) WHERE one = 1 AND cluster = ?";
-        let (mut conn, _) = self.query_connection().await?;
+        let (mut conn, _) = self.write_connection().await?;
         conn.exec_drop(update, (since, run, run, entry, cluster)).await.map_err(|e| self.wrap(e))?;
         Ok(conn.affected_rows() > 0)
     }

@@ -75,6 +75,7 @@ impl MySql {
         if account.mode.may_prepare() {
             let checked = super::xa::check(&mut conn, name, settings.is_mariadb()).await;
             found.push(Finding::of(name, checked, "the service account can finish XA branches"));
+            found.extend(super::xa::examine(name, &settings));
         }
         found.extend(PoolLimits::examine(name, account, settings.connection_limit));
         close_quietly(conn).await;

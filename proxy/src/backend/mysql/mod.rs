@@ -27,11 +27,15 @@ use super::{
     BackendError, CONNECT_TIMEOUT, Cause, Entry, PoolLimits, PrimaryInfo, Reach,
     claim::IDLE_TIMEOUT,
     primary::{Primary, Server},
+    reloadable::Reloadable,
 };
 use crate::config::Account;
 pub use accounts::Login;
 use atone_protocol::Lineage;
-use atone_undo_log::mysql::analyze::Names;
+use atone_undo_log::{
+    mysql::{analyze::Names, capture},
+    table::{Captured, Table},
+};
 use catalog::Catalog;
 use connect::{Connector, close_quietly, connected};
 use mysql_async::{Conn, Pool, prelude::Queryable};
@@ -53,9 +57,11 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct MySql {
     name: String,
     /// The service account's user.
-    user: String,
-    connector: Connector,
-    limits: PoolLimits,
+    user: Reloadable<String>,
+    connector: Reloadable<Connector>,
+    limits: Reloadable<PoolLimits>,
+    /// Any server is accepted, and nothing is written to it.
+    read_only: bool,
     mariadb: bool,
     pub catalog: Catalog,
     grants: grants::Grants,
@@ -72,7 +78,7 @@ impl MySql {
     pub(super) async fn open(name: &str, account: &Account) -> Result<Self, BackendError> {
         let connector = Connector::new(name, account);
         let mut conn = connector.connect().await?;
-        let started = start(&mut conn, name).await;
+        let started = start(&mut conn, name, account.read_only).await;
         close_quietly(conn).await;
         let (settings, lineage, primary_info) = started?;
         settings.examine_lock_waits(name).log(name);
@@ -83,12 +89,13 @@ impl MySql {
         let pools = Pools::new(&connector.options(), limits, mariadb, &primary_info.primary);
         let (catalog, grants) = (Catalog::new(mariadb), grants::Grants::default());
         let primary = Primary::new(primary_info, pools);
-        let (name, user) = (name.to_owned(), account.user.clone());
+        let (name, user) = (name.to_owned(), Reloadable::new(account.user.clone()));
         Ok(Self {
             name,
             user,
-            connector,
-            limits,
+            connector: Reloadable::new(connector),
+            limits: Reloadable::new(limits),
+            read_only: account.read_only,
             mariadb,
             catalog,
             grants,
@@ -97,6 +104,13 @@ impl MySql {
             waits_known: tokio::sync::Mutex::default(),
             unchecked_parents: dashmap::DashSet::new(),
         })
+    }
+
+    pub(super) fn reconnect_like(&self, other: &Self) {
+        self.connector.copy_from(&other.connector);
+        self.limits.copy_from(&other.limits);
+        self.user.copy_from(&other.user);
+        self.renew_pools();
     }
 
     pub fn lineage(&self) -> Lineage {
@@ -120,7 +134,7 @@ impl MySql {
     /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
     /// connection releases it.
     pub(super) async fn claim(&self, wait: Duration) -> Result<Option<Conn>, BackendError> {
-        let mut conn = self.connector.connect().await?;
+        let mut conn = self.connector.get().connect().await?;
         let forgets = format!("SET SESSION wait_timeout = {}", IDLE_TIMEOUT.as_secs());
         conn.query_drop(forgets).await.map_err(|error| self.wrap(error))?;
         let asked = conn.exec_first("SELECT GET_LOCK('atone.coordinator', ?)", (wait.as_secs(),)).await;
@@ -133,9 +147,19 @@ impl MySql {
         self.connect(|pools| self.get(pools.queries)).await
     }
 
+    /// Like [`Self::query_connection`], but fails on a read-only server. The service account may be able to write there.
+    pub(super) async fn write_connection(&self) -> Result<(Conn, Arc<str>), BackendError> {
+        let (mut conn, primary) =
+            self.connect(|pools| connected(pools.queries.get_conn(), &self.name)).await?;
+        // This replaces the usual ping.
+        let checked = tokio::time::timeout(CONNECT_TIMEOUT, server::writable(&mut conn, &self.name)).await;
+        checked.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())))?;
+        Ok((conn, primary))
+    }
+
     /// Fails if the primary has become read-only.
     pub(super) async fn check_writable(&self) -> Result<(), BackendError> {
-        server::writable(&mut self.query_connection().await?.0, &self.name).await
+        self.write_connection().await.map(drop)
     }
 
     /// A connection that is checked to be alive. When a host disappears, its connections still look open.
@@ -166,8 +190,35 @@ impl MySql {
         if let Some(known) = self.catalog.recent(schema, table) {
             return Ok(Some(known));
         }
+        self.read_table(schema, table).await
+    }
+
+    /// Like [`Self::table`], without the cache.
+    pub async fn read_table(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         let (mut conn, _) = self.query_connection().await?;
         self.catalog.load(&mut conn, schema, table).await.map_err(|e| self.wrap(e))
+    }
+
+    /// The last committed versions of these rows, read without locks. Missing rows are omitted.
+    pub async fn committed_rows(
+        &self,
+        table: &Table,
+        rows: &[&Captured],
+    ) -> Result<Vec<Captured>, BackendError> {
+        let ((mut conn, _), mut found) = (self.connection().await?, Vec::new());
+        // Further DDL may be queued, and wait for the caller.
+        conn.query_drop("SET SESSION lock_wait_timeout = 1").await.map_err(|e| self.wrap(e))?;
+        for query in capture::image_without_lock(table, &capture::keys_of(table, rows.iter().copied()))
+            .unwrap_or_default()
+        {
+            let read: Vec<mysql_async::Row> = conn.query(query).await.map_err(|e| self.wrap(e))?;
+            found.extend(
+                read.into_iter().filter_map(|row| {
+                    capture::decode(table, row.unwrap().into_iter().map(tx::bytes).collect())
+                }),
+            );
+        }
+        Ok(found)
     }
 
     /// The names through which a read may write. The cached list is used if it knows the statement's names.
@@ -299,15 +350,24 @@ impl MySql {
 
 /// Checks the server and prepares the schema. Nothing is written to a read-only server: if it has the schema,
 /// it is refused until it is promoted.
-async fn start(conn: &mut Conn, name: &str) -> Result<(ServerSettings, Lineage, PrimaryInfo), BackendError> {
+async fn start(
+    conn: &mut Conn,
+    name: &str,
+    read_only: bool,
+) -> Result<(ServerSettings, Lineage, PrimaryInfo), BackendError> {
     privileges::check(conn, name).await?;
     let settings = ServerSettings::read(conn, name).await?;
-    settings.check(name)?;
+    if !read_only {
+        settings.check(name)?;
+    }
     let (lineage, refused) = match server::writable(conn, name).await {
+        _ if read_only => (crate::ids::lineage(), None),
         Ok(()) => (schema::prepare(conn, name).await?, None),
         Err(BackendError::Misconfigured { what, .. }) => {
             let Some(lineage) = schema::existing(conn, name).await? else {
-                let what = format!("{what}, so the schema atone was not created. Point url at the primary");
+                let what = format!(
+                    "{what}, so the schema atone was not created. Point url at the primary, or set read_only = true"
+                );
                 return Err(BackendError::misconfigured(name, what));
             };
             tracing::error!(resource = name, "{what}; global transactions are refused until it is writable");

@@ -1,7 +1,7 @@
 //! The outbox and barrier tables on MySQL. Their texts are binary, so that no collation makes two of them equal.
 
 use super::{MySql, connect::close_quietly};
-use crate::backend::{BackendError, outbox::Syntax};
+use crate::backend::{BackendError, portable::Syntax};
 use mysql_async::{Row, Value, prelude::Queryable};
 use std::sync::Arc;
 
@@ -30,6 +30,11 @@ pub(in crate::backend) const SYNTAX: Syntax = Syntax {
         KEY in_order (target, message_key, created_at),
         KEY of_xid (xid)
     ) ENGINE = InnoDB",
+    create_enlisted: "CREATE TABLE IF NOT EXISTS atone.enlisted (
+        name VARBINARY(768) NOT NULL PRIMARY KEY,
+        used_at DATETIME NOT NULL
+    ) ENGINE = InnoDB ROW_FORMAT = DYNAMIC",
+    renew_enlisted: "ON DUPLICATE KEY UPDATE used_at = now()",
     create_barrier: "CREATE TABLE IF NOT EXISTS atone.barrier (
         token VARBINARY(128) NOT NULL PRIMARY KEY,
         created_at BIGINT NOT NULL,
@@ -51,7 +56,7 @@ fn for_each_key(query: &str, keys: &[(String, usize)]) -> String {
 
 impl MySql {
     pub(in crate::backend) async fn migrate_outbox(&self) -> Result<(), BackendError> {
-        let mut conn = self.connector.connect().await?;
+        let mut conn = self.connector.get().connect().await?;
         let migrated = self
             .in_time(async {
                 for sql in MIGRATION {
@@ -85,7 +90,7 @@ impl MySql {
 
     pub(in crate::backend) async fn change(&self, sql: &str) -> Result<u64, BackendError> {
         self.in_time(async {
-            let (mut conn, _) = self.query_connection().await?;
+            let (mut conn, _) = self.write_connection().await?;
             conn.query_drop(sql).await.map_err(|error| self.wrap(error))?;
             Ok(conn.affected_rows())
         })

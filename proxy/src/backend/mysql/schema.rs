@@ -144,7 +144,8 @@ async fn check(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
         Some(known) if known == name => Ok(()),
         Some(known) => Err(misconfigured(format!(
             "this server is already known as '{known}', and one server must have one name everywhere. \
-             Set database.name = \"{known}\""
+             Set database.name = \"{known}\". If it is a restored copy, rename it in atone.resource with: atone adopt \
+             --config FILE {name}. If it is a replica, set read_only = true"
         ))),
         None => Err(misconfigured("atone.resource is empty, so the resource cannot be identified".into())),
     }

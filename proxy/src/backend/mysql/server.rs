@@ -55,6 +55,9 @@ impl MySql {
             }
             Err(error) => return Err(self.wrap(error)),
         };
+        if self.read_only {
+            return Ok(PrimaryInfo { primary, alias: None, refused: None });
+        }
         if primary == before.primary && before.refused.is_none() {
             // In a switchover, the old primary becomes read-only before the new one accepts writes.
             return match writable(conn, &self.name).await {
@@ -95,7 +98,7 @@ impl Server for MySql {
     }
 
     async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
-        let mut conn = self.connector.connect().await?;
+        let mut conn = self.connector.get().connect().await?;
         // A dead host never replies.
         let seen = tokio::time::timeout(CONNECT_TIMEOUT, self.see(&mut conn, before)).await;
         let primary_info = seen.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())));
@@ -104,7 +107,7 @@ impl Server for MySql {
     }
 
     fn pools(&self, primary: &Arc<str>) -> Pools {
-        Pools::new(&self.connector.options(), self.limits, self.mariadb, primary)
+        Pools::new(&self.connector.get().options(), *self.limits.get(), self.mariadb, primary)
     }
 
     async fn disconnect(pools: Pools) {

@@ -274,9 +274,12 @@ impl Tx {
         Ok(())
     }
 
-    /// Fails if the server has become read-only. The service account may still be able to write there, but
-    /// the commit may be too late to reach the new primary.
+    /// Fails if the server has become read-only. The service account may still be able to write there, which would leave an
+    /// errant transaction. If that happens during the COMMIT, it may be too late to reach the new primary.
     pub async fn commit(mut self) -> Result<(), BackendError> {
+        if !self.reading {
+            writable(&mut self.conn, &self.mysql.name).await?;
+        }
         self.conn.query_drop("COMMIT").await.map_err(|e| self.wrap(e))?;
         // Nothing is left of the transaction, and a reset would drop the prepared statements.
         self.conn.reset_connection(!self.checks_foreign_keys);

@@ -43,9 +43,9 @@ impl MySql {
         if *here != *primary {
             return Ok(Vec::new());
         }
-        let mut holders: Result<Vec<u64>, _> = conn.exec(MYSQL, (waiter, &self.user)).await;
+        let mut holders: Result<Vec<u64>, _> = conn.exec(MYSQL, (waiter, &*self.user.get())).await;
         if holders.is_err() {
-            holders = conn.exec(MARIADB, (waiter, &self.user)).await;
+            holders = conn.exec(MARIADB, (waiter, &*self.user.get())).await;
         }
         let holders = holders.map_err(|e| self.wrap(e))?;
         for session in &holders {
@@ -104,7 +104,7 @@ impl MySql {
         }
         conn.query_drop(format!("KILL QUERY {connection}")).await.map_err(|error| {
             let right = if self.mariadb { "CONNECTION ADMIN" } else { "CONNECTION_ADMIN" };
-            format!("{error}; the service account '{}' needs {right} for it", self.user)
+            format!("{error}; the service account '{}' needs {right} for it", self.user.get())
         })
     }
 
@@ -116,7 +116,7 @@ impl MySql {
             .iter()
             .map(|(xid, branch)| format!("(xid = '{xid}' AND branch_id = {})", branch.as_u64()))
             .collect();
-        let (mut conn, primary) = self.query_connection().await?;
+        let (mut conn, primary) = self.write_connection().await?;
         conn.query_drop(format!(
             "DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' AND ({})",
             rows.join(" OR ")
@@ -164,6 +164,7 @@ impl MySql {
             "DELETE FROM {UNDO_LOG} WHERE xid IN ({}) AND (status = 'UNDONE' OR (status = 'GUARD' AND created_at < {before}))",
             xids.join(", ")
         );
+        super::server::writable(&mut conn, &self.name).await?;
         conn.query_drop(delete).await.map_err(wrap)?;
         conn.query_drop("SET SESSION time_zone = '+00:00'").await.map_err(wrap)
     }

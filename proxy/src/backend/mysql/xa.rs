@@ -1,6 +1,7 @@
 //! Prepared XA transactions on MySQL and MariaDB.
 
-use super::{BackendError, MySql, requirements::is_on};
+use super::{BackendError, MySql, ServerSettings, requirements::is_on};
+use crate::backend::Finding;
 use mysql_async::{Conn, Error, prelude::Queryable};
 use std::sync::Arc;
 
@@ -12,6 +13,14 @@ const ROLLED_BACK: u16 = 1402;
 /// Fails if a prepared transaction would keep its session, or the service account could not find it.
 pub(super) async fn check(conn: &mut Conn, name: &str, mariadb: bool) -> Result<(), BackendError> {
     let wrap = |source| BackendError::database(name, source);
+    let galera: Option<(String, String)> =
+        conn.query_first("SHOW GLOBAL VARIABLES LIKE 'wsrep_on'").await.map_err(wrap)?;
+    if galera.is_some_and(|(_, value)| is_on(&value)) {
+        return Err(BackendError::misconfigured(
+            name,
+            "Galera does not support XA transactions. Set mode = \"at\"",
+        ));
+    }
     let detaches: Option<(String, String)> =
         conn.query_first("SHOW GLOBAL VARIABLES LIKE 'xa_detach_on_prepare'").await.map_err(wrap)?;
     if !mariadb && !detaches.is_some_and(|(_, value)| is_on(&value)) {
@@ -30,6 +39,25 @@ pub(super) async fn check(conn: &mut Conn, name: &str, mariadb: bool) -> Result<
         }
         listed => listed.map(drop).map_err(wrap),
     }
+}
+
+/// What `doctor` says about XA branches on this server.
+pub(super) fn examine(name: &str, settings: &ServerSettings) -> [Finding; 2] {
+    [
+        Finding::unless(
+            name,
+            !settings.get("version").starts_with("8.0.29"),
+            "its XA transactions survive a crash",
+            "a crash of MySQL 8.0.29 can leave XA transactions and the binary log inconsistent. Upgrade to 8.0.30 or later",
+        ),
+        Finding::unless(
+            name,
+            !is_on(settings.get("log_bin")),
+            "it has no binary log that would show prepared rows",
+            "the binary log gets the rows of an XA branch when it is prepared. A binlog reader (CDC) that ignores XA ROLLBACK keeps \
+             rolled-back rows. With such a reader, set mode = \"at\"",
+        ),
+    ]
 }
 
 async fn names(conn: &mut Conn) -> Result<Vec<String>, Error> {
@@ -58,7 +86,7 @@ impl MySql {
         verb: &str,
     ) -> Result<Arc<str>, BackendError> {
         // The transactions that wait for this one may hold all connections of their own pool.
-        let (mut conn, primary) = self.query_connection().await?;
+        let (mut conn, primary) = self.write_connection().await?;
         let Err(error) = conn.query_drop(format!("XA {verb} '{name}'")).await else { return Ok(primary) };
         let code = if let Error::Server(error) = &error { error.code } else { 0 };
         let absent = code == UNKNOWN || code == ROLLED_BACK && verb == "ROLLBACK";

@@ -3,7 +3,7 @@
 use super::Postgres;
 use crate::backend::{
     BackendError, UNDO_LOG,
-    coordinators::{EXPIRY, Known},
+    coordinators::{EXPIRY, Known, expiry},
 };
 use atone_protocol::client::LogPosition;
 use tokio_postgres::{Error, Row, types::Type};
@@ -31,7 +31,7 @@ impl Postgres {
             "INSERT INTO atone.coordinators (one, cluster, run, entry, seen) VALUES (1, $1, $2, $3, now()) \
              ON CONFLICT (one) DO UPDATE SET cluster = excluded.cluster, run = excluded.run, entry = excluded.entry, \
              seen = excluded.seen WHERE coordinators.cluster = $4 AND coordinators.seen <= now() - interval '{} s'",
-            EXPIRY.as_secs()
+            expiry(now, before.unwrap_or_default()).as_secs()
         );
         let (entry, before) = (entry(now), before.unwrap_or_default());
         let (mut session, _) = self.query_connection().await?;

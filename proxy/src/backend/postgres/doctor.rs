@@ -14,6 +14,10 @@ const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
         WHERE name = 'synchronous_commit'), \
     pg_catalog.current_setting('ssl')::bool";
 
+/// Whether the database's owner can read the proxy's tables.
+const OWNER_READS: &str = "SELECT pg_has_role(datdba, current_user, 'USAGE') OR pg_has_role(datdba, 'pg_read_all_data', 'USAGE') \
+    FROM pg_database WHERE datname = current_database()";
+
 /// The tables of applications. Those that belong to an extension are left out.
 const TABLES: &str = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind IN ('r', 'p', 'f') AND c.relpersistence <> 't' AND NOT c.relispartition AND c.oid >= 16384 \
@@ -36,7 +40,7 @@ impl Postgres {
         let (mut session, mut entries) = (pools.queries.get().await?, Vec::new());
         for table in session.query(TABLES, &[]).await? {
             if let Some(mut entry) = session.describe(table.try_get(0).map_err(database)?).await? {
-                session.check_owner(&mut entry, &account.trusted_owners).await?;
+                session.check_owner(&mut entry, &account.owners).await?;
                 entries.push(entry);
             }
         }
@@ -88,9 +92,15 @@ impl Postgres {
             Ok(publications) => publications.examine(name, account.allow_publication),
             Err(error) => Finding::Fail(error.to_string()),
         });
+        let dumps = client
+            .query_typed_one(OWNER_READS, &[])
+            .await
+            .and_then(|row| row.try_get(0))
+            .map_err(database)?;
+        found.push(Finding::unless(name, dumps, "its owner can dump all of it", "its owner cannot read the row images in the schema atone, and so must run pg_dump with --exclude-schema=atone"));
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
         found.extend(PoolLimits::examine(name, account, allowed));
-        found.extend(owners::examine(&client, name, &account.trusted_owners).await.map_err(database)?);
+        found.extend(owners::examine(&client, name, &account.owners).await.map_err(database)?);
         if account.mode.may_prepare() {
             found.extend(super::xa::examine(&client, name, &account.user).await?);
         }

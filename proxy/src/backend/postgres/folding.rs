@@ -88,7 +88,7 @@ impl Postgres {
         }
         let (mut session, _) = self.query_connection().await?;
         let mut folds = session.folds(entry, records).await?;
-        session.load_index_values(entry, &self.trusted_owners, records, &mut folds).await?;
+        session.load_index_values(entry, &self.owners, records, &mut folds).await?;
         Ok(folds)
     }
 }

@@ -131,8 +131,9 @@ impl Postgres {
             }
         }
         // The pools may lead to a former primary, and are closed to a standby. Clients can still log in.
-        let _turn = self.connector.unpooled_lookups.acquire().await;
-        read(&self.connector.connect().await?, user)
+        let connector = self.connector.get();
+        let _turn = connector.unpooled_lookups.acquire().await;
+        read(&self.connector.get().connect().await?, user)
             .await
             .map_err(|error| BackendError::database(&self.name, error))
     }

@@ -10,6 +10,7 @@ use super::{
     pool::Session,
     tx::{Raw, type_numbered},
 };
+use crate::config::OwnerPolicy;
 use atone_undo_log::{
     postgres::{Folds, IndexNames, IndexValues, Layout, index_value, is_index_value},
     table::Table,
@@ -152,7 +153,7 @@ impl Session {
     pub async fn load_index_values(
         &mut self,
         entry: &Entry,
-        trusted: &[String],
+        policy: &OwnerPolicy,
         records: &[&[u8]],
         folds: &mut Folds,
     ) -> Result<(), BackendError> {
@@ -182,7 +183,7 @@ impl Session {
         let open: Vec<_> = open.into_iter().collect();
         let Some((first, _)) = open.first() else { return Ok(()) };
         let built_in = asked.is_built_in() && first.iter().all(|(kind, _)| *kind < FIRST_USER_OID);
-        let owner = if built_in || entry.trusted { None } else { self.evaluator(entry, trusted).await? };
+        let owner = if built_in || entry.trusted { None } else { self.evaluator(entry, policy).await? };
         for rows in open.chunks(ROWS_PER_QUERY.min(PARAMS_AS_OWNER / first.len().max(1))) {
             let inputs: Vec<_> = rows.iter().map(|(inputs, _)| inputs.as_slice()).collect();
             let fetched =
@@ -201,10 +202,14 @@ impl Session {
     }
 
     /// The role that evaluates expressions with user-defined names or types. None stands for the service account.
-    async fn evaluator(&mut self, entry: &Entry, trusted: &[String]) -> Result<Option<String>, BackendError> {
+    async fn evaluator(
+        &mut self,
+        entry: &Entry,
+        policy: &OwnerPolicy,
+    ) -> Result<Option<String>, BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(None) };
         let uncomputed = |why: String| BackendError::Uncomputed(entry.name.clone(), why);
-        match self.run_as(&qualified(&table.schema, &table.name), trusted).await? {
+        match self.run_as(&qualified(&table.schema, &table.name), policy).await? {
             RunAs::Trusted => Ok(None),
             RunAs::Owner(owner) => Ok(Some(owner)),
             RunAs::Refused(why) => Err(uncomputed(why)),

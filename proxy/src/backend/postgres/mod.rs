@@ -5,6 +5,7 @@ mod catalog;
 mod committed;
 mod connect;
 mod coordinators;
+mod ddl;
 mod describe;
 mod doctor;
 mod folding;
@@ -46,8 +47,10 @@ use super::{
     BackendError, CONNECT_TIMEOUT, Cause, Entry, PoolLimits, PrimaryInfo,
     claim::IDLE_TIMEOUT,
     primary::{Primary, Server},
+    reloadable::Reloadable,
 };
 use crate::config::Account;
+use crate::config::OwnerPolicy;
 use as_owner::Query;
 use atone_protocol::Lineage;
 use atone_undo_log::{postgres::before_images, table::Captured};
@@ -65,15 +68,17 @@ use tokio_postgres::{Client, types::Type};
 /// One database of a PostgreSQL server.
 pub struct Postgres {
     name: String,
-    connector: Connector,
-    limits: PoolLimits,
+    connector: Reloadable<Connector>,
+    limits: Reloadable<PoolLimits>,
+    /// Any server is accepted, and nothing is written to it.
+    read_only: bool,
     identity_query: IdentityQuery,
     catalog: Catalog,
     side_effects: RwLock<side_effects::Snapshot>,
     primary: Primary<Pools>,
     lineage: Lineage,
-    /// Roles whose code may run as the service account.
-    trusted_owners: Arc<[String]>,
+
+    owners: Arc<OwnerPolicy>,
 }
 
 /// The embedded coordinator's advisory lock: `atone` in ASCII.
@@ -86,37 +91,53 @@ impl Postgres {
         let client = connector.connect().await?;
         let database = |error| BackendError::database(name, error);
         surroundings::check_pooler(&client, &connector, name).await?;
-        requirements::check(&client, name).await?;
-        let publications = Publications::read(&client, name).await?;
-        publications.check(name, account.allow_publication)?;
-        publications.examine(name, account.allow_publication).log(name);
+        if !account.read_only {
+            requirements::check(&client, name).await?;
+            let publications = Publications::read(&client, name).await?;
+            publications.check(name, account.allow_publication)?;
+            publications.examine(name, account.allow_publication).log(name);
+        }
         let identity_query = IdentityQuery::choose(&client).await.map_err(database)?;
         identity_query.examine(name).log(name);
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
         if let Some(finding) = PoolLimits::examine(name, account, allowed) {
             finding.log(name);
         }
-        let lineage = schema::prepare(&client, name).await?;
-        identity::create_table(&client, name).await;
+        let lineage = if account.read_only {
+            crate::ids::lineage()
+        } else {
+            let lineage = schema::prepare(&client, name).await?;
+            identity::create_table(&client, name).await;
+            lineage
+        };
         let identity = identity_query.identify(&client).await.map_err(database)?;
-        identity.pin(&client, name).await;
+        if !account.read_only {
+            identity.pin(&client, name).await;
+        }
         let limits = PoolLimits::new(account, allowed);
         let pools = Pools::new(name, &connector, limits, (identity_query, &identity.name));
         let primary_info =
             PrimaryInfo { primary: identity.name, alias: Some(identity.current), refused: None };
         let opened = Self {
             name: name.to_owned(),
-            connector,
-            limits,
+            connector: Reloadable::new(connector),
+            limits: Reloadable::new(limits),
+            read_only: account.read_only,
             identity_query,
             catalog: Catalog::new(),
             side_effects: RwLock::default(),
             primary: Primary::new(primary_info, pools),
-            trusted_owners: account.trusted_owners.clone().into(),
+            owners: account.owners.clone().into(),
             lineage,
         };
         opened.refresh_side_effects().await?;
         Ok(opened)
+    }
+
+    pub(super) fn reconnect_like(&self, other: &Self) {
+        self.connector.copy_from(&other.connector);
+        self.limits.copy_from(&other.limits);
+        self.renew_pools();
     }
 
     pub fn lineage(&self) -> Lineage {
@@ -131,7 +152,7 @@ impl Postgres {
     /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
     /// connection releases it.
     pub(super) async fn claim(&self, wait: Duration) -> Result<Option<Client>, BackendError> {
-        let client = self.connector.connect().await?;
+        let client = self.connector.get().connect().await?;
         let forgets = format!("SET idle_session_timeout = '{}s'", IDLE_TIMEOUT.as_secs());
         client.batch_execute(&forgets).await.map_err(|error| BackendError::database(&self.name, error))?;
         let until = tokio::time::Instant::now() + wait;
@@ -175,12 +196,22 @@ impl Postgres {
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
             entry.confirmed.set(version);
-            Box::pin(session.check_owner(entry, &self.trusted_owners)).await?;
+            Box::pin(session.check_owner(entry, &self.owners)).await?;
             entry.index_values = self.index_values(&mut session, entry).await?;
         }
         let entry = entry.map(Arc::new);
         self.catalog.remember(oid, asked, entry.clone());
         Ok(entry)
+    }
+
+    /// Like [`Self::entry`], but read again unless it fits a row that a write has returned. That may have waited for DDL.
+    pub async fn entry_fitting(&self, oid: u32, row: &[u8]) -> Result<Option<Arc<Entry>>, BackendError> {
+        let entry = self.entry(oid).await?;
+        if entry.as_ref().and_then(|entry| entry.layout.as_ref()).is_none_or(|layout| layout.fits(row)) {
+            return Ok(entry);
+        }
+        self.catalog.forget();
+        Box::pin(self.entry(oid)).await
     }
 
     /// Whether the database has deferrable triggers or constraints. At most a second old.

@@ -1,7 +1,7 @@
 //! The outbox and barrier tables on PostgreSQL.
 
 use super::{Postgres, Publications};
-use crate::backend::{BackendError, outbox::Syntax};
+use crate::backend::{BackendError, portable::Syntax};
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::SimpleQueryMessage;
 
@@ -36,6 +36,9 @@ pub(in crate::backend) const SYNTAX: Syntax = Syntax {
         REVOKE ALL ON atone.outbox FROM PUBLIC; \
         GRANT INSERT (id, xid, target, message_key, payload, state, created_at, next_at, traceparent) \
             ON atone.outbox TO PUBLIC",
+    create_enlisted: "CREATE TABLE atone.enlisted (name text PRIMARY KEY, used_at timestamptz NOT NULL); \
+        REVOKE ALL ON atone.enlisted FROM PUBLIC",
+    renew_enlisted: "ON CONFLICT (name) DO UPDATE SET used_at = now()",
     create_barrier: "CREATE TABLE atone.barrier (token varchar(128) PRIMARY KEY, created_at bigint NOT NULL); \
         CREATE INDEX ON atone.barrier (created_at); \
         REVOKE ALL ON atone.barrier FROM PUBLIC; \
@@ -95,7 +98,7 @@ impl Postgres {
         sql: &str,
         allow_publication: bool,
     ) -> Result<(), BackendError> {
-        let client = self.connector.connect().await?;
+        let client = self.connector.get().connect().await?;
         Publications::read(&client, &self.name)
             .await?
             .before_new_table()

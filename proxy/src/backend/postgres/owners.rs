@@ -6,6 +6,7 @@
 
 use super::{BackendError, Entry, Postgres, pool::Session};
 use crate::backend::doctor::Finding;
+use crate::config::OwnerPolicy;
 use atone_undo_log::postgres::quote;
 use tokio_postgres::{Client, Error, Row, Statement, types::Type};
 
@@ -112,6 +113,18 @@ pub(super) const QUERY: &str = concat!(
     FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = to_regclass($1)"
 );
 
+/// Those of the columns `$2` of the table `$1` whose defaults or types may run code.
+const DEFAULTS: &str = concat!(
+    "SELECT FROM pg_attribute a JOIN pg_type y ON y.oid = a.atttypid \
+    LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum CROSS JOIN LATERAL (SELECT d.adbin::text) e(x) \
+    WHERE a.attrelid = to_regclass($1) AND a.attname::text = ANY ($2) AND (y.oid >= 16384 AND y.typtype <> 'e' \
+    OR x ~ 'COERCETODOMAIN|COERCEVIAIO|JSON|MINMAX|ROWCOMPARE' OR EXISTS (SELECT FROM ",
+    functions_in_x!(),
+    " WHERE p.oid <> 'gen_random_uuid()'::regprocedure AND ",
+    is_code!(),
+    "))"
+);
+
 /// The tables that `doctor` examines.
 const TABLES: &str = "SELECT format('%I.%I', n.nspname, c.relname) FROM pg_class c \
     JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
@@ -132,19 +145,21 @@ pub(super) enum RunAs {
 
 impl RunAs {
     /// Reads the result of [`QUERY`].
-    fn read(row: Option<&Row>, trusted: &[String]) -> Result<Self, Error> {
+    fn read(row: Option<&Row>, policy: &OwnerPolicy) -> Result<Self, Error> {
         // The table is gone, so its statement fails.
         let Some(row) = row else { return Ok(Self::NoCode(None)) };
         let (owner, privileged, reachable): (String, bool, bool) =
             (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
         let (mut authors, service): (Vec<String>, &str) = (row.try_get(3)?, row.try_get(4)?);
-        authors.retain(|role| !trusted.contains(role));
+        authors.retain(|role| !policy.trusted.contains(role));
         Ok(match authors.iter().find(|role| **role != owner) {
-            None if privileged || trusted.contains(&owner) => Self::Trusted,
-            None if authors.is_empty() => Self::NoCode(reachable.then_some(owner)),
+            None if privileged || policy.trusted.contains(&owner) => Self::Trusted,
+            None if authors.is_empty() && !policy.always_run_as_owner => {
+                Self::NoCode(reachable.then_some(owner))
+            }
             None if reachable => Self::Owner(owner),
             None => Self::Refused(format!(
-                "its constraints, indexes, types or cascades run code of its owner {owner}, which must not get the service \
+                "its constraints, indexes, types, defaults or cascades can run code of its owner {owner}, which must not get the service \
                  account's privileges. Run GRANT {} TO {} (both roles need TEMPORARY on the database), or add {owner} to \
                  trusted_owners",
                 quote(&owner),
@@ -173,9 +188,14 @@ pub(super) fn qualified(schema: &str, name: &str) -> String {
 }
 
 impl Session {
+    /// Whether an INSERT that omits these columns may run code.
+    pub async fn defaults_have_code(&mut self, table: &str, columns: &[&str]) -> Result<bool, BackendError> {
+        Ok(!self.query(DEFAULTS, &[(&table, Type::TEXT), (&columns, Type::TEXT_ARRAY)]).await?.is_empty())
+    }
+
     /// Who runs the statements on a table, as of now.
-    pub async fn run_as(&mut self, table: &str, trusted: &[String]) -> Result<RunAs, BackendError> {
-        self.run_as_after("", table, trusted).await
+    pub async fn run_as(&mut self, table: &str, policy: &OwnerPolicy) -> Result<RunAs, BackendError> {
+        self.run_as_after("", table, policy).await
     }
 
     /// Like [`Self::run_as`], after a statement that locks the table. The lock keeps the answer true.
@@ -183,14 +203,14 @@ impl Session {
         &mut self,
         lock: &str,
         table: &str,
-        trusted: &[String],
+        policy: &OwnerPolicy,
     ) -> Result<RunAs, BackendError> {
         let client = self.ask();
         let found = async {
             let (statement, params) = (client.owner_query().await?, [&table as _]);
             let (locked, row) =
                 tokio::join!(client.batch_execute(lock), client.query_opt(statement, &params));
-            locked.and(row).and_then(|row| RunAs::read(row.as_ref(), trusted))
+            locked.and(row).and_then(|row| RunAs::read(row.as_ref(), policy))
         };
         let found = Box::pin(found).await;
         self.finish(found)
@@ -212,7 +232,7 @@ impl Postgres {
         let name = qualified(schema, table);
         session.begin("").await?;
         let lock = format!("LOCK TABLE {name} IN ACCESS SHARE MODE");
-        let role = session.run_as_after(&lock, &name, &self.trusted_owners).await?.role(&entry.name)?;
+        let role = session.run_as_after(&lock, &name, &self.owners).await?.role(&entry.name)?;
         Ok((session, role))
     }
 }
@@ -222,10 +242,10 @@ impl Session {
     pub(super) async fn check_owner(
         &mut self,
         entry: &mut Entry,
-        trusted: &[String],
+        policy: &OwnerPolicy,
     ) -> Result<(), BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(()) };
-        let run_as = self.run_as(&qualified(&table.schema, &table.name), trusted).await?;
+        let run_as = self.run_as(&qualified(&table.schema, &table.name), policy).await?;
         entry.trusted = run_as == RunAs::Trusted;
         let mut refusal = match run_as {
             RunAs::Trusted | RunAs::NoCode(_) => None,
@@ -248,7 +268,7 @@ impl Session {
             entry.cascades.iter().chain(keys.clone().flat_map(|keys| &keys.children)).map(|key| &key.child);
         for (schema, name) in children.chain(keys.flat_map(|keys| &keys.parents).map(|key| &key.table)) {
             if refusal.is_none()
-                && let RunAs::Refused(why) = self.run_as(&qualified(schema, name), trusted).await?
+                && let RunAs::Refused(why) = self.run_as(&qualified(schema, name), policy).await?
             {
                 refusal = Some(format!("its undo reads {schema}.{name}, and {why}"));
             }
@@ -261,14 +281,18 @@ impl Session {
 }
 
 /// The `doctor` check: one warning per table that is refused because of its owner's code.
-pub(super) async fn examine(client: &Client, name: &str, trusted: &[String]) -> Result<Vec<Finding>, Error> {
+pub(super) async fn examine(
+    client: &Client,
+    name: &str,
+    policy: &OwnerPolicy,
+) -> Result<Vec<Finding>, Error> {
     let statement: Statement = client.prepare_typed(QUERY, &[Type::TEXT]).await?;
-    let mut refused = Vec::new();
+    let (mut refused, mut can_race) = (Vec::new(), false);
     for table in client.query_typed(TABLES, &[]).await? {
         let table: &str = table.try_get(0)?;
-        if let RunAs::Refused(why) =
-            RunAs::read(client.query_opt(&statement, &[&table]).await?.as_ref(), trusted)?
-        {
+        let run_as = RunAs::read(client.query_opt(&statement, &[&table]).await?.as_ref(), policy)?;
+        can_race |= matches!(run_as, RunAs::NoCode(_));
+        if let RunAs::Refused(why) = run_as {
             let warning = format!("table {table} cannot be written in a global transaction: {why}");
             refused.push(Finding::unless(name, false, "", &warning));
         }
@@ -276,5 +300,12 @@ pub(super) async fn examine(client: &Client, name: &str, trusted: &[String]) -> 
     if refused.is_empty() {
         refused.push(Finding::of(name, Ok(()), "no table is refused because of its owner's code"));
     }
+    refused.push(Finding::unless(
+        name,
+        !can_race,
+        "no table's owner can add code that runs as the service account",
+        "a table's owner could add code during an undo, which would run as the service account. Set \
+         always_run_as_owner = true, or list the owners in trusted_owners",
+    ));
     Ok(refused)
 }

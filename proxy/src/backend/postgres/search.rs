@@ -85,7 +85,7 @@ impl Postgres {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(Vec::new()) };
         let records = session.finish(records(rows))?;
         let mut folds = session.folds(entry, &records).await?;
-        session.load_index_values(entry, &self.trusted_owners, &records, &mut folds).await?;
+        session.load_index_values(entry, &self.owners, &records, &mut folds).await?;
         let decode =
             |record| layout.decode(table, record, &folds).ok_or_else(|| self.changed_meanwhile(entry));
         records.iter().copied().map(decode).collect()

@@ -18,7 +18,7 @@ impl Server for Postgres {
     }
 
     async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
-        let client = self.connector.connect().await?;
+        let client = self.connector.get().connect().await?;
         let identity = match self.identity_query.identify(&client).await {
             Ok(identity) => identity,
             Err(error) => match error.as_db_error() {
@@ -30,7 +30,8 @@ impl Server for Postgres {
             },
         };
         let known = identity.name == before.primary && before.refused.is_none();
-        let checked = if known { Ok(()) } else { check(&client, &self.name, self.lineage).await };
+        let checked =
+            if known || self.read_only { Ok(()) } else { check(&client, &self.name, self.lineage).await };
         let refused = match checked {
             Ok(()) => None,
             Err(BackendError::Misconfigured { what, .. }) => Some(what),
@@ -48,14 +49,14 @@ impl Server for Postgres {
                 Some(error.to_string())
             }
         };
-        if refused.is_none() {
+        if refused.is_none() && !self.read_only {
             identity.pin(&client, &self.name).await;
         }
         Ok(PrimaryInfo { primary: identity.name, alias: Some(identity.current), refused })
     }
 
     fn pools(&self, primary: &Arc<str>) -> Pools {
-        Pools::new(&self.name, &self.connector, self.limits, (self.identity_query, primary))
+        Pools::new(&self.name, &self.connector.get(), *self.limits.get(), (self.identity_query, primary))
     }
 
     async fn disconnect(pools: Pools) {

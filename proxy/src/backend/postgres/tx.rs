@@ -7,6 +7,7 @@ use super::{
     pool::{Param, Session},
 };
 use crate::backend::{UNDO_LOG, schema_version::UndoEntries};
+use crate::config::OwnerPolicy;
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     postgres::{Layout, Matching, before_images, hold_rows},
@@ -120,7 +121,7 @@ pub struct Tx {
     quiet: bool,
     /// Steps with the same SQL are prepared once.
     prepared: HashMap<String, Statement>,
-    trusted_owners: Arc<[String]>,
+    owners: Arc<OwnerPolicy>,
     entries: Arc<UndoEntries<u32>>,
     /// For each table that it has locked: the role that runs its statements. None stands for the service account.
     roles: HashMap<String, Option<String>>,
@@ -150,14 +151,14 @@ impl Postgres {
     }
 
     fn tx(&self, session: Session) -> Tx {
-        let (prepared, roles, trusted_owners) = (HashMap::new(), HashMap::new(), self.trusted_owners.clone());
+        let (prepared, roles, owners) = (HashMap::new(), HashMap::new(), self.owners.clone());
         Tx {
             session,
             pid: 0,
             reading: false,
             quiet: false,
             prepared,
-            trusted_owners,
+            owners,
             entries: self.catalog.for_undo.clone(),
             roles,
             last_owner: None,
@@ -237,11 +238,22 @@ impl Tx {
         let lock = format!("LOCK TABLE {name} IN {mode} MODE");
         let role = self
             .session
-            .run_as_after(&lock, &name, &self.trusted_owners)
+            .run_as_after(&lock, &name, &self.owners)
             .await?
             .role(&format!("{schema}.{table}"))?;
         self.roles.insert(name, role.clone());
         Ok(role)
+    }
+
+    /// A default is its owner's code too.
+    pub async fn expect_defaults(&mut self, table: &Table, columns: &[&str]) -> Result<(), BackendError> {
+        let name = qualified(&table.schema, &table.name);
+        if !self.reading && self.session.defaults_have_code(&name, columns).await? {
+            let policy = OwnerPolicy { always_run_as_owner: true, ..OwnerPolicy::clone(&self.owners) };
+            let role = self.session.run_as(&name, &policy).await?.role(&table.full_name())?;
+            self.roles.insert(name, role);
+        }
+        Ok(())
     }
 
     /// Runs a query as `role`, or as the service account.

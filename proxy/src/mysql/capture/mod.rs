@@ -4,6 +4,7 @@
 //! images, and the after images are read once, at COMMIT. For any other write, the rows that it may change are put
 //! under [`watch`], and are compared before and after it. A local write needs only its keys, which a [`batch`] reads.
 
+pub mod altered;
 pub mod analysis_cache;
 pub mod auto_increment;
 pub mod batch;

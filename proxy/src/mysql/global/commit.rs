@@ -3,7 +3,10 @@
 use super::GlobalState;
 use crate::{
     backend::{MySql, UNDO_LOG},
-    mysql::{Command, Connection, End, QueryResult, ServerConnection, capture::images::read_after_images},
+    mysql::{
+        Command, Connection, End, QueryResult, ServerConnection,
+        capture::{altered::recapture, images::read_after_images},
+    },
     net::Packets,
     txn::{
         AfterImages, Binding, Branch, Change, ClientError, CommitAttempt, CommitError, CommitOutcome, Local,
@@ -54,6 +57,10 @@ impl Local for LocalTransaction<'_> {
         let adopters = adopters(self.mysql, branch, &after).await?;
         branch.orphans.extend(adopters);
         Ok(after)
+    }
+
+    async fn recapture(&mut self, branch: &mut Branch) -> Result<Option<AfterImages>, CommitError> {
+        recapture(self.server, self.mysql, branch).await
     }
 
     /// A reverse statement carries a whole row in hexadecimal.

@@ -14,11 +14,12 @@ use super::{
 };
 use crate::{
     isolation::{
+        ddl_queue::keys_to_await,
         lock_wait,
         locks::{Locks, lock_key},
         reservations::{MAX_KEYS, MAX_READS, Progress},
     },
-    txn::{Change, ClientError, ErrorKind},
+    txn::{Binding, Change, ClientError, ErrorKind},
     wire::mysql::params::{self, Param},
 };
 use atone_protocol::{LockKey, Refusal, Xid};
@@ -160,6 +161,29 @@ async fn reserve(
     Ok(true)
 }
 
+/// In a global transaction, waits for queued DDL on the statement's tables. A read waits too if its local transaction may
+/// write later, because its metadata lock would hold the DDL up.
+pub async fn await_ddl(
+    conn: &mut Connection,
+    binding: &Binding,
+    text: &[u8],
+    writes: bool,
+) -> Result<(), End> {
+    let Some(xid) = binding.joined().filter(|_| writes || !conn.state.autocommits()) else { return Ok(()) };
+    let mut tables = conn.resource.ddl.mentioned_in(text);
+    if tables.is_empty() || conn.state.tables_locked || conn.state.read_only() {
+        return Ok(());
+    }
+    let settings = conn.settings().await?;
+    tables.retain(|table| table.is_qualified || settings.schema.as_deref() == Some(table.parts().0));
+    let keys = keys_to_await(tables, xid, binding.activity(), &mut conn.reservations);
+    // A refusal means that the transaction has ended, which the statement finds out itself.
+    Box::pin(wait(conn, Some(xid), keys.clone(), &[], Instant::now(), &[])).await?;
+    conn.reservations.enter_tables(xid, keys);
+    conn.resource.ddl.refresh();
+    Ok(())
+}
+
 /// Reserves keys between two attempts of an autocommit write. Returns whether it has got them.
 pub async fn await_keys(
     conn: &mut Connection,
@@ -251,6 +275,12 @@ pub fn keep_written(conn: &mut Connection, writer: &Writer<'_>, before: usize) {
 
 /// Releases what the last statement has not kept, and everything if the local transaction has ended.
 pub fn release_if_ended(conn: &mut Connection, global: &GlobalState) {
+    if !conn.state.in_transaction() {
+        conn.reservations.leave_tables();
+    }
+    if !conn.state.tables_locked {
+        conn.table_lock = None;
+    }
     let continues = match global.binding.is_bound() {
         true => global.branch.is_some(),
         false => conn.state.in_transaction() && conn.state.unverified_error != Some(DEADLOCK),

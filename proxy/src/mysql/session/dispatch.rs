@@ -16,8 +16,9 @@ use crate::{
         },
         multi_statement::send_part,
         prepared::{finish_execution, refuse_command},
+        reserve::await_ddl,
         reset::{change_user, reset_connection},
-        statement::{parts::Parts, read_kind::SETTING},
+        statement::{kind, parts::Parts, read_kind::SETTING},
         transaction_start::note_command,
         xa::follow_xa,
     },
@@ -81,6 +82,13 @@ impl Session {
         let statement = Statement::new(self.conn.text_of(&command).unwrap_or_default());
         match self.before_statement(&statement, &command).await? {
             Ok(role) => {
+                let binding = &self.global.binding;
+                if binding.joined().is_some()
+                    && matches!(command.code(), command::QUERY | command::STMT_EXECUTE)
+                {
+                    await_ddl(&mut self.conn, binding, &statement.text, !kind::is_read(&statement.text))
+                        .await?;
+                }
                 self.run_statement(&statement, command).await?;
                 self.after_statement(role);
             }

@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     activity::{Activity, Phase},
-    net::Packets,
+    net::{Packets, route::Origin},
     txn::{Binding, ClientError},
     wire::mysql::{capability, command, packet, scan},
 };
@@ -60,7 +60,7 @@ async fn changes_user(client: &mut Packets) -> Result<bool, End> {
 }
 
 impl Session {
-    pub fn new(frontend: Arc<Frontend>, connected: Connected) -> Self {
+    pub fn new(frontend: Arc<Frontend>, connected: Connected, origin: Origin) -> Self {
         let Connected { client, database, answer, attributes, method, status, number } = connected;
         let resource = frontend.resource.clone();
         let schema = answer.schema.map(|schema| String::from_utf8_lossy(&schema).into_owned());
@@ -69,6 +69,7 @@ impl Session {
         binding.activity().set_account(answer.account.get(1..).unwrap_or_default());
         let conn = Connection {
             client,
+            origin,
             server: ServerConnection::new(database, answer.capabilities, number, method, resource.max_rows),
             state: ProtocolState::new(status),
             settings: SessionSettings::new(schema, answer.account),
@@ -76,6 +77,7 @@ impl Session {
             diagnostics: DiagnosticsArea::default(),
             transaction_start: TransactionStart::default(),
             reservations: resource.reservations(number),
+            table_lock: None,
             resource,
             frontend,
         };
@@ -208,7 +210,7 @@ impl Session {
                     }
                 }
                 // Like a server that shuts down, close an idle connection without a message.
-                () = stop.cancelled(), if idle => return Err(End::Done),
+                () = self.global.binding.may_close(stop), if idle => return Err(End::Done),
                 () = self.global.binding.rolled_back(), if !idle && self.global.binding.is_bound() => {
                     self.global.roll_back(&mut self.conn).await?;
                     self.conn.state.aborted = self.global.binding.acknowledge_rollback();

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     postgres::{Connection, Transaction, run_result::CapturedRow},
-    txn::{BRANCH_BYTES, Change, ClientError, size},
+    txn::{BRANCH_BYTES, Change, ClientError, CommitError, size},
 };
 use atone_undo_log::{Unsupported, postgres::Verb};
 use std::collections::BTreeSet;
@@ -26,7 +26,8 @@ pub async fn record_rows(
     };
     let resource = conn.resource.clone();
     let Some(backend) = resource.backend.postgres() else { return Ok(()) };
-    let entry = backend.entry(target).await.map_err(|e| ClientError::backend(&e))?;
+    let sample = rows.iter().find(|row| row.found == target).unwrap_or(&rows[0]);
+    let entry = backend.entry_fitting(target, &sample.row).await.map_err(|e| ClientError::backend(&e))?;
     let entry = entry.ok_or_else(|| ClientError::table(&format!("number {target}"), NOT_KEPT))?;
     if resource.rules.excludes(&entry.name) {
         rows.iter().for_each(|row| txn.writes.counters.captured(row.found, 1));
@@ -67,7 +68,7 @@ pub async fn record_rows(
             children.insert(row.found);
             continue;
         }
-        let changed = || ClientError::internal("a returned row does not match its table, which was altered");
+        let changed = || ClientError::commit_failed(None, &CommitError::Changed(entry.name.clone()));
         let image = |bytes: &Vec<u8>| layout.decode(table, bytes, &folds).ok_or_else(changed);
         let now = image(&row.row)?;
         let old = match verb {

@@ -1,15 +1,20 @@
 //! DDL that truncates, drops or alters tables, after which an undo would not find its rows.
 //!
-//! The statement runs, and its tables are checked for global locks at commit. The transaction holds their
-//! table locks then, so nobody can write them in between.
+//! The statement first waits in the lock queue for the tables that it names (`crate::isolation::ddl_queue`). Cascades and
+//! routines may affect others, so all are checked for global locks at commit. The transaction holds their table locks then.
+//! Additive DDL is not checked.
 
 use super::{
+    fenced::Fences,
     locking_reads::{await_holders, lock_check},
     targets::Targets,
 };
 use crate::{
-    backend::Tables,
-    isolation::lock_check::LockRequest,
+    backend::{Reach, Tables},
+    isolation::{
+        ddl_queue::{OPTIONAL_WAIT, QueuedDdl},
+        lock_check::LockRequest,
+    },
     postgres::{
         Connection, End, IDLE, Transaction,
         capture::{
@@ -19,13 +24,15 @@ use crate::{
             write_set::WriteSet,
         },
         reply_action::Expected,
+        reserve::ddl::resolve_ddl,
         scan::{counts, first_word, sets_savepoint},
         statements::may_define,
     },
-    txn::CommitError,
+    resource::Resource,
+    txn::{ClientError, CommitError},
     wire::text::mentions,
 };
-use atone_undo_log::postgres::tokens;
+use atone_undo_log::postgres::{Ddl, split, tokens};
 
 /// The tables that this transaction's DDL affects:
 ///
@@ -71,27 +78,69 @@ pub fn takes_tables(text: &str) -> bool {
 
 /// The table that a statement alters or gives a trigger or unique index.
 fn named(text: &str) -> Option<String> {
-    let sql = text.as_bytes();
-    let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
-    let is = |at: usize, word: &str| all.get(at).is_some_and(|token| token.is_word(sql, word));
-    let mut at = match () {
-        () if is(0, "ALTER") && is(1, "TABLE") => 2,
-        () if is(0, "CREATE")
-            && (1..5).any(|at| is(at, "TRIGGER") || is(at, "INDEX") && is(at - 1, "UNIQUE")) =>
-        {
-            1 + (2..all.len()).find(|at| is(*at, "ON"))?
-        }
-        () => return None,
+    Ddl::read(text)?.altered
+}
+
+/// Whether undo records from before the statement apply after it.
+async fn is_additive(resource: &Resource, text: &str) -> bool {
+    let (Some(Ddl { altered: Some(table), redefined: Some(redefined), .. }), Some(backend)) =
+        (Ddl::read(text), resource.backend.postgres())
+    else {
+        return false;
     };
-    while ["IF", "EXISTS", "ONLY"].iter().any(|word| is(at, word)) {
-        at += 1;
+    backend.may_extend(&table, &redefined).await.unwrap_or(false)
+}
+
+/// Waits for the turn of the DDL in a Query or Bind, and raises its fence.
+///
+/// Additive DDL in a longer transaction waits briefly too. Its table lock lasts until the commit, so a later statement
+/// could not wait for an undo.
+pub async fn queue_ddl(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    fences: &mut Fences,
+    text: &[u8],
+) -> Result<Result<(), ClientError>, End> {
+    let resource = conn.resource.clone();
+    let (Ok(text), Some(backend)) = (std::str::from_utf8(text), resource.backend.postgres()) else {
+        return Ok(Ok(()));
+    };
+    let parts = split(text.as_bytes(), conn.standard_strings()).unwrap_or_default();
+    let (mut names, mut is_optional) = (Vec::new(), true);
+    for part in parts.iter().map(|part| &text[part.clone()]).filter(|part| takes_tables(part)) {
+        names.extend(Ddl::read(part).into_iter().flat_map(|ddl| ddl.relations));
+        is_optional = is_optional && is_additive(&resource, part).await;
     }
-    let qualified = all.get(at + 1).is_some_and(|token| token.is_punct(sql, b'.'));
-    let name = text.get(all.get(if qualified { at + 2 } else { at })?.span())?;
-    Some(match name.strip_prefix('"') {
-        Some(quoted) => quoted.trim_end_matches('"').replace("\"\"", "\""),
-        None => name.to_ascii_lowercase(),
-    })
+    let is_alone = parts.len() == 1 && !conn.state.block;
+    if names.is_empty()
+        || is_optional && is_alone
+        || !resource.coordinator.connected()
+        || resource.backend.is_read_only()
+    {
+        return Ok(Ok(()));
+    }
+    let (oids, wait) = resolve_ddl(conn, txn, &names).await?;
+    // After a failure here or below, the check at commit decides.
+    let (mut tables, children) = backend.with_children(&oids).await.unwrap_or_default();
+    tables.retain(|table| {
+        !fences
+            .standing
+            .iter()
+            .any(|(reach, _)| matches!(reach, Reach::Tables(fenced) if fenced.written.contains(table)))
+    });
+    if tables.is_empty() || conn.state.skipping {
+        return Ok(Ok(()));
+    }
+    let (reach, session) = (Reach::only(tables), &conn.server.cancellable);
+    let queued = QueuedDdl::new(resource.fence_site(reach.clone(), conn.server.id), &children);
+    let wait = if is_optional { wait.min(OPTIONAL_WAIT) } else { wait };
+    match queued.fence(wait, session.interrupt(), session.cancelled()).await {
+        Ok(Some(fence)) => fences.standing.push((reach, fence)),
+        Ok(None) => return Ok(Err(ClientError::cancelled())),
+        Err(error) if is_alone => return Ok(Err(ClientError::ddl(&error))),
+        Err(error) => tracing::debug!(%error, "DDL runs while rows have global locks"),
+    }
+    Ok(Ok(()))
 }
 
 /// Runs local DDL or a statement that the proxy cannot parse. It is never refused. If it may write, the
@@ -111,7 +160,8 @@ pub async fn run_unparsed(
         }
         return Ok(());
     }
-    let (takes, links) = (takes_tables(text), links(text));
+    let (takes, links) =
+        (takes_tables(text) && !Box::pin(is_additive(&conn.resource, text)).await, links(text));
     // TRUNCATE triggers, column defaults and checks may write.
     if counts(text) || takes {
         let word = first_word(text.as_bytes());

@@ -4,7 +4,7 @@
 //!
 //! CONCURRENTLY only waits for the current lock holders, because its purpose is to let others keep writing.
 
-use super::{local_writes::FIRST_USER_OID, read_committed::Reads, skip_locked::SkipLocked};
+use super::{ddl::queue_ddl, local_writes::FIRST_USER_OID, read_committed::Reads, skip_locked::SkipLocked};
 use crate::{
     backend::{Follow, Reach},
     isolation::fence::Fence,
@@ -21,6 +21,7 @@ use crate::{
         scan::first_word,
         server::ServerConnection,
         state::ProtocolState,
+        statements::may_define,
     },
     txn::ClientError,
     wire::{
@@ -147,6 +148,13 @@ pub async fn raise_fences(
         {
             return Ok(Admission::Refuse(failure));
         }
+    }
+    if tag != b'P'
+        && (may_define(text) || mentions(text, b"TRUNCATE"))
+        && !conn.state.failed()
+        && let Err(failure) = Box::pin(queue_ddl(conn, txn, fences, text)).await?
+    {
+        return Ok(Admission::Refuse(failure));
     }
     // The queued messages may have failed meanwhile.
     Ok(if conn.state.skipping { Admission::Skip } else { Admission::Run })

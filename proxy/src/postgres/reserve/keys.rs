@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 /// A wait tells the client something of a table's rows, so it must be allowed to read them.
 const RESOLVE: &str = "SELECT c.oid FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1) \
-    AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND pg_catalog.has_table_privilege(c.oid, 'SELECT')";
+    AND c.relkind IN ('r', 'p', 'i') AND c.relpersistence <> 't' AND pg_catalog.has_table_privilege(c.oid, 'SELECT')";
 
 /// A statement that is about to run.
 pub struct Expected<'a> {
@@ -46,8 +46,7 @@ async fn table(conn: &mut Connection, txn: &mut Transaction, name: &str) -> Resu
     if entry.is_some() || place == Place::Implicit || txn.targets.defines {
         return Ok(entry);
     }
-    let rows = side_query::run(conn, txn, place, RESOLVE, &[Param::text(name)], 1).await?;
-    let oid = rows.first().and_then(|row| text(row, 0)?.parse().ok());
+    let oid = resolve(conn, txn, place, name).await?;
     cache_guess(&txn.targets, name, oid);
     Ok(queries::entry(conn, oid).await.ok().flatten())
 }
@@ -119,4 +118,15 @@ impl Expected<'_> {
         }
         Ok(locks)
     }
+}
+
+/// The OID that a relation's name has in the session. It takes no lock.
+pub(super) async fn resolve(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    place: Place,
+    name: &str,
+) -> Result<Option<u32>, Stop> {
+    let rows = side_query::run(conn, txn, place, RESOLVE, &[Param::text(name)], 1).await?;
+    Ok(rows.first().and_then(|row| text(row, 0)?.parse().ok()))
 }

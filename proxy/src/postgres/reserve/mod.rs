@@ -1,5 +1,6 @@
 //! Reserves the keys of a write or locking read, and waits for them before the statement is queued.
 
+pub mod ddl;
 mod keys;
 mod side_query;
 
@@ -14,6 +15,8 @@ use crate::{
     txn::ClientError,
     wire::postgres::Bind,
 };
+use atone_protocol::Xid;
+
 use keys::Expected;
 use side_query::{Place, Stop};
 use std::time::{Duration, Instant};
@@ -36,17 +39,31 @@ pub async fn reserve(
         && txn.reservations.are_possible();
     let Some(rows) = (runs && waits).then(|| statement.expected_rows()).flatten() else { return Ok(true) };
     match Box::pin(find_and_wait(conn, txn, Expected { statement, rows, bind, most })).await {
-        Ok(()) => return Ok(!conn.state.skipping),
-        Err(Stop::End(end)) => return Err(end),
-        Err(Stop::Error(response)) => {
-            txn.send(conn).await?;
-            if !conn.state.skipping {
-                conn.reply.bytes.extend(response);
-                txn.fail_locally(conn).await?;
-            }
-        }
+        Ok(()) => Ok(!conn.state.skipping),
+        Err(Stop::End(end)) => Err(end),
+        Err(Stop::Error(response)) => fail(conn, txn, response).await.map(|()| false),
     }
-    Ok(false)
+}
+
+async fn fail(conn: &mut Connection, txn: &mut Transaction, response: Vec<u8>) -> Result<(), End> {
+    txn.send(conn).await?;
+    if !conn.state.skipping {
+        conn.reply.bytes.extend(response);
+        txn.fail_locally(conn).await?;
+    }
+    Ok(())
+}
+
+/// How long the session waits for a global lock, and its statement timeout.
+async fn timeouts(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    place: Place,
+) -> Result<(Duration, Duration), Stop> {
+    let rows = side_query::run(conn, txn, place, TIMEOUTS, &[], 1).await?;
+    let setting = |at| lock_wait::read("", text(rows.first()?, at)).ok().flatten();
+    let timeout = |at| setting(at).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
+    Ok((setting(0).unwrap_or(conn.resource.lock_wait).min(timeout(1)), timeout(2)))
 }
 
 async fn find_and_wait(
@@ -62,7 +79,7 @@ async fn find_and_wait(
         if !complete {
             locks.extend(&expected.read(conn, txn, &tables).await?);
         }
-        if !wait(conn, txn, locks, begun, Place::of(conn, txn)).await? || complete {
+        if !wait(conn, txn, txn.binding.xid(), locks, begun, Place::of(conn, txn)).await? || complete {
             break;
         }
     }
@@ -76,7 +93,7 @@ pub async fn await_keys(
     locks: Locks,
     begun: Instant,
 ) -> Result<bool, End> {
-    match wait(conn, txn, locks, begun, Place::Idle).await {
+    match wait(conn, txn, txn.binding.xid(), locks, begun, Place::Idle).await {
         Ok(_) => Ok(true),
         Err(Stop::Error(_)) => Ok(false),
         Err(Stop::End(end)) => Err(end),
@@ -87,26 +104,24 @@ pub async fn await_keys(
 async fn wait(
     conn: &mut Connection,
     txn: &mut Transaction,
+    xid: Option<Xid>,
     locks: Locks,
     begun: Instant,
     place: Place,
 ) -> Result<bool, Stop> {
-    let (xid, cancelled) = (txn.binding.xid(), conn.server.cancellable.cancelled());
+    let cancelled = conn.server.cancellable.cancelled();
     let queued = match txn.reservations.reserve(xid, locks, &[]).await {
         Progress::Granted { waited } => return Ok(waited),
         Progress::Refused(refusal) => return Err(ClientError::reservation(xid, &refusal).into()),
         Progress::Queued(queued) => queued,
     };
-    let rows = side_query::run(conn, txn, place, TIMEOUTS, &[], 1).await?;
+    let (limit, statement_timeout) = timeouts(conn, txn, place).await?;
     if conn.state.skipping && place != Place::Idle {
         return Ok(false);
     }
-    let setting = |at| lock_wait::read("", text(rows.first()?, at)).ok().flatten();
-    let timeout = |at| setting(at).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
-    let limit = setting(0).unwrap_or(conn.resource.lock_wait).min(timeout(1));
     tokio::select! {
         granted = queued.wait(begun, limit) => granted.map_err(|refusal| ClientError::reservation(xid, &refusal).into()),
-        () = tokio::time::sleep(timeout(2).saturating_sub(begun.elapsed())) => Err(ClientError::cancelled().into()),
+        () = tokio::time::sleep(statement_timeout.saturating_sub(begun.elapsed())) => Err(ClientError::cancelled().into()),
         () = cancelled => Err(ClientError::cancelled().into()),
         () = conn.client.gone() => Err(End::Done.into()),
     }
@@ -115,6 +130,9 @@ async fn wait(
 /// After a Sync, keeps the reservations of the rows that the local transaction has locked, and no others.
 pub fn keep_locked(conn: &Connection, txn: &mut Transaction) {
     let (xid, reservations) = (txn.binding.xid(), &mut txn.reservations);
+    if !conn.state.block {
+        reservations.leave_tables();
+    }
     let known = txn.writes.reserved.take();
     let Some(branch) = txn.writes.branch.as_ref().filter(|_| conn.state.block) else {
         return reservations.release();

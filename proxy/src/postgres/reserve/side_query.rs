@@ -45,6 +45,18 @@ pub enum Place {
 }
 
 impl Place {
+    /// Before a client's message is handled.
+    pub fn before_message(conn: &Connection) -> Self {
+        if conn.state.block || conn.state.text_block {
+            Self::Block
+        } else if conn.state.begun || conn.state.awaits_sync() {
+            Self::Implicit
+        } else {
+            Self::Idle
+        }
+    }
+
+    /// Before a statement is executed.
     pub fn of(conn: &Connection, txn: &Transaction) -> Self {
         if conn.state.block || conn.state.text_block {
             Self::Block

@@ -27,6 +27,7 @@ use crate::{
         prepared::Prepared,
         replay::record_for_replay,
         reply_action::{Expected, ReplyAction},
+        reserve::ddl::await_ddl,
     },
     txn::{ClientError, xa::PreparedWait},
     wire::postgres::{
@@ -131,7 +132,7 @@ impl Session {
                 conn.forward_async_messages().await?;
                 Ok(None)
             }
-            () = stop.cancelled(), if quiet => Err(End::Stopping),
+            () = txn.binding.may_close(stop), if quiet => Err(End::Stopping),
             () = txn.binding.rolled_back(), if open && conn.state.ended.is_none() => {
                 abort_for_global_rollback(conn, txn).await?;
                 Ok(None)
@@ -174,6 +175,10 @@ impl Session {
         if std::mem::take(&mut self.conn.statements.lost) {
             self.txn.writes.counters.forget_statement();
             self.conn.statements.forget_own();
+        }
+        let queued = await_ddl(&mut self.conn, &mut self.txn, &message).await?;
+        if !self.admit(queued, message.tag).await? {
+            return Ok(());
         }
         let fenced =
             raise_fences(&mut self.conn, &mut self.txn, &mut self.fences, &self.reads, &message).await?;
@@ -273,6 +278,7 @@ impl Session {
     async fn admit(&mut self, admission: Admission, tag: u8) -> Result<bool, End> {
         match admission {
             Admission::Run => Ok(true),
+            Admission::Skip if tag == b'Q' && !self.conn.state.begun => self.on_sync().await.map(|()| false),
             Admission::Skip => Ok(false),
             Admission::Refuse(failure) => {
                 self.txn.refuse(&mut self.conn, &failure).await?;

@@ -143,10 +143,13 @@ impl Session {
         }
         let waits = self.relay.pending.is_empty() && self.relay.free == (0, 0);
         let idle = waits && self.conn.state.status == IDLE;
+        if idle {
+            self.txn.reservations.leave_tables();
+        }
         self.txn.binding.show(if waits { Phase::idle(!idle) } else { Phase::Active });
         tokio::select! {
             event = duplex(&mut self.conn.client, &mut self.conn.server.packets, self.relay.free) => self.on_event(event?),
-            () = stop.cancelled(), if idle => Err(End::Stopping),
+            () = self.txn.binding.may_close(stop), if idle => Err(End::Stopping),
         }
     }
 }

@@ -223,7 +223,9 @@ impl Connection {
             end = read(inbound, &self.waiting, &self.pushed, (&frames, &self.shared)) => end,
             () = self.shared.reconnect.notified() => End::Reconnect,
         };
+        *self.shared.disconnected_at() = tokio::time::Instant::now();
         self.shared.connected.store(false, Ordering::Release);
+        self.shared.closed_tables.clear();
         end
     }
 
@@ -432,6 +434,10 @@ async fn read(
                 }
                 Some(coordinator_message::Body::OutboxRequest(request)) => {
                     shared.outbox.get().inspect(|handler| handler(request.into()));
+                    Ok(())
+                }
+                Some(coordinator_message::Body::DdlNotice(notice)) => {
+                    shared.closed_tables.of(&notice.resource).set(notice.tables);
                     Ok(())
                 }
                 Some(coordinator_message::Body::Verdict(verdict)) => {

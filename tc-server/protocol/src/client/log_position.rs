@@ -21,6 +21,8 @@ pub struct LogPosition {
     /// The preceding runs with their `since`, oldest first and without gaps. Only a single-node cluster
     /// records them.
     pub former: Vec<(String, u64)>,
+    /// The clusters from which an operator has rebuilt this one.
+    pub predecessors: Vec<String>,
 }
 
 /// Checks a position against records that outlive this process. The error says why the coordinator must not
@@ -31,6 +33,7 @@ pub type LogVerifier =
 impl fmt::Display for LogPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {} {}", self.cluster, self.entry, self.run, self.since)?;
+        self.predecessors.iter().try_for_each(|cluster| write!(f, " from={cluster}"))?;
         self.former.iter().try_for_each(|(run, since)| write!(f, " {run}:{since}"))
     }
 }
@@ -41,9 +44,16 @@ impl LogPosition {
         let mut words = text.split(' ');
         let (cluster, entry) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
         let (run, since) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
+        let predecessors =
+            words.clone().filter_map(|word| Some(word.strip_prefix("from=")?.to_owned())).collect();
         let former = words.filter_map(|word| word.split_once(':'));
         let former = former.map(|(run, since)| Some((run.to_owned(), since.parse().ok()?)));
-        Some(Self { cluster, entry, run, since, former: former.collect::<Option<_>>()? })
+        Some(Self { cluster, entry, run, since, predecessors, former: former.collect::<Option<_>>()? })
+    }
+
+    /// Whether its cluster replaces that one.
+    pub fn succeeds(&self, cluster: &str) -> bool {
+        self.cluster != cluster && self.predecessors.iter().any(|former| former == cluster)
     }
 
     /// Whether this log lacks the entry that the leader of `run` had applied. It does if another run wrote
@@ -56,6 +66,9 @@ impl LogPosition {
     /// Why this log contradicts a position seen earlier, if it does.
     pub(super) fn contradicts(&self, before: &Self) -> Option<String> {
         let Self { cluster, .. } = self;
+        if self.succeeds(&before.cluster) {
+            return None;
+        }
         if *cluster != before.cluster {
             return Some(format!(
                 "cluster id mismatch: this coordinator belongs to cluster {cluster}, but the previous \
@@ -69,7 +82,7 @@ impl LogPosition {
             format!(
                 "the coordinator's log lacks entry {}, which cluster {cluster} had already applied: it \
                  was restored from an old backup. Stop it and start it with its newest data. If that data \
-                 is lost, restart this proxy for further instructions",
+                 is lost, run atone-tc --force-new-cluster",
                 before.entry
             )
         })
@@ -98,6 +111,8 @@ mod tests {
             ("c 900 e 800 z:1 b:5", true),
             ("c 900 e 800 b:120", false),
             ("d 900 b 900", true),
+            ("d 60 b 50 from=c", false),
+            ("d 60 b 50 from=e", true),
         ] {
             assert_eq!(log(now).contradicts(&before).is_some(), rejected, "{now}");
         }

@@ -39,6 +39,10 @@ fn act() -> impl Strategy<Value = Act> {
 struct Holders(BTreeMap<Lock, (BTreeSet<Xid>, bool)>);
 
 impl LockTable for Holders {
+    fn holders_in(&self, _: &Lock) -> Vec<(Xid, TxStatus, Lock)> {
+        Vec::new()
+    }
+
     fn others(&self, want: &LockRequest, xid: Option<Xid>) -> Vec<(Xid, TxStatus)> {
         let Some((holders, shared)) = self.0.get(&want.lock) else { return Vec::new() };
         let others = holders.iter().filter(|who| Some(**who) != xid && !(*shared && want.shared));

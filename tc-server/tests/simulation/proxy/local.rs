@@ -41,19 +41,25 @@ impl Proxy {
             return Ended::Failed;
         }
         let Ok(connection) = self.databases[database].begin(self.number).await else { return Ended::Failed };
-        let unchecked = self.enlistments[database].admit(table(row));
+        // The proxy may have lost its stream at any time, and then asks the database.
+        let is_cut_off = self.env.mix.leases && self.env.with_percent(30);
+        let is_unenlisted = || is_cut_off && !self.databases[database].enlisted().contains(&table(row));
+        let was_unenlisted = is_unenlisted();
+        let unchecked = self.enlistments[database].admit(table(row)).filter(|_| !is_cut_off);
         let mut reservations = Reservations::new(self, None, self.env.random(1..u64::MAX));
-        if unchecked.is_none() && !reservations.reserve(database, row).await {
+        if unchecked.is_none() && !is_cut_off && !reservations.reserve(database, row).await {
             connection.roll_back().await;
             return Ended::Failed;
         }
         // The statement runs for a while before it reaches the row.
-        if unchecked.is_some() && self.env.with_percent(50) {
+        if (unchecked.is_some() || is_cut_off) && self.env.with_percent(50) {
             sleep(self.env.ms(1..600)).await;
         }
         let Ok(mut value) = connection.lock(row).await else { return Ended::Failed };
         // The real proxy does not check a statement that outlasts its lease. That known limit is left out here.
         let is_exempt = early
+            || is_unenlisted()
+            || was_unenlisted && self.env.has(Bug::EnlistedReadEarly)
             || reservations.is_used() && self.env.has(Bug::ReservationTrusted)
             || unchecked.is_some_and(|statement| statement.end());
         value.push(Writer::Local(number));

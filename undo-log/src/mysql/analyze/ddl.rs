@@ -2,6 +2,7 @@
 
 use super::{TableName, names::name};
 use crate::{
+    alter::{Redefinition, additive},
     mysql::sql::{SqlMode, tokens},
     token::Token,
 };
@@ -11,6 +12,8 @@ use crate::{
 pub enum Taken {
     /// These tables, or other objects with these names.
     Tables(Vec<TableName>),
+    /// This table, unless it has a key and these columns only become wider.
+    Extended(TableName, Vec<Redefinition>),
     /// A whole schema.
     Schema(String),
 }
@@ -48,6 +51,9 @@ pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
         if words.only_about_indexes() || words.only_tends_partitions() {
             return None;
         }
+        if let Some(redefined) = additive(sql, words.rest) {
+            return Some(Taken::Extended(table, redefined));
+        }
         return Some(Taken::Tables(std::iter::once(table).chain(words.exchanged()).collect()));
     }
     if words.takes("CREATE") {
@@ -68,6 +74,22 @@ pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
         }
     }
     None
+}
+
+/// Whether a new definition widens its column, in a table with this output of SHOW CREATE TABLE.
+pub fn widens_column(created: &str, new: &Redefinition) -> bool {
+    let start = format!("  `{}` ", new.column.to_lowercase());
+    let created = created.to_lowercase();
+    let old = created.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_default().as_bytes();
+    tokens(old, SqlMode::default()).is_ok_and(|tokens| new.widens(old, &tokens))
+}
+
+/// The tables that a LOCK TABLES locks for writing.
+pub fn write_locked(sql: &[u8], mode: SqlMode) -> Vec<TableName> {
+    let all = tokens(sql, mode).unwrap_or_default();
+    let items = all.get(2..).unwrap_or_default().split(|token| token.is_punct(sql, b','));
+    let written = items.filter(|item| item.iter().any(|token| token.is_word(sql, "WRITE")));
+    written.filter_map(|rest| Tokens { sql, rest }.table()).collect()
 }
 
 /// The maximum number of tokens between CREATE and TRIGGER.
@@ -190,8 +212,53 @@ mod tests {
     fn of(sql: &str) -> Option<String> {
         taken(sql.as_bytes(), SqlMode::default()).map(|taken| match taken {
             Taken::Tables(tables) => tables.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
+            Taken::Extended(table, _) => table.to_string(),
             Taken::Schema(schema) => format!("all of {schema}"),
         })
+    }
+
+    #[test]
+    fn only_new_optional_columns_wider_types_and_plain_indexes_are_additive() {
+        let created = "CREATE TABLE `t` (\n  `n` int(11) NOT NULL,\n  `s` varchar(10) DEFAULT NULL,\n  \
+        `l` varchar(10) CHARACTER SET latin1,\n  `d` decimal(8,2)\n)";
+        let is_additive =
+            |clauses: &str| match taken(format!("ALTER TABLE t {clauses}").as_bytes(), SqlMode::default()) {
+                Some(Taken::Extended(_, redefined)) => {
+                    redefined.iter().all(|new| widens_column(created, new))
+                }
+                _ => false,
+            };
+        for clauses in [
+            "ADD note TEXT;",
+            "ADD COLUMN IF NOT EXISTS `unique` DECIMAL(8, 2) NOT NULL DEFAULT 0 AFTER n, ALGORITHM = INSTANT",
+            "ADD at DATETIME(3) DEFAULT NOW(3), ADD KEY k (at, n)",
+            "MODIFY n BIGINT NOT NULL, MODIFY COLUMN `s` TEXT",
+            "CHANGE s s VARCHAR(30)",
+            "MODIFY d DECIMAL(12, 2)",
+        ] {
+            assert!(is_additive(clauses), "{clauses}");
+        }
+        for clauses in [
+            "ADD v INT NOT NULL",
+            "ADD v INT UNIQUE",
+            "ADD UNIQUE (n)",
+            "ADD v INT AS (n + 1)",
+            "ADD v INT DEFAULT (f())",
+            "ADD v INT, DROP s",
+            "ADD v INT PARTITION BY HASH (n)",
+            "MODIFY n SMALLINT",
+            "MODIFY n BIGINT UNSIGNED",
+            "MODIFY s VARCHAR(9)",
+            "MODIFY s VARCHAR(30) NOT NULL",
+            "MODIFY s TEXT CHARSET latin1",
+            "MODIFY l TEXT",
+            "MODIFY d DECIMAL(12, 1)",
+            "CHANGE s u VARCHAR(30)",
+            "MODIFY missing TEXT",
+            "",
+        ] {
+            assert!(!is_additive(clauses), "{clauses}");
+        }
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub use computed::{
     Evaluation, assigns_itself, check_insert_key, check_update_key, evaluation, keeps_collation,
 };
 
-pub use ddl::{Taken, taken};
+pub use ddl::{Taken, taken, widens_column, write_locked};
 pub use functions::{Names, names_in};
 pub use join::{Join, Source};
 pub use locking::{Locked, Locking, Locks, Nested, locks, nested_locks, with_inner_clause};

@@ -1,39 +1,58 @@
 //! DDL that truncates, drops or alters tables, after which an undo would not find its rows.
 //!
-//! DDL commits implicitly, so it cannot be checked afterwards. Instead LOCK TABLES on the client's connection
-//! waits for all writers and blocks new ones. The proxy then checks the tables for global locks, runs the
-//! statement and unlocks. If the tables cannot be locked, the statement runs behind a fence.
+//! DDL commits implicitly, so it cannot be checked afterwards. It waits in the lock queue and runs behind a fence
+//! (`crate::isolation::ddl_queue`). Additive DDL is relayed.
 
-use super::{
-    commit::check_so_far,
-    fenced::{raise_fence, relay_fenced},
-    relay_local,
-    write_set::WriteSet,
-};
+use super::{commit::check_so_far, fenced::relay_fenced, relay_local, write_set::WriteSet};
 use crate::{
     backend::{Reach, Tables},
-    isolation::lock_check::LockRequest,
-    mysql::{
-        Command, Connection, Diagnostics, End, QueryResult, ServerConnection, diagnostics::NO_ROWS,
-        isolation::await_free, server_errors::LOCKED,
+    isolation::{
+        ddl_queue::{OPTIONAL_WAIT, QueuedDdl},
+        lock_check::LockRequest,
     },
-    txn::ServerError,
+    mysql::{
+        Command, Connection, End, QueryResult, ServerConnection, interrupt::interrupter,
+        isolation::await_free,
+    },
+    txn::ClientError,
 };
-use atone_undo_log::mysql::{
-    analyze::{TableName, Taken},
-    sql::{identifier, quoted},
+use atone_undo_log::{
+    alter::Redefinition,
+    mysql::{
+        analyze::{TableName, Taken, widens_column, write_locked},
+        sql::quoted,
+    },
 };
 use std::collections::BTreeSet;
 
-/// Errors that LOCK TABLES itself causes: a table that is not locked, is locked only for reading, or a
-/// statement that is not allowed under it.
-const LOCKED_OUT: [u16; 3] = [1100, 1099, 1192];
+/// Tables that exist, and those that reference them, as lock keys name them.
+#[derive(Default)]
+struct Affected {
+    tables: BTreeSet<String>,
+    children: BTreeSet<String>,
+}
 
-/// False if the statement has MariaDB's WAIT or NOWAIT, which the proxy's LOCK TABLES would not honour.
-fn waits(text: &[u8]) -> bool {
-    !text
-        .split(|b| !b.is_ascii_alphanumeric())
-        .any(|word| [&b"WAIT"[..], b"NOWAIT"].iter().any(|how| word.eq_ignore_ascii_case(how)))
+impl Affected {
+    async fn of(conn: &mut Connection, names: Vec<TableName>) -> Result<Self, End> {
+        let mut affected = Self::default();
+        for TableName { schema, name } in names {
+            let Some(schema) = schema.or(conn.settings().await?.schema.clone()) else { continue };
+            match conn.frontend.mysql.table(&schema, &name).await {
+                Ok(Some(entry)) => {
+                    affected.tables.insert(entry.name.clone());
+                    affected.children.extend(entry.children());
+                }
+                Ok(None) => {}
+                // The catalog is unreachable. The name as written is usually the canonical one.
+                Err(_) => drop(affected.tables.insert(format!("{schema}.{name}"))),
+            }
+        }
+        Ok(affected)
+    }
+
+    fn queue(self, conn: &Connection) -> QueuedDdl {
+        QueuedDdl::new(conn.resource.fence_site(Reach::only(self.tables), conn.server.id), &self.children)
+    }
 }
 
 /// Runs a DDL statement that affects `taken`.
@@ -47,76 +66,57 @@ pub async fn run_ddl(
     if let Err(failure) = check_so_far(conn, writes).await? {
         return conn.fail(&failure).await;
     }
-    let (known, lockable) = known_tables(conn, taken).await?;
-    let lock = match lockable && !conn.state.tables_locked && !conn.state.tracked && waits(&command.payload) {
-        true => match lock_tables(&mut conn.server, &known).await? {
-            Ok(locked) => locked,
-            Err(error) => return conn.send_reply(&error.payload).await,
-        },
-        false => false,
+    let names = match taken {
+        Taken::Extended(table, redefined) if is_additive(conn, &table, &redefined).await? => Vec::new(),
+        Taken::Extended(table, _) => vec![table],
+        Taken::Tables(names) => names,
+        Taken::Schema(schema) => tables_of(&mut conn.server, &schema).await?,
     };
-    let tables = Tables::only(known.iter().map(|(_, locked_as)| locked_as.clone()).collect());
-    if !lock && !conn.state.tables_locked {
-        return run_fenced_ddl(conn, tables, command).await;
+    let (affected, wait) = (Affected::of(conn, names).await?, conn.lock_wait());
+    // Under LOCK TABLES no other transaction can write them.
+    if affected.tables.is_empty() || conn.state.tables_locked {
+        return match await_free(conn, None, LockRequest::tables(Tables::only(affected.tables)), wait).await {
+            Ok(()) => relay_local(conn, command).await.map(drop),
+            Err(failure) => conn.fail(&failure).await,
+        };
     }
-    let wanted = LockRequest::tables(tables.clone());
-    let wait = conn.lock_wait();
-    if let Err(failure) = await_free(conn, None, wanted, wait).await {
-        unlock_tables(conn, lock).await?;
-        return conn.fail(&failure).await;
-    }
-    if !lock {
-        return relay_local(conn, command).await.map(drop);
-    }
-    let result = conn.server.run_raw(&command.frames).await?;
-    if matches!(&result, QueryResult::Error(error) if LOCKED_OUT.contains(&error.code)) {
-        unlock_tables(conn, lock).await?;
-        return run_fenced_ddl(conn, tables, command).await;
-    }
-    let (payload, rows, warned) = match result {
-        QueryResult::Ok(ok, payload) => {
-            conn.state.status = ok.status;
-            (payload, ok.affected.cast_signed(), ok.warnings > 0)
-        }
-        QueryResult::Error(error) => (error.payload.clone(), NO_ROWS, true),
-        QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
-    };
-    let diagnostics = Diagnostics::keep(&mut conn.server, rows, warned).await?;
-    unlock_tables(conn, lock).await?;
-    conn.frontend.mysql.catalog.forget();
-    conn.diagnostics.saved = Some(diagnostics.outside(conn.server.deprecates_eof()));
-    conn.send_reply(&payload).await
-}
-
-async fn run_fenced_ddl(conn: &mut Connection, tables: Tables, command: Command) -> Result<(), End> {
-    match raise_fence(conn, Reach::Tables(tables)).await {
-        Ok(fence) => relay_fenced(conn, fence, command).await,
-        Err(failure) => conn.fail(&failure).await,
+    let (queued, interrupt) = (affected.queue(conn), interrupter(conn));
+    match queued.fence(wait, interrupt, conn.client.gone()).await {
+        Ok(Some(fence)) => relay_fenced(conn, Some(fence), command).await,
+        Ok(None) => Err(End::Done),
+        Err(error) => conn.fail(&ClientError::ddl(&error)).await,
     }
 }
 
-/// The affected base tables, each with its SQL name and its lock name, and whether the list is complete.
-async fn known_tables(
+/// Gives the holders of the tables of a LOCK TABLES … WRITE time to finish. No undo can run under that lock, and gh-ost's
+/// RENAME in another session would wait for one.
+pub async fn queue_table_lock(conn: &mut Connection, text: &[u8]) -> Result<(), End> {
+    let affected = Affected::of(conn, write_locked(text, conn.settings.mode())).await?;
+    conn.table_lock = (!affected.tables.is_empty()).then(|| Box::new(affected.queue(conn)));
+    if let Some(queued) = &conn.table_lock
+        && let Err(error) = queued.drain(conn.lock_wait().min(OPTIONAL_WAIT)).await
+    {
+        tracing::debug!(%error, "LOCK TABLES runs while rows have global locks");
+    }
+    Ok(())
+}
+
+/// Lock keys must stay the same, and without a key those are whole rows.
+async fn is_additive(
     conn: &mut Connection,
-    taken: Taken,
-) -> Result<(BTreeSet<(String, String)>, bool), End> {
-    let mut known = BTreeSet::new();
-    let schema = conn.settings().await?.schema.clone();
-    let (names, mut lockable) = match taken {
-        Taken::Tables(names) => (names, true),
-        Taken::Schema(schema) => (tables_of(&mut conn.server, &schema).await?, false),
+    name: &TableName,
+    redefined: &[Redefinition],
+) -> Result<bool, End> {
+    let Some(schema) = name.schema.clone().or(conn.settings().await?.schema.clone()) else {
+        return Ok(false);
     };
-    for TableName { schema: named, name } in names {
-        let Some(schema) = named.or_else(|| schema.clone()) else { return Ok((known, false)) };
-        let in_sql = format!("{}.{}", identifier(&schema), identifier(&name));
-        match conn.frontend.mysql.table(&schema, &name).await {
-            Ok(Some(entry)) => drop(known.insert((in_sql, entry.name.clone()))),
-            Ok(None) => lockable = false,
-            // The catalog is unreachable. The name as written is usually the canonical one.
-            Err(_) => drop(known.insert((in_sql, format!("{schema}.{name}")))),
-        }
-    }
-    Ok((known, lockable))
+    let Ok(Some(entry)) = conn.frontend.mysql.read_table(&schema, &name.name).await else { return Ok(false) };
+    Ok(entry.table.as_ref().is_ok_and(|table| {
+        !table.is_keyless()
+            && redefined
+                .iter()
+                .all(|new| !table.is_in_a_key(&new.column) && widens_column(&entry.created, new))
+    }))
 }
 
 async fn tables_of(server: &mut ServerConnection, schema: &str) -> Result<Vec<TableName>, End> {
@@ -129,28 +129,4 @@ async fn tables_of(server: &mut ServerConnection, schema: &str) -> Result<Vec<Ta
     let QueryResult::Rows(rows) = server.query_one(&query).await? else { return Ok(Vec::new()) };
     let names = rows.into_iter().filter_map(|row| String::from_utf8(row.into_iter().next()??).ok());
     Ok(names.map(|name| TableName { schema: Some(schema.to_owned()), name }).collect())
-}
-
-/// `Ok(false)` if the account lacks the privilege. `Err`: a lock wait failed, as the DDL's own would
-/// have.
-async fn lock_tables(
-    server: &mut ServerConnection,
-    known: &BTreeSet<(String, String)>,
-) -> Result<Result<bool, ServerError>, End> {
-    if known.is_empty() {
-        return Ok(Ok(false));
-    }
-    let list: Vec<String> = known.iter().map(|(in_sql, _)| format!("{in_sql} WRITE")).collect();
-    let result = server.query_one(&format!("LOCK TABLES {}", list.join(", "))).await?;
-    Ok(match result {
-        QueryResult::Error(error) if LOCKED.contains(&error.code) => Err(error),
-        result => Ok(matches!(result, QueryResult::Ok(..))),
-    })
-}
-
-async fn unlock_tables(conn: &mut Connection, locked: bool) -> Result<(), End> {
-    if locked && let QueryResult::Ok(ok, _) = conn.server.query_one("UNLOCK TABLES").await? {
-        conn.state.status = ok.status;
-    }
-    Ok(())
 }

@@ -47,7 +47,7 @@ use crate::{
 };
 use bytes::Bytes;
 use commit::{forget_if_ended, resolve_keys, run_committing};
-use ddl::run_ddl;
+use ddl::{queue_table_lock, run_ddl};
 use fenced::run_fenced;
 use unenlisted::admit_unchecked;
 use unparsed::{is_locking_read, run_reaching, run_unparsed};
@@ -133,10 +133,11 @@ async fn follow_route(
             run_opaque_locking_read(conn, writes, text, command).await?
         }
         LocalRoute::Unparsed => run_unparsed(conn, writes, text, command).await?,
-        LocalRoute::Ddl(taken) => run_ddl(conn, writes, taken, command).await?,
+        LocalRoute::Ddl(taken) => Box::pin(run_ddl(conn, writes, taken, command)).await?,
         LocalRoute::Commits { chain } => run_committing(conn, writes, command, chain, None).await?,
         LocalRoute::XaCommits(name) => run_committing(conn, writes, command, false, Some(name)).await?,
         LocalRoute::Lock => {
+            Box::pin(queue_table_lock(conn, text)).await?;
             run_committing(conn, writes, command, false, None).await?;
             conn.state.tables_locked = conn.state.last_relayed;
         }

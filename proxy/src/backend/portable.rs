@@ -1,0 +1,102 @@
+//! Runs SQL on the proxy's own tables that is nearly the same in both dialects. Results are text.
+
+use super::{Backend, BackendError, Side};
+use std::{fmt::Write, sync::Arc};
+
+/// The SQL that differs between the dialects.
+pub(super) struct Syntax {
+    /// The server's time in microseconds. All proxies use this one clock.
+    pub now: &'static str,
+    /// What stands before and after a text in hexadecimal.
+    pub hex: (&'static str, &'static str),
+    /// What stands before and after an INSERT that skips an existing key and reports whether it inserted.
+    pub insert: (&'static str, &'static str),
+    /// A DELETE from the barrier table that uses its primary key.
+    pub delete_barriers: &'static str,
+    /// What starts a statement that must use indexes. The planner's statistics lag behind a growing backlog.
+    pub by_index: &'static str,
+    /// The outbox, to be searched by the index with this name.
+    pub outbox_by: fn(&str) -> String,
+    /// What precedes that in a DELETE.
+    pub delete_from: &'static str,
+    /// Repeats a query with `{key}` and `{limit}` for each key and limit.
+    pub for_each_key: fn(&str, &[(String, usize)]) -> String,
+    pub create_outbox: &'static str,
+    pub create_barrier: &'static str,
+    pub create_enlisted: &'static str,
+    /// What follows an INSERT into `atone.enlisted`, so that it updates an existing row.
+    pub renew_enlisted: &'static str,
+}
+
+impl Backend {
+    pub(super) fn syntax(&self) -> &'static Syntax {
+        match &self.side {
+            Side::MySql(_) => &super::mysql::SYNTAX,
+            Side::Postgres(_) => &super::postgres::SYNTAX,
+        }
+    }
+
+    pub(super) fn text(&self, text: &str) -> String {
+        let (before, after) = self.syntax().hex;
+        let hex = text.bytes().fold(before.to_owned(), |mut sql, byte| {
+            let _ = write!(sql, "{byte:02x}");
+            sql
+        });
+        hex + after
+    }
+
+    /// Like [`Self::text`], but shorter where it can be. Only for service connections, whose settings are known.
+    pub(super) fn literal(&self, text: &str) -> String {
+        match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+            true => format!("'{text}'"),
+            false => self.text(text),
+        }
+    }
+
+    pub(super) fn literals(&self, texts: &[&str]) -> String {
+        Vec::from_iter(texts.iter().map(|text| self.literal(text))).join(",")
+    }
+
+    /// The rows of a query as text, and the primary that it ran on.
+    pub(super) async fn select<const N: usize>(
+        &self,
+        sql: &str,
+    ) -> Result<(Vec<[String; N]>, Arc<str>), BackendError> {
+        let (rows, primary) = match &self.side {
+            Side::MySql(mysql) => Box::pin(mysql.select_text(sql)).await?,
+            Side::Postgres(postgres) => Box::pin(postgres.select_text(sql)).await?,
+        };
+        Ok((rows.into_iter().filter_map(|row| row.try_into().ok()).collect(), primary))
+    }
+
+    /// Returns the number of changed rows.
+    pub(super) async fn change(&self, sql: &str) -> Result<u64, BackendError> {
+        match &self.side {
+            Side::MySql(mysql) => Box::pin(mysql.change(sql)).await,
+            Side::Postgres(postgres) => Box::pin(postgres.change(sql)).await,
+        }
+    }
+
+    pub(super) async fn has_table(&self, table: &str) -> Result<bool, BackendError> {
+        let name = table.trim_start_matches("atone.");
+        let query = format!(
+            "SELECT 1 FROM information_schema.tables WHERE table_schema = 'atone' AND table_name = '{name}'"
+        );
+        Ok(!self.select::<1>(&query).await?.0.is_empty())
+    }
+
+    /// Creates a table unless it exists.
+    pub(super) async fn create_table(&self, table: &str, create: &str) -> Result<(), BackendError> {
+        if self.has_table(table).await? {
+            return Ok(());
+        }
+        let created = match &self.side {
+            Side::MySql(mysql) => mysql.change(create).await.map(drop),
+            Side::Postgres(postgres) => {
+                postgres.change_schema(create, self.account().allow_publication).await
+            }
+        };
+        // Another proxy may have created it meanwhile.
+        if self.has_table(table).await? { Ok(()) } else { created }
+    }
+}

@@ -1,0 +1,57 @@
+//! What the catalog says about the tables of a DDL statement.
+
+use super::{BackendError, Postgres};
+use atone_undo_log::{alter::Redefinition, postgres::tokens};
+use std::collections::BTreeSet;
+use tokio_postgres::{Error, Row, types::Type};
+
+/// For each table named `$1` in any schema: whether it has a primary key, and the type of its column `$2` unless a key uses that.
+const COLUMN: &str = "SELECT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary) \
+    AND (c.relkind = 'p' OR NOT c.relhassubclass), \
+    (SELECT format_type(atttypid, atttypmod) FROM pg_attribute a WHERE attrelid = c.oid AND attname = $2::name \
+    AND NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype IN ('f', 'x') AND a.attnum = ANY (conkey)) \
+    AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisunique \
+    AND (a.attnum = ANY (indkey) OR indexprs IS NOT NULL))) \
+    FROM pg_class c WHERE relname = $1::name AND relkind IN ('r', 'p') AND relpersistence = 'p'";
+
+/// The tables among these relations or under these indexes, and the tables that reference those.
+const RELATED: &str = "WITH t AS (SELECT c.oid FROM unnest($1) r LEFT JOIN pg_index i ON i.indexrelid = r \
+    JOIN pg_class c ON c.oid = coalesce(i.indrelid, r) WHERE c.relpersistence = 'p') \
+    SELECT ARRAY(TABLE t), ARRAY(SELECT conrelid FROM pg_constraint WHERE confrelid IN (TABLE t))";
+
+impl Postgres {
+    /// Whether the tables with this name keep their lock keys and values if they gain columns, and these are redefined.
+    pub async fn may_extend(&self, table: &str, redefined: &[Redefinition]) -> Result<bool, BackendError> {
+        let (mut session, _) = self.query_connection().await?;
+        for new in redefined.iter().map(Some).chain([None]) {
+            let column = new.map_or("", |new| &new.column);
+            for row in session.query(COLUMN, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await? {
+                let has_key: bool = session.finish(row.try_get(0))?;
+                let old = session.finish(row.try_get::<_, Option<&str>>(1))?.unwrap_or_default().as_bytes();
+                if !has_key
+                    || new.is_some_and(|new| !tokens(old, true).is_ok_and(|all| new.widens(old, &all)))
+                {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// The tables of these relations, and their children, as lock keys name them.
+    pub async fn with_children(
+        &self,
+        relations: &[u32],
+    ) -> Result<(BTreeSet<String>, BTreeSet<String>), BackendError> {
+        let (tables, children): (Vec<u32>, Vec<u32>) = {
+            let (mut session, _) = self.query_connection().await?;
+            let rows = session.query(RELATED, &[(&relations, Type::OID_ARRAY)]).await?;
+            let both = |row: &Row| Ok::<_, Error>((row.try_get(0)?, row.try_get(1)?));
+            session.finish(rows.first().map(both).transpose())?.unwrap_or_default()
+        };
+        Ok((
+            self.locked_as(&tables).await?.into_iter().collect(),
+            self.locked_as(&children).await?.into_iter().collect(),
+        ))
+    }
+}

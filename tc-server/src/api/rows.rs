@@ -1,0 +1,41 @@
+//! Converts a proxy's inspection of a branch.
+
+use super::{BranchRows, Column, Row};
+use atone_protocol::{BranchId, InspectedColumn, InspectedRow, Inspection, Xid};
+
+impl BranchRows {
+    /// Without the branch's status and reason.
+    pub fn new(xid: Xid, id: BranchId, resource: &str, inspection: Inspection) -> Self {
+        Self {
+            xid: xid.to_string(),
+            branch: id.to_string(),
+            resource: resource.to_owned(),
+            record: inspection.record,
+            in_the_way: inspection.in_the_way,
+            as_left: inspection.as_left,
+            as_before: inspection.as_before,
+            unknown: inspection.unknown,
+            trouble: inspection.trouble,
+            rows: inspection.rows.into_iter().map(row).collect(),
+            more: inspection.more,
+            ..Self::default()
+        }
+    }
+}
+
+/// A column has `before`, `after` and `current` only where that row exists. JSON null is SQL NULL.
+fn row(row: InspectedRow) -> Row {
+    let column = |column: InspectedColumn| Column {
+        column: column.name,
+        before: row.before.then_some(column.before),
+        after: row.after.then_some(column.after),
+        current: row.current.then_some(column.current),
+        differs: column.differs,
+    };
+    Row {
+        table: row.table,
+        key: row.key,
+        state: row.state,
+        columns: row.columns.into_iter().map(column).collect(),
+    }
+}

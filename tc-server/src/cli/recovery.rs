@@ -1,0 +1,235 @@
+//! The recovery commands: their arguments, their confirmation and audit, and `atone-tc --force-new-cluster`. Those that
+//! need the databases run in the proxy's program.
+
+use super::http::{CallError, Server};
+use super::table::cell;
+use super::trust::Trust;
+use super::{Arguments, Who, Work, rows};
+use crate::api;
+use crate::audit::{Audit, AuditEvent, FORCED, PendingEvent};
+use crate::raft::Rebuild;
+use atone_protocol::{BranchId, Inspection, Xid};
+use clap::{Args, Parser, Subcommand};
+use std::error::Error;
+use std::ffi::OsString;
+use std::fmt::Display;
+use std::io::IsTerminal;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+/// The commands that work on the databases of a proxy's configuration.
+#[derive(Debug, Subcommand)]
+pub enum Recovery {
+    /// Undo or keep branches that no coordinator knows, after its data was lost or a database was restored.
+    Orphans {
+        /// The proxy's configuration file. It should have all databases that the transactions wrote.
+        #[arg(long, global = true, value_name = "FILE")]
+        config: Option<PathBuf>,
+        /// The most rows to show of each branch.
+        #[arg(long, global = true, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(..=1_000))]
+        rows: u32,
+        /// What to do.
+        #[command(subcommand)]
+        action: OrphanAction,
+    },
+    /// Give a restored copy of a database its own name and lineage, so that it can be served beside its source.
+    Adopt {
+        /// The configuration file of the copy's proxy.
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+        /// The copy's name in that file.
+        database: String,
+        /// Who confirms it.
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+}
+
+/// What `atone orphans` does.
+#[derive(Debug, Subcommand)]
+pub enum OrphanAction {
+    /// List their transactions, newest first.
+    List,
+    /// Show the rows of a transaction's orphans.
+    Show {
+        /// The transaction.
+        xid: Xid,
+    },
+    /// Restore the rows of a transaction's orphans, and roll back its prepared branches.
+    Undo {
+        /// The transaction.
+        xid: Xid,
+        /// OVERWRITE rows that have changed since.
+        #[arg(long)]
+        restore: bool,
+        /// Who confirms it.
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Keep the rows of a transaction's orphans, and commit its prepared branches.
+    Keep {
+        /// The transaction.
+        xid: Xid,
+        /// Who confirms it.
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+}
+
+impl Recovery {
+    /// The proxy's configuration file.
+    pub fn config(&self) -> Result<&Path, &'static str> {
+        match self {
+            Self::Orphans { config, .. } => {
+                config.as_deref().ok_or("give the proxy's configuration file with --config")
+            }
+            Self::Adopt { config, .. } => Ok(config),
+        }
+    }
+}
+
+/// The operator's consent to a change.
+#[derive(Debug, Args)]
+pub struct Confirmation {
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// The reason, recorded in the audit log.
+    #[arg(long)]
+    reason: Option<String>,
+    #[command(flatten)]
+    who: Who,
+}
+
+/// A confirmed change, which the audit log shows as begun.
+pub struct Audited(PendingEvent);
+
+impl Confirmation {
+    /// Whether any of its options was given.
+    pub fn is_given(&self) -> bool {
+        self.yes || self.reason.is_some() || self.who.by.is_some()
+    }
+
+    /// Asks the operator if necessary, and records the action in the audit log of `data_dir`.
+    pub fn obtain(&self, data_dir: &Path, action: &str, xid: &str) -> Result<Audited, String> {
+        let mut answer = String::new();
+        if !self.yes && std::io::stdin().is_terminal() {
+            eprint!("{action}: type yes to go on: ");
+            std::io::stdin().read_line(&mut answer).map_err(|error| error.to_string())?;
+        }
+        if !self.yes && answer.trim() != "yes" {
+            return Err("nothing was changed; confirm, or add --yes".into());
+        }
+        let (audit, why) = (Audit::new(data_dir, FORCED), self.reason.clone().unwrap_or_default());
+        let event = AuditEvent {
+            action: action.into(),
+            xid: xid.into(),
+            who: self.who.name(),
+            why,
+            ..AuditEvent::default()
+        };
+        let begun = std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(data_dir)
+            .and_then(|()| audit.begin(&event));
+        begun
+            .map(Audited)
+            .map_err(|error| format!("nothing was changed: cannot write {}: {error}", audit.path().display()))
+    }
+}
+
+impl Audited {
+    /// Records the outcome, and returns it.
+    pub fn end<T, E: Display>(self, result: Result<T, E>) -> Result<T, E> {
+        self.0.ended(&result.as_ref().map_or_else(|error| format!("failed: {error}"), |_| "done".to_owned()));
+        result
+    }
+}
+
+/// A parsed command line.
+pub struct Invocation {
+    /// The command.
+    pub command: Recovery,
+    /// The output is JSON.
+    pub json: bool,
+    server: String,
+    trust: Trust,
+}
+
+/// The coordinator of `--server`.
+pub struct Coordinator(Server);
+
+/// A transaction's status, and its unfinished branches with their resources.
+pub type Known = (String, Vec<(String, BranchId)>);
+
+impl Invocation {
+    /// Parses the command line of `atone`.
+    pub fn parse(arguments: Vec<OsString>) -> Result<Self, &'static str> {
+        let Arguments { server, trust, json, command: Work::Recovery(command) } =
+            Arguments::parse_from(arguments)
+        else {
+            return Err("this is not a recovery command");
+        };
+        Ok(Self { command, json, server, trust })
+    }
+
+    /// Its coordinator.
+    pub fn coordinator(&self) -> Result<Coordinator, CallError> {
+        Server::new(&self.server, &self.trust).map(Coordinator)
+    }
+}
+
+impl Coordinator {
+    /// Its cluster's id.
+    pub fn cluster(&self) -> Result<String, CallError> {
+        Ok(self.0.get::<api::Cluster>("/v1/cluster", &[])?.body.cluster)
+    }
+
+    /// `None` if it does not know the transaction.
+    pub fn transaction(&self, xid: Xid) -> Result<Option<Known>, CallError> {
+        let details = match self.0.get::<api::TransactionDetails>(&format!("/v1/transactions/{xid}"), &[]) {
+            Err(CallError::NotFound(_)) => return Ok(None),
+            reply => reply?.body,
+        };
+        let open = details
+            .branches
+            .into_iter()
+            .filter(|branch| !matches!(branch.status.as_str(), "done" | "failed"));
+        Ok(Some((
+            details.transaction.status,
+            open.filter_map(|branch| Some((branch.resource, branch.branch.parse().ok()?))).collect(),
+        )))
+    }
+}
+
+/// The rows of a branch, as `atone tx show` prints them.
+pub fn rows_as_text(xid: Xid, id: BranchId, resource: &str, inspection: Inspection) -> String {
+    let branch = api::Branch { branch: id.to_string(), resource: resource.to_owned(), ..Default::default() };
+    rows::shown(&branch, &Ok(api::BranchRows::new(xid, id, resource, inspection)))
+}
+
+/// The rows of a branch, as the HTTP API returns them.
+pub fn rows_as_json(xid: Xid, id: BranchId, resource: &str, inspection: Inspection) -> serde_json::Value {
+    serde_json::to_value(api::BranchRows::new(xid, id, resource, inspection)).unwrap_or_default()
+}
+
+/// Shows what a rebuild from this data directory would do, and does it once that is confirmed.
+pub fn force_new_cluster(data_dir: &Path, confirmation: &Confirmation) -> Result<(), Box<dyn Error>> {
+    let rebuild = Rebuild::plan(data_dir)?;
+    let me = rebuild.identity;
+    println!("Node {} of cluster {} will be the only member of a new cluster.", me.node, me.cluster);
+    println!("Its log ends at {}. Later decisions are lost.", crate::audit::time(rebuild.state.clock()));
+    for (node, address) in rebuild.voters.iter().filter(|(node, _)| **node != me.node) {
+        println!("Node {node} at {address} is dropped, and must never start with its old data again.");
+    }
+    for (xid, tx) in rebuild.state.transactions().filter(|(_, tx)| tx.is_in_doubt()) {
+        println!("in doubt until atone tx decide: {xid} {}", cell(&tx.name));
+    }
+    let audited = confirmation.obtain(data_dir, "force-new-cluster", "")?;
+    println!(
+        "The new cluster is {}. Start this node without --force-new-cluster.",
+        audited.end(rebuild.write())?
+    );
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! Makes a stopped node the only member of a new cluster, with the log that it has.
+//!
+//! The cluster id changes, so that a lost node that returns cannot reach it. `data_dir/predecessors` lists the former ids,
+//! which lets proxies and databases accept the new one.
+
+use super::frame::encode_record;
+use super::{ClusterId, Directory, Identity, LoadedNode, Record};
+use crate::state::{Command, Entry, FORMAT, State};
+use openraft::{BasicNode, CommittedLeaderId, EntryPayload, LogId, Membership, Vote};
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+
+const PREDECESSORS: &str = "predecessors";
+
+/// The ids of the clusters from which this node's was rebuilt.
+pub fn predecessors(directory: &Path) -> Vec<String> {
+    fs::read_to_string(directory.join(PREDECESSORS))
+        .unwrap_or_default()
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect()
+}
+
+/// A rebuild that has not been written yet. It holds the directory's lock.
+pub struct Rebuild {
+    directory: Directory,
+    loaded: LoadedNode,
+    /// The node's present identity.
+    pub identity: Identity,
+    /// The present voters and their addresses.
+    pub voters: BTreeMap<u64, String>,
+    /// The state that the new cluster will start with.
+    pub state: State,
+}
+
+/// It does not advance the clock.
+fn command() -> Command {
+    Command { at: 0, entries: vec![Entry::Upgrade { format: FORMAT }, Entry::Rebuilt] }
+}
+
+impl Rebuild {
+    /// Reads a data directory.
+    pub fn plan(path: &Path) -> Result<Self, Box<dyn Error>> {
+        let no_member = || format!("data_dir {} is not that of a voting member of a cluster", path.display());
+        let identity =
+            Directory::read_identity(path)?.filter(|identity| !identity.removed).ok_or_else(no_member)?;
+        let directory = Directory::open(path)?;
+        let loaded = LoadedNode::read(&directory)?;
+        let voters = Some(loaded.voters())
+            .filter(|voters| voters.contains_key(&identity.node))
+            .ok_or_else(no_member)?;
+        let image = loaded.image.clone().unwrap_or_default();
+        let mut state = image.state;
+        for entry in
+            loaded.recovered.entries.values().filter(|entry| Some(entry.log_id) > image.meta.last_log_id)
+        {
+            if let EntryPayload::Normal(command) = &entry.payload {
+                state.command(entry.log_id.leader_id.term, command.clone());
+            }
+        }
+        state.command(0, command());
+        Ok(Self { directory, loaded, identity, voters, state })
+    }
+
+    /// Writes it, and returns the new cluster's id. After a crash it can be run again.
+    pub fn write(mut self) -> Result<ClusterId, Box<dyn Error>> {
+        let (path, me) = (
+            self.directory.path(),
+            Identity { cluster: ClusterId::random(), founder: true, ..self.identity },
+        );
+        let mut list = File::options().create(true).append(true).open(path.join(PREDECESSORS))?;
+        writeln!(list, "\n{}", self.identity.cluster).and_then(|()| list.sync_all())?;
+        // These describe the old cluster's log.
+        for name in ["reached", "runs"] {
+            fs::remove_file(path.join(name))
+                .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+        }
+        let (last, term) =
+            (self.loaded.last(), self.loaded.recovered.vote.map_or(0, |vote| vote.leader_id.term) + 1);
+        let members = Membership::new(
+            vec![BTreeSet::from([me.node])],
+            BTreeMap::from([(me.node, BasicNode::new(&self.voters[&me.node]))]),
+        );
+        let mut records = encode_record(&Record::Vote(Vote::new(term, me.node)), Vec::new())?;
+        // A snapshot may be ahead of the log.
+        let covered = self.loaded.image.as_ref().and_then(|image| image.meta.last_log_id);
+        if let Some(covered) = covered.filter(|covered| covered.index == last) {
+            records = encode_record(&Record::Purged(covered), records)?;
+        }
+        for (payload, index) in
+            [EntryPayload::Membership(members), EntryPayload::Normal(command())].into_iter().zip(last + 1..)
+        {
+            let log_id = LogId::new(CommittedLeaderId::new(term, me.node), index);
+            records = encode_record(&Record::Append(openraft::Entry { log_id, payload }), records)?;
+        }
+        self.loaded.segments.append(&records, last + 2)?;
+        self.directory.become_node(&me)?;
+        Ok(me.cluster)
+    }
+}

@@ -1,0 +1,62 @@
+//! Transactions that are undecided in the log of a rebuilt cluster. The lost nodes may have decided them, so they keep
+//! their locks, have no deadline, and wait for an operator.
+
+use super::apply::invalid;
+use super::{Effects, Key, MAX_TIMEOUT_MS, Millis, Reply, State, Transaction};
+use atone_protocol::Xid;
+
+/// What clients and operators are told.
+pub const IN_DOUBT: &str = "in doubt since the cluster was rebuilt: an operator must run atone tx decide";
+
+impl Transaction {
+    /// Whether only an operator can decide it.
+    pub fn is_in_doubt(&self) -> bool {
+        self.decision.is_none() && self.deadline_at == Millis::MAX
+    }
+}
+
+impl State {
+    /// See [`Transaction::is_in_doubt`].
+    pub fn is_in_doubt(&self, xid: Xid) -> bool {
+        self.transaction(xid).is_some_and(Transaction::is_in_doubt)
+    }
+
+    /// A fence or a rollback-only transaction cannot have committed, so it still times out.
+    pub(super) fn doubt_undecided(&mut self) -> Reply {
+        let is_fence =
+            |tx: &Transaction| tx.branches.values().any(|branch| branch.shared.iter().any(Key::is_fence));
+        let doubtful = self
+            .transactions()
+            .filter(|(_, tx)| tx.decision.is_none() && tx.rollback_only.is_none() && !is_fence(tx));
+        for xid in Vec::from_iter(doubtful.map(|(xid, _)| xid)) {
+            self.extend_deadline(xid, Millis::MAX);
+        }
+        Reply::Done
+    }
+
+    pub(super) fn decide(
+        &mut self,
+        xid: Xid,
+        commit: bool,
+        by: &str,
+        reason: String,
+        effects: &mut Effects,
+    ) -> Reply {
+        let Some(tx) = self.transaction(xid).filter(|tx| tx.decision.is_none()) else {
+            return self.ended(xid);
+        };
+        if !tx.is_in_doubt() {
+            return invalid("the transaction is not in doubt: use atone tx commit or atone tx rollback");
+        }
+        if !commit {
+            return self.rollback(xid, reason, by, effects);
+        }
+        if tx.branches.values().any(|branch| branch.kind.needs_action()) {
+            self.extend_deadline(xid, MAX_TIMEOUT_MS);
+            effects.moved.push(xid);
+            return self.status_reply(xid);
+        }
+        let branches = Vec::from_iter(tx.registered().map(|(id, _)| id));
+        self.commit(xid, &branches, by, effects)
+    }
+}

@@ -1,0 +1,285 @@
+//! Schema changes beside global transactions: undo records survive additive ones, and others wait in the lock queue.
+
+use crate::shop::Shop;
+use atone_tests::servers::Kind;
+use atone_tests::servers::database::SERVICE;
+use atone_tests::session::{ServerError, Session};
+use atone_tests::{install::apt, tier, wait::until};
+use serde_json::json;
+use std::cell::Cell;
+use std::time::Duration;
+
+const WRITERS: usize = 8;
+const ROWS: &str = "SELECT id, v, s FROM t ORDER BY id";
+
+fn kinds() -> Vec<Kind> {
+    tier::pick(vec![Kind::Maria, Kind::Pg15], vec![Kind::Maria, Kind::MySql, Kind::Pg15, Kind::Pg18])
+}
+
+/// A session through the proxy, with the default lock wait.
+async fn pooled(shop: &Shop) -> Session {
+    Session::open_like_driver(shop.kind, shop.proxy.port(shop.kind), "shop").await.unwrap()
+}
+
+async fn run(session: &mut Session, statements: &str) -> String {
+    let mut last = String::new();
+    for statement in statements.split("; ") {
+        last = session.query(statement).await.expect(statement).concat().join(" ");
+    }
+    last
+}
+
+fn retype(kind: Kind, column: &str, to: &str) -> String {
+    if kind.is_postgres() {
+        format!("ALTER TABLE t ALTER {column} TYPE {to}")
+    } else {
+        format!("ALTER TABLE t MODIFY {column} {to}")
+    }
+}
+
+/// One tagged global transaction, which adds 1 to the sum of `v`. Writers use the forms of different frameworks.
+async fn order(session: &mut Session, writer: usize, round: usize) -> Result<bool, ServerError> {
+    let xid = session.query("SELECT atone_create()").await?.concat().concat();
+    let (row, new) = (100 + writer * 4 + round % 4, 1_000 + round * WRITERS + writer);
+    let update = format!("UPDATE t SET v = v + 1 WHERE id = {row}");
+    let statements = match writer % 4 {
+        0 | 1 => update,
+        2 => format!("BEGIN; SELECT v FROM t WHERE id = {row}; {update}; COMMIT"),
+        _ => format!("BEGIN; INSERT INTO t (id, v) VALUES ({new}, 1); COMMIT"),
+    };
+    for statement in statements.split("; ") {
+        let tagged = format!("{statement} /*atone_xid='{xid}'*/");
+        if writer < WRITERS / 2 || !statement.contains(' ') {
+            session.query(&tagged).await?;
+        } else {
+            session.execute(&tagged).await?;
+        }
+    }
+    // The call to the next service.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let commits = !(round + writer).is_multiple_of(3);
+    session.query(&format!("SELECT atone_{}('{xid}')", if commits { "commit" } else { "rollback" })).await?;
+    Ok(commits)
+}
+
+/// Runs `migrate` beside the writers. It gets the number of their finished transactions.
+async fn under_traffic(shop: &Shop, migrate: impl AsyncFnOnce(&Cell<usize>)) {
+    let rows = Vec::from_iter((100..tier::pick(200, 1_000)).map(|id| format!("({id}, 0)"))).join(", ");
+    run(&mut shop.direct().await, &format!("INSERT INTO t (id, v) VALUES {rows}")).await;
+    let (is_over, finished, committed) = (&Cell::new(false), &Cell::new(0), &Cell::new(0));
+    let write = |writer| async move {
+        let mut session = pooled(shop).await;
+        for round in (0..).take_while(|_| !is_over.get()) {
+            match order(&mut session, writer, round).await {
+                Ok(commits) => committed.set(committed.get() + usize::from(commits)),
+                // The server itself fails a transaction that has read the table, and writes it behind waiting DDL.
+                Err((code, why)) if code == "1213" && !why.starts_with("atone") => {
+                    drop(session.query("ROLLBACK").await)
+                }
+                Err(error) => panic!("{:?}, writer {writer}: {error:?}", shop.kind),
+            }
+            finished.set(finished.get() + 1);
+        }
+    };
+    let migrating = async {
+        await_traffic(finished).await;
+        migrate(finished).await;
+        await_traffic(finished).await;
+        is_over.set(true);
+    };
+    tokio::join!(futures_util::future::join_all((0..WRITERS).map(write)), migrating);
+    let api = shop.proxy.coordinator_api();
+    until("all rollbacks are done", async || {
+        let locks = api.locks("").unwrap();
+        if locks.is_empty() { Ok(()) } else { Err(locks) }
+    })
+    .await;
+    assert_eq!(
+        run(&mut shop.direct().await, "SELECT sum(v) - 30 FROM t").await,
+        committed.get().to_string(),
+        "{:?}",
+        shop.kind
+    );
+}
+
+async fn await_traffic(finished: &Cell<usize>) {
+    let wanted = finished.get() + WRITERS;
+    until("the writers go on", async || (finished.get() >= wanted).then_some(()).ok_or("not yet")).await;
+}
+
+#[tokio::test]
+async fn migrations_succeed_under_global_writers() {
+    for kind in kinds() {
+        let shop = Shop::start(kind).await;
+        let mut migrator = pooled(&shop).await;
+        let migrations = [
+            "ALTER TABLE t ADD a INT".to_owned(),
+            retype(kind, "a", "BIGINT"),
+            "CREATE INDEX by_a ON t (a)".to_owned(),
+            "BEGIN; ALTER TABLE t ADD b VARCHAR(9) NOT NULL DEFAULT 'x'; ALTER TABLE t ALTER b SET DEFAULT 'y'; COMMIT".to_owned(),
+            retype(kind, "a", "INT"),
+            "CREATE UNIQUE INDEX one_a ON t (a)".to_owned(),
+            "ALTER TABLE t RENAME COLUMN b TO c".to_owned(),
+            "ALTER TABLE t DROP COLUMN a, DROP COLUMN c".to_owned(),
+        ];
+        under_traffic(&shop, async |finished| {
+            for migration in migrations.iter().cycle().take(tier::pick(8, 40)) {
+                run(&mut migrator, migration).await;
+                await_traffic(finished).await;
+            }
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn the_cut_over_of_gh_ost_succeeds_under_global_writers() {
+    let shop = Shop::start(Kind::Maria).await;
+    let (mut locker, mut renamer, mut admin) = (pooled(&shop).await, pooled(&shop).await, shop.admin().await);
+    run(&mut locker, "CREATE TABLE t_new LIKE t; ALTER TABLE t_new DROP s; CREATE TABLE t_old (id INT)")
+        .await;
+    under_traffic(&shop, async |_| {
+        run(&mut locker, "LOCK TABLES t WRITE, t_old WRITE").await;
+        let rows = Vec::from_iter(
+            locker.query("SELECT id, v FROM t").await.unwrap().iter().map(|row| row.join(",")),
+        );
+        run(&mut admin, &format!("INSERT INTO shop.t_new VALUES ({})", rows.join("),("))).await;
+        let release = async {
+            await_blocked(&shop, "RENAME").await;
+            run(&mut locker, "DROP TABLE t_old; UNLOCK TABLES").await;
+        };
+        tokio::join!(run(&mut renamer, "RENAME TABLE t TO t_old, t_new TO t"), release);
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn pt_online_schema_change_succeeds_under_global_writers() {
+    apt::install(&["percona-toolkit"]).unwrap();
+    let mut shop = Shop::start(Kind::Maria).await;
+    shop.restart_with("mode = \"auto\"");
+    let mut tool = tokio::process::Command::new("pt-online-schema-change");
+    tool.args([
+        "--no-version-check",
+        "--recursion-method=none",
+        "--execute",
+        "--chunk-size=100",
+        "--sleep=0.2",
+        "--alter=DROP s",
+    ]);
+    tool.arg(format!(
+        "h=127.0.0.1,P={},u={},p={},D=shop,t=t",
+        shop.proxy.port(shop.kind),
+        SERVICE.0,
+        SERVICE.1
+    ));
+    under_traffic(&shop, async |_| {
+        let output = tool.output().await.unwrap();
+        assert!(output.status.success(), "{output:?}");
+    })
+    .await;
+}
+
+/// Waits until a statement with this word waits for a table's lock.
+async fn await_blocked(shop: &Shop, word: &str) {
+    let query = match shop.kind.is_postgres() {
+        true => {
+            format!("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'relation' AND query LIKE '%{word}%'")
+        }
+        false => format!(
+            "SELECT 1 FROM information_schema.PROCESSLIST WHERE STATE LIKE '%metadata lock' AND INFO LIKE '%{word}%'"
+        ),
+    };
+    let mut admin = shop.admin().await;
+    until("the statement waits", async || admin.query(&query).await.unwrap().pop().ok_or("it does not"))
+        .await;
+}
+
+#[tokio::test]
+async fn an_undo_survives_additive_changes() {
+    for kind in kinds() {
+        let shop = Shop::start(kind).await;
+        let (mut direct, mut migrator) = (shop.direct().await, shop.app().await);
+        let time = if kind.is_postgres() { "TIMESTAMP" } else { "DATETIME" };
+        run(&mut direct, &format!("ALTER TABLE t ADD d DECIMAL(8, 2) DEFAULT 1.5, ADD w VARCHAR(5) DEFAULT 'w', ADD at {time}(0) DEFAULT '2020-01-02'")).await;
+        let before = run(&mut direct, ROWS).await;
+        let (mut app, _) = shop.global().await;
+        run(&mut app, "UPDATE t SET v = -11 WHERE id = 1; DELETE FROM t WHERE id = 2; INSERT INTO t (id) VALUES (-3), (4)").await;
+        let add = format!(
+            "ALTER TABLE t ADD n INT NOT NULL DEFAULT 7 {}",
+            if kind.is_postgres() { "" } else { "FIRST" }
+        );
+        for additive in
+            [add, retype(kind, "v", "BIGINT"), retype(kind, "w", "TEXT"), retype(kind, "d", "DECIMAL(9, 2)")]
+        {
+            run(&mut migrator, &additive).await;
+        }
+        for other in
+            [retype(kind, "id", "BIGINT"), retype(kind, "v", "INT"), "ALTER TABLE t DROP s".to_owned()]
+        {
+            let (code, why) = migrator.query(&other).await.unwrap_err();
+            assert!(["1205", "55P03"].contains(&&*code), "{other}: {why}");
+        }
+        run(
+            &mut direct,
+            &format!("{}; {}", retype(kind, "id", "BIGINT"), retype(kind, "at", &format!("{time}(3)"))),
+        )
+        .await;
+        assert_eq!(run(&mut app, "SELECT atone_rollback()").await, "rolled_back", "{kind:?}");
+        assert_eq!(run(&mut direct, ROWS).await, before, "{kind:?}");
+        assert_eq!(run(&mut direct, "SELECT n, d, w FROM t WHERE id = 2").await, "7 1.50 w");
+    }
+}
+
+#[tokio::test]
+async fn a_write_that_waited_for_a_new_column_is_undone_with_it() {
+    for kind in kinds() {
+        let shop = Shop::start(kind).await;
+        let ((mut app, _), mut direct) = (shop.global().await, shop.direct().await);
+        run(&mut app, "UPDATE t SET v = 21 WHERE id = 2").await;
+        run(&mut direct, if kind.is_postgres() { "BEGIN; LOCK TABLE t" } else { "LOCK TABLES t WRITE" })
+            .await;
+        let alter = async {
+            await_blocked(&shop, "").await;
+            let end = if kind.is_postgres() { "COMMIT" } else { "UNLOCK TABLES" };
+            run(&mut direct, &format!("ALTER TABLE t ADD n INT; UPDATE t SET n = 7; {end}")).await;
+        };
+        tokio::join!(run(&mut app, "DELETE FROM t WHERE id = 1"), alter);
+        assert_eq!(run(&mut app, "SELECT atone_rollback()").await, "rolled_back", "{kind:?}");
+        assert_eq!(run(&mut direct, "SELECT v, n FROM t ORDER BY id").await, "10 7 20 7", "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn restore_writes_the_columns_that_still_exist() {
+    for kind in kinds() {
+        let shop = Shop::start(kind).await;
+        let ((mut app, xid), api) = (shop.global().await, shop.proxy.coordinator_api());
+        run(&mut app, "BEGIN; UPDATE t SET v = 11, s = 'x' WHERE id = 1; DELETE FROM t WHERE id = 2; COMMIT")
+            .await;
+        run(&mut shop.direct().await, "ALTER TABLE t DROP s").await;
+        assert_eq!(api.rollback(&xid).unwrap().1["status"], "blocked");
+        let branch = api.transaction(&xid).unwrap().1["branches"][0]["branch"].as_str().unwrap().to_owned();
+        let body = json!({"how": "restore", "by": "dba", "reason": "migration"});
+        api.post(&format!("/v1/transactions/{xid}/branches/{branch}/resolve"), &body).unwrap();
+        assert_eq!((&*api.status(&xid).unwrap(), &*shop.totals().await), ("rolled_back", "2 30"), "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_default_of_a_new_column_runs_as_the_owner() {
+    let shop = Shop::start(Kind::Pg15).await;
+    let ((mut app, _), mut owner) = (shop.global().await, shop.direct().await);
+    run(&mut app, "DELETE FROM t WHERE id = 1").await;
+    run(&mut owner, "CREATE FUNCTION who() RETURNS text LANGUAGE sql AS 'SELECT current_user'; ALTER TABLE t ADD w TEXT DEFAULT who()").await;
+    assert_eq!(run(&mut app, "SELECT atone_rollback(); SELECT w FROM t WHERE id = 1").await, "app");
+}
+
+#[tokio::test]
+async fn a_parent_is_dropped_with_its_child() {
+    let shop = Shop::start(Kind::MySql).await;
+    let child =
+        "CREATE TABLE c (id INT PRIMARY KEY, t INT, FOREIGN KEY (t) REFERENCES t (id) ON DELETE CASCADE)";
+    assert_eq!(run(&mut shop.app().await, &format!("{child}; DROP TABLE t, c; SHOW TABLES")).await, "");
+}
