@@ -492,3 +492,19 @@ async fn new_objects_are_noticed() {
         }
     }
 }
+
+/// The proxy's query for a row's keys must leave nothing behind in the server's cached table.
+#[tokio::test]
+async fn an_update_of_a_partitioned_table_finds_its_rows_after_an_upsert() {
+    let table =
+        "CREATE TABLE t (a INT, b VARCHAR(9), v INT, PRIMARY KEY (a, b)) PARTITION BY KEY (a) PARTITIONS 3";
+    for kind in Kind::MYSQL_FAMILY {
+        let schema = schema("local_partitioned", table).await;
+        let mut writer = schema.app(kind).await;
+        let upsert = "INSERT INTO t VALUES (1, 'a', 0), (2, 'b', 0) ON DUPLICATE KEY UPDATE v = 1";
+        writer.query_drop(upsert).await.unwrap();
+        let mut other = schema.direct(kind).await;
+        other.exec_drop("UPDATE t SET v = ? WHERE 1 = 1 ORDER BY a, b LIMIT 5", (7,)).await.unwrap();
+        assert_eq!(value(&mut writer, "SELECT SUM(v) FROM t").await, "14", "{kind:?}");
+    }
+}

@@ -124,9 +124,13 @@ impl<'a> ExpectedRows<'a> {
                 value.as_deref().unwrap_or("NULL")
             )
         };
+        // If the table itself were joined, MariaDB would leave all its partitions marked as pruned, and a later UPDATE of
+        // any session could find no rows.
+        let columns: Vec<String> = table.columns.iter().map(|column| identifier(&column.name)).collect();
         Some(format!(
-            "SELECT {} FROM (SELECT 1) one LEFT JOIN {} t ON FALSE",
+            "SELECT {} FROM (SELECT 1) one LEFT JOIN (SELECT {} FROM {} LIMIT 0) t ON FALSE",
             image_of(table, &spelled).join(", "),
+            columns.join(", "),
             name_of(table)
         ))
     }
