@@ -61,9 +61,9 @@ async fn is_found(bug: &'static str, failpoints: &str, committing: Shape, any: &
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier"]
 async fn check_before_the_row_lock() {
-    // The bug checks whole tables, and rarely finds one free.
+    // The bug checks whole tables, and rarely finds one free. Reservations would keep the writers apart.
     let shape = Shape { lists: 1, rollbacks: 0, ..ROLLING_BACK };
-    is_found("check_before_row_lock", "", shape, &CYCLES).await;
+    is_found("check_before_row_lock", "proxy.reserve=fail", shape, &CYCLES).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
