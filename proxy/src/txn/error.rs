@@ -329,6 +329,10 @@ impl ClientError {
             CommitError::Unfinishable(reason) => {
                 Self::new(ErrorKind::Unsupported, format!("the local transaction was rolled back: {reason}"))
             }
+            CommitError::Backend(error) if error.is_lock_wait() => Self::new(
+                ErrorKind::TableChanged,
+                format!("DDL holds or waits for a table that the commit must read; {RETRY}"),
+            ),
             CommitError::Backend(error) => Self::backend(error),
             CommitError::TooLarge => {
                 Self::too_large("the local transaction exceeds the undo size limit and was rolled back")

@@ -283,3 +283,22 @@ async fn a_parent_is_dropped_with_its_child() {
         "CREATE TABLE c (id INT PRIMARY KEY, t INT, FOREIGN KEY (t) REFERENCES t (id) ON DELETE CASCADE)";
     assert_eq!(run(&mut shop.app().await, &format!("{child}; DROP TABLE t, c; SHOW TABLES")).await, "");
 }
+
+/// Before PostgreSQL 18, the service account reads the table at the commit.
+#[tokio::test]
+async fn a_branch_commits_while_direct_ddl_waits_for_it() {
+    for kind in kinds() {
+        let shop = Shop::start(kind).await;
+        let (mut writer, mut migrator) = (pooled(&shop).await, shop.direct().await);
+        let before = run(&mut migrator, ROWS).await;
+        let xid = run(&mut writer, "SELECT atone_create()").await;
+        run(&mut writer, &format!("BEGIN; UPDATE t SET v = 0 /*atone_xid='{xid}'*/")).await;
+        let commit = async {
+            await_blocked(&shop, "ALTER").await;
+            run(&mut writer, "COMMIT").await;
+        };
+        tokio::join!(run(&mut migrator, "ALTER TABLE t ADD a INT"), commit);
+        assert_eq!(run(&mut writer, &format!("SELECT atone_rollback('{xid}')")).await, "rolled_back");
+        assert_eq!(run(&mut migrator, ROWS).await, before, "{kind:?}");
+    }
+}

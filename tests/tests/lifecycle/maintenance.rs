@@ -47,7 +47,8 @@ async fn an_outage_stops_only_the_writes_that_need_the_coordinator() {
         let mut session = app(kind, proxy.port(kind)).await;
         run(&mut session, visit).await;
         // The first one outlasts an election.
-        assert!(session.query(&tagged).await.unwrap_err().1.ends_with("was not executed"));
+        let (_, why) = session.query(&tagged).await.unwrap_err();
+        assert!(why.ends_with("was rolled back"), "{kind:?}: {why}");
         let (_, why) = session.query("UPDATE t SET v = 12").await.unwrap_err();
         assert!(
             why.ends_with("was rolled back") && !why.contains("unknown") && !why.contains("within"),

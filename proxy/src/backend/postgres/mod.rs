@@ -1,6 +1,7 @@
 //! The service account on PostgreSQL.
 
 mod as_owner;
+mod before_images;
 mod catalog;
 mod committed;
 mod connect;
@@ -51,9 +52,9 @@ use super::{
 };
 use crate::config::Account;
 use crate::config::OwnerPolicy;
-use as_owner::Query;
+
 use atone_protocol::Lineage;
-use atone_undo_log::{postgres::before_images, table::Captured};
+
 use catalog::Catalog;
 use connect::Connector;
 use identity::IdentityQuery;
@@ -225,27 +226,6 @@ impl Postgres {
         let some = !session.query(some, &[]).await?.is_empty();
         self.catalog.remember_deferrable(asked, some);
         Ok(some)
-    }
-
-    /// The last committed versions of these rows, read without locks. Missing rows are omitted. While a local
-    /// transaction holds their row locks, these are its before images.
-    pub async fn before_images(
-        &self,
-        entry: &Arc<Entry>,
-        rows: &[&Captured],
-    ) -> Result<Vec<Captured>, BackendError> {
-        let Ok(table) = &entry.table else { return Ok(Vec::new()) };
-        let key = |row: &&Captured| table.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect();
-        let wanted: Vec<Vec<Vec<u8>>> = rows.iter().map(key).collect();
-        let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;
-        let mut found = Vec::with_capacity(wanted.len());
-        for keys in wanted.chunks(tx::keys_per_query(table, owner.is_some())) {
-            let (sql, params) = (before_images(table, keys.len()), tx::parameters(entry, keys));
-            let query = Query { sql: &sql, params: &tx::bound(&params), columns: &["oid", "bytea"] };
-            found.extend(session.query_as(owner.as_deref(), query).await?);
-        }
-        session.end_reading().await?;
-        self.decode(&mut session, entry, &found).await
     }
 
     /// Clears the catalog cache after DDL through this proxy.

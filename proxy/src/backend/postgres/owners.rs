@@ -222,22 +222,34 @@ impl Postgres {
     pub(super) async fn reader(
         &self,
         entry: &Entry,
-        (schema, table): (&str, &str),
+        table: (&str, &str),
     ) -> Result<(Session, Option<String>), BackendError> {
         let (mut session, _) = self.query_connection().await?;
-        if entry.trusted {
-            return Ok((session, None));
-        }
-        // The entry may be a second old, so the table is examined again.
-        let name = qualified(schema, table);
-        session.begin("").await?;
-        let lock = format!("LOCK TABLE {name} IN ACCESS SHARE MODE");
-        let role = session.run_as_after(&lock, &name, &self.owners).await?.role(&entry.name)?;
+        let role = session.begin_reading(entry, table, &self.owners).await?;
         Ok((session, role))
     }
 }
 
 impl Session {
+    /// The role to read a table as. [`Self::end_reading`] must follow.
+    pub(super) async fn begin_reading(
+        &mut self,
+        entry: &Entry,
+        (schema, table): (&str, &str),
+        policy: &OwnerPolicy,
+    ) -> Result<Option<String>, BackendError> {
+        if entry.trusted {
+            return Ok(None);
+        }
+        // The entry may be a second old, so the table is examined again.
+        let name = qualified(schema, table);
+        if !self.in_transaction() {
+            self.begin("").await?;
+        }
+        let lock = format!("LOCK TABLE {name} IN ACCESS SHARE MODE");
+        self.run_as_after(&lock, &name, policy).await?.role(&entry.name)
+    }
+
     /// Marks a table as one that cannot be captured, if its undo would need code that nobody may run.
     pub(super) async fn check_owner(
         &mut self,

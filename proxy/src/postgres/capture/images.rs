@@ -23,7 +23,7 @@ impl LocalCommit<'_> {
         }
         loop {
             drop_uncaptured(branch, &mut after);
-            match replay(branch, before(backend, branch).await?)? {
+            match replay(branch, before(self, backend, branch).await?)? {
                 Replayed::Known(changes, mut more) => {
                     branch.changes.retain(|change| !matches!(change, Change::Left { .. }));
                     branch.changes.splice(..0, changes);
@@ -76,7 +76,11 @@ const READ_AT_ONCE: usize = 1_000;
 /// Before images by table index and canonical key.
 type Before = BTreeMap<(usize, Vec<u8>), Captured>;
 
-async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, CommitError> {
+async fn before(
+    commit: &mut LocalCommit<'_>,
+    backend: &Postgres,
+    branch: &Branch,
+) -> Result<Before, CommitError> {
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
     let (mut before, mut bytes, mut seen) = (Before::new(), 0, BTreeSet::new());
     // If nothing else has written, the first statement on a row saw its before image.
@@ -90,8 +94,7 @@ async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, CommitErr
     for (table, rows) in wanted {
         let rows: Vec<&Captured> = rows.into_values().collect();
         for rows in rows.chunks(READ_AT_ONCE) {
-            let found = backend.before_images(&branch.tables[table], rows).await;
-            let found = found.map_err(CommitError::Backend)?;
+            let found = commit.before_images(backend, &branch.tables[table], rows).await?;
             // A small after image may have a large before image.
             bytes += found.iter().map(|row| row.row.size()).sum::<usize>();
             if bytes > BRANCH_BYTES {

@@ -3,6 +3,7 @@
 //! An extended RETURNING clause gives the after images. The service account reads the before images at COMMIT, since it still sees
 //! the old row versions. The server's row counters prove that no change was missed.
 
+mod behind_ddl;
 mod cascades;
 pub mod columns;
 pub mod commit;
