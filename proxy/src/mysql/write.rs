@@ -83,7 +83,7 @@ async fn run_reserved(
             }
             Writer::Local(writes) => match plan_local(conn, text, &command, params).await? {
                 LocalPlan::Rows(plan, settings) => (*plan, settings),
-                LocalPlan::Tables(no) => return run_unplanned(conn, writes, text, command, no).await,
+                LocalPlan::Tables(no) => return run_unplanned(conn, writes, text, command, params, no).await,
             },
         };
 

@@ -215,10 +215,10 @@ async fn needs_server_conflicts_block_and_change_nothing() {
     world.scratch.run("UPDATE t SET v = 3").await;
     let why = world.blocked(1).await;
     assert!(why.contains("public.t row 1 was changed by someone else (v)"), "{why}");
-    world.scratch.run("UPDATE t SET v = 2; ALTER TABLE t ADD x int").await;
+    world.scratch.run("UPDATE t SET v = 2; ALTER TABLE t RENAME v TO x").await;
     let why = world.blocked(1).await;
-    assert!(why.contains("column x was added"), "{why}");
-    world.scratch.run("ALTER TABLE t DROP x; CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+    assert!(why.contains("column v was changed or dropped"), "{why}");
+    world.scratch.run("ALTER TABLE t RENAME x TO v; CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
         CREATE TRIGGER g BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION f()").await;
     let why = world.blocked(1).await;
     assert!(why.contains("has triggers now"), "{why}");

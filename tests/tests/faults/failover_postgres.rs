@@ -245,6 +245,14 @@ async fn an_unreplicated_commit_is_not_reported() {
         let fixture = Fixture::open(kind).await;
         let service = sql::connect(fixture.old.port(), SERVICE, None).await.unwrap();
         let mut raw = Raw::connect(fixture.proxy.port(kind), APP, SHOP, &[]).await.unwrap();
+        // The first branch on a table records it in atone.enlisted, which would wait for the standby too.
+        for statement in [
+            "SELECT atone_begin()",
+            "UPDATE item SET n = n WHERE id = 1 RETURNING n",
+            "SELECT atone_rollback()",
+        ] {
+            raw.one(statement).await.unwrap();
+        }
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
         await_nobody(&fixture, &service).await;
         let update = message::texts(&["UPDATE item SET n = n + 1 WHERE id = 1"]);

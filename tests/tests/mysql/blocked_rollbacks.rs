@@ -130,10 +130,10 @@ async fn before_after_and_current_values_are_shown() {
 
         // The recorded values are shown even if the table was altered.
         let mut outsider = schema.direct(kind).await;
-        outsider.query_drop("ALTER TABLE t ADD COLUMN extra INT").await.unwrap();
+        outsider.query_drop("ALTER TABLE t DROP COLUMN s").await.unwrap();
         let page = rows(&schema, &xid, &b, "");
         assert_eq!((&page["unknown"], &page["in_the_way"]), (&json!(5), &json!(0)), "{page}");
-        assert!(page["trouble"].as_str().unwrap().contains("column extra was added"), "{page}");
+        assert!(page["trouble"].as_str().unwrap().contains("column s was changed or dropped"), "{page}");
         assert_eq!(column(&page["rows"][0], "v"), json!(["10", "11", null, false]));
         assert_eq!(resolve(&schema, &xid, &b, "--keep-current").0, 0);
         assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");

@@ -34,7 +34,7 @@ async fn a_table_with_locked_rows_cannot_be_altered() {
             "TRUNCATE TABLE other; TRUNCATE TABLE t;".to_owned(),
             "DROP TABLE other, t".to_owned(),
             "RENAME TABLE t TO t2".to_owned(),
-            format!("ALTER TABLE {}.t ADD extra INT", sql::quoted(&schema.name)),
+            format!("ALTER TABLE {}.t ADD extra INT UNIQUE", sql::quoted(&schema.name)),
             "ALTER TABLE t DROP COLUMN w, ADD INDEX (v)".to_owned(),
             "CREATE UNIQUE INDEX u ON t (v)".to_owned(),
             "CREATE TRIGGER fires AFTER DELETE ON t FOR EACH ROW SET @x = 1".to_owned(),
@@ -136,21 +136,20 @@ async fn a_statement_killed_while_waiting_does_not_run() {
 #[tokio::test]
 async fn a_local_transaction_under_way_is_waited_for_as_well() {
     for kind in Kind::MYSQL_FAMILY {
-        for (text, end) in [("TRUNCATE t", "committed"), ("ALTER TABLE t DROP COLUMN v", "rolled_back")] {
+        for (text, end) in [("TRUNCATE t", "committed"), ("ALTER TABLE t DROP COLUMN w", "rolled_back")] {
             let schema = schema("tables_drain", TABLES).await;
-            let before = schema.dump(kind).await;
             let mut holder = schema.app(kind).await;
+            let before = sql::one(&mut holder, "SELECT SUM(v) FROM t").await.unwrap();
             let xid = sql::begin(&mut holder).await.unwrap();
             for statement in ["BEGIN", HELD] {
                 holder.query_drop(statement).await.unwrap();
             }
             let mut other = schema.app(kind).await;
+            other.query_drop("SET @atone_lock_wait_ms = 60000").await.unwrap();
             let waiting = tokio::spawn(async move { sql::error_of(&mut other, text).await });
-            let mut direct = schema.direct(kind).await;
-            let query = "SELECT 1 FROM information_schema.PROCESSLIST \
-                WHERE STATE LIKE 'Waiting for table metadata lock%' AND DB = DATABASE()";
             until("the statement waits for the table", async || {
-                direct.query_first::<u8, _>(query).await.unwrap().ok_or("nobody waits")
+                let (_, waits) = schema.fixture.api().get_text("/v1/waits").unwrap();
+                waits.contains("tables_drain.t").then_some(()).ok_or(waits)
             })
             .await;
             holder.query_drop("COMMIT").await.unwrap();
@@ -160,15 +159,9 @@ async fn a_local_transaction_under_way_is_waited_for_as_well() {
             }
             schema.wait_until_idle(&xid).await;
             let reported = waiting.await.unwrap();
-            if end == "committed" {
-                assert_eq!(reported.0, 0, "{kind:?}: {text}: {reported:?}");
-                let left = sql::one(&mut holder, "SELECT COUNT(*) FROM t").await.unwrap();
-                assert_eq!(left.as_deref(), Some("0"), "{kind:?}");
-            } else {
-                // The undo needs the table, so the statement does not wait for it.
-                assert!([1205, 1213].contains(&reported.0), "{kind:?}: {text}: {reported:?}");
-                assert_eq!(schema.dump(kind).await, before, "{kind:?}: {text}");
-            }
+            assert_eq!(reported.0, 0, "{kind:?}: {text}: {reported:?}");
+            let left = sql::one(&mut holder, "SELECT SUM(v) FROM t").await.unwrap();
+            assert_eq!(left, before.filter(|_| end == "rolled_back"), "{kind:?}: {text}");
         }
     }
 }

@@ -508,3 +508,28 @@ async fn an_update_of_a_partitioned_table_finds_its_rows_after_an_upsert() {
         assert_eq!(value(&mut writer, "SELECT SUM(v) FROM t").await, "14", "{kind:?}");
     }
 }
+
+/// As pt-online-schema-change and gh-ost copy a table.
+#[tokio::test]
+async fn a_chunk_copy_waits_only_for_its_rows() {
+    for kind in Kind::MYSQL_FAMILY {
+        let schema = schema("local_copy", TABLES).await;
+        let mut copier = schema.app(kind).await;
+        copier.query_drop("CREATE TABLE t_new LIKE t").await.unwrap();
+        let _holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let chunk = |id: &str| {
+            format!("SELECT id, v FROM t FORCE INDEX (PRIMARY) WHERE id >= {id} LOCK IN SHARE MODE")
+        };
+        let copy = |select: String| format!("INSERT IGNORE INTO t_new (id, v) {select} /* copy */");
+        copier.query_drop(copy(chunk("3"))).await.unwrap();
+        copier.exec_drop(copy(format!("({})", chunk("?"))), (2,)).await.unwrap();
+        assert_eq!(
+            (copier.affected_rows(), value(&mut copier, "SELECT @@warning_count").await),
+            (1, "1".into())
+        );
+        assert_eq!(error_of(&mut copier, &copy(chunk("1"))).await.0, 1205, "{kind:?}");
+        assert_eq!(value(&mut copier, "SELECT SUM(v) FROM t_new").await, "50", "{kind:?}");
+        let _target = holding(&schema, kind, "DELETE FROM t_new WHERE id = 3").await;
+        assert_eq!(error_of(&mut copier, &copy(chunk("3"))).await.0, 1205, "{kind:?}");
+    }
+}

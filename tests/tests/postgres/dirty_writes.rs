@@ -98,10 +98,9 @@ async fn an_already_restored_row_is_not_dirty() {
 async fn a_table_that_changed_in_between() {
     for kind in Kind::postgres_versions() {
         for (change, back, word) in [
-            ("ALTER TABLE t ADD extra int DEFAULT 5", Some("ALTER TABLE t DROP extra"), "extra"),
             ("ALTER TABLE t DROP v", None, "column v"),
             ("ALTER TABLE t RENAME v TO w", Some("ALTER TABLE t RENAME w TO v"), "column v"),
-            ("ALTER TABLE t ALTER v TYPE bigint", Some("ALTER TABLE t ALTER v TYPE int"), "column v"),
+            ("ALTER TABLE t ALTER v TYPE smallint", Some("ALTER TABLE t ALTER v TYPE int"), "column v"),
             ("ALTER TABLE t RENAME TO t2", Some("ALTER TABLE t2 RENAME TO t"), "no longer exists"),
             ("DROP TABLE t CASCADE", None, "no longer exists"),
         ] {

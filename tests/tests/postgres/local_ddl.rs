@@ -30,7 +30,7 @@ const HELD: &str = "UPDATE t SET v = 5 WHERE id = 1";
 
 /// Rows that reference a table are inserted constantly, and do not conflict with the lock of CREATE INDEX.
 #[tokio::test]
-async fn an_index_does_not_wait_for_rows_that_only_refer_to_its_table() {
+async fn an_index_is_not_refused_for_rows_that_only_refer_to_its_table() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "index_of_referred", &tables()).await;
         let (mut holder, _) = holding(&schema, "UPDATE c SET t_id = 2").await;
@@ -47,7 +47,7 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
         for (held, change, table) in [
             (HELD, "TRUNCATE t CASCADE", "t"),
             (HELD, "TRUNCATE TABLE ONLY other, c, t", "t"),
-            (HELD, "ALTER TABLE t ADD extra int", "t"),
+            (HELD, "ALTER TABLE t ADD extra int UNIQUE", "t"),
             (HELD, "alter table only t rename v to w", "t"),
             (HELD, "ALTER TABLE t RENAME TO t2", "t"),
             (HELD, "DROP TABLE IF EXISTS nothing, t CASCADE", "t"),
@@ -61,7 +61,7 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
                 "t",
             ),
             ("UPDATE other SET v = 1", "ALTER TABLE other ADD FOREIGN KEY (id) REFERENCES t", "other"),
-            ("UPDATE c SET t_id = 2", "TRUNCATE t CASCADE", "c"),
+            ("UPDATE c SET t_id = t_id", "TRUNCATE t CASCADE", "c"),
             ("UPDATE part SET v = 1 WHERE id = 1", "TRUNCATE part1", "part"),
             ("UPDATE part1 SET v = 1", "TRUNCATE part", "part"),
             ("UPDATE part1 SET v = 1", "DROP TABLE part1", "part"),
@@ -90,9 +90,13 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
             let mut app = schema.raw(true).await.unwrap();
             let (state, sentence) = error_of(&mut app, change).await;
             assert_eq!(state, "55P03", "{kind:?}: {change}: {sentence}");
-            for word in [format!("shop_local_tables.{table}."), xid[..14].to_owned(), "rolled back".into()] {
+            for word in [format!("shop_local_tables.{table}."), xid[..14].to_owned()] {
                 assert!(sentence.contains(&word), "{kind:?}: {change}: no '{word}' in: {sentence}");
             }
+            assert!(
+                sentence.contains("rolled back") || sentence.contains("not executed"),
+                "{kind:?}: {change}: {sentence}"
+            );
             assert_eq!(schema.dump().await, left, "{kind:?}: {change}: nothing was done");
             assert_eq!(
                 holder.one("SELECT atone_rollback()").await.unwrap(),
@@ -132,7 +136,8 @@ async fn it_waits_for_the_end_of_a_global_transaction() {
         {
             assert_eq!(error_of(&mut app, change).await, Default::default(), "{kind:?}: {change}");
         }
-        let altered = tokio::spawn(async move { error_of(&mut app, "ALTER TABLE t ADD extra int").await });
+        let altered =
+            tokio::spawn(async move { error_of(&mut app, "ALTER TABLE t ADD extra int UNIQUE").await });
         let api = schema.fixture.api();
         wait::until("it waits at the coordinator", async || {
             let locks = api.locks(&format!("xid={xid}")).map_err(|error| error.to_string())?;

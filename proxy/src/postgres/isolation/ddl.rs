@@ -32,6 +32,7 @@ use crate::{
     txn::{ClientError, CommitError},
     wire::text::mentions,
 };
+use atone_protocol::{CallError, EXISTENCE, Refusal};
 use atone_undo_log::postgres::{Ddl, split, tokens};
 
 /// The tables that this transaction's DDL affects:
@@ -137,6 +138,10 @@ pub async fn queue_ddl(
     match queued.fence(wait, session.interrupt(), session.cancelled()).await {
         Ok(Some(fence)) => fences.standing.push((reach, fence)),
         Ok(None) => return Ok(Err(ClientError::cancelled())),
+        // An index or a trigger does not concern the rows that reference its table.
+        Err(CallError::Refused(Refusal::Conflict { key, .. }))
+            if key.index.starts_with(EXISTENCE)
+                && first_word(text.as_bytes()).eq_ignore_ascii_case(b"CREATE") => {}
         Err(error) if is_alone => return Ok(Err(ClientError::ddl(&error))),
         Err(error) => tracing::debug!(%error, "DDL runs while rows have global locks"),
     }

@@ -65,7 +65,10 @@ async fn check_keeping_diagnostics(
     entries: &[WriteEntry],
     left: &mut PendingDiagnostics,
 ) -> Result<Result<(), ClientError>, End> {
-    if entries.iter().any(|write_entry| matches!(write_entry, WriteEntry::Upserted { .. })) {
+    if entries
+        .iter()
+        .any(|write_entry| matches!(write_entry, WriteEntry::Upserted { .. } | WriteEntry::Copied(_)))
+    {
         let tables = match lock_request(&mut conn.server, entries, left, false).await? {
             Ok(wanted) => wanted,
             Err(failure) => return Ok(Err(failure)),
@@ -111,13 +114,13 @@ pub async fn check_early(conn: &mut Connection, table: &str) -> Result<(), Clien
     Ok(())
 }
 
-/// Builds the lock request, reading the new keys of rows that the session has locked. Upserts are checked
-/// by table unless `upserted` is set.
+/// Builds the lock request, reading the new keys of rows that the session has locked. Upserts and copies are
+/// checked by table unless `by_row` is set.
 async fn lock_request(
     server: &mut ServerConnection,
     entries: &[WriteEntry],
     left: &mut PendingDiagnostics,
-    upserted: bool,
+    by_row: bool,
 ) -> Result<Result<LockRequest, ClientError>, End> {
     let mut wanted = LockRequest::default();
     let mut queries: Vec<String> = Vec::new();
@@ -126,6 +129,21 @@ async fn lock_request(
         let (entry, more, expected) = match write_entry {
             WriteEntry::Reach(reach) => {
                 wanted.reach(reach);
+                continue;
+            }
+            WriteEntry::Copied(copied) => {
+                wanted.reach(&copied.target);
+                let result = if by_row {
+                    left.query(server, std::slice::from_ref(&copied.query)).await?.pop()
+                } else {
+                    None
+                };
+                if let Some(QueryResult::Error(error)) = &result
+                    && !UNREADABLE_KEYS.contains(&error.code)
+                {
+                    return Ok(Err(ClientError::database(error.code, &error.message())));
+                }
+                copied.add_rows(&mut wanted, result);
                 continue;
             }
             WriteEntry::Keys(locks) => {
@@ -142,7 +160,7 @@ async fn lock_request(
                 (entry, capture::image_of_rows(table, &keys), (0, *linked, before))
             }
             WriteEntry::Upserted { entry, queries, expected } => {
-                (entry, upserted.then(|| queries.clone()), (*expected, true, &[][..]))
+                (entry, by_row.then(|| queries.clone()), (*expected, true, &[][..]))
             }
             WriteEntry::Inserted { entry, keys } => {
                 let Some(table) = described(entry) else { continue };

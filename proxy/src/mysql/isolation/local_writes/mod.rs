@@ -8,6 +8,7 @@
 
 pub mod commit;
 mod compared;
+mod copied;
 mod ddl;
 mod entries;
 mod fenced;

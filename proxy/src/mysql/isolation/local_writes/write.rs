@@ -3,6 +3,7 @@
 use super::{
     commit::{check_and_commit, check_early},
     compared::{plan_compared, run_compared},
+    copied::plan_copy,
     entries::{entry_by_key, write_entries},
     predicted::{commit_as_predicted, prediction},
     relay_local,
@@ -87,6 +88,7 @@ pub async fn run_unplanned(
     writes: &mut WriteSet,
     text: &Bytes,
     command: Command,
+    params: Option<&[Param]>,
     no: Option<NoPlan>,
 ) -> Result<(), End> {
     let unchecked = match no {
@@ -99,9 +101,14 @@ pub async fn run_unplanned(
         }
         Some(_) | None => false,
     };
-    match unchecked {
-        true => relay_local(conn, command).await.map(drop),
-        false => run_unparsed(conn, writes, text, command).await,
+    if unchecked {
+        return relay_local(conn, command).await.map(drop);
+    }
+    match Box::pin(plan_copy(conn, text, &command, params)).await? {
+        Some(copied) => {
+            run_with_entry(conn, writes, WriteEntry::Copied(Arc::new(copied)), None, text, command).await
+        }
+        None => run_unparsed(conn, writes, text, command).await,
     }
 }
 

@@ -1,5 +1,6 @@
 //! The write set of a local transaction outside any global transaction: just enough for its lock check.
 
+use super::copied::Copied;
 use crate::{
     backend::{Entry, Reach, Tables},
     isolation::locks::Locks,
@@ -28,6 +29,8 @@ pub enum WriteEntry {
     Inserted { entry: Arc<Entry>, keys: Vec<Vec<String>> },
     /// An upsert. If the queries return `expected` rows it wrote those, otherwise any row of the table.
     Upserted { entry: Arc<Entry>, queries: Vec<String>, expected: usize },
+    /// Rows copied from one table to another.
+    Copied(Arc<Copied>),
     /// Any row of these tables.
     Reach(Reach),
     /// Exactly these keys.
