@@ -55,7 +55,7 @@ impl Resource {
 
     /// The reservations of the session on `connection`.
     pub fn reservations(&self, connection: u64) -> Reservations {
-        Reservations::new(self.coordinator.clone(), self.monitor.clone(), self.backend.name(), connection)
+        Reservations::new(self.coordinator.clone(), self.monitor.clone(), &self.backend, connection)
     }
 
     /// Where a fence around `reach` would stand, for the session on `connection`.

@@ -3,6 +3,7 @@
 //! `services` holds the shop's programs, `web` its web service, `shop` its tables, `servers` its servers, and `output` the formatting.
 
 mod checkout;
+mod flash_sale;
 mod kinds;
 mod output;
 mod scene;
@@ -28,6 +29,7 @@ pub async fn run(keep: bool) -> Result<()> {
     step("the retry", retry(&servers, &shop).await)?;
     step("the gateway", gateway(&servers, &shop).await)?;
     step("the kinds of branch", kinds::show(&servers, &shop).await)?;
+    step("the flash sale", flash_sale::show(&servers).await)?;
     step("the consistency check", check_consistency(&servers, &shop).await)?;
     if keep {
         keep_running(&servers).await?;
@@ -135,7 +137,7 @@ async fn check_consistency(servers: &Servers, shop: &Shop) -> Result<()> {
         return Err(Failure::new(format!("global locks are still held: {locks:?}")));
     }
     output::passed("no global lock is held");
-    cli(servers, &["tx", "list"])
+    cli(servers, &["tx", "list", "--limit", "10"])
 }
 
 fn expect_changed(before: &[String; 2], during: &[String; 2]) -> Result<()> {

@@ -14,6 +14,7 @@
 pub mod alter;
 pub mod carrier;
 pub mod control;
+pub mod counter;
 pub mod display;
 pub mod mysql;
 pub mod postgres;

@@ -1,15 +1,18 @@
 //! The undo record: a branch's changes, row by row, in a versioned stored format.
 //!
-//! Format: a version byte (1, 2 if keys changed, 3 if a column has labels, 5 or 6 with orphans), a flag byte
-//! (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
+//! Format: a version byte (1, 2 if keys changed, 3 if a column has labels, 5 or 6 with orphans, 7 with counters),
+//! a flag byte (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
 //! Decoding never panics.
 
 mod adapt;
 mod codec;
+mod counters;
+mod decimal;
 #[cfg(test)]
 mod tests;
 
 pub use adapt::Dropped;
+pub use counters::CounterTable;
 
 use crate::table::{Column, Row, Table};
 
@@ -26,6 +29,8 @@ pub struct UndoRecord {
     /// restores them although their foreign keys do not hold. A new row in this list was such a missing parent, and
     /// the undo deletes it without its children.
     pub orphans: Vec<u32>,
+    /// Its tables that have counters.
+    pub counters: Vec<CounterTable>,
 }
 
 /// The description of a table on which an undo depends.
@@ -71,7 +76,7 @@ pub struct Change {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Written by a newer version of this program.
-    #[error("undo record of version {0}; this program reads versions 1 to 6 only")]
+    #[error("undo record of version {0}; this program reads versions 1 to 7 only")]
     Version(u8),
     /// Corrupted since it was written.
     #[error("undo record is damaged: {0}")]

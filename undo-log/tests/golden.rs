@@ -254,6 +254,7 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
         rows,
         changes: vec![Change { row: 0, before, moved_to }],
         orphans: Vec::new(),
+        counters: Vec::new(),
     };
     let record = UndoRecord::decode(&record.encode()).expect("what was written");
     match reverse(&record, std::slice::from_ref(&table), &left) {

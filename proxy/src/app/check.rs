@@ -1,7 +1,7 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
 
 use crate::{
-    backend::coverage::{self, Coverage, Suggestion},
+    backend::coverage::{self, Coverage, InvalidCounter, Suggestion},
     config::{Config, Database},
 };
 use serde_json::json;
@@ -19,8 +19,9 @@ pub async fn run(config: Result<Config, String>, as_json: bool) -> bool {
     for database in &config.databases {
         results.push((database.name.as_str(), examine(database).await));
     }
-    let passed =
-        results.iter().all(|(_, result)| result.as_ref().is_ok_and(|coverage| coverage.gaps.is_empty()));
+    let passed = results.iter().all(|(_, result)| {
+        result.as_ref().is_ok_and(|coverage| coverage.gaps.is_empty() && coverage.invalid_counters.is_empty())
+    });
     if as_json {
         let database = |(name, result): &(&str, Result<Coverage, String>)| {
             let mut value =
@@ -55,6 +56,13 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     for gap in &coverage.gaps {
         lines.push(format!("FAIL  database '{name}': {}: {}", gap.table, gap.statements.join(", ")));
         lines.extend([format!("      why: {}", gap.reason), format!("      fix: {}", gap.fix)]);
+    }
+    for InvalidCounter { table, column, reason } in &coverage.invalid_counters {
+        lines.push(format!("FAIL  database '{name}': {table}.{column} cannot be a counter: {reason}"));
+    }
+    for table in &coverage.scanned {
+        lines.push(format!("note  database '{name}': each table that a trigger of {table} writes is scanned at the commit. If one is large, \
+             set mode = \"auto\" or add it to exclude_tables"));
     }
     for listed in &coverage.unknown_excluded {
         lines.push(format!("note  database '{name}': exclude_tables: no table is named {listed}"));

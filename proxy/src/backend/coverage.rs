@@ -1,6 +1,6 @@
 //! Finds the tables that global transactions cannot fully protect, from the catalog alone. It changes nothing.
 
-use super::{BackendError, Entry, MySql, Postgres, Reference};
+use super::{BackendError, Entry, MySql, Postgres, Reference, counters::CounterColumns};
 use crate::config::{Account, Dialect, WriteRules};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +32,17 @@ pub struct Coverage {
     pub unknown_excluded: Vec<String>,
     /// Tables of well-known libraries that belong in it.
     pub suggested_excluded: Vec<Suggestion>,
+    /// PostgreSQL: tables whose triggers' writes are found by scans.
+    pub scanned: Vec<String>,
+    pub invalid_counters: Vec<InvalidCounter>,
+}
+
+/// A declared counter that cannot be one.
+#[derive(Debug, Serialize)]
+pub struct InvalidCounter {
+    pub table: String,
+    pub column: String,
+    pub reason: String,
 }
 
 /// A table that should stay outside global transactions.
@@ -85,6 +96,14 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
     let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
     Ok(Coverage {
         tables: entries.len(),
+        scanned: catalog
+            .by_name
+            .values()
+            .filter(needs_capture)
+            .filter(|entry| entry.fires)
+            .map(|entry| entry.name.clone())
+            .collect(),
+        invalid_counters: catalog.invalid_counters(),
         gaps: catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.gaps(entry)).collect(),
         excluded: names().filter(|name| rules.excludes(name)).map(|name| (*name).to_owned()).collect(),
         suggested_excluded: names()
@@ -102,6 +121,29 @@ struct Catalog<'a> {
 }
 
 impl Catalog<'_> {
+    fn invalid_counters(&self) -> Vec<InvalidCounter> {
+        let mut found = Vec::new();
+        for counter in &self.rules.counters {
+            let invalid = |table: &str, reason| InvalidCounter {
+                table: table.into(),
+                column: counter.column.clone(),
+                reason,
+            };
+            let mut tables = self
+                .by_name
+                .values()
+                .filter(|entry| WriteRules::names(&counter.table, &entry.name))
+                .peekable();
+            found.extend(
+                tables.peek().is_none().then(|| invalid(&counter.table, "there is no such table".into())),
+            );
+            found.extend(tables.filter_map(|entry| {
+                Some(invalid(&entry.name, CounterColumns::resolve(counter, entry).err()?))
+            }));
+        }
+        found
+    }
+
     fn gaps(&self, entry: &Entry) -> Vec<Gap> {
         if let Some(why) = self.refusal(entry) {
             return vec![Gap::new(&entry.name, &["INSERT", "UPDATE", "DELETE"], &why)];

@@ -45,6 +45,8 @@ pub struct Entry {
     pub index_values: IndexValues,
     /// PostgreSQL: its owner's code may run as the service account.
     pub trusted: bool,
+    /// PostgreSQL: it is trusted, or has no such code.
+    pub runs_as_service: bool,
     pub confirmed: Confirmed,
 }
 

@@ -6,6 +6,7 @@
 mod accounts;
 mod claim;
 mod coordinators;
+mod counters;
 pub mod coverage;
 mod doctor;
 mod enlisted;
@@ -31,6 +32,7 @@ mod xa;
 
 pub use accounts::examine_accounts;
 pub use claim::{Claim, keep};
+pub use counters::DeclaredCounters;
 pub use doctor::{Finding, examine};
 pub use entry::{Entry, ForeignKeys, Neighborhood, Parent, Reach, Reference, Tables};
 pub use error::{BackendError, Cause};
@@ -40,10 +42,12 @@ pub use outbox::{Due, Lane, MAX_SIGNALLED, Messaging, Setback, Settlement};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
 pub use postgres::{
-    Attempt, Follow, HELD_LIMIT, Places, Postgres, Verdict, may_finish, rows_per_query, unfinishable,
+    Attempt, Follow, HELD_LIMIT, Places, Postgres, VERSIONED_TARGET, Verdict, may_finish, rows_per_query,
+    unfinishable,
 };
 pub use primary::PrimaryInfo;
-pub use tx::{Stored, Tx};
+pub use schema_version::Version;
+pub use tx::{KeyedRows, Stored, Tx};
 pub use xa::{Blocker, XaName};
 
 use crate::{
@@ -56,6 +60,7 @@ use pool_limits::PoolLimits;
 use primary::Server;
 use reloadable::Reloadable;
 use std::{
+    collections::BTreeMap,
     num::NonZeroU64,
     sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
     time::{Duration, Instant},
@@ -92,6 +97,7 @@ pub struct Backend {
     /// `atone.coordinators` has not been read successfully yet.
     unverified: AtomicBool,
     messaging: Messaging,
+    counters: DeclaredCounters,
     prepared_waits: xa::WaitCache,
     side: Side,
     row_lock_waits: shared_query::SharedQuery<Vec<(u64, u64)>>,
@@ -126,6 +132,7 @@ impl Backend {
             metrics: DatabaseMetrics::default(),
             unverified: AtomicBool::new(false),
             messaging: Messaging::new(config),
+            counters: DeclaredCounters::new(config.write_rules().counters),
             prepared_waits: xa::WaitCache::default(),
             side,
             row_lock_waits: Default::default(),
@@ -143,6 +150,10 @@ impl Backend {
             return Err(error);
         }
         Ok(backend)
+    }
+
+    pub fn counters(&self) -> &DeclaredCounters {
+        &self.counters
     }
 
     pub fn messaging(&self) -> &Messaging {
@@ -373,15 +384,17 @@ impl Backend {
 
     /// The name of a table whose columns, triggers or foreign keys have changed since it was first written,
     /// if any. The caller has held their locks since `locked`, and while MySQL had `opened` this many tables.
+    /// On PostgreSQL it may have read some `versions` since.
     pub async fn changed(
         &self,
         tables: &[Arc<Entry>],
         locked: Instant,
         opened: Option<NonZeroU64>,
+        versions: &BTreeMap<u32, Version>,
     ) -> Result<Option<String>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.changed(tables, locked, opened).await,
-            Side::Postgres(postgres) => postgres.changed(tables).await,
+            Side::Postgres(postgres) => postgres.changed(tables, versions).await,
         }
     }
 

@@ -16,6 +16,8 @@ use std::{
 };
 use tokio::sync::Mutex;
 
+/// While its version stays the same, a cached entry is renewed for this long without reading the definition.
+pub(super) const MAX_AGE: Duration = Duration::from_secs(60);
 const UNDO_ENTRIES: usize = 1_000;
 /// A version does not cover privileges and types, so an entry is read again after this long.
 const UNDO_TTL: Duration = Duration::from_secs(1);
@@ -24,9 +26,16 @@ const UNDO_REFRESH: Duration = Duration::from_millis(800);
 
 /// A digest of the server's answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Version(u64);
+pub struct Version(u64);
 
 impl Version {
+    /// For a list of words whose order depends on the query plan.
+    pub fn of_words(answer: &str) -> Self {
+        let mut words = Vec::from_iter(answer.split(|c: char| !c.is_alphanumeric()));
+        words.sort_unstable();
+        Self::of(words)
+    }
+
     pub fn of(answer: impl Hash) -> Self {
         let mut hasher = DefaultHasher::new();
         answer.hash(&mut hasher);
@@ -46,6 +55,10 @@ pub struct Confirmed {
 }
 
 impl Confirmed {
+    pub fn version(&self) -> Version {
+        Version(self.version.load(Ordering::Relaxed))
+    }
+
     pub(super) fn is_at_count(&self, opened: Option<NonZeroU64>) -> bool {
         opened.is_some_and(|opened| self.opened.load(Ordering::Relaxed) == opened.get())
     }

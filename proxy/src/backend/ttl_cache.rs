@@ -45,6 +45,21 @@ impl<T> TtlCache<T> {
         self.known().map(|(_, _, all)| all)
     }
 
+    /// Extends the life of the value, if one that was read at `asked` is the same. The caller does so once per time to
+    /// live, and gets as long again to finish.
+    pub fn renew(&self, asked: Instant, now: &T)
+    where
+        T: PartialEq,
+    {
+        if let Some(known) = &mut *self.known.write().unwrap_or_else(PoisonError::into_inner) {
+            known.fresh = if *known.all == *now {
+                known.fresh.max(asked - known.asked + 2 * self.fresh)
+            } else {
+                Duration::ZERO
+            };
+        }
+    }
+
     pub fn forget(&self) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         self.generation.fetch_add(1, Ordering::Relaxed);

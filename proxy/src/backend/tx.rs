@@ -19,6 +19,18 @@ pub struct Tx {
 /// An undo record's status and its parts, each with the expected part count and its bytes.
 pub type Stored = (String, Vec<(u16, Vec<u8>)>);
 
+/// Some rows of one table, by key.
+pub struct KeyedRows<'a> {
+    pub entry: &'a Entry,
+    pub table: &'a Table,
+    pub keys: Vec<Vec<Vec<u8>>>,
+    /// See [`Tx::rows`].
+    pub keeps_keys: bool,
+}
+
+/// The rows that exist, table by table. `None` if a table does not match its entry.
+pub type Found = Option<Vec<Vec<Captured>>>;
+
 enum Open {
     MySql(mysql::Tx),
     Postgres(Box<postgres::Tx>),
@@ -45,15 +57,25 @@ impl Tx {
         on!(&self.side, tx => tx.session())
     }
 
-    /// Inserts a guard row unless the branch has a row, and returns whether it did. Waits for the outcome of
-    /// an uncommitted row.
-    pub async fn insert_guard(&mut self, xid: Xid, branch: BranchId) -> Result<bool, BackendError> {
-        on!(&mut self.side, tx => tx.insert_guard(xid, branch).await)
+    /// Inserts a guard row unless the branch has a row, locks the row and returns its status. Waits for the outcome of an
+    /// uncommitted row.
+    pub async fn place_guard(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
+        on!(&mut self.side, tx => tx.place_guard(xid, branch).await)
     }
 
-    /// Locks the branch's row and returns its status.
-    pub async fn status(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
-        on!(&mut self.side, tx => tx.status(xid, branch).await)
+    /// Locks and reads rows in one round trip, and confirms their tables' entries.
+    pub async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
+        on!(&mut self.side, tx => tx.lock_rows(wanted).await)
+    }
+
+    /// Runs the steps, marks the branch undone and reads the rows again, in one round trip.
+    pub async fn take_all(
+        &mut self,
+        steps: &[Step<'_>],
+        branch: (Xid, BranchId),
+        wanted: &[KeyedRows<'_>],
+    ) -> Result<Found, BackendError> {
+        on!(&mut self.side, tx => tx.take_all(steps, branch, wanted).await)
     }
 
     /// Locks the parts of the undo record and returns them in order, each with the expected part count.
@@ -223,6 +245,15 @@ impl Tx {
 }
 
 impl Backend {
+    /// A table's entry from the cache that phase one uses.
+    pub async fn cached_entry(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
+        match &self.side {
+            Side::MySql(mysql) => mysql.table(schema, table).await,
+            Side::Postgres(postgres) => postgres.entry_named(schema, table).await,
+        }
+    }
+
+    /// Takes a connection for a transaction, which begins with [`Tx::place_guard`].
     pub async fn begin(&self) -> Result<Tx, BackendError> {
         self.begin_as(false).await
     }

@@ -1,7 +1,7 @@
 //! A `[[database]]` section, and the server and service account that it names.
 
 use super::{
-    Networks, ServerTls, WriteRules, address,
+    Counter, Networks, ServerTls, WriteRules, address,
     url::{Environment, Key, Url},
 };
 use atone_protocol::tls::{Peer, Tls as Certificate};
@@ -43,6 +43,8 @@ pub struct Database {
     /// Tables that are never locked or undone.
     #[serde(default)]
     exclude_tables: Vec<String>,
+    #[serde(default, rename = "counter")]
+    counters: Vec<Counter>,
     /// Enables `atone_publish`, and creates the table `atone.outbox`.
     #[serde(default)]
     pub outbox: bool,
@@ -292,6 +294,7 @@ impl Database {
             refuses_late_writes: self.late_writes == LateWrites::Refuse,
             accounts: self.require_xid.clone(),
             excluded: self.exclude_tables.clone(),
+            counters: self.counters.clone(),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The configuration file. Every error names the file and the key, and says how to fix it.
 
 mod address;
+mod counter;
 mod database;
 mod flags;
 mod gateway;
@@ -11,6 +12,7 @@ mod url;
 mod write_rules;
 
 pub use address::Networks;
+pub use counter::{Counter, Direction};
 pub use database::{Access, Account, Database, Dialect, Mode, OwnerPolicy};
 pub use flags::Flags;
 pub use gateway::Gateway;

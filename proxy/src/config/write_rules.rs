@@ -1,5 +1,7 @@
 //! Which writes need a global transaction, and which tables stay outside all of them.
 
+use super::counter::{self, Counter};
+
 /// The rules of one database.
 #[derive(Debug, Clone, Default)]
 pub struct WriteRules {
@@ -11,12 +13,16 @@ pub struct WriteRules {
     pub(super) accounts: Vec<String>,
     /// `exclude_tables`.
     pub(super) excluded: Vec<String>,
+    pub counters: Vec<Counter>,
+}
+
+pub(super) fn is_name(name: &str) -> bool {
+    !name.is_empty() && name.trim() == name && !name.contains(['*', '%', '`', '"'])
 }
 
 impl WriteRules {
     pub(super) fn check(&self) -> Result<(), String> {
-        let is_name =
-            |name: &str| !name.is_empty() && name.trim() == name && !name.contains(['*', '%', '`', '"']);
+        counter::check(&self.counters)?;
         if let Some(table) = self.excluded.iter().find(|table| !table.splitn(2, '.').all(is_name)) {
             return Err(format!(
                 "exclude_tables: {table:?} is not a name; write table or schema.table, without quotes or wildcards"

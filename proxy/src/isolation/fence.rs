@@ -104,7 +104,7 @@ impl FenceSite {
         }
         let mut wanted = LockRequest::default();
         wanted.reach(&self.reach);
-        self.coordinator.check(wanted.into_request(self.backend.name(), None, self.session, wait)).await
+        self.coordinator.check(wanted.into_request(&self.backend, None, self.session, wait)).await
     }
 
     async fn keep(

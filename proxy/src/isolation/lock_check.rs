@@ -58,17 +58,30 @@ impl LockRequest {
         self.locks.is_empty() && self.tables.is_empty() && !self.everything
     }
 
-    /// The request to the coordinator. More keys than it accepts are replaced by their tables.
-    pub fn into_request(mut self, resource: &str, xid: Option<Xid>, session: u64, wait: Duration) -> Check {
-        if self.locks.exclusive.len() + self.locks.shared.len() > CHECK_LIMIT {
-            let Locks { exclusive, shared } = std::mem::take(&mut self.locks);
-            self.tables.written.extend(exclusive.into_iter().chain(shared).map(|key| key.table));
+    /// Replaces more keys than the coordinator accepts by their tables.
+    fn limit_keys(&mut self) {
+        if self.locks.len() > CHECK_LIMIT {
+            self.tables
+                .written
+                .extend(std::mem::take(&mut self.locks).tables().into_iter().map(str::to_owned));
         }
+    }
+
+    /// The request to the coordinator.
+    pub fn into_request(
+        mut self,
+        backend: &Backend,
+        xid: Option<Xid>,
+        session: u64,
+        wait: Duration,
+    ) -> Check {
+        self.limit_keys();
+        let [keys, shared] = self.locks.into_keys(backend.counters());
         Check {
             xid,
-            resource: resource.to_owned(),
-            keys: self.locks.exclusive.into_iter().collect(),
-            shared: self.locks.shared.into_iter().collect(),
+            resource: backend.name().to_owned(),
+            keys,
+            shared,
             tables: self.tables.written.into_iter().collect(),
             referred: self.tables.referred.into_iter().collect(),
             everything: self.everything,
@@ -137,7 +150,7 @@ impl LockCheck<'_> {
         let tables =
             wanted.locks.tables().into_iter().map(str::to_owned).chain(written.union(referred).cloned());
         let tables = (!wanted.everything).then(|| tables.collect());
-        let request = wanted.into_request(self.backend.name(), self.xid, self.connection, wait);
+        let request = wanted.into_request(self.backend, self.xid, self.connection, wait);
         self.answer(tables, pin!(self.coordinator.check(request))).await
     }
 
@@ -260,7 +273,7 @@ async fn unless_gone<T>(
 mod tests {
     use super::*;
 
-    fn request(keys: usize) -> Check {
+    fn request(keys: usize) -> LockRequest {
         let key = |n: usize| LockKey {
             table: "s.t".into(),
             index: "PRIMARY".into(),
@@ -268,13 +281,15 @@ mod tests {
             shown: String::new(),
         };
         let locks = Locks { exclusive: (0..keys).map(key).collect(), ..Locks::default() };
-        LockRequest { locks, ..LockRequest::default() }.into_request("orders", None, 1, Duration::ZERO)
+        let mut request = LockRequest { locks, ..LockRequest::default() };
+        request.limit_keys();
+        request
     }
 
     #[test]
     fn too_many_keys_are_checked_by_table() {
         let (fits, exceeds) = (request(CHECK_LIMIT), request(CHECK_LIMIT + 1));
-        assert_eq!((fits.keys.len(), fits.tables.len()), (CHECK_LIMIT, 0));
-        assert_eq!((exceeds.keys.len(), exceeds.tables), (0, vec!["s.t".to_owned()]));
+        assert_eq!((fits.locks.len(), fits.tables.written.len()), (CHECK_LIMIT, 0));
+        assert_eq!((exceeds.locks.len(), exceeds.tables.written), (0, ["s.t".to_owned()].into()));
     }
 }

@@ -1,6 +1,7 @@
 //! Global lock keys, and sets of them.
 
-use atone_protocol::LockKey;
+use crate::backend::DeclaredCounters;
+use atone_protocol::{EXISTENCE, LockKey};
 use atone_undo_log::table::{ANY_VALUE, Canonical, Captured, GivenKeys, Intent, References};
 use std::collections::BTreeSet;
 
@@ -15,20 +16,44 @@ const KEY_LIMIT: usize = 256;
 pub struct Locks {
     pub exclusive: BTreeSet<LockKey>,
     pub shared: BTreeSet<LockKey>,
+    /// Those of counter updates, which are compatible only with each other.
+    pub counter: BTreeSet<LockKey>,
 }
 
 impl Locks {
     /// The tables of its keys.
     pub fn tables(&self) -> BTreeSet<&str> {
-        self.exclusive.iter().chain(&self.shared).map(|key| key.table.as_str()).collect()
+        self.exclusive.iter().chain(&self.shared).chain(&self.counter).map(|key| key.table.as_str()).collect()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.exclusive.is_empty() && self.shared.is_empty()
+        self.len() == 0
     }
 
     pub fn len(&self) -> usize {
-        self.exclusive.len() + self.shared.len()
+        self.exclusive.len() + self.shared.len() + self.counter.len()
+    }
+
+    /// The exclusive and the shared keys for the coordinator. On the rows of a table with counters, its shared mode belongs
+    /// to the counter updates, so readers need the exclusive one.
+    pub fn into_keys(mut self, counters: &DeclaredCounters) -> [Vec<LockKey>; 2] {
+        for key in std::mem::replace(&mut self.shared, std::mem::take(&mut self.counter)) {
+            let stays_shared =
+                key.is_fence() || key.index.starts_with(EXISTENCE) || !counters.covers(&key.table);
+            self.insert(key, stays_shared);
+        }
+        self.shared.retain(|key| !self.exclusive.contains(key));
+        [self.exclusive, self.shared].map(Vec::from_iter)
+    }
+
+    /// Turns the locks of an UPDATE into those of a counter update.
+    pub fn share_counters(&mut self) {
+        self.counter.append(&mut self.exclusive);
+    }
+
+    /// Like [`Self::row`], for a counter update.
+    pub fn counter_row(&mut self, table: &str, row: &Captured) {
+        self.counter.extend(std::iter::once(&row.key).chain(&row.uniques).map(|key| lock_key(table, key)));
     }
 
     fn insert(&mut self, key: LockKey, shared: bool) {
@@ -43,11 +68,13 @@ impl Locks {
     pub fn subtract(&mut self, others: &Self) {
         self.exclusive.retain(|key| !others.exclusive.contains(key));
         self.shared.retain(|key| !others.exclusive.contains(key) && !others.shared.contains(key));
+        self.counter.retain(|key| !others.exclusive.contains(key) && !others.counter.contains(key));
     }
 
     pub fn extend(&mut self, others: &Self) {
         self.exclusive.extend(others.exclusive.iter().cloned());
         self.shared.extend(others.shared.iter().cloned());
+        self.counter.extend(others.counter.iter().cloned());
     }
 
     /// Adds the keys whose values a statement gives.

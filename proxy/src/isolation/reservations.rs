@@ -4,6 +4,7 @@
 //! the keys that it did lock take their place. Without a coordinator nothing is reserved.
 
 use super::{deadlock::DeadlockMonitor, locks::Locks};
+use crate::backend::{Backend, DeclaredCounters};
 use atone_protocol::{
     CallError, Client, LockKey, Refusal, Xid, failpoint,
     reservations::{MAX_WAIT, Reserve, Ticket},
@@ -28,6 +29,7 @@ pub struct Reservations {
     coordinator: Client,
     monitor: Arc<DeadlockMonitor>,
     resource: String,
+    counters: DeclaredCounters,
     session: u64,
     /// For the statements that have not finished.
     expected: Reserved,
@@ -62,11 +64,12 @@ pub struct Queued {
 }
 
 impl Reservations {
-    pub fn new(coordinator: Client, monitor: Arc<DeadlockMonitor>, resource: &str, session: u64) -> Self {
+    pub fn new(coordinator: Client, monitor: Arc<DeadlockMonitor>, backend: &Backend, session: u64) -> Self {
         Self {
             coordinator,
             monitor,
-            resource: resource.to_owned(),
+            resource: backend.name().to_owned(),
+            counters: backend.counters().clone(),
             session,
             expected: Reserved::default(),
             kept: Reserved::default(),
@@ -81,7 +84,7 @@ impl Reservations {
 
     fn request(&self, xid: Option<Xid>, locks: Locks) -> Reserve {
         let [keys, shared] =
-            [locks.exclusive, locks.shared].map(|keys| keys.into_iter().take(MAX_KEYS).collect());
+            locks.into_keys(&self.counters).map(|keys| keys.into_iter().take(MAX_KEYS).collect());
         Reserve {
             ticket: self.coordinator.ticket(),
             xid,

@@ -35,17 +35,14 @@ pub async fn resolve(
     Ok((probe, primary))
 }
 
-/// Inserts the guard in an open transaction, and locks the row that it finds or creates.
+/// Begins the transaction with the guard insert, and locks the row that it finds or creates.
 pub(super) async fn place(
     backend: &Backend,
     tx: &mut Tx,
     xid: Xid,
     branch: BranchId,
 ) -> Result<Probe, BackendError> {
-    if insert(backend, tx, xid, branch).await? {
-        return Ok(Probe::Guarded);
-    }
-    Ok(match tx.status(xid, branch).await?.as_deref() {
+    Ok(match insert(backend, tx, xid, branch).await?.as_deref() {
         Some("NORMAL") => Probe::Committed,
         Some("UNDONE") => Probe::Undone,
         Some(_) => Probe::Guarded,
@@ -55,9 +52,14 @@ pub(super) async fn place(
 }
 
 /// Runs the insert, and terminates sessions that block it for too long.
-async fn insert(backend: &Backend, tx: &mut Tx, xid: Xid, branch: BranchId) -> Result<bool, BackendError> {
+async fn insert(
+    backend: &Backend,
+    tx: &mut Tx,
+    xid: Xid,
+    branch: BranchId,
+) -> Result<Option<String>, BackendError> {
     let (waiter, primary) = (tx.session(), tx.primary().clone());
-    let insert = tx.insert_guard(xid, branch);
+    let insert = tx.place_guard(xid, branch);
     tokio::pin!(insert);
     loop {
         tokio::select! {

@@ -3,7 +3,8 @@
 
 use super::{
     Signer,
-    restore::{adapt_table, decode, rows_of},
+    restore::{adapt_table, decode},
+    rows::rows_of,
 };
 use crate::backend::{Backend, BackendError, Tx};
 use atone_protocol::{InspectedColumn, InspectedRow, Inspection};
@@ -67,6 +68,9 @@ async fn inspect_in(
             let and = if inspection.trouble.is_empty() { "" } else { "; " };
             inspection.trouble += &format!("{and}{why}");
         }
+    }
+    if let Err(why) = record.rebase(&current) {
+        inspection.trouble = why;
     }
     add_rows(tx, &record, &current, &known, &mut inspection, (rows, all)).await?;
     Ok(inspection)

@@ -130,11 +130,13 @@ async fn record_position_loop(backend: &Backend, coordinator: &Client) {
 }
 
 async fn sweep_loop(backend: &Backend, coordinator: &Client) {
-    let mut cursor = String::new();
+    let (mut cursor, mut is_behind) = (String::new(), false);
     loop {
-        tokio::time::sleep(SWEEP_EVERY).await;
+        if !std::mem::take(&mut is_behind) {
+            tokio::time::sleep(SWEEP_EVERY).await;
+        }
         match tokio::time::timeout(LIMIT, sweep(backend, coordinator, &mut cursor)).await {
-            Ok(Ok(())) => {}
+            Ok(Ok(more)) => is_behind = more,
             Ok(Err(error)) => {
                 tracing::debug!(resource = backend.name(), %error, "undo table sweep failed; will retry");
             }

@@ -1,6 +1,7 @@
 //! Phase two: deletes undo records after a commit, or restores rows after a rollback. It is idempotent, and
 //! any proxy that serves the database can run it on its service connections.
 
+mod batched;
 mod copies;
 mod forget;
 mod guard;
@@ -10,6 +11,7 @@ mod maintenance;
 pub mod orphans;
 mod restore;
 mod rollback_signal;
+mod rows;
 mod runner;
 mod signature;
 mod steps;

@@ -2,9 +2,10 @@
 //! verifies the result and marks the record undone.
 
 use super::{
-    Signer,
+    Signer, batched,
     copies::Copies,
     guard::{self, Probe},
+    rows::rows_of,
 };
 use crate::backend::{Backend, BackendError, Entry, Tx};
 use atone_protocol::failpoint;
@@ -14,7 +15,7 @@ use atone_undo_log::{
     table::{Row, Table},
 };
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -60,30 +61,42 @@ pub(super) async fn restore(
     signer: Signer<'_>,
     mode: Mode,
 ) -> Result<(Restored, Arc<str>), BackendError> {
-    let tx = backend.begin().await?;
-    let primary = tx.primary().clone();
-    Ok((restore_in(backend, tx, signer, mode).await?, primary))
+    let mut may_batch = mode == Mode::Checked;
+    loop {
+        let mut tx = backend.begin().await?;
+        let primary = tx.primary().clone();
+        match Box::pin(attempt(backend, &mut tx, signer, mode, std::mem::take(&mut may_batch))).await {
+            Ok(false) => tx.rollback().await?,
+            undone => return Ok((finish(tx, undone.map(drop)).await?, primary)),
+        }
+    }
 }
 
-async fn restore_in(
+/// Does everything but commit. False if batches were tried, and it must start again without them.
+async fn attempt(
     backend: &Backend,
-    mut tx: Tx,
+    tx: &mut Tx,
     signer: Signer<'_>,
     mode: Mode,
-) -> Result<Restored, BackendError> {
+    may_batch: bool,
+) -> Result<bool, Stop> {
     let Signer { xid, branch, .. } = signer;
-    let undone = async {
-        if guard::place(backend, &mut tx, xid, branch).await? == Probe::Committed {
-            let mut undo = Undo { tx: &mut tx, signer, unchecked: BTreeSet::new() };
-            match mode {
-                Mode::Checked => undo.run(false).await?,
-                Mode::Forced => undo.run(true).await?,
-                Mode::Keep => tx.mark_undone(xid, branch).await?,
-            }
+    if guard::place(backend, tx, xid, branch).await? != Probe::Committed {
+        return Ok(true);
+    }
+    if mode != Mode::Keep {
+        let record = decode(signer, tx.parts(xid, branch).await?).map_err(Stop::Blocked)?;
+        if may_batch && let Some(entries) = batched::entries(backend, &record).await {
+            return Ok(batched::undo(tx, signer, record, &entries).await?);
         }
-        Ok(())
-    };
-    match undone.await {
+        Box::pin(Undo { tx, unchecked: BTreeSet::new() }.run(record, mode == Mode::Forced)).await?;
+    }
+    tx.mark_undone(xid, branch).await?;
+    Ok(true)
+}
+
+async fn finish(tx: Tx, undone: Result<(), Stop>) -> Result<Restored, BackendError> {
+    match undone {
         Ok(()) => {
             failpoint::reach("proxy.phase_two_before_commit").await;
             if let Err(error) = tx.commit().await {
@@ -117,17 +130,16 @@ fn blocked_by(error: BackendError) -> Result<Restored, BackendError> {
     }
 }
 
-/// An undo in progress.
+/// An undo that runs step by step.
 pub(super) struct Undo<'a> {
     pub(super) tx: &'a mut Tx,
-    signer: Signer<'a>,
+
     /// Indexes of the record's tables for which the server's foreign key checks were off.
     pub(super) unchecked: BTreeSet<usize>,
 }
 
 impl Undo<'_> {
-    async fn run(&mut self, forced: bool) -> Result<(), Stop> {
-        let mut record = self.record().await?;
+    async fn run(&mut self, mut record: UndoRecord, forced: bool) -> Result<(), Stop> {
         let dropped = if forced { Dropped::Skip } else { Dropped::Refuse };
         let entries = self.entries(&mut record, dropped).await?;
         let tables: Vec<Table> = entries.iter().filter_map(|e| e.table.as_ref().ok().cloned()).collect();
@@ -140,6 +152,7 @@ impl Undo<'_> {
                 return Err(Stop::Failed(BackendError::Timeout(entry.name.clone())));
             }
         }
+        record.rebase(&current).map_err(Stop::Blocked)?;
         if forced {
             record = as_found(&record, &current);
         }
@@ -174,11 +187,7 @@ impl Undo<'_> {
             }
             self.check_references(&record, &entries).await?;
         }
-        Ok(self.tx.mark_undone(self.signer.xid, self.signer.branch).await?)
-    }
-
-    async fn record(&mut self) -> Result<UndoRecord, Stop> {
-        decode(self.signer, self.tx.parts(self.signer.xid, self.signer.branch).await?).map_err(Stop::Blocked)
+        Ok(())
     }
 
     /// The current entries of the record's tables, adapted to it. No trigger may fire.
@@ -274,50 +283,4 @@ pub(super) async fn adapt_table(
     }
     tx.expect_defaults(table, &new).await?;
     Ok(Ok(Arc::new(entry.project(&used))))
-}
-
-/// Whether the branch only updated rows of this table, and changed no value that a foreign key references.
-fn keeps_keys(record: &UndoRecord, at: usize, table: &Table) -> bool {
-    let same = |(before, after): (&Row, &Row)| {
-        table
-            .referenced
-            .iter()
-            .flat_map(|key| &key.parts)
-            .all(|part| before.0.get(part.column) == after.0.get(part.column))
-    };
-    record.changes.iter().all(|change| {
-        let row = &record.rows[change.row as usize];
-        row.table as usize != at
-            || change.moved_to.is_none() && change.before.as_ref().zip(row.after.as_ref()).is_some_and(same)
-    })
-}
-
-/// Reads the record's rows of one table into `current`, or describes what is wrong.
-pub(super) async fn rows_of(
-    tx: &mut Tx,
-    record: &UndoRecord,
-    (at, entry): (usize, &Entry),
-    current: &mut [Option<Row>],
-) -> Result<Result<(), String>, BackendError> {
-    if record.tables[at].key.is_empty() {
-        let copies = Copies::count(tx, record, (at, entry)).await?;
-        let damaged = || format!("a row of {} in the undo record is damaged", entry.name);
-        return Ok(copies.map(|copies| copies.assign(record, at, current)).ok_or_else(damaged));
-    }
-    let rows: Vec<usize> = (0..record.rows.len()).filter(|r| record.rows[*r].table as usize == at).collect();
-    let keys: Vec<Vec<Vec<u8>>> = rows.iter().map(|r| record.rows[*r].key.clone()).collect();
-    let keeps_keys = entry.table.as_ref().is_ok_and(|table| keeps_keys(record, at, table));
-    let Some(read) = tx.rows(entry, &keys, keeps_keys).await? else {
-        return Ok(Err(format!("a key of {} in the undo record is damaged", entry.name)));
-    };
-    let mut found: BTreeMap<Vec<u8>, Row> = read.into_iter().map(|c| (c.key.bytes, c.row)).collect();
-    for row in rows {
-        current[row] = found.remove(&record.rows[row].canonical);
-    }
-    // A row matched a key of the record but has a different canonical key. It must not be treated as deleted.
-    if !found.is_empty() {
-        let why = "its keys compare differently, for example after a collation change";
-        return Ok(Err(format!("table {} was altered: {why}", entry.name)));
-    }
-    Ok(Ok(()))
 }

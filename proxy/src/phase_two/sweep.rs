@@ -5,25 +5,33 @@
 
 use crate::backend::{Backend, BackendError};
 use atone_protocol::{Client, TxStatus, Xid};
+use futures_util::future::join_all;
 
 /// Transactions per round.
 const BATCH: usize = 500;
+const CONCURRENT_CALLS: usize = 100;
 
 /// One round, starting after `cursor`. Records of transactions that the coordinator does not know are kept,
-/// and the next round continues after them.
+/// and the next round continues after them. Returns whether that should follow at once.
 pub(super) async fn sweep(
     backend: &Backend,
     coordinator: &Client,
     cursor: &mut String,
-) -> Result<(), BackendError> {
-    let mut finished = Vec::new();
+) -> Result<bool, BackendError> {
     let found = backend.with_leftovers(cursor, BATCH).await?;
     *cursor = found.last().filter(|_| found.len() == BATCH).cloned().unwrap_or_default();
-    for xid in found {
-        let Ok(xid) = xid.parse::<Xid>() else { continue };
-        if let Ok(Some((TxStatus::RolledBack | TxStatus::Committed, _))) = coordinator.status(xid).await {
-            finished.push(xid);
-        }
+    let if_finished = async |xid: Xid| {
+        matches!(coordinator.status(xid).await, Ok(Some((TxStatus::RolledBack | TxStatus::Committed, _))))
+            .then_some(xid)
+    };
+    let mut finished = Vec::new();
+    for xids in
+        Vec::<Xid>::from_iter(found.iter().filter_map(|xid| xid.parse().ok())).chunks(CONCURRENT_CALLS)
+    {
+        finished.extend(join_all(xids.iter().copied().map(&if_finished)).await.into_iter().flatten());
     }
-    if finished.is_empty() { Ok(()) } else { backend.sweep(&finished).await }
+    if finished.is_empty() {
+        return Ok(false);
+    }
+    backend.sweep(&finished).await.map(|()| !cursor.is_empty())
 }

@@ -52,7 +52,7 @@ pub async fn run_unchanged(
     match route(prepared, RouteState { may_rewrite: false, ..txn.route_state(conn) }) {
         Route::Relay => conn.pipeline.pass(frame, Expected::Execute),
         Route::Read => {
-            if proves_read(&conn.settings, txn, prepared) {
+            if proves_read(conn, txn, prepared) {
                 txn.binding.open_branch.has_written |= txn.binding.is_bound()
                     && side_effects_of(&conn.resource, prepared.text.as_bytes()).writes;
                 begin_counting(conn, &mut txn.writes);

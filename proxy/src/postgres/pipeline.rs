@@ -46,6 +46,8 @@ const PASS_ON: usize = 32 << 10;
 /// The buffer limit for a local write's reply, which only a failed commit would retract.
 const HOLD: usize = 1 << 20;
 
+const NO_DATA: &[u8] = b"n\0\0\0\x04";
+
 /// no_active_sql_transaction
 const NO_ACTIVE_TRANSACTION: &str = "25P01";
 
@@ -105,6 +107,11 @@ impl Pipeline {
         Self { out, awaited, ..Self::default() }
     }
 
+    pub fn append(&mut self, later: Self) {
+        self.out.extend(later.out);
+        self.awaited.extend(later.awaited);
+    }
+
     /// Queues a client's message, whose reply is forwarded.
     pub fn pass(&mut self, frame: &[u8], expected: Expected) {
         self.pass_with(frame, expected, ReplyAction::Pass);
@@ -142,6 +149,12 @@ impl Pipeline {
     pub fn bind(&mut self, bind: &Bind, action: ReplyAction) {
         build::bind(&mut self.out, bind);
         self.awaited.push_back((Expected::Bind, action));
+    }
+
+    /// Fails like a Bind if the statement is gone or its result has changed, but does not plan it.
+    pub fn confirm_statement(&mut self, name: &str) {
+        build::describe(&mut self.out, b'S', name);
+        self.awaited.push_back((Expected::DescribeStatement, ReplyAction::DropUnlessError));
     }
 
     /// Describes a portal.
@@ -291,7 +304,9 @@ impl Pipeline {
                     (held, copying) = (true, false);
                 }
                 (b't', Expected::DescribeStatement) => {
-                    reply.extend(&message.frame);
+                    if action == ReplyAction::Pass {
+                        reply.extend(&message.frame);
+                    }
                     if let Some(front) = self.awaited.front_mut() {
                         front.0 = Expected::DescribePortal;
                     }
@@ -306,6 +321,7 @@ impl Pipeline {
                     | ReplyAction::DropExceptDiagnostics
                     | ReplyAction::Commits
                     | ReplyAction::DropNoData
+                    | ReplyAction::DescribeWrite
                     | ReplyAction::Withhold => {}
                     ReplyAction::Keep | ReplyAction::Gate | ReplyAction::KeepWithHeld => {
                         rows.push(owned(&message)?)
@@ -396,6 +412,13 @@ impl Pipeline {
                         (b'T', ReplyAction::Capture { write, reads, .. }) => {
                             begins.entry(*write).or_insert(reply.len());
                             describe(&message, *reads, reply)?;
+                        }
+                        (b'T', ReplyAction::DescribeWrite) => {
+                            let length = reply.len();
+                            describe(&message, 0, reply)?;
+                            if reply.len() == length {
+                                reply.extend(NO_DATA);
+                            }
                         }
                         (b'T', ReplyAction::Withhold) => withheld.extend(&message.frame),
                         (b'C' | b'I' | b's', ReplyAction::Keep) => ran.kept.push(std::mem::take(&mut rows)),

@@ -7,8 +7,9 @@ use atone_undo_log::{
     carrier::Carried,
     postgres::{
         Class, Counted, ExpectedRows, Hidden, SkippingInsert, classify, classify_either_way,
-        locks_beside_write, skipping_inserts,
+        locks_beside_write, skipping_inserts, stream,
     },
+    token::Kind,
 };
 use std::sync::{
     OnceLock,
@@ -39,6 +40,7 @@ pub struct Prepared {
     class: OnceLock<Class>,
     carried: OnceLock<Carried>,
     locks_beside: OnceLock<bool>,
+    parameter_count: OnceLock<usize>,
     skipping_inserts: OnceLock<Vec<SkippingInsert>>,
     expected_rows: OnceLock<Option<ExpectedRows>>,
     /// Its [`Hidden`] side effects, as of its last execution.
@@ -57,6 +59,7 @@ impl Prepared {
             class: OnceLock::new(),
             carried: OnceLock::new(),
             locks_beside: OnceLock::new(),
+            parameter_count: OnceLock::new(),
             skipping_inserts: OnceLock::new(),
             expected_rows: OnceLock::new(),
             writes: false.into(),
@@ -88,6 +91,18 @@ impl Prepared {
     /// Whether it is lexed with `standard_conforming_strings` on.
     pub fn standard_strings(&self) -> bool {
         self.strings != Strings::Escaped
+    }
+
+    /// The number of values that a Bind must give.
+    pub fn parameter_count(&self) -> usize {
+        *self.parameter_count.get_or_init(|| {
+            let tokens = stream(self.text.as_bytes(), self.standard_strings())
+                .map_while(Result::ok)
+                .filter(|token| token.kind == Kind::Param);
+            tokens
+                .filter_map(|token| self.text[token.start + 1..token.end].parse().ok())
+                .fold(self.types.len(), usize::max)
+        })
     }
 
     /// Its inserts that may skip rows.

@@ -60,6 +60,8 @@ pub enum ReplyAction {
     DropNoData,
     /// Like `DropNoData`, but only once the statement has produced a result.
     Withhold,
+    /// Forward the RowDescription of a write without the extra columns, or NoData if it has no others.
+    DescribeWrite,
     /// Keep its rows for the proxy.
     Keep,
     /// Keep its rows. The first value decides whether the next reply is buffered or forwarded.

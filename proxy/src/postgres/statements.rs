@@ -1,6 +1,7 @@
 //! The session's prepared statements and portals, by the client's names.
 
 use super::{
+    capture::planning::WithheldBind,
     pending_names::PendingNames,
     prepared::{Prepared, Strings},
     scan::{changes_names, first_word, may_lock, may_write, moves_block},
@@ -22,6 +23,9 @@ use std::{
 /// The most statements that are remembered. An evicted one is refused in a global transaction.
 const CAPACITY: usize = 20_000;
 
+/// The most rewritten statements that stay prepared by their text. Their keys start with a zero byte, unlike any name.
+const BY_TEXT: usize = 100;
+
 /// The setting that decides how string literals are lexed.
 pub const STRINGS: &str = "standard_conforming_strings";
 
@@ -41,6 +45,7 @@ pub struct Portal {
     pub begun: bool,
     /// The proxy's portal for a locking read that has more rows.
     pub own: Option<Own>,
+    pub withheld: Option<WithheldBind>,
 }
 
 /// One of the proxy's own portals.
@@ -266,10 +271,10 @@ impl Statements {
     }
 
     /// Records a Bind.
-    pub fn bind(&mut self, bind: Bind, since: Option<UndoMark>) {
+    pub fn bind(&mut self, bind: Bind, since: Option<UndoMark>, withheld: Option<WithheldBind>) {
         self.close(b'P', &bind.portal);
         if let Some(prepared) = self.statement(&bind.statement) {
-            let portal = Portal { prepared, bind, done: None, since, begun: false, own: None };
+            let portal = Portal { prepared, bind, done: None, since, begun: false, own: None, withheld };
             self.portals.insert(portal.bind.portal.clone(), portal);
         }
     }
@@ -282,6 +287,11 @@ impl Statements {
             (None, _, Class::Write(_) | Class::Locking(_) | Class::Counted(_)) => true,
             _ => false,
         })
+    }
+
+    /// The Bind of this portal, if the server has not got it. The caller must make up for it.
+    pub fn take_withheld(&mut self, portal: &[u8]) -> Option<WithheldBind> {
+        self.portals.get_mut(portal)?.withheld.take()
     }
 
     pub fn portal(&mut self, name: &[u8]) -> Option<&mut Portal> {
@@ -319,6 +329,10 @@ impl Statements {
             Some((known, spelling)) if spelling == sql => return (known.clone(), false),
             Some((known, _)) => self.stale.push(known.clone()),
             None => {}
+        }
+        if statement.starts_with(&[0]) && self.own.range(..vec![1]).count() >= BY_TEXT {
+            let named = self.own.split_off(&[1][..]);
+            self.stale.extend(std::mem::replace(&mut self.own, named).into_values().map(|own| own.0));
         }
         self.own.insert(statement.to_vec(), (name.to_owned(), sql.to_owned()));
         self.fresh.push(statement.to_vec());

@@ -1,6 +1,9 @@
 //! The write set of a local transaction: its changes in order, and its savepoints.
 
-use crate::{backend::Entry, isolation::lock_check::LockRequest};
+use crate::{
+    backend::{Entry, Version},
+    isolation::lock_check::LockRequest,
+};
 use atone_protocol::BranchId;
 use atone_undo_log::table::{Canonical, Captured, Table};
 use std::{
@@ -60,6 +63,12 @@ pub struct Branch {
     pub opened: Option<NonZeroU64>,
     /// MySQL: all after images, if they were read with the last statement.
     pub after: Option<AfterImages>,
+    /// PostgreSQL: the schema versions that the session has read under its table locks, by OID.
+    pub versions: BTreeMap<u32, Version>,
+    /// The indexes of the changes that counter updates made.
+    pub(super) counter_changes: BTreeSet<usize>,
+    /// The rows that got no other change, by table index and canonical key.
+    pub(super) counter_rows: BTreeSet<(usize, Vec<u8>)>,
     statements: usize,
     savepoints: Vec<(String, usize)>,
 }
@@ -138,6 +147,9 @@ impl Branch {
             xa: None,
             opened: None,
             after: None,
+            versions: BTreeMap::new(),
+            counter_changes: BTreeSet::new(),
+            counter_rows: BTreeSet::new(),
             statements: 0,
             savepoints: Vec::new(),
         }
@@ -323,6 +335,13 @@ impl Branch {
         self.changes[at] = Change::Resolved(table, rows);
     }
 
+    /// Keeps only the first changes. The server may have released table locks too.
+    pub fn truncate(&mut self, changes: usize) {
+        self.changes.truncate(changes);
+        self.counter_changes.retain(|at| *at < changes);
+        self.versions.clear();
+    }
+
     /// Whether a savepoint follows its first change.
     pub fn has_savepoints(&self) -> bool {
         !self.savepoints.is_empty()
@@ -336,11 +355,11 @@ impl Branch {
     /// ROLLBACK TO the latest savepoint with this name.
     pub fn rollback_to_nested(&mut self, name: &str) {
         let Some(at) = self.savepoints.iter().rposition(|s| s.0 == name) else {
-            self.changes.clear();
+            self.truncate(0);
             self.savepoints.clear();
             return;
         };
-        self.changes.truncate(self.savepoints[at].1);
+        self.truncate(self.savepoints[at].1);
         self.savepoints.truncate(at + 1);
     }
 
@@ -363,11 +382,11 @@ impl Branch {
     pub fn rollback_to(&mut self, name: &str) {
         // An unknown savepoint predates the first write, so everything is undone.
         let Some(at) = self.savepoints.iter().position(|s| s.0 == name) else {
-            self.changes.clear();
+            self.truncate(0);
             self.savepoints.clear();
             return;
         };
-        self.changes.truncate(self.savepoints[at].1);
+        self.truncate(self.savepoints[at].1);
         self.savepoints.truncate(at + 1);
     }
 

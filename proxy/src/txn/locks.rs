@@ -28,6 +28,10 @@ impl Locks {
         let mut between = Vec::new();
         let name = |table: usize| branch.tables[table].name.as_str();
         for change in &branch.changes {
+            if let Some(row) = change.updated_row().filter(|row| branch.is_counter_row(change.table(), row)) {
+                locks.counter_row(name(change.table()), row);
+                continue;
+            }
             let mut first = |table: usize, row, was: bool| match before.entry((table, key_of(row))) {
                 Entry::Vacant(place) => drop(place.insert(was.then_some(row))),
                 Entry::Occupied(first) if checked_by_step(&branch.tables[table]) => {
@@ -49,11 +53,12 @@ impl Locks {
             locks.add(name, change, after.is_none() || keyless);
         }
         if let Some(after) = after {
-            for ((table, _), row) in after {
+            let written = || after.iter().filter(|(id, _)| !branch.counter_rows.contains(id));
+            for ((table, _), row) in written() {
                 locks.row(name(*table), row);
             }
             let rows =
-                before.keys().copied().chain(after.keys().map(|(table, key)| (*table, key.as_slice())));
+                before.keys().copied().chain(written().map(|((table, key), _)| (*table, key.as_slice())));
             for (table, key) in rows.collect::<BTreeSet<_>>() {
                 let was = before.get(&(table, key)).copied().flatten();
                 locks.changed(name(table), was, after.get(&(table, key.to_vec())));
@@ -69,8 +74,12 @@ impl Locks {
     /// The locks of the changes from this index on, as far as they are known without after images.
     pub fn since(branch: &Branch, first: usize) -> Self {
         let mut locks = Self::default();
-        for change in branch.changes.iter().skip(first).take(MAX_KEYS) {
-            locks.add(|table| branch.tables[table].name.as_str(), change, true);
+        let name = |table: usize| branch.tables[table].name.as_str();
+        for (at, change) in branch.changes.iter().enumerate().skip(first).take(MAX_KEYS) {
+            match change.updated_row().filter(|_| branch.counter_changes.contains(&at)) {
+                Some(row) => locks.counter_row(name(change.table()), row),
+                None => locks.add(name, change, true),
+            }
         }
         locks
     }
@@ -154,12 +163,13 @@ mod tests {
             layout: None,
             index_values: IndexValues::default(),
             trusted: false,
+            runs_as_service: false,
             confirmed: Default::default(),
         }));
         branch.changes = changes;
         let image = |row: Captured| ((0, row.key.bytes.clone()), row);
         let after: Option<AfterImages> = after.map(|rows| rows.into_iter().map(image).collect());
-        let Locks { exclusive, shared } = Locks::of(&branch, after.as_ref());
+        let Locks { exclusive, shared, .. } = Locks::of(&branch, after.as_ref());
         let names = |keys: BTreeSet<LockKey>| {
             keys.into_iter().map(|key| format!("{}.{}.{}", key.table, key.index, key.shown)).collect()
         };

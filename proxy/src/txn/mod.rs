@@ -4,6 +4,7 @@
 mod binding;
 mod branch;
 pub mod control;
+mod counter_updates;
 mod error;
 mod locks;
 pub mod messaging;

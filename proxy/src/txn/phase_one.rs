@@ -204,6 +204,7 @@ impl<L: Local> PhaseOne<'_, L> {
             self.local.roll_back_local_transaction().await;
             return Err(CommitError::NotPrimary);
         }
+        branch.find_counter_rows();
         branch.exclude(|table| self.rules.excludes(table));
         if branch.xa.is_some() {
             return Box::pin(self.prepare_xa(branch, true)).await;
@@ -237,7 +238,7 @@ impl<L: Local> PhaseOne<'_, L> {
     /// Commits as a local write, without an undo record. The transaction has committed since the session entered it.
     async fn commit_late(&mut self, branch: BranchId, locks: Locks) -> Result<CommitOutcome, CommitError> {
         let check = LockRequest { locks, ..LockRequest::default() }.into_request(
-            self.backend.name(),
+            self.backend,
             None,
             self.session,
             self.lock_wait,
@@ -306,7 +307,7 @@ impl<L: Local> PhaseOne<'_, L> {
                 Some(read) => Ok(read),
                 None => self.local.images(branch).await,
             };
-            (after, self.backend.changed(&branch.tables, locked, branch.opened).await)
+            (after, self.backend.changed(&branch.tables, locked, branch.opened, &branch.versions).await)
         };
         let mut answered = None;
         let (after, same) = {
@@ -335,18 +336,20 @@ impl<L: Local> PhaseOne<'_, L> {
                 Box::pin(self.local.recapture(branch)).await?.ok_or(CommitError::Changed(table))?
             }
         };
-        record(branch, &after)
+        record(branch, &after, self.backend.counters())
     }
 
-    fn request(&self, branch: BranchId, key: UndoKey, locks: Locks) -> Register {
+    fn request(&self, branch: BranchId, key: UndoKey, mut locks: Locks) -> Register {
+        locks.mark_counter_tables(branch);
+        let [keys, shared] = locks.into_keys(self.backend.counters());
         Register {
             xid: self.xid,
             branch,
             resource: self.backend.name().to_owned(),
             lineage: Some(self.backend.lineage()),
             undo_key: Some(key),
-            keys: locks.exclusive.into_iter().collect(),
-            shared: locks.shared.into_iter().collect(),
+            keys,
+            shared,
             wait: self.lock_wait,
             session: self.session,
         }

@@ -5,15 +5,20 @@ use super::{
     branch::{Branch, Change},
     phase_one::CommitError,
 };
+use crate::backend::DeclaredCounters;
 use atone_undo_log::{
-    record::{Change as Undo, RowEntry, Shape, UndoRecord},
+    record::{Change as Undo, CounterTable, RowEntry, Shape, UndoRecord},
     table::{Captured, Row, Table},
 };
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// Fails if a row exists although its last change deleted it, or the reverse. That indicates an uncaptured
 /// change.
-pub fn record(branch: &Branch, after: &AfterImages) -> Result<UndoRecord, CommitError> {
+pub fn record(
+    branch: &Branch,
+    after: &AfterImages,
+    counters: &DeclaredCounters,
+) -> Result<UndoRecord, CommitError> {
     let mut builder = Builder {
         branch,
         after,
@@ -47,6 +52,7 @@ pub fn record(branch: &Branch, after: &AfterImages) -> Result<UndoRecord, Commit
             }
         }
     }
+    builder.describe_counters(counters)?;
     let fits =
         builder.rows.values().all(|(at, stays)| builder.record.rows[*at as usize].after.is_some() == *stays);
     if fits {
@@ -93,6 +99,23 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
+    fn describe_counters(&mut self, declared: &DeclaredCounters) -> Result<(), CommitError> {
+        for (&at, &table) in &self.tables {
+            let (entry, rows) =
+                (&self.branch.tables[at], self.branch.counter_rows.iter().filter(|row| row.0 == at));
+            let rows: BTreeSet<u32> = rows.filter_map(|id| Some(self.rows.get(id)?.0)).collect();
+            match declared.of(entry) {
+                Some(found) => {
+                    let columns = found.counters.into_iter().map(|(name, _)| name).collect();
+                    self.record.counters.push(CounterTable { table, columns, ignored: found.ignored, rows });
+                }
+                None if rows.is_empty() => {}
+                None => return Err(CommitError::Changed(entry.name.clone())),
+            }
+        }
+        Ok(())
+    }
+
     /// Adds an entry for each copy that no other change cancels.
     fn copies<'c>(&mut self, change: &'c Change, surplus: &mut Surplus<'c>) -> Result<(), CommitError> {
         let (table, (rows, sign)) = (change.table(), copies(change));

@@ -55,7 +55,7 @@ impl<L: Local> PhaseOne<'_, L> {
         self.local.check_finishable().await?;
         let (xid, resource) = (self.xid, self.backend.name());
         let check = self.wanted(branch, by_key).await?.into_request(
-            resource,
+            self.backend,
             Some(xid),
             self.session,
             self.lock_wait,

@@ -30,6 +30,10 @@ const HOT_ROW = [
   ["Time waited", (row) => duration(row.waited_ms), "number"],
 ];
 
+const COUNTER_ADVICE =
+  "If transactions only add to a column of such a row, as in SET n = n - 1, declare it under [[database.counter]] " +
+  "in the proxy's configuration. They then do not wait for each other.";
+
 /** @type {Record<string, string>} */
 const PROBLEM_NAMES = { failing_calls: "Calls keep failing", backlog: "Backlog", gave_up: "Messages given up" };
 /** @type {import("../dom.js").Column[]} */
@@ -61,6 +65,7 @@ export default function overview() {
         el("section", { class: "alarm" }, el("h2", {}, "Delivery problems"), table(delivery_problems, PROBLEM, "")),
       section("Oldest active transactions", table(oldest, TRANSACTION, "No transaction is active.")),
       section("Hottest rows", table(hot_rows, HOT_ROW, "No session has recently waited for a global lock.")),
+      hot_rows.length > 0 && el("p", { class: "note" }, COUNTER_ADVICE),
     ];
   }
   return { title: "Overview", load };

@@ -29,6 +29,8 @@ pub enum Bug {
     DeliverBeforeDecision,
     /// A rollback commits a prepared XA branch.
     XaRollbackCommits,
+    /// The undo of a counter update writes its before image back.
+    CounterRestoresImage,
 }
 
 /// Whether this bug is active.
@@ -50,6 +52,7 @@ pub fn planted(bug: Bug) -> bool {
         "failed_step_stays" => Some(Bug::FailedStepStays),
         "deliver_before_decision" => Some(Bug::DeliverBeforeDecision),
         "xa_rollback_commits" => Some(Bug::XaRollbackCommits),
+        "counter_restores_image" => Some(Bug::CounterRestoresImage),
         other => panic!("ATONE_PLANTED_BUG: there is no bug '{other}'"),
     }) == Some(bug)
 }

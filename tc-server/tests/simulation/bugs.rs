@@ -1,5 +1,7 @@
 //! Planted bugs: each breaks one rule of the protocol. The simulation must find all of them.
 
+use crate::database::Writer;
+
 /// The rule that is broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
@@ -65,6 +67,10 @@ pub enum Bug {
     OpenBranchForgotten,
     /// The proxy of a copy claims that its address led to the primary before.
     CopyClaimsSuccession,
+    /// The undo of a counter update writes its before image back.
+    CounterRestoresImage,
+    /// A counter update takes only shared locks, so a reader does not know it as a writer.
+    CounterUnmarked,
 }
 
 /// What a run does besides AT branches. Each part slows the others down, so most seeds leave some out.
@@ -75,16 +81,27 @@ pub struct Mix {
     pub targets: bool,
     /// Leases on the enlisted tables, and tables that are enlisted late.
     pub leases: bool,
+    counters: bool,
 }
 
 impl Mix {
+    /// Every fourth row has a counter, and two of three writers only add to it.
+    pub fn is_counter_update(self, writer: Writer, row: usize) -> bool {
+        let number = match writer {
+            Writer::Branch(_, branch) => branch.as_u64(),
+            Writer::Local(number) => number,
+        };
+        self.counters && row.is_multiple_of(4) && !number.is_multiple_of(3)
+    }
+
     /// Any eight seeds in a row have all mixes. A run with a planted bug has the part that the bug is in.
     pub fn of(seed: u64, bug: Option<Bug>) -> Self {
         use Bug::*;
         let Some(bug) = bug else {
-            return Self { xa: seed & 1 == 0, targets: seed & 2 == 0, leases: seed & 4 == 0 };
+            return Self { xa: seed & 1 == 0, targets: seed & 2 == 0, leases: seed & 4 == 0, counters: true };
         };
         Self {
+            counters: matches!(bug, CounterRestoresImage | CounterUnmarked),
             xa: matches!(bug, XaWithoutCheck | SweepUndecided),
             targets: matches!(
                 bug,
@@ -136,4 +153,6 @@ pub const BUGS: &[(&str, Bug)] = &[
     ("reply_before_open", Bug::ReplyBeforeOpen),
     ("open_branch_forgotten", Bug::OpenBranchForgotten),
     ("copy_claims_succession", Bug::CopyClaimsSuccession),
+    ("counter_restores_image", Bug::CounterRestoresImage),
+    ("counter_unmarked", Bug::CounterUnmarked),
 ];

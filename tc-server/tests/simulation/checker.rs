@@ -167,9 +167,15 @@ impl Checker {
         !memory.commit_requested.contains(&branch.0) && !memory.reported.contains(&branch)
     }
 
-    /// Checks a committed write. It must not overwrite undecided data, or follow its transaction's commit.
+    /// Checks a committed write. It must not follow its transaction's commit, or overwrite undecided data unless both
+    /// are counter updates.
     pub fn written(&self, database: &str, row: usize, (before, after): (&Value, &Value), of: Option<Branch>) {
-        for by in before {
+        let is_counter_update = |writer: Writer| self.env.mix.is_counter_update(writer, row);
+        let shares = of
+            .map(|(xid, branch)| Writer::Branch(xid, branch))
+            .or(after.last().copied())
+            .is_some_and(is_counter_update);
+        for by in before.iter().filter(|by| !(shares && is_counter_update(**by))) {
             if let Writer::Branch(xid, _) = by
                 && of.is_none_or(|(own, _)| own != *xid)
                 && self.decided(*xid) != Some(true)

@@ -17,7 +17,7 @@ use crate::coordinators::Coordinators;
 use crate::database::{Branch, Connection, Database, Image, Refused, Undo, Writer, table};
 use crate::environment::{Env, while_alive};
 use atone_protocol::messages::{Answer, Request, ToProxy};
-use atone_protocol::{BranchId, Lineage, Register, TxStatus, UndoMark, Xid};
+use atone_protocol::{BranchId, Lineage, LockKey, Register, TxStatus, UndoMark, Xid};
 use enlistment::Enlistment;
 use primaries::Seen;
 use reservations::Reservations;
@@ -210,7 +210,7 @@ impl Proxy {
             if self.env.mix.leases && self.env.with_percent(80) {
                 self.enlistments[database].enlist(&self.client, table(*row)).await;
             }
-            if !reservations.reserve(database, *row).await {
+            if !reservations.reserve(Writer::Branch(of.0, of.1), database, *row).await {
                 connection.roll_back().await;
                 return None;
             }
@@ -290,15 +290,32 @@ impl Proxy {
         }
     }
 
+    /// The exclusive and the shared keys of a write.
+    fn keys(&self, writer: Writer, rows: &[usize]) -> [Vec<LockKey>; 2] {
+        [false, true].map(|shared| {
+            rows.iter()
+                .filter(|row| self.env.mix.is_counter_update(writer, **row) == shared)
+                .map(|row| key(*row))
+                .collect()
+        })
+    }
+
     fn register(&self, (xid, branch): Branch, database: usize, rows: &[usize]) -> Request {
+        let [mut keys, shared] = self.keys(Writer::Branch(xid, branch), rows);
+        let marker = |key: &LockKey| LockKey {
+            index: "counter update".into(),
+            key: branch.as_u64().to_be_bytes().into(),
+            ..key.clone()
+        };
+        keys.extend(shared.iter().filter(|_| !self.env.has(Bug::CounterUnmarked)).map(marker));
         Request::Register(Register {
             undo_key: Some(atone_protocol::UndoKey([7; 16])),
             xid,
             branch,
             resource: self.databases[database].name(),
             lineage: Lineage::new(database as u64 + 1),
-            keys: rows.iter().map(|row| key(*row)).collect(),
-            shared: Vec::new(),
+            keys,
+            shared,
             wait: LOCK_WAIT,
             session: branch.as_u64(),
         })

@@ -98,7 +98,8 @@ impl Java {
 
 pub struct SeataServer {
     pub process: Process,
-    port: u16,
+    pub port: u16,
+
     _dir: TempDir,
 }
 

@@ -6,6 +6,7 @@ mod backlog;
 mod branch_cpu;
 mod java;
 mod lab;
+mod links;
 mod modes;
 mod options;
 mod rollback;

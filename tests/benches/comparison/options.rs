@@ -1,8 +1,9 @@
 //! The command line.
 
+use crate::links::Delay;
 use atone_tests::servers::{Kind, binaries::Profile};
 use atone_tests::{Context, Failure, Result};
-use std::{fmt, str::FromStr};
+use std::{fmt, str::FromStr, time::Duration};
 
 pub const USAGE: &str = "usage: cargo bench --bench comparison -- [PART...] [OPTION...]
 
@@ -16,10 +17,12 @@ parts (default: all)
 
 options
   --cells LIST    for seata: SERVER:WORKLOAD:CLIENTS, such as mysql:update:16,postgres:hot:64
-                  workloads: update, order (SELECT, UPDATE, INSERT), hot (one row), rollback
+                  workloads: update, order (SELECT, UPDATE, INSERT), prepared (order, prepared on a MySQL server),
+                  hot (one row), rollback, call (order on one row, with 20 ms between the branches), counter (call, on a counter)
+  --delay MS      for seata: added to each round trip on every link; Atone then has three coordinators
   --modes LIST    for seata: local, xa, seata, seata-sync (flushes its log), atone (tagged statements),
                   atone-session (atone_join); default: all
-  --servers LIST  for cpu, rollback, modes and backlog: mysql, mariadb, postgres; default: mysql,postgres
+  --servers LIST  for cpu, rollback, modes and backlog: mysql, mariadb, postgres, postgres15; default: mysql,postgres
   --seconds N     length of one measurement (3)
   --rounds N      interleaved rounds (3)
   --warm FACTOR   scales the JVMs' warm-up (1)
@@ -27,12 +30,15 @@ options
   --rows N        for rollback (90000)
   --binaries DIR  use atone-proxy, atone-tc and atone from DIR, and build nothing";
 
-const CELLS: &str =
-    "mysql:update:1,mysql:update:16,mysql:order:16,mysql:hot:64,mysql:rollback:16,postgres:update:16";
-const SERVERS: [(&str, Kind); 3] =
-    [("mysql", Kind::MySql), ("mariadb", Kind::Maria), ("postgres", Kind::Pg18)];
+const CELLS: &str = "mysql:update:1,mysql:update:16,mysql:order:16,mysql:prepared:16,mysql:hot:64,mysql:rollback:16,\
+    mysql:call:32,mysql:counter:32,postgres:update:16,postgres:order:16,postgres:rollback:16,postgres15:order:16";
+const SERVERS: [(&str, Kind); 4] =
+    [("mysql", Kind::MySql), ("mariadb", Kind::Maria), ("postgres", Kind::Pg18), ("postgres15", Kind::Pg15)];
 const MODES: [&str; 6] = ["local", "xa", "seata", "seata-sync", "atone", "atone-session"];
-const WORKLOADS: [(&str, Workload); 4] = [
+const WORKLOADS: [(&str, Workload); 7] = [
+    ("prepared", Workload::Prepared),
+    ("call", Workload::Call),
+    ("counter", Workload::Counter),
     ("update", Workload::Update),
     ("order", Workload::Order),
     ("hot", Workload::Hot),
@@ -64,6 +70,9 @@ pub enum Workload {
     Order,
     Hot,
     Rollback,
+    Prepared,
+    Call,
+    Counter,
 }
 
 /// One row of the comparison with Seata.
@@ -75,6 +84,11 @@ pub struct Cell {
 }
 
 impl Cell {
+    /// The name of its pair of connection pools.
+    pub fn pools(&self) -> String {
+        format!("{:?}{}", self.kind, if self.workload == Workload::Prepared { "Prepared" } else { "" })
+    }
+
     fn parse(text: &str) -> Result<Self> {
         let [server, workload, clients] = text.split(':').collect::<Vec<_>>()[..] else {
             return Err(Failure::new(format!("the cell {text} is not SERVER:WORKLOAD:CLIENTS")));
@@ -101,6 +115,7 @@ pub struct Options {
     pub seconds: f64,
     pub rounds: usize,
     pub warm: f64,
+    pub delay: Delay,
     pub tables: u32,
     pub rows: u32,
     pub profile: Profile,
@@ -116,6 +131,7 @@ impl Options {
             seconds: 3.0,
             rounds: 3,
             warm: 1.0,
+            delay: Delay::default(),
             tables: 10_000,
             rows: 90_000,
             profile: Profile::OWN,
@@ -134,6 +150,10 @@ impl Options {
                 "--servers" => options.servers = list(value()?, |server| one_of(&SERVERS, server))?,
                 "--seconds" => options.seconds = positive(value()?)?,
                 "--rounds" => options.rounds = positive(value()?)?,
+                "--delay" => {
+                    options.delay =
+                        Delay(Duration::try_from_secs_f64(positive::<f64>(value()?)? / 1e3).or_fail(arg)?)
+                }
                 "--warm" => options.warm = positive(value()?)?,
                 "--tables" => options.tables = positive(value()?)?,
                 "--rows" => options.rows = positive(value()?)?,

@@ -1,11 +1,12 @@
 //! Transactions over two servers, with the same JDBC statements in each mode. The modes take turns in every round.
 
 use crate::java::{Generator, Java, SeataServer};
-use crate::lab::{self, ACCOUNTS, Server, cpu_seconds, median, number, run};
+use crate::lab::{ACCOUNTS, Server, cpu_seconds, median, number, run};
 use crate::options::{Cell, Options, Workload};
 use atone_tests::servers::database::{APP, Durability};
-use atone_tests::servers::{Kind, Proxy};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy, atone::Section};
 use atone_tests::{Context, Failure, Result};
+use std::cmp::Reverse;
 
 /// One way to run the transactions, with its own JVM.
 struct Mode {
@@ -35,7 +36,22 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
             servers.extend([start_server(cell.kind).await?, start_server(cell.kind).await?]);
         }
     }
-    let mut proxy = lab::proxy(options.profile, &servers)?;
+    let section = |server: &Server| {
+        let url = Database::url_at(server.database.kind(), options.delay.before(server.database.port()));
+        Section::new(
+            &server.name(),
+            &url,
+            "[[database.counter]]\ntable = 'stock'\ncolumn = 'v'\nshared = 'increase'",
+        )
+    };
+    let coordinators = options.delay.coordinators(options.profile)?;
+    let addresses = coordinators.iter().map(Coordinator::grpc).reduce(|all, one| format!("{all},{one}"));
+    let mut proxy = Proxy::launch(
+        options.profile,
+        addresses.as_deref(),
+        &Vec::from_iter(servers.iter().map(section)),
+        "",
+    )?;
     let mut modes = Vec::new();
     for name in &options.modes {
         let mut mode = Mode::start(name, options, java, &servers, &mut proxy)?;
@@ -57,12 +73,20 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
         }
     }
     report(options, &results);
+    for (name, pid) in modes.iter().filter_map(|mode| Some((mode.name, mode.middle?))) {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).or_fail(name)?;
+        println!(
+            "\npeak memory of {name}: {}",
+            status.lines().find_map(|line| line.strip_prefix("VmHWM:")).or_fail(name)?.trim()
+        );
+    }
     Ok(())
 }
 
 async fn start_server(kind: Kind) -> Result<Server> {
     let mut server = Server::start(kind, Durability::Full).await?;
     server.create_accounts("account", ACCOUNTS).await?;
+    server.create_accounts("stock", ACCOUNTS).await?;
     let (serial, bytes, time, key) = match kind.is_postgres() {
         true => ("BIGSERIAL", "BYTEA", "TIMESTAMP(0)", "id SERIAL PRIMARY KEY, UNIQUE (xid, branch_id)"),
         false => ("BIGINT AUTO_INCREMENT", "LONGBLOB", "DATETIME(6)", "PRIMARY KEY (xid, branch_id)"),
@@ -89,7 +113,8 @@ impl Mode {
         servers: &[Server],
         proxy: &mut Proxy,
     ) -> Result<Self> {
-        let seata = name.starts_with("seata").then(|| java.server(name == "seata-sync")).transpose()?;
+        let mut seata = name.starts_with("seata").then(|| java.server(name == "seata-sync")).transpose()?;
+        seata.iter_mut().for_each(|seata| seata.port = options.delay.before(seata.port));
         let proxied = name.starts_with("atone");
         let (middle, undo) = match &seata {
             Some(seata) => (Some(seata.process.pid()), Some("shop.undo_log WHERE log_status = 0")),
@@ -97,13 +122,20 @@ impl Mode {
             None => (None, None),
         };
         let mut args = vec![name.to_owned(), APP.0.to_owned(), APP.1.to_owned()];
-        for pair in servers.chunks(2) {
-            let kind = pair[0].database.kind();
-            let clients =
-                options.cells.iter().filter(|cell| cell.kind == kind).map(|cell| cell.clients).max();
-            args.extend([format!("{kind:?}"), (clients.unwrap_or_default() + 8).to_string()]);
-            args.extend(pair.iter().map(|server| {
-                jdbc_url(kind, if proxied { proxy.port_of(&server.name()) } else { server.database.port() })
+        let mut cells = options.cells.clone();
+        cells.sort_by_key(|cell| (cell.pools(), Reverse(cell.clients)));
+        cells.dedup_by_key(|cell| cell.pools());
+        for cell in cells {
+            args.extend([cell.pools(), (cell.clients + 8).to_string()]);
+            args.extend(servers.iter().filter(|server| server.database.kind() == cell.kind).map(|server| {
+                jdbc_url(
+                    &cell,
+                    options.delay.before(if proxied {
+                        proxy.port_of(&server.name())
+                    } else {
+                        server.database.port()
+                    }),
+                )
             }));
         }
         Ok(Self { name, generator: java.generator(&args, seata.as_ref())?, middle, undo, _seata: seata })
@@ -136,9 +168,12 @@ impl Mode {
         ];
         let used = || pids.each_ref().map(|pids| cpu_seconds(pids));
         let (before, cpu_before) = (totals(pair).await?, used());
-        let answer = self
-            .generator
-            .ask(&format!("{:?} {:?} {} {ramp} {seconds}", cell.kind, cell.workload, cell.clients))?;
+        let answer = self.generator.ask(&format!(
+            "{} {:?} {} {ramp} {seconds}",
+            cell.pools(),
+            cell.workload,
+            cell.clients
+        ))?;
         if let Some(undo) = self.undo {
             for server in pair.iter_mut() {
                 server.drain(undo).await?;
@@ -151,7 +186,8 @@ impl Mode {
 
         let done = answer["done"].as_u64().or_fail("the number of transactions")?;
         let commits = if cell.workload == Workload::Rollback { 0 } else { done };
-        let added = [commits, if cell.workload == Workload::Order { commits } else { 0 }];
+        let added =
+            [commits, if matches!(cell.workload, Workload::Update | Workload::Hot) { 0 } else { commits }];
         let expected: Vec<u64> =
             before.iter().zip(added.iter().cycle()).map(|(old, added)| old + added).collect();
         let found = totals(pair).await?;
@@ -171,12 +207,13 @@ impl Mode {
     }
 }
 
-fn jdbc_url(kind: Kind, port: u16) -> String {
-    match kind.is_postgres() {
+fn jdbc_url(cell: &Cell, port: u16) -> String {
+    match cell.kind.is_postgres() {
         true => format!("jdbc:postgresql://127.0.0.1:{port}/shop?sslmode=disable&currentSchema=shop"),
         false => format!(
             "jdbc:mysql://127.0.0.1:{port}/shop?sslMode=DISABLED&allowPublicKeyRetrieval=true\
-             &useLocalSessionState=true&cachePrepStmts=true"
+             &useLocalSessionState=true&cachePrepStmts=true&useServerPrepStmts={}",
+            cell.workload == Workload::Prepared
         ),
     }
 }
@@ -185,7 +222,9 @@ fn jdbc_url(kind: Kind, port: u16) -> String {
 async fn totals(pair: &mut [Server]) -> Result<Vec<u64>> {
     let mut totals = Vec::new();
     for server in pair {
-        totals.push(number(&mut server.direct, "SELECT SUM(v) FROM account").await?);
+        totals.push(
+            number(&mut server.direct, "SELECT SUM(v) + (SELECT SUM(v) FROM stock) FROM account").await?,
+        );
         totals.push(number(&mut server.direct, "SELECT COUNT(*) FROM entry").await?);
     }
     Ok(totals)

@@ -42,8 +42,11 @@ impl Servers {
         let section = format!(
             "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{web}\"\nroutes = [\"POST /reviews/*\"]"
         );
-        let databases = [(&mariadb, "mode = \"auto\""), (&postgres, "outbox = true")]
-            .map(|(database, keys)| Section::new(database.kind().resource(), &database.url(), keys));
+        let databases = [
+            (&mariadb, "mode = \"auto\""),
+            (&postgres, &format!("outbox = true\n{}", super::flash_sale::DECLARATION)),
+        ]
+        .map(|(database, keys)| Section::new(database.kind().resource(), &database.url(), keys));
         let proxy = Proxy::launch(profile, Some(&coordinator.grpc()), &databases, &section)?;
         for (installation, database) in installations.iter().zip([&mariadb, &postgres]) {
             let ports = format!("port {}, proxied on port {}", database.port(), proxy.port(database.kind()));

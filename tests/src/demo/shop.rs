@@ -29,6 +29,8 @@ const MARIADB_TABLES: &[&str] = &[
 const POSTGRES_TABLES: &str = "
     CREATE TABLE stock (item text PRIMARY KEY, quantity int NOT NULL CHECK (quantity >= 0));
     INSERT INTO stock VALUES ('teapot', 10), ('lamp', 5);
+    CREATE TABLE ticket (event text PRIMARY KEY, n int NOT NULL);
+    INSERT INTO ticket VALUES ('concert', 20);
     CREATE TABLE member (customer text PRIMARY KEY);
     CREATE TABLE parcel (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text, item text, quantity int,
         packed timestamptz DEFAULT clock_timestamp())";
@@ -113,7 +115,7 @@ impl Shop {
     }
 }
 
-fn verify((check, actual, expected): (&str, String, String)) -> Result<String> {
+pub(super) fn verify((check, actual, expected): (&str, String, String)) -> Result<String> {
     if actual == expected {
         Ok(format!("{check}: {actual}"))
     } else {

@@ -189,6 +189,15 @@ impl Coordinator {
         Ok((Self(service, loopback(way.port()), loopback(http)), way))
     }
 
+    /// Starts a node that waits to join a cluster. `relay` gets its port, and returns the one that others use.
+    pub fn joining_behind(profile: Profile, relay: impl FnOnce(u16) -> u16) -> Result<Self> {
+        let (grpc, http) = (ports::free(), loopback(ports::free()));
+        let advertised = loopback(relay(grpc));
+        let service =
+            join(None, profile, None, &loopback(grpc), &http, &format!("advertise = \"{advertised}\""))?;
+        Ok(Self(service, advertised, http))
+    }
+
     /// Starts a node on its own host that waits to join a cluster. `more` is appended to its configuration.
     pub fn joining_on(host: &Host, profile: Profile, data: Option<&Path>, more: &str) -> Result<Self> {
         let at = |port| format!("{}:{port}", host.address());

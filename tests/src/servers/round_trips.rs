@@ -50,16 +50,21 @@ impl RoundTripCounter {
         connect: impl AsyncFn() -> S,
         work: impl AsyncFnOnce(S) -> S,
     ) -> usize {
-        // The proxy may open a service connection at the same time.
-        let (connection, session) = loop {
-            let (connection, session) = (self.connections(), connect().await);
-            if self.connections() == connection + 1 {
-                break (connection, session);
-            }
-        };
+        let (connection, session) = self.open_session(connect).await;
         let before = self.of_connection(connection);
         let _open = work(session).await;
         self.of_connection(connection) - before
+    }
+
+    /// A new session, and the index of its connection.
+    pub async fn open_session<S>(&self, connect: impl AsyncFn() -> S) -> (usize, S) {
+        // The proxy may open a service connection at the same time.
+        loop {
+            let (connection, session) = (self.connections(), connect().await);
+            if self.connections() == connection + 1 {
+                return (connection, session);
+            }
+        }
     }
 
     /// Forwards to `target`.
@@ -99,6 +104,11 @@ impl RoundTripCounter {
     /// The count of the connection with this index.
     pub fn of_connection(&self, connection: usize) -> usize {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)[connection].load(SeqCst)
+    }
+
+    /// The sum over all connections.
+    pub fn total(&self) -> usize {
+        (0..self.connections()).map(|connection| self.of_connection(connection)).sum()
     }
 
     /// The highest count among the connections from this index on.

@@ -1,5 +1,7 @@
 //! Checks that run the same way on MySQL, MariaDB and PostgreSQL, and need whole servers to themselves.
 
+mod branch_costs;
+mod counters;
 mod distributed_deadlocks;
 mod enlisted_tables;
 mod fences;

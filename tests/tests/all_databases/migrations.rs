@@ -1,6 +1,6 @@
 //! Schema changes beside global transactions: undo records survive additive ones, and others wait in the lock queue.
 
-use crate::shop::Shop;
+use crate::shop::{Shop, kinds, pooled, run};
 use atone_tests::servers::Kind;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::session::{ServerError, Session};
@@ -11,23 +11,6 @@ use std::time::Duration;
 
 const WRITERS: usize = 8;
 const ROWS: &str = "SELECT id, v, s FROM t ORDER BY id";
-
-fn kinds() -> Vec<Kind> {
-    tier::pick(vec![Kind::Maria, Kind::Pg15], vec![Kind::Maria, Kind::MySql, Kind::Pg15, Kind::Pg18])
-}
-
-/// A session through the proxy, with the default lock wait.
-async fn pooled(shop: &Shop) -> Session {
-    Session::open_like_driver(shop.kind, shop.proxy.port(shop.kind), "shop").await.unwrap()
-}
-
-async fn run(session: &mut Session, statements: &str) -> String {
-    let mut last = String::new();
-    for statement in statements.split("; ") {
-        last = session.query(statement).await.expect(statement).concat().join(" ");
-    }
-    last
-}
 
 fn retype(kind: Kind, column: &str, to: &str) -> String {
     if kind.is_postgres() {

@@ -15,7 +15,12 @@ pub struct Shop {
 impl Shop {
     /// Starts them, with a table `t` of two rows.
     pub async fn start(kind: Kind) -> Self {
-        let database = Database::lease(kind).unwrap();
+        Self::on(Database::lease(kind).unwrap()).await
+    }
+
+    /// Like [`Self::start`], on this server.
+    pub async fn on(database: Database) -> Self {
+        let kind = database.kind();
         let shop = Self { kind, proxy: Proxy::start(Profile::Debug, None, &[&database]).unwrap(), database };
         let owner = if kind.is_postgres() { "AUTHORIZATION app" } else { "" };
         shop.admin().await.query(&format!("CREATE SCHEMA shop {owner}")).await.unwrap();
@@ -71,4 +76,26 @@ impl Shop {
     pub async fn totals(&self) -> String {
         self.direct().await.query("SELECT count(*), sum(v) FROM t").await.unwrap().concat().join(" ")
     }
+}
+
+/// One server of each family, and all in the full tier.
+pub fn kinds() -> Vec<Kind> {
+    atone_tests::tier::pick(
+        vec![Kind::Maria, Kind::Pg15],
+        vec![Kind::Maria, Kind::MySql, Kind::Pg15, Kind::Pg18],
+    )
+}
+
+/// A session through the proxy, with the default lock wait.
+pub async fn pooled(shop: &Shop) -> Session {
+    Session::open_like_driver(shop.kind, shop.proxy.port(shop.kind), "shop").await.unwrap()
+}
+
+/// Runs statements that are separated by `; `, and returns the values of the last.
+pub async fn run(session: &mut Session, statements: &str) -> String {
+    let mut last = String::new();
+    for statement in statements.split("; ") {
+        last = session.query(statement).await.expect(statement).concat().join(" ");
+    }
+    last
 }

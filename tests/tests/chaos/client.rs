@@ -6,6 +6,7 @@
 use crate::cluster::{Cluster, KINDS, MODES, Ports};
 use crate::ledger::{ACCOUNTS, SCHEMA};
 use crate::service::{DECLINE, Service, TARGET};
+use crate::stock;
 use atone_tests::api::Api;
 use atone_tests::form::Form;
 use atone_tests::servers::Coordinator;
@@ -82,6 +83,7 @@ pub struct Workload {
     pools: Arc<Mutex<[Pool; 3]>>,
     closed: Arc<AtomicBool>,
     commits: Arc<AtomicU64>,
+    first_item: u64,
     /// The time of the last commit, and the longest gap between commits.
     gap: Arc<Mutex<(Instant, Duration)>>,
 }
@@ -98,6 +100,7 @@ impl Workload {
             pools: Arc::default(),
             closed: Arc::default(),
             commits: Arc::default(),
+            first_item: rand::random_range(0..stock::ITEMS),
             gap,
         }
     }
@@ -391,18 +394,22 @@ impl Client {
             format!("INSERT INTO ledger VALUES ('{xid}', {sides})"),
         ];
         statements.extend(publishes.then(|| self.publish(side, xid)));
-        statements.push("COMMIT".to_owned());
-        for statement in statements {
-            match self.query(side, &form.statement(&statement, xid)).await {
-                Ok(_) => {}
-                // The connection is lost, or the outcome is unknown.
-                Err((code, message)) if code.is_empty() => return Err((code, message)),
-                Err(_) => {
-                    self.query(side, "ROLLBACK").await?;
-                    return Ok(false);
-                }
+        let item = (self.workload.first_item + self.workload.commits.load(Relaxed) / stock::COMMITS_PER_ITEM)
+            % stock::ITEMS;
+        let branch = async {
+            for statement in statements {
+                self.query(side, &form.statement(&statement, xid)).await?;
             }
+            if self.uses_service(0.3) {
+                stock::buy(self.session(side).await?, KINDS[side], item, xid).await?;
+            }
+            self.query(side, &form.statement("COMMIT", xid)).await
+        };
+        match branch.await {
+            Ok(_) => Ok(true),
+            // The connection is lost, or the outcome is unknown.
+            Err((code, message)) if code.is_empty() => Err((code, message)),
+            Err(_) => self.query(side, "ROLLBACK").await.map(|_| false),
         }
-        Ok(true)
     }
 }

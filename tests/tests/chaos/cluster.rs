@@ -69,7 +69,10 @@ impl Cluster {
         }
         let proxy = |modes: [&str; 3]| {
             let section = |(database, mode): (&Database, &str)| {
-                let keys = format!("mode = \"{mode}\"\noutbox = true\nbarrier = true");
+                let keys = format!(
+                    "mode = \"{mode}\"\noutbox = true\nbarrier = true\n{}",
+                    crate::stock::DECLARATION
+                );
                 Section::new(database.kind().resource(), &database.url(), if all_kinds { &keys } else { "" })
             };
             let sections: Vec<Section> = databases.iter().zip(modes).map(section).collect();

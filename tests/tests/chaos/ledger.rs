@@ -26,6 +26,7 @@ pub async fn open(databases: &[Database]) -> Result<()> {
             .to_owned(),
         format!("INSERT INTO account VALUES {}", accounts.join(", ")),
     ];
+    let tables = [&tables[..], &crate::stock::tables()].concat();
     for database in databases {
         match database.kind() {
             Kind::Maria | Kind::MySql => {
@@ -47,7 +48,7 @@ pub async fn open(databases: &[Database]) -> Result<()> {
     Ok(())
 }
 
-async fn query(database: &Database, sql: &str) -> Result<Rows> {
+pub async fn query(database: &Database, sql: &str) -> Result<Rows> {
     let mut session = Session::open(database.kind(), database.port(), SCHEMA).await?;
     session.query(sql).await.map_err(|(_, message)| message).or_fail(sql)
 }
@@ -150,8 +151,9 @@ pub async fn check_invariants(cluster: &Cluster, attempts: &[Attempt]) -> Result
     let mut violations = Vec::new();
     // By transaction: the expected number of databases, and those that have it.
     let mut ledger: BTreeMap<String, (usize, Vec<Kind>)> = BTreeMap::new();
-    let (mut sum, mut recorded) = (0, Effects::new());
+    let (mut sum, mut recorded, mut of_stock) = (0, Effects::new(), Vec::new());
     for database in &cluster.databases {
+        of_stock.extend(crate::stock::check(database).await?);
         for row in query(database, "SELECT xid, sides FROM ledger").await? {
             let sides = row[1].parse().or_fail("a number")?;
             ledger.entry(row[0].clone()).or_insert((sides, Vec::new())).1.push(database.kind());
@@ -187,5 +189,8 @@ pub async fn check_invariants(cluster: &Cluster, attempts: &[Attempt]) -> Result
         }
     }
     let of_ledger = violations.into_iter().map(|how| Violation(Rule::Ledger, how));
-    Ok(of_ledger.chain(effects::check(attempts, &recorded, |id| ledger.contains_key(id))).collect())
+    Ok(of_ledger
+        .chain(of_stock)
+        .chain(effects::check(attempts, &recorded, |id| ledger.contains_key(id)))
+        .collect())
 }

@@ -1,6 +1,6 @@
 //! The chaos test: three coordinators, two proxies, MySQL, MariaDB and PostgreSQL run as real processes while clients
 //! transfer money between the databases. Processes are killed, paused and partitioned, and a disk becomes full or slow.
-//! The workload mixes AT and XA branches, and also has TCC branches, sagas and messages.
+//! The workload mixes AT and XA branches, and also has counters, TCC branches, sagas and messages.
 //!
 //! Run it with `cargo test --test chaos`, and add `--release` to test the release build. After `--`: `--minutes 60`
 //! sets the duration, and `--fault TEXT` injects only the faults with this text in their name. `--upgrade-from DIR`
@@ -26,6 +26,7 @@ mod links;
 mod planted;
 mod report;
 mod service;
+mod stock;
 mod upgrade;
 
 use atone_tests::servers::binaries::Profile;

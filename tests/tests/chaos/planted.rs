@@ -8,7 +8,8 @@ use atone_tests::{Context, Failure, Result};
 use rand::rngs::StdRng;
 use std::time::{Duration, Instant};
 
-const BUGS: [(&str, Rule); 4] = [
+const BUGS: [(&str, Rule); 5] = [
+    ("counter_restores_image", Rule::Stock),
     ("xa_rollback_commits", Rule::Ledger),
     ("tcc_without_retry", Rule::Tcc),
     ("failed_step_stays", Rule::Saga),

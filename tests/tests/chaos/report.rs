@@ -10,6 +10,7 @@ use std::time::Duration;
 pub enum Rule {
     /// The rows that AT and XA branches write.
     Ledger,
+    Stock,
     Tcc,
     Saga,
     Message,

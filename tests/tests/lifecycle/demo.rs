@@ -40,6 +40,7 @@ fn the_demo_shows_every_step_and_keep_prints_working_commands() {
         "rolled back by the gateway",
         "the calls for customer-2: /payments/cancel",
         "the rows in points_log: customer-1",
+        "tickets on sale again: 5",
         "no global lock is held",
     ] {
         assert!(text.contains(expected), "'{expected}' is missing from:\n{text}");

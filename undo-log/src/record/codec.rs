@@ -4,7 +4,7 @@
 //! 4 for a signed record. A record is written in the lowest version that can express it, so that older proxies can
 //! read it.
 
-use super::{Change, DecodeError, RowEntry, Shape, UndoRecord};
+use super::{Change, CounterTable, DecodeError, RowEntry, Shape, UndoRecord};
 use crate::table::{Column, ColumnKind, Row};
 
 const PLACES: u8 = 1;
@@ -13,6 +13,8 @@ const LABELS: u8 = 3;
 const ORPHANS: u8 = 5;
 /// The layout of version 5, with new rows among the orphans.
 const ADOPTERS: u8 = 6;
+/// Adds the counters.
+const COUNTERS: u8 = 7;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 const HEADER: usize = 1 + 1 + 4 + 4;
@@ -54,6 +56,14 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
     if version >= ORPHANS {
         body.list(&record.orphans, |w, row| w.number(*row));
     }
+    if version >= COUNTERS {
+        body.list(&record.counters, |w, counters| {
+            w.number(counters.table);
+            w.list(&counters.columns, |w, name| w.text(name));
+            w.list(&counters.ignored, |w, name| w.text(name));
+            w.list(&Vec::from_iter(&counters.rows), |w, row| w.number(**row));
+        });
+    }
     let body = body.0;
     let packed = if body.len() >= COMPRESS_FROM { Some(lz4_flex::compress(&body)) } else { None };
     let (flag, stored) = match &packed {
@@ -69,6 +79,9 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
 
 /// The lowest version that can express the record.
 fn version(record: &UndoRecord) -> u8 {
+    if !record.counters.is_empty() {
+        return COUNTERS;
+    }
     if !record.orphans.is_empty() {
         let mut is_new = vec![false; record.rows.len()];
         for change in record.changes.iter().rev() {
@@ -88,7 +101,7 @@ fn version(record: &UndoRecord) -> u8 {
 pub(super) fn decode(bytes: &[u8]) -> Result<UndoRecord, DecodeError> {
     let damaged = DecodeError::Damaged;
     let version = *bytes.first().ok_or(damaged("it is empty"))?;
-    if !matches!(version, PLACES | MOVES | LABELS | ORPHANS | ADOPTERS) {
+    if !matches!(version, PLACES | MOVES | LABELS | ORPHANS | ADOPTERS | COUNTERS) {
         return Err(DecodeError::Version(version));
     }
     let header = bytes.get(..HEADER).ok_or(damaged("it is truncated"))?;
@@ -123,8 +136,14 @@ fn consistent(record: &UndoRecord) -> bool {
         let table = |row: u32| record.rows.get(row as usize).map(|r| r.table);
         c.moved_to.is_none_or(|to| to != c.row && table(to) == table(c.row) && c.before.is_some())
     };
+    let has_own_rows = |counters: &CounterTable| {
+        let is_own =
+            |row: &u32| record.rows.get(*row as usize).is_some_and(|row| row.table == counters.table);
+        (counters.table as usize) < record.tables.len() && counters.rows.iter().all(is_own)
+    };
     let changes = record.changes.iter();
     shapes
+        && record.counters.iter().all(has_own_rows)
         && rows
         && record.orphans.iter().all(|row| (*row as usize) < record.rows.len())
         && changes.clone().all(|c| shape_of(c.row).is_some_and(|s| fits(&c.before, s)))
@@ -193,7 +212,13 @@ impl Reader<'_> {
             Some(Change { row, before, moved_to })
         })?;
         let orphans = if version >= ORPHANS { self.list(Self::number)? } else { Vec::new() };
-        self.0.is_empty().then_some(UndoRecord { tables, rows, changes, orphans })
+        let counters = if version >= COUNTERS { self.list(Self::counters)? } else { Vec::new() };
+        self.0.is_empty().then_some(UndoRecord { tables, rows, changes, orphans, counters })
+    }
+
+    fn counters(&mut self) -> Option<CounterTable> {
+        let (table, columns, ignored) = (self.number()?, self.list(Self::text)?, self.list(Self::text)?);
+        Some(CounterTable { table, columns, ignored, rows: self.list(Self::number)?.into_iter().collect() })
     }
 
     fn column(&mut self) -> Option<Column> {

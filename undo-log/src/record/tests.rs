@@ -1,6 +1,6 @@
 //! The stored form: round trips, damage, and the golden samples.
 
-use super::{Change, DecodeError, RowEntry, Shape, UndoRecord};
+use super::{Change, CounterTable, DecodeError, RowEntry, Shape, UndoRecord};
 use crate::table::{Column, ColumnKind, Row};
 use proptest::prelude::*;
 
@@ -45,6 +45,7 @@ fn record() -> impl Strategy<Value = UndoRecord> {
                 rows: rows.clone(),
                 changes,
                 orphans: Vec::new(),
+                counters: Vec::new(),
             })
         })
     })
@@ -96,6 +97,7 @@ fn golden() -> UndoRecord {
         }],
         changes: vec![Change { row: 0, before: Some(image(None)), moved_to: None }],
         orphans: Vec::new(),
+        counters: Vec::new(),
     }
 }
 
@@ -181,6 +183,25 @@ fn the_golden_sample_of_version_6_is_still_read() {
     let record = UndoRecord { orphans: vec![0], changes, ..golden() };
     assert_eq!(hex::encode(record.encode()), GOLDEN_V6);
     assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
+}
+
+/// Stored in databases since version 7, for records with counters.
+const GOLDEN_V7: &str = "0700ad000000767ede9a010000000400000073686f70040000006974656d020000000200000069640100000000040000006e6f74650507000000757466386d623401000000000000000100000000000000010000000100000037020000006b370100000037010200000001010000003701030000006e65770100000000000000010200000001010000003700000000000001000000000000000100000002000000696401000000040000006e6f74650100000000000000";
+
+#[test]
+fn the_golden_sample_of_version_7_is_still_read() {
+    let with_row = |row| {
+        let counters = vec![CounterTable {
+            table: 0,
+            columns: vec!["id".into()],
+            ignored: vec!["note".into()],
+            rows: [row].into(),
+        }];
+        UndoRecord { counters, ..golden() }
+    };
+    assert_eq!(hex::encode(with_row(0).encode()), GOLDEN_V7);
+    assert_eq!(UndoRecord::decode(&with_row(0).encode()), Ok(with_row(0)));
+    assert!(UndoRecord::decode(&with_row(1).encode()).is_err());
 }
 
 #[test]

@@ -43,6 +43,7 @@ fn record(after: Vec<Option<Row>>, changes: Vec<(u32, Option<Row>, Option<u32>)>
             .map(|(row, before, moved_to)| Change { row, before, moved_to })
             .collect(),
         orphans: Vec::new(),
+        counters: Vec::new(),
     }
 }
 
@@ -160,6 +161,7 @@ fn values_of_postgresql_are_parameters() {
             rows: vec![row_entry(&after)],
             changes: vec![Change { row: 0, before: before.cloned(), moved_to: None }],
             orphans: Vec::new(),
+            counters: Vec::new(),
         };
         let Verdict::Undo(steps) = reverse(&record, &[postgres_table()], &[after]) else { panic!() };
         undone.extend(steps.into_iter().map(|s| (s.sql, s.params)));

@@ -4,7 +4,7 @@ use super::{derived, footprint::Footprint, foreign_keys::of_table, version, writ
 use crate::backend::{
     Entry, ForeignKeys, Reference,
     load_turns::LoadTurns,
-    schema_version::{SharedVersion, UndoEntries},
+    schema_version::{MAX_AGE, SharedVersion, UndoEntries, Version},
     ttl_cache::TtlCache,
 };
 use atone_undo_log::{
@@ -27,11 +27,16 @@ const TTL: Duration = Duration::from_secs(1);
 /// Maximum number of cached tables.
 const CAPACITY: usize = 10_000;
 
-type Known<T> = (Instant, T);
+#[derive(Clone)]
+struct Cached {
+    entry: Arc<Entry>,
+    loaded: Instant,
+    renewed: Instant,
+}
 
 pub struct Catalog {
     mariadb: bool,
-    tables: Cache<(String, String), Known<Arc<Entry>>>,
+    tables: Cache<(String, String), Cached>,
     pub(super) turns: LoadTurns,
     pub(super) version: SharedVersion,
     pub(super) for_undo: UndoEntries<(String, String)>,
@@ -65,7 +70,25 @@ impl Catalog {
 
     pub(super) fn recent(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
         let known = self.tables.get(&(schema.to_owned(), table.to_owned()))?;
-        (known.0.elapsed() < TTL).then_some(known.1)
+        (known.renewed.elapsed() < TTL).then_some(known.entry)
+    }
+
+    /// The entry of a refused table is read again, because a grant may be the fix.
+    pub(super) fn is_renewable(&self, schema: &str, table: &str) -> bool {
+        let known = self.tables.get(&(schema.to_owned(), table.to_owned()));
+        known.is_some_and(|known| known.loaded.elapsed() < MAX_AGE && known.entry.protectable().is_ok())
+    }
+
+    pub(super) fn renew(
+        &self,
+        (schema, table): (&str, &str),
+        asked: Instant,
+        version: Option<Version>,
+    ) -> Option<Arc<Entry>> {
+        let name = (schema.to_owned(), table.to_owned());
+        let known = self.tables.get(&name).filter(|known| known.entry.confirmed.is_at(version))?;
+        self.tables.insert(name, Cached { renewed: asked, ..known.clone() });
+        Some(known.entry)
     }
 
     /// Clears the cache after a schema change.
@@ -92,7 +115,10 @@ impl Catalog {
         // A missing table is not cached: it may be created and written at any moment.
         if let Some(entry) = &entry {
             entry.confirmed.set(version);
-            self.tables.insert((schema.to_owned(), table.to_owned()), (asked, entry.clone()));
+            self.tables.insert(
+                (schema.to_owned(), table.to_owned()),
+                Cached { entry: entry.clone(), loaded: asked, renewed: asked },
+            );
         }
         Ok(entry)
     }
@@ -178,6 +204,7 @@ pub(super) async fn read(
         layout: None,
         index_values: IndexValues::default(),
         trusted: false,
+        runs_as_service: false,
         confirmed: Default::default(),
     }))
 }

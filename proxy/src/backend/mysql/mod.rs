@@ -1,6 +1,8 @@
 //! The service account on MySQL and MariaDB.
 
 mod accounts;
+mod batch;
+mod batched_undo;
 mod catalog;
 mod connect;
 mod coordinators;
@@ -190,7 +192,10 @@ impl MySql {
         if let Some(known) = self.catalog.recent(schema, table) {
             return Ok(Some(known));
         }
-        self.read_table(schema, table).await
+        match Box::pin(self.renew(schema, table)).await {
+            None => self.read_table(schema, table).await,
+            renewed => Ok(renewed),
+        }
     }
 
     /// Like [`Self::table`], without the cache.
@@ -244,8 +249,13 @@ impl MySql {
     /// While no view is known to write or lock, plain reads skip [`Self::writers`]. Without this refresh they
     /// would never find the first one.
     pub(super) async fn refresh_side_effects(&self) -> Result<(), BackendError> {
-        if !self.catalog.had_writing_views() && self.read_writers(true).await?.has_views() {
-            self.catalog.writers.forget();
+        if !self.catalog.had_writing_views() {
+            let (asked, now) = (Instant::now(), self.read_writers(true).await?);
+            if now.has_views() {
+                self.catalog.writers.forget()
+            } else {
+                self.catalog.writers.renew(asked, &now)
+            }
         }
         Ok(())
     }

@@ -139,10 +139,18 @@ pub(super) async fn writable(conn: &mut Conn, name: &str) -> Result<(), BackendE
         .await
         .map_err(|source| BackendError::database(name, source))?;
     if values.is_some_and(|(server, innodb)| is_on(&server) || is_on(&innodb)) {
-        let what = "it is read-only (probably a replica that has not been promoted)";
-        return Err(BackendError::misconfigured(name, what));
+        return Err(read_only(name));
     }
     Ok(())
+}
+
+/// Like [`writable`] within a batch: it fails with [`OUT_OF_RANGE`].
+pub(super) const ASSERT_WRITABLE: &str = "SELECT 9223372036854775807 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF') \
+    OR CONCAT(@@global.innodb_read_only) NOT IN ('0', 'OFF'))";
+pub(super) const OUT_OF_RANGE: u16 = 1690;
+
+pub(super) fn read_only(name: &str) -> BackendError {
+    BackendError::misconfigured(name, "it is read-only (probably a replica that has not been promoted)")
 }
 
 impl Pools {

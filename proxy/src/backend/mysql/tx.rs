@@ -2,8 +2,10 @@
 
 use super::{
     MySql,
+    batch::batch,
+    connect::connected,
     orphans::{parent_query, same_value_query},
-    server::writable,
+    server::{ASSERT_WRITABLE, OUT_OF_RANGE, read_only},
 };
 use crate::backend::{BackendError, Entry, Reference, UNDO_LOG, primary::Server};
 use atone_protocol::{BranchId, Xid};
@@ -30,7 +32,7 @@ const UNOPENABLE: [u16; 5] = [1044, 1049, 1142, 1146, 1356];
 
 /// An open transaction; the pool rolls back one that is not ended.
 pub struct Tx {
-    mysql: Arc<MySql>,
+    pub(super) mysql: Arc<MySql>,
     /// The record that was read with its status, if it has only one part.
     record: Option<Vec<u8>>,
     has_one_part: bool,
@@ -43,16 +45,18 @@ pub struct Tx {
 impl MySql {
     /// Begins a transaction, and returns the primary's identity.
     pub async fn begin(self: &Arc<Self>, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
+        if !reading {
+            // It is not pinged, because its callers have timeouts.
+            let (conn, primary) =
+                self.connect(|pools| connected(pools.transactions.get_conn(), &self.name)).await?;
+            return Ok((self.tx(conn), primary));
+        }
         let (mut conn, primary) = self.connection().await?;
-        let begin: &[&str] = match reading {
-            false => &["START TRANSACTION"],
-            true => &[
-                "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
-                "START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY",
-            ],
-        };
-        for statement in begin {
-            conn.query_drop(*statement).await.map_err(|e| self.wrap(e))?;
+        for statement in [
+            "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
+            "START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY",
+        ] {
+            conn.query_drop(statement).await.map_err(|e| self.wrap(e))?;
         }
         Ok((Tx { reading, ..self.tx(conn) }, primary))
     }
@@ -85,23 +89,28 @@ impl Tx {
         BackendError::database(&self.mysql.name, source)
     }
 
-    pub async fn insert_guard(&mut self, xid: Xid, branch: BranchId) -> Result<bool, BackendError> {
-        let insert = format!(
-            "INSERT IGNORE INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES (?, ?, 0, 0, 'GUARD', '')"
-        );
-        let done = self.conn.exec_drop(insert, (xid.to_string(), branch.as_u64())).await;
-        done.map_err(|e| self.wrap(e))?;
-        Ok(self.conn.affected_rows() == 1)
+    pub(super) async fn batch(
+        &mut self,
+        statements: &[String],
+    ) -> Result<Vec<Vec<mysql_async::Row>>, BackendError> {
+        batch(&mut self.conn, statements).await.map_err(|e| self.wrap(e))
     }
 
-    pub async fn status(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
-        let query = format!(
-            "SELECT status, parts, record FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? AND part = 0 FOR UPDATE"
+    pub async fn place_guard(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
+        let branch = branch.as_u64();
+        let insert = format!(
+            "INSERT IGNORE INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ('{xid}', {branch}, 0, 0, 'GUARD', '')"
         );
-        let row = self.conn.exec_first(query, (xid.to_string(), branch.as_u64())).await;
-        let Some((status, parts, record)): Option<(_, u16, _)> = row.map_err(|e| self.wrap(e))? else {
+        let read = format!(
+            "SELECT status, parts, record FROM {UNDO_LOG} WHERE xid = '{xid}' AND branch_id = {branch} AND part = 0 FOR UPDATE"
+        );
+        let Some(row) =
+            self.batch(&["START TRANSACTION".into(), insert, read]).await?.into_iter().flatten().next()
+        else {
             return Ok(None);
         };
+        let (status, parts, record): (_, u16, _) =
+            mysql_async::from_row_opt(row).map_err(|e| self.wrap(mysql_async::Error::Other(Box::new(e))))?;
         (self.has_one_part, self.record) = (parts == 1, (parts == 1).then_some(record));
         Ok(Some(status))
     }
@@ -118,16 +127,16 @@ impl Tx {
     }
 
     pub async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
-        let named = (xid.to_string(), branch.as_u64());
-        let mark = format!(
-            "UPDATE {UNDO_LOG} SET status = 'UNDONE', record = '' WHERE xid = ? AND branch_id = ? AND part = 0"
-        );
-        self.conn.exec_drop(mark, &named).await.map_err(|e| self.wrap(e))?;
-        if self.has_one_part {
-            return Ok(());
-        }
-        let rest = format!("DELETE FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? AND part > 0");
-        self.conn.exec_drop(rest, &named).await.map_err(|e| self.wrap(e))
+        self.batch(&self.marking_undone(xid, branch)).await.map(drop)
+    }
+
+    pub(super) fn marking_undone(&self, xid: Xid, branch: BranchId) -> Vec<String> {
+        let parts = format!("xid = '{xid}' AND branch_id = {} AND part", branch.as_u64());
+        let mark = format!("UPDATE {UNDO_LOG} SET status = 'UNDONE', record = '' WHERE {parts} = 0");
+        [mark]
+            .into_iter()
+            .chain((!self.has_one_part).then(|| format!("DELETE FROM {UNDO_LOG} WHERE {parts} > 0")))
+            .collect()
     }
 
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
@@ -277,13 +286,15 @@ impl Tx {
     /// Fails if the server has become read-only. The service account may still be able to write there, which would leave an
     /// errant transaction. If that happens during the COMMIT, it may be too late to reach the new primary.
     pub async fn commit(mut self) -> Result<(), BackendError> {
-        if !self.reading {
-            writable(&mut self.conn, &self.mysql.name).await?;
-        }
-        self.conn.query_drop("COMMIT").await.map_err(|e| self.wrap(e))?;
+        match batch(&mut self.conn, &[ASSERT_WRITABLE, "COMMIT", ASSERT_WRITABLE].map(String::from)).await {
+            Err(mysql_async::Error::Server(error)) if error.code == OUT_OF_RANGE => {
+                return Err(read_only(&self.mysql.name));
+            }
+            committed => committed.map_err(|e| self.wrap(e))?,
+        };
         // Nothing is left of the transaction, and a reset would drop the prepared statements.
         self.conn.reset_connection(!self.checks_foreign_keys);
-        if self.reading { Ok(()) } else { writable(&mut self.conn, &self.mysql.name).await }
+        Ok(())
     }
 
     pub async fn rollback(mut self) -> Result<(), BackendError> {

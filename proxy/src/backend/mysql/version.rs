@@ -4,10 +4,17 @@
 //! so the count has changed by the time a branch holds the table's metadata lock. It also changes for other tables,
 //! which only costs a comparison of the whole definition.
 
-use super::{MySql, connect::connected};
-use crate::backend::{CONNECT_TIMEOUT, primary::Server, schema_version::Version};
-use mysql_async::{Conn, prelude::Queryable};
-use std::time::Instant;
+use super::{MySql, batch::batch, connect::connected};
+use crate::backend::{CONNECT_TIMEOUT, Entry, primary::Server, schema_version::Version};
+use atone_undo_log::mysql::sql::identifier;
+use mysql_async::{Conn, Row, prelude::Queryable};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// After this long the definition is read instead, which reports any error.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This table needs no privilege, and works with `performance_schema=OFF`.
 const ON_MYSQL: &str = "SELECT VARIABLE_VALUE FROM performance_schema.global_status \
@@ -18,13 +25,39 @@ const ON_MARIADB: &str = "SELECT CONCAT_WS(' ', VARIABLE_VALUE, (SELECT SUM(CRC3
     FROM information_schema.INNODB_SYS_FOREIGN)) FROM information_schema.GLOBAL_STATUS \
     WHERE VARIABLE_NAME = 'OPENED_TABLE_DEFINITIONS'";
 
+pub(super) fn query(mariadb: bool) -> &'static str {
+    if mariadb { ON_MARIADB } else { ON_MYSQL }
+}
+
+/// The version in that query's result.
+pub(super) fn of(rows: Option<Vec<Row>>) -> Option<Version> {
+    Some(Version::of(rows?.pop()?.take_opt::<Vec<u8>, _>(0)?.ok()?))
+}
+
 /// None if the server does not tell.
 pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Option<Version> {
-    let answer: Vec<u8> = conn.exec_first(if mariadb { ON_MARIADB } else { ON_MYSQL }, ()).await.ok()??;
+    let answer: Vec<u8> = conn.exec_first(query(mariadb), ()).await.ok()??;
     Some(Version::of(answer))
 }
 
 impl MySql {
+    /// Extends the life of an expired entry, if its table is unchanged.
+    pub(super) async fn renew(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
+        let asked = self.catalog.is_renewable(schema, table).then(Instant::now)?;
+        // This loads the definition, and does not queue behind DDL.
+        let statements = [
+            format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(table)),
+            query(self.mariadb).into(),
+        ];
+        let read = async {
+            let (mut conn, _) =
+                self.connect(|pools| connected(pools.queries.get_conn(), &self.name)).await.ok()?;
+            of(batch(&mut conn, &statements).await.ok()?.pop())
+        };
+        let version = tokio::time::timeout(RENEWAL_TIMEOUT, read).await.ok()?;
+        self.catalog.renew((schema, table), asked, version)
+    }
+
     /// The version at some time after `since`. None if it cannot be read.
     pub(super) async fn schema_version(&self, since: Instant) -> Option<Version> {
         let query = async {

@@ -1,7 +1,17 @@
 //! Reads the last committed versions of rows. While a local transaction holds their row locks, these are its before images.
 
-use super::{BackendError, Entry, Postgres, as_owner::Query, pool::Session, tx};
+use super::{
+    BackendError, Entry, Postgres,
+    as_owner::Query,
+    batch::{BEGIN, Request},
+    owners::{assert_service, qualified},
+    pool::Session,
+    tx,
+};
 use atone_undo_log::{postgres::before_images, table::Captured};
+
+/// Each number of keys has its own prepared statement.
+const BATCHED_KEYS: usize = 32;
 
 /// A connection that holds an advisory lock until its read has ended.
 pub struct AwaitedReader {
@@ -46,9 +56,25 @@ impl Postgres {
         entry: &Entry,
         rows: &[&Captured],
     ) -> Result<Vec<Captured>, BackendError> {
-        let Ok(table) = &entry.table else { return Ok(Vec::new()) };
+        let (Ok(table), false) = (&entry.table, rows.is_empty()) else { return Ok(Vec::new()) };
         let key = |row: &&Captured| table.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect();
         let wanted: Vec<Vec<Vec<u8>>> = rows.iter().map(key).collect();
+        if entry.runs_as_service && wanted.len() <= BATCHED_KEYS && !session.in_transaction() {
+            let (name, params) = (qualified(&table.schema, &table.name), tx::parameters(entry, &wanted));
+            let mut requests =
+                vec![Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE"))];
+            requests.extend((!entry.trusted).then(|| assert_service(&name, &self.owners)));
+            requests.extend([
+                Request::new(before_images(table, wanted.len()), tx::bound(&params)),
+                Request::command("ROLLBACK"),
+            ]);
+            match session.batch(&requests).await {
+                Ok(results) => return self.decode(&mut session, entry, &results[results.len() - 2]).await,
+                // The table has changed.
+                Err(error) if error.refusal().is_some() => {}
+                Err(error) => return Err(error),
+            }
+        }
         let owner = session.begin_reading(entry, (&table.schema, &table.name), &self.owners).await?;
         let mut found = Vec::with_capacity(wanted.len());
         for keys in wanted.chunks(tx::keys_per_query(table, owner.is_some())) {

@@ -1,10 +1,16 @@
 //! Table descriptions, cached for a second.
 
 use super::{footprint::CatalogObject, neighborhoods::Neighborhoods};
-use crate::backend::{Entry, load_turns::LoadTurns, schema_version::UndoEntries, ttl_cache::TtlCache};
+use crate::backend::{
+    Entry,
+    load_turns::LoadTurns,
+    schema_version::{MAX_AGE, UndoEntries, Version},
+    ttl_cache::TtlCache,
+};
 use atone_undo_log::postgres::IndexValues;
 use quick_cache::sync::Cache;
 use std::{
+    collections::VecDeque,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -15,8 +21,26 @@ const TTL: Duration = Duration::from_secs(1);
 /// Maximum number of cached tables.
 const CAPACITY: usize = 10_000;
 
+/// How many tables one query renews.
+const IN_USE: usize = 16;
+
+/// The version of a table, and that of its surroundings.
+type Versions = [Option<Version>; 2];
+
+#[derive(Clone)]
+struct Cached {
+    entry: Option<Arc<Entry>>,
+    versions: Versions,
+    loaded: Instant,
+    renewed: Instant,
+}
+
 pub(super) struct Catalog {
-    tables: Cache<u32, (Instant, Option<Arc<Entry>>)>,
+    tables: Cache<u32, Cached>,
+    /// The OID that each schema and name had last.
+    oids: Cache<(String, String), u32>,
+    /// The tables that were last found expired.
+    in_use: Mutex<VecDeque<u32>>,
     pub turns: LoadTurns,
     expressions: Cache<u32, IndexValues>,
     /// Whether any trigger is deferrable.
@@ -33,6 +57,8 @@ impl Catalog {
         let (turns, neighborhoods, for_undo) = Default::default();
         Self {
             tables,
+            oids: Cache::new(CAPACITY),
+            in_use: Mutex::default(),
             turns,
             expressions,
             deferrable,
@@ -44,7 +70,41 @@ impl Catalog {
 
     pub fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
         let known = self.tables.get(&oid)?;
-        (known.0.elapsed() < TTL).then_some(known.1)
+        (known.renewed.elapsed() < TTL).then_some(known.entry)
+    }
+
+    pub fn oid_of(&self, schema: &str, table: &str) -> Option<u32> {
+        self.oids.get(&(schema.to_owned(), table.to_owned()))
+    }
+
+    /// This table, and those that are likely to be needed next.
+    pub fn in_use_with(&self, oid: u32) -> Vec<u32> {
+        let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        in_use.retain(|other| *other != oid && self.renewable(*other).is_some());
+        in_use.truncate(IN_USE - 1);
+        let expiring =
+            |other: &u32| self.renewable(*other).is_some_and(|known| known.renewed.elapsed() > TTL / 2);
+        let oids = in_use.iter().copied().filter(expiring).chain([oid]).collect();
+        in_use.push_front(oid);
+        oids
+    }
+
+    /// Only the entry of a table without code or index expressions follows from its versions.
+    fn renewable(&self, oid: u32) -> Option<Cached> {
+        let is_plain = |entry: &Arc<Entry>| {
+            entry.self_contained
+                && entry.runs_as_service
+                && entry.restorable().is_ok_and(|table| table.derived.is_empty())
+        };
+        self.tables
+            .get(&oid)
+            .filter(|known| known.loaded.elapsed() < MAX_AGE && known.entry.as_ref().is_some_and(is_plain))
+    }
+
+    pub fn renew(&self, oid: u32, asked: Instant, versions: Versions) {
+        if let Some(known) = self.renewable(oid).filter(|known| known.versions == versions) {
+            self.tables.insert(oid, Cached { renewed: asked, ..known });
+        }
     }
 
     /// The last known index expressions of a table, however old.
@@ -56,8 +116,11 @@ impl Catalog {
         self.expressions.insert(oid, fetched.clone());
     }
 
-    pub fn remember(&self, oid: u32, asked: Instant, entry: Option<Arc<Entry>>) {
-        self.tables.insert(oid, (asked, entry));
+    pub fn remember(&self, oid: u32, asked: Instant, entry: Option<Arc<Entry>>, versions: Versions) {
+        if let Some(Ok(table)) = entry.as_ref().map(|entry| &entry.table) {
+            self.oids.insert((table.schema.clone(), table.name.clone()), oid);
+        }
+        self.tables.insert(oid, Cached { entry, versions, loaded: asked, renewed: asked });
     }
 
     pub fn forget(&self) {

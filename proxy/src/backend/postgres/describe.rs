@@ -158,6 +158,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         layout: None,
         index_values: IndexValues::default(),
         trusted: false,
+        runs_as_service: false,
         confirmed: Default::default(),
     };
     entry.self_contained &= !across.cascades;

@@ -1,6 +1,8 @@
 //! The service account on PostgreSQL.
 
 mod as_owner;
+mod batch;
+mod batched_undo;
 mod before_images;
 mod catalog;
 mod committed;
@@ -42,6 +44,7 @@ pub(super) use outbox::SYNTAX;
 pub use search::{HELD_LIMIT, Places};
 pub use tx::rows_per_query;
 pub(super) use tx::{ORDER_ERRORS, Tx, refusal};
+pub use version::VERSIONED_TARGET;
 pub use xa::{may_finish, unfinishable};
 
 use super::{
@@ -55,6 +58,7 @@ use crate::config::OwnerPolicy;
 
 use atone_protocol::Lineage;
 
+use batch::Request;
 use catalog::Catalog;
 use connect::Connector;
 use identity::IdentityQuery;
@@ -191,9 +195,31 @@ impl Postgres {
         if let Some(known) = self.catalog.recent(oid) {
             return Ok(known);
         }
+        Box::pin(self.load_entry(oid)).await
+    }
+
+    /// Renews the entry, and those of other tables in use, if they are unchanged. Otherwise reads it.
+    async fn load_entry(&self, oid: u32) -> Result<Option<Arc<Entry>>, BackendError> {
         let (mut session, _) = self.query_connection().await?;
-        let asked = std::time::Instant::now();
-        let version = session.schema_version(oid).await?;
+        let (asked, oids) = (std::time::Instant::now(), self.catalog.in_use_with(oid));
+        let [mut version, mut surroundings] = [None; 2];
+        for row in session
+            .batch(&[Request::new(version::WITH_SURROUNDINGS, vec![(&oids, Type::OID_ARRAY)])])
+            .await?
+            .concat()
+        {
+            let read =
+                || Ok((row.try_get(0)?, [version::read(&row, 1)?, version::read(&row, 2)?], row.try_get(3)?));
+            let (table, versions, defers) = session.finish(read())?;
+            self.catalog.remember_deferrable(asked, defers);
+            self.catalog.renew(table, asked, versions);
+            if table == oid {
+                [version, surroundings] = versions;
+            }
+        }
+        if let Some(renewed) = self.catalog.recent(oid) {
+            return Ok(renewed);
+        }
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
             entry.confirmed.set(version);
@@ -201,7 +227,7 @@ impl Postgres {
             entry.index_values = self.index_values(&mut session, entry).await?;
         }
         let entry = entry.map(Arc::new);
-        self.catalog.remember(oid, asked, entry.clone());
+        self.catalog.remember(oid, asked, entry.clone(), [version, surroundings]);
         Ok(entry)
     }
 

@@ -4,10 +4,11 @@
 //! partition keys, domains and casts, and the triggers that a cascade fires. Even a SELECT does, because the planner
 //! evaluates constant calls in index expressions. Such code must not get the service account's privileges.
 
-use super::{BackendError, Entry, Postgres, pool::Session};
+use super::{BackendError, Entry, Postgres, batch::Request, pool::Session};
 use crate::backend::doctor::Finding;
 use crate::config::OwnerPolicy;
 use atone_undo_log::postgres::quote;
+use std::sync::LazyLock;
 use tokio_postgres::{Client, Error, Row, Statement, types::Type};
 
 /// A condition on `pg_proc p`: the function may run arbitrary SQL or have side effects. Only compiled immutable
@@ -182,6 +183,24 @@ impl RunAs {
     }
 }
 
+/// A statement that aborts the transaction unless the service account may still run statements on this locked table.
+pub(super) fn assert_service<'a>(table: &'a String, policy: &'a OwnerPolicy) -> Request<'a> {
+    static SQL: LazyLock<String> = LazyLock::new(|| {
+        format!(
+            "SELECT 1 / (authors <@ $2 AND (NOT $3 OR privileged OR owner = ANY ($2)))::int4 \
+            FROM ({QUERY}) q (owner, privileged, reachable, authors)"
+        )
+    });
+    Request::new(
+        &*SQL,
+        vec![
+            (table, Type::TEXT),
+            (&policy.trusted, Type::TEXT_ARRAY),
+            (&policy.always_run_as_owner, Type::BOOL),
+        ],
+    )
+}
+
 /// A table's name in SQL.
 pub(super) fn qualified(schema: &str, name: &str) -> String {
     format!("{}.{}", quote(schema), quote(name))
@@ -259,6 +278,7 @@ impl Session {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(()) };
         let run_as = self.run_as(&qualified(&table.schema, &table.name), policy).await?;
         entry.trusted = run_as == RunAs::Trusted;
+        entry.runs_as_service = matches!(run_as, RunAs::Trusted | RunAs::NoCode(_));
         let mut refusal = match run_as {
             RunAs::Trusted | RunAs::NoCode(_) => None,
             RunAs::Owner(owner) => {

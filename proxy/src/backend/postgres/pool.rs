@@ -4,8 +4,8 @@
 //! server rolls back. `deadpool` limits the size and queues the requests.
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, folding::FoldCache,
-    index_values::IndexValueCache,
+    BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, batch::PreparedStatements,
+    folding::FoldCache, index_values::IndexValueCache,
 };
 use deadpool::{
     Runtime,
@@ -64,7 +64,12 @@ impl managed::Manager for Manager {
         if here.map_err(|error| BackendError::database(&self.name, error))?.name != self.primary {
             return Err(BackendError::ServerChanged(self.name.clone()));
         }
-        let connection = Arc::new(Connection { client, catalog: OnceCell::new(), version: OnceCell::new() });
+        let connection = Arc::new(Connection {
+            client,
+            catalog: OnceCell::new(),
+            statements: Default::default(),
+            pid: OnceCell::new(),
+        });
         Ok(Slot { connection, idle_since: Instant::now() })
     }
 
@@ -78,8 +83,9 @@ pub(super) struct Connection {
     client: Client,
     /// The catalog queries, which take longer to plan than to run.
     pub catalog: OnceCell<Vec<Statement>>,
-    /// The query for a table's schema version.
-    pub version: OnceCell<Statement>,
+    pub statements: PreparedStatements,
+    /// The server's process id.
+    pub pid: OnceCell<i32>,
 }
 
 impl Deref for Connection {
@@ -213,6 +219,11 @@ impl Session {
     pub async fn run(&mut self, sql: &str) -> Result<(), BackendError> {
         let answer = self.ask().batch_execute(sql).await;
         self.finish(answer)
+    }
+
+    /// The next batch begins a transaction.
+    pub fn expect_transaction(&mut self) {
+        self.open = true;
     }
 
     pub async fn begin(&mut self, how: &str) -> Result<(), BackendError> {

@@ -157,9 +157,12 @@ async fn needs_server_tables_are_described_or_refused_with_the_reason() {
     assert_eq!(entry(&scratch, &postgres, "dependent").await.triggers, ["t"]);
 
     let tables = [plain, north];
-    assert_eq!(postgres.changed(&tables).await.unwrap(), None);
+    assert_eq!(postgres.changed(&tables, &Default::default()).await.unwrap(), None);
     scratch.run("CREATE TRIGGER late AFTER DELETE ON plain EXECUTE FUNCTION f()").await;
-    assert_eq!(postgres.changed(&tables).await.unwrap().as_deref(), Some("public.plain"));
+    assert_eq!(
+        postgres.changed(&tables, &Default::default()).await.unwrap().as_deref(),
+        Some("public.plain")
+    );
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use super::{
     BackendError, Entry, Postgres, Server,
     as_owner::{PARAMS_AS_OWNER, Query},
+    batch::{BEGIN, Request},
     owners::qualified,
     pool::{Param, Session},
 };
@@ -115,13 +116,15 @@ pub(super) fn records(rows: &[tokio_postgres::Row]) -> Result<Vec<&[u8]>, tokio_
 pub struct Tx {
     pub(super) session: Session,
     pid: u64,
+    /// The record that was read with its status, if it has only one part.
+    record: Option<Vec<u8>>,
     /// It neither writes nor locks rows.
     reading: bool,
     /// `session_replication_role` is `replica`, which suppresses triggers.
     quiet: bool,
     /// Steps with the same SQL are prepared once.
     prepared: HashMap<String, Statement>,
-    owners: Arc<OwnerPolicy>,
+    pub(super) owners: Arc<OwnerPolicy>,
     entries: Arc<UndoEntries<u32>>,
     /// For each table that it has locked: the role that runs its statements. None stands for the service account.
     roles: HashMap<String, Option<String>>,
@@ -135,11 +138,18 @@ impl Postgres {
     /// Begins a transaction, and returns the primary's identity.
     pub async fn begin(&self, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut session, primary) = self.connection().await?;
-        // Even a read needs the current catalog, and may have to create the function that runs it as the owner.
-        session.begin("").await?;
-        let pid = session.query("SELECT pg_backend_pid()", &[]).await?;
-        let pid = pid.first().map(|row| row.try_get::<_, i32>(0)).transpose();
-        let pid = session.finish(pid)?.and_then(|pid| u64::try_from(pid).ok()).unwrap_or_default();
+        if reading {
+            // Even a read needs the current catalog, and may have to create the function that runs it as the owner.
+            session.begin("").await?;
+        }
+        let client = session.ask();
+        let pid = client
+            .pid
+            .get_or_try_init(|| async {
+                client.query_typed_one("SELECT pg_backend_pid()", &[]).await?.try_get(0)
+            })
+            .await;
+        let pid = session.finish(pid)?.unsigned_abs().into();
         Ok((Tx { pid, reading, ..self.tx(session) }, primary))
     }
 
@@ -155,6 +165,7 @@ impl Postgres {
         Tx {
             session,
             pid: 0,
+            record: None,
             reading: false,
             quiet: false,
             prepared,
@@ -172,25 +183,30 @@ impl Tx {
         self.pid
     }
 
-    /// Blocks while an open transaction has inserted the same key.
-    pub async fn insert_guard(&mut self, xid: Xid, branch: BranchId) -> Result<bool, BackendError> {
-        let insert = format!(
+    pub async fn place_guard(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
+        let (xid, branch) = (xid.to_string(), signed(branch));
+        let named = |sql: String| Request::new(sql, vec![text(&xid), number(&branch)]);
+        let insert = named(format!(
             "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) \
              VALUES ($1, $2, 0, 0, 'GUARD', '') ON CONFLICT DO NOTHING"
-        );
-        Ok(self.session.execute(&insert, &[text(&xid.to_string()), number(&signed(branch))]).await? == 1)
-    }
-
-    pub async fn status(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
-        let query = format!(
-            "SELECT status FROM {UNDO_LOG} WHERE xid = $1 AND branch_id = $2 AND part = 0 FOR UPDATE"
-        );
-        let rows = self.session.query(&query, &[text(&xid.to_string()), number(&signed(branch))]).await?;
-        let status = rows.first().map(|row| row.try_get(0)).transpose();
-        self.session.finish(status)
+        ));
+        let read = named(format!(
+            "SELECT status, CASE parts WHEN 1 THEN record END FROM {UNDO_LOG} \
+             WHERE xid = $1 AND branch_id = $2 AND part = 0 FOR UPDATE"
+        ));
+        self.session.expect_transaction();
+        let Some(row) = self.session.batch(&[Request::command(BEGIN), insert, read]).await?.concat().pop()
+        else {
+            return Ok(None);
+        };
+        self.record = self.session.finish(row.try_get(1))?;
+        self.session.finish(row.try_get(0))
     }
 
     pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
+        if let Some(record) = self.record.take() {
+            return Ok(vec![(1, record)]);
+        }
         let query = format!(
             "SELECT parts, record FROM {UNDO_LOG} WHERE xid = $1 AND branch_id = $2 ORDER BY part FOR UPDATE"
         );
@@ -200,14 +216,7 @@ impl Tx {
     }
 
     pub async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
-        let (xid, branch) = (xid.to_string(), signed(branch));
-        let named = [text(&xid), number(&branch)];
-        let mark = format!(
-            "UPDATE {UNDO_LOG} SET status = 'UNDONE', record = '' WHERE xid = $1 AND branch_id = $2 AND part = 0"
-        );
-        self.session.execute(&mark, &named).await?;
-        let rest = format!("DELETE FROM {UNDO_LOG} WHERE xid = $1 AND branch_id = $2 AND part > 0");
-        self.session.execute(&rest, &named).await.map(drop)
+        self.session.batch(&[mark_undone(&xid.to_string(), &signed(branch))]).await.map(drop)
     }
 
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
@@ -433,6 +442,14 @@ impl Tx {
     pub async fn rollback(mut self) -> Result<(), BackendError> {
         self.session.end("ROLLBACK").await
     }
+}
+
+pub(super) fn mark_undone<'a>(xid: &'a String, branch: &'a i64) -> Request<'a> {
+    let sql = format!(
+        "WITH rest AS (DELETE FROM {UNDO_LOG} WHERE xid = $1 AND branch_id = $2 AND part > 0) \
+         UPDATE {UNDO_LOG} SET status = 'UNDONE', record = '' WHERE xid = $1 AND branch_id = $2 AND part = 0"
+    );
+    Request::new(sql, vec![text(xid), number(branch)])
 }
 
 pub(super) fn text(value: &String) -> (&(dyn ToSql + Sync), Type) {

@@ -1,58 +1,113 @@
 //! The schema version of a PostgreSQL table: the row versions of its catalog rows, each found by an index.
 
-use super::{Postgres, pool::Session};
-use crate::backend::{BackendError, Entry, schema_version::Version};
-use std::{sync::Arc, time::Instant};
-use tokio_postgres::types::Type;
+use super::{Postgres, batch::Request, pool::Session};
+use crate::backend::{BackendError, Entry, Version};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use tokio_postgres::{Error, Row, types::Type};
 
-/// A foreign key of another table shows as triggers. A partitioned table has no version, since it depends on its
-/// partitions. Nor has a partition, which depends on its ancestors.
-pub(super) const QUERY: &str = "SELECT concat(c.xmin, c.relhassubclass, c.relhastriggers, c.relhasrules, \
-        ARRAY(SELECT xmin FROM pg_namespace WHERE oid = c.relnamespace), \
-        ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0), \
-        ARRAY(SELECT xmin FROM pg_attrdef WHERE adrelid = c.oid), \
-        ARRAY(SELECT xmin FROM pg_constraint WHERE conrelid = c.oid), \
-        CASE WHEN c.relhasindex THEN ARRAY(SELECT xmin FROM pg_index WHERE indrelid = c.oid) END, \
-        CASE WHEN c.relhastriggers THEN ARRAY(SELECT xmin FROM pg_trigger WHERE tgrelid = c.oid) END, \
-        CASE WHEN c.relhasrules THEN ARRAY(SELECT xmin FROM pg_rewrite WHERE ev_class = c.oid) END) \
-    FROM pg_class c WHERE c.oid = $1 AND c.relkind = 'r' AND NOT c.relispartition";
+/// The version of `pg_class c` alone. A foreign key of another table shows as triggers.
+macro_rules! version_of_c {
+    () => {
+        "pg_catalog.concat(c.xmin, c.relhassubclass, c.relhastriggers, c.relhasrules, \
+        ARRAY(SELECT xmin FROM pg_catalog.pg_namespace WHERE oid = c.relnamespace), \
+        ARRAY(SELECT xmin FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0), \
+        ARRAY(SELECT xmin FROM pg_catalog.pg_attrdef WHERE adrelid = c.oid), \
+        ARRAY(SELECT xmin FROM pg_catalog.pg_constraint WHERE conrelid = c.oid), \
+        CASE WHEN c.relhasindex THEN ARRAY(SELECT xmin FROM pg_catalog.pg_index WHERE indrelid = c.oid) END, \
+        CASE WHEN c.relhastriggers THEN ARRAY(SELECT xmin FROM pg_catalog.pg_trigger WHERE tgrelid = c.oid) END, \
+        CASE WHEN c.relhasrules THEN ARRAY(SELECT xmin FROM pg_catalog.pg_rewrite WHERE ev_class = c.oid) END)"
+    };
+}
+
+/// The version of the table with this OID, which depends on its partitions and its ancestors.
+macro_rules! version_of {
+    ($oid:literal) => {
+        concat!(
+            "(WITH RECURSIVE tree(oid) AS (SELECT ",
+            $oid,
+            " UNION ALL SELECT unnest(ARRAY( \
+                SELECT inhrelid FROM pg_inherits WHERE inhparent = tree.oid)) FROM tree) \
+            SELECT string_agg(",
+            version_of_c!(),
+            ", ' ') FROM pg_class c WHERE c.relkind IN ('r', 'p') \
+            AND c.oid = ANY (ARRAY(TABLE tree UNION ALL SELECT pg_partition_ancestors(",
+            $oid,
+            ")::oid)))"
+        )
+    };
+}
+
+pub(super) const QUERY: &str = concat!("SELECT ", version_of!("$1"));
+
+/// For an application's session: the table that a name means, its version, and the lock wait. At a higher isolation
+/// level the session would see an old catalog.
+pub const VERSIONED_TARGET: &str = concat!(
+    "SELECT 'target', c.oid::pg_catalog.text, CASE WHEN NOT c.relhassubclass AND NOT c.relispartition \
+        AND pg_catalog.current_setting('transaction_isolation') = 'read committed' THEN ",
+    version_of_c!(),
+    " END, pg_catalog.current_setting('atone.lock_wait', true) FROM (SELECT) one \
+    LEFT JOIN pg_catalog.pg_class c ON c.oid = pg_catalog.to_regclass($1::pg_catalog.text)::pg_catalog.oid"
+);
+
+/// For each of these tables: its OID, its version, and what else the entry of a table without code depends on. That is its
+/// types, the names across its foreign keys, privileges and publications. Last comes whether any trigger is deferrable.
+pub(super) const WITH_SURROUNDINGS: &str = concat!(
+    "SELECT t.oid, ",
+    version_of!("t.oid"),
+    ", concat(ARRAY(SELECT y.xmin FROM pg_attribute a JOIN pg_type y ON y.oid = a.atttypid WHERE a.attrelid = t.oid AND a.atttypid >= 16384), \
+        ARRAY(SELECT concat(o.oid::regclass, o.xmin, ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = o.oid AND attnum > 0)) \
+            FROM pg_class o WHERE o.oid = ANY (ARRAY(SELECT tgconstrrelid FROM pg_trigger WHERE tgrelid = t.oid))), \
+        ARRAY(SELECT xmin FROM pg_statistic_ext WHERE stxrelid = t.oid), \
+        pg_has_role(t.relowner, current_user, 'MEMBER'), has_parameter_privilege('session_replication_role', 'SET'), \
+        ARRAY(SELECT xmin FROM pg_publication UNION ALL SELECT xmin FROM pg_publication_namespace \
+            UNION ALL SELECT xmin FROM pg_publication_rel WHERE prrelid = t.oid)), \
+        EXISTS (SELECT FROM pg_trigger WHERE tgdeferrable) \
+    FROM pg_class t WHERE t.oid = ANY ($1)"
+);
+
+/// The version in this column. None if the relation has none.
+pub(super) fn read(row: &Row, column: usize) -> Result<Option<Version>, Error> {
+    Ok(row.try_get::<_, Option<&str>>(column)?.map(Version::of_words))
+}
 
 impl Session {
-    /// None if the table has no version.
     pub(super) async fn schema_version(&mut self, oid: u32) -> Result<Option<Version>, BackendError> {
-        let client = self.ask();
-        let read = async {
-            let statement =
-                client.version.get_or_try_init(|| client.prepare_typed(QUERY, &[Type::OID])).await?;
-            let row = client.query_opt(statement, &[&oid]).await?;
-            row.map(|row| row.try_get::<_, &str>(0).map(Version::of)).transpose()
-        };
-        self.finish(read.await)
+        let rows = self.batch(&[Request::new(QUERY, vec![(&oid, Type::OID)])]).await?.concat();
+        self.finish(rows.first().map_or(Ok(None), |row| read(row, 0)))
     }
 }
 
 impl Postgres {
     /// The name of a table whose triggers, foreign keys, columns or keys have changed since it was first
-    /// written, if any. The local transaction's table locks prevent later changes.
-    pub async fn changed(&self, tables: &[Arc<Entry>]) -> Result<Option<String>, BackendError> {
+    /// written, if any. The local transaction's table locks prevent later changes. It has read `versions` under them.
+    pub async fn changed(
+        &self,
+        tables: &[Arc<Entry>],
+        versions: &BTreeMap<u32, Version>,
+    ) -> Result<Option<String>, BackendError> {
         let locked = Instant::now();
         for entry in tables {
             let Some(oid) = entry.layout.as_ref().map(|l| l.oid) else { return Ok(Some(entry.name.clone())) };
-            // The version does not cover types, privileges and other tables' names. Only a recent entry has those right.
-            let is_recent =
-                self.catalog.recent(oid).flatten().is_some_and(|recent| Arc::ptr_eq(&recent, entry));
             // After a failure the whole definition is compared, which reports the error.
             let read = async { self.query_connection().await.ok()?.0.schema_version(oid).await.ok()? };
-            let version = entry.confirmed.query.get(locked, read).await;
-            if is_recent && entry.confirmed.is_at(version) {
-                continue;
-            }
-            let same = |now: Entry| {
+            let version = match versions.get(&oid) {
+                Some(version) => Some(*version),
+                None => Box::pin(entry.confirmed.query.get(locked, read)).await,
+            };
+            let same = |now: &Entry| {
                 (&now.name, &now.layout) == (&entry.name, &entry.layout)
                     && now.acts_like(entry)
                     && now.self_contained >= entry.self_contained
             };
-            if !self.query_connection().await?.0.describe(oid).await?.is_some_and(same) {
+            // The version does not cover types, privileges and other tables' names. Only a recent entry has those right.
+            if self
+                .entry(oid)
+                .await?
+                .is_some_and(|now| now.confirmed.is_at(version) && (Arc::ptr_eq(&now, entry) || same(&now)))
+            {
+                continue;
+            }
+            if !Box::pin(self.query_connection().await?.0.describe(oid)).await?.as_ref().is_some_and(same) {
                 self.catalog.forget();
                 return Ok(Some(entry.name.clone()));
             }

@@ -36,7 +36,7 @@ pub async fn recapture(
         }
         branch.tables[at] = new;
     }
-    after_images(server, branch, AfterImages::new()).await.map(Some)
+    after_images(server, branch).await.map(Some)
 }
 
 fn extends(new: &Entry, old: &Entry) -> bool {

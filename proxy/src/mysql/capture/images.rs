@@ -10,6 +10,8 @@ use atone_undo_log::{
 };
 use std::collections::BTreeMap;
 
+const LOOKUPS_AT_ONCE: usize = 8;
+
 /// Reads the inserted rows that have no image yet. These images stay current until the rows are written
 /// again.
 pub async fn read_inserts(
@@ -17,20 +19,66 @@ pub async fn read_inserts(
     branch: &mut Branch,
     table: Option<usize>,
 ) -> Result<AfterImages, CommitError> {
-    let (mut fresh, mut bytes) = (AfterImages::new(), 0);
-    for (at, table, keys) in branch.unread(table) {
-        let description =
-            branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?.clone();
-        let rows = read_own(server, &description, &capture::image_of_inserts(&description, &keys)).await?;
-        if rows.len() != keys.len() {
-            return Err(CommitError::NotFound(description.full_name(), keys.len(), rows.len()));
+    let lookups = inserted_rows(branch, table)?;
+    read_and_resolve(server, branch, lookups).await
+}
+
+/// The queries for some rows of one table.
+struct Lookup {
+    table: usize,
+    queries: Vec<String>,
+    /// For an INSERT, the index of its change and its row count.
+    insert: Option<(usize, usize)>,
+}
+
+fn description(branch: &Branch, table: usize) -> Result<&Table, CommitError> {
+    branch.description(table).ok_or(CommitError::Malformed("an unknown table"))
+}
+
+fn inserted_rows(branch: &Branch, table: Option<usize>) -> Result<Vec<Lookup>, CommitError> {
+    let lookup = |(at, table, keys): (_, _, Vec<_>)| {
+        Ok(Lookup {
+            table,
+            queries: capture::image_of_inserts(description(branch, table)?, &keys),
+            insert: Some((at, keys.len())),
+        })
+    };
+    branch.unread(table).into_iter().map(lookup).collect()
+}
+
+/// Runs the lookups, several in one round trip, and gives the inserts their images.
+async fn read_and_resolve(
+    server: &mut ServerConnection,
+    branch: &mut Branch,
+    lookups: Vec<Lookup>,
+) -> Result<AfterImages, CommitError> {
+    let (mut after, mut bytes) = (AfterImages::new(), 0);
+    for lookups in lookups.chunks(LOOKUPS_AT_ONCE) {
+        let mut results = server
+            .query(&Vec::from_iter(lookups.iter().flat_map(|lookup| &lookup.queries)))
+            .await?
+            .into_iter();
+        for Lookup { table, queries, insert } in lookups {
+            let description = description(branch, *table)?;
+            let rows = match decode(description, results.by_ref().take(queries.len()).collect()) {
+                Err(CommitError::Database(error)) if error.code == DENIED => {
+                    read(server, description, &without_update_lock(queries)).await?
+                }
+                rows => rows?,
+            };
+            bytes += size(&rows);
+            fits(bytes)?;
+            match *insert {
+                Some((_, count)) if rows.len() != count => {
+                    return Err(CommitError::NotFound(description.full_name(), count, rows.len()));
+                }
+                Some((at, _)) => branch.resolve(at, rows.clone()),
+                None => {}
+            }
+            after.extend(rows.into_iter().map(|row| ((*table, row.key.bytes.clone()), row)));
         }
-        fresh.extend(rows.iter().map(|row| ((table, row.key.bytes.clone()), row.clone())));
-        bytes += size(&rows);
-        fits(bytes)?;
-        branch.resolve(at, rows);
     }
-    Ok(fresh)
+    Ok(after)
 }
 
 /// Locks and reads the rows that exist at these keys.
@@ -48,22 +96,17 @@ pub async fn read_after_images(
     branch: &mut Branch,
 ) -> Result<AfterImages, CommitError> {
     server.opened = OpenedTables::Wanted;
-    let after = async {
-        let fresh = read_inserts(server, branch, None).await?;
-        after_images(server, branch, fresh).await
-    };
-    let after = after.await;
+    let after = after_images(server, branch).await;
     if let OpenedTables::Counted(opened) = std::mem::take(&mut server.opened) {
         branch.opened = opened;
     }
     after
 }
 
-/// Reads the after image of every written row that is not in `fresh`.
+/// Reads the after image of every written row.
 pub async fn after_images(
     server: &mut ServerConnection,
-    branch: &Branch,
-    fresh: AfterImages,
+    branch: &mut Branch,
 ) -> Result<AfterImages, CommitError> {
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
     let mut want = |table: usize, row| {
@@ -81,19 +124,15 @@ pub async fn after_images(
             Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {}
         }
     }
-    let (mut after, mut bytes) = (fresh, 0);
-    for (table, mut rows) in wanted {
-        let description = branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?;
-        rows.retain(|key, _| !after.contains_key(&(table, key.to_vec())));
-        let keys = capture::keys_of(description, rows.into_values());
+    let mut lookups = inserted_rows(branch, None)?;
+    for (table, rows) in wanted {
+        let description = description(branch, table)?;
         let damaged = CommitError::Malformed("a key that does not match the column's type");
-        let queries = capture::image_of_rows(description, &keys).ok_or(damaged)?;
-        let rows = read_own(server, description, &queries).await?;
-        bytes += size(&rows);
-        fits(bytes)?;
-        after.extend(rows.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
+        let queries = capture::image_of_rows(description, &capture::keys_of(description, rows.into_values()))
+            .ok_or(damaged)?;
+        lookups.push(Lookup { table, queries, insert: None });
     }
-    Ok(after)
+    read_and_resolve(server, branch, lookups).await
 }
 
 fn size(rows: &[Captured]) -> usize {
@@ -123,14 +162,18 @@ pub async fn read_own(
 ) -> Result<Vec<Captured>, CommitError> {
     match read(server, table, queries).await {
         Err(CommitError::Database(error)) if error.code == DENIED => {
-            let plain = |query: &String| match query.strip_suffix(" FOR UPDATE SKIP LOCKED") {
-                Some(query) => format!("{query} {SHARED_SKIPPING}"),
-                None => query.trim_end_matches(" FOR UPDATE").to_owned(),
-            };
-            read(server, table, &queries.iter().map(plain).collect::<Vec<_>>()).await
+            read(server, table, &without_update_lock(queries)).await
         }
         read => read,
     }
+}
+
+fn without_update_lock(queries: &[String]) -> Vec<String> {
+    let plain = |query: &String| match query.strip_suffix(" FOR UPDATE SKIP LOCKED") {
+        Some(query) => format!("{query} {SHARED_SKIPPING}"),
+        None => query.trim_end_matches(" FOR UPDATE").to_owned(),
+    };
+    queries.iter().map(plain).collect()
 }
 
 /// Runs image queries and decodes their rows.
@@ -139,8 +182,12 @@ pub async fn read(
     table: &Table,
     queries: &[String],
 ) -> Result<Vec<Captured>, CommitError> {
+    decode(table, server.query(queries).await?)
+}
+
+fn decode(table: &Table, results: Vec<QueryResult>) -> Result<Vec<Captured>, CommitError> {
     let mut found = Vec::new();
-    for result in server.query(queries).await? {
+    for result in results {
         match result {
             QueryResult::Rows(rows) => {
                 for row in rows {

@@ -12,6 +12,7 @@ mod by_key;
 mod cascades;
 mod compare;
 pub mod computed_keys;
+pub mod counter_update;
 mod direct;
 mod given;
 pub mod images;

@@ -1,6 +1,7 @@
 //! Plans a write: its table, image query and keys, or the reason why it cannot be protected.
 
 use super::{
+    counter_update::is_counter_update,
     given::GivenValues,
     keys::Text,
     reads::{Prediction, keeping_variables, refuse_unrepeatable},
@@ -57,6 +58,7 @@ pub struct Plan {
     pub zero_is_zero: bool,
     /// The parameters as literals.
     pub params: Vec<String>,
+    pub is_counter_update: bool,
 }
 
 /// How the rows of a write are found.
@@ -236,7 +238,15 @@ pub async fn plan_write(
             .await
             .unwrap_or(level);
     }
-    Planner { mysql, settings, scope }.plan(sql, write, params, level).await
+    let mut plan = Planner { mysql, settings, scope }.plan(sql, write, params, level).await?;
+    let backend = &conn.resource.backend;
+    if backend.counters().covers(&plan.entry.name) {
+        // The entry of a local plan has only the key columns.
+        let (entry, _) = Planner::new(mysql, settings).keyed(&plan.write.table).await?;
+        plan.is_counter_update =
+            is_counter_update(backend, &entry, &plan.write, (text, settings.mode), &plan.params);
+    }
+    Ok(plan)
 }
 
 impl<'a> Planner<'a> {
@@ -291,6 +301,7 @@ impl<'a> Planner<'a> {
             key_expressions: Vec::new(),
             zero_is_zero: self.settings.no_auto_value_on_zero,
             params: Vec::new(),
+            is_counter_update: false,
         };
         match write.verb {
             Verb::Insert if local => (plan.inserted, plan.key_expressions) = self.inserted(table, &text)?,
@@ -490,6 +501,7 @@ impl<'a> Planner<'a> {
                 layout: None,
                 index_values: IndexValues::default(),
                 trusted: false,
+                runs_as_service: false,
                 confirmed: Default::default(),
             }),
             _ => entry,

@@ -94,7 +94,11 @@ pub async fn capture_and_run(
     branch: &mut Branch,
     job: Job<'_>,
 ) -> Result<Ran, WriteError> {
+    let first = branch.changes.len();
     let (ran, compared) = run_plan(conn, branch, job).await?;
+    if job.plan.is_counter_update {
+        branch.note_counter_update(first);
+    }
     compared.map(|()| ran).map_err(abort_after_write)
 }
 

@@ -105,7 +105,7 @@ async fn run_atomically(
                 let undone = conn.server.query_one(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}")).await?;
                 return Err(match (undone, error) {
                     (QueryResult::Ok(..), error) => {
-                        branch.changes.truncate(changes);
+                        branch.truncate(changes);
                         error
                     }
                     (

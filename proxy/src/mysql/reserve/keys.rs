@@ -59,6 +59,7 @@ pub struct Expected<'a> {
     pub rows: ExpectedRows<'a>,
     pub tables: &'a [Keyed],
     pub settings: &'a Settings,
+    pub is_counter_update: bool,
 }
 
 impl Expected<'_> {

@@ -6,7 +6,7 @@ pub use keys::KeyReads;
 
 use super::{
     Connection, End, QueryResult, Settings,
-    capture::plan::Planner,
+    capture::{counter_update::is_counter_update, plan::Planner},
     connection::DEADLOCK,
     global::GlobalState,
     isolation::{local_writes::commit::abandon_writes, locking_reads::Read},
@@ -92,7 +92,10 @@ pub async fn reserve_write(
     let literals = params::literals(params, &write.params, write.limit, &settings.charset);
     let qualified = tables.iter().map(|(_, table)| table).zip(references).collect();
     let rows = ExpectedRows::of_write(sql, mode, &write, &literals, qualified, MAX_KEYS);
-    reserve(conn, writer, Expected { rows, tables: &tables, settings: &settings }).await
+    let is_counter_update = tables.first().is_some_and(|(entry, _)| {
+        is_counter_update(&conn.resource.backend, entry, &write, (&text, mode), &literals)
+    });
+    reserve(conn, writer, Expected { rows, tables: &tables, settings: &settings, is_counter_update }).await
 }
 
 /// Whether a multi-table write changes this table of its join.
@@ -125,7 +128,12 @@ pub async fn reserve_read(
     Box::pin(reserve(
         conn,
         writer,
-        Expected { rows: ExpectedRows::of_read(read, settings.mode), tables, settings },
+        Expected {
+            rows: ExpectedRows::of_read(read, settings.mode),
+            tables,
+            settings,
+            is_counter_update: false,
+        },
     ))
     .await
 }
@@ -149,6 +157,9 @@ async fn reserve(
         let mut locks = given.clone();
         if !expected.rows.complete {
             locks.extend(&expected.read(conn).await?);
+        }
+        if expected.is_counter_update {
+            locks.share_counters();
         }
         match wait(conn, xid, locks, &parents, begun, expected.tables).await? {
             Waited::Run { again } if again && !expected.rows.complete => {}

@@ -80,9 +80,9 @@ pub async fn run_commit(
         if expects_counts(&conn.state, &txn.writes) || defers_uncounted(conn, txn).await {
             fire_deferred(conn);
         }
-        match txn.checks_local_writes(&conn.settings) {
+        match txn.checks_local_writes(&conn.settings) || !conn.resource.backend.mode().may_prepare() {
             true => check_before(conn, txn).await?,
-            // The undo record must precede the queued messages.
+            // An XA branch does not run the client's COMMIT.
             false => check_counters(conn, txn).await?,
         }
     }
@@ -207,7 +207,13 @@ pub async fn commit_branch(
             txn.binding.retry.note(&error);
             let lost = error.ends_session();
             let by_database = matches!(error, CommitError::Database(_));
-            Err(FailedCommit { response: commit_error_response(Some(xid), error), lost, by_database })
+            // The COMMIT's Parse and Bind get their replies before the error.
+            let (mut queued, mut response) = (conn.pipeline.split(), Vec::new());
+            if !lost {
+                LocalCommit { conn, txn, commit }.run(&mut queued, &mut response).await?;
+            }
+            response.extend(commit_error_response(Some(xid), error));
+            Err(FailedCommit { response, lost, by_database })
         }
     })
 }
@@ -288,6 +294,7 @@ impl Local for LocalCommit<'_> {
             ];
             queries.queue(&mut pipeline, InternalQuery::Undo, values, ReplyAction::Drop);
         }
+        pipeline.append(self.conn.pipeline.split());
         let attempt = match &undo.prepare {
             Some(name) => self.prepare_transaction(pipeline, name).await?,
             None => self.finish(pipeline).await?,

@@ -59,6 +59,8 @@ pub enum InternalQuery {
     Path,
     /// The table that a name means, after a write without counters.
     Target,
+    /// Like `Target`, with its schema version.
+    VersionedTarget,
     /// Turns `synchronous_commit` on. A crash must not lose a commit that other branches rely on.
     Durable,
     /// The counts of inserted and updated rows before the first statement, where the branch may be prepared.
@@ -99,9 +101,10 @@ impl InternalQuery {
             Self::MarkBaseline => crate::postgres::missed_rows::prepared_rows::BASELINE,
             Self::MarkWrites => crate::postgres::missed_rows::prepared_rows::MARK,
             Self::Target => {
-                "SELECT 'target', pg_catalog.to_regclass($1::pg_catalog.text)::pg_catalog.oid::pg_catalog.text, \
+                "SELECT 'target', pg_catalog.to_regclass($1::pg_catalog.text)::pg_catalog.oid::pg_catalog.text, NULL, \
                  pg_catalog.current_setting('atone.lock_wait', true)"
             }
+            Self::VersionedTarget => crate::backend::VERSIONED_TARGET,
             Self::Durable => {
                 "SELECT pg_catalog.set_config('synchronous_commit', 'on', true) \
                  WHERE pg_catalog.current_setting('synchronous_commit') = 'off'"

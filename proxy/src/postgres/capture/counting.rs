@@ -11,6 +11,7 @@ use crate::{
     postgres::{
         Connection, End, Transaction,
         isolation::local_writes::{FIRST_USER_OID, may_defer, record_uncaptured},
+        joining::side_effects_of,
         pipeline::queue_internal,
         prepared::Prepared,
         reply_action::{Expected, ReplyAction},
@@ -40,7 +41,7 @@ pub fn begin_counting(conn: &mut Connection, writes: &mut WriteSet) {
 pub fn count_planning(conn: &mut Connection, txn: &mut Transaction, prepared: Option<&Prepared>) {
     let counted = |one: &Prepared| match one.class() {
         Class::Counted(Counted::Plain) => true,
-        _ => proves_read(&conn.settings, txn, one),
+        _ => proves_read(conn, txn, one),
     };
     if txn.captures(&conn.settings) && prepared.is_some_and(counted) {
         begin_counting(conn, &mut txn.writes);
@@ -48,10 +49,17 @@ pub fn count_planning(conn: &mut Connection, txn: &mut Transaction, prepared: Op
 }
 
 /// Whether the counters must prove that this read writes nothing. SHOW is exempt: it takes no snapshot,
-/// so SET TRANSACTION may follow it.
-pub fn proves_read(settings: &SessionSettings, txn: &Transaction, prepared: &Prepared) -> bool {
-    let shows = || first_word(prepared.text.as_bytes()).eq_ignore_ascii_case(b"SHOW");
-    !txn.checks_local_writes(settings) && *prepared.class() == Class::Read && !shows()
+/// so SET TRANSACTION may follow it. In a transaction that joined by a tag, so is a SELECT that the catalog shows to be
+/// harmless, as before its first write.
+pub fn proves_read(conn: &Connection, txn: &Transaction, prepared: &Prepared) -> bool {
+    let text = prepared.text.as_bytes();
+    let starts = |word: &[u8]| first_word(text).eq_ignore_ascii_case(word);
+    let is_harmless =
+        || txn.binding.is_local() && starts(b"SELECT") && !side_effects_of(&conn.resource, text).writes;
+    !txn.checks_local_writes(&conn.settings)
+        && *prepared.class() == Class::Read
+        && !starts(b"SHOW")
+        && !is_harmless()
 }
 
 /// Prepares for a statement whose writes only the counters can reveal.

@@ -2,6 +2,7 @@
 //! own, with extra columns. A write runs completely at its first Execute, and its rows are handed out as
 //! requested. A read locks only the rows that it returns.
 
+use super::planning::WithheldBind;
 use super::write::{Invocation, Running, plan_write};
 use crate::{
     postgres::{Connection, End, Transaction, prepared::Prepared, reply_action::ReplyAction},
@@ -21,6 +22,7 @@ pub async fn run_portal(
     prepared: &Arc<Prepared>,
     bind: &Bind,
     (most, done): (i32, bool),
+    withheld: Option<WithheldBind>,
 ) -> Result<(), End> {
     if conn.state.skipping {
         return Ok(());
@@ -35,7 +37,7 @@ pub async fn run_portal(
     if let Some(portal) = conn.statements.portal(portal) {
         portal.done = Some(VecDeque::new());
     }
-    plan_write(conn, txn, prepared, bind, Invocation::Execute { most }).await
+    plan_write(conn, txn, prepared, bind, Invocation::Execute { most, withheld }).await
 }
 
 /// Sends more buffered rows of a completed write.
@@ -78,6 +80,12 @@ async fn more_of_read(
     let capture = ReplyAction::Capture { write: txn.writes.running.len(), most, reads: locking.tables.len() };
     conn.pipeline.execute_some(&own.name, most, capture);
     let (statement, entries) = (portal.prepared.clone(), own.entries.clone());
-    txn.writes.running.push(Running { statement, portal: name.to_vec(), entries, uncounted: false });
+    txn.writes.running.push(Running {
+        statement,
+        portal: name.to_vec(),
+        entries,
+        bind: None,
+        uncounted: false,
+    });
     Ok(true)
 }

@@ -1,6 +1,7 @@
 //! Takes the captured rows, the counters and the errors out of a pipeline's results.
 
 use super::{
+    counter_update::is_counter_update,
     counters::{Counters, Counts, disproved, uncounted},
     counting::{compare_counts, note_lock_wait, uncountable},
     rows::record_rows,
@@ -223,25 +224,29 @@ async fn capture_rows(
             let what = format!("{} of {counted} written rows were captured", rows.len());
             return Err((*at, ClientError::internal(&what)));
         }
-        if txn.checks_local_writes(&conn.settings) {
-            let (verb, assigned) = (verb.0, verb.1.as_slice());
-            record_keys(conn, &mut txn.writes, verb, assigned, &rows, &entries)
-                .await
-                .map_err(|failure| (*at, failure))?;
-            continue;
-        }
-        if uncounted {
+        let first = txn.writes.branch.as_ref().map_or(0, |branch| branch.changes.len());
+        let recorded = if txn.checks_local_writes(&conn.settings) {
+            record_keys(conn, &mut txn.writes, verb.0, &verb.1, &rows, &entries).await
+        } else if uncounted {
             // Only an error, which undoes the write, comes between it and this result.
             let Some(target) = targets.next() else { continue };
-            let confirmed = confirm_target(conn, txn, &statement, &target, !rows.is_empty()).await;
-            confirmed.map_err(|failure| (*at, failure))?;
-            if rows.is_empty() {
-                continue;
+            match confirm_target(conn, txn, &statement, &target, !rows.is_empty()).await {
+                Ok(()) if !rows.is_empty() => record_rows(conn, txn, verb, rows).await,
+                confirmed => confirmed,
             }
-        } else if let Some(row) = rows.first() {
-            txn.targets.written.insert(name.to_owned(), row.target);
+        } else {
+            if let Some(row) = rows.first() {
+                txn.targets.written.insert(name.to_owned(), row.target);
+            }
+            record_rows(conn, txn, verb, rows).await
+        };
+        recorded.map_err(|failure| (*at, failure))?;
+        if let (Some(branch), Some(bind)) = (&mut txn.writes.branch, &txn.writes.running[*number].bind)
+            && let Some(change) = branch.changes.get(first)
+            && is_counter_update(&conn.resource.backend, &branch.tables[change.table()], &statement, bind)
+        {
+            branch.note_counter_update(first);
         }
-        record_rows(conn, txn, verb, rows).await.map_err(|failure| (*at, failure))?;
     }
     Ok(())
 }

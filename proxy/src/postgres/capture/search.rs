@@ -45,6 +45,17 @@ const FIRST: &str = "SELECT pg_catalog.current_setting('transaction_isolation'),
     WHERE c.oid = ANY ($1::pg_catalog.text::pg_catalog.oid[]) AND NOT (pg_catalog.has_table_privilege(c.oid, 'SELECT') \
     AND pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE')))";
 
+/// Those of these tables that have over 64 kB.
+const LARGE: &str = "SELECT t FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.oid[]) t WHERE pg_catalog.pg_relation_size(t) > 65536";
+
+/// Their OIDs, as an array literal.
+fn oids(entries: &[Arc<Entry>]) -> String {
+    format!(
+        "{{{}}}",
+        Vec::from_iter(entries.iter().filter_map(|e| Some(e.layout.as_ref()?.oid.to_string()))).join(",")
+    )
+}
+
 impl LocalCommit<'_> {
     /// Adds the uncaptured changes to the branch.
     pub async fn search(&mut self, branch: &mut Branch, after: &mut AfterImages) -> Result<(), CommitError> {
@@ -56,6 +67,15 @@ impl LocalCommit<'_> {
             resource.backend.postgres().ok_or(CommitError::Malformed("not a PostgreSQL database"))?;
         let entries = written(backend, branch).await?;
         let tables: Vec<&Table> = entries.iter().filter_map(|e| e.table.as_ref().ok()).collect();
+        if self.txn.binding.is_bound() && resource.backend.mode().may_prepare() {
+            let large = InternalQuery::with_texts(LARGE.to_owned(), [oids(&entries)]);
+            if let Some(name) = self.run_queries(&[large], &entries).await?.pop().and_then(texts) {
+                return Err(CommitError::Unsearchable(
+                    name.concat(),
+                    "an XA branch costs less than its scan".into(),
+                ));
+            }
+        }
         let newest = backend.newest_transaction().await.map_err(CommitError::Backend)?;
         let isolation = self.check_readable(&entries).await?;
         if isolation != "read committed" {
@@ -115,9 +135,7 @@ impl LocalCommit<'_> {
 
     /// Checks the privileges first, since a failing query would abort the transaction. Returns the isolation level.
     pub async fn check_readable(&mut self, entries: &[Arc<Entry>]) -> Result<String, CommitError> {
-        let oids: Vec<String> =
-            entries.iter().filter_map(|e| Some(e.layout.as_ref()?.oid.to_string())).collect();
-        let first = InternalQuery::with_texts(FIRST.to_owned(), [format!("{{{}}}", oids.join(","))]);
+        let first = InternalQuery::with_texts(FIRST.to_owned(), [oids(entries)]);
         let row = self.run_queries(&[first], entries).await?.pop().and_then(|mut rows| rows.pop());
         let mut values = row.unwrap_or_default().into_iter();
         let mut text = || values.next().flatten().and_then(|value| String::from_utf8(value).ok());

@@ -2,7 +2,7 @@
 //! and grow with the number of tables.
 //!
 //! The statement must be self-contained, and its table must have no code. The session's last write to the same name
-//! predicts the table. A query after the write confirms it, and phase one confirms the table's definition.
+//! predicts the table. A query after the write confirms it, and reads its schema version for phase one.
 
 use super::{
     counters::InternalQuery,
@@ -10,10 +10,11 @@ use super::{
     write_set::WriteSet,
 };
 use crate::{
-    backend::Entry,
+    backend::{Entry, Version},
     postgres::{
         Connection, Transaction,
         isolation::local_writes::{FIRST_USER_OID, may_defer},
+        missed_rows::queries::text,
         prepared::Prepared,
         reply_action::ReplyAction,
     },
@@ -21,6 +22,7 @@ use crate::{
     txn::{ClientError, CommitError},
 };
 use atone_undo_log::postgres::{Class, Write};
+use std::{collections::BTreeMap, sync::Arc};
 
 /// The rows of an internal query.
 pub type Rows = Vec<Vec<Option<Vec<u8>>>>;
@@ -30,27 +32,46 @@ pub fn names_target(rows: &Rows) -> bool {
     rows.first().and_then(|row| row.first()?.as_deref()) == Some(b"target")
 }
 
-/// Whether this write of a global transaction is expected to need no counters.
-pub async fn needs_no_counters(resource: &Resource, txn: &Transaction, prepared: &Prepared) -> bool {
+/// The predicted table of a write in a global transaction, if it is expected to need no counters.
+pub async fn uncounted_target(
+    resource: &Resource,
+    txn: &Transaction,
+    prepared: &Prepared,
+) -> Option<Arc<Entry>> {
     let (Class::Write(write), Some(backend)) = (prepared.class(), resource.backend.postgres()) else {
-        return false;
+        return None;
     };
     let counts = txn.writes.counters.known() || txn.writes.counters.requested;
     let plain = write.contained.is_some() && prepared.types.iter().all(|oid| *oid < FIRST_USER_OID);
-    if counts || !plain || !txn.binding.is_bound() {
-        return false;
+    if counts
+        || !plain
+        || !txn.binding.is_bound()
+        || backend.side_effects().within(prepared.text.as_bytes(), true).writes
+    {
+        return None;
     }
-    let Some(&oid) = txn.targets.written.get(&prepared.text[write.table.clone()]) else { return false };
-    let rules = &resource.rules;
-    !backend.side_effects().within(prepared.text.as_bytes(), true).writes
-        && matches!(backend.entry(oid).await, Ok(Some(entry)) if returns_all(write, &entry) && !rules.excludes(&entry.name))
+    let oid = *txn.targets.written.get(&prepared.text[write.table.clone()])?;
+    backend
+        .entry(oid)
+        .await
+        .ok()?
+        .filter(|entry| returns_all(write, entry) && !resource.rules.excludes(&entry.name))
 }
 
 /// Queues the query for the table that a write has named.
-pub fn queue_target(conn: &mut Connection, writes: &mut WriteSet, name: &str) {
+pub fn queue_target(conn: &mut Connection, writes: &mut WriteSet, name: &str, predicted: &Entry) {
+    let is_read = writes
+        .branch
+        .as_ref()
+        .zip(predicted.layout.as_ref())
+        .is_some_and(|(branch, layout)| branch.versions.contains_key(&layout.oid));
+    let is_queued = writes.running.last().is_some_and(|last| {
+        last.uncounted && last.write().is_some_and(|write| last.statement.text[write.table.clone()] == *name)
+    });
+    let query = if is_read || is_queued { InternalQuery::Target } else { InternalQuery::VersionedTarget };
     conn.statements.names_in_use = true;
     let values = vec![Some(name.as_bytes().to_vec())];
-    writes.counters.queue(&mut conn.pipeline, InternalQuery::Target, values, ReplyAction::Keep);
+    writes.counters.queue(&mut conn.pipeline, query, values, ReplyAction::Keep);
 }
 
 /// Fails if the write needed the counters after all. `returned`: it has rows, so phase one will check its table.
@@ -66,12 +87,18 @@ pub async fn confirm_target(
     let (Class::Write(write), Some(backend)) = (prepared.class(), resource.backend.postgres()) else {
         return Ok(());
     };
-    let oid = result.first().and_then(|row| std::str::from_utf8(row.get(1)?.as_deref()?).ok()?.parse().ok());
-    let entry = backend.entry(oid.unwrap_or_default()).await.map_err(|e| ClientError::backend(&e))?;
+    let column = |at| text(result.first()?, at);
+    let oid = column(1).and_then(|oid| oid.parse().ok()).unwrap_or_default();
+    let mut versions = BTreeMap::from_iter(column(2).map(|version| (oid, Version::of_words(version))));
+    let entry = backend.entry(oid).await.map_err(|e| ClientError::backend(&e))?;
     if let Some(entry) =
         entry.filter(|entry| returns_all(write, entry) && !resource.rules.excludes(&entry.name))
-        && (returned || backend.changed(&[entry]).await.map_err(|e| ClientError::backend(&e))?.is_none())
+        && (returned
+            || backend.changed(&[entry], &versions).await.map_err(|e| ClientError::backend(&e))?.is_none())
     {
+        if returned {
+            txn.writes.open_branch().versions.append(&mut versions);
+        }
         return Ok(());
     }
     txn.targets.written.clear();

@@ -4,7 +4,8 @@
 use super::{
     columns::ADDED_COLUMNS,
     counting::begin_counting,
-    uncounted::{needs_no_counters, queue_target},
+    planning::{WithheldBind, reusable},
+    uncounted::{queue_target, uncounted_target},
     write_set::WriteSet,
 };
 use crate::{
@@ -30,7 +31,7 @@ use crate::{
 use atone_protocol::planted::{Bug, planted};
 use atone_undo_log::{
     Unsupported,
-    postgres::{Class, Write},
+    postgres::{Class, Verb, Write},
 };
 use std::sync::Arc;
 
@@ -46,6 +47,7 @@ pub enum Invocation {
     Execute {
         /// The row limit, or 0 for all rows.
         most: usize,
+        withheld: Option<WithheldBind>,
     },
 }
 
@@ -57,6 +59,8 @@ pub struct Running {
     pub portal: Vec<u8>,
     /// The tables for which only keys are returned.
     pub entries: Vec<Option<Arc<Entry>>>,
+    /// Its parameters, if it is an UPDATE in a database with declared counters.
+    pub bind: Option<Bind>,
     /// It runs without the row counters.
     pub uncounted: bool,
 }
@@ -75,8 +79,9 @@ pub struct Rewritten {
     reads: usize,
     /// It came in a simple Query.
     simple: bool,
-    /// It is expected to need no row counters.
-    uncounted: bool,
+    /// Its predicted table, if it is expected to need no row counters.
+    target: Option<Arc<Entry>>,
+    withheld: Option<WithheldBind>,
 }
 
 impl Running {
@@ -147,13 +152,14 @@ pub async fn plan_write(
     };
     let most = match invocation {
         // A write without RETURNING ignores the row limit.
-        Invocation::Execute { most } if returns => most,
+        Invocation::Execute { most, .. } if returns => most,
         Invocation::Execute { .. } | Invocation::Query => 0,
     };
     let simple = invocation == Invocation::Query;
     let (prepared, bind) = (prepared.clone(), Bind { results, ..bind.clone() });
-    let uncounted = needs_no_counters(&conn.resource, txn, &prepared).await;
-    let write = Rewritten { prepared, bind, sql, entries, most, reads, simple, uncounted };
+    let withheld = if let Invocation::Execute { withheld, .. } = invocation { withheld } else { None };
+    let target = uncounted_target(&conn.resource, txn, &prepared).await;
+    let write = Rewritten { prepared, bind, sql, entries, most, reads, simple, target, withheld };
     match write.prepared.class() {
         Class::Locking(Some(locking)) if locking.skips => {
             Box::pin(run_skip_locked(conn, txn, &write)).await?
@@ -166,8 +172,8 @@ pub async fn plan_write(
 
 /// Queues the messages of a rewritten statement, after a savepoint if one is named.
 pub fn queue_write(conn: &mut Connection, txn: &mut Transaction, write: &Rewritten, savepoint: Option<&str>) {
-    let Rewritten { prepared, bind, sql, entries, most, reads, simple, uncounted } = write;
-    let (simple, reads, uncounted) = (*simple, *reads, *uncounted);
+    let Rewritten { prepared, bind, sql, entries, most, reads, simple, target, withheld } = write;
+    let (simple, reads, uncounted) = (*simple, *reads, target.is_some());
     let calls = matches!(prepared.class(), Class::Locking(_)) && prepared.calls();
     let counted = txn.binding.is_bound()
         || calls
@@ -184,13 +190,17 @@ pub fn queue_write(conn: &mut Connection, txn: &mut Transaction, write: &Rewritt
     }
     let name = conn.server.own_name();
     // The rewritten form of a named statement stays prepared too.
-    let kept = !simple && !bind.statement.is_empty();
-    let name = if simple { String::new() } else { name };
+    let is_one_off = !simple && (bind.statement.is_empty() || !prepared.carried().tags.is_empty());
+    let reused =
+        target.as_ref().filter(|_| is_one_off).and_then(|table| reusable(sql, prepared, bind, table));
+    let (key, sql) = reused.unwrap_or_else(|| (bind.statement.clone(), sql));
+    let kept = !simple && !key.is_empty();
     let (statement, new) = match (simple, kept) {
         (true, _) => (QUERY.to_owned(), true),
-        (false, true) => conn.statements.own(&bind.statement, &name, sql),
+        (false, true) => conn.statements.own(&key, &name, sql),
         (false, false) => (name.clone(), true),
     };
+    let name = if simple || withheld.is_some() { String::new() } else { name };
     // Close statements whose rewritten text has changed.
     for stale in conn.statements.stale() {
         conn.pipeline.close(b'S', &stale);
@@ -211,10 +221,18 @@ pub fn queue_write(conn: &mut Connection, txn: &mut Transaction, write: &Rewritt
         }
         conn.pipeline.parse(&statement, sql, &prepared.types, action);
     }
-    let own = Bind { portal: name.clone().into_bytes(), statement: statement.into_bytes(), ..bind.clone() };
-    // Bind plans the statement. In the extended protocol the client's own Bind has produced those notices.
-    conn.pipeline
-        .bind(&own, if simple { ReplyAction::DropExceptDiagnostics } else { ReplyAction::DropUnlessError });
+    let own =
+        Bind { portal: name.clone().into_bytes(), statement: statement.clone().into_bytes(), ..bind.clone() };
+    let action = match withheld {
+        Some(_) => ReplyAction::Pass,
+        None if simple => ReplyAction::DropExceptDiagnostics,
+        // The client's own Bind has produced the planner's notices.
+        None => ReplyAction::DropUnlessError,
+    };
+    conn.pipeline.bind(&own, action);
+    if withheld.is_some_and(|withheld| withheld.described) {
+        conn.pipeline.describe(&name, ReplyAction::DescribeWrite);
+    }
     let number = txn.writes.running.len();
     let capture = ReplyAction::Capture { write: number, most: *most, reads };
     if simple {
@@ -233,13 +251,16 @@ pub fn queue_write(conn: &mut Connection, txn: &mut Transaction, write: &Rewritt
         conn.pipeline.close(b'P', &name);
     }
     if !kept && !simple {
-        conn.pipeline.close(b'S', &name);
+        conn.pipeline.close(b'S', &statement);
     }
-    if let (true, Class::Write(write)) = (uncounted, prepared.class()) {
-        queue_target(conn, &mut txn.writes, &prepared.text[write.table.clone()]);
+    if let (Some(target), Class::Write(write)) = (target, prepared.class()) {
+        queue_target(conn, &mut txn.writes, &prepared.text[write.table.clone()], target);
     }
     let (statement, entries) = (prepared.clone(), entries.clone());
-    txn.writes.running.push(Running { statement, portal: bind.portal.clone(), entries, uncounted });
+    let updates = matches!(prepared.class(), Class::Write(Write { verb: Verb::Update, .. }));
+    let (portal, bind) =
+        (bind.portal.clone(), (updates && !conn.resource.rules.counters.is_empty()).then(|| bind.clone()));
+    txn.writes.running.push(Running { statement, portal, entries, bind, uncounted });
 }
 
 /// Fails if `more` rows would exceed `max_rows`.

@@ -391,6 +391,7 @@ impl LocalCommit<'_> {
         if planted(Bug::CheckBeforeRowLock) {
             return Ok(());
         }
+        branch.find_counter_rows();
         if branch.takes_tables {
             self.check_tables(&branch.named).await?;
         }

@@ -4,7 +4,10 @@ pub mod ddl;
 mod keys;
 mod side_query;
 
-use super::{Connection, End, Transaction, missed_rows::queries::text, prepared::Prepared};
+use super::{
+    Connection, End, Transaction, capture::counter_update::is_counter_update, missed_rows::queries::text,
+    prepared::Prepared,
+};
 use crate::{
     config::Mode,
     isolation::{
@@ -74,10 +77,14 @@ async fn find_and_wait(
     let begun = Instant::now();
     let tables = expected.tables(conn, txn).await?;
     let (given, complete) = expected.given(&tables);
+    let is_counter_update = matches!(&tables[..], [Some(entry)] if is_counter_update(&conn.resource.backend, entry, expected.statement, expected.bind));
     for _ in 0..MAX_READS {
         let mut locks = given.clone();
         if !complete {
             locks.extend(&expected.read(conn, txn, &tables).await?);
+        }
+        if is_counter_update {
+            locks.share_counters();
         }
         if !wait(conn, txn, txn.binding.xid(), locks, begun, Place::of(conn, txn)).await? || complete {
             break;

@@ -76,6 +76,16 @@ impl Session {
             return Ok(());
         };
         let route = route(&prepared, txn.route_state(conn));
+        let mut withheld = conn.statements.take_withheld(portal);
+        let is_buffered = || {
+            is_checked(&conn.state, &txn.binding, &self.reads, &prepared)
+                || locks_opaquely(conn, txn, &self.fences, &prepared)
+        };
+        if let Some(withheld) =
+            withheld.take_if(|_| !bound || !matches!(route, Route::Write(_)) || is_buffered())
+        {
+            withheld.send(conn, &bind);
+        }
         if matches!(route, Route::Control) {
             return execute_control(conn, txn, &mut self.joining, &prepared, &bind).await;
         }
@@ -107,7 +117,7 @@ impl Session {
                 || only_locks(conn, txn, &self.reads, &prepared).await?
                     && plain_targets(conn, txn, &prepared.text, locking).await?)
         {
-            return run_portal(conn, txn, portal, &prepared, &bind, (most, done)).await;
+            return run_portal(conn, txn, portal, &prepared, &bind, (most, done), withheld).await;
         }
         if is_checked(&conn.state, &txn.binding, &self.reads, &prepared)
             || locks_opaquely(conn, txn, &self.fences, &prepared)
@@ -128,6 +138,9 @@ impl Session {
         if let Route::Write(write) = route {
             let table = &prepared.text[write.table.clone()];
             if bound && !done && !returns_images(conn, txn, table).await? {
+                if let Some(withheld) = withheld.filter(|_| !conn.state.skipping) {
+                    withheld.send(conn, &bind);
+                }
                 run_unchanged(conn, txn, &prepared, &message.frame).await?;
             } else if !bound
                 && !done
@@ -135,7 +148,7 @@ impl Session {
             {
                 run_counted(conn, txn, &Counted::Plain, &message.frame).await?;
             } else {
-                return run_portal(conn, txn, portal, &prepared, &bind, (most, done)).await;
+                return run_portal(conn, txn, portal, &prepared, &bind, (most, done), withheld).await;
             }
         } else {
             run_unchanged(conn, txn, &prepared, &message.frame).await?;

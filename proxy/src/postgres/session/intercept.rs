@@ -14,7 +14,7 @@ use crate::{
     isolation::interrupt::InterruptGate,
     postgres::{
         Connection, End, Transaction,
-        capture::counting::count_planning,
+        capture::{counting::count_planning, planning::WithheldBind},
         connection::Admission,
         control,
         control::bind_locally,
@@ -206,10 +206,18 @@ impl Session {
                 resolve_bound_side_effects(conn, txn, &bind.statement);
                 let statement = conn.statements.statement(&bind.statement);
                 count_planning(conn, txn, statement.as_deref());
-                if !bind_locally(conn, &txn.writes, &bind) {
+                let withheld = statement.and_then(|statement| WithheldBind::of(conn, txn, &statement, &bind));
+                if withheld.is_some() {
+                    conn.pipeline.confirm_statement(&String::from_utf8_lossy(&bind.statement));
+                } else if !bind_locally(conn, &txn.writes, &bind) {
                     conn.pipeline.pass(&message.frame, Expected::Bind);
                 }
-                conn.statements.bind(bind, conn.resource.marks.known());
+                conn.statements.bind(bind, conn.resource.marks.known(), withheld);
+                Ok(())
+            }
+            b'D' if message.body() == b"P\0"
+                && conn.statements.portal(b"").is_some_and(|portal| portal.withheld.is_some()) =>
+            {
                 Ok(())
             }
             b'D' => {

@@ -25,19 +25,23 @@ impl Proxy {
         })
     }
 
-    /// Whether the row has no global lock.
-    async fn is_free(&self, database: usize, row: usize) -> bool {
+    /// Whether the row has no global lock or, for a counter update, no exclusive one.
+    async fn is_free(&self, database: usize, row: usize, is_counter_update: bool) -> bool {
         if self.env.has(Bug::CheckAnyNode) {
             let name = self.databases[database].name();
             return self.client.inspect_any_node(move |state| state.locks().hold(&name, &key(row)).is_none());
         }
-        matches!(self.call(self.check(None, database, &[row]), BUDGET).await, Some(Answer::Done))
+        let mut request = self.check(None, database, &[row]);
+        if let (Request::Check(check), true) = (&mut request, is_counter_update) {
+            check.shared.append(&mut check.keys);
+        }
+        matches!(self.call(request, BUDGET).await, Some(Answer::Done))
     }
 
     /// A local write.
     pub async fn write(&self, number: u64, database: usize, row: usize) -> Ended {
         let early = self.env.has(Bug::CheckBeforeRowLock);
-        if early && !self.is_free(database, row).await {
+        if early && !self.is_free(database, row, false).await {
             return Ended::Failed;
         }
         let Ok(connection) = self.databases[database].begin(self.number).await else { return Ended::Failed };
@@ -47,7 +51,10 @@ impl Proxy {
         let was_unenlisted = is_unenlisted();
         let unchecked = self.enlistments[database].admit(table(row)).filter(|_| !is_cut_off);
         let mut reservations = Reservations::new(self, None, self.env.random(1..u64::MAX));
-        if unchecked.is_none() && !is_cut_off && !reservations.reserve(database, row).await {
+        if unchecked.is_none()
+            && !is_cut_off
+            && !reservations.reserve(Writer::Local(number), database, row).await
+        {
             connection.roll_back().await;
             return Ended::Failed;
         }
@@ -66,7 +73,9 @@ impl Proxy {
         if connection.write(row, value).await.is_err() {
             return Ended::Failed;
         }
-        if !is_exempt && !self.is_free(database, row).await {
+        if !is_exempt
+            && !self.is_free(database, row, self.env.mix.is_counter_update(Writer::Local(number), row)).await
+        {
             connection.roll_back().await;
             return Ended::Failed;
         }
@@ -81,7 +90,7 @@ impl Proxy {
     pub async fn lock_and_read(&self, database: usize, row: usize) {
         let Ok(connection) = self.databases[database].begin(self.number).await else { return };
         let Ok(value) = connection.lock(row).await else { return };
-        if !self.is_free(database, row).await {
+        if !self.is_free(database, row, false).await {
             return connection.roll_back().await;
         }
         // A lost session loses its row lock. Only a commit proves that the lock was held throughout.

@@ -74,6 +74,14 @@ impl Proxy {
         {
             for Image { row, before, after } in images {
                 let now = connection.lock(row).await?;
+                let own = Writer::Branch(of.0, of.1);
+                if self.env.mix.is_counter_update(own, row) {
+                    let subtracted = now.into_iter().filter(|by| *by != own).collect();
+                    connection
+                        .write(row, if self.env.has(Bug::CounterRestoresImage) { before } else { subtracted })
+                        .await?;
+                    continue;
+                }
                 if now == before {
                     continue;
                 }

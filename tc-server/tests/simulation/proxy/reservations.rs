@@ -1,8 +1,8 @@
 //! The reservations of a local transaction. It follows the proxy's `isolation::reservations` module.
 
 use super::Proxy;
-use crate::checker::key;
 use crate::client::BUDGET;
+use crate::database::Writer;
 use atone_protocol::Xid;
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::reservations::{Reserve, Ticket};
@@ -21,21 +21,22 @@ impl<'a> Reservations<'a> {
     }
 
     /// Waits for a row's key. Returns whether the statement may run. Half of the statements do not know their keys.
-    pub async fn reserve(&mut self, database: usize, row: usize) -> bool {
+    pub async fn reserve(&mut self, writer: Writer, database: usize, row: usize) -> bool {
         let Proxy { env, client, databases, .. } = self.proxy;
         if client.leader().is_none() || env.with_percent(50) {
             return true;
         }
         let (ticket, wait) = (Ticket(env.random(0..u64::MAX)), env.ms(100..1_500));
         self.tickets.push(ticket);
+        let [keys, shared] = self.proxy.keys(writer, &[row]);
         let reserve = Reserve {
             parents: Vec::new(),
             ticket,
             xid: self.xid,
             resource: databases[database].name(),
             session: self.session,
-            keys: vec![key(row)],
-            shared: Vec::new(),
+            keys,
+            shared,
             wait,
         };
         !matches!(client.call(Request::Reserve(reserve), BUDGET + wait).await, Some(Answer::Refused(_)))

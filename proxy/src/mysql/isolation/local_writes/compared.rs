@@ -94,7 +94,7 @@ pub async fn run_compared(conn: &mut Connection, writes: &mut WriteSet, job: Job
         }
     };
     let after = match compared {
-        Ok(()) => after_images(&mut conn.server, &branch, Default::default()).await.map_err(write_error),
+        Ok(()) => after_images(&mut conn.server, &mut branch).await.map_err(write_error),
         Err(error) => Err(error),
     };
     let entry = match after {

@@ -169,8 +169,11 @@ pub async fn finish_local(
     writes: &mut WriteSet,
     job: Job<'_>,
     ran: Ran,
-    entries: Vec<WriteEntry>,
+    mut entries: Vec<WriteEntry>,
 ) -> Result<(), End> {
+    if job.plan.is_counter_update {
+        entries.iter_mut().for_each(WriteEntry::share_counters);
+    }
     let Ran { ok, payload, diagnostics, .. } = ran;
     if !job.autocommit {
         (conn.state.status, conn.diagnostics.saved) = (ok.status, diagnostics);

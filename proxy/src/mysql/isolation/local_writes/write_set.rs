@@ -38,6 +38,18 @@ pub enum WriteEntry {
 }
 
 impl WriteEntry {
+    /// Makes it the entry of a counter update, if its rows are known.
+    pub fn share_counters(&mut self) {
+        if let Self::Rows { entry, rows, .. } = self {
+            let mut locks = Locks::default();
+            rows.iter().for_each(|row| locks.row(&entry.name, row));
+            *self = Self::Keys(locks);
+        }
+        if let Self::Keys(locks) = self {
+            locks.share_counters();
+        }
+    }
+
     /// An entry for a whole table.
     pub fn table(entry: &Entry, verb: Verb) -> Self {
         let mut tables = Tables::default();

@@ -29,6 +29,7 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.atomic.AtomicLong;
+import java.util.concurrent.locks.LockSupport;
 import javax.sql.DataSource;
 
 /**
@@ -49,10 +50,33 @@ public final class Bench {
     /** Like UPDATE, but in the first database all clients update the same row. */
     HOT,
     /** Like UPDATE, but rolled back globally. */
-    ROLLBACK;
+    ROLLBACK,
+    /** Like ORDER, on pools that prepare statements on the server. */
+    PREPARED,
+    /** Like ORDER on a hot row, with a call to another service between the branches. */
+    CALL,
+    /** Like CALL, on a table whose column is a declared counter in Atone. */
+    COUNTER;
+
+    boolean calls() {
+      return this == CALL || this == COUNTER;
+    }
+
+    boolean orders() {
+      return this == ORDER || this == PREPARED || calls();
+    }
+
+    String table() {
+      return this == COUNTER ? "stock" : "account";
+    }
+
+    void callBefore(int branch) {
+      if (calls() && branch > 0) LockSupport.parkNanos(20_000_000);
+    }
 
     int row(int branch) {
-      return this == HOT && branch == 0 ? 1 : 1 + ThreadLocalRandom.current().nextInt(ROWS);
+      boolean hot = this == HOT || calls();
+      return hot && branch == 0 ? 1 : 1 + ThreadLocalRandom.current().nextInt(ROWS);
     }
   }
 
@@ -66,9 +90,9 @@ public final class Bench {
    * empty.
    */
   static void statements(Connection c, Workload w, int id, String tag) throws SQLException {
-    if (w == Workload.ORDER) {
+    if (w.orders()) {
       try (PreparedStatement s =
-          c.prepareStatement(tag + "SELECT v, note FROM account WHERE id = ?")) {
+          c.prepareStatement(tag + "SELECT v, note FROM " + w.table() + " WHERE id = ?")) {
         s.setInt(1, id);
         try (ResultSet r = s.executeQuery()) {
           if (!r.next()) throw new SQLException("no such row");
@@ -76,11 +100,11 @@ public final class Bench {
       }
     }
     try (PreparedStatement s =
-        c.prepareStatement(tag + "UPDATE account SET v = v + 1 WHERE id = ?")) {
+        c.prepareStatement(tag + "UPDATE " + w.table() + " SET v = v + 1 WHERE id = ?")) {
       s.setInt(1, id);
       if (s.executeUpdate() != 1) throw new SQLException("no such row");
     }
-    if (w == Workload.ORDER) {
+    if (w.orders()) {
       try (PreparedStatement s =
           c.prepareStatement(
               tag + "INSERT INTO entry (account_id, amount, note) VALUES (?, ?, ?)")) {
@@ -94,7 +118,8 @@ public final class Bench {
 
   /** One local transaction: autocommit if it is one statement. */
   static void branch(Connection c, Workload w, int branch, String tag) throws SQLException {
-    if (w != Workload.ORDER) {
+    w.callBefore(branch);
+    if (!w.orders()) {
       statements(c, w, w.row(branch), tag);
       return;
     }
@@ -148,6 +173,7 @@ public final class Bench {
           Connection b = db[1].getConnection()) {
         Connection[] both = {a, b};
         for (int i = 0; i < 2; i++) {
+          w.callBefore(i);
           execute(both[i], postgres ? "BEGIN" : "XA START " + xid);
           statements(both[i], w, w.row(i), "");
           if (!postgres) execute(both[i], "XA END " + xid);

@@ -1,0 +1,93 @@
+//! Runs several statements in one round trip. They stay prepared on their connection.
+
+use super::{
+    BackendError,
+    pool::{Connection, Param, Session},
+};
+use futures_util::future::join_all;
+use quick_cache::sync::Cache;
+use std::borrow::Cow;
+use tokio_postgres::{Error, Row, Statement, types::Type};
+
+const CAPACITY: usize = 256;
+
+/// Begins a transaction for statements by key. A plan outlives the table size for which a scan was best.
+pub(super) const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off";
+
+/// A statement, or several without parameters and rows.
+pub(super) struct Request<'a> {
+    sql: Cow<'a, str>,
+    params: Vec<Param<'a>>,
+}
+
+impl<'a> Request<'a> {
+    /// The server infers the parameters of type `UNKNOWN`.
+    pub fn new(sql: impl Into<Cow<'a, str>>, params: Vec<Param<'a>>) -> Self {
+        Self { sql: sql.into(), params }
+    }
+
+    pub fn command(sql: impl Into<Cow<'a, str>>) -> Self {
+        Self::new(sql, Vec::new())
+    }
+}
+
+/// A connection's statements, by text and parameter types.
+pub(super) struct PreparedStatements(Cache<(String, Vec<u32>), Statement>);
+
+impl Default for PreparedStatements {
+    fn default() -> Self {
+        Self(Cache::new(CAPACITY))
+    }
+}
+
+/// Preparing neither plans nor evaluates, so it runs no code.
+async fn prepare(client: &Connection, request: &Request<'_>) -> Result<Option<Statement>, Error> {
+    if request.params.is_empty() {
+        return Ok(None);
+    }
+    let key = (request.sql.to_string(), request.params.iter().map(|(_, kind)| kind.oid()).collect());
+    if let Some(known) = client.statements.0.get(&key) {
+        return Ok(Some(known));
+    }
+    let types = Vec::from_iter(
+        request.params.iter().map(|(_, kind)| kind.clone()).take_while(|kind| *kind != Type::UNKNOWN),
+    );
+    let statement = Box::pin(client.prepare_typed(&request.sql, &types)).await?;
+    client.statements.0.insert(key, statement.clone());
+    Ok(Some(statement))
+}
+
+async fn execute(
+    client: &Connection,
+    request: &Request<'_>,
+    statement: Option<Statement>,
+) -> Result<Vec<Row>, Error> {
+    match statement {
+        Some(statement) => {
+            client.query(&statement, &Vec::from_iter(request.params.iter().map(|(value, _)| *value))).await
+        }
+        None => client.batch_execute(&request.sql).await.map(|()| Vec::new()),
+    }
+}
+
+async fn run(client: &Connection, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, Error> {
+    let mut running = Vec::with_capacity(requests.len());
+    for request in requests {
+        running.push(execute(client, request, prepare(client, request).await?));
+    }
+    // Each is sent when it is first polled, which happens in order.
+    join_all(running).await.into_iter().collect()
+}
+
+impl Session {
+    /// The rows of each request, or the first error. In a transaction, nothing runs after an error but ROLLBACK.
+    pub async fn batch(&mut self, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, BackendError> {
+        let client = self.ask();
+        let results = Box::pin(run(&client, requests)).await;
+        if results.is_err() {
+            // A parameter's type may have been dropped.
+            client.statements.0.clear();
+        }
+        self.finish(results)
+    }
+}

@@ -1,0 +1,83 @@
+//! `[[database.counter]]`: a column that global transactions add to without waiting for each other.
+
+use super::{WriteRules, write_rules::is_name};
+use serde::Deserialize;
+use std::cmp::Ordering;
+
+/// One declared counter.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Counter {
+    /// `table` or `schema.table`.
+    pub table: String,
+    pub column: String,
+    pub shared: Direction,
+    /// Columns that the same UPDATE may set.
+    #[serde(default)]
+    pub ignore_columns: Vec<String>,
+}
+
+/// The updates that share their lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Direction {
+    Decrease,
+    Increase,
+    Both,
+}
+
+impl Direction {
+    /// Whether it covers an update whose new value compares so with the old.
+    pub fn covers(self, change: Ordering) -> bool {
+        !matches!((self, change), (Self::Decrease, Ordering::Greater) | (Self::Increase, Ordering::Less))
+    }
+}
+
+pub(super) fn check(counters: &[Counter]) -> Result<(), String> {
+    for (at, Counter { table, column, ignore_columns, .. }) in counters.iter().enumerate() {
+        let mut names =
+            table.splitn(2, '.').chain([column.as_str()]).chain(ignore_columns.iter().map(String::as_str));
+        if let Some(name) = names.find(|name| !is_name(name)) {
+            return Err(format!("counter: {name:?} is not a name; write it without quotes or wildcards"));
+        }
+        let same_table = |other: &&Counter| {
+            WriteRules::names(table, &other.table) || WriteRules::names(&other.table, table)
+        };
+        if counters[..at].iter().filter(same_table).any(|other| other.column.eq_ignore_ascii_case(column)) {
+            return Err(format!("counter: {table}.{column} is declared twice"));
+        }
+        if counters
+            .iter()
+            .filter(same_table)
+            .flat_map(|other| &other.ignore_columns)
+            .any(|name| name.eq_ignore_ascii_case(column))
+        {
+            return Err(format!(
+                "counter: {table}.{column} is also in ignore_columns, so it would not be undone"
+            ));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn contradictory_declarations_are_errors() {
+        let counter = |table: &str, column: &str| Counter {
+            table: table.into(),
+            column: column.into(),
+            shared: Direction::Both,
+            ignore_columns: vec!["at".into()],
+        };
+        let beside = |table, column| check(&[counter("stock", "n"), counter(table, column)]);
+        assert_eq!((beside("stock", "sold"), beside("other", "n")), (Ok(()), Ok(())));
+        for (table, column, error) in
+            [("shop.stock", "N", "twice"), ("stock", "at", "ignore_columns"), ("*", "n", "not a name")]
+        {
+            assert!(beside(table, column).unwrap_err().contains(error), "{error}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! What a tagged branch and its undo cost the database: round trips, plans and scans.
+
+use crate::shop::{Shop, pooled, run};
+use atone_tests::servers::{Database, Durability, Kind, RoundTripCounter};
+use atone_tests::session::Session;
+use atone_tests::{api::atone, tier};
+use std::time::Duration;
+use tokio_postgres::types::Type;
+
+const BRANCH: [&str; 5] = [
+    "BEGIN",
+    "SELECT v FROM t WHERE id = 1",
+    "UPDATE t SET v = v + 1 WHERE id = 1",
+    "INSERT INTO entry (amount) VALUES (1)",
+    "COMMIT",
+];
+
+/// Runs the branch with prepared statements, and rolls it back. Returns the round trips of the proxy on the session's
+/// `connection`, of the service account in phase one, and of the undo.
+async fn round_trips(counter: &RoundTripCounter, connection: usize, session: &mut Session) -> [usize; 3] {
+    let count = || (counter.of_connection(connection), counter.total() - counter.of_connection(connection));
+    let xid = run(session, "SELECT atone_create()").await;
+    let (begun, mut commands) = (count(), 0);
+    for statement in BRANCH {
+        if statement.contains(' ') {
+            session.execute(&format!("/*atone_xid='{xid}'*/ {statement}")).await.unwrap();
+            commands += 2;
+        } else {
+            run(session, statement).await;
+            commands += 1;
+        }
+    }
+    let committed = count();
+    assert_eq!(run(session, &format!("SELECT atone_rollback('{xid}')")).await, "rolled_back");
+    [committed.0 - begun.0 - commands, committed.1 - begun.1, count().1 - committed.1]
+}
+
+#[tokio::test]
+async fn an_order_takes_few_round_trips() {
+    // The driver for PostgreSQL also closes its three statements.
+    for (kind, own, service) in
+        [(Kind::MySql, 2, 0), (Kind::Maria, 2, 0), (Kind::Pg18, 3, 0), (Kind::Pg15, 3, 1)]
+    {
+        let mut shop = Shop::start(kind).await;
+        run(&mut shop.direct().await, "CREATE TABLE entry (id SERIAL PRIMARY KEY, amount INT)").await;
+        let counter = RoundTripCounter::to(shop.database().port()).unwrap();
+        shop.restart_at(counter.port(), "");
+        let (connection, mut session) = counter.open_session(async || pooled(&shop).await).await;
+        for (pause, attempts, limits) in [(0, 100, [own, service, 4]), (2_100, 10, [own, 2, 4])] {
+            // Background queries can only raise a count.
+            let mut least = [usize::MAX; 3];
+            let holds = |least: [usize; 3]| least.iter().zip(&limits).all(|(count, limit)| count <= limit);
+            for _ in 0..attempts {
+                tokio::time::sleep(Duration::from_millis(pause)).await;
+                let counts = round_trips(&counter, connection, &mut session).await;
+                least = std::array::from_fn(|at| least[at].min(counts[at]));
+                if holds(least) {
+                    break;
+                }
+            }
+            assert!(holds(least), "{kind:?}, after {pause} ms: {least:?} exceeds {limits:?}");
+        }
+    }
+}
+
+async fn tagged_write(session: &mut Session, sql: &str) {
+    let xid = run(session, "SELECT atone_create()").await;
+    let Session::Postgres(client) = session else { unreachable!() };
+    let statement =
+        client.prepare_typed(&format!("/*atone_xid='{xid}'*/ {sql}"), &[Type::INT4]).await.unwrap();
+    client.execute(&statement, &[&1]).await.unwrap();
+    run(session, &format!("SELECT atone_commit('{xid}')")).await;
+}
+
+#[tokio::test]
+async fn postgres_plans_a_tagged_write_once_and_reuses_its_statement() {
+    for kind in Kind::postgres_versions() {
+        let shop = Shop::start(kind).await;
+        let session = &mut pooled(&shop).await;
+        for _ in 0..11 {
+            tagged_write(session, "UPDATE t SET v = v + 1 WHERE id = $1").await;
+        }
+        assert_eq!(run(session, "SELECT generic_plans + custom_plans FROM pg_prepared_statements WHERE statement LIKE 'UPDATE t%'").await, "10");
+        // The planner evaluates an immutable function.
+        run(session, "CREATE SEQUENCE plans; CREATE FUNCTION planned() RETURNS int IMMUTABLE LANGUAGE sql AS $$SELECT nextval('plans')$$").await;
+        tagged_write(session, "UPDATE t SET v = planned() WHERE id = $1").await;
+        assert_eq!(run(session, "SELECT last_value FROM plans").await, "1", "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_select_after_a_write_does_not_scan_pg_class() {
+    let shop = Shop::start(Kind::Pg15).await;
+    let (session, write) = (&mut pooled(&shop).await, "UPDATE t SET v = 0 WHERE id = 1");
+    let scans = "SELECT seq_scan FROM pg_stat_xact_sys_tables WHERE relid = 1259";
+    let xid = run(session, "SELECT atone_create()").await;
+    let before = run(session, &format!("{write} /*atone_xid='{xid}'*/; BEGIN; {scans}; {scans}")).await;
+    assert_eq!(
+        run(session, &format!("{write} /*atone_xid='{xid}'*/; SELECT v FROM t; {scans}")).await,
+        before
+    );
+}
+
+#[tokio::test]
+async fn under_auto_a_trigger_causes_no_scan_of_a_large_table() {
+    let mut shop = Shop::on(
+        Database::start_custom(Kind::Pg15, Durability::Lazy, &["max_prepared_transactions=8"]).unwrap(),
+    )
+    .await;
+    let (direct, rows) = (&mut shop.direct().await, tier::pick(30_000, 300_000));
+    run(direct, &format!("CREATE TABLE log (id serial PRIMARY KEY, v int); INSERT INTO log (v) SELECT generate_series(1, {rows}); \
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN INSERT INTO log (v) VALUES (0);RETURN NULL;END$$; \
+         CREATE TRIGGER noted AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION note()")).await;
+    let config = shop.proxy.config().display().to_string();
+    let names_scan = || {
+        atone("http://127.0.0.1:1", &["check", "--config", &config])
+            .unwrap()
+            .1
+            .contains("a trigger of shop.t writes is scanned")
+    };
+    assert!(names_scan());
+    shop.restart_with("mode = \"auto\"");
+    assert!(!names_scan());
+    let session = &mut pooled(&shop).await;
+    let xid = run(session, "SELECT atone_create()").await;
+    run(session, &format!("INSERT INTO t (id) VALUES (3) /*atone_xid='{xid}'*/; SELECT atone_rollback('{xid}'); SELECT pg_stat_force_next_flush()")).await;
+    assert_eq!(run(session, "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'log'").await, "0");
+    assert_eq!(run(direct, "SELECT count(*) FROM log").await, rows.to_string());
+}
