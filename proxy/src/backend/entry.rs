@@ -47,6 +47,8 @@ pub struct Entry {
     pub trusted: bool,
     /// PostgreSQL: it is trusted, or has no such code.
     pub runs_as_service: bool,
+    /// PostgreSQL: it has no partitions, user types or stored expressions other than defaults.
+    pub is_simple: bool,
     pub confirmed: Confirmed,
 }
 

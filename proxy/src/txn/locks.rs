@@ -164,6 +164,7 @@ mod tests {
             index_values: IndexValues::default(),
             trusted: false,
             runs_as_service: false,
+            is_simple: false,
             confirmed: Default::default(),
         }));
         branch.changes = changes;

@@ -205,6 +205,7 @@ pub(super) async fn read(
         index_values: IndexValues::default(),
         trusted: false,
         runs_as_service: false,
+        is_simple: false,
         confirmed: Default::default(),
     }))
 }

@@ -27,9 +27,14 @@ impl Tx {
         let names = Vec::from_iter(wanted.iter().map(|rows| qualified(&rows.table.schema, &rows.table.name)));
         let mut requests =
             vec![Request::command(format!("LOCK TABLE {} IN ROW EXCLUSIVE MODE", names.join(", ")))];
-        let layouts = wanted.iter().filter_map(|rows| rows.entry.layout.as_ref());
-        requests.extend(layouts.map(|layout| Request::new(version::QUERY, vec![(&layout.oid, Type::OID)])));
-        requests.extend(names.iter().map(|name| assert_service(name, &owners)));
+        for KeyedRows { entry, .. } in wanted {
+            let query = if entry.is_simple { version::SIMPLE_QUERY } else { version::QUERY };
+            requests.extend(
+                entry.layout.iter().map(|layout| Request::new(query, vec![(&layout.oid, Type::OID)])),
+            );
+        }
+        requests
+            .extend(wanted.iter().zip(&names).map(|(rows, name)| assert_service(rows.entry, name, &owners)));
         let (results, found) = self.run_and_read(requests, wanted).await?;
         let is_current = |(rows, result): (&KeyedRows<'_>, &Vec<Row>)| {
             rows.entry.confirmed.is_at(result.first().and_then(|row| version::read(row, 0).ok()?))

@@ -63,7 +63,7 @@ impl Postgres {
             let (name, params) = (qualified(&table.schema, &table.name), tx::parameters(entry, &wanted));
             let mut requests =
                 vec![Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE"))];
-            requests.extend((!entry.trusted).then(|| assert_service(&name, &self.owners)));
+            requests.extend((!entry.trusted).then(|| assert_service(entry, &name, &self.owners)));
             requests.extend([
                 Request::new(before_images(table, wanted.len()), tx::bound(&params)),
                 Request::command("ROLLBACK"),

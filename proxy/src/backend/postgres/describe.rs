@@ -159,6 +159,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         index_values: IndexValues::default(),
         trusted: false,
         runs_as_service: false,
+        is_simple: false,
         confirmed: Default::default(),
     };
     entry.self_contained &= !across.cascades;

@@ -203,6 +203,7 @@ impl Postgres {
         let (mut session, _) = self.query_connection().await?;
         let (asked, oids) = (std::time::Instant::now(), self.catalog.in_use_with(oid));
         let [mut version, mut surroundings] = [None; 2];
+        let mut is_simple = false;
         for row in session
             .batch(&[Request::new(version::WITH_SURROUNDINGS, vec![(&oids, Type::OID_ARRAY)])])
             .await?
@@ -215,6 +216,7 @@ impl Postgres {
             self.catalog.renew(table, asked, versions);
             if table == oid {
                 [version, surroundings] = versions;
+                is_simple = session.finish(row.try_get(4))?;
             }
         }
         if let Some(renewed) = self.catalog.recent(oid) {
@@ -223,6 +225,7 @@ impl Postgres {
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
             entry.confirmed.set(version);
+            entry.is_simple = is_simple;
             Box::pin(session.check_owner(entry, &self.owners)).await?;
             entry.index_values = self.index_values(&mut session, entry).await?;
         }

@@ -50,7 +50,17 @@ macro_rules! y_has_code {
         )
     };
 }
-pub(super) use {functions_in_x, is_code, parts_of_y, y_has_code};
+
+/// A condition on `pg_class t`: it has no place for code, apart from defaults and triggers. This costs far less than [`QUERY`].
+macro_rules! t_is_simple {
+    () => {
+        "(t.relkind = 'r' AND NOT t.relhassubclass AND NOT t.relispartition AND t.relchecks = 0 AND NOT EXISTS ( \
+            SELECT FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND (atttypid >= 16384 OR attgenerated <> '') \
+            UNION ALL SELECT FROM pg_index WHERE indrelid = t.oid AND (indexprs IS NOT NULL OR indpred IS NOT NULL) \
+            UNION ALL SELECT FROM pg_statistic_ext WHERE stxrelid = t.oid))"
+    };
+}
+pub(super) use {functions_in_x, is_code, parts_of_y, t_is_simple, y_has_code};
 
 /// A condition on `pg_roles r`: the role can get the service account's privileges anyway.
 macro_rules! is_privileged {
@@ -184,13 +194,19 @@ impl RunAs {
 }
 
 /// A statement that aborts the transaction unless the service account may still run statements on this locked table.
-pub(super) fn assert_service<'a>(table: &'a String, policy: &'a OwnerPolicy) -> Request<'a> {
+/// Those must not cascade.
+pub(super) fn assert_service<'a>(entry: &Entry, table: &'a String, policy: &'a OwnerPolicy) -> Request<'a> {
     static SQL: LazyLock<String> = LazyLock::new(|| {
         format!(
             "SELECT 1 / (authors <@ $2 AND (NOT $3 OR privileged OR owner = ANY ($2)))::int4 \
             FROM ({QUERY}) q (owner, privileged, reachable, authors)"
         )
     });
+    if entry.is_simple && !policy.always_run_as_owner {
+        let sql =
+            concat!("SELECT 1 / ", t_is_simple!(), "::int4 FROM pg_class t WHERE t.oid = to_regclass($1)");
+        return Request::new(sql, vec![(table, Type::TEXT)]);
+    }
     Request::new(
         &*SQL,
         vec![

@@ -1,6 +1,6 @@
 //! The schema version of a PostgreSQL table: the row versions of its catalog rows, each found by an index.
 
-use super::{Postgres, batch::Request, pool::Session};
+use super::{Postgres, batch::Request, owners::t_is_simple, pool::Session};
 use crate::backend::{BackendError, Entry, Version};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use tokio_postgres::{Error, Row, types::Type};
@@ -38,6 +38,9 @@ macro_rules! version_of {
 }
 
 pub(super) const QUERY: &str = concat!("SELECT ", version_of!("$1"));
+/// The same for a table without partitions or ancestors.
+pub(super) const SIMPLE_QUERY: &str =
+    concat!("SELECT ", version_of_c!(), " FROM pg_class c WHERE c.oid = $1");
 
 /// For an application's session: the table that a name means, its version, and the lock wait. At a higher isolation
 /// level the session would see an old catalog.
@@ -50,7 +53,8 @@ pub const VERSIONED_TARGET: &str = concat!(
 );
 
 /// For each of these tables: its OID, its version, and what else the entry of a table without code depends on. That is its
-/// types, the names across its foreign keys, privileges and publications. Last comes whether any trigger is deferrable.
+/// types, the names across its foreign keys, privileges and publications. Last come whether any trigger is deferrable, and
+/// whether the table is simple.
 pub(super) const WITH_SURROUNDINGS: &str = concat!(
     "SELECT t.oid, ",
     version_of!("t.oid"),
@@ -61,8 +65,9 @@ pub(super) const WITH_SURROUNDINGS: &str = concat!(
         pg_has_role(t.relowner, current_user, 'MEMBER'), has_parameter_privilege('session_replication_role', 'SET'), \
         ARRAY(SELECT xmin FROM pg_publication UNION ALL SELECT xmin FROM pg_publication_namespace \
             UNION ALL SELECT xmin FROM pg_publication_rel WHERE prrelid = t.oid)), \
-        EXISTS (SELECT FROM pg_trigger WHERE tgdeferrable) \
-    FROM pg_class t WHERE t.oid = ANY ($1)"
+        EXISTS (SELECT FROM pg_trigger WHERE tgdeferrable), ",
+    t_is_simple!(),
+    " FROM pg_class t WHERE t.oid = ANY ($1)"
 );
 
 /// The version in this column. None if the relation has none.

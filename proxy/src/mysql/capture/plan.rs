@@ -502,6 +502,7 @@ impl<'a> Planner<'a> {
                 index_values: IndexValues::default(),
                 trusted: false,
                 runs_as_service: false,
+                is_simple: false,
                 confirmed: Default::default(),
             }),
             _ => entry,
