@@ -186,6 +186,7 @@ fn planted_bugs_are_in_the_named_places_only() {
         "proxy/src/postgres/capture/write.rs",
         "proxy/src/mysql/isolation/local_writes/commit.rs",
         "proxy/src/mysql/isolation/local_writes/write.rs",
+        "proxy/src/phase_two/batched.rs",
         "proxy/src/phase_two/xa.rs",
         "proxy/src/txn/messaging.rs",
         "tc-server/protocol/src/planted.rs",
@@ -261,7 +262,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
         &[
             "lib",
             "reverse",
-            "carrier display redact",
+            "carrier counter display redact",
             "mysql postgres",
             "record",
             "table",

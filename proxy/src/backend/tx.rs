@@ -248,7 +248,7 @@ impl Backend {
     /// A table's entry from the cache that phase one uses.
     pub async fn cached_entry(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         match &self.side {
-            Side::MySql(mysql) => mysql.table(schema, table).await,
+            Side::MySql(mysql) => Ok(mysql.cached_table(schema, table).await),
             Side::Postgres(postgres) => postgres.entry_named(schema, table).await,
         }
     }

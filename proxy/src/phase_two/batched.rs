@@ -50,7 +50,9 @@ pub(super) async fn undo(
     entries: &[Arc<Entry>],
 ) -> Result<bool, BackendError> {
     match attempt(tx, signer, record, entries).await {
-        Err(error) if error.is_server_error() && !error.is_lock_wait() => Ok(false),
+        Err(error) if error.refusal().is_some() || (error.is_server_error() && !error.is_lock_wait()) => {
+            Ok(false)
+        }
         result => result,
     }
 }

@@ -198,6 +198,14 @@ impl MySql {
         }
     }
 
+    /// Like [`Self::table`], but loads no other definition into the cache.
+    pub(super) async fn cached_table(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
+        match self.catalog.recent(schema, table) {
+            None => Box::pin(self.renew(schema, table)).await,
+            known => known,
+        }
+    }
+
     /// Like [`Self::table`], without the cache.
     pub async fn read_table(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         let (mut conn, _) = self.query_connection().await?;
