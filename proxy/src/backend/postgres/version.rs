@@ -1,4 +1,4 @@
-//! The schema version of a PostgreSQL table: the row versions of its catalog rows, each found by an index.
+//! The schema version of a PostgreSQL table: the row versions of its catalog rows.
 
 use super::{Postgres, batch::Request, owners::t_is_simple, pool::Session};
 use crate::backend::{BackendError, Entry, Version};
