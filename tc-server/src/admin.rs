@@ -21,6 +21,7 @@ use crate::audit::Audit;
 use crate::cluster::Cluster;
 use crate::drain::Spawner;
 use crate::leader::LeaderRef;
+use crate::seata::Seata;
 use crate::security::Security;
 use atone_protocol::{Refusal, TxStatus, Xid, messages::Answer};
 pub(crate) use audit::Begun;
@@ -51,6 +52,7 @@ pub struct AdminState {
     /// The log of applications' requests for their own transactions.
     pub(crate) requests: Arc<Audit>,
     pub(crate) begun: Begun,
+    pub(crate) seata: Arc<Seata>,
     pub(crate) spawner: Spawner,
 }
 
@@ -224,6 +226,8 @@ fn node_routes() -> Vec<Route> {
         Route::post("/v1/cluster/init", "create_cluster", cluster::init)
             .body::<api::NodesBody>()
             .reply::<api::ClusterCreated>(&[200]),
+        Route::get("/v1/seata/clients", "list_seata_clients", activity::seata_clients)
+            .reply::<api::SeataClients>(&[200]),
         Route::get("/v1/audit", "list_audit_events", audit::list)
             .query(audit::AUDIT_QUERY)
             .reply::<api::AuditLog>(&[200]),

@@ -10,6 +10,7 @@ mod messages;
 mod primary;
 pub mod recovery;
 mod rows;
+mod seata;
 mod table;
 mod token;
 mod top;
@@ -104,6 +105,9 @@ enum Command {
     /// Name the server that has replaced a database's primary.
     #[command(subcommand)]
     Primary(primary::Primary),
+    /// Inspect Seata's clients.
+    #[command(subcommand)]
+    Seata(seata::Seata),
     /// Watch rates, the oldest transactions, the hottest rows and blocked rollbacks.
     Top {
         /// The time between updates, such as 500ms or 5s.
@@ -430,6 +434,7 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
         }
         Command::Messages(command) => command.run(&server)?,
         Command::Primary(command) => command.run(&server)?,
+        Command::Seata(command) => command.run(&server)?,
         Command::Locks(command) => command.run(&server)?,
         Command::Sessions(command) => command.run(&server)?,
     };

@@ -9,7 +9,7 @@ mod runs;
 
 use crate::config::Config;
 use crate::drain::Spawner;
-use crate::leader::{Finished, Inbox, Leader, LeaderRef};
+use crate::leader::{Finished, Inbox, Leader, LeaderRef, SeataTransport};
 use crate::raft::Environment;
 use crate::raft::{
     Acknowledged, Directory, Identity, LoadedNode, Member, Node, NodeError, Options, PeerError, PeerMessage,
@@ -112,6 +112,11 @@ impl Cluster {
     /// Sets or replaces the targets.
     pub fn set_targets(&self, targets: Targets) {
         self.inbox.set_targets(targets);
+    }
+
+    /// Sets the way to Seata's clients, once.
+    pub(crate) fn set_seata_transport(&self, transport: SeataTransport) {
+        self.inbox.set_seata_transport(transport);
     }
 
     /// Waits until this node leads.

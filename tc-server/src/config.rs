@@ -1,8 +1,11 @@
 //! The coordinator's configuration file. Unknown keys are errors, so that a misspelled key is not silently
 //! ignored.
 
+use atone_protocol::address::{self, Networks};
 use atone_protocol::tls::Files;
 use serde::Deserialize;
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 /// The contents of `tc.toml`.
@@ -30,6 +33,8 @@ pub struct Config {
     pub insecure: bool,
     /// The export of traces. It is off without this section.
     pub otlp: Option<Otlp>,
+    /// The listener for Seata's clients. It is off without this section.
+    pub seata: Option<SeataConfig>,
     /// The services and brokers that it may call. All nodes need the same ones.
     #[serde(rename = "target")]
     pub targets: Vec<TargetConfig>,
@@ -54,6 +59,48 @@ pub struct Otlp {
     /// The share of transactions without a `traceparent` that are exported.
     #[serde(default = "default_sample_ratio")]
     pub sample_ratio: f64,
+}
+
+/// The `[seata]` section.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct SeataConfig {
+    /// The address for clients.
+    #[serde(deserialize_with = "address::listen")]
+    pub listen: SocketAddr,
+    /// The networks that may connect. Required off loopback.
+    pub allow_from: Option<Networks>,
+    /// The tenant of their transactions.
+    pub tenant: String,
+    /// The most connections to this node.
+    pub max_connections: NonZeroU32,
+}
+
+impl Default for SeataConfig {
+    fn default() -> Self {
+        Self {
+            listen: ([127, 0, 0, 1], 8092).into(),
+            allow_from: None,
+            tenant: String::new(),
+            max_connections: const { NonZeroU32::new(2048).unwrap() },
+        }
+    }
+}
+
+impl SeataConfig {
+    pub(crate) fn check(&self) -> Result<(), String> {
+        match &self.allow_from {
+            Some(networks) if networks.is_empty() => {
+                Err("[seata] allow_from is empty, so no client could connect".into())
+            }
+            None if !self.listen.ip().is_loopback() => Err(format!(
+                "[seata] listen = \"{}\" is not on loopback, and Seata's protocol has no authentication; \
+                 list the clients' networks in allow_from",
+                self.listen
+            )),
+            Some(_) | None => Ok(()),
+        }
+    }
 }
 
 /// A `[[target]]` section.
@@ -125,6 +172,7 @@ impl Default for Config {
             tokens_file: None,
             insecure: false,
             otlp: None,
+            seata: None,
             targets: Vec::new(),
             embedded: false,
             snapshot_after: 16 << 20,
@@ -145,7 +193,7 @@ pub enum ConfigError {
     },
     /// The file is invalid.
     #[error("{}: {why}valid keys: node_id, listen, advertise, join, http, data_dir, tokens_file, insecure, \
-         [tls], [otlp] and [[target]]", path.display())]
+         [tls], [otlp], [seata] and [[target]]", path.display())]
     Parse {
         /// The file.
         path: PathBuf,

@@ -46,6 +46,10 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     if let Some(Err(why)) = config.otlp.as_ref().map(Exporter::new) {
         found.push(Err(format!("[{}otlp] {why}", config.prefix())));
     }
+    if let Some(seata) = &config.seata {
+        let listener = seata.check().and_then(|()| port("[seata] listen", &seata.listen.to_string(), in_use));
+        found.push(listener.map(|(_, text)| text));
+    }
     found.extend(crate::targets::Targets::new(&config.targets).err().map(Err));
     let blocked =
         http.as_ref().ok().filter(|_| in_use).and_then(|(at, _)| count_blocked(*at, config.tls.is_some()));
@@ -146,6 +150,11 @@ mod tests {
         assert_eq!(left, 0, "a file created by root would stop the coordinator from starting");
         for (text, reported) in [
             ("listn = 1".to_owned(), "listn"),
+            ("[seata]\nallow = 1".to_owned(), "allow_from"),
+            (
+                format!("{data}\nlisten = '127.0.0.1:0'\nhttp = '127.0.0.1:0'\nseata.listen = '*:0'"),
+                "allow_from",
+            ),
             (format!("{data}\nhttp = \"{at}\"\nlisten = \"127.0.0.1:0\""), "http = "),
             (format!("{data}\nlisten = \"0.0.0.0:0\"\nhttp = \"127.0.0.1:0\""), "add [tls]"),
         ] {

@@ -29,6 +29,7 @@ mod reserve;
 mod resolve;
 mod rollback;
 mod sagas;
+mod seata;
 mod sessions;
 #[cfg(feature = "planted-bugs")]
 mod stale;
@@ -46,6 +47,7 @@ pub use proxies::{SessionId, TaskTarget};
 pub use requests::LeaderRef;
 pub use resolve::Resolved;
 pub use sagas::Saga;
+pub use seata::{SeataCall, SeataOutcome, SeataTask, SeataTransport};
 pub use sessions::Sessions;
 
 use crate::clock::Clock;
@@ -66,6 +68,7 @@ pub struct Inbox {
     wake: Notify,
     exporter: OnceLock<mpsc::Sender<Finished>>,
     targets: Mutex<Targets>,
+    seata: OnceLock<SeataTransport>,
 }
 
 impl Inbox {
@@ -83,6 +86,11 @@ impl Inbox {
     /// Sets or replaces the targets.
     pub fn set_targets(&self, targets: Targets) {
         targets.replace(&mut self.targets());
+    }
+
+    /// Sets the way to Seata's clients, once.
+    pub fn set_seata_transport(&self, transport: SeataTransport) {
+        let _ = self.seata.set(transport);
     }
 
     fn targets(&self) -> MutexGuard<'_, Targets> {

@@ -7,7 +7,7 @@
 //! * `leader` is the leader's memory: the lock queue, deadlock detection and phase-two scheduling.
 //! * `targets` calls the services and brokers of TCC branches, sagas and messages for it.
 //! * `cluster` runs this node, and creates a leader whenever it is elected.
-//! * `service` (gRPC, for proxies) and `admin` (HTTP, for operators) handle requests.
+//! * `service` (gRPC, for proxies), `seata` (for Seata's clients) and `admin` (HTTP, for operators) handle requests.
 //!
 //! The coordinator never sees row images.
 
@@ -24,6 +24,7 @@ mod leader;
 mod listener;
 mod metrics;
 pub mod raft;
+mod seata;
 mod security;
 mod server;
 mod service;
@@ -45,6 +46,6 @@ pub mod parts {
     pub use crate::targets::{Call, Failure, Target, Targets, Transport};
 }
 
-pub use config::{Config, ConfigError, Otlp, TargetConfig};
+pub use config::{Config, ConfigError, Otlp, SeataConfig, TargetConfig};
 pub use security::SecurityError;
 pub use server::{Running, StartError, start};

@@ -9,6 +9,7 @@ use crate::drain::{Drain, Spawner, drain};
 use crate::listener::{Acceptor, Audience, RemoteAddr};
 use crate::raft::Environment;
 use crate::raft::{LoadedNode, MAX_PEER_MESSAGE, NodeError};
+use crate::seata::{self, Seata};
 use crate::security::{Security, SecurityError};
 use crate::service::{ApiHandler, PeerService, Service};
 use crate::targets::Targets;
@@ -51,6 +52,9 @@ pub enum StartError {
     /// The settings of a target are invalid.
     #[error("{0}")]
     Target(String),
+    /// The `[seata]` section is invalid.
+    #[error("{0}")]
+    Seata(String),
     /// The Raft node cannot start.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -62,6 +66,8 @@ pub struct Running {
     pub grpc: SocketAddr,
     /// The HTTP address.
     pub http: SocketAddr,
+    /// The address for Seata's clients, if it is on.
+    pub seata: Option<SocketAddr>,
     cluster: Arc<Cluster>,
     service: Arc<Service>,
     drain: Drain,
@@ -73,6 +79,13 @@ pub struct Running {
 pub async fn start(config: Config) -> Result<Running, StartError> {
     let (grpc_listener, grpc) = listen("listen", &config.listen).await?;
     let (http_listener, http) = listen(&format!("{}http", config.prefix()), &config.http).await?;
+    let seata_listener = match &config.seata {
+        Some(section) => {
+            section.check().map_err(StartError::Seata)?;
+            Some((listen("[seata] listen", &section.listen.to_string()).await?, section.clone()))
+        }
+        None => None,
+    };
     let security = Security::new(&config, grpc, http)?;
     let exporter = config.otlp.as_ref().map(Exporter::new).transpose();
     let exporter = exporter.map_err(|why| StartError::Traces(format!("[{}otlp] {why}", config.prefix())))?;
@@ -81,7 +94,10 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let cluster = Arc::new(Cluster::open(&config, addresses, Environment::real(security.of_peers(&config)))?);
     cluster.set_targets(targets);
     let (drain, spawner) = drain();
+    let seata = Seata::new(&cluster);
+    spawner.spawn("seata purge", Arc::clone(&seata).purge_daily());
     let admin = Arc::new(AdminState {
+        seata: Arc::clone(&seata),
         cluster: Arc::clone(&cluster),
         audit: Audit::new(&config.data_dir, FORCED),
         requests: Audit::new(&config.data_dir, REQUESTS),
@@ -104,15 +120,22 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         }
     });
     let acceptor = Acceptor::new(grpc_listener, Audience::Peers, security.of_peers(&config));
-    serve_grpc(&cluster, (!config.embedded).then_some(api), acceptor, &spawner);
+    // An embedded coordinator has no peers, and any local process can connect to it, so it offers no peer service.
+    let peers = (!config.embedded).then(|| PeerService::new(Arc::clone(&cluster), api, Arc::clone(&seata)));
+    serve_grpc(&cluster, peers, acceptor, &spawner);
     if let Err(error) = begin(&cluster, &spawner).await {
         drain.drain(spawner).await;
         cluster.stop().await;
         return Err(error.into());
     }
+    let seata = seata_listener.map(|((listener, address), section)| {
+        tracing::info!(%address, "accepting Seata clients");
+        spawner.spawn("seata listener", seata::accept(seata, listener, section, spawner.clone()));
+        address
+    });
     tracing::info!(%grpc, %http, "coordinator ready");
     let service = Arc::new(Service::new(Arc::clone(&cluster), spawner.clone()));
-    Ok(Running { grpc, http, cluster, service, drain, spawner })
+    Ok(Running { grpc, http, seata, cluster, service, drain, spawner })
 }
 
 /// The addresses at which others reach these listeners.
@@ -124,14 +147,12 @@ fn addresses(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Addresses {
     Addresses { grpc, advertised: config.advertise.is_some(), http }
 }
 
-fn serve_grpc(cluster: &Arc<Cluster>, api: Option<ApiHandler>, acceptor: Acceptor, spawner: &Spawner) {
+fn serve_grpc(cluster: &Arc<Cluster>, peers: Option<PeerService>, acceptor: Acceptor, spawner: &Spawner) {
     let proxies = CoordinatorServer::new(Service::new(Arc::clone(cluster), spawner.clone()))
         .max_decoding_message_size(MAX_FRAME)
         .max_encoding_message_size(MAX_FRAME);
-    // An embedded coordinator has no peers, and any local process can connect to it, so it offers no peer
-    // service.
-    let peers = api.map(|api| {
-        PeersServer::new(PeerService::new(Arc::clone(cluster), api))
+    let peers = peers.map(|peers| {
+        PeersServer::new(peers)
             .max_decoding_message_size(MAX_PEER_MESSAGE)
             .max_encoding_message_size(MAX_PEER_MESSAGE)
     });

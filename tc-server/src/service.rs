@@ -5,6 +5,7 @@ use crate::cluster::Cluster;
 use crate::drain::Spawner;
 use crate::leader::{LeaderRef, SessionId};
 use crate::raft::{ApiRequest, ApiResponse, PeerMessage, PeerReply, PeerRequest, decode, encode};
+use crate::seata::Seata;
 use crate::state::{FIRST_UPGRADE, TOPOLOGY_FORMAT};
 use atone_protocol::client::InProcess;
 use atone_protocol::messages::{Answer, FromProxy, ToProxy};
@@ -66,7 +67,7 @@ impl Service {
 }
 
 /// The service for other nodes.
-pub struct PeerService(Arc<Cluster>, ApiHandler);
+pub struct PeerService(Arc<Cluster>, ApiHandler, Arc<Seata>);
 
 /// Serves a request to the HTTP API that another node has passed on.
 pub type ApiHandler =
@@ -74,14 +75,17 @@ pub type ApiHandler =
 
 impl PeerService {
     /// A service that answers as this node.
-    pub fn new(cluster: Arc<Cluster>, api: ApiHandler) -> Self {
-        Self(cluster, api)
+    pub fn new(cluster: Arc<Cluster>, api: ApiHandler, seata: Arc<Seata>) -> Self {
+        Self(cluster, api, seata)
     }
 
     async fn answer(&self, message: PeerMessage) -> PeerReply {
         match (self.0.is_recipient_of(&message), message) {
             (true, PeerMessage { request: PeerRequest::Api(request), .. }) => {
                 self.1(request).await.map_or_else(PeerReply::Refused, PeerReply::Api)
+            }
+            (true, PeerMessage { request: PeerRequest::Seata(request), .. }) => {
+                self.2.answer_peer(&request).await.map_or_else(PeerReply::Refused, PeerReply::Seata)
             }
             (_, message) => self.0.answer(message).await,
         }

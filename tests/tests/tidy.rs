@@ -101,6 +101,7 @@ fn undo_log_has_no_io_clock_randomness_or_async() {
 #[test]
 fn the_proxys_wire_and_the_coordinators_state_are_pure() {
     none(impurities(&["proxy/src/wire", "proxy/src/wire.rs"]), "the proxy's wire module is pure");
+    none(impurities(&["tc-server/src/seata/codec.rs"]), "the codec for Seata is pure");
     let state = ["tc-server/src/state", "tc-server/src/state.rs"];
     none(impurities(&state), "the coordinator's state is a function of its log");
     let hashed = state.iter().flat_map(|path| sources(path));
@@ -233,6 +234,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "server",
             "cli doctor",
             "admin service traces",
+            "seata",
             "cluster",
             "leader",
             "raft",

@@ -81,6 +81,7 @@ fn translate(config: &Config) -> Result<atone_tc_server::Config, String> {
             .transpose()
             .map_err(wrong("[coordinator_otlp]"))?,
         targets: targets.map_err(wrong("[[target]]"))?,
+        seata: config.seata.clone().map(toml::Table::try_into).transpose().map_err(wrong("[seata]"))?,
         embedded: true,
         ..atone_tc_server::Config::default()
     })

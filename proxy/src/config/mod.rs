@@ -1,6 +1,5 @@
 //! The configuration file. Every error names the file and the key, and says how to fix it.
 
-mod address;
 mod counter;
 mod database;
 mod flags;
@@ -11,7 +10,8 @@ mod tests;
 mod url;
 mod write_rules;
 
-pub use address::Networks;
+use atone_protocol::address;
+pub use atone_protocol::address::Networks;
 pub use counter::{Counter, Direction};
 pub use database::{Access, Account, Database, Dialect, Mode, OwnerPolicy};
 pub use flags::Flags;
@@ -55,6 +55,8 @@ pub struct Config {
     pub coordinator_insecure: bool,
     /// The embedded coordinator's `[otlp]` section, which it reads itself.
     pub coordinator_otlp: Option<toml::Table>,
+    /// The embedded coordinator's `[seata]` section, which it reads itself.
+    pub seata: Option<toml::Table>,
     /// The embedded coordinator's `[[target]]` sections, which it reads itself.
     #[serde(default, rename = "target")]
     pub targets: Targets,
@@ -183,6 +185,7 @@ impl Config {
             ("coordinator_tokens_file", &self.coordinator_tokens_file, &new.coordinator_tokens_file),
             ("coordinator_insecure", &self.coordinator_insecure, &new.coordinator_insecure),
             ("[coordinator_otlp]", &self.coordinator_otlp, &new.coordinator_otlp),
+            ("[seata]", &self.seata, &new.seata),
             ("lock_wait_timeout_ms", &self.lock_wait_timeout_ms, &new.lock_wait_timeout_ms),
             ("max_rows", &self.max_rows, &new.max_rows),
             ("drain_timeout_s", &self.drain_timeout_s, &new.drain_timeout_s),
@@ -205,6 +208,9 @@ impl Config {
             return Err(
                 "[coordinator_otlp]: only for the embedded coordinator; put [otlp] into each tc.toml".into(),
             );
+        }
+        if self.seata.is_some() && !self.coordinators.is_empty() {
+            return Err("[seata]: only for the embedded coordinator; put it into each tc.toml".into());
         }
         if !self.targets.0.is_empty() && !self.coordinators.is_empty() {
             return Err("[[target]]: only for the embedded coordinator; put it into each tc.toml".into());

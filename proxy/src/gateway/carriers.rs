@@ -1,4 +1,4 @@
-//! The request headers that carry an xid: `Atone-Xid`, and the W3C `tracestate` and `baggage`.
+//! The request headers that carry an xid: `Atone-Xid`, Seata's `TX_XID`, and the W3C `tracestate` and `baggage`.
 
 use atone_protocol::{Xid, activity::TraceParent};
 use hyper::{
@@ -10,6 +10,8 @@ use percent_encoding::percent_decode;
 pub const XID: HeaderName = HeaderName::from_static("atone-xid");
 /// CGI and WSGI servers give this header the same variable as `Atone-Xid`.
 const XID_WITH_UNDERSCORE: HeaderName = HeaderName::from_static("atone_xid");
+const SEATA_XID: HeaderName = HeaderName::from_static("tx_xid");
+const SEATA_XID_WITH_HYPHEN: HeaderName = HeaderName::from_static("tx-xid");
 pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 const BAGGAGE: HeaderName = HeaderName::from_static("baggage");
@@ -20,7 +22,7 @@ const MAX_TRACESTATE: usize = 512;
 /// Removes every xid from the headers, and returns them as they were sent.
 pub fn take_xids(headers: &mut HeaderMap) -> Vec<String> {
     let mut found = Vec::new();
-    for name in [XID, XID_WITH_UNDERSCORE] {
+    for name in [XID, XID_WITH_UNDERSCORE, SEATA_XID, SEATA_XID_WITH_HYPHEN] {
         found.extend(headers.get_all(&name).iter().map(|value| decoded(value.as_bytes())));
         headers.remove(name);
     }
@@ -73,6 +75,7 @@ pub fn put_xid(headers: &mut HeaderMap, xid: Xid) {
     set(headers, TRACESTATE, state.as_bytes());
     set(headers, TRACEPARENT, parent.as_bytes());
     set(headers, XID, xid.to_string().as_bytes());
+    set(headers, SEATA_XID, xid.to_string().as_bytes());
 }
 
 /// The request's `traceparent` in version 00 and with the sampled flag, if it has a valid one.
@@ -131,11 +134,13 @@ mod tests {
         let mut sent = headers(&[
             ("atone-xid", "1"),
             ("atone_xid", "2"),
+            ("tx_xid", "6"),
+            ("tx-xid", "7"),
             ("tracestate", "a=b, atone=3"),
             ("tracestate", "c=d,e=f%2Catone%3D4"),
             ("baggage", "atone%2Exid = 5;p=q"),
         ]);
-        assert_eq!(take_xids(&mut sent), ["1", "2", "3", "4", "5"]);
+        assert_eq!(take_xids(&mut sent), ["1", "2", "6", "7", "3", "4", "5"]);
         assert_eq!(sent, headers(&[("tracestate", "a=b,c=d")]));
     }
 
@@ -156,6 +161,7 @@ mod tests {
         assert_eq!(sent["traceparent"], format!("{TRACE}-01"));
         assert_eq!(sent["tracestate"], format!("atone={ONE},a=1,t@v=4"));
         assert_eq!(sent["atone-xid"], ONE);
+        assert_eq!(sent["tx_xid"], ONE);
     }
 
     #[test]

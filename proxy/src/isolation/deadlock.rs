@@ -21,6 +21,8 @@ use tokio::{
 const WAIT_THRESHOLD: Duration = Duration::from_millis(40);
 /// Polling backs off to this interval while the same statements keep running.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
+/// The least pause after a query, as a multiple of its duration.
+const PAUSE_PER_QUERY_TIME: u32 = 20;
 /// A wait is reported again after this time, because a new leader does not know of it.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of the query for lock waits.
@@ -176,7 +178,11 @@ impl DeadlockMonitor {
                 self.report_waits(&long, BTreeMap::new());
                 continue;
             }
+            let begun = Instant::now();
             let waits = tokio::time::timeout(QUERY_TIMEOUT, backend.row_lock_waits()).await;
+            // With a queue on one row, the result grows with the square of its length.
+            let least_pause =
+                (begun.elapsed() * PAUSE_PER_QUERY_TIME).min(MAX_POLL_INTERVAL - WAIT_THRESHOLD);
             match waits.unwrap_or_else(|_| Err(BackendError::Timeout(self.resource.clone()))) {
                 Ok(waits) => self.report_waits(&long, reachable(&long, &waits, all)),
                 Err(error) => {
@@ -190,6 +196,7 @@ impl DeadlockMonitor {
             } else {
                 Duration::ZERO
             };
+            pause = pause.max(least_pause);
             before = same;
         }
     }

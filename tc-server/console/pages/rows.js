@@ -52,7 +52,8 @@ function rows({ error, trouble, rows, more, as_left }) {
 export async function blockedBranch(tx, branch, inspections) {
   const path = (/** @type {string} */ last) => transactionPath(tx.xid, "branches", branch.branch, last);
   if (branch.kind !== "at") {
-    const problem = branch.kind === "xa" ? "was committed outside Atone" : "has used up its attempts";
+    const failure = branch.kind.startsWith("seata_") ? "has failed in its Seata client" : "has used up its attempts";
+    const problem = branch.kind === "xa" ? "was committed outside Atone" : failure;
     const text = `Branch ${branch.sequence} on ${branch.resource} ${problem}.`;
     return el(
       "section",

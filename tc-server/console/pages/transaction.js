@@ -50,7 +50,7 @@ function chart(tx, branches) {
   const kind = committed ? "cleanup" : "undo";
   /** @type {[string, Bar[]][]} */
   const lanes = branches.map(({ branch, kind: mode, sequence, resource, started_at, registered_at }) => {
-    const [held, onCommit, onRollback] = PHASES[mode];
+    const [held, onCommit, onRollback] = PHASES[mode.replace("seata_", "")];
     const text = committed ? onCommit : onRollback;
     const [registered, done] = [since(registered_at), when(["branch_done", "failed"], branch) ?? end];
     const blocked = when(["blocked"], branch);
@@ -91,7 +91,7 @@ function branchCard(branch) {
       ["Client", branch.client],
       ["Proxy", branch.proxy],
       ["Connection", branch.connection],
-      ["Keys", branch.kind === "at" && branch.keys],
+      ["Keys", ["at", "seata_at"].includes(branch.kind) && branch.keys],
       ["Trace", branch.traceparent?.split("-")[1]],
     ]),
     statements.length > 0 && el("pre", {}, statements.join("\n")),

@@ -5,6 +5,7 @@
 //! rows ([`Inspection`]) without storing them, and keeps statements without their literals ([`activity`]).
 
 pub mod activity;
+pub mod address;
 pub mod client;
 pub mod convert;
 pub mod enlistment;

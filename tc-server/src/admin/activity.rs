@@ -171,3 +171,11 @@ fn interval(from: &Sample, to: &Sample) -> api::Interval {
         waiters: to.waiters,
     }
 }
+
+pub(super) async fn seata_clients(
+    Shared(admin): Shared<SharedAdmin>,
+    RawQuery(query): RawQuery,
+) -> JsonResult<api::SeataClients> {
+    parameters(query, &[])?;
+    Ok(Json(admin.seata.list().await))
+}

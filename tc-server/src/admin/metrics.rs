@@ -22,6 +22,7 @@ pub(super) async fn render(
         let _ = tokio::time::timeout(std::time::Duration::from_millis(500), leader.flush_begins()).await;
     }
     let mut scrape = Scrape::default();
+    admin.seata.collect(&mut scrape);
     if let Some(node) = admin.cluster.node() {
         raft(&mut scrape, &node, admin.cluster.leader().is_some());
         totals(&mut scrape, &node);

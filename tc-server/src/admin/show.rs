@@ -98,7 +98,7 @@ fn branch(id: BranchId, branch: &Branch, record: &Record) -> api::Branch {
             acted: Some(*acted),
             ..common
         },
-        Kind::At | Kind::Messages | Kind::Xa => common,
+        Kind::At | Kind::Messages | Kind::Xa | Kind::Seata(_) => common,
     }
 }
 

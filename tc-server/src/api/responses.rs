@@ -112,7 +112,7 @@ pub struct TransactionDetails {
 #[serde(default)]
 pub struct Branch {
     pub branch: String,
-    /// `at`, `xa`, `tcc`, `saga` or `messages`.
+    /// `at`, `xa`, `tcc`, `saga`, `messages`, `seata_at`, `seata_tcc` or `seata_xa`.
     pub kind: String,
     pub resource: String,
     pub sequence: u64,
@@ -613,6 +613,30 @@ pub struct Proxy {
     pub tenant: String,
     pub protocol: u32,
     pub tasks: usize,
+}
+
+/// The Seata clients of all nodes.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct SeataClients {
+    pub clients: Vec<SeataClient>,
+    /// Why some nodes are left out.
+    pub missing: Vec<String>,
+}
+
+/// One connection of a Seata client.
+// Nodes exchange it with postcard, so a new field needs a new peer request.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct SeataClient {
+    pub application: String,
+    pub address: String,
+    pub node: u64,
+    /// `tm` (transaction manager) or `rm` (resource manager).
+    pub role: String,
+    pub version: String,
+    pub group: String,
+    pub resources: Vec<String>,
 }
 
 /// Liveness.

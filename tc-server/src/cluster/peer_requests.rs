@@ -9,7 +9,7 @@ impl Cluster {
         self.identity().is_some_and(|me| (me.cluster, me.node) == (message.cluster, message.to))
     }
 
-    /// Answers one peer message, unless it is for the HTTP API.
+    /// Answers one peer message, unless it is for the HTTP API or for Seata's clients.
     pub async fn answer(&self, message: PeerMessage) -> PeerReply {
         let addressed = self.is_recipient_of(&message);
         match message.request {
@@ -19,7 +19,9 @@ impl Cluster {
                 "{} is not node {} of cluster {}: its data directory has changed",
                 self.addresses.grpc, message.to, message.cluster
             )),
-            PeerRequest::Api(_) => PeerReply::Refused("this node has no HTTP API".to_owned()),
+            PeerRequest::Api(_) | PeerRequest::Seata(_) => {
+                PeerReply::Refused("this node serves no clients".to_owned())
+            }
             PeerRequest::Leave => self.leave(),
             PeerRequest::Acknowledged(reached) => {
                 self.reached.hear(&reached);

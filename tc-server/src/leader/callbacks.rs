@@ -164,6 +164,7 @@ impl Leader {
     async fn run_step(self: &Arc<Self>, xid: Xid, step: Step) {
         let answer = match step {
             Step::Commit => self.commit(xid, "").await,
+            Step::Seata(branch) => self.finish_seata_branch(xid, branch).await,
             Step::Call(branch, operation) => match self.call_until_done(xid, branch, operation).await {
                 Some(entry) => self.propose(entry).await,
                 None => return,

@@ -4,7 +4,7 @@
 use super::Leader;
 use super::proxies::TaskTarget;
 use super::requests::{Watch, plain, unavailable};
-use crate::state::{Entry, Kind, Reply};
+use crate::state::{Branch, Entry, Kind, Reply, SeataMode};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid, failpoint};
 use std::sync::Arc;
@@ -84,8 +84,8 @@ impl Leader {
                 answer
             }
             Answer::Status(TxStatus::Committed, _) => {
-                // The caller's next read must see the rows of its XA branches.
-                while self.has_prepared(xid)
+                // The caller's next read must see the rows of its XA branches. Seata's clients also expect their confirms.
+                while self.has_awaited_branch(xid)
                     && tokio::time::timeout_at(deadline, watch.changed()).await.is_ok()
                 {}
                 answer
@@ -94,9 +94,11 @@ impl Leader {
         }
     }
 
-    fn has_prepared(&self, xid: Xid) -> bool {
+    fn has_awaited_branch(&self, xid: Xid) -> bool {
+        let is_awaited =
+            |b: &Branch| b.kind == Kind::Xa || b.seata().is_some_and(|b| b.mode != SeataMode::At);
         self.node.read(|state| {
-            state.transaction(xid).is_some_and(|tx| tx.registered().any(|(_, b)| b.kind == Kind::Xa))
+            state.transaction(xid).is_some_and(|tx| tx.registered().any(|(_, b)| is_awaited(b)))
         })
     }
 

@@ -20,8 +20,6 @@ use tokio::time::Instant;
 
 /// The resolution of transaction timeouts.
 const TICK: Duration = Duration::from_millis(50);
-/// How long to batch reports that no caller waits for.
-const REPORT_DELAY: Duration = Duration::from_millis(10);
 /// The driver's polling interval when nothing happens.
 const IDLE: Duration = Duration::from_secs(1);
 
@@ -57,18 +55,21 @@ impl Leader {
     /// Proposes the proxies' task reports in batches, forever.
     pub async fn propose_reports(&self) {
         loop {
-            // No caller waits for the deletion of undo records. Batch these reports, so that they do not cost
-            // current requests an extra fsync.
-            if self.memory().only_forgets() {
-                tokio::time::sleep(REPORT_DELAY).await;
-            }
-            let reports = std::mem::take(&mut self.memory().reports);
+            let (deferred, reports) = {
+                let mut memory = self.memory();
+                (memory.only_forgets(), std::mem::take(&mut memory.reports))
+            };
             if reports.is_empty() {
                 self.reported.notified().await;
                 continue;
             }
             let (entries, keys): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
-            if let Err(error) = self.proposer.propose_all(gather(entries)).await {
+            // No caller waits for the deletion of undo records.
+            let logged = match deferred {
+                true => self.proposer.propose_deferred(gather(entries)).await,
+                false => self.proposer.propose_all(gather(entries)).await,
+            };
+            if let Err(error) = logged {
                 tracing::warn!("cannot log task reports; the tasks will be retried: {error}");
                 let mut memory = self.memory();
                 keys.into_iter().for_each(|key| memory.jobs.requeue(key));

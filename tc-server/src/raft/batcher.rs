@@ -7,7 +7,7 @@ use super::TypeConfig;
 use super::node::leadership_lost;
 use crate::clock::Clock;
 use crate::metrics::NodeMetrics;
-use crate::state::{Command, Effects, Entry, Reply};
+use crate::state::{Command, Effects, Entry, Reply, SeataReport};
 use openraft::Raft;
 use openraft::error::{ClientWriteError, RaftError};
 use std::sync::Arc;
@@ -80,15 +80,22 @@ impl Proposer {
     /// Proposes entries that are applied one after another, and waits for the replies.
     pub async fn propose_all(&self, entries: Vec<Entry>) -> Result<Vec<Reply>, ProposeError> {
         let begun = Instant::now();
+        let replies = self.submit(entries, None).await?;
+        self.metrics.applied.observe(begun.elapsed());
+        Ok(replies)
+    }
+
+    /// Proposes entries that no client waits for. They share the next write, and so do not delay it by one of their own.
+    pub async fn propose_deferred(&self, entries: Vec<Entry>) -> Result<Vec<Reply>, ProposeError> {
+        self.submit(entries, Some(Instant::now() + MAX_DELAY)).await
+    }
+
+    async fn submit(&self, entries: Vec<Entry>, due: Option<Instant>) -> Result<Vec<Reply>, ProposeError> {
         let (replies, answer) = oneshot::channel();
         let (term, leadership) = (self.term, self.leadership.clone());
-        self.queue
-            .send(Proposal { term, leadership, entries, due: None, replies })
-            .await
-            .map_err(|_| stopped())?;
+        self.queue.send(Proposal { term, leadership, entries, due, replies }).await.map_err(|_| stopped())?;
         let (index, replies) = answer.await.map_err(|_| stopped())??;
         self.answered.fetch_max(index, Ordering::Relaxed);
-        self.metrics.applied.observe(begun.elapsed());
         Ok(replies)
     }
 
@@ -172,6 +179,11 @@ impl Batcher {
                 | Entry::RegisterSigned { keys, shared, .. } => keys.len() + shared.len(),
                 // A key takes about 32 bytes.
                 Entry::AddBranch { kind, .. } => kind.bytes() / 32,
+                Entry::SeataRegister(_, _, new) => {
+                    new.keys.iter().map(|key| 1 + (key.table.len() + key.key.len()) / 32).sum::<usize>()
+                        + new.branch.data.len() / 32
+                }
+                Entry::SeataReport(_, _, SeataReport::Data(data)) => data.len() / 32,
                 Entry::TccWithHeaders(_, _, callback, headers) => {
                     (callback.payload.len() + headers.bytes()) / 32
                 }

@@ -150,6 +150,21 @@ impl Node {
         }
     }
 
+    /// Sends an encoded request that concerns Seata's clients to the node with this id and address.
+    pub async fn ask_seata(
+        &self,
+        (to, address): (u64, &str),
+        body: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Vec<u8>, PeerError> {
+        let request = PeerRequest::Seata(body);
+        let message = PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to, request };
+        match self.peers.ask(address, &message, limit).await? {
+            PeerReply::Seata(reply) => Ok(reply),
+            _ => Err(PeerError::Refused(format!("unexpected reply from {address}"))),
+        }
+    }
+
     async fn change(&self, change: ChangeMembers<u64, BasicNode>, retain: bool) -> Result<(), ChangeError> {
         let term = self.metrics().borrow().current_term;
         tokio::select! {

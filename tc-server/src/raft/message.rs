@@ -52,6 +52,8 @@ pub enum PeerRequest {
     Acknowledged(BTreeMap<u64, u64>),
     /// A client's request to the HTTP API.
     Api(ApiRequest),
+    /// A request that concerns Seata's clients. `seata` encodes it.
+    Seata(Vec<u8>),
 }
 
 /// A request to the HTTP API that a node passes on.
@@ -102,6 +104,8 @@ pub enum PeerReply {
     Refused(String),
     /// To `Api`.
     Api(ApiResponse),
+    /// To `Seata`.
+    Seata(Vec<u8>),
 }
 
 /// A node as it describes itself.

@@ -330,6 +330,7 @@ impl Node {
             | PeerRequest::Join
             | PeerRequest::Leave
             | PeerRequest::Acknowledged(_)
+            | PeerRequest::Seata(_)
             | PeerRequest::Api(_) => PeerReply::Refused("not a Raft request".to_owned()),
         }
     }

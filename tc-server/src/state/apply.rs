@@ -112,6 +112,11 @@ impl State {
             Entry::Declined { xid, branch, reason } => self.declined(xid, branch, reason, &mut effects),
             Entry::Topology(change) => self.change_topology(change),
             Entry::RollbackOnly { xid, reason } => self.set_rollback_only(xid, reason),
+            Entry::SeataRegister(xid, branch, new) => {
+                self.expire(xid, &mut effects);
+                self.register_seata(xid, branch, new)
+            }
+            Entry::SeataReport(xid, branch, report) => self.report_seata(xid, branch, report),
             Entry::Tick => self.tick(&mut effects),
             Entry::Resolve { xid, branch, how, by, reason } => {
                 self.resolve(xid, branch, how, &by, &reason, &mut effects)
@@ -220,7 +225,7 @@ impl State {
         // Retain it for `KEEP_MS`, and until it is too old for a late Register to revive it.
         let forget_at =
             (self.clock.saturating_add(KEEP_MS)).max(xid.begun_ms().saturating_add(HORIZON_MS + 1));
-        self.expiries.insert((forget_at, xid));
+        self.expiries.insert((tx.early_expiry(self.expiries.len(), self.clock).unwrap_or(forget_at), xid));
     }
 }
 

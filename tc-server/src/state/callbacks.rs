@@ -3,8 +3,8 @@
 use super::apply::invalid;
 use super::saga_ids::EndedSagas;
 use super::{
-    Branch, BranchStatus, CALLBACK_FORMAT, Decision, Effects, EventKind, MAX_SAGA_TIMEOUT_MS, Reply, State,
-    Transaction,
+    Branch, BranchStatus, CALLBACK_FORMAT, Decision, Effects, EventKind, MAX_SAGA_TIMEOUT_MS, Reply,
+    SeataBranch, SeataMode, State, Transaction,
 };
 use atone_protocol::planted::{Bug, planted};
 use atone_protocol::targets::{Headers, MAX_PAYLOAD, Operation};
@@ -15,6 +15,8 @@ use std::sync::Arc;
 
 /// The most bytes of payload in one transaction. They are in memory on every node until their branch is done.
 const MAX_PAYLOADS: usize = 16 * MAX_PAYLOAD;
+pub(super) const PAYLOADS_EXCEEDED: &str =
+    "the payloads of the global transaction exceed the limit of 16 MiB";
 
 /// How a branch is finished. Stored with postcard, so the order of the variants must not change.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -35,6 +37,8 @@ pub enum Kind {
     Messages,
     /// A prepared local transaction, which a proxy commits or rolls back.
     Xa,
+    /// A client of Seata commits it or rolls it back.
+    Seata(Box<SeataBranch>),
 }
 
 /// The two calls of a branch.
@@ -91,6 +95,8 @@ pub enum Step {
     Call(BranchId, Operation),
     /// Commits a saga whose actions have all succeeded.
     Commit,
+    /// Has a client of Seata finish its branch.
+    Seata(BranchId),
 }
 
 impl Kind {
@@ -102,6 +108,11 @@ impl Kind {
             Self::Saga { .. } => "saga",
             Self::Messages => "messages",
             Self::Xa => "xa",
+            Self::Seata(branch) => match branch.mode {
+                SeataMode::At => "seata_at",
+                SeataMode::Tcc => "seata_tcc",
+                SeataMode::Xa => "seata_xa",
+            },
         }
     }
 
@@ -109,18 +120,24 @@ impl Kind {
     pub fn callback(&self) -> Option<&Callback> {
         match self {
             Self::Tcc(callback) | Self::Saga { callback, .. } => Some(callback),
-            Self::At | Self::Messages | Self::Xa => None,
+            Self::At | Self::Messages | Self::Xa | Self::Seata(_) => None,
         }
     }
 
     /// The size of its payload.
     pub fn bytes(&self) -> usize {
-        self.callback().map_or(0, |callback| callback.payload.len())
+        match self {
+            Self::Tcc(callback) | Self::Saga { callback, .. } => callback.payload.len(),
+            Self::Seata(branch) => branch.data.len(),
+            Self::At | Self::Messages | Self::Xa => 0,
+        }
     }
 
     pub(super) fn drop_payload(&mut self) {
-        if let Self::Tcc(callback) | Self::Saga { callback, .. } = self {
-            callback.payload = Arc::default();
+        match self {
+            Self::Tcc(callback) | Self::Saga { callback, .. } => callback.payload = Arc::default(),
+            Self::Seata(branch) => branch.data = Arc::default(),
+            Self::At | Self::Messages | Self::Xa => {}
         }
     }
 
@@ -130,6 +147,10 @@ impl Kind {
 }
 
 impl Transaction {
+    pub(super) fn has_room_for(&self, payload: usize) -> bool {
+        self.branches.values().map(|b| b.kind.bytes()).sum::<usize>() + payload <= MAX_PAYLOADS
+    }
+
     /// The steps of its saga, in order. Their ids count up from 1.
     pub(super) fn saga_steps(&self) -> impl DoubleEndedIterator<Item = (BranchId, &Branch)> {
         self.branches
@@ -152,11 +173,12 @@ impl Transaction {
                 // The commit of a rollback-only transaction rolls it back.
                 _ => self.saga_steps().take(1).map(|_| Step::Commit).collect(),
             },
-            Some(Decision::Commit) => tcc(Operation::Confirm).collect(),
+            Some(Decision::Commit) => tcc(Operation::Confirm).chain(self.seata_steps()).collect(),
             Some(Decision::Rollback(_)) => {
                 let newest = self.saga_steps().rfind(|(_, b)| b.status.is_open());
                 let newest = newest.filter(|(_, b)| b.status == BranchStatus::Registered);
                 tcc(Operation::Cancel)
+                    .chain(self.seata_steps())
                     .chain(newest.map(|(id, _)| Step::Call(id, Operation::Compensate)))
                     .collect()
             }
@@ -237,11 +259,7 @@ impl State {
             Some(known) if known.kind != kind && tx.decision.is_none() => {
                 return invalid("another branch has this id");
             }
-            None if tx.branches.values().map(|b| b.kind.bytes()).sum::<usize>() + kind.bytes()
-                > MAX_PAYLOADS =>
-            {
-                return invalid("the payloads of the global transaction exceed the limit of 16 MiB");
-            }
+            None if !tx.has_room_for(kind.bytes()) => return invalid(PAYLOADS_EXCEEDED),
             Some(_) | None => {}
         }
         let reply = self.register(xid, id, (resource, lineage, None), Vec::new(), Vec::new());

@@ -2,7 +2,9 @@
 //!
 //! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change.
 
-use super::{Callback, EnlistmentChange, Key, Keys, Kind, Millis, NewSaga, TopologyChange};
+use super::{
+    Callback, EnlistmentChange, Key, Keys, Kind, Millis, NewSaga, SeataRegister, SeataReport, TopologyChange,
+};
 use atone_protocol::activity::Origin;
 use atone_protocol::targets::Headers;
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
@@ -263,6 +265,10 @@ pub enum Entry {
         /// The reason, for display.
         reason: String,
     },
+    /// Registers a branch of a Seata client and locks all its keys, or does nothing.
+    SeataRegister(Xid, BranchId, SeataRegister),
+    /// Changes such a branch.
+    SeataReport(Xid, BranchId, SeataReport),
 }
 
 /// How an operator ends a branch that cannot finish by itself.

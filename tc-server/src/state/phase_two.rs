@@ -112,7 +112,9 @@ impl State {
         let rolling_back = matches!(tx.decision, Some(Decision::Rollback(_)));
         let under_way = |b: &super::Branch| b.status.is_open() && b.status != BranchStatus::Blocked;
         let may_block = |b: &&super::Branch| {
-            must_act || rolling_back || tx.decision.is_some() && b.kind.callback().is_some()
+            must_act
+                || rolling_back
+                || tx.decision.is_some() && (b.kind.callback().is_some() || b.seata().is_some())
         };
         if tx.branch(branch).filter(may_block).is_some_and(under_way) {
             let tx = Arc::make_mut(tx);

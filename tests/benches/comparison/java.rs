@@ -75,9 +75,9 @@ impl Java {
     }
 
     /// Starts a load generator. Its arguments are described in `Bench.java`.
-    pub fn generator(&self, args: &[String], seata: Option<&SeataServer>) -> Result<Generator> {
+    pub fn generator(&self, args: &[String], seata_port: Option<u16>) -> Result<Generator> {
         let dir = TempDir::new("generator")?;
-        if let Some(SeataServer { port, .. }) = seata {
+        if let Some(port) = seata_port {
             let registry =
                 "registry.type = \"file\"\nconfig.type = \"file\"\nconfig.file.name = \"file.conf\"\n";
             let service = format!(

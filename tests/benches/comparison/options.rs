@@ -21,7 +21,7 @@ options
                   hot (one row), rollback, call (order on one row, with 20 ms between the branches), counter (call, on a counter)
   --delay MS      for seata: added to each round trip on every link; Atone then has three coordinators
   --modes LIST    for seata: local, xa, seata, seata-sync (flushes its log), atone (tagged statements),
-                  atone-session (atone_join); default: all
+                  atone-session (atone_join), seata-on-atone (Seata's client and one atone-tc); default: all
   --servers LIST  for cpu, rollback, modes and backlog: mysql, mariadb, postgres, postgres15; default: mysql,postgres
   --seconds N     length of one measurement (3)
   --rounds N      interleaved rounds (3)
@@ -34,7 +34,7 @@ const CELLS: &str = "mysql:update:1,mysql:update:16,mysql:order:16,mysql:prepare
     mysql:call:32,mysql:counter:32,postgres:update:16,postgres:order:16,postgres:rollback:16,postgres15:order:16";
 const SERVERS: [(&str, Kind); 4] =
     [("mysql", Kind::MySql), ("mariadb", Kind::Maria), ("postgres", Kind::Pg18), ("postgres15", Kind::Pg15)];
-const MODES: [&str; 6] = ["local", "xa", "seata", "seata-sync", "atone", "atone-session"];
+const MODES: [&str; 7] = ["local", "xa", "seata", "seata-sync", "seata-on-atone", "atone", "atone-session"];
 const WORKLOADS: [(&str, Workload); 7] = [
     ("prepared", Workload::Prepared),
     ("call", Workload::Call),

@@ -4,7 +4,7 @@ use crate::java::{Generator, Java, SeataServer};
 use crate::lab::{ACCOUNTS, Server, cpu_seconds, median, number, run};
 use crate::options::{Cell, Options, Workload};
 use atone_tests::servers::database::{APP, Durability};
-use atone_tests::servers::{Coordinator, Database, Kind, Proxy, atone::Section};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy, atone::Section, ports};
 use atone_tests::{Context, Failure, Result};
 use std::cmp::Reverse;
 
@@ -12,11 +12,11 @@ use std::cmp::Reverse;
 struct Mode {
     name: &'static str,
     generator: Generator,
-    /// The process between client and databases: the proxy, or Seata's server.
+    /// The process between client and databases: the proxy, or the coordinator of Seata's client.
     middle: Option<u32>,
     /// Where it keeps undo records.
     undo: Option<&'static str>,
-    _seata: Option<SeataServer>,
+    _servers: (Option<SeataServer>, Option<Coordinator>),
 }
 
 /// One measurement.
@@ -113,11 +113,19 @@ impl Mode {
         servers: &[Server],
         proxy: &mut Proxy,
     ) -> Result<Self> {
-        let mut seata = name.starts_with("seata").then(|| java.server(name == "seata-sync")).transpose()?;
-        seata.iter_mut().for_each(|seata| seata.port = options.delay.before(seata.port));
+        let seata =
+            matches!(name, "seata" | "seata-sync").then(|| java.server(name == "seata-sync")).transpose()?;
+        let port = seata.as_ref().map_or_else(ports::free, |seata| seata.port);
+        let start = || Coordinator::start_with(options.profile, &format!("[seata]\nlisten = {port}"));
+        let mut coordinator = (name == "seata-on-atone").then(start).transpose()?;
+        let pid = coordinator
+            .as_mut()
+            .map(Coordinator::pid)
+            .transpose()?
+            .or(seata.as_ref().map(|seata| seata.process.pid()));
         let proxied = name.starts_with("atone");
-        let (middle, undo) = match &seata {
-            Some(seata) => (Some(seata.process.pid()), Some("shop.undo_log WHERE log_status = 0")),
+        let (middle, undo) = match pid {
+            Some(_) => (pid, Some("shop.undo_log WHERE log_status = 0")),
             None if proxied => (Some(proxy.pid()?), Some("atone.undo_log")),
             None => (None, None),
         };
@@ -138,7 +146,8 @@ impl Mode {
                 )
             }));
         }
-        Ok(Self { name, generator: java.generator(&args, seata.as_ref())?, middle, undo, _seata: seata })
+        let generator = java.generator(&args, pid.map(|_| options.delay.before(port)))?;
+        Ok(Self { name, generator, middle, undo, _servers: (seata, coordinator) })
     }
 
     fn runs(&self, cell: &Cell) -> bool {

@@ -9,5 +9,12 @@ mod wire;
 #[path = "../../../proxy/src/wire/fuzz.rs"]
 mod wire_checks;
 
+#[allow(dead_code)]
+#[path = "../../../tc-server/src/seata/codec.rs"]
+mod codec;
+#[path = "../../../tc-server/src/seata/fuzz.rs"]
+mod seata_checks;
+
+pub use seata_checks::seata_wire;
 pub use undo_log_checks::{mysql_sql, postgres_sql, undo_record};
 pub use wire_checks::{mysql_wire, postgres_wire};

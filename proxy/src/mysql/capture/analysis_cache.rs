@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 
-const CAPACITY: usize = 10_000;
+const CAPACITY: usize = 4_096;
 /// Longer statements are not cached.
 const MAX_LENGTH: usize = 16 << 10;
 

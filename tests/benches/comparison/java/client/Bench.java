@@ -363,7 +363,7 @@ public final class Bench {
       case "xa" -> xa(db, postgres);
       case "atone" -> tagged(db);
       case "atone-session" -> bound(db);
-      case "seata", "seata-sync" -> Seata.mode(db);
+      case "seata", "seata-sync", "seata-on-atone" -> Seata.mode(db);
       default -> throw new IllegalArgumentException(name);
     };
   }

@@ -1,0 +1,187 @@
+//! The clients that are connected to this node, and phase two on one of them.
+
+use super::codec::{Command, Hello, kind};
+use super::names;
+use crate::api;
+use crate::leader::{SeataOutcome, SeataTask};
+use crate::state::{SeataClient, SeataMode};
+use rand::seq::IteratorRandom;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+
+/// How long a client may take for phase two of a branch.
+pub const TASK_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_RESOURCES: usize = 4_096;
+const MAX_RESOURCE_ID: usize = 4_096;
+
+/// A request to a client, and where to send its branch status.
+pub type Outgoing = (Command, Option<oneshot::Sender<u8>>);
+
+/// Which clients may finish a branch, from the closest to the one that registered it.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Reach {
+    Connection,
+    Host,
+    Application,
+    Any,
+}
+
+/// A registered connection.
+pub struct Client {
+    pub identity: Arc<SeataClient>,
+    pub tenant: String,
+    /// The major and minor number of its release.
+    pub release: (u32, u32),
+    address: SocketAddr,
+    version: String,
+    group: String,
+    role: &'static str,
+    /// Its resource ids by name. Phase two must repeat the id, which may hold a password, and so stays here.
+    resources: Mutex<BTreeMap<String, String>>,
+    outbox: mpsc::Sender<Outgoing>,
+}
+
+impl Client {
+    pub fn new(
+        hello: &Hello,
+        node: u64,
+        address: SocketAddr,
+        tenant: &str,
+        outbox: mpsc::Sender<Outgoing>,
+    ) -> Result<Self, String> {
+        let version = names::label(&hello.version);
+        let mut numbers = version.split('.').map_while(|number| number.parse().ok());
+        // The Go client calls itself 1.1, and would not notice a refused commit.
+        let release = numbers.next().zip(numbers.next()).filter(|release| *release >= (1, 4));
+        let release = release.ok_or_else(|| {
+            format!("client version '{version}' is not supported; use Java client 1.4 or later")
+        })?;
+        let (application, host) = (names::label(&hello.application), address.ip().to_canonical().to_string());
+        Ok(Self {
+            identity: Arc::new(SeataClient { application, host, node, connection: rand::random() }),
+            tenant: tenant.to_owned(),
+            release,
+            address,
+            version,
+            group: names::label(&hello.group),
+            role: if hello.kind == kind::HELLO_TM { "tm" } else { "rm" },
+            resources: Mutex::default(),
+            outbox,
+        })
+    }
+
+    fn resources(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        self.resources.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that it serves a resource, and returns the resource's name.
+    pub fn add_resource(&self, id: &str) -> Result<String, String> {
+        let (name, mut resources) = (names::resource(id), self.resources());
+        if !resources.contains_key(&name) {
+            if resources.len() >= MAX_RESOURCES || id.len() > MAX_RESOURCE_ID {
+                return Err(format!(
+                    "a client may have {MAX_RESOURCES} resources, with ids of {MAX_RESOURCE_ID} bytes"
+                ));
+            }
+            resources.insert(name.clone(), id.to_owned());
+        }
+        Ok(name)
+    }
+
+    fn is_within(&self, reach: Reach, first: &SeataClient) -> bool {
+        let own = &self.identity;
+        match reach {
+            Reach::Connection => own.connection == first.connection,
+            Reach::Host => own.application == first.application && own.host == first.host,
+            Reach::Application => own.application == first.application,
+            Reach::Any => true,
+        }
+    }
+
+    async fn finish(&self, task: &SeataTask, resource: String) -> SeataOutcome {
+        let mode = match task.branch.mode {
+            SeataMode::At => 0,
+            SeataMode::Tcc => 1,
+            SeataMode::Xa => 3,
+        };
+        let (xid, branch, data) = (task.xid.to_string(), task.id.as_u64(), task.branch.data.to_string());
+        let command = Command::Finish { commit: task.commit, xid, branch, mode, resource, data };
+        let exchange = async {
+            let (reply, status) = oneshot::channel();
+            self.outbox.send((command, Some(reply))).await.ok()?;
+            status.await.ok()
+        };
+        let describe = |what: &str| format!("{} at {} {what}", self.identity.application, self.address);
+        // The numbers are those of Seata's `BranchStatus`.
+        match (tokio::time::timeout(TASK_TIMEOUT, exchange).await, task.commit) {
+            (Ok(Some(5)), true) | (Ok(Some(8)), false) => SeataOutcome::Done,
+            (Ok(Some(7 | 10)), _) => SeataOutcome::Blocked(describe("cannot finish the branch; see its log")),
+            (Ok(Some(11 | 12)), _) if task.branch.mode == SeataMode::Xa => SeataOutcome::UnknownXa,
+            (Ok(Some(status)), _) => {
+                SeataOutcome::Retry(describe(&format!("failed with branch status {status}; see its log")))
+            }
+            (Ok(None), _) => SeataOutcome::Retry(describe("has disconnected")),
+            (Err(_), _) => SeataOutcome::Retry(describe("did not answer")),
+        }
+    }
+}
+
+/// The clients by connection id.
+#[derive(Default)]
+pub struct Clients(Mutex<BTreeMap<u64, Arc<Client>>>);
+
+impl Clients {
+    pub fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Client>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Attempts phase two. `None` if no client is within reach.
+    pub async fn finish(&self, task: &SeataTask, reach: Reach) -> Option<SeataOutcome> {
+        let first = &task.branch.client;
+        let ids = if reach == Reach::Connection { first.connection..=first.connection } else { 0..=u64::MAX };
+        let (client, resource) = self
+            .lock()
+            .range(ids)
+            .filter(|(_, client)| client.tenant == task.tenant && client.is_within(reach, first))
+            .filter_map(|(_, client)| {
+                Some((Arc::clone(client), client.resources().get(&task.resource)?.clone()))
+            })
+            .choose(&mut rand::rng())?;
+        Some(client.finish(task, resource).await)
+    }
+
+    /// Has one client of each database delete the undo records that are older than `days`.
+    pub fn purge(&self, days: i16) {
+        let mut databases = BTreeMap::new();
+        for client in self.lock().values() {
+            databases.extend(
+                client
+                    .resources()
+                    .values()
+                    .filter(|id| id.starts_with("jdbc:"))
+                    .map(|id| (id.clone(), client.outbox.clone())),
+            );
+        }
+        for (resource, outbox) in databases {
+            // A busy client gets the next one.
+            let _ = outbox.try_send((Command::Purge { resource, days }, None));
+        }
+    }
+
+    pub fn list(&self) -> Vec<api::SeataClient> {
+        let describe = |client: &Arc<Client>| api::SeataClient {
+            application: client.identity.application.clone(),
+            address: client.address.to_string(),
+            node: client.identity.node,
+            role: client.role.to_owned(),
+            version: client.version.clone(),
+            group: client.group.clone(),
+            resources: client.resources().keys().cloned().collect(),
+        };
+        self.lock().values().map(describe).collect()
+    }
+}

@@ -1,0 +1,115 @@
+//! Turns Seata's resource ids, lock keys and labels into Atone's.
+
+use atone_protocol::LockKey;
+use sha2::{Digest, Sha256};
+
+const MAX_LABEL: usize = 200;
+/// The most keys in one request.
+const MAX_KEYS: usize = 100_000;
+
+/// Shortens a client's text, and removes its control characters.
+pub fn label(text: &str) -> String {
+    let start = text.char_indices().take_while(|(at, _)| *at < MAX_LABEL);
+    start.map(|(_, c)| c).filter(|c| !c.is_control()).collect()
+}
+
+/// The resource name for a JDBC URL or a TCC action. The prefix keeps its locks apart from those of proxies.
+pub fn resource(id: &str) -> String {
+    let id = without_secrets(id);
+    match label(&id) {
+        short if short == id => format!("seata:{id}"),
+        short => format!("seata:{short}#{:.16x}", Sha256::digest(id)),
+    }
+}
+
+fn without_secrets(url: &str) -> String {
+    let (mut clean, mut rest) = (String::new(), url);
+    while let Some(at) = rest.find('=') {
+        let (before, value) = rest.split_at(at + 1);
+        let start = before.rfind(['?', '&', ';', ',', '(', ':']).unwrap_or(0);
+        let key = before[start..].to_ascii_lowercase();
+        clean += before;
+        rest = value;
+        if ["password", "pwd", "secret", "token"].iter().any(|word| key.contains(word)) {
+            let ends: &[char] = match key.as_bytes()[0] {
+                b'?' | b'&' => &['&'],
+                b',' | b'(' => &[',', ')'],
+                _ => &[';'],
+            };
+            let braces = if value.starts_with('{') { value.rfind('}').unwrap_or(value.len()) } else { 0 };
+            rest = value[braces..].find(ends).map_or("", |end| &value[braces + end..]);
+        }
+    }
+    clean += rest;
+    // `scheme://user:password@host`, or Oracle's `jdbc:oracle:thin:user/password@host`.
+    let Some(at) = clean.rfind('@') else { return clean };
+    let user = clean[..at].find("://").map(|scheme| scheme + 3);
+    let password = match user {
+        Some(user) => clean[user..at].find(':').map(|colon| user + colon),
+        None => clean[..at].find('/').or_else(|| clean[..at].rfind(':')),
+    };
+    // `host:port/name?user=a@b` has no password.
+    let is_port = |from: &usize| {
+        let rest = clean[from + 1..at].trim_start_matches(|c: char| c.is_ascii_digit());
+        rest.starts_with(['/', ';', '?']) && rest.contains('=')
+    };
+    if let Some(from) = password.filter(|from| !is_port(from)) {
+        clean.replace_range(from + 1..at, "");
+    }
+    clean
+}
+
+/// Parses `stock:1,2;line:7_1`. Seata does not escape values, so one with a separator locks each of its parts.
+pub fn lock_keys(text: &str) -> Result<Vec<LockKey>, String> {
+    let (mut keys, mut table) = (Vec::new(), String::new());
+    for mut rows in text.split(';').filter(|rows| !rows.is_empty()) {
+        if let Some((name, rest)) = rows.split_once(':') {
+            (table, rows) = (label(name).to_lowercase(), rest);
+        }
+        for row in rows.split(',') {
+            if keys.len() == MAX_KEYS {
+                return Err(format!("the branch exceeds the limit of {MAX_KEYS} locks"));
+            }
+            keys.push(LockKey {
+                table: table.clone(),
+                index: "PRIMARY".into(),
+                key: row.into(),
+                shown: label(row),
+            });
+        }
+    }
+    Ok(keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_removed_and_databases_stay_distinct() {
+        for (id, name) in [
+            ("jdbc:mysql://app:p@ss@db:3306/shop", "jdbc:mysql://app:@db:3306/shop"),
+            (
+                "jdbc:postgresql://db/a?Password=p@;s&currentSchema=b",
+                "jdbc:postgresql://db/a?Password=&currentSchema=b",
+            ),
+            ("jdbc:mysql://(host=db,password=x)/shop", "jdbc:mysql://(host=db,password=)/shop"),
+            ("jdbc:sqlserver://db;password={a;b};database=c", "jdbc:sqlserver://db;password=;database=c"),
+            ("jdbc:oracle:thin:app/pass@//db/shop", "jdbc:oracle:thin:app/@//db/shop"),
+            ("jdbc:mysql://db:3306/shop?user=a@b", "jdbc:mysql://db:3306/shop?user=a@b"),
+            ("reserve", "reserve"),
+        ] {
+            assert_eq!(resource(id), format!("seata:{name}"));
+        }
+        let [a, b] = ["a", "b"].map(|end| resource(&("é".repeat(500) + end)));
+        assert!(a != b && a.len() < 256, "{a}");
+    }
+
+    #[test]
+    fn a_separator_in_a_value_does_not_hide_later_keys() {
+        let keys = lock_keys("Stock:1,a;b,2;line:7_1").unwrap();
+        let shown: Vec<_> = keys.iter().map(|key| format!("{} {}", key.table, key.shown)).collect();
+        assert_eq!(shown, ["stock 1", "stock a", "stock b", "stock 2", "line 7_1"]);
+        assert!(lock_keys("").unwrap().is_empty() && lock_keys(&",".repeat(MAX_KEYS)).is_err());
+    }
+}

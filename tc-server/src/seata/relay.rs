@@ -1,0 +1,246 @@
+//! Relays between the nodes: requests to the leader, and phase two to a node that has a client.
+
+use super::clients::{Clients, Reach, TASK_TIMEOUT};
+use crate::api;
+use crate::cluster::Cluster;
+use crate::leader::{SeataCall, SeataOutcome, SeataTask};
+use crate::raft::{decode, encode};
+use crate::state::SeataMode;
+use atone_protocol::messages::Answer;
+use atone_protocol::metrics::{Counter, Scrape, labels};
+use atone_protocol::{Refusal, TxStatus};
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// How long a request is sent again. A resource manager gives up after 15 s.
+const RETRY_FOR: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The limit for all attempts. A transaction manager gives up after 30 s.
+const CALL_TIMEOUT: Duration = Duration::from_secs(28);
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+const DAY_MS: u64 = 86_400_000;
+/// These two are as in Seata's server.
+const FIRST_PURGE: Duration = Duration::from_secs(180);
+const KEEP_DAYS: u64 = 7;
+const OUTCOMES: [&str; 4] = ["ok", "lock_conflict", "refused", "unavailable"];
+
+/// Why a request failed.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum CallError {
+    Refused(Box<Refusal>),
+    /// Its outcome is unknown.
+    Unavailable(String),
+}
+
+/// The leader's answer, with the transaction's status if it has one.
+pub type CallResult = Result<Option<TxStatus>, CallError>;
+
+/// A request to another node. Encoded with postcard, so the order of the variants must not change.
+#[derive(Serialize, Deserialize)]
+enum Relayed {
+    Call(String, SeataCall),
+    Finish(SeataTask, Reach),
+    List,
+    Purge(i16),
+}
+
+/// This node's part in serving Seata's clients. A node without a listener has it too, because it may lead.
+pub struct Seata {
+    cluster: Arc<Cluster>,
+    pub(super) clients: Clients,
+    pub(super) refused_connections: Counter,
+    requests: [Counter; OUTCOMES.len()],
+}
+
+impl Seata {
+    pub fn new(cluster: &Arc<Cluster>) -> Arc<Self> {
+        let (clients, refused_connections, requests) = Default::default();
+        let seata = Arc::new(Self { cluster: Arc::clone(cluster), clients, refused_connections, requests });
+        let weak = Arc::downgrade(&seata);
+        cluster.set_seata_transport(Box::new(move |task| {
+            let seata = weak.upgrade();
+            Box::pin(async move {
+                match seata {
+                    Some(seata) => seata.finish(task).await,
+                    None => SeataOutcome::Retry("the coordinator is shutting down".to_owned()),
+                }
+            })
+        }));
+        seata
+    }
+
+    /// This node's id, once it is in a cluster.
+    pub(super) fn node(&self) -> Option<u64> {
+        self.cluster.identity().map(|me| me.node)
+    }
+
+    /// The ids and addresses of the other nodes.
+    fn peers(&self) -> Vec<(u64, String)> {
+        let members = self.cluster.node().into_iter().flat_map(|node| node.members());
+        members
+            .filter(|member| Some(member.node) != self.node())
+            .map(|member| (member.node, member.address))
+            .collect()
+    }
+
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        (id, address): &(u64, String),
+        request: Relayed,
+        limit: Duration,
+    ) -> Result<T, String> {
+        let node = self.cluster.node().ok_or("this node is starting")?;
+        let reply = node.ask_seata((*id, address), encode(&request), limit).await;
+        decode(&reply.map_err(|error| format!("node {id}: {error}"))?).map_err(|error| error.to_string())
+    }
+
+    /// Answers another node.
+    pub async fn answer_peer(&self, request: &[u8]) -> Result<Vec<u8>, String> {
+        Ok(match decode(request).map_err(|error| error.to_string())? {
+            Relayed::Call(tenant, call) => encode(&self.call_here(&tenant, call).await),
+            Relayed::Finish(task, reach) => encode(&self.clients.finish(&task, reach).await),
+            Relayed::List => encode(&self.clients.list()),
+            Relayed::Purge(days) => {
+                self.clients.purge(days);
+                encode(&())
+            }
+        })
+    }
+
+    /// Sends a request to the leader, and again after an election.
+    pub(super) async fn call(&self, tenant: &str, call: SeataCall) -> CallResult {
+        let begun = Instant::now();
+        let result = loop {
+            match timeout_at(begun + CALL_TIMEOUT, Box::pin(self.call_once(tenant, call.clone()))).await {
+                Ok(Err(CallError::Unavailable(_))) if begun.elapsed() < RETRY_FOR => sleep(RETRY_PAUSE).await,
+                Ok(result) => break result,
+                Err(_) => break Err(CallError::Unavailable("the leader did not answer".to_owned())),
+            }
+        };
+        let [ok, conflict, refused, unavailable] = &self.requests;
+        match &result {
+            Ok(_) => ok.inc(),
+            Err(CallError::Refused(refusal)) if matches!(**refusal, Refusal::Conflict { .. }) => {
+                conflict.inc()
+            }
+            Err(CallError::Refused(_)) => refused.inc(),
+            Err(CallError::Unavailable(_)) => unavailable.inc(),
+        };
+        result
+    }
+
+    async fn call_once(&self, tenant: &str, call: SeataCall) -> CallResult {
+        match self.cluster.node().and_then(|node| node.leader()).filter(|(id, _)| Some(*id) != self.node()) {
+            Some(leader) => self
+                .ask(&leader, Relayed::Call(tenant.to_owned(), call), CALL_TIMEOUT)
+                .await
+                .map_err(CallError::Unavailable)?,
+            None => self.call_here(tenant, call).await,
+        }
+    }
+
+    async fn call_here(&self, tenant: &str, call: SeataCall) -> CallResult {
+        let no_leader = || CallError::Unavailable("the cluster has no leader; try again".to_owned());
+        let leader = self.cluster.leader().ok_or_else(no_leader)?;
+        let answer = tokio::select! {
+            biased;
+            answer = leader.answer_seata(tenant, call) => answer,
+            () = leader.leadership_lost() => return Err(no_leader()),
+        };
+        match answer {
+            Answer::Done | Answer::Registered(_) => Ok(None),
+            Answer::Status(status, _) => Ok(Some(status)),
+            Answer::Refused(refusal) => Err(CallError::Refused(Box::new(refusal))),
+            Answer::Unavailable(why) => Err(CallError::Unavailable(why)),
+            Answer::NotLeader(_) => Err(no_leader()),
+            other => Err(CallError::Unavailable(format!("unexpected answer {other:?}"))),
+        }
+    }
+
+    /// Attempts phase two on the closest client. Only an AT branch may go to another application.
+    async fn finish(&self, task: SeataTask) -> SeataOutcome {
+        let (first, mut unreachable) = (&task.branch.client, Vec::new());
+        let any = (task.branch.mode == SeataMode::At).then_some(Reach::Any);
+        for reach in [Reach::Connection, Reach::Host, Reach::Application].into_iter().chain(any) {
+            if let Some(outcome) = self.clients.finish(&task, reach).await {
+                return outcome;
+            }
+            for peer in self.peers() {
+                if unreachable.contains(&peer.0) || reach == Reach::Connection && peer.0 != first.node {
+                    continue;
+                }
+                match self.ask(&peer, Relayed::Finish(task.clone(), reach), TASK_TIMEOUT + PEER_TIMEOUT).await
+                {
+                    Ok(Some(outcome)) => return outcome,
+                    Ok(None) => {}
+                    Err(_) => unreachable.push(peer.0),
+                }
+            }
+        }
+        SeataOutcome::Retry(format!(
+            "no connected Seata client serves {}; start {}",
+            task.resource, first.application
+        ))
+    }
+
+    /// Clients queue the deletion of undo records in memory, so a crash leaves some. The leader has them deleted daily,
+    /// but none that is as young as an unfinished transaction.
+    pub async fn purge_daily(self: Arc<Self>) {
+        sleep(FIRST_PURGE).await;
+        loop {
+            if let Some(leader) = self.cluster.leader() {
+                let oldest = leader
+                    .node()
+                    .read(|state| state.active().chain(state.unfinished()).map(|(_, tx)| tx.begun_at).min());
+                let age = oldest.map_or(0, |at| leader.now().saturating_sub(at));
+                let days = i16::try_from(KEEP_DAYS + age / DAY_MS).unwrap_or(i16::MAX);
+                self.clients.purge(days);
+                join_all(
+                    self.peers().iter().map(|peer| self.ask::<()>(peer, Relayed::Purge(days), PEER_TIMEOUT)),
+                )
+                .await;
+            }
+            sleep(Duration::from_millis(DAY_MS)).await;
+        }
+    }
+
+    /// The clients of all nodes.
+    pub async fn list(&self) -> api::SeataClients {
+        let (mut clients, mut missing) = (self.clients.list(), Vec::new());
+        for reply in
+            join_all(self.peers().iter().map(|peer| self.ask(peer, Relayed::List, PEER_TIMEOUT))).await
+        {
+            match reply {
+                Ok(mut more) => clients.append(&mut more),
+                Err(why) => missing.push(why),
+            }
+        }
+        clients.sort();
+        api::SeataClients { clients, missing }
+    }
+
+    /// Adds this node's metrics to a scrape.
+    pub fn collect(&self, scrape: &mut Scrape) {
+        scrape.gauge(
+            "atone_seata_connections",
+            "Registered connections of Seata clients",
+            self.clients.lock().len() as u64,
+        );
+        scrape.counter(
+            "atone_seata_connections_refused_total",
+            "Connections of Seata clients that were refused, or closed for a bad frame",
+            self.refused_connections.get(),
+        );
+        scrape.counters(
+            "atone_seata_requests_total",
+            "Requests of Seata clients to the leader, by outcome",
+            OUTCOMES
+                .iter()
+                .zip(&self.requests)
+                .map(|(outcome, count)| (labels(&[("outcome", outcome)]), count.get())),
+        );
+    }
+}

@@ -1,0 +1,221 @@
+//! Translates a client's request for the leader, and the answer into the codes that the client's release acts on.
+
+use super::clients::Client;
+use super::codec::{Branch, Failure, Request, Response, kind};
+use super::names;
+use super::relay::{CallError, CallResult, Seata};
+use crate::leader::SeataCall;
+use crate::state::{SeataBranch, SeataMode, SeataRegister, SeataReport};
+use atone_protocol::targets::check_payload;
+use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Seata's `GlobalStatus`.
+mod status {
+    pub const UNKNOWN: u8 = 0;
+    pub const BEGIN: u8 = 1;
+    pub const ROLLBACK_RETRYING: u8 = 5;
+    pub const TIMEOUT_ROLLING_BACK: u8 = 6;
+    pub const COMMITTED: u8 = 9;
+    pub const ROLLED_BACK: u8 = 11;
+    pub const ROLLBACK_FAILED: u8 = 12;
+    pub const TIMEOUT_ROLLED_BACK: u8 = 13;
+    pub const FINISHED: u8 = 15;
+}
+
+/// Seata's `TransactionExceptionCode`.
+mod code {
+    pub const OTHER: u8 = 0;
+    pub const LOCK_CONFLICT: u8 = 2;
+    pub const NO_TRANSACTION: u8 = 10;
+    pub const NOT_ACTIVE: u8 = 11;
+    pub const FAIL_FAST_IN_1: u8 = 19;
+    pub const FAIL_FAST: u8 = 20;
+}
+
+/// Of Seata's `BranchStatus`.
+const PHASE_ONE_FAILED: u8 = 3;
+const READ_ONLY: u8 = 13;
+
+const NO_SAGAS: &str =
+    "Atone does not serve Seata's saga modes; keep this service on seata-server, or use POST /v1/sagas";
+
+impl From<String> for CallError {
+    fn from(why: String) -> Self {
+        Self::Refused(Box::new(Refusal::Invalid(why)))
+    }
+}
+
+fn parse_xid(text: &str) -> Result<Xid, String> {
+    text.parse().map_err(|_| {
+        let xid = names::label(text);
+        format!("'{xid}' is not an xid of Atone; all services of a transaction must use one coordinator")
+    })
+}
+
+/// Answers the requests of one client.
+pub struct Handler<'a> {
+    pub seata: &'a Seata,
+    pub client: Arc<Client>,
+}
+
+impl Handler<'_> {
+    pub async fn answer(&self, request: Request) -> Response {
+        let release = self.client.release;
+        let fail = |error| failure(release, error);
+        let by = || format!("{} at {}", self.client.identity.application, self.client.identity.host);
+        match request {
+            Request::Begin { timeout_ms, name } => {
+                Response::Begun(self.begin(timeout_ms, &name).await.map_err(fail))
+            }
+            Request::Commit(xid) => {
+                commit_response(release, self.call_on(&xid, |xid| SeataCall::Commit { xid, by: by() }).await)
+            }
+            Request::Rollback(xid) => status_response(
+                kind::ROLLBACK,
+                self.call_on(&xid, |xid| SeataCall::Rollback { xid, by: by() }).await,
+            ),
+            Request::Status(xid) => {
+                status_response(kind::STATUS, self.call_on(&xid, SeataCall::Status).await)
+            }
+            Request::SagaReport => {
+                Response::Status(kind::SAGA_REPORT, status::UNKNOWN, Some((code::OTHER, NO_SAGAS.into())))
+            }
+            Request::Register(branch) => Response::Registered(self.register(branch).await.map_err(fail)),
+            Request::LockQuery(branch) => Response::Free(self.is_free(branch).await.map_err(fail)),
+            Request::Report { xid, branch, status, data } => {
+                Response::Reported(self.report(&xid, BranchId::new(branch), status, data).await.map_err(fail))
+            }
+        }
+    }
+
+    async fn call(&self, call: SeataCall) -> CallResult {
+        self.seata.call(&self.client.tenant, call).await
+    }
+
+    async fn call_on(&self, xid: &str, call: impl FnOnce(Xid) -> SeataCall) -> CallResult {
+        self.call(call(parse_xid(xid)?)).await
+    }
+
+    async fn begin(&self, timeout_ms: i32, name: &str) -> Result<String, CallError> {
+        let timeout =
+            u64::try_from(timeout_ms).map_err(|_| format!("the timeout of {timeout_ms} ms is negative"))?;
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let xid = Xid::new(now.as_millis() as u64, rand::random());
+        self.call(SeataCall::Begin {
+            xid,
+            name: names::label(name),
+            timeout: Duration::from_millis(timeout),
+        })
+        .await?;
+        Ok(xid.to_string())
+    }
+
+    async fn register(&self, Branch { xid, mode, resource, keys, data }: Branch) -> Result<u64, CallError> {
+        let mode = match mode {
+            0 => SeataMode::At,
+            1 => SeataMode::Tcc,
+            3 => SeataMode::Xa,
+            2 | 4 => return Err(NO_SAGAS.to_owned().into()),
+            other => return Err(format!("unknown branch type {other}").into()),
+        };
+        check_payload(data.len())?;
+        let branch = SeataBranch {
+            mode,
+            client: Arc::clone(&self.client.identity),
+            data: data.into(),
+            abandoned: false,
+        };
+        let new = SeataRegister {
+            resource: self.client.add_resource(&resource)?,
+            keys: names::lock_keys(&keys)?,
+            branch,
+        };
+        // A positive Java `long`.
+        let id = rand::random_range(1..1 << 63);
+        self.call_on(&xid, |xid| SeataCall::Register(xid, BranchId::new(id), new)).await?;
+        Ok(id)
+    }
+
+    async fn is_free(&self, Branch { xid, resource, keys, .. }: Branch) -> Result<bool, CallError> {
+        let xid = (!xid.is_empty()).then(|| parse_xid(&xid)).transpose()?;
+        let check =
+            SeataCall::Check { xid, resource: names::resource(&resource), keys: names::lock_keys(&keys)? };
+        match self.call(check).await {
+            Err(CallError::Refused(refusal)) if matches!(*refusal, Refusal::Conflict { .. }) => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
+    async fn report(&self, xid: &str, id: BranchId, status: u8, data: String) -> Result<(), CallError> {
+        check_payload(data.len())?;
+        let data = (!data.is_empty()).then(|| SeataReport::Data(data.into()));
+        let abandoned = matches!(status, PHASE_ONE_FAILED | READ_ONLY).then_some(SeataReport::Abandoned);
+        for report in data.into_iter().chain(abandoned) {
+            self.call_on(xid, |xid| SeataCall::Report(xid, id, report)).await?;
+        }
+        Ok(())
+    }
+}
+
+fn failure(release: (u32, u32), error: CallError) -> Failure {
+    let refusal = match error {
+        CallError::Refused(refusal) => refusal,
+        CallError::Unavailable(why) => return (code::OTHER, why),
+    };
+    let code = match *refusal {
+        Refusal::Conflict { holder_status, .. } if holder_status == TxStatus::Active || release < (1, 5) => {
+            code::LOCK_CONFLICT
+        }
+        // The holder's undo needs the client's row locks.
+        Refusal::Conflict { .. } if release < (2, 0) => code::FAIL_FAST_IN_1,
+        Refusal::Conflict { .. } => code::FAIL_FAST,
+        Refusal::Unknown => code::NO_TRANSACTION,
+        Refusal::Finished { .. } | Refusal::RollbackOnly { .. } => code::NOT_ACTIVE,
+        Refusal::Invalid(_) => code::OTHER,
+    };
+    (code, refusal.to_string())
+}
+
+/// `@GlobalTransactional` ignores a commit's error, and throws only for a few statuses. Where none fits, a response of the
+/// wrong type makes the client retry and then throw.
+fn commit_response(release: (u32, u32), result: CallResult) -> Response {
+    let error = match result {
+        Ok(Some(TxStatus::Committed)) => return Response::Status(kind::COMMIT, status::COMMITTED, None),
+        Ok(_) => CallError::Unavailable("the commit is not decided".to_owned()),
+        Err(error) => error,
+    };
+    let status = match &error {
+        CallError::Refused(refusal) if release >= (1, 6) => match **refusal {
+            Refusal::Finished { status: TxStatus::RolledBack, .. } => Some(status::TIMEOUT_ROLLED_BACK),
+            Refusal::Finished { .. } | Refusal::RollbackOnly { .. } => Some(status::TIMEOUT_ROLLING_BACK),
+            Refusal::Unknown => (release >= (1, 7)).then_some(status::FINISHED),
+            Refusal::Conflict { .. } | Refusal::Invalid(_) => None,
+        },
+        CallError::Refused(_) | CallError::Unavailable(_) => None,
+    };
+    let kind = if status.is_some() { kind::COMMIT } else { kind::ROLLBACK };
+    Response::Status(kind, status.unwrap_or(status::UNKNOWN), Some(failure(release, error)))
+}
+
+fn status_response(kind: u16, result: CallResult) -> Response {
+    let status = match result {
+        Ok(None) => status::UNKNOWN,
+        Ok(Some(TxStatus::Active)) => status::BEGIN,
+        Ok(Some(TxStatus::Committed)) => status::COMMITTED,
+        Ok(Some(TxStatus::RollingBack)) => status::ROLLBACK_RETRYING,
+        Ok(Some(TxStatus::Blocked)) => status::ROLLBACK_FAILED,
+        Ok(Some(TxStatus::RolledBack)) => status::ROLLED_BACK,
+        Err(CallError::Refused(refusal)) if *refusal == Refusal::Unknown => status::FINISHED,
+        Err(CallError::Refused(refusal)) => {
+            let status = if kind == kind::ROLLBACK { status::ROLLBACK_FAILED } else { status::UNKNOWN };
+            return Response::Status(kind, status, Some((code::OTHER, refusal.to_string())));
+        }
+        // The wrong type, so that the client retries.
+        Err(CallError::Unavailable(why)) => {
+            return Response::Status(kind::COMMIT, status::UNKNOWN, Some((code::OTHER, why)));
+        }
+    };
+    Response::Status(kind, status, None)
+}

@@ -1,0 +1,138 @@
+//! Branches that Seata's clients run and finish. These types are stored with postcard, so the order of their fields and
+//! variants must not change.
+
+use super::apply::invalid;
+use super::callbacks::PAYLOADS_EXCEEDED;
+use super::{Branch, BranchStatus, Decision, Kind, Millis, Reply, State, Step, Transaction};
+use atone_protocol::{BranchId, LockKey, Xid};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The first format with Seata's branches.
+pub const SEATA_FORMAT: u8 = 6;
+/// With this many finished transactions, further commits of Seata's clients are retained only briefly.
+const MANY_FINISHED: usize = 5_000;
+const BRIEF_RETENTION_MS: u64 = 5_000;
+
+/// The branch types that Atone serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SeataMode {
+    /// The client keeps its own undo log.
+    At,
+    /// The client calls a confirm or cancel method.
+    Tcc,
+    /// The client holds a prepared local transaction.
+    Xa,
+}
+
+/// The connection that registered a branch.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SeataClient {
+    /// Its application id.
+    pub application: String,
+    /// Its IP address.
+    pub host: String,
+    /// The node that it is connected to.
+    pub node: u64,
+    /// A random id.
+    pub connection: u64,
+}
+
+/// What phase two needs of a branch.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SeataBranch {
+    /// Its type.
+    pub mode: SeataMode,
+    /// Who registered it.
+    pub client: Arc<SeataClient>,
+    /// Seata's application data, which phase two sends back. It is dropped when the branch is done.
+    pub data: Arc<str>,
+    /// An XA branch that has failed or was read-only, and so has nothing to commit.
+    pub abandoned: bool,
+}
+
+/// A branch to register.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SeataRegister {
+    /// The resource name.
+    pub resource: String,
+    /// Keys to lock exclusively.
+    pub keys: Vec<LockKey>,
+    /// The branch.
+    pub branch: SeataBranch,
+}
+
+/// A client's change to its branch.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum SeataReport {
+    /// New application data.
+    Data(Arc<str>),
+    /// Phase one has failed. An AT branch may have committed all the same, so it keeps its locks and its rollback.
+    Abandoned,
+}
+
+impl Branch {
+    pub(crate) fn seata(&self) -> Option<&SeataBranch> {
+        if let Kind::Seata(branch) = &self.kind { Some(branch) } else { None }
+    }
+}
+
+impl Transaction {
+    /// The branches to finish now. As in Seata, confirms run oldest first, and a rollback runs newest first. An XA branch
+    /// waits for no other, because it may hold row locks that they need.
+    pub(super) fn seata_steps(&self) -> impl Iterator<Item = Step> {
+        let commits = self.decision == Some(Decision::Commit);
+        let is_ordered = move |mode| mode == SeataMode::Tcc || mode == SeataMode::At && !commits;
+        let open = self.branches.iter().filter(|(_, branch)| branch.status.is_open());
+        let open = open.filter_map(move |(id, branch)| Some((*id, branch, is_ordered(branch.seata()?.mode))));
+        let sequences = open.clone().filter(|(.., ordered)| *ordered).map(|(_, branch, _)| branch.sequence);
+        let next = if commits { sequences.min() } else { sequences.max() };
+        open.filter(move |(_, branch, ordered)| !ordered || Some(branch.sequence) == next)
+            .filter(|(_, branch, _)| branch.status == BranchStatus::Registered)
+            .map(|(id, ..)| Step::Seata(id))
+    }
+
+    /// When to reduce it to its outcome, if that is early. A commit of Seata's branches has no statements or sessions to
+    /// show. A tenant's transaction stays, because an outcome has no tenant.
+    pub(super) fn early_expiry(&self, finished: usize, now: Millis) -> Option<Millis> {
+        let only_seata =
+            !self.branches.is_empty() && self.branches.values().all(|branch| branch.seata().is_some());
+        let is_plain = self.decision == Some(Decision::Commit) && self.tenant.is_empty();
+        // Rounded, so that one log write expires many.
+        (only_seata && is_plain && finished >= MANY_FINISHED)
+            .then(|| now.saturating_add(BRIEF_RETENTION_MS) / 1000 * 1000)
+    }
+}
+
+impl State {
+    pub(super) fn register_seata(&mut self, xid: Xid, id: BranchId, new: SeataRegister) -> Reply {
+        let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
+        let is_new = tx.branch(id).is_none();
+        if is_new && !tx.has_room_for(new.branch.data.len()) {
+            return invalid(PAYLOADS_EXCEEDED);
+        }
+        let reply = self.register(xid, id, (new.resource, None, None), new.keys, Vec::new());
+        if is_new && let Some(branch) = self.branch_mut(xid, id) {
+            branch.kind = Kind::Seata(Box::new(new.branch));
+        }
+        reply
+    }
+
+    pub(super) fn report_seata(&mut self, xid: Xid, id: BranchId, report: SeataReport) -> Reply {
+        let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
+        if let (SeataReport::Data(data), Some(branch)) = (&report, tx.branch(id))
+            && !tx.has_room_for(data.len().saturating_sub(branch.kind.bytes()))
+        {
+            return invalid(PAYLOADS_EXCEEDED);
+        }
+        let Some(Branch { kind: Kind::Seata(branch), status, .. }) = self.branch_mut(xid, id) else {
+            return invalid("no Seata client has registered this branch");
+        };
+        match report {
+            SeataReport::Data(_) if !status.is_open() => return invalid("the branch is already finished"),
+            SeataReport::Data(data) => branch.data = data,
+            SeataReport::Abandoned => branch.abandoned = branch.mode == SeataMode::Xa,
+        }
+        Reply::Done
+    }
+}
