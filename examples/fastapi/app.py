@@ -35,8 +35,10 @@ class Visit(Base):
     seat: Mapped[int]
 
 
-def get_session(atone_xid: Annotated[str | None, Header()] = None) -> Iterator[Session]:
-    with Session(engine, info={"xid": atone_xid}) as session:
+def get_session(
+    atone_xid: Annotated[str | None, Header()] = None, tx_xid: Annotated[str | None, Header(alias="TX_XID")] = None
+) -> Iterator[Session]:
+    with Session(engine, info={"xid": atone_xid or tx_xid}) as session:
         yield session
         # FastAPI runs this after it has sent the response. The gateway's commit waits for it.
         session.commit()

@@ -64,7 +64,7 @@ func handler(db *gorm.DB, act func(*gorm.DB, int, string) error) http.HandlerFun
 			http.Error(w, "seat must be a number", http.StatusBadRequest)
 			return
 		}
-		ctx := context.WithValue(r.Context(), xidKey{}, r.Header.Get("Atone-Xid"))
+		ctx := context.WithValue(r.Context(), xidKey{}, cmp.Or(r.Header.Get("Atone-Xid"), r.Header.Get("TX_XID")))
 		switch err := act(db.WithContext(ctx), number, r.FormValue("card")); {
 		case err == nil:
 			w.WriteHeader(http.StatusCreated)

@@ -33,7 +33,7 @@ createServer(async (request, response) => {
   try {
     const url = new URL(request.url ?? "/", "http://localhost");
     const route = routes.get(`${request.method} ${url.pathname}`);
-    const xid = request.headers["atone-xid"]?.toString();
+    const xid = (request.headers["atone-xid"] ?? request.headers.tx_xid)?.toString();
     const [status, text] = route ? await currentXid.run(xid, route, url.searchParams) : [404, "not found"];
     response.writeHead(status).end(text);
   } catch (error) {

@@ -8,7 +8,7 @@ from sqlalchemy import Engine, event
 
 @event.listens_for(Engine, "before_cursor_execute", retval=True, named=True)
 def tag(statement: str, parameters: Any, **_: Any) -> tuple[str, Any]:
-    xid = request.headers.get("Atone-Xid") if has_request_context() else None
+    xid = request.headers.get("Atone-Xid", request.headers.get("TX_XID")) if has_request_context() else None
     if xid is None:
         return statement, parameters
     if not xid.isalnum():

@@ -11,7 +11,7 @@ View = Callable[[HttpRequest], HttpResponse]
 
 def middleware(view: View) -> View:
     def handle(request: HttpRequest) -> HttpResponse:
-        xid = request.headers.get("Atone-Xid")
+        xid = request.headers.get("Atone-Xid", request.headers.get("TX_XID"))
         if xid is None:
             return view(request)
         if not xid.isalnum():

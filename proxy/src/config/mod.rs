@@ -176,7 +176,7 @@ impl Config {
     pub fn fixed(&self, new: &Self) -> Vec<&'static str> {
         // These are paths, addresses and numbers, so their debug output is complete and holds no secret.
         let differ = |old: &dyn Debug, new: &dyn Debug| format!("{old:?}") != format!("{new:?}");
-        let keys: [(&str, &dyn Debug, &dyn Debug); 14] = [
+        let keys: [(&str, &dyn Debug, &dyn Debug); 15] = [
             ("coordinators", &self.coordinators, &new.coordinators),
             ("data_dir", &self.data_dir, &new.data_dir),
             ("http", &self.http, &new.http),

@@ -36,7 +36,11 @@ const SEATA_CLIENT = [
 /** @returns {import("../dom.js").Page} */
 export default function cluster() {
   async function load() {
-    const [{ leader, nodes }, { proxies, proxies_unknown }, { clients }] = await Promise.all([get("cluster"), get("health"), get("seata/clients")]);
+    const [{ leader, nodes }, { proxies, proxies_unknown }, { clients }] = await Promise.all([
+      get("cluster"),
+      get("health"),
+      get("seata/clients"),
+    ]);
     return [
       leader === null && warning("The cluster has no leader."),
       section("Nodes", table(nodes, NODE, "None.")),

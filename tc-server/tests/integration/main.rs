@@ -16,6 +16,8 @@ mod process;
 mod read_checks;
 mod restarts;
 mod saga_pivots;
+mod seata;
+mod seata_state;
 mod secure_cluster;
 mod security;
 mod state;

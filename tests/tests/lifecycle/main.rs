@@ -35,6 +35,7 @@ mod postgres_servers;
 mod rabbitmq;
 mod recovery;
 mod releases;
+mod seata;
 mod server_identity;
 mod service_pools;
 mod sessions;

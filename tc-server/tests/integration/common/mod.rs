@@ -4,6 +4,7 @@ pub mod certs;
 pub mod load;
 pub mod openapi;
 pub mod process;
+pub mod seata;
 
 use atone_protocol::tls::Tls;
 use atone_protocol::{

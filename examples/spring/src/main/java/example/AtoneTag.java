@@ -10,6 +10,9 @@ public class AtoneTag implements StatementInspector {
   public String inspect(String sql) {
     var current = (ServletRequestAttributes) RequestContextHolder.getRequestAttributes();
     String xid = current == null ? null : current.getRequest().getHeader("Atone-Xid");
+    if (xid == null && current != null) {
+      xid = current.getRequest().getHeader("TX_XID");
+    }
     if (xid != null && !xid.matches("\\w+")) {
       throw new IllegalArgumentException("malformed Atone-Xid");
     }
