@@ -319,6 +319,7 @@ async fn mysql() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn mariadb() {
     on(Kind::Maria).await;
 }
@@ -329,6 +330,7 @@ async fn postgres_15() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn postgres_18() {
     on(Kind::Pg18).await;
 }

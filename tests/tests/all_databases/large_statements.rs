@@ -93,6 +93,7 @@ async fn memory_is_bounded(shop: &mut Shop, size: usize) {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn long_and_deep_statements() {
     for kind in [Kind::MySql, Kind::Pg15] {
         let mut shop = Shop::start(kind).await;

@@ -83,6 +83,7 @@ async fn a_copy_acts_only_once_an_operator_names_it(kind: Kind) {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn on_mariadb() {
     a_copy_acts_only_once_an_operator_names_it(Kind::Maria).await;
 }

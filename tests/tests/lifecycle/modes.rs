@@ -216,6 +216,7 @@ async fn one_transaction_mixes_the_kinds_on_postgres() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn an_outbox_delivers_in_order_on_mariadb() {
     an_outbox_delivers_in_order(Kind::Maria).await;
 }

@@ -147,6 +147,7 @@ async fn modes_on_postgres() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn crashes_on_mariadb() {
     crashes(Database::lease(Kind::Maria).unwrap()).await;
 }

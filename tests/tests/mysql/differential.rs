@@ -178,6 +178,7 @@ async fn binary_on_mysql() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn binary_on_mariadb() {
     differential(Kind::Maria, "differential_binary_mariadb", BINARY).await;
 }
@@ -188,6 +189,7 @@ async fn guarded_on_mysql() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn guarded_on_mariadb() {
     differential(Kind::Maria, "differential_guard_mariadb", &[GUARDED, WAITING].concat()).await;
 }

@@ -151,6 +151,7 @@ async fn text_inside_on_mysql() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn text_inside_on_mariadb() {
     differential(Kind::Maria, "inside_text_mariadb", TEXT, &[refused::TEXT]).await;
 }
@@ -172,6 +173,7 @@ async fn transactions_inside_on_mysql() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn transactions_inside_on_mariadb() {
     differential(Kind::Maria, "inside_transactions_mariadb", TRANSACTIONS, &[refused::TRANSACTIONS]).await;
 }

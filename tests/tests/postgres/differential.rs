@@ -291,6 +291,7 @@ async fn many_columns_and_many_messages() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn large_values() {
     let big = vec![0xa5; 20_000_000];
     for kind in Kind::postgres_versions() {

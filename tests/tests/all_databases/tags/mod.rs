@@ -20,6 +20,7 @@ async fn on_mysql() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn on_mariadb() {
     on(Kind::Maria).await;
 }

@@ -82,6 +82,7 @@ async fn mysql_9() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn mariadb() {
     run(Kind::Maria).await;
 }
