@@ -29,7 +29,7 @@
     <dependency>
       <groupId>org.apache.seata</groupId>
       <artifactId>seata-spring-boot-starter</artifactId>
-      <version>2.6.0</version>
+      <version>2.5.0</version>
     </dependency>
   </dependencies>
   <build>
