@@ -1,6 +1,7 @@
 import com.mysql.cj.jdbc.MysqlXADataSource;
 import com.zaxxer.hikari.HikariDataSource;
 import io.seata.core.context.RootContext;
+import io.seata.core.protocol.Version;
 import io.seata.rm.datasource.DataSourceProxy;
 import io.seata.rm.datasource.xa.DataSourceProxyXANative;
 import io.seata.rm.tcc.api.BusinessActionContext;
@@ -199,7 +200,7 @@ public class SeataCheck {
 
   static void refusedCommitThrows() throws Exception {
     expectError(
-        "TimeoutException",
+        Version.getCurrent().startsWith("1.") ? "TimeoutException" : "TmTransactionException",
         () ->
             global.run(
                 () -> {
