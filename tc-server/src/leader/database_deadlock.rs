@@ -95,7 +95,8 @@ impl Graph {
     }
 
     /// Follows the cycle from `first` through database waits only. Returns the chain of connections in the
-    /// first database, up to the next global transaction.
+    /// first database, as far as they wait there. The proxy verifies it, because reports of different ages can form a
+    /// cycle that never existed.
     ///
     /// The sessions of one transaction do not share their waits. A session that waits depends only on its own
     /// blockers. A session that waits here, or is about to continue, is not part of such a cycle.
@@ -110,7 +111,9 @@ impl Graph {
             if same_database {
                 chain.push((*reached.first()?).clone());
             }
-            same_database &= matches!(who, Party::Local(_));
+            let waits_itself =
+                reached.len() == 1 && reached.iter().all(|one| self.database_blockers(one).is_some());
+            same_database &= waits_itself || matches!(who, Party::Local(_));
             here = BTreeSet::new();
             for connection in &reached {
                 match who {

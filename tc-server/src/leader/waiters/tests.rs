@@ -364,6 +364,16 @@ fn a_cycle_in_two_databases_interrupts_the_youngest() {
     assert_eq!(interruptions(&mut fixture)[0].1, [10, 15, 20]);
 }
 
+/// Connection 20 has left the head of a row's queue and joined its end. The report that 10 waits for it is stale, and only
+/// the proxy can find that out.
+#[test]
+fn the_proxy_verifies_all_of_a_cycle_in_one_database() {
+    let mut fixture = Fixture::default();
+    report_wait(&mut fixture, 7, "orders", 10, Some(xid(1)), &[20]);
+    report_wait(&mut fixture, 7, "orders", 20, Some(xid(2)), &[10]);
+    assert_eq!(interruptions(&mut fixture)[0].1, [20, 10, 20]);
+}
+
 #[test]
 fn withdrawn_reports_interrupt_nothing() {
     let leaves: [fn(&mut Fixture); 5] = [
