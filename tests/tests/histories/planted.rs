@@ -29,6 +29,9 @@ const CYCLES: [Anomaly; 7] = [
 /// A workload with many rollbacks.
 const ROLLING_BACK: Shape = Shape { clients: 4, each: 15, lists: 2, rollbacks: 40, pause: 60, crashes: 0 };
 
+/// Reservations keep writers apart before the lock check runs, and so would hide a bug in it.
+const NO_RESERVATIONS: &str = "proxy.reserve=fail";
+
 /// Runs with this bug until all of `DIRTY` and one of `any` are found. Every second attempt has no voluntary rollbacks.
 async fn is_found(bug: &'static str, failpoints: &str, committing: Shape, any: &[Anomaly]) {
     let _programs = programs(Profile::Planted(bug)).await;
@@ -61,9 +64,9 @@ async fn is_found(bug: &'static str, failpoints: &str, committing: Shape, any: &
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier"]
 async fn check_before_the_row_lock() {
-    // The bug checks whole tables, and rarely finds one free. Reservations would keep the writers apart.
+    // The bug checks whole tables, and rarely finds one free.
     let shape = Shape { lists: 1, rollbacks: 0, ..ROLLING_BACK };
-    is_found("check_before_row_lock", "proxy.reserve=fail", shape, &CYCLES).await;
+    is_found("check_before_row_lock", NO_RESERVATIONS, shape, &CYCLES).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -77,5 +80,5 @@ async fn release_at_the_rollback_decision() {
 #[ignore = "full tier"]
 async fn stale_lock_read() {
     let shape = Shape { each: 20, rollbacks: 0, pause: 30, ..ROLLING_BACK };
-    is_found("stale_lock_read", "", shape, &CYCLES).await;
+    is_found("stale_lock_read", NO_RESERVATIONS, shape, &CYCLES).await;
 }
