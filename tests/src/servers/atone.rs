@@ -20,6 +20,8 @@ struct Service {
     program: PathBuf,
     /// The planted bug to enable, or empty.
     bug: &'static str,
+    /// Further environment variables.
+    env: &'static [(&'static str, &'static str)],
     /// Its network namespace, if it has its own.
     inside: Option<Inside>,
     process: Option<Process>,
@@ -54,7 +56,7 @@ impl Service {
         let dir = TempDir::new(name)?;
         let file = dir.join("config.toml");
         std::fs::write(&file, config(&dir)).or_fail(file.display())?;
-        let mut service = Self { name, program, bug, inside, process: None, dir };
+        let mut service = Self { name, program, bug, env: &[], inside, process: None, dir };
         service.restart("")?;
         Ok(service)
     }
@@ -66,7 +68,7 @@ impl Service {
             self.inside.map_or_else(|| Command::new(&self.program), |inside| inside.command(&self.program));
         command.arg("--config").arg(self.dir.join("config.toml"));
         command.env("ATONE_FAILPOINT", failpoints).env_remove("ATONE_SERVER");
-        command.env("ATONE_PLANTED_BUG", self.bug);
+        command.env("ATONE_PLANTED_BUG", self.bug).envs(self.env.iter().copied());
         let log = self.dir.join("log");
         let ready = |log: &str| log.matches(&format!("{} ready", self.name)).count();
         let before = ready(&std::fs::read_to_string(&log).unwrap_or_default());
@@ -374,6 +376,13 @@ impl Proxy {
     /// Its listening port for the database of this name.
     pub fn port_of(&self, name: &str) -> u16 {
         self.1.databases[name]
+    }
+
+    /// Restarts it so that its resident memory follows its allocations. By default, that also depends on whether the
+    /// kernel has huge pages to give, and on when the allocator returns free pages.
+    pub fn restart_to_measure_memory(&mut self) -> Result<()> {
+        self.0.env = &[("MIMALLOC_ALLOW_THP", "0"), ("MIMALLOC_PURGE_DELAY", "0")];
+        self.restart()
     }
 
     /// The most memory that it has used since [`Self::reset_peak_memory`], in bytes.

@@ -82,6 +82,7 @@ async fn a_statement_over_the_limit_is_checked_by_table(shop: &Shop) {
 
 async fn memory_is_bounded(shop: &mut Shop, size: usize) {
     let (sql, count) = insert(size, 1);
+    shop.proxy.restart_to_measure_memory().unwrap();
     let mut app = shop.app().await;
     app.query("UPDATE t SET v = 10 WHERE id = 1").await.unwrap();
     let before = shop.proxy.reset_peak_memory().unwrap();
