@@ -20,6 +20,9 @@ use std::path::{Path, PathBuf};
 const SEGMENT: u64 = 64 << 20;
 /// Bytes of zeros written ahead at once. A sync within written space needs no metadata update.
 const AHEAD: u64 = 4 << 20;
+/// They are written in small parts. Linux caches a large write in large folios, and ext4 then visits every block of the
+/// folio for each append and sync.
+static ZEROS: [u8; 32 << 10] = [0; 32 << 10];
 
 /// The open log, owned by the writer thread.
 #[derive(Debug)]
@@ -126,8 +129,10 @@ impl Segments {
         frame::encode(self.next, records, &mut self.buffer);
         let end = self.end + self.buffer.len() as u64;
         if end > self.allocated {
+            for at in (end..end + AHEAD).step_by(ZEROS.len()) {
+                self.file.write_all_at(&ZEROS, at)?;
+            }
             self.allocated = end + AHEAD;
-            self.buffer.resize((self.allocated - self.end) as usize, 0);
         }
         self.file.write_all_at(&self.buffer, self.end)?;
         failpoint::fail("tc.log_sync")?;
