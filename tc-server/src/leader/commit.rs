@@ -49,6 +49,22 @@ impl Drop for Committing {
     }
 }
 
+/// While this guard lives, the transaction is in `proposed_commits`.
+struct Proposed<'a>(&'a Leader, Xid);
+
+impl<'a> Proposed<'a> {
+    fn new(leader: &'a Leader, xid: Xid) -> Self {
+        leader.memory().proposed_commits.insert(xid);
+        Self(leader, xid)
+    }
+}
+
+impl Drop for Proposed<'_> {
+    fn drop(&mut self) {
+        self.0.memory().proposed_commits.remove(&self.1);
+    }
+}
+
 /// Whether the local outcome of every branch is known.
 enum Known {
     /// Propose the commit with these branches. The state still validates it.
@@ -118,7 +134,9 @@ impl Leader {
                         Some(by) => Entry::CommitBy { xid, branches, by },
                         None => Entry::Commit { xid, branches },
                     };
+                    let proposed = Proposed::new(self, xid);
                     let reply = self.proposer.propose(entry).await;
+                    drop(proposed);
                     failpoint::reach("tc.after_decide").await;
                     match reply {
                         Ok(Reply::BranchesChanged) if Instant::now() < deadline => continue,

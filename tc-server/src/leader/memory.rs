@@ -35,6 +35,8 @@ pub(super) struct Memory {
     pub calling: BTreeSet<Xid>,
     /// Transactions with a pending commit request, and the number of such requests.
     pub committing: BTreeMap<Xid, usize>,
+    /// The transactions whose commit is proposed and not yet applied. Only a hint: the state may refuse the commit.
+    pub proposed_commits: BTreeSet<Xid>,
     /// Task outcomes to propose, each with its job. Bounded by the outstanding tasks.
     pub reports: Vec<(Entry, jobs::Key)>,
     /// Callers that wait for a change to a transaction.
@@ -112,6 +114,7 @@ impl Memory {
             outbox_requests: OutboxRequests::default(),
             calling: BTreeSet::new(),
             committing: BTreeMap::new(),
+            proposed_commits: BTreeSet::new(),
             reports: Vec::new(),
             watchers: BTreeMap::new(),
         }

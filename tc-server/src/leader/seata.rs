@@ -103,10 +103,14 @@ impl Leader {
     }
 
     async fn register_seata(&self, xid: Xid, id: BranchId, new: SeataRegister) -> Answer {
-        // Clients retry a conflict every 10 ms, so it must not cost a log write.
+        // Clients retry a conflict every 10 ms, so it must not cost a log write. But if the holder's commit is ahead in the
+        // log, the lock is free by the time that this entry is applied.
         let check = lock_check(Some(xid), new.resource, new.keys);
         let refusal = self.node.read(|state| {
             let (want, holder) = obstacle(state, &check)?;
+            if self.memory().proposed_commits.contains(&holder) {
+                return None;
+            }
             Some(conflict(&want.lock, holder, state.transaction(holder)?.status()))
         });
         if let Some(refusal) = refusal {

@@ -4,6 +4,7 @@ use crate::common::process::{atone, printed};
 use crate::common::seata::*;
 use crate::common::{config, get, http, post, until};
 use atone_tc_server::{Config, Running};
+use std::time::Duration;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 
@@ -58,6 +59,19 @@ async fn a_rollback_goes_newest_first_and_keeps_its_locks_while_blocked() {
 }
 
 #[tokio::test]
+async fn a_lock_is_granted_behind_a_commit_that_is_being_logged_and_only_once() {
+    let (node, _directory) = start("").await;
+    let (mut tm, mut rm) = pair(&node).await;
+    let (holder, next, third) = (tm.begin().await, tm.begin().await, tm.begin().await);
+    rm.register(&holder, AT, "t:1").await.unwrap();
+    let requests = [about(7, &holder), branch(11, &next, AT, "t:1"), branch(11, &third, AT, "t:1")].concat();
+    let length = (2 + requests.len() as u32).to_be_bytes();
+    let reply = tm.ask(&[&[0, 59][..], &length, &[0, 3], &requests].concat()).await;
+    assert_eq!(reply[8..17], [0, 8, 1, 0, 9, 0, 12, 1, 0], "committed, and then registered");
+    assert_eq!((&reply[25..28], reply[reply.len() - 9]), (&[0, 12, 0][..], 2), "a lock conflict");
+}
+
+#[tokio::test]
 async fn a_refused_commit_gets_an_answer_for_which_the_client_throws() {
     let (node, _directory) = start("").await;
     for (version, rolled_back, unknown) in
@@ -84,6 +98,26 @@ async fn reports_replace_the_data_and_keep_a_failed_xa_branch_from_committing() 
         assert_eq!(tokio::join!(tm.end(7, &xid), rm.finish(task, id, "new", answer)).0, (8, 9));
         assert_eq!(get(&node, &format!("/v1/transactions/{xid}")).await.1["branches"][0]["status"], "done");
     }
+}
+
+#[tokio::test]
+async fn a_client_is_told_to_purge_old_undo_records_after_three_minutes() {
+    let (node, _directory) = start("").await;
+    let skip = async |seconds| {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        tokio::time::resume();
+    };
+    let mut rm = Client::new(&node, "2.0.0", "orders").await;
+    let mut received = Vec::new();
+    for _ in 0..100 {
+        skip(2).await;
+        rm.0.write_all(&frame(3, b"ping", &[])).await.unwrap();
+        while let Some((_, body)) = rm.read().await.filter(|(id, _)| id != b"ping") {
+            received.push(body);
+        }
+    }
+    assert_eq!(received, [[vec![0, 111, AT], text(URL), vec![0, 7]].concat()]);
 }
 
 #[tokio::test]
