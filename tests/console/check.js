@@ -78,6 +78,8 @@ try {
   await screenshot("transaction-kinds");
   await open("Cluster");
   await sees("atone-proxy-");
+  await sees("Seata clients");
+  await sees(MARKUP);
   await screenshot("cluster");
 
   // An operator finds and resolves it with the keyboard alone.

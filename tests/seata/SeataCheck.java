@@ -144,12 +144,21 @@ public class SeataCheck {
     expectRefusedCommit(tx);
   }
 
+  /** Such a client throws only for a response of the wrong type. */
+  static boolean ignoresCommitStatus() {
+    return Version.getCurrent().matches("1\\.[45]\\..*");
+  }
+
   /** The client takes a plain Rollbacked, in answer to a commit, for success. */
   static void expectRefusedCommit(GlobalTransaction tx) throws Exception {
-    tx.commit();
-    String status = tx.getLocalStatus().name();
-    if (!List.of("TimeoutRollbacking", "TimeoutRollbacked", "Finished").contains(status))
-      throw new IllegalStateException("the refused commit was answered with " + status);
+    if (ignoresCommitStatus()) {
+      expectError("ClassCastException", tx::commit);
+    } else {
+      tx.commit();
+      String status = tx.getLocalStatus().name();
+      if (!List.of("TimeoutRollbacking", "TimeoutRollbacked", "Finished").contains(status))
+        throw new IllegalStateException("the refused commit was answered with " + status);
+    }
     expect("rows", START, rows());
   }
 
@@ -199,8 +208,10 @@ public class SeataCheck {
   }
 
   static void refusedCommitThrows() throws Exception {
+    String timeout =
+        Version.getCurrent().startsWith("1.") ? "TimeoutException" : "TmTransactionException";
     expectError(
-        Version.getCurrent().startsWith("1.") ? "TimeoutException" : "TmTransactionException",
+        ignoresCommitStatus() ? "ClassCastException" : timeout,
         () ->
             global.run(
                 () -> {

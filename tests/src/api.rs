@@ -70,6 +70,12 @@ impl Api {
         Ok((response.status().as_u16(), text))
     }
 
+    /// POST with a header and no body. Returns the status code.
+    pub fn post_with_header(&self, path: &str, name: &str, value: &str) -> Result<u16> {
+        let request = self.agent.post(format!("{}{path}", self.base)).header(name, value);
+        Ok(request.send_empty().or_fail(path)?.status().as_u16())
+    }
+
     /// Begins a global transaction and returns its xid.
     pub fn begin(&self, name: &str, timeout_ms: u64) -> Result<String> {
         let (status, body) =

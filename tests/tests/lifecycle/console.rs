@@ -7,10 +7,25 @@ use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::{Profile, workspace};
 use atone_tests::servers::target::Target;
 use atone_tests::servers::temp_dir::TempDir;
-use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy, ports};
 use atone_tests::wait;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 
 const MARKUP: &str = "<script>alert(1)</script><img src=x onerror=alert(2)>";
+
+/// Registers as Seata's transaction manager, and repeats that to stay connected.
+async fn seata_client(port: u16, application: &str) {
+    let fields = ["2.0.0", application, "group", ""]
+        .map(|text| [&[0, text.len() as u8], text.as_bytes()].concat())
+        .concat();
+    let head = [0xda, 0xda, 1, 0, 0, 0, 18 + fields.len() as u8, 0, 16, 0, 1, 0, 0, 0, 0, 1, 0, 101];
+    let mut socket = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    while socket.write_all(&[&head[..], &fields].concat()).await.is_ok() {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier"]
@@ -30,7 +45,10 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
     let target = Target::start().unwrap();
     target.answer("/events", 500);
     let keys = format!("tokens_file = \"{tokens}\"\n{}", target.section("events", "max_attempts = 1"));
-    let leader = Coordinator::start_with(Profile::Debug, &keys).unwrap();
+    let seata = ports::free();
+    let leader =
+        Coordinator::start_with(Profile::Debug, &format!("{keys}\n[seata]\nlisten = {seata}")).unwrap();
+    tokio::spawn(seata_client(seata, MARKUP));
     let follower = Coordinator::start_with(Profile::Debug, &format!("join = true\n{keys}")).unwrap();
     let added = atone(&leader.url(), &["--token-file", &own, "cluster", "add", &follower.grpc()]).unwrap();
     assert_eq!(added.0, 0, "{added:?}");

@@ -18,6 +18,9 @@ const WORKERS: usize = 16;
 const BOOKINGS: u32 = 1000;
 /// A JVM under the OpenTelemetry agent starts slowly on a busy machine.
 const START_ATTEMPTS: usize = 5;
+const HOOK_HEADERS: &[&str] = &["Atone-Xid", "TX_XID"];
+/// WSGI servers drop headers with an underscore.
+const WSGI_HEADERS: &[&str] = &["Atone-Xid"];
 
 fn is_declined(seat: u32) -> bool {
     seat.is_multiple_of(3)
@@ -47,8 +50,8 @@ pub async fn create_tables(database: &Database, directory: &str) -> Session {
 }
 
 /// Runs the load. `services` are the example's programs, starting with the one behind the gateway. The first of `kinds`
-/// holds the seats, and the last the tickets.
-async fn check(kinds: &[Kind], services: Vec<Command>) {
+/// holds the seats, and the last the tickets. `headers` carry an xid to the first service without the gateway.
+async fn check(kinds: &[Kind], headers: &[&str], services: Vec<Command>) {
     let _alone = load::run_alone();
     let databases: Vec<_> = kinds.iter().map(|kind| Database::lease(*kind).unwrap()).collect();
     let mut direct = Vec::new();
@@ -80,6 +83,14 @@ async fn check(kinds: &[Kind], services: Vec<Command>) {
     }
 
     send_load(&Api::new(gateway).with_timeout(Duration::from_secs(90)));
+    // These visits must be gone at the end.
+    for header in headers {
+        let (service, coordinator) = (Api::new(service_ports[0]), proxy.coordinator_api());
+        let xid = coordinator.begin(header, 60_000).unwrap();
+        assert_eq!(service.post_with_header("/visits?seat=1", header, &xid).unwrap(), 201);
+        assert_eq!(coordinator.locks(&format!("xid={xid}")).unwrap().len(), 1, "{header}");
+        coordinator.rollback(&xid).unwrap();
+    }
 
     wait::until("no lock is held", async || {
         let locks = proxy.coordinator_api().locks("").unwrap();
@@ -124,49 +135,51 @@ fn send_load(gateway: &Api) {
 async fn two_spring_services_with_the_opentelemetry_agent() {
     let service =
         |name| examples::java("spring-opentelemetry", &format!("{name}/target/{name}.jar"), true).unwrap();
-    check(&[Kind::MySql, Kind::Pg15], vec![service("seats"), service("tickets")]).await;
+    check(&[Kind::MySql, Kind::Pg15], &[], vec![service("seats"), service("tickets")]).await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
 async fn python_with_the_opentelemetry_sql_commenter() {
-    check(&[Kind::Pg15], vec![examples::python("python-opentelemetry").unwrap()]).await;
+    check(&[Kind::Pg15], &[], vec![examples::python("python-opentelemetry").unwrap()]).await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
 async fn spring_with_a_hook() {
-    check(&[Kind::Pg15], vec![examples::java("spring", "target/shop.jar", false).unwrap()]).await;
+    check(&[Kind::Pg15], HOOK_HEADERS, vec![examples::java("spring", "target/shop.jar", false).unwrap()])
+        .await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
 async fn django_with_a_hook() {
-    check(&[Kind::Pg15], vec![examples::python("django").unwrap()]).await;
+    check(&[Kind::Pg15], WSGI_HEADERS, vec![examples::python("django").unwrap()]).await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
 async fn sqlalchemy_with_a_hook() {
-    check(&[Kind::MySql], vec![examples::python("sqlalchemy").unwrap()]).await;
+    check(&[Kind::MySql], WSGI_HEADERS, vec![examples::python("sqlalchemy").unwrap()]).await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
 async fn fastapi_that_commits_after_its_response() {
-    check(&[Kind::Pg15], vec![examples::python("fastapi").unwrap()]).await;
+    check(&[Kind::Pg15], HOOK_HEADERS, vec![examples::python("fastapi").unwrap()]).await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
 async fn gorm_with_a_hook() {
-    check(&[Kind::Maria], vec![examples::go("gorm").unwrap()]).await;
+    check(&[Kind::Maria], HOOK_HEADERS, vec![examples::go("gorm").unwrap()]).await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
 async fn node_postgres_with_a_hook() {
-    check(&[Kind::Pg15], vec![examples::node(&folder("node-postgres"), "app.js").unwrap()]).await;
+    check(&[Kind::Pg15], HOOK_HEADERS, vec![examples::node(&folder("node-postgres"), "app.js").unwrap()])
+        .await;
 }
 
 /// In the guide, each code block that follows a link to an example's file must be the end of that file.

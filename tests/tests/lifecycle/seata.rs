@@ -66,6 +66,12 @@ async fn check_client(group: &str, version: &str) {
 
 #[tokio::test]
 #[ignore = "full tier"]
+async fn client_1_4_2() {
+    check_client("io.seata", "1.4.2").await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
 async fn client_1_6_1() {
     check_client("io.seata", "1.6.1").await;
 }
