@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 const SEGMENT: u64 = 64 << 20;
 /// Bytes of zeros written ahead at once. A sync within written space needs no metadata update.
 const AHEAD: u64 = 4 << 20;
-/// They are written in small parts. Linux caches a large write in large folios, and ext4 then visits every block of the
-/// folio for each append and sync.
+/// One write of zeros. It is small because Linux caches a large write in large groups of pages (folios), and ext4
+/// then visits every block of the group for each append and sync.
 static ZEROS: [u8; 32 << 10] = [0; 32 << 10];
 
 /// The open log, owned by the writer thread.

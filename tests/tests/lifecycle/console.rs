@@ -20,6 +20,7 @@ async fn seata_client(port: u16, application: &str) {
     let fields = ["2.0.0", application, "group", ""]
         .map(|text| [&[0, text.len() as u8], text.as_bytes()].concat())
         .concat();
+    // The 16-byte header of a request frame, and message type 101.
     let head = [0xda, 0xda, 1, 0, 0, 0, 18 + fields.len() as u8, 0, 16, 0, 1, 0, 0, 0, 0, 1, 0, 101];
     let mut socket = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     while socket.write_all(&[&head[..], &fields].concat()).await.is_ok() {
