@@ -6,6 +6,7 @@ use crate::{
     isolation::{
         ddl_queue::DdlWatch, deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite,
         lock_check::LockCheck, read_committed::UndoMarks, reservations::Reservations,
+        undecided::UndecidedRows,
     },
     net::Packets,
     phase_two::RollbackSignals,
@@ -29,7 +30,8 @@ pub struct Resource {
     /// The default wait for global locks.
     pub lock_wait: Duration,
     /// Undo marks for `read_committed`.
-    pub marks: UndoMarks,
+    pub marks: Arc<UndoMarks>,
+    pub undecided: UndecidedRows,
     pub enlistment: Arc<Enlistment>,
     pub ddl: DdlWatch,
     pub monitor: Arc<DeadlockMonitor>,

@@ -144,6 +144,7 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         | Answer::Accepted
         | Answer::Lease(_)
         | Answer::Reserved { .. }
+        | Answer::Undecided(_)
         | Answer::Status(..)) => {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))
         }

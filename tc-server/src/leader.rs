@@ -36,6 +36,7 @@ mod stale;
 mod streams;
 mod succession;
 mod tenants;
+mod undecided;
 mod upgrade;
 mod wait;
 mod waiters;

@@ -286,6 +286,7 @@ impl Session {
             Ok(FromProxy::BranchReport { xid, branch, resource, primary }) => {
                 leader.report_committed(xid, branch, &resource, &primary);
             }
+            Ok(FromProxy::Changes(changes)) => leader.report_changes(changes),
             Ok(FromProxy::Hold(reserve)) => leader.hold(self.connected.id, &reserve),
             Ok(FromProxy::Release(tickets)) => leader.release(self.connected.id, &tickets),
             Ok(FromProxy::Completed(key)) => leader.report_completed(key),

@@ -8,11 +8,13 @@ mod adapt;
 mod codec;
 mod counters;
 mod decimal;
+mod effects;
 #[cfg(test)]
 mod tests;
 
 pub use adapt::Dropped;
 pub use counters::CounterTable;
+pub use effects::Effect;
 
 use crate::table::{Column, Row, Table};
 

@@ -16,7 +16,7 @@ use std::{borrow::Cow, collections::BTreeMap};
 /// The result of checking the locked rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict<'r> {
-    /// Run these steps in order. Afterwards the rows must match [`first_images`].
+    /// Run these steps in order. Afterwards the rows must match [`UndoRecord::first_images`].
     Undo(Vec<Step<'r>>),
     /// A dirty write, which an operator must resolve.
     Dirty(Vec<Dirty>),
@@ -59,18 +59,6 @@ impl std::fmt::Display for Dirty {
     }
 }
 
-/// The expected state of each row after the undo: its first before image.
-pub fn first_images(record: &UndoRecord) -> Vec<Option<&Row>> {
-    let mut first = vec![None; record.rows.len()];
-    for change in record.changes.iter().rev() {
-        first[change.row as usize] = Some(change.before.as_ref());
-        if let Some(to) = change.moved_to {
-            first[to as usize] = Some(None);
-        }
-    }
-    record.rows.iter().zip(first).map(|(row, first)| first.unwrap_or(row.after.as_ref())).collect()
-}
-
 /// Checks the current rows, given in the record's order, and plans the undo. `tables` are the current
 /// definitions of the record's tables, with the same shape.
 pub fn reverse<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>]) -> Verdict<'r> {
@@ -81,7 +69,7 @@ pub fn reverse<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<R
 /// Undoing it overwrites dirty writes.
 pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
     let mut found = record.clone();
-    for ((row_entry, current), first) in found.rows.iter_mut().zip(current).zip(first_images(record)) {
+    for ((row_entry, current), first) in found.rows.iter_mut().zip(current).zip(record.first_images()) {
         if current.as_ref() != first {
             row_entry.after.clone_from(current);
         }
@@ -96,7 +84,7 @@ pub fn force<'r>(found: &'r UndoRecord, tables: &[Table], current: &[Option<Row>
 
 /// With `forced`, a moved row need not be at its new key.
 fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], forced: bool) -> Verdict<'r> {
-    let first = first_images(record);
+    let first = record.first_images();
     let mut dirty = Vec::new();
     let mut skip = Vec::with_capacity(record.rows.len());
     for ((row_entry, current), first) in record.rows.iter().zip(current).zip(&first) {

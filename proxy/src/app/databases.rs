@@ -14,7 +14,9 @@ use super::{
 use crate::{
     backend::{Backend, Claim, keep},
     config::{Account, Database},
-    isolation::{ddl_queue::DdlWatch, deadlock::DeadlockMonitor, read_committed::UndoMarks},
+    isolation::{
+        ddl_queue::DdlWatch, deadlock::DeadlockMonitor, read_committed::UndoMarks, undecided::UndecidedRows,
+    },
     metrics::sessions::SessionCounter,
     phase_two::{Backends, RollbackSignals, await_deletions},
     resource::Resource,
@@ -378,6 +380,7 @@ impl Databases {
         let (closing, stop) = (shared.accepting.child_token(), shared.stop.child_token());
         let (backend, sessions) = (ready.backend.clone(), Arc::new(SessionCounter::default()));
         let monitor = Arc::new(DeadlockMonitor::new(backend.name(), connection.client.clone()));
+        let marks = Arc::new(UndoMarks::default());
         let resource = Arc::new(Resource {
             backend: backend.clone(),
             coordinator: connection.client.clone(),
@@ -388,7 +391,8 @@ impl Databases {
             checks_writes: ready.config.checks_writes(),
             rules: ready.config.write_rules(),
             lock_wait: shared.lock_wait,
-            marks: UndoMarks::default(),
+            undecided: UndecidedRows::new(backend.clone(), connection.client.clone(), marks.clone()),
+            marks,
             enlistment: Arc::default(),
             ddl: DdlWatch {
                 closed: connection.client.closed_tables(backend.name()),

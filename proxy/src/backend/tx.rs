@@ -8,7 +8,7 @@ use atone_undo_log::{
     reverse::Step,
     table::{Captured, ColumnKind, Row, Table},
 };
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 /// An open transaction on the primary, at READ COMMITTED unless it is read-only. Dropping it rolls back.
 pub struct Tx {
@@ -18,6 +18,9 @@ pub struct Tx {
 
 /// An undo record's status and its parts, each with the expected part count and its bytes.
 pub type Stored = (String, Vec<(u16, Vec<u8>)>);
+
+/// Part 0 of an undo record: xid, branch id, status, part count and bytes.
+pub(super) type FirstPart = (String, u64, String, u16, Vec<u8>);
 
 /// Some rows of one table, by key.
 pub struct KeyedRows<'a> {
@@ -245,6 +248,22 @@ impl Tx {
 }
 
 impl Backend {
+    /// Reads the undo records of these branches without locking them. Of a record with several parts, only the status is read.
+    pub async fn first_parts(
+        &self,
+        branches: &[(Xid, BranchId)],
+    ) -> Result<HashMap<(Xid, BranchId), Stored>, BackendError> {
+        let parts = match &self.side {
+            _ if branches.is_empty() => Vec::new(),
+            Side::MySql(mysql) => mysql.first_parts(branches).await?,
+            Side::Postgres(postgres) => postgres.first_parts(branches).await?,
+        };
+        let stored = |(xid, branch, status, count, bytes): FirstPart| {
+            Some(((xid.parse().ok()?, BranchId::new(branch)), (status, vec![(count, bytes)])))
+        };
+        Ok(parts.into_iter().filter_map(stored).collect())
+    }
+
     /// A table's entry from the cache that phase one uses.
     pub async fn cached_entry(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         match &self.side {

@@ -173,6 +173,7 @@ impl LockCheck<'_> {
             wait,
             session: self.connection,
             holds_rows: read.holds_rows,
+            only: Vec::new(),
         };
         let tables = (!everything).then(|| request.tables.clone());
         self.answer(tables, pin!(self.marks.check(self.coordinator, request))).await

@@ -11,3 +11,4 @@ pub mod locks;
 pub mod read_committed;
 pub mod reservations;
 pub mod skip_locked;
+pub mod undecided;

@@ -44,7 +44,7 @@ impl UndoMarks {
     }
 
     /// Storing an older mark out of order is harmless: it can only cause a repeated read.
-    fn store(&self, mark: UndoMark) {
+    pub(super) fn store(&self, mark: UndoMark) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((mark, Instant::now()));
     }
 
@@ -61,6 +61,7 @@ impl UndoMarks {
                 wait: Duration::ZERO,
                 session: 0,
                 holds_rows: false,
+                only: Vec::new(),
             };
             let _ = self.check(coordinator, nothing).await;
         }

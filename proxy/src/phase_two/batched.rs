@@ -11,7 +11,7 @@ use crate::backend::{Backend, BackendError, Entry, KeyedRows, Tx};
 use atone_protocol::planted::{Bug, planted};
 use atone_undo_log::{
     record::{Shape, UndoRecord},
-    reverse::{Verdict, as_found, first_images, reverse},
+    reverse::{Verdict, as_found, reverse},
     table::{Captured, Row},
 };
 use std::sync::Arc;
@@ -76,7 +76,7 @@ async fn attempt(
         return Ok(false);
     };
     let restored = in_order(&record, tx.take_all(&steps, (signer.xid, signer.branch), &wanted).await?);
-    Ok(restored.is_some_and(|rows| rows.iter().map(Option::as_ref).eq(first_images(&record))))
+    Ok(restored.is_some_and(|rows| rows.iter().map(Option::as_ref).eq(record.first_images())))
 }
 
 /// The rows in the record's order.

@@ -1,11 +1,7 @@
 //! The rows of a table without a key, which are compared by counting equal ones.
 
 use crate::backend::{BackendError, Entry, Tx};
-use atone_undo_log::{
-    record::UndoRecord,
-    reverse::{Step, first_images},
-    table::Row,
-};
+use atone_undo_log::{record::UndoRecord, reverse::Step, table::Row};
 use std::collections::BTreeMap;
 
 /// How many copies a table has of each row in a record, by canonical key.
@@ -19,7 +15,7 @@ impl Copies {
         record: &UndoRecord,
         (at, entry): (usize, &Entry),
     ) -> Result<Option<Self>, BackendError> {
-        let own = record.rows.iter().zip(first_images(record)).filter(|(row, _)| row.table as usize == at);
+        let own = record.rows.iter().zip(record.first_images()).filter(|(row, _)| row.table as usize == at);
         let rows: BTreeMap<&Vec<u8>, &Row> =
             own.filter_map(|(row, first)| Some((&row.canonical, row.after.as_ref().or(first)?))).collect();
         let Some(found) = tx.copies(entry, &Vec::from_iter(rows.values().copied())).await? else {

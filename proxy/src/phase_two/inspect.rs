@@ -1,16 +1,11 @@
 //! Inspection of a branch for an operator: each row's before image, after image and current value, as text.
 //! It locks no rows.
 
-use super::{
-    Signer,
-    restore::{adapt_table, decode},
-    rows::rows_of,
-};
+use super::{Signer, restore::adapt_table, rows::rows_of};
 use crate::backend::{Backend, BackendError, Tx};
 use atone_protocol::{InspectedColumn, InspectedRow, Inspection};
 use atone_undo_log::{
     record::{Dropped, UndoRecord},
-    reverse::first_images,
     table::{ColumnKind, Row},
 };
 use std::{mem::size_of, sync::Arc};
@@ -52,7 +47,7 @@ async fn inspect_in(
     if status != "NORMAL" {
         return Ok(inspection);
     }
-    let mut record = match decode(signer, parts) {
+    let mut record = match signer.decode(parts) {
         Ok(record) => record,
         Err(why) => return Ok(Inspection { trouble: why, ..inspection }),
     };
@@ -86,7 +81,7 @@ async fn add_rows(
     (most, all): (usize, bool),
 ) -> Result<(), BackendError> {
     let (mut asked, mut others) = (Vec::new(), Vec::new());
-    for (at, (row_entry, before)) in record.rows.iter().zip(first_images(record)).enumerate() {
+    for (at, (row_entry, before)) in record.rows.iter().zip(record.first_images()).enumerate() {
         let images = Images { before, after: row_entry.after.as_ref(), current: current[at].as_ref() };
         let state = match state(&images) {
             _ if !known[row_entry.table as usize] => "unknown",

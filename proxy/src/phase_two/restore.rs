@@ -11,7 +11,7 @@ use crate::backend::{Backend, BackendError, Entry, Tx};
 use atone_protocol::failpoint;
 use atone_undo_log::{
     record::{Dropped, UndoRecord},
-    reverse::{Verdict, as_found, first_images, force, reverse},
+    reverse::{Verdict, as_found, force, reverse},
     table::{Row, Table},
 };
 use std::{
@@ -85,7 +85,7 @@ async fn attempt(
         return Ok(true);
     }
     if mode != Mode::Keep {
-        let record = decode(signer, tx.parts(xid, branch).await?).map_err(Stop::Blocked)?;
+        let record = signer.decode(tx.parts(xid, branch).await?).map_err(Stop::Blocked)?;
         if may_batch && let Some(entries) = batched::entries(backend, &record).await {
             return Ok(batched::undo(tx, signer, record, &entries).await?);
         }
@@ -225,7 +225,7 @@ impl Undo<'_> {
         for (at, entry) in entries.iter().enumerate().filter(|(at, _)| !record.tables[*at].key.is_empty()) {
             rows_of(self.tx, record, (at, entry), &mut now).await?.map_err(Stop::Blocked)?;
         }
-        for ((row_entry, now), first) in record.rows.iter().zip(&now).zip(first_images(record)) {
+        for ((row_entry, now), first) in record.rows.iter().zip(&now).zip(record.first_images()) {
             if now.as_ref() != first && !row_entry.key.is_empty() {
                 let shape = &record.tables[row_entry.table as usize];
                 return Err(Stop::Blocked(format!(
@@ -236,16 +236,6 @@ impl Undo<'_> {
         }
         Ok(())
     }
-}
-
-/// Joins, verifies and decodes the parts of a record, or describes the damage.
-pub(super) fn decode(signer: Signer<'_>, parts: Vec<(u16, Vec<u8>)>) -> Result<UndoRecord, String> {
-    let expected = parts.first().map_or(0, |p| usize::from(p.0));
-    if parts.len() != expected {
-        return Err(format!("the undo record has {} of {expected} parts", parts.len()));
-    }
-    let bytes: Vec<u8> = parts.into_iter().flat_map(|p| p.1).collect();
-    UndoRecord::decode(signer.verify(&bytes)?).map_err(|e| e.to_string())
 }
 
 /// Adapts the record and the current entry of its table `at` to each other, or describes why the rows cannot be compared.

@@ -5,6 +5,7 @@
 //! the resource name and that record. Its key is kept by the coordinator, with the branch.
 
 use atone_protocol::{BranchId, UndoKey, Xid};
+use atone_undo_log::record::UndoRecord;
 use aws_lc_rs::{constant_time, hmac};
 
 const VERSION: u8 = 4;
@@ -51,6 +52,16 @@ impl Signer<'_> {
         }
     }
 
+    /// Joins, verifies and decodes the parts of a record, each with the expected part count, or describes the damage.
+    pub fn decode(&self, parts: Vec<(u16, Vec<u8>)>) -> Result<UndoRecord, String> {
+        let expected = parts.first().map_or(0, |p| usize::from(p.0));
+        if parts.len() != expected {
+            return Err(format!("the undo record has {} of {expected} parts", parts.len()));
+        }
+        let bytes: Vec<u8> = parts.into_iter().flat_map(|p| p.1).collect();
+        UndoRecord::decode(self.verify(&bytes)?).map_err(|e| e.to_string())
+    }
+
     fn tag(&self, key: UndoKey, record: &[u8]) -> hmac::Tag {
         let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &key.0));
         context.update(&self.xid.as_u128().to_be_bytes());
@@ -65,7 +76,6 @@ impl Signer<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use atone_undo_log::record::UndoRecord;
 
     fn signer() -> Signer<'static> {
         let key = SigningKey::Known(UndoKey(*b"0123456789abcdef"));

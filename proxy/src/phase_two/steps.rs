@@ -4,7 +4,7 @@ use super::restore::{Stop, Undo};
 use crate::backend::{Entry, Reference, rows_per_query};
 use atone_undo_log::{
     record::UndoRecord,
-    reverse::{Step, apart, first_images, merged, recreated},
+    reverse::{Step, apart, merged, recreated},
     table::{Row, Table},
 };
 use std::{
@@ -235,7 +235,7 @@ impl Undo<'_> {
         record: &UndoRecord,
         entries: &[Arc<Entry>],
     ) -> Result<(), Stop> {
-        let firsts = first_images(record);
+        let firsts = record.first_images();
         // For each table and foreign key to it, the referenced values that the record's rows have again.
         let mut restored = BTreeMap::new();
         for (at, (row_entry, first)) in record.rows.iter().zip(firsts.iter().copied()).enumerate() {

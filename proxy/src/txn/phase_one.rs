@@ -15,7 +15,10 @@ use crate::{
     metrics::database::BranchOutcome,
     phase_two::{Probe, Signer, SigningKey, resolve, xa},
 };
-use atone_protocol::{BranchId, CallError, Client, Refusal, Register, TxStatus, UndoKey, Xid, failpoint};
+use atone_protocol::{
+    BranchId, CallError, Client, Refusal, Register, TxStatus, UndoKey, Xid, failpoint,
+    undecided::{BranchChanges, TableColumns},
+};
 use atone_undo_log::{record::UndoRecord, table::Row};
 use bytes::Bytes;
 use std::{
@@ -372,7 +375,11 @@ impl<L: Local> PhaseOne<'_, L> {
             self.report_failed(id);
             return Err(CommitError::TooLarge);
         }
-        self.end(UndoRows { xid: self.xid, branch: id, parts, prepare: None }).await
+        let outcome = self.end(UndoRows { xid: self.xid, branch: id, parts, prepare: None }).await?;
+        // This travels in the frame of the branch report.
+        let tables = record.overwritten().map(|(table, columns)| TableColumns { table, columns }).collect();
+        self.coordinator.report_changes(BranchChanges { xid: self.xid, branch: id, tables });
+        Ok(outcome)
     }
 
     /// Commits or prepares a registered branch, and reports the outcome.

@@ -14,6 +14,7 @@ mod primaries;
 mod probe;
 mod reservations;
 mod targets;
+mod undecided;
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::convert::{proxy_to_wire, request_to_wire};

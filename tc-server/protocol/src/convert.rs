@@ -138,7 +138,9 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
             wait_ms: ms(c.wait),
             session: c.session,
             holds_rows: c.holds_rows,
+            only: c.only.iter().map(Xid::to_string).collect(),
         }),
+        Request::ListUndecided(request) => Body::ListUndecided(request.into()),
         Request::Failed { xid, branch } => {
             Body::Failed(wire::Failed { xid: xid.to_string(), branch: branch.as_u64() })
         }
@@ -164,6 +166,7 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
             let branch = branch.as_u64();
             (0, Body::BranchReport(wire::BranchReport { xid: xid.to_string(), branch, resource, primary }))
         }
+        FromProxy::Changes(changes) => (0, Body::BranchChanges(changes.into())),
         FromProxy::Hold(reserve) => (0, Body::Hold(reserve.into())),
         FromProxy::Release(tickets) => {
             (0, Body::Release(wire::Release { tickets: tickets.iter().map(|ticket| ticket.0).collect() }))
@@ -240,6 +243,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::SessionList(l) => return Ok(FromProxy::Sessions(l.request, activity::sessions(l.sessions)?)),
         Body::OutboxList(list) => return Ok(FromProxy::Outbox(list)),
         Body::GiveUp(given_up) => return Ok(FromProxy::GiveUp(given_up.request)),
+        Body::BranchChanges(changes) => return undecided::changes(changes).map(FromProxy::Changes),
         Body::Hold(reserve) => return reservations::reserve(reserve).map(FromProxy::Hold),
         Body::Release(release) => {
             return Ok(FromProxy::Release(release.tickets.into_iter().map(Ticket).collect()));
@@ -302,7 +306,9 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             wait: Duration::from_millis(c.wait_ms),
             session: c.session,
             holds_rows: c.holds_rows,
+            only: c.only.iter().map(|text| xid(text)).collect::<Result<_, _>>()?,
         }),
+        Body::ListUndecided(request) => Request::ListUndecided(undecided::request(request)?),
         Body::Failed(f) => Request::Failed { xid: xid(&f.xid)?, branch: BranchId::new(f.branch) },
         Body::Commit(c) => Request::Commit { xid: xid(&c.xid)?, by: c.by },
         Body::Rollback(r) => Request::Rollback {
@@ -327,6 +333,7 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::Refused(refusal) => refused(refusal_to_wire(refusal)),
         Answer::Done => answer::Body::Done(wire::Done {}),
         Answer::Reserved { waited } => answer::Body::ReservedAfterWait(waited),
+        Answer::Undecided(undecided) => answer::Body::Undecided(undecided.into()),
         Answer::Accepted => answer::Body::Accepted(wire::Done {}),
         Answer::Lease(lease) => answer::Body::Lease(lease.into()),
         Answer::ReadChecked { mark, again } => {
@@ -372,6 +379,7 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
         answer::Body::Status(s) => Answer::Status(status(s.status)?, s.reason),
         answer::Body::Done(_) => Answer::Done,
         answer::Body::ReservedAfterWait(waited) => Answer::Reserved { waited },
+        answer::Body::Undecided(list) => Answer::Undecided(undecided::answer(list)?),
         answer::Body::Accepted(_) => Answer::Accepted,
         answer::Body::Lease(lease) => Answer::Lease(lease.into()),
         answer::Body::ReadChecked(r) => {
@@ -501,3 +509,4 @@ mod reservations;
 mod targets;
 #[cfg(test)]
 mod tests;
+mod undecided;

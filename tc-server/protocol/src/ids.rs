@@ -176,7 +176,7 @@ impl FromStr for Lineage {
 
 impl BranchId {
     /// The id with this number, which the proxy chose at random.
-    pub fn new(number: u64) -> Self {
+    pub const fn new(number: u64) -> Self {
         Self(number)
     }
 

@@ -24,6 +24,7 @@ pub mod socket;
 mod status;
 pub mod targets;
 pub mod tls;
+pub mod undecided;
 
 pub use client::{CallError, Client, ClientOptions, DeadlockRequests, Tasks};
 pub use ids::{BranchId, Lineage, ParseIdError, UndoKey, Xid, XidPrefix};
@@ -52,7 +53,7 @@ pub const LOG: &str = "atone-log";
 pub const BLOCKED: &str = "atone-blocked";
 
 /// The protocol version, which a proxy sends in its hello.
-pub const VERSION: u32 = 11;
+pub const VERSION: u32 = 12;
 
 /// The first protocol version whose proxies report open branches and take verdicts on their servers.
 pub const VERDICTS: u32 = 11;

@@ -6,6 +6,7 @@ use crate::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use crate::primaries::{Evidence, Verdict};
 use crate::reservations::{Reserve, Ticket};
 use crate::targets::{Failure, OutboxList, OutboxRequest, Policy, TargetRequest};
+use crate::undecided::{BranchChanges, ListUndecided, Undecided};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::time::Duration;
 
@@ -91,6 +92,9 @@ pub struct CheckRead {
     pub session: u64,
     /// The reader holds row locks that an undo may need, so it must not wait for an undo.
     pub holds_rows: bool,
+    /// The only transactions whose changes can have affected the result. If there are any, the check waits for these
+    /// alone, and ignores `since`.
+    pub only: Vec<Xid>,
 }
 
 /// The number of completed undos that a leader has seen. Marks of different runs cannot be compared.
@@ -216,6 +220,8 @@ pub enum Request {
     Check(Check),
     /// Checks that a read saw only globally committed data.
     CheckRead(CheckRead),
+    /// Lists undecided branches.
+    ListUndecided(ListUndecided),
     /// A registered branch did not commit locally, and never will.
     Failed {
         /// The transaction.
@@ -277,6 +283,8 @@ pub enum FromProxy {
         /// The primary it was committed on.
         primary: String,
     },
+    /// What a locally committed branch has changed.
+    Changes(BranchChanges),
     /// An open branch has committed, or has written nothing.
     Completed(OpenKey),
     /// Reserves keys at once, because the session has their row locks.
@@ -336,6 +344,8 @@ pub enum Answer {
         /// Others had them first, and may have changed their rows.
         waited: bool,
     },
+    /// The undecided branches.
+    Undecided(Undecided),
     /// A lease on the enlisted tables.
     Lease(Lease),
     /// How a target is called.

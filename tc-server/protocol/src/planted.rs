@@ -31,6 +31,8 @@ pub enum Bug {
     XaRollbackCommits,
     /// The undo of a counter update writes its before image back.
     CounterRestoresImage,
+    /// A write or locking read does not wait for the rows that an undecided change hides.
+    IgnoreHiddenRows,
 }
 
 /// Whether this bug is active.
@@ -53,6 +55,7 @@ pub fn planted(bug: Bug) -> bool {
         "deliver_before_decision" => Some(Bug::DeliverBeforeDecision),
         "xa_rollback_commits" => Some(Bug::XaRollbackCommits),
         "counter_restores_image" => Some(Bug::CounterRestoresImage),
+        "ignore_hidden_rows" => Some(Bug::IgnoreHiddenRows),
         other => panic!("ATONE_PLANTED_BUG: there is no bug '{other}'"),
     }) == Some(bug)
 }

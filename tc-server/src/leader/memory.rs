@@ -8,6 +8,7 @@ use super::outboxes::OutboxRequests;
 use super::proxies::{Proxies, Session, SessionId, TaskTarget};
 use super::reads::Readers;
 use super::sessions::SessionRequests;
+use super::undecided::Changes;
 use super::wait::{LockRequest, LockTable};
 use super::waiters::Waiters;
 use super::{Leader, jobs};
@@ -27,6 +28,7 @@ pub(super) struct Memory {
     pub waiters: Waiters,
     pub checks: Checks,
     pub readers: Readers,
+    pub changes: Changes,
     pub jobs: Jobs,
     pub inspections: Inspections,
     pub session_requests: SessionRequests,
@@ -108,6 +110,7 @@ impl Memory {
             waiters: Waiters::default(),
             checks: Checks::default(),
             readers: Readers::default(),
+            changes: Changes::default(),
             jobs: Jobs::new(seed),
             inspections: Inspections::default(),
             session_requests: SessionRequests::default(),

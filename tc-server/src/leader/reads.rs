@@ -12,7 +12,7 @@ use super::activity::WaitKind;
 use super::deadlock::WaitingRead;
 use super::wait::{Connection, LockRequest, Party, Wakeup, conflict};
 use super::waiters::MAX_WAITERS;
-use crate::state::{Decision, Key, Lock, State, Transaction};
+use crate::state::{Branch, Decision, Key, Lock, State, Transaction};
 use atone_protocol::messages::Answer;
 use atone_protocol::reservations::{MAX_WAIT, MAX_WAIT_WITH_ROW_LOCKS};
 use atone_protocol::{CheckRead, Refusal, TxStatus, UndoMark, Xid, failpoint};
@@ -103,9 +103,26 @@ fn obstacle<'t>(tx: &'t Transaction, check: &CheckRead) -> Option<&'t Key> {
 
 /// The other transactions that hold keys in the tables that were read.
 fn undecided(state: &State, check: &CheckRead) -> BTreeSet<Xid> {
+    if !check.only.is_empty() {
+        return check.only.iter().copied().collect();
+    }
     let open = state.active().chain(state.unfinished());
     let others = open.filter(|(xid, _)| Some(*xid) != check.xid);
     others.filter(|(_, tx)| obstacle(tx, check).is_some()).map(|(xid, _)| xid).collect()
+}
+
+/// Whether a transaction has ended so that a read of its changes is void: it was undone, or it has committed further
+/// branches that the read may have missed.
+fn has_invalidated(state: &State, xid: Xid, check: &CheckRead) -> bool {
+    let Some(tx) = state.transaction(xid) else { return true };
+    match tx.decision {
+        None => false,
+        Some(Decision::Rollback(_)) => obstacle(tx, check).is_none(),
+        Some(Decision::Commit) => {
+            let is_here = |branch: &&Branch| branch.resource == check.resource && branch.registered_keys > 0;
+            tx.branches.values().map(Box::as_ref).filter(is_here).count() > 1
+        }
+    }
 }
 
 /// Refuses if the reader's own transaction is decided, because its own changes may have been undone.
@@ -145,12 +162,15 @@ fn remaining(
 }
 
 impl Leader {
-    fn mark(&self, state: &State) -> UndoMark {
+    pub(super) fn mark(&self, state: &State) -> UndoMark {
         UndoMark { run: self.run, count: state.undo_counts().count() }
     }
 
-    /// Whether one of the tables may have been undone since the reader's mark.
+    /// Whether the rows may have been undone since they were read.
     fn undone_since(&self, state: &State, check: &CheckRead) -> bool {
+        if !check.only.is_empty() {
+            return check.only.iter().any(|xid| has_invalidated(state, *xid, check));
+        }
         let tables = (!check.everything).then_some(check.tables.as_slice());
         let known = check.since.filter(|since| since.run == self.run);
         known.is_none_or(|since| state.undo_counts().since(since.count, &check.resource, tables))

@@ -136,6 +136,7 @@ impl Leader {
             Request::Reserve(_) => Answer::Reserved { waited: false },
             Request::Check(check) => self.check(check).await,
             Request::CheckRead(check) => self.check_read(check).await,
+            Request::ListUndecided(request) => self.list_undecided("", request).await,
             Request::Failed { xid, branch } => {
                 let answer = self.propose(Entry::Failed { xid, branch }).await;
                 // The transaction is now rollback-only, so fail the lock waits of its other sessions.

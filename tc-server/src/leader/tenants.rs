@@ -15,6 +15,7 @@ impl Leader {
                 self.begin(xid, name, timeout, tenant).await
             }
             Request::Target(request) => self.answer_target(tenant, request).await,
+            Request::ListUndecided(request) => self.list_undecided(tenant, request).await,
             request => self.explain_conflict(tenant, self.answer(request).await),
         }
     }
@@ -66,6 +67,7 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         Request::Reserve(reserve) => reserve.xid,
         Request::Check(check) => check.xid,
         Request::CheckRead(check) => check.xid,
+        Request::ListUndecided(request) => request.xid,
         Request::Enlistment(_) => None,
         // An open branch counts only in a transaction of its proxy's tenant.
         Request::Open(_) | Request::Close { .. } => None,
@@ -84,6 +86,7 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
         FromProxy::Request(_, request) => xid_of_request(request),
         FromProxy::BranchReport { xid, .. } => Some(*xid),
         FromProxy::RowLockWait(stuck) => stuck.xid,
+        FromProxy::Changes(changes) => Some(changes.xid),
         FromProxy::Hold(reserve) => reserve.xid,
         FromProxy::Bound(bound) => bound.xid,
         FromProxy::Details(details) => Some(details.xid),

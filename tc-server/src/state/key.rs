@@ -56,7 +56,7 @@ impl Key {
     }
 
     /// Whether this is a fence rather than a row lock.
-    pub(super) fn is_fence(&self) -> bool {
+    pub fn is_fence(&self) -> bool {
         atone_protocol::is_fence(self.index(), self.halves().0)
     }
 
@@ -190,10 +190,15 @@ impl Keys {
         self.0.binary_search(key).is_ok()
     }
 
+    /// The keys in a table.
+    pub fn of(&self, table: &str) -> &[Key] {
+        let rest = &self.0[self.0.partition_point(|key| key.table() < table)..];
+        &rest[..rest.partition_point(|key| key.table() == table)]
+    }
+
     /// The first key in a table.
     pub fn first_of(&self, table: &str) -> Option<&Key> {
-        let at = self.0.partition_point(|key| key.table() < table);
-        self.0.get(at).filter(|key| key.table() == table)
+        self.of(table).first()
     }
 
     pub(super) fn each_mut(&mut self) -> impl Iterator<Item = &mut Key> {

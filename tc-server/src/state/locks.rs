@@ -3,7 +3,7 @@
 
 use super::UndoCounts;
 use super::key::{Identity, Key, Keys, Space};
-use atone_protocol::{EXISTENCE, LockKey, Xid};
+use atone_protocol::{BranchId, EXISTENCE, LockKey, Xid};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use std::ops::Bound;
@@ -94,8 +94,8 @@ impl Locks {
     }
 
     /// Counts a completed undo in the tables of these keys.
-    pub(super) fn count_undo(&mut self, resource: &str, keys: &Keys) {
-        self.undone.record(resource, keys.iter().map(Key::table));
+    pub(super) fn count_undo(&mut self, resource: &str, branch: BranchId, keys: &Keys) {
+        self.undone.record(resource, branch, keys.iter().map(Key::table));
     }
 
     /// The holders of a key.

@@ -174,7 +174,7 @@ pub(super) fn release(
     let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
     let others: Vec<_> = tx.branches.values().filter(|other| other.resource == resource).collect();
     if matches!(tx.decision, Some(Decision::Rollback(_))) {
-        locks.count_undo(&resource, &keys);
+        locks.count_undo(&resource, branch, &keys);
     }
     let mut freed = Vec::new();
     for key in keys {

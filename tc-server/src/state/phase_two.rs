@@ -42,10 +42,10 @@ impl State {
         self.totals.committed += 1;
         // With several branches in one database, a reader may have seen some and not others. Count that like
         // an undo.
-        for branch in tx.branches.values() {
+        for (id, branch) in &tx.branches {
             let beside = tx.branches.values().filter(|b| b.resource == branch.resource && !b.keys.is_empty());
             if beside.take(2).count() > 1 {
-                self.locks.count_undo(&branch.resource, &branch.keys);
+                self.locks.count_undo(&branch.resource, *id, &branch.keys);
             }
         }
         // Locks are released in the same entry as the decision.

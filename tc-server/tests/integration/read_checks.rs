@@ -23,6 +23,7 @@ fn read(tables: &[&str], since: Option<UndoMark>) -> CheckRead {
         wait: WAIT,
         session: 0,
         holds_rows: false,
+        only: Vec::new(),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of undo plans, including key changes and forced undos.
 
-use super::{Verdict, as_found, first_images, force, reverse};
+use super::{Verdict, as_found, force, reverse};
 use crate::{
     record::{Change, RowEntry, Shape, UndoRecord},
     table::{Column, ColumnKind, Key, KeyPart, Row, Table},
@@ -60,7 +60,7 @@ fn a_shift_goes_back_from_its_free_end() {
         vec![None, Some(row(2, 10)), Some(row(3, 20))],
         vec![(1, Some(row(2, 20)), Some(2)), (0, Some(row(1, 10)), Some(1))],
     );
-    let first: Vec<Option<Row>> = first_images(&record).into_iter().map(|r| r.cloned()).collect();
+    let first: Vec<Option<Row>> = record.first_images().into_iter().map(|r| r.cloned()).collect();
     assert_eq!(first, [Some(row(1, 10)), Some(row(2, 20)), None]);
     let left: Vec<Option<Row>> = record.rows.iter().map(|r| r.after.clone()).collect();
     assert_eq!(
@@ -220,7 +220,7 @@ fn a_forced_undo_starts_from_the_current_rows() {
             "[0] UPDATE `s`.`t` SET `v` = 10 WHERE `id` IN (1)",
         ]
     );
-    let before: Vec<Option<Row>> = first_images(&record).into_iter().map(|r| r.cloned()).collect();
+    let before: Vec<Option<Row>> = record.first_images().into_iter().map(|r| r.cloned()).collect();
     assert_eq!(forced(&record, &before), Vec::<String>::new());
 }
 

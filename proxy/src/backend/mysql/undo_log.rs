@@ -2,7 +2,7 @@
 
 use super::MySql;
 use crate::{
-    backend::{BackendError, UNDO_LOG},
+    backend::{BackendError, UNDO_LOG, tx::FirstPart},
     metrics::database::UndoTableStats,
 };
 use atone_protocol::{BranchId, Xid};
@@ -21,6 +21,12 @@ pub(super) struct Waits {
     begun: Instant,
     ended: Instant,
     waits: Vec<(u64, u64)>,
+}
+
+/// The condition for the rows of these branches.
+fn any_of(branches: &[(Xid, BranchId)]) -> String {
+    let of = |(xid, branch): &(Xid, BranchId)| format!("(xid = '{xid}' AND branch_id = {})", branch.as_u64());
+    Vec::from_iter(branches.iter().map(of)).join(" OR ")
 }
 
 impl MySql {
@@ -108,21 +114,22 @@ impl MySql {
         })
     }
 
+    pub async fn first_parts(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<FirstPart>, BackendError> {
+        let query = format!(
+            "SELECT xid, branch_id, status, parts, IF(parts = 1, record, '') FROM {UNDO_LOG} WHERE part = 0 AND ({})",
+            any_of(branches)
+        );
+        self.query_connection().await?.0.query(query).await.map_err(|e| self.wrap(e))
+    }
+
     pub async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],
     ) -> Result<(u64, Arc<str>), BackendError> {
-        let rows: Vec<String> = branches
-            .iter()
-            .map(|(xid, branch)| format!("(xid = '{xid}' AND branch_id = {})", branch.as_u64()))
-            .collect();
         let (mut conn, primary) = self.write_connection().await?;
-        conn.query_drop(format!(
-            "DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' AND ({})",
-            rows.join(" OR ")
-        ))
-        .await
-        .map_err(|e| self.wrap(e))?;
+        conn.query_drop(format!("DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' AND ({})", any_of(branches)))
+            .await
+            .map_err(|e| self.wrap(e))?;
         Ok((conn.affected_rows(), primary))
     }
 

@@ -1,7 +1,10 @@
 //! Undo table maintenance and lock wait queries on PostgreSQL.
 
 use super::{BackendError, Postgres, tx::signed};
-use crate::{backend::UNDO_LOG, metrics::database::UndoTableStats};
+use crate::{
+    backend::{UNDO_LOG, tx::FirstPart},
+    metrics::database::UndoTableStats,
+};
 use atone_protocol::{BranchId, Xid};
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::{Error, Row, types::Type};
@@ -13,6 +16,11 @@ const OLDEST: &str = "(SELECT least(now(), (SELECT min(coalesce(xact_start, \
         CASE WHEN state = 'disabled' THEN backend_start END)) FROM pg_stat_activity \
         WHERE datname = current_database()), \
     (SELECT min(prepared) FROM pg_prepared_xacts WHERE database = current_database())) - interval '1 second')";
+
+/// The values of `xid` and `branch_id` for these branches.
+fn columns(branches: &[(Xid, BranchId)]) -> (Vec<String>, Vec<i64>) {
+    branches.iter().map(|(xid, branch)| (xid.to_string(), signed(*branch))).unzip()
+}
 
 impl Postgres {
     pub async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
@@ -44,12 +52,32 @@ impl Postgres {
         Ok(waits.filter_map(|(waiter, holder)| Some((number(waiter)?, number(holder)?))).collect())
     }
 
+    pub async fn first_parts(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<FirstPart>, BackendError> {
+        let (xids, numbers) = columns(branches);
+        let query = format!(
+            "SELECT xid, branch_id, status, parts, CASE WHEN parts = 1 THEN record ELSE '' END FROM {UNDO_LOG} \
+             WHERE part = 0 AND (xid, branch_id) IN (SELECT * FROM unnest($1::text[], $2::int8[]))"
+        );
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.query(&query, &[(&xids, Type::TEXT_ARRAY), (&numbers, Type::INT8_ARRAY)]).await?;
+        let part = |row: &Row| {
+            let (branch, parts) = (row.try_get::<_, i64>(1)?, row.try_get::<_, i16>(3)?);
+            Ok((
+                row.try_get(0)?,
+                branch.cast_unsigned(),
+                row.try_get(2)?,
+                parts.cast_unsigned(),
+                row.try_get(4)?,
+            ))
+        };
+        session.finish(rows.iter().map(part).collect())
+    }
+
     pub async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],
     ) -> Result<(u64, Arc<str>), BackendError> {
-        let xids: Vec<String> = branches.iter().map(|(xid, _)| xid.to_string()).collect();
-        let numbers: Vec<i64> = branches.iter().map(|(_, branch)| signed(*branch)).collect();
+        let (xids, numbers) = columns(branches);
         let (mut session, primary) = self.query_connection().await?;
         let delete = format!(
             "DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' \

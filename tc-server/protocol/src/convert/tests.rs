@@ -116,6 +116,7 @@ fn message() -> impl Strategy<Value = FromProxy> {
                     wait,
                     session,
                     holds_rows,
+                    only: Vec::from_iter(xid),
                 })
             }),
         ids().prop_map(|(xid, branch)| Request::Failed { xid, branch }),

@@ -112,6 +112,7 @@ impl Proxy {
                 wait: LOCK_WAIT,
                 session: 0,
                 holds_rows: false,
+                only: Vec::new(),
             });
             let early = self.env.has(Bug::CheckBeforeRead);
             let before = if early { self.call(check.clone(), BUDGET).await } else { None };

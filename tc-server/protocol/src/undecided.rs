@@ -1,0 +1,98 @@
+//! The undecided branches of a table: those that hold global locks there and may still be undone.
+//!
+//! The leader knows their keys and which columns they have changed, but no values. A proxy reads those from the
+//! branches' undo records.
+
+use crate::{BranchId, LockKey, TxStatus, UndoKey, UndoMark, Xid};
+
+/// The most keys in one answer.
+pub const MAX_LISTED_KEYS: usize = 20_000;
+
+/// Some columns of one table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TableColumns {
+    /// The table, as lock keys name it.
+    pub table: String,
+    /// The names as the catalog spells them. `None` stands for whole rows.
+    pub columns: Option<Vec<String>>,
+}
+
+impl TableColumns {
+    /// Whether both have a column in common. A condition without columns still depends on which rows exist.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.table == other.table
+            && match (&self.columns, &other.columns) {
+                (Some(ours), Some(theirs)) => ours.iter().any(|column| theirs.contains(column)),
+                (None, _) | (_, None) => true,
+            }
+    }
+}
+
+/// Which branches to list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scope {
+    /// Those with keys in these tables, by a linearizable read.
+    Tables(Vec<String>),
+    /// Those with keys in any table, by a linearizable read.
+    Everything,
+    /// Those that may have deleted rows or changed these columns. Like a reservation, the answer is advice: the leader
+    /// does not confirm its leadership.
+    Changed(Vec<TableColumns>),
+}
+
+/// A request for the undecided branches of other transactions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListUndecided {
+    /// The caller's own transaction.
+    pub xid: Option<Xid>,
+    /// The resource name.
+    pub resource: String,
+    /// Which branches to list.
+    pub scope: Scope,
+    /// See [`Undecided::undone`].
+    pub since: Option<UndoMark>,
+    /// The most keys to list for each branch. Its first key is always listed.
+    pub max_keys: u32,
+}
+
+/// The answer to [`ListUndecided`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Undecided {
+    /// The branches.
+    pub branches: Vec<UndecidedBranch>,
+    /// The mark for the next request.
+    pub mark: UndoMark,
+    /// The branches that were undone in those tables after the request's mark, or committed together with another one
+    /// of the same database. `None` if the leader does not remember them.
+    pub undone: Option<Vec<BranchId>>,
+}
+
+/// A branch that may still be undone.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UndecidedBranch {
+    /// Its transaction.
+    pub xid: Xid,
+    /// Its id.
+    pub id: BranchId,
+    /// The status of its transaction.
+    pub status: TxStatus,
+    /// The key of its undo record, unless that is unsigned or belongs to another tenant.
+    pub undo_key: Option<UndoKey>,
+    /// Its exclusive keys in the requested tables.
+    pub keys: Vec<LockKey>,
+    /// Its shared keys there.
+    pub shared: Vec<LockKey>,
+    /// Further keys were left out.
+    pub has_more_keys: bool,
+}
+
+/// What a locally committed branch has overwritten. Rows that it has inserted do not count.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BranchChanges {
+    /// Its transaction.
+    pub xid: Xid,
+    /// The branch.
+    pub branch: BranchId,
+    /// The changed columns of each table, or whole rows if it has deleted some.
+    pub tables: Vec<TableColumns>,
+}

@@ -1,0 +1,69 @@
+//! The net effect of a branch on each row: its image before the first change and after the last.
+
+use super::{RowEntry, UndoRecord};
+use crate::table::Row;
+
+/// What a branch did to one row.
+#[derive(Debug, Clone, Copy)]
+pub struct Effect<'r> {
+    /// Its key and after image.
+    pub row: &'r RowEntry,
+    /// Its image before the branch. None if it did not exist.
+    pub before: Option<&'r Row>,
+    /// It got only counter updates.
+    pub is_counter_update: bool,
+}
+
+impl Effect<'_> {
+    /// The before image, if the branch has replaced it. Counter updates hide nothing, because others may build on them.
+    pub fn hidden(&self) -> Option<&Row> {
+        self.before.filter(|before| !self.is_counter_update && Some(*before) != self.row.after.as_ref())
+    }
+}
+
+impl UndoRecord {
+    /// The expected state of each row after the undo: its first before image.
+    pub fn first_images(&self) -> Vec<Option<&Row>> {
+        let mut first = vec![None; self.rows.len()];
+        for change in self.changes.iter().rev() {
+            first[change.row as usize] = Some(change.before.as_ref());
+            if let Some(to) = change.moved_to {
+                first[to as usize] = Some(None);
+            }
+        }
+        self.rows.iter().zip(first).map(|(row, first)| first.unwrap_or(row.after.as_ref())).collect()
+    }
+
+    /// The effect on each row, in the order of [`Self::rows`].
+    pub fn effects(&self) -> impl Iterator<Item = Effect<'_>> {
+        self.rows.iter().zip(self.first_images()).zip(0..).map(|((row, before), at)| Effect {
+            row,
+            before,
+            is_counter_update: self.counters.iter().any(|table| table.rows.contains(&at)),
+        })
+    }
+
+    /// The tables in which it hides rows, as `schema.table`. Each comes with the changed columns, or `None` if a row was deleted.
+    pub fn overwritten(&self) -> impl Iterator<Item = (String, Option<Vec<String>>)> {
+        let mut changed: Vec<_> =
+            self.tables.iter().map(|table| Some(vec![false; table.columns.len()])).collect();
+        for effect in self.effects() {
+            let Some(before) = effect.hidden() else { continue };
+            match (&effect.row.after, &mut changed[effect.row.table as usize]) {
+                (Some(after), Some(changed)) => {
+                    let values = changed.iter_mut().zip(before.0.iter().zip(&after.0));
+                    values.for_each(|(changed, (before, after))| *changed |= before != after);
+                }
+                (_, changed) => *changed = None,
+            }
+        }
+        self.tables.iter().zip(changed).filter_map(|(table, changed)| {
+            let columns = changed.map(|changed| {
+                let columns = table.columns.iter().zip(changed).filter(|(_, changed)| *changed);
+                Vec::from_iter(columns.map(|(column, _)| column.name.clone()))
+            });
+            (!columns.as_ref().is_some_and(Vec::is_empty))
+                .then(|| (format!("{}.{}", table.schema, table.name), columns))
+        })
+    }
+}
