@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`mysql`], [`postgres`] | Lexer, statement analysis, image queries and reverse SQL of one dialect |
 //! | [`carrier`] | The xid in a statement's comments, attributes or settings |
+//! | [`condition`] | The conditions by which a statement chooses each table's rows |
 //! | [`table`] | Tables, keys and row images, for both dialects |
 //! | [`record`] | The undo record and its stored format |
 //! | [`reverse`] | The dirty-write check and the order of the reverse statements |
@@ -13,6 +14,7 @@
 
 pub mod alter;
 pub mod carrier;
+pub mod condition;
 pub mod control;
 pub mod counter;
 pub mod display;

@@ -17,8 +17,6 @@ use std::{
 
 /// The most keys that a statement reserves, and the most that a local transaction keeps.
 pub const MAX_KEYS: usize = 10_000;
-/// How often a statement's rows are read and reserved. Other rows may match after each wait.
-pub const MAX_READS: usize = 4;
 /// Most requests are granted within this time. Only a longer wait reads the session's timeouts.
 const BRIEF_WAIT: Duration = Duration::from_millis(100);
 /// A wait ends when the coordinator has been unreachable for this many seconds, which outlasts an election.
@@ -37,6 +35,8 @@ pub struct Reservations {
     kept: Reserved,
     /// The fence keys of the closed tables that the local transaction uses.
     entered: Reserved,
+    /// Those that the next request replaces.
+    superseded: Vec<Ticket>,
 }
 
 #[derive(Default)]
@@ -74,6 +74,7 @@ impl Reservations {
             expected: Reserved::default(),
             kept: Reserved::default(),
             entered: Reserved::default(),
+            superseded: Vec::new(),
         }
     }
 
@@ -98,7 +99,31 @@ impl Reservations {
     }
 
     /// Requests the keys that are not reserved yet, and waits briefly. `parents`: see [`Reserve::parents`].
-    pub async fn reserve(&mut self, xid: Option<Xid>, mut locks: Locks, parents: &[LockKey]) -> Progress {
+    pub async fn reserve(&mut self, xid: Option<Xid>, locks: Locks, parents: &[LockKey]) -> Progress {
+        let progress = self.request_new(xid, locks, parents).await;
+        self.coordinator.release(std::mem::take(&mut self.superseded));
+        progress
+    }
+
+    /// Marks the start of a statement's requests, for [`Self::supersede`].
+    pub fn position(&self) -> usize {
+        self.expected.tickets.len()
+    }
+
+    /// The requests since `position`, which were for the keys `old`, give way to one for `new`. If both have keys in
+    /// common, they last until that has had its chance, so that no waiter gets in between.
+    pub fn supersede(&mut self, position: usize, old: &Locks, new: &Locks) {
+        let mut dropped = old.clone();
+        dropped.subtract(new);
+        self.expected.locks.subtract(old);
+        let position = position.min(self.position());
+        self.superseded.extend(self.expected.tickets.drain(position..));
+        if dropped == *old {
+            self.coordinator.release(std::mem::take(&mut self.superseded));
+        }
+    }
+
+    async fn request_new(&mut self, xid: Option<Xid>, mut locks: Locks, parents: &[LockKey]) -> Progress {
         let mut parents =
             Locks { shared: parents.iter().take(MAX_KEYS).cloned().collect(), ..Locks::default() };
         parents.subtract(&locks);
@@ -141,6 +166,7 @@ impl Reservations {
 
     /// Statements have finished and the local transaction goes on. It keeps the keys that they have `locked`.
     pub fn keep(&mut self, xid: Option<Xid>, mut locked: Locks) {
+        self.coordinator.release(std::mem::take(&mut self.superseded));
         let mut expected = std::mem::take(&mut self.expected);
         locked.subtract(&self.kept.locks);
         if !locked.is_empty() && self.kept.locks.len() < MAX_KEYS && self.are_possible() {

@@ -68,6 +68,11 @@ impl UndecidedRows {
         }
     }
 
+    /// A mark from before any read that starts after this call.
+    pub fn mark(&self) -> Option<UndoMark> {
+        self.marks.known()
+    }
+
     /// The undecided branches of transactions other than `xid`, each with at most `max_keys` of its keys.
     pub async fn list(
         &self,

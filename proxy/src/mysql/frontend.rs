@@ -1,7 +1,7 @@
 //! The MySQL side of a listener: accepts clients, and holds what their sessions share.
 
 use super::{
-    capture::analysis_cache::AnalysisCache, error, handshake, reserve::KeyReads, session::Session,
+    capture::analysis_cache::AnalysisCache, error, handshake, service_reads::ServiceReads, session::Session,
     settings_cache::SettingsCache,
 };
 use crate::{
@@ -23,7 +23,7 @@ pub struct Frontend {
     pub mysql: Arc<MySql>,
     pub analyses: AnalysisCache,
     pub settings_cache: SettingsCache,
-    pub key_reads: KeyReads,
+    pub service_reads: ServiceReads,
     /// Decrypts the passwords of clients without TLS.
     pub password_key: Arc<PasswordKey>,
     pub route: Route,
@@ -36,8 +36,8 @@ impl Frontend {
         password_key: Arc<PasswordKey>,
         route: Route,
     ) -> Self {
-        let (analyses, settings_cache, key_reads) = Default::default();
-        Self { resource, mysql, analyses, settings_cache, key_reads, password_key, route }
+        let (analyses, settings_cache, service_reads) = Default::default();
+        Self { resource, mysql, analyses, settings_cache, service_reads, password_key, route }
     }
 
     /// Connects a client to the database and relays its authentication.

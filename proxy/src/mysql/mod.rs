@@ -28,6 +28,7 @@ mod reset;
 mod result_set;
 mod server;
 mod server_errors;
+mod service_reads;
 mod session;
 mod session_settings;
 mod settings;

@@ -54,6 +54,12 @@ impl ClientError {
         out
     }
 
+    /// A statement's snapshot has a change that was undone while it waited.
+    pub fn undone_after_snapshot() -> Self {
+        let message = "could not serialize access: a global transaction that had changed matching rows was rolled back; retry the transaction";
+        Self::new(ErrorKind::Retry, message)
+    }
+
     pub fn stopping() -> Self {
         Self::new(ErrorKind::Shutdown, "the proxy is shutting down; reconnect")
     }

@@ -67,7 +67,7 @@ impl ExpectedRows {
                     Verb::Delete => Intent::Delete,
                 },
             ),
-            Class::Locking(Some(locking)) if locking.waits => (
+            Class::Locking(Some(locking)) if !locking.skips => (
                 locking.tables.iter().map(|(name, _)| name.clone()).collect(),
                 if locking.exclusive { Intent::Update } else { Intent::Share },
             ),
@@ -93,6 +93,11 @@ impl ExpectedRows {
         Some(Self { tables, intent, conditions, columns, values, class: class.clone(), standard })
     }
 
+    /// Whether it is a locking read with NOWAIT.
+    pub fn is_nowait(&self) -> bool {
+        matches!(&self.class, Class::Locking(Some(locking)) if !locking.waits)
+    }
+
     /// Whether it is a locking read.
     pub fn is_read(&self) -> bool {
         matches!(self.class, Class::Locking(_))
@@ -112,6 +117,7 @@ impl ExpectedRows {
                 let Some(value) = canonical(key, &row, false) else { continue };
                 given.own.push(value);
                 complete |= *key == table.key;
+                given.names_rows = true;
                 if self.intent == Intent::Delete {
                     given.own.extend(table.referenced.iter().filter_map(|key| canonical(key, &row, true)));
                 }
@@ -305,10 +311,16 @@ impl Tokens<'_> {
             Class::Write(_) => (self.set_list(), self.next_clause(0, &["RETURNING"])),
             _ => (0..0, self.tokens.len()),
         };
+        (0..end).all(|at| set.contains(&at) || self.may_run_twice(at))
+    }
+
+    /// False for the call of a function with effects or varying results, and for WHERE CURRENT OF.
+    pub(super) fn may_run_twice(&self, at: usize) -> bool {
         let is_volatile = |name: String| VOLATILE.iter().any(|part| name.contains(part));
-        let mut calls = (0..end).filter(|at| !set.contains(at) && self.is_punct(at + 1, b'('));
-        !calls.any(|at| self.is_unknown(at) || self.name(at).is_some_and(is_volatile))
-            && !(0..end).any(|at| self.is(at, "CURRENT") && self.is(at + 1, "OF"))
+        match self.is_punct(at + 1, b'(') {
+            true => !self.is_unknown(at) && !self.name(at).is_some_and(is_volatile),
+            false => !(self.is(at, "CURRENT") && self.is(at + 1, "OF")),
+        }
     }
 
     /// An UPDATE or DELETE as a query.

@@ -1,7 +1,7 @@
 //! The net effect of a branch on each row: its image before the first change and after the last.
 
-use super::{RowEntry, UndoRecord};
-use crate::table::Row;
+use super::{RowEntry, Shape, UndoRecord};
+use crate::table::{Column, Row, Table};
 
 /// What a branch did to one row.
 #[derive(Debug, Clone, Copy)]
@@ -14,10 +14,32 @@ pub struct Effect<'r> {
     pub is_counter_update: bool,
 }
 
-impl Effect<'_> {
+impl<'r> Effect<'r> {
+    /// Whether it has added or removed the row, or changed one of these columns. `None` stands for all.
+    pub fn changes(&self, shape: &Shape, columns: Option<&[String]>) -> bool {
+        let (Some(before), Some(after), Some(columns)) = (self.before, &self.row.after, columns) else {
+            return true;
+        };
+        let mut values = shape.columns.iter().zip(before.0.iter().zip(&after.0));
+        values.any(|(column, (before, after))| before != after && columns.contains(&column.name))
+    }
+
     /// The before image, if the branch has replaced it. Counter updates hide nothing, because others may build on them.
-    pub fn hidden(&self) -> Option<&Row> {
+    pub fn hidden(&self) -> Option<&'r Row> {
         self.before.filter(|before| !self.is_counter_update && Some(*before) != self.row.after.as_ref())
+    }
+}
+
+impl Shape {
+    /// An image's values for some columns of the table as it is now. `None` if one was added or has changed its type.
+    pub fn project(&self, image: &Row, now: &Table, columns: &[usize]) -> Option<Row> {
+        let value = |column: &usize| {
+            let column = &now.columns[*column];
+            let is_same =
+                |then: &Column| then.name == column.name && then.kind.means_the_same_as(&column.kind);
+            image.0.get(self.columns.iter().position(is_same)?).cloned()
+        };
+        columns.iter().map(value).collect::<Option<_>>().map(Row)
     }
 }
 

@@ -21,6 +21,8 @@ pub enum Intent {
 pub struct GivenKeys {
     /// Those of its table.
     pub own: Vec<Canonical>,
+    /// Its condition gives a unique key, so it can match no other rows than those with these keys.
+    pub names_rows: bool,
     /// The values that it will reference, each with its table.
     pub parents: Vec<(Arc<str>, Canonical)>,
     /// MySQL: the same values, encoded as row keys.

@@ -5,7 +5,7 @@
 
 use super::{MySql, tx::bytes};
 use crate::backend::BackendError;
-use atone_undo_log::mysql::sql::identifier;
+use atone_undo_log::mysql::sql::{hex, identifier};
 use mysql_async::prelude::Queryable;
 
 /// In seconds. An ALTER TABLE that waits for the session also blocks these reads, and the server cannot see that cycle.
@@ -20,13 +20,23 @@ pub enum Visibility {
     Latest,
 }
 
+impl Visibility {
+    fn level(self) -> &'static str {
+        match self {
+            Self::Committed => "READ COMMITTED",
+            Self::Latest => "READ UNCOMMITTED",
+        }
+    }
+}
+
 impl MySql {
-    /// Up to `most` rows of a SELECT in `schema`, uncommitted ones included. It stops after a second. Text from a client
-    /// must have been written anew by `ExpectedRows`, and the client must be allowed to run it.
+    /// Up to `most` rows of a SELECT in `schema` for each visibility, in one round trip. Each run stops after a second. Text
+    /// from a client must have been written anew by `atone_undo_log`, and the client must be allowed to run it.
     pub async fn read_expected(
         &self,
-        schema: &str,
+        (schema, time_zone): (&str, Option<&str>),
         query: &str,
+        visibilities: &[Visibility],
         most: usize,
     ) -> Result<Vec<Vec<Option<Vec<u8>>>>, BackendError> {
         let query = match self.mariadb {
@@ -39,12 +49,24 @@ impl MySql {
                 1,
             ),
         };
-        let schema = identifier(schema);
+        let run = |visibility: &Visibility| {
+            format!(
+                "SET TRANSACTION ISOLATION LEVEL {}, READ ONLY; {query}; COMMIT AND NO CHAIN NO RELEASE",
+                visibility.level()
+            )
+        };
+        let mut statements = Vec::from_iter(visibilities.iter().map(run));
+        if let Some(zone) = time_zone {
+            statements.insert(0, format!("SET SESSION time_zone = _utf8mb4 {}", hex(zone.as_bytes())));
+            statements.push("SET SESSION time_zone = '+00:00'".to_owned());
+        }
+        let (statements, most) =
+            (format!("USE {}; {}", identifier(schema), statements.join("; ")), most * visibilities.len());
         let (mut conn, _) = self.query_connection().await?;
         // After an error, the isolation level would apply to the next user of the connection.
         conn.reset_connection(true);
         let read = async {
-            let mut result = conn.query_iter(format!("USE {schema}; SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED, READ ONLY; {query}; COMMIT AND NO CHAIN NO RELEASE")).await?;
+            let mut result = conn.query_iter(statements).await?;
             let mut rows = Vec::new();
             while !result.is_empty() {
                 result
@@ -71,10 +93,7 @@ impl MySql {
         if queries.is_empty() {
             return Ok(Vec::new());
         }
-        let level = match visibility {
-            Visibility::Committed => "READ COMMITTED",
-            Visibility::Latest => "READ UNCOMMITTED",
-        };
+        let level = visibility.level();
         let (mut conn, _) = self.query_connection().await?;
         let mut results = Vec::with_capacity(queries.len());
         for query in queries {

@@ -2,14 +2,13 @@
 
 mod keys;
 
-pub use keys::KeyReads;
-
 use super::{
     Connection, End, QueryResult, Settings,
     capture::{counter_update::is_counter_update, plan::Planner},
     connection::DEADLOCK,
     global::GlobalState,
     isolation::{local_writes::commit::abandon_writes, locking_reads::Read},
+    service_reads::ImageReads,
     write::Writer,
 };
 use crate::{
@@ -17,7 +16,9 @@ use crate::{
         ddl_queue::keys_to_await,
         lock_wait,
         locks::{Locks, lock_key},
-        reservations::{MAX_KEYS, MAX_READS, Progress},
+        matching::{Evaluator, Restricted},
+        reservations::{MAX_KEYS, Progress, Reservations},
+        row_wait::{Chosen, LockMode, RowWait, Wait, Waiter},
     },
     txn::{Binding, Change, ClientError, ErrorKind},
     wire::mysql::params::{self, Param},
@@ -26,13 +27,13 @@ use atone_protocol::{LockKey, Refusal, Xid};
 use atone_undo_log::{
     mysql::{
         analyze::{Source, Write, analyze_write},
-        capture::{ExpectedRows, LockingRead, key_of_numbers},
+        capture::{ExpectedRows, LockingRead, conditions, key_of_numbers},
         sql::identifier,
     },
-    table::Table,
+    table::{Row, Table},
 };
 use bytes::Bytes;
-use keys::{Expected, Keyed};
+use keys::{Expected, Given, Keyed};
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -41,13 +42,25 @@ use std::{
 const TIMEOUTS: &str =
     "SELECT CAST(@atone_lock_wait_ms AS BINARY), CAST(@@innodb_lock_wait_timeout * 1000 AS BINARY) LIMIT 1";
 
-/// How a wait ended.
-enum Waited {
-    /// The statement may run. `again`: others had its keys first.
-    Run {
-        again: bool,
-    },
+/// Why a statement does not run.
+enum Stop {
     Refused(Box<Refusal>),
+    End(End),
+}
+
+impl From<End> for Stop {
+    fn from(end: End) -> Self {
+        Self::End(end)
+    }
+}
+
+/// A statement that waits for its rows.
+struct Waiting<'a> {
+    conn: &'a mut Connection,
+    expected: &'a Expected<'a>,
+    given: &'a Given,
+    xid: Option<Xid>,
+    begun: Instant,
 }
 
 /// Under LOCK TABLES no undo could finish, and a client that tracks its transaction would see the proxy's queries.
@@ -95,7 +108,9 @@ pub async fn reserve_write(
     let is_counter_update = tables.first().is_some_and(|(entry, _)| {
         is_counter_update(&conn.resource.backend, entry, &write, (&text, mode), &literals)
     });
-    reserve(conn, writer, Expected { rows, tables: &tables, settings: &settings, is_counter_update }).await
+    let (tables, settings, statement) = (&tables, &settings, (sql, &literals[..]));
+    reserve(conn, writer, Expected { rows, tables, settings, is_counter_update, is_nowait: false, statement })
+        .await
 }
 
 /// Whether a multi-table write changes this table of its join.
@@ -116,9 +131,10 @@ pub async fn reserve_read(
     settings: &Settings,
 ) -> Result<bool, End> {
     let (Ok(sql), Ok(tables)) = (std::str::from_utf8(&read.sql), &read.tables) else { return Ok(true) };
-    if !read.locking.waits || !may_reserve(conn, writer) {
+    if read.locking.skips || !may_reserve(conn, writer) {
         return Ok(true);
     }
+    let (is_nowait, statement) = (!read.locking.waits, (sql, &read.literals[..]));
     let read = LockingRead {
         sql,
         locking: &read.locking,
@@ -133,6 +149,8 @@ pub async fn reserve_read(
             tables,
             settings,
             is_counter_update: false,
+            is_nowait,
+            statement,
         },
     ))
     .await
@@ -141,35 +159,80 @@ pub async fn reserve_read(
 async fn reserve(
     conn: &mut Connection,
     writer: &mut Writer<'_>,
-    expected: Expected<'_>,
+    mut expected: Expected<'_>,
 ) -> Result<bool, End> {
     let is_excluded = expected.tables.iter().all(|(entry, _)| conn.resource.rules.excludes(&entry.name));
-    if is_excluded
-        || expected.settings.lock_wait == Some(Duration::ZERO)
-        || expected.settings.unreadable.is_some()
-    {
+    expected.is_nowait |= expected.settings.lock_wait == Some(Duration::ZERO);
+    if is_excluded || expected.is_nowait && expected.rows.complete || expected.settings.unreadable.is_some() {
         return Ok(true);
     }
     let (begun, xid) = (Instant::now(), writer.xid());
     // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo.
-    let (given, parents) = expected.given(conn, xid.is_some() && !conn.state.autocommits()).await;
-    for _ in 0..MAX_READS {
-        let mut locks = given.clone();
-        if !expected.rows.complete {
-            locks.extend(&expected.read(conn).await?);
+    let given = expected.given(conn, xid.is_some() && !conn.state.autocommits() && !expected.is_nowait).await;
+    match (Waiting { conn, expected: &expected, given: &given, xid, begun }).run().await {
+        Ok(()) => Ok(true),
+        Err(Stop::Refused(refusal)) => {
+            fail(conn, writer, ClientError::reservation(xid, &refusal)).await.map(|()| false)
         }
-        if expected.is_counter_update {
-            locks.share_counters();
-        }
-        match wait(conn, xid, locks, &parents, begun, expected.tables).await? {
-            Waited::Run { again } if again && !expected.rows.complete => {}
-            Waited::Run { .. } => break,
-            Waited::Refused(refusal) => {
-                return fail(conn, writer, ClientError::reservation(xid, &refusal)).await.map(|()| false);
-            }
-        }
+        Err(Stop::End(end)) => Err(end),
     }
-    Ok(true)
+}
+
+impl Waiting<'_> {
+    async fn run(&mut self) -> Result<(), Stop> {
+        let Expected { rows, tables, settings, statement: (sql, literals), .. } = self.expected;
+        let (given, mode) =
+            (self.given.locks.clone(), LockMode::of(rows.intent, self.expected.is_counter_update));
+        if rows.complete {
+            return self.reserve(mode.applied_to(given), Wait::Visible).await.map(drop);
+        }
+        let is_use_of = |path: &[String], table: &Table| {
+            path.last().is_some_and(|name| name.eq_ignore_ascii_case(&table.name))
+        };
+        let conditions = match self.given.names_rows {
+            true => Chosen::default(),
+            false => Chosen::new(
+                conditions(sql, settings.mode, literals).as_ref(),
+                tables.iter().map(|(entry, _)| entry),
+                is_use_of,
+            ),
+        };
+        let (resource, is_nowait) = (self.conn.resource.clone(), self.expected.is_nowait);
+        Box::pin(
+            RowWait { undecided: &resource.undecided, xid: self.xid, given, conditions, mode, is_nowait }
+                .run(self),
+        )
+        .await
+    }
+}
+
+impl Evaluator for Waiting<'_> {
+    type Stop = Stop;
+
+    async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
+        let mut reads = ImageReads::new(self.conn, self.expected.settings);
+        if !reads.admit(self.conn, self.expected.settings, table).await? {
+            return Ok(None);
+        }
+        let Ok(chosen) = reads.choose(table, images).await;
+        Ok(chosen)
+    }
+}
+
+impl Waiter for Waiting<'_> {
+    fn reservations(&mut self) -> &mut Reservations {
+        &mut self.conn.reservations
+    }
+
+    async fn read_keys(&mut self) -> Result<Locks, Stop> {
+        Ok(self.expected.read(self.conn, self.given.names_rows).await?)
+    }
+
+    async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, Stop> {
+        let limit = |timeout| kind.limit(if self.expected.is_nowait { Duration::ZERO } else { timeout });
+        wait(self.conn, self.xid, (locks, &self.given.parents), (self.begun, limit), self.expected.tables)
+            .await
+    }
 }
 
 /// In a global transaction, waits for queued DDL on the statement's tables. A read waits too if its local transaction may
@@ -189,7 +252,7 @@ pub async fn await_ddl(
     tables.retain(|table| table.is_qualified || settings.schema.as_deref() == Some(table.parts().0));
     let keys = keys_to_await(tables, xid, binding.activity(), &mut conn.reservations);
     // A refusal means that the transaction has ended, which the statement finds out itself.
-    Box::pin(wait(conn, Some(xid), keys.clone(), &[], Instant::now(), &[])).await?;
+    Box::pin(await_keys_of(conn, Some(xid), keys.clone(), Instant::now())).await?;
     conn.reservations.enter_tables(xid, keys);
     conn.resource.ddl.refresh();
     Ok(())
@@ -204,29 +267,42 @@ pub async fn await_keys(
 ) -> Result<bool, End> {
     locks.extend(conn.reservations.expected());
     conn.reservations.release();
-    Ok(matches!(wait(conn, xid, locks, &[], begun, &[]).await?, Waited::Run { .. }))
+    await_keys_of(conn, xid, locks, begun).await
 }
 
-async fn wait(
+async fn await_keys_of(
     conn: &mut Connection,
     xid: Option<Xid>,
     locks: Locks,
-    parents: &[LockKey],
     begun: Instant,
+) -> Result<bool, End> {
+    match wait(conn, xid, (locks, &[]), (begun, |timeout| timeout), &[]).await {
+        Ok(_) => Ok(true),
+        Err(Stop::Refused(_)) => Ok(false),
+        Err(Stop::End(end)) => Err(end),
+    }
+}
+
+/// Returns whether others had the keys first. `limit` turns the session's timeout into that of this wait.
+async fn wait(
+    conn: &mut Connection,
+    xid: Option<Xid>,
+    (locks, parents): (Locks, &[LockKey]),
+    (begun, limit): (Instant, impl FnOnce(Duration) -> Duration),
     tables: &[Keyed],
-) -> Result<Waited, End> {
+) -> Result<bool, Stop> {
     let queued = match conn.reservations.reserve(xid, locks, parents).await {
-        Progress::Granted { waited } => return Ok(Waited::Run { again: waited }),
+        Progress::Granted { waited } => return Ok(waited),
         Progress::Refused(refusal) => Err(refusal),
         Progress::Queued(queued) => Ok(queued),
     };
-    let Some(limit) = wait_limit(conn, tables).await? else {
+    let Some(timeout) = wait_limit(conn, tables).await? else {
         conn.reservations.keep(xid, Locks::default());
-        return Ok(Waited::Run { again: false });
+        return Ok(false);
     };
     tokio::select! {
-        granted = async { queued?.wait(begun, limit).await } => Ok(granted.map_or_else(Waited::Refused, |again| Waited::Run { again })),
-        () = conn.client.gone() => Err(End::Done),
+        granted = async { queued?.wait(begun, limit(timeout)).await } => granted.map_err(Stop::Refused),
+        () = conn.client.gone() => Err(End::Done.into()),
     }
 }
 

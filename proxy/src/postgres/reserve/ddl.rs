@@ -69,7 +69,7 @@ async fn await_tables(
         }
     }
     let keys = keys_to_await(tables, xid, txn.binding.activity(), &mut txn.reservations);
-    wait(conn, txn, Some(xid), keys.clone(), Instant::now(), place).await?;
+    wait(conn, txn, Some(xid), keys.clone(), (Instant::now(), |timeout| timeout), place).await?;
     txn.reservations.enter_tables(xid, keys);
     conn.resource.ddl.refresh();
     Ok(())

@@ -33,10 +33,25 @@ pub struct Expected<'a> {
     pub most: usize,
 }
 
+/// What the keys in a statement say of its rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Named {
+    /// A read would add no key.
+    All,
+    /// It gives another unique key. The rows' own keys must be read, but no row can be hidden.
+    UniqueKey,
+    Nothing,
+}
+
 /// For each of the statement's tables, its entry if it can have global locks.
 type Tables = [Option<Arc<Entry>>];
 
-async fn table(conn: &mut Connection, txn: &mut Transaction, name: &str) -> Result<Option<Arc<Entry>>, Stop> {
+/// The entry of the table that a name means in the session.
+pub async fn table(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    name: &str,
+) -> Result<Option<Arc<Entry>>, Stop> {
     let guessed = guess(&txn.targets, name);
     if guessed == Some(None) || !may_be_plain(conn, name) {
         return Ok(None);
@@ -67,18 +82,25 @@ impl Expected<'_> {
         Ok(tables)
     }
 
-    /// The keys whose values the statement gives, and whether a read would add none.
-    pub fn given(&self, tables: &Tables) -> (Locks, bool) {
+    /// The keys whose values the statement gives, and how far they go.
+    pub fn given(&self, tables: &Tables) -> (Locks, Named) {
         let mut locks = Locks::default();
-        let [Some(entry)] = tables else { return (locks, tables.iter().all(Option::is_none)) };
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return (locks, true) };
+        let [Some(entry)] = tables else {
+            return (locks, if tables.iter().all(Option::is_none) { Named::All } else { Named::Nothing });
+        };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return (locks, Named::All) };
         let argument = |at| {
             let Param { kind, format, value } = Param::of_client(self.statement, self.bind, at);
             Some(Argument { kind, binary: format == 1, value: value? })
         };
         let (given, complete) = self.rows.given_keys(table, layout, &argument);
         locks.given(&entry.name, &given, self.rows.intent);
-        (locks, complete)
+        let named = match (complete, given.names_rows) {
+            (true, _) => Named::All,
+            (false, true) => Named::UniqueKey,
+            (false, false) => Named::Nothing,
+        };
+        (locks, named)
     }
 
     /// The keys of the rows that match now.

@@ -1,6 +1,7 @@
 //! Reserves the keys of a write or locking read, and waits for them before the statement is queued.
 
 pub mod ddl;
+mod images;
 mod keys;
 mod side_query;
 
@@ -9,23 +10,44 @@ use super::{
     prepared::Prepared,
 };
 use crate::{
+    backend::Entry,
     config::Mode,
     isolation::{
         lock_wait,
         locks::Locks,
-        reservations::{MAX_READS, Progress},
+        matching::{Evaluator, Restricted},
+        reservations::{Progress, Reservations},
+        row_wait::{Chosen, LockMode, RowWait, Wait, Waiter},
     },
     txn::ClientError,
     wire::postgres::Bind,
 };
-use atone_protocol::Xid;
-
-use keys::Expected;
+use atone_protocol::{TxStatus, Xid};
+use atone_undo_log::{
+    postgres::conditions,
+    table::{Row, Table},
+};
+use keys::{Expected, Named};
 use side_query::{Place, Stop};
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 const TIMEOUTS: &str = "SELECT pg_catalog.current_setting('atone.lock_wait', true), \
     pg_catalog.current_setting('lock_timeout'), pg_catalog.current_setting('statement_timeout')";
+
+const HAS_ONE_SNAPSHOT: &str = "SELECT 1 WHERE pg_catalog.current_setting('transaction_isolation') IN ('repeatable read', 'serializable')";
+
+/// A statement that waits for its rows.
+struct Waiting<'a> {
+    conn: &'a mut Connection,
+    txn: &'a mut Transaction,
+    expected: &'a Expected<'a>,
+    tables: &'a [Option<Arc<Entry>>],
+    begun: Instant,
+}
 
 /// Returns whether the statement may run. Otherwise the client has its error. `most`: the row limit of its Execute.
 pub async fn reserve(
@@ -76,21 +98,84 @@ async fn find_and_wait(
 ) -> Result<(), Stop> {
     let begun = Instant::now();
     let tables = expected.tables(conn, txn).await?;
-    let (given, complete) = expected.given(&tables);
+    let (given, named) = expected.given(&tables);
     let is_counter_update = matches!(&tables[..], [Some(entry)] if is_counter_update(&conn.resource.backend, entry, expected.statement, expected.bind));
-    for _ in 0..MAX_READS {
-        let mut locks = given.clone();
-        if !complete {
-            locks.extend(&expected.read(conn, txn, &tables).await?);
+    let (mode, is_nowait) =
+        (LockMode::of(expected.rows.intent, is_counter_update), expected.rows.is_nowait());
+    let mut waiting = Waiting { conn, txn, expected: &expected, tables: &tables, begun };
+    let conditions = match named {
+        Named::All | Named::UniqueKey if is_nowait => return Ok(()),
+        Named::All => return waiting.reserve(mode.applied_to(given), Wait::Visible).await.map(drop),
+        Named::UniqueKey => Chosen::default(),
+        Named::Nothing => {
+            let conditions = conditions(&expected.statement.text, expected.statement.standard_strings());
+            let is_use_of = |path: &[String], table: &Table| path.last() == Some(&table.name);
+            Chosen::new(conditions.as_ref(), tables.iter().flatten(), is_use_of)
         }
-        if is_counter_update {
-            locks.share_counters();
-        }
-        if !wait(conn, txn, txn.binding.xid(), locks, begun, Place::of(conn, txn)).await? || complete {
-            break;
+    };
+    let (resource, xid) = (waiting.conn.resource.clone(), waiting.txn.binding.xid());
+    Box::pin(
+        RowWait { undecided: &resource.undecided, xid, given, conditions, mode, is_nowait }.run(&mut waiting),
+    )
+    .await
+}
+
+impl Evaluator for Waiting<'_> {
+    type Stop = Stop;
+
+    async fn choose(&mut self, table: &Restricted, rows: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
+        match Place::of(self.conn, self.txn) {
+            Place::Implicit => Ok(None),
+            place => {
+                images::choose(
+                    self.conn,
+                    self.txn,
+                    (self.expected.statement, self.expected.bind),
+                    place,
+                    table,
+                    rows,
+                )
+                .await
+            }
         }
     }
-    Ok(())
+}
+
+impl Waiter for Waiting<'_> {
+    fn reservations(&mut self) -> &mut Reservations {
+        &mut self.txn.reservations
+    }
+
+    async fn read_keys(&mut self) -> Result<Locks, Stop> {
+        self.expected.read(self.conn, self.txn, self.tables).await
+    }
+
+    async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, Stop> {
+        let (xid, place) = (self.txn.binding.xid(), Place::of(self.conn, self.txn));
+        let limit =
+            |timeout| kind.limit(if self.expected.rows.is_nowait() { Duration::ZERO } else { timeout });
+        wait(self.conn, self.txn, xid, locks, (self.begun, limit), place).await
+    }
+
+    /// If the transaction keeps its snapshot, it cannot see a row that an undo has brought back.
+    async fn after_hidden_rows(&mut self, holders: &BTreeSet<Xid>) -> Result<(), Stop> {
+        let place = Place::of(self.conn, self.txn);
+        if holders.is_empty()
+            || place == Place::Idle
+            || side_query::run(self.conn, self.txn, place, HAS_ONE_SNAPSHOT, &[], 1).await?.is_empty()
+        {
+            return Ok(());
+        }
+        for holder in holders {
+            if !matches!(
+                self.conn.resource.coordinator.status(*holder).await,
+                Ok(Some((TxStatus::Committed, _)))
+            ) {
+                return Err(ClientError::undone_after_snapshot().into());
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Reserves keys between two transactions. Returns whether it has got them.
@@ -100,20 +185,20 @@ pub async fn await_keys(
     locks: Locks,
     begun: Instant,
 ) -> Result<bool, End> {
-    match wait(conn, txn, txn.binding.xid(), locks, begun, Place::Idle).await {
+    match wait(conn, txn, txn.binding.xid(), locks, (begun, |timeout| timeout), Place::Idle).await {
         Ok(_) => Ok(true),
         Err(Stop::Error(_)) => Ok(false),
         Err(Stop::End(end)) => Err(end),
     }
 }
 
-/// Returns whether others had the keys first.
+/// Returns whether others had the keys first. `limit` turns the session's timeout into that of this wait.
 async fn wait(
     conn: &mut Connection,
     txn: &mut Transaction,
     xid: Option<Xid>,
     locks: Locks,
-    begun: Instant,
+    (begun, limit): (Instant, impl FnOnce(Duration) -> Duration),
     place: Place,
 ) -> Result<bool, Stop> {
     let cancelled = conn.server.cancellable.cancelled();
@@ -122,12 +207,12 @@ async fn wait(
         Progress::Refused(refusal) => return Err(ClientError::reservation(xid, &refusal).into()),
         Progress::Queued(queued) => queued,
     };
-    let (limit, statement_timeout) = timeouts(conn, txn, place).await?;
+    let (timeout, statement_timeout) = timeouts(conn, txn, place).await?;
     if conn.state.skipping && place != Place::Idle {
         return Ok(false);
     }
     tokio::select! {
-        granted = queued.wait(begun, limit) => granted.map_err(|refusal| ClientError::reservation(xid, &refusal).into()),
+        granted = queued.wait(begun, limit(timeout)) => granted.map_err(|refusal| ClientError::reservation(xid, &refusal).into()),
         () = tokio::time::sleep(statement_timeout.saturating_sub(begun.elapsed())) => Err(ClientError::cancelled().into()),
         () = cancelled => Err(ClientError::cancelled().into()),
         () = conn.client.gone() => Err(End::Done.into()),

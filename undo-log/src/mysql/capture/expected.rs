@@ -162,7 +162,12 @@ impl<'a> ExpectedRows<'a> {
             });
             values.collect()
         };
-        GivenKeys { own, parents: parents(true), parent_rows: parents(false) }
+        GivenKeys {
+            names_rows: !given.new && !own.is_empty(),
+            own,
+            parents: parents(true),
+            parent_rows: parents(false),
+        }
     }
 }
 

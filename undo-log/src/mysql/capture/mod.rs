@@ -11,6 +11,7 @@ mod json;
 mod key;
 mod key_change;
 mod locking_read;
+mod matching_images;
 mod predicted;
 pub mod probe;
 mod query;
@@ -23,6 +24,7 @@ pub use json::restorable;
 pub use key::{KeyValue, key_literal, key_of_numbers, naming_literal, referenced_by_numbers};
 pub use key_change::{Computed, KeyChange, NewPart};
 pub use locking_read::{LockingRead, widths_of_keys};
+pub use matching_images::{MatchingImages, conditions};
 pub use predicted::{predicted_keys, proof};
 pub(crate) use query::where_key;
 pub use query::{

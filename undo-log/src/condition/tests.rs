@@ -1,0 +1,125 @@
+use super::Conditions;
+use crate::{
+    mysql::{self, sql::SqlMode},
+    postgres,
+    table::{Column, ColumnKind, Key, Table},
+};
+
+fn table() -> Table {
+    let column = |name: &str| Column { name: name.into(), kind: ColumnKind::Number };
+    Table {
+        schema: "s".into(),
+        name: "t".into(),
+        columns: ["id", "a", "b"].map(column).into(),
+        key: Key::whole_row(),
+        uniques: Vec::new(),
+        derived: Vec::new(),
+        referenced: Vec::new(),
+        parents: Vec::new(),
+        auto_increment: None,
+        insert_order: ["id", "a", "b", "generated"].map(String::from).into(),
+        defaults: Vec::new(),
+        storage: Vec::new(),
+        only: true,
+    }
+}
+
+fn both(sql: &str) -> [Option<Conditions>; 2] {
+    [mysql::capture::conditions(sql, SqlMode::default(), &[]), postgres::conditions(sql, true)]
+}
+
+/// The restriction of each use of `t`. A `~` marks one that is not exact.
+fn of_t(conditions: &Conditions) -> String {
+    let uses = conditions.uses().filter(|one| one.path().last().is_some_and(|name| name == "t"));
+    let shown = uses.map(|one| {
+        let found = one.restriction(&table());
+        let parts = [found.filter, found.first, (!found.is_exact).then(|| "~".to_owned())];
+        Vec::from_iter(parts.into_iter().flatten()).join(" ")
+    });
+    Vec::from_iter(shown).join("; ")
+}
+
+#[test]
+fn a_table_gets_the_conjuncts_that_concern_it_alone() {
+    for (sql, expected) in [
+        (
+            "UPDATE t SET a = 1 WHERE a = 2 AND (b IS NULL AND s.t.id > 3)",
+            "(a = 2) AND (b IS NULL) AND (id > 3)",
+        ),
+        ("DELETE FROM t WHERE a BETWEEN 1 AND 2 AND b = 1", "(a BETWEEN 1 AND 2) AND (b = 1)"),
+        ("DELETE FROM t WHERE a = 1 AND b = 1 OR f(id)", "~"),
+        (
+            "DELETE FROM t WHERE CASE WHEN a = 1 AND b = 1 THEN 1 END = 1",
+            "(CASE WHEN a = 1 AND b = 1 THEN 1 END = 1)",
+        ),
+        ("DELETE FROM t", ""),
+        ("DELETE FROM t WHERE a = 1 AND f(b) AND generated = 1 AND RAND() < 1 AND random() < 1", "(a = 1) ~"),
+        (
+            "SELECT id FROM t x WHERE x.a = 1 ORDER BY x.b DESC LIMIT 2 FOR UPDATE",
+            "(a = 1) ORDER BY b DESC LIMIT 2",
+        ),
+        ("SELECT id FROM t WHERE a = 1 ORDER BY b LIMIT 2 OFFSET 1", "(a = 1) ~"),
+        ("SELECT id FROM t WHERE a = 1 ORDER BY 1 LIMIT 2", "(a = 1) ~"),
+        ("SELECT MAX(id) FROM t WHERE a = 1 LIMIT 1", "(a = 1) ~"),
+        (
+            "SELECT 1 FROM t JOIN u ON u.a = t.a AND t.b = 1 WHERE t.id = 2 AND u.b = 3 AND c = 4",
+            "(b = 1) AND (id = 2) ~",
+        ),
+        ("SELECT 1 FROM u LEFT JOIN t ON t.a = 1 AND t.b = u.b WHERE t.id IS NULL", "(a = 1) ~"),
+        ("SELECT 1 FROM t LEFT JOIN u ON t.a = 1 WHERE t.b = 2", "(b = 2) ~"),
+        ("SELECT 1 FROM t RIGHT JOIN u ON t.a = 1 WHERE t.b = 2", "~"),
+        ("SELECT 1 FROM t x, t y WHERE x.a = 1 AND y.b = 2", "(a = 1) ~; (b = 2) ~"),
+        (
+            "DELETE FROM t WHERE b = 1 AND id IN (SELECT id FROM t WHERE a = 1 LIMIT 5)",
+            "(b = 1) ~; (a = 1) LIMIT 5",
+        ),
+        ("INSERT INTO u SELECT * FROM (SELECT id FROM t WHERE a = 1) d WHERE id = 2", "(a = 1)"),
+        ("SELECT a FROM t WHERE a = 1 UNION SELECT b FROM t WHERE b = 1 LIMIT 1", "(a = 1); (b = 1) ~"),
+        ("WITH t AS (SELECT 1 AS a FROM t) SELECT 1 FROM t WHERE a = 1", "; "),
+    ] {
+        for conditions in both(sql) {
+            assert_eq!(of_t(&conditions.expect(sql)), expected, "{sql}");
+        }
+    }
+}
+
+#[test]
+fn a_statement_that_may_hide_a_table_has_no_conditions() {
+    for sql in [
+        "SELECT 1 FROM (t JOIN u ON true)",
+        "SELECT 1 FROM ((SELECT 1) d JOIN t ON true)",
+        "SELECT 1 FROM u JOIN v JOIN t ON true ON true",
+        "SELECT 1 FROM t x (b, a, id)",
+        "SELECT 1 FROM u WHERE a IN (TABLE t)",
+        "SELECT 1 FROM t FOR SYSTEM_TIME ALL, u",
+    ] {
+        assert!(both(sql).iter().all(Option::is_none), "{sql}");
+    }
+}
+
+#[test]
+fn the_choice_of_rows_depends_on_the_columns_of_all_conditions() {
+    for (sql, expected) in [
+        ("UPDATE t SET b = 1 WHERE f(a)", Some("a")),
+        ("UPDATE t SET b = a", Some("")),
+        ("DELETE FROM t ORDER BY b LIMIT 1", Some("b")),
+        ("SELECT b FROM t JOIN u USING (id)", Some("id")),
+        ("DELETE FROM t WHERE generated = 1", None),
+    ] {
+        for conditions in both(sql) {
+            let columns = conditions.unwrap().uses().next().unwrap().restriction(&table()).depends_on;
+            assert_eq!(columns.map(|columns| columns.join(" ")).as_deref(), expected, "{sql}");
+        }
+    }
+}
+
+#[test]
+fn no_prefix_of_a_statement_panics() {
+    let sql = "WITH c (x) AS (SELECT 1) UPDATE ONLY s.t AS x SET a = 1 FROM (SELECT 1) d LEFT JOIN t ON (t.a = 1 AND ()) , f(1) \
+        WHERE x.a BETWEEN 1 AND 2 AND x.b IN (SELECT b FROM t WHERE a[1] = 1 ORDER BY b FETCH FIRST 1 ROWS ONLY) ORDER BY a LIMIT 1";
+    for end in 0..=sql.len() {
+        for text in [&sql[..end], &sql[end..]] {
+            both(text).iter().flatten().for_each(|conditions| drop(of_t(conditions)));
+        }
+    }
+}

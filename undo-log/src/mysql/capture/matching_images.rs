@@ -1,0 +1,121 @@
+//! Has the server evaluate a statement's condition on row images.
+//!
+//! The images are literals in a union with the table itself, which gives each value its column's type and collation.
+
+use super::{
+    query::{name_of, splice_at},
+    restricted::restricted,
+};
+use crate::{
+    condition::{Conditions, Restriction, Syntax},
+    mysql::{
+        analyze::name,
+        sql::{SqlMode, identifier, tokens},
+    },
+    table::{ColumnKind, Row, Table},
+    token::{Kind, Token},
+};
+
+/// The column that numbers the images.
+const NUMBER: &str = "`atone image`";
+
+struct MySql(SqlMode);
+
+impl Syntax for MySql {
+    fn name(&self, sql: &[u8], token: &Token) -> Option<String> {
+        name(sql, token)
+    }
+
+    fn is_column(&self, name: &str, column: &str) -> bool {
+        name.eq_ignore_ascii_case(column)
+    }
+
+    fn may_evaluate(&self, expression: &str, table: &Table, columns: &[usize], is_order: bool) -> bool {
+        // In the union an ENUM or SET is a string, and no longer compares or sorts by its number.
+        let has_labels =
+            columns.iter().any(|column| matches!(table.columns[*column].kind, ColumnKind::Labels(_)));
+        let has_number =
+            || tokens(expression.as_bytes(), self.0).iter().flatten().any(|token| token.kind == Kind::Number);
+        !(has_labels && (is_order || has_number())) && restricted(expression, self.0).is_some()
+    }
+}
+
+/// The conditions of a statement. `params` are its parameters as literals.
+pub fn conditions(sql: &str, mode: SqlMode, params: &[String]) -> Option<Conditions> {
+    let mut all = tokens(sql.as_bytes(), mode).ok()?;
+    let places: Vec<usize> =
+        all.iter().filter(|token| token.kind == Kind::Param).map(|token| token.start).collect();
+    let sql = splice_at(sql, 0..sql.len(), &places, params);
+    if !places.is_empty() {
+        all = tokens(sql.as_bytes(), mode).ok()?;
+    }
+    Conditions::new(sql, all, Box::new(MySql(mode)))
+}
+
+/// A query for the images that a restriction chooses. The service account may run it.
+pub struct MatchingImages<'a> {
+    table: &'a Table,
+    columns: &'a [usize],
+    /// From WHERE on, written anew.
+    clauses: String,
+    has_limit: bool,
+}
+
+impl<'a> MatchingImages<'a> {
+    /// `None` if the restriction cannot be written anew.
+    pub fn new(table: &'a Table, restriction: &'a Restriction, mode: SqlMode) -> Option<Self> {
+        let Restriction { filter, first, columns, .. } = restriction;
+        let clauses =
+            format!("WHERE {} {}", filter.as_deref().unwrap_or("TRUE"), first.as_deref().unwrap_or_default());
+        Some(Self { table, columns, clauses: restricted(&clauses, mode)?, has_limit: first.is_some() })
+    }
+
+    /// The same query on the table itself. An account that may run it may learn which images match.
+    pub fn on_table(&self) -> String {
+        format!("{} {}", self.select(), self.clauses)
+    }
+
+    /// The query for the indexes of the chosen images. With a limit they compete with the table's rows, which show as -1.
+    /// Each image has the values of the restriction's columns.
+    pub fn query(&self, images: &[Row]) -> Option<String> {
+        let own = if self.has_limit { self.on_table() } else { format!("{} LIMIT 0", self.select()) };
+        let mut union = format!("({own})");
+        for (at, image) in images.iter().enumerate() {
+            union += &format!(" UNION ALL SELECT {at}");
+            for (column, value) in self.columns.iter().zip(&image.0) {
+                let literal =
+                    value.as_ref().map_or(Some("NULL".to_owned()), |value| self.literal(*column, value))?;
+                union += &format!(", {literal}");
+            }
+        }
+        Some(format!("SELECT {NUMBER} FROM ({union}) t {}", self.clauses))
+    }
+
+    /// Whether the result may depend on the session's time zone.
+    pub fn has_times(&self) -> bool {
+        self.columns.iter().any(|column| self.table.columns[*column].kind.is_temporal())
+    }
+
+    fn select(&self) -> String {
+        let columns =
+            self.columns.iter().map(|column| format!(", {}", identifier(&self.table.columns[*column].name)));
+        format!("SELECT -1 AS {NUMBER}{} FROM {}", String::from_iter(columns), name_of(self.table))
+    }
+
+    /// A literal that leaves the union with the column's type. A string would turn a date into text.
+    fn literal(&self, column: usize, value: &[u8]) -> Option<String> {
+        let kind = &self.table.columns[column].kind;
+        let literal = kind.literal(value)?;
+        Some(if let ColumnKind::Labels(full_type) = kind {
+            let (type_name, labels) = full_type.split_once('(')?;
+            let function = if type_name.eq_ignore_ascii_case("set") { "MAKE_SET" } else { "ELT" };
+            format!("IFNULL({function}({literal}, {}, '')", restricted(labels, SqlMode::default())?)
+        } else if kind.is_temporal() {
+            format!("CAST({literal} AS {})", self.table.storage(column).cast()?)
+        } else if *kind == ColumnKind::Json {
+            format!("CAST({literal} AS JSON)")
+        } else {
+            literal
+        })
+    }
+}
