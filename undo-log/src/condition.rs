@@ -15,12 +15,13 @@ use crate::{
 use blocks::Block;
 use std::ops::Range;
 
-/// The words in a condition that are not names.
-const KEYWORDS: &str = "ALL AND ANY ARRAY AS ASC ASYMMETRIC AT BETWEEN BINARY BOTH CASE CHAR COLLATE CURRENT_DATE \
-    CURRENT_TIMESTAMP DATE DAY DESC DISTINCT DIV ELSE END EPOCH ESCAPE FALSE FIRST FROM HOUR ILIKE IN INTERVAL IS ISNULL LAST \
-    LIKE LOCALTIMESTAMP MICROSECOND MINUTE MOD MONTH NOT NOTNULL NULL NULLS OR PRECISION REGEXP SECOND SIMILAR SOME SYMMETRIC \
-    THEN TIME TIMESTAMP TIMESTAMPTZ TO TRUE UNKNOWN VARYING WEEK WHEN WITH WITHOUT XOR YEAR ZONE \
-    _BINARY _LATIN1 _UTF8 _UTF8MB3 _UTF8MB4";
+/// The reserved words in a condition.
+const RESERVED: &str = "ALL AND ANY ARRAY AS ASC ASYMMETRIC BETWEEN BINARY BOTH CASE COLLATE CURRENT_DATE CURRENT_TIMESTAMP \
+    DESC DISTINCT ELSE END FALSE FROM ILIKE IN IS ISNULL LIKE LOCALTIMESTAMP NOT NOTNULL NULL OR SIMILAR SOME SYMMETRIC THEN TO \
+    TRUE WHEN WITH _BINARY _LATIN1 _UTF8 _UTF8MB3 _UTF8MB4";
+/// Keywords that may also name a column of another table.
+const UNRESERVED: &str = "AT DATE DAY DIV EPOCH ESCAPE FIRST HOUR INTERVAL LAST MICROSECOND MINUTE MOD MONTH NULLS PRECISION REGEXP \
+    SECOND TIME TIMESTAMP TIMESTAMPTZ VARYING WEEK WITHOUT XOR YEAR ZONE";
 
 /// What differs between the dialects.
 pub(crate) trait Syntax {
@@ -93,6 +94,18 @@ impl Words<'_> {
 
     fn is_name(&self, at: usize) -> bool {
         self.is_kind(at, &[Kind::Word, Kind::Quoted])
+    }
+
+    /// Whether a word in a condition is certainly no name: it is reserved, or stands next to an operand.
+    fn is_keyword(&self, at: usize) -> bool {
+        let is_value = |at| self.is_kind(at, &[Kind::Number, Kind::String, Kind::Param]);
+        let ends_operand =
+            |at| is_value(at) || self.is_punct(at, b')') || self.is_name(at) && !self.is(at, RESERVED);
+        let is_beside_operand = is_value(at + 1)
+            || self.is(at + 1, "FROM")
+            || ends_operand(at - 1)
+            || self.is(at - 1, "WITH ASC DESC");
+        self.is(at, RESERVED) || self.is(at, UNRESERVED) && is_beside_operand
     }
 
     /// The token after this one, or after its closing parenthesis or bracket.
@@ -289,7 +302,7 @@ impl<'a> TableUse<'a> {
                 copied = words.tokens[end].start;
             } else if let Some(column) = conditions.column(at, table) {
                 columns.push(column);
-            } else if !words.is(at, KEYWORDS) {
+            } else if !words.is_keyword(at) {
                 return None;
             }
             at = if words.is_name(at) { end + 1 } else { at + 1 };

@@ -5,6 +5,7 @@
 use super::{
     locks::{CHECK_LIMIT, Locks},
     read_committed::UndoMarks,
+    read_set::Writers,
 };
 use crate::{
     backend::{Backend, Reach, Tables},
@@ -99,6 +100,7 @@ pub struct ReadCheck<'a> {
     pub since: Option<UndoMark>,
     /// The session holds row locks, so it must not wait for an undo.
     pub holds_rows: bool,
+    pub writers: Writers,
 }
 
 /// Rows of a SKIP LOCKED read that global transactions hold.
@@ -160,6 +162,11 @@ impl LockCheck<'_> {
         read: ReadCheck<'_>,
         wait: Duration,
     ) -> Result<Option<UndoMark>, CheckError> {
+        let only = match read.writers {
+            Writers::Nobody => return Ok(None),
+            Writers::Undone(mark) => return Ok(Some(mark)),
+            Writers::Undecided(only) => only,
+        };
         let (tables, everything) = match read.reach {
             Reach::Tables(tables) => (tables.written.iter().cloned().collect(), false),
             Reach::Everything => (Vec::new(), true),
@@ -173,7 +180,7 @@ impl LockCheck<'_> {
             wait,
             session: self.connection,
             holds_rows: read.holds_rows,
-            only: Vec::new(),
+            only,
         };
         let tables = (!everything).then(|| request.tables.clone());
         self.answer(tables, pin!(self.marks.check(self.coordinator, request))).await
@@ -221,7 +228,9 @@ impl LockCheck<'_> {
             return Ok(());
         }
         // An earlier undo is harmless here, but the reply that reports one has not waited for anybody.
-        while let Some(mark) = self.read(ReadCheck { reach, since, holds_rows: true }, wait).await? {
+        while let Some(mark) =
+            self.read(ReadCheck { reach, since, holds_rows: true, writers: Writers::ANY }, wait).await?
+        {
             since = Some(mark);
         }
         Ok(())

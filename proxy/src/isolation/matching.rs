@@ -49,7 +49,8 @@ impl Restricted {
 
     /// Whether an undo record's table is this one.
     pub fn is(&self, shape: &Shape) -> bool {
-        self.table().is_some_and(|table| (&table.schema, &table.name) == (&shape.schema, &shape.name))
+        self.entry.name.strip_prefix(&shape.schema).and_then(|rest| rest.strip_prefix('.'))
+            == Some(&shape.name)
     }
 
     /// Judges each of these images of the table.

@@ -10,6 +10,7 @@ pub mod lock_wait;
 pub mod locks;
 pub mod matching;
 pub mod read_committed;
+pub mod read_set;
 pub mod reservations;
 pub mod row_wait;
 pub mod skip_locked;

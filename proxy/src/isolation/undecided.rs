@@ -37,8 +37,8 @@ pub enum Images {
 #[derive(Clone)]
 struct RecordSize;
 
-impl Weighter<(Xid, BranchId), Arc<UndoRecord>> for RecordSize {
-    fn weight(&self, _: &(Xid, BranchId), record: &Arc<UndoRecord>) -> u64 {
+impl Weighter<BranchId, Arc<UndoRecord>> for RecordSize {
+    fn weight(&self, _: &BranchId, record: &Arc<UndoRecord>) -> u64 {
         /// The memory of a value, besides its bytes.
         const OVERHEAD: usize = 40;
         let before = record.changes.iter().filter_map(|change| change.before.as_ref());
@@ -55,7 +55,7 @@ pub struct UndecidedRows {
     coordinator: Client,
     marks: Arc<UndoMarks>,
     /// A record never changes, so an entry stays valid until it is evicted.
-    records: Cache<(Xid, BranchId), Arc<UndoRecord>, RecordSize>,
+    records: Cache<BranchId, Arc<UndoRecord>, RecordSize>,
 }
 
 impl UndecidedRows {
@@ -66,6 +66,11 @@ impl UndecidedRows {
             marks,
             records: Cache::with_weighter(EXPECTED_RECORDS, CACHE_BYTES, RecordSize),
         }
+    }
+
+    /// Whether a coordinator is connected that knows this database.
+    pub fn can_list(&self) -> bool {
+        self.coordinator.connected() && !self.backend.is_read_only()
     }
 
     /// A mark from before any read that starts after this call.
@@ -90,7 +95,7 @@ impl UndecidedRows {
     /// The images of each of these branches. It takes one query if any are not cached.
     pub async fn images(&self, branches: &[UndecidedBranch]) -> Vec<Images> {
         let id = |branch: &UndecidedBranch| (branch.xid, branch.id);
-        let cached: Vec<_> = branches.iter().map(|branch| self.records.get(&id(branch))).collect();
+        let cached: Vec<_> = branches.iter().map(|branch| self.cached(branch.id)).collect();
         let missing = branches.iter().zip(&cached).filter(|(_, record)| record.is_none());
         let missing: Vec<_> = missing.map(|(branch, _)| id(branch)).collect();
         let mut stored =
@@ -107,6 +112,11 @@ impl UndecidedRows {
         images.collect()
     }
 
+    /// The record of a branch, if it was read earlier. The branch may have finished since.
+    pub fn cached(&self, branch: BranchId) -> Option<Arc<UndoRecord>> {
+        self.records.get(&branch)
+    }
+
     fn decode(&self, branch: &UndecidedBranch, (status, parts): Stored) -> Images {
         let key = branch.undo_key.map_or(SigningKey::Unsigned, SigningKey::Known);
         let signer = Signer { xid: branch.xid, branch: branch.id, resource: self.backend.name(), key };
@@ -114,7 +124,7 @@ impl UndecidedRows {
             "GUARD" => Images::Absent,
             "UNDONE" => Images::Undone,
             _ => signer.decode(parts).map(Arc::new).map_or(Images::Unreadable, |record| {
-                self.records.insert((branch.xid, branch.id), record.clone());
+                self.records.insert(branch.id, record.clone());
                 Images::Known(record)
             }),
         }

@@ -99,6 +99,8 @@ pub struct Connection {
     pub reservations: Reservations,
     /// Keeps global transactions from the tables of its LOCK TABLES … WRITE.
     pub table_lock: Option<Box<QueuedDdl>>,
+    /// What the running autocommit write reads at `read_committed`.
+    pub sources: Option<super::rows_read::Sources>,
 }
 
 impl Connection {

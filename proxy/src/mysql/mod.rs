@@ -26,6 +26,7 @@ mod relay;
 mod reserve;
 mod reset;
 mod result_set;
+mod rows_read;
 mod server;
 mod server_errors;
 mod service_reads;

@@ -93,6 +93,7 @@ pub async fn read(
 }
 
 /// Evaluates conditions on row images, without a query in the client's session.
+#[derive(Clone)]
 pub struct ImageReads {
     frontend: Arc<Frontend>,
     mode: SqlMode,

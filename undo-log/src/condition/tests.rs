@@ -53,6 +53,10 @@ fn a_table_gets_the_conjuncts_that_concern_it_alone() {
             "(CASE WHEN a = 1 AND b = 1 THEN 1 END = 1)",
         ),
         ("DELETE FROM t", ""),
+        (
+            "DELETE FROM t USING u WHERE day = 1 AND a < now() - INTERVAL '1' DAY",
+            "(a < now() - INTERVAL '1' DAY) ~",
+        ),
         ("DELETE FROM t WHERE a = 1 AND f(b) AND generated = 1 AND RAND() < 1 AND random() < 1", "(a = 1) ~"),
         (
             "SELECT id FROM t x WHERE x.a = 1 ORDER BY x.b DESC LIMIT 2 FOR UPDATE",

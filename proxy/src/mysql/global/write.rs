@@ -20,6 +20,7 @@ use crate::{
         diagnostics::NO_ROWS,
         multi_statement::{SYNTAX, code_of, syntax_error},
         reserve::await_keys,
+        rows_read::check_sources,
         statement::parts::may_be_multi_statement,
     },
     txn::{Branch, ClientError, Retry},
@@ -127,6 +128,10 @@ async fn commit_autocommit_write(
         None => save_diagnostics(&mut conn.server, &ran).await?,
     };
     let diagnostics = diagnostics.outside(conn.server.deprecates_eof());
+    if let Err(failure) = check_sources(conn, global.binding.xid()).await? {
+        global.roll_back(conn).await?;
+        return conn.fail(&failure).await.map(|()| Attempt::Answered);
+    }
     if branch.changes.is_empty() {
         global.roll_back(conn).await?;
         conn.diagnostics.saved = Some(diagnostics);

@@ -1,9 +1,9 @@
 //! Plain reads under `@atone_isolation = 'read_committed'`.
 //!
-//! The result is buffered until the coordinator confirms that no writer of its tables is undecided. The read
-//! is repeated if one was undone meanwhile.
+//! The result is buffered until the coordinator confirms that no writer of its rows is undecided. The read
+//! is repeated if one was undone meanwhile. What a write reads is checked in the same way, before it commits.
 //!
-//! The tables come from the names in the statement, through views, routines and triggers. If that is
+//! Where a statement uses views or routines, any row counts of the tables that its names can reach. If those are
 //! uncertain, all tables count. A session that never mentions the variable has no overhead.
 
 use super::{
@@ -16,9 +16,8 @@ use super::{
     reach::{calls_writers, reach_of},
 };
 use crate::{
-    backend::Reach,
     isolation::{
-        lock_check::{CheckError, ReadCheck},
+        lock_check::CheckError,
         read_committed,
         read_committed::{BUFFER_LIMIT, MAX_READS},
     },
@@ -26,6 +25,7 @@ use crate::{
         Command, Connection, End, QueryResult, Settings, Statement,
         autocommit::BEGIN,
         control, relay,
+        rows_read::{RowsRead, Sources, is_being_undone},
         sql_prepare::executed_text,
         statement::{
             kind,
@@ -42,7 +42,8 @@ use crate::{
         text::{mentions, mentions_atone},
     },
 };
-use atone_protocol::{CallError, Refusal, TxStatus, UndoMark, Xid};
+use atone_protocol::{CallError, UndoMark, Xid};
+use atone_undo_log::mysql::{analyze::Class, capture::conditions};
 use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
 
@@ -62,7 +63,7 @@ pub struct Reads {
 /// A read to check.
 pub struct Reading {
     xid: Option<Xid>,
-    reach: Reach,
+    rows: RowsRead,
     /// It locks rows.
     locks: bool,
     nowait: bool,
@@ -87,6 +88,8 @@ pub enum ReadRoute {
     /// It needs no check.
     Other,
     Read(Reading),
+    /// A write that reads other rows too.
+    Write(Reading),
     /// A multi-statement, which is inspected statement by statement.
     MultiStatement(Parts),
     Refused(ClientError),
@@ -97,12 +100,6 @@ pub enum Verdict {
     Send,
     Repeat,
     Fail(ClientError),
-}
-
-/// Whether the conflict is with a transaction that is rolling back.
-fn is_being_undone(error: &CallError) -> bool {
-    use CallError::Refused;
-    matches!(error, Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, deadlock, .. }) if deadlock.is_empty())
 }
 
 /// Inspects SQL that mentions `atone`, and refuses an invalid value for a setting.
@@ -194,6 +191,9 @@ pub async fn classify_read(
         }
     }
     let read = match read_kind_of(statement, settings.mode) {
+        ReadKind::Other if *statement.class(settings.mode) == Class::Write => {
+            return Box::pin(classify_write(conn, &settings, xid, &text, command)).await;
+        }
         ReadKind::Other => return Ok(ReadRoute::Other),
         // In a global transaction a locking read takes global locks or is refused.
         ReadKind::Locks if xid.is_some() || only_locks(conn, &text, command, &settings) => {
@@ -215,13 +215,73 @@ pub async fn classify_read(
     if command.code() == command::STMT_BULK_EXECUTE {
         return uncheckable("a bulk execution of a read");
     }
-    let reach = reach_of(conn, &read, command).await?;
-    if reach.is_nothing() {
+    let rows = rows_read(conn, &settings, &read, command).await?;
+    if rows.reach().is_nothing() {
         return Ok(ReadRoute::Other);
     }
     let calls = calls_writers(conn, &read).await?;
     let repeats = !conn.statements.sent_ahead(&command.payload);
-    Ok(ReadRoute::Read(Reading { xid, reach, locks: false, nowait: false, calls, repeats }))
+    Ok(ReadRoute::Read(Reading { xid, rows, locks: false, nowait: false, calls, repeats }))
+}
+
+async fn rows_read(
+    conn: &mut Connection,
+    settings: &Settings,
+    text: &Bytes,
+    command: &Command,
+) -> Result<RowsRead, End> {
+    match Box::pin(RowsRead::of(conn, settings, text, command)).await? {
+        Some(rows) => Ok(rows),
+        None => reach_of(conn, text, command).await.map(RowsRead::whole),
+    }
+}
+
+async fn classify_write(
+    conn: &mut Connection,
+    settings: &Settings,
+    xid: Option<Xid>,
+    text: &Bytes,
+    command: &Command,
+) -> Result<ReadRoute, End> {
+    let conditions = std::str::from_utf8(text).ok().and_then(|sql| conditions(sql, settings.mode, &[]));
+    let has_sources = conditions.map_or_else(
+        || mentions(text, b"SELECT") || mentions(text, b"JOIN"),
+        |all| all.uses().any(|one| !one.is_target()),
+    );
+    if !has_sources || command.code() == command::STMT_BULK_EXECUTE {
+        return Ok(ReadRoute::Other);
+    }
+    let (rows, calls) = (rows_read(conn, settings, text, command).await?, calls_writers(conn, text).await?);
+    let repeats = !conn.statements.sent_ahead(&command.payload) && !calls && !mentions(text, b":=");
+    Ok(ReadRoute::Write(Reading { xid, rows, locks: false, nowait: false, calls, repeats }))
+}
+
+/// Before a write, waits for the writers of the rows that it will read. Returns the mark for the check after it.
+pub async fn await_sources(
+    conn: &mut Connection,
+    reading: &Reading,
+) -> Result<Result<Option<UndoMark>, ClientError>, End> {
+    let mut since = conn.resource.marks.known();
+    // A check that reports an earlier undo has not waited for anybody.
+    for _ in 0..2 {
+        match check_read(conn, reading, since, false).await? {
+            Ok(None) => break,
+            Ok(mark) => since = mark,
+            Err(error) => return Ok(Err(reading.failure(&error))),
+        }
+    }
+    let since = conn.resource.marks.known();
+    conn.sources =
+        conn.state.autocommits().then(|| Sources::Unchecked(Box::new(reading.rows.clone()), since));
+    Ok(Ok(since))
+}
+
+/// After an autocommit write, whose commit has checked its sources.
+pub fn judge_sources(conn: &mut Connection, reading: &Reading, round: usize) -> Verdict {
+    match conn.sources.take() {
+        Some(Sources::Undone) if reading.repeats && round < MAX_READS => Verdict::Repeat,
+        Some(Sources::Undone | Sources::Unchecked(..)) | None => Verdict::Send,
+    }
 }
 
 /// Whether the session wants `read_committed`. It is queried again whenever the settings may have
@@ -260,14 +320,7 @@ async fn check_read(
     holds_rows: bool,
 ) -> Result<Result<Option<UndoMark>, CallError>, End> {
     let wait = if reading.nowait { Duration::ZERO } else { conn.lock_wait() };
-    match lock_check(conn, reading.xid)
-        .read(ReadCheck { reach: &reading.reach, since, holds_rows }, wait)
-        .await
-    {
-        Ok(undone) => Ok(Ok(undone)),
-        Err(CheckError::Call(error) | CheckError::Unskippable(error)) => Ok(Err(*error)),
-        Err(CheckError::ClientGone) => Err(End::Done),
-    }
+    reading.rows.await_writers(conn, (reading.xid, since), holds_rows, wait).await
 }
 
 /// Whether a multi-statement may set the variable.
@@ -332,7 +385,7 @@ pub async fn checked_autocommit_read(
             if failed && reading.locks { Ok(None) } else { check_read(conn, reading, since, true).await? };
         if let Ok(None) = checked {
             let calls = conn.resource.checks_writes && reading.calls;
-            let written = calls.then(|| WriteEntry::Reach(reading.reach.clone()));
+            let written = calls.then(|| WriteEntry::Reach(reading.rows.reach().clone()));
             return finish_relayed(conn, written.as_slice(), held, end.sequence, &end.payload, failed).await;
         }
         conn.roll_back().await?;
@@ -368,7 +421,8 @@ pub async fn run_opaque_locking_read(
     }
     let nowait = mentions(text, b"NOWAIT");
     let repeats = !conn.statements.sent_ahead(&command.payload);
-    let reading = Reading { xid: None, reach, locks: true, nowait, calls: false, repeats };
+    let reading =
+        Reading { xid: None, rows: RowsRead::whole(reach), locks: true, nowait, calls: false, repeats };
     if conn.state.autocommits() {
         return checked_autocommit_read(conn, writes, &reading, command).await;
     }
@@ -384,7 +438,7 @@ pub async fn run_opaque_locking_read(
     };
     if !failed {
         let wait = if reading.nowait { Duration::ZERO } else { conn.lock_wait() };
-        match lock_check(conn, reading.xid).await_holders(&reading.reach, since, wait).await {
+        match lock_check(conn, reading.xid).await_holders(reading.rows.reach(), since, wait).await {
             Ok(()) => {}
             Err(CheckError::ClientGone) => return Err(End::Done),
             Err(error) => {

@@ -10,8 +10,9 @@ use crate::{
         isolation::{
             local_writes::run_local,
             read_committed::{
-                ReadRoute, Reading, Verdict, checked_autocommit_read, classify_read, inspect_settings,
-                judge_read, note_mark, refresh_mark, sets_before_others, stop_checked,
+                ReadRoute, Reading, Verdict, await_sources, checked_autocommit_read, classify_read,
+                inspect_settings, judge_read, judge_sources, note_mark, refresh_mark, sets_before_others,
+                stop_checked,
             },
         },
         multi_statement::send_part,
@@ -152,26 +153,40 @@ impl Session {
                 self.conn.statements.forget_long_data(&payload);
                 done
             }
-            ReadRoute::Read(reading) => self.run_checked_read(&reading, statement, command).await,
+            ReadRoute::Read(reading) => self.run_checked(&reading, false, statement, command).await,
+            ReadRoute::Write(reading) => self.run_checked(&reading, true, statement, command).await,
         }
     }
 
-    /// Runs a read whose result is buffered and checked, and repeats it if its rows were undone.
-    async fn run_checked_read(
+    /// Runs a statement whose reply is buffered and checked, and repeats it if the rows that it has read were undone.
+    async fn run_checked(
         &mut self,
         reading: &Reading,
+        writes: bool,
         statement: &Statement,
         command: Command,
     ) -> Result<(), End> {
         let (autocommit, mut round) = (self.conn.state.autocommits(), 1);
         let failure = loop {
-            let since = if autocommit { self.conn.resource.marks.known() } else { self.reads.since };
+            let since = match (writes, autocommit) {
+                (true, _) => match await_sources(&mut self.conn, reading).await? {
+                    Ok(since) => since,
+                    Err(failure) => break failure,
+                },
+                (false, true) => self.conn.resource.marks.known(),
+                (false, false) => self.reads.since,
+            };
             self.conn.client.hold_up_to(BUFFER_LIMIT);
             let done = Box::pin(self.dispatch_plain(statement, command.clone())).await;
             let held = self.conn.client.release_whole();
             done?;
+            let committed = (writes && autocommit).then(|| judge_sources(&mut self.conn, reading, round));
             let Some(held) = held else { break ClientError::result_too_large(Some(SETTING)) };
-            match judge_read(&mut self.conn, reading, &held, since, autocommit, round).await? {
+            let verdict = match committed {
+                Some(verdict) => verdict,
+                None => judge_read(&mut self.conn, reading, &held, since, autocommit, round).await?,
+            };
+            match verdict {
                 Verdict::Send => return Ok(self.conn.client.write(&held).await?),
                 Verdict::Repeat => (self.conn.diagnostics.saved, round) = (None, round + 1),
                 Verdict::Fail(failure) => break failure,

@@ -78,6 +78,7 @@ impl Session {
             transaction_start: TransactionStart::default(),
             reservations: resource.reservations(number),
             table_lock: None,
+            sources: None,
             resource,
             frontend,
         };

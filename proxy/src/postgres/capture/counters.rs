@@ -96,7 +96,7 @@ impl InternalQuery {
             ),
             Self::Reading => crate::postgres::isolation::read_committed::READING,
             Self::Locking => crate::postgres::isolation::read_committed::LOCKING,
-            Self::Touched => crate::postgres::isolation::read_committed::TOUCHED,
+            Self::Touched => crate::postgres::isolation::tables_read::TOUCHED,
             Self::Path => crate::postgres::isolation::fenced::PATH,
             Self::MarkBaseline => crate::postgres::missed_rows::prepared_rows::BASELINE,
             Self::MarkWrites => crate::postgres::missed_rows::prepared_rows::MARK,

@@ -9,5 +9,7 @@ pub mod read_committed;
 mod read_kind;
 pub mod side_effects;
 pub mod skip_locked;
+pub mod tables_read;
 pub mod targets;
 pub mod unenlisted;
+pub mod write_sources;

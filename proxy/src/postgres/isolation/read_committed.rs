@@ -1,8 +1,7 @@
 //! Plain reads under `atone.isolation = 'read_committed'`.
 //!
-//! The rows are buffered until the coordinator confirms that no writer of their tables is undecided. The read
-//! is repeated if one was undone meanwhile. The tables come from the session's table locks after the read, so
-//! views, functions, partitions and cursors are covered.
+//! The rows are buffered until the coordinator confirms that none of their writers is undecided. The read
+//! is repeated if one was undone meanwhile.
 //!
 //! A session that never has the setting has no overhead. Otherwise its value is queried before each read,
 //! since SET LOCAL, a rollback or RESET may change it.
@@ -14,13 +13,14 @@ use super::{
     fenced::Fences,
     locking_reads::{await_holders, lock_check, lock_error, locks_opaquely},
     read_kind::{begins_block, cursor_of, gives_rows, is_fetch, names_setting, reads_more, repeats, set},
+    tables_read::Touched,
 };
 use crate::{
-    backend::Reach,
     isolation::{
         lock_check::{CheckError, ReadCheck},
         lock_wait, read_committed,
         read_committed::MAX_READS,
+        read_set::{ReadSet, Writers},
     },
     postgres::{
         Connection, End, IDLE, Transaction,
@@ -33,6 +33,11 @@ use crate::{
         prepared::Prepared,
         query::{QUERY, runs_first},
         reply_action::{Expected, ReplyAction},
+        reserve::{
+            fail,
+            images::InSession,
+            side_query::{Place, Stop},
+        },
         run_result::Held,
         scan::{declares, inserts_undo_row},
         state::ProtocolState,
@@ -56,18 +61,6 @@ pub const LOCKING: &str = "SELECT 'read_committed', \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation'), \
     pg_catalog.current_setting('atone.isolation', true)";
 
-/// Returns whether the transaction has an id, whether a cursor WITH HOLD exists, and each accessed table with
-/// its lock name and whether rows were locked.
-pub const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
-    CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable) THEN 'h' END, t.kind, t.name, t.locks FROM (VALUES (1)) one \
-    LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \
-    CASE WHEN pg_catalog.bool_or(l.mode = 'RowShareLock') THEN 'l' END AS locks \
-    FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = l.relation \
-    JOIN pg_catalog.pg_class r ON r.oid = coalesce(pg_catalog.pg_partition_root(c.oid), c.oid) \
-    JOIN pg_catalog.pg_namespace n ON n.oid = r.relnamespace WHERE l.locktype = 'relation' \
-    AND l.pid = pg_catalog.pg_backend_pid() AND l.granted AND l.relation >= 16384 \
-    AND c.relkind IN ('r', 'p', 'f', 'm') AND c.relpersistence <> 't' GROUP BY 1, 2) t ON true";
-
 pub const SETTING: &str = "atone.isolation";
 
 /// A session's state for checked reads.
@@ -88,6 +81,15 @@ impl Reads {
         let enabled = given || startup.parameters.iter().any(|(name, value)| names(name) || names(value));
         Self { enabled, since: None, ended: true }
     }
+
+    /// The undo mark from before a statement's snapshot, given the one from before the statement.
+    pub fn mark_of_snapshot(
+        &self,
+        since: Option<UndoMark>,
+        snapshot_per_statement: bool,
+    ) -> Option<UndoMark> {
+        if snapshot_per_statement { since } else { older(since, self.since) }
+    }
 }
 
 /// A read to check.
@@ -98,6 +100,8 @@ struct Reading<'r> {
     frame: &'r [u8],
     /// The undo mark from before its snapshot.
     since: Option<UndoMark>,
+    /// Its parameters.
+    bind: Option<&'r Bind>,
     /// The Bind that repeats it.
     again: Option<&'r Bind>,
     /// It came in a simple Query.
@@ -126,59 +130,30 @@ struct ReadContext {
     wait: Option<String>,
     /// The transaction's isolation level is READ COMMITTED.
     snapshot_per_statement: bool,
-    written: bool,
-    holdable: bool,
-    tables: Vec<String>,
-    /// The tables in which rows were locked.
-    locked: Vec<String>,
-    /// A table that cannot be checked, with the reason.
-    unclear: Option<String>,
+    touched: Touched,
 }
 
 impl ReadContext {
     /// `None`: unexpected results. `Err`: the setting is invalid.
     fn read(held: &Held) -> Option<Result<Self, String>> {
         let [before, after] = held.query_results.as_slice() else { return None };
-        let text = |row: &[Option<Vec<u8>>], at: usize| {
-            row.get(at)?.as_deref().map(|text| String::from_utf8_lossy(text).into_owned())
-        };
         let before = before.first()?;
+        let text =
+            |at: usize| before.get(at)?.as_deref().map(|text| String::from_utf8_lossy(text).into_owned());
         // In [`LOCKING`] the real setting is the last column.
         let setting = if before.len() > 3 { 3 } else { 0 };
-        let committed = match read_committed::read(SETTING, text(before, setting).as_deref()) {
+        let committed = match read_committed::read(SETTING, text(setting).as_deref()) {
             Ok(committed) => committed,
             Err(why) => return Some(Err(why)),
         };
-        let first = after.first()?;
-        let mut context = Self {
-            committed,
-            wait: text(before, 1),
-            snapshot_per_statement: matches!(
-                text(before, 2)?.as_str(),
-                "read committed" | "read uncommitted"
-            ),
-            written: first.first()?.is_some(),
-            holdable: first.get(1)?.is_some(),
-            tables: Vec::new(),
-            locked: Vec::new(),
-            unclear: None,
-        };
-        for row in after {
-            let (Some(kind), Some(name)) = (text(row, 2), text(row, 3)) else { continue };
-            context.locked.extend(text(row, 4).map(|_| name.clone()));
-            match kind.as_str() {
-                "f" => {
-                    context.unclear = Some(format!("foreign table {name}, whose rows are on another server,"))
-                }
-                "m" => {
-                    context.unclear =
-                        Some(format!("materialized view {name}, whose rows may come from any earlier time,"))
-                }
-                _ => context.tables.push(name),
-            }
-        }
-        Some(Ok(context))
+        let snapshot_per_statement = has_snapshot_per_statement(&text(2)?);
+        Some(Ok(Self { committed, wait: text(1), snapshot_per_statement, touched: Touched::read(after)? }))
     }
+}
+
+/// Whether each statement takes its own snapshot at this isolation level.
+pub fn has_snapshot_per_statement(level: &str) -> bool {
+    matches!(level, "read committed" | "read uncommitted")
 }
 
 /// The error for a read that `read_committed` cannot check.
@@ -289,7 +264,7 @@ pub async fn checked_portal(
         conn,
         txn,
         reads,
-        Reading { prepared, frame, since, again, simple: false, cursor, locks },
+        Reading { prepared, frame, since, bind: Some(bind), again, simple: false, cursor, locks },
     )
     .await
 }
@@ -302,8 +277,16 @@ pub async fn checked_cursor(
     frame: &[u8],
 ) -> Result<(), End> {
     let locks = conn.statements.cursor_locks && txn.checks_local_writes(&conn.settings);
-    let reading =
-        Reading { prepared: None, frame, since: None, again: None, simple: false, cursor: true, locks };
+    let reading = Reading {
+        prepared: None,
+        frame,
+        since: None,
+        bind: None,
+        again: None,
+        simple: false,
+        cursor: true,
+        locks,
+    };
     run_checked_read(conn, txn, reads, reading).await
 }
 
@@ -338,8 +321,13 @@ pub async fn checked_simple(
     build::execute(&mut frame, "", 0);
     let (cursor, locks) = (is_fetch(prepared), locks_opaquely(conn, txn, fences, prepared));
     let (prepared, frame, again) = (Some(prepared), frame.as_slice(), Some(none));
-    run_checked_read(conn, txn, reads, Reading { prepared, frame, since, again, simple: true, cursor, locks })
-        .await
+    run_checked_read(
+        conn,
+        txn,
+        reads,
+        Reading { prepared, frame, since, bind: again, again, simple: true, cursor, locks },
+    )
+    .await
 }
 
 async fn run_checked_read(
@@ -364,7 +352,7 @@ async fn run_checked_read(
     let mut since = reading.since;
     for round in 1.. {
         let Some(held) = run_held(conn, txn).await? else { return Ok(()) };
-        let undone = match examine(conn, &mut txn.binding, reads, &reading, &held, since).await? {
+        let undone = match Box::pin(examine(conn, txn, reads, &reading, &held, since)).await {
             Ok(None) => {
                 let at = conn.reply.bytes.len();
                 conn.reply.complete = held.complete.map(|complete| at + complete).or(conn.reply.complete);
@@ -372,7 +360,8 @@ async fn run_checked_read(
                 return Ok(());
             }
             Ok(Some(undone)) => undone,
-            Err(failure) => return txn.refuse(conn, &failure).await,
+            Err(Stop::Error(response)) => return fail(conn, txn, response).await,
+            Err(Stop::End(end)) => return Err(end),
         };
         let Some(bind) = reading.again.filter(|_| round < MAX_READS && undone.repeats) else {
             return txn.refuse(conn, &ClientError::undone(SETTING, undone.repeats)).await;
@@ -411,65 +400,101 @@ async fn run_held(conn: &mut Connection, txn: &mut Transaction) -> Result<Option
 /// Checks a buffered read. `Ok(None)`: it may be sent. `Ok(Some)`: its rows may have been undone.
 async fn examine(
     conn: &mut Connection,
-    binding: &mut Binding,
+    txn: &mut Transaction,
     reads: &Reads,
     reading: &Reading<'_>,
     held: &Held,
     since: Option<UndoMark>,
-) -> Result<Result<Option<Undone>, ClientError>, End> {
-    let context = match ReadContext::read(held) {
-        None => {
-            return Ok(Err(ClientError::internal("an internal query of the proxy returned no result")));
-        }
-        Some(Err(why)) => return Ok(Err(ClientError::invalid_value(&why))),
-        Some(Ok(context)) => context,
-    };
-    if let Err(why) = &conn.settings.fit {
-        return Ok(Err(uncheckable(why)));
-    }
-    match lock_wait::read("atone.lock_wait", context.wait.as_deref()) {
-        Ok(wait) => conn.settings.lock_wait = wait,
-        Err(what) => return Ok(Err(ClientError::misuse(what))),
-    }
+) -> Result<Option<Undone>, Stop> {
+    let context = ReadContext::read(held)
+        .ok_or_else(|| ClientError::internal("an internal query of the proxy returned no result"))?;
+    let ReadContext { committed, wait, snapshot_per_statement, touched } =
+        context.map_err(|why| ClientError::invalid_value(&why))?;
+    conn.settings.fit.as_ref().map_err(|why| uncheckable(why))?;
+    conn.settings.lock_wait =
+        lock_wait::read("atone.lock_wait", wait.as_deref()).map_err(ClientError::misuse)?;
     if held.overflow {
-        return Ok(Err(ClientError::result_too_large(context.committed.then_some(SETTING))));
+        return Err(ClientError::result_too_large(committed.then_some(SETTING)).into());
     }
-    if !context.committed {
+    if !committed {
         let wait = if reading.nowait() { Duration::ZERO } else { conn.lock_wait() };
-        let checked = await_holders(conn, binding, context.locked, wait).await;
+        let checked = await_holders(conn, &txn.binding, touched.locked, wait).await;
         if let Err(CheckError::Call(error)) = &checked {
-            binding.retry.note_call(error);
+            txn.binding.retry.note_call(error);
         }
-        return Ok(checked.map(|()| None).map_err(|error| lock_error(binding, &error)));
+        return checked.map(|()| None).map_err(|error| lock_error(&txn.binding, &error).into());
     }
-    if let Some(what) = context.unclear {
-        return Ok(Err(uncheckable(&what)));
+    if let Some(what) = &touched.unclear {
+        return Err(uncheckable(what).into());
     }
-    if reading.cursor && context.holdable {
-        return Ok(Err(uncheckable("a cursor while a cursor WITH HOLD exists")));
+    if reading.cursor && touched.has_holdable_cursor {
+        return Err(uncheckable("a cursor while a cursor WITH HOLD exists").into());
     }
-    if context.tables.is_empty() && !reading.cursor {
-        return Ok(Ok(None));
+    let statement = reading.prepared.map(Arc::as_ref).zip(reading.bind).filter(|_| !reading.cursor);
+    let rows = touched.read_set(conn, statement.map(|(statement, _)| statement)).await;
+    if rows.reach().is_nothing() && !reading.cursor {
+        return Ok(None);
     }
-    let since = match (reading.cursor, context.snapshot_per_statement) {
-        (true, _) => reads.since.filter(|_| conn.state.block),
-        (false, true) => since,
-        (false, false) => older(since, reads.since),
+    let since = match reading.cursor {
+        true => reads.since.filter(|_| conn.state.block),
+        false => reads.mark_of_snapshot(since, snapshot_per_statement),
     };
-    let (reach, wait) = (Reach::only(context.tables.into_iter().collect()), conn.lock_wait());
-    let checked = lock_check(conn, binding)
-        .read(ReadCheck { reach: &reach, since, holds_rows: context.written }, wait)
-        .await;
-    let fresh = context.snapshot_per_statement && !context.written && !reading.cursor;
+    let check = RowsRead {
+        rows: &rows,
+        statement,
+        place: Place::after_statement(conn),
+        since,
+        holds_rows: touched.has_written,
+    };
+    let fresh = snapshot_per_statement && !touched.has_written && !reading.cursor;
     let repeats = fresh && reading.prepared.is_some_and(|p| repeats(p));
-    Ok(match checked {
-        Ok(None) => Ok(None),
-        Ok(Some(mark)) => Ok(Some(Undone { mark, repeats })),
-        Err(CheckError::Call(error) | CheckError::Unskippable(error)) => {
-            Err(ClientError::read(SETTING, binding.xid(), &error))
+    Ok(check.await_writers(conn, txn).await?.map(|mark| Undone { mark, repeats }))
+}
+
+/// The check of the rows that a statement reads.
+pub struct RowsRead<'a> {
+    pub rows: &'a ReadSet,
+    /// The statement, if its conditions may be evaluated.
+    pub statement: Option<(&'a Prepared, &'a Bind)>,
+    pub place: Place,
+    /// The undo mark from before its snapshot.
+    pub since: Option<UndoMark>,
+    /// The session holds row locks, so it must not wait for an undo.
+    pub holds_rows: bool,
+}
+
+impl RowsRead<'_> {
+    /// Waits until their writers are decided. `Some`: one was undone, and the next read needs this mark.
+    pub async fn await_writers(
+        &self,
+        conn: &mut Connection,
+        txn: &mut Transaction,
+    ) -> Result<Option<UndoMark>, Stop> {
+        let Self { rows, statement, place, since, holds_rows } = *self;
+        let (resource, xid, wait) = (conn.resource.clone(), txn.binding.xid(), conn.lock_wait());
+        let writers = match statement {
+            Some((statement, bind)) => {
+                rows.writers(
+                    &resource.undecided,
+                    (xid, since),
+                    &mut InSession { conn, txn, statement, bind, place },
+                )
+                .await?
+            }
+            None => Writers::ANY,
+        };
+        match lock_check(conn, &txn.binding)
+            .read(ReadCheck { reach: rows.reach(), since, holds_rows, writers }, wait)
+            .await
+        {
+            Ok(undone) => Ok(undone),
+            Err(CheckError::Call(error) | CheckError::Unskippable(error)) => {
+                txn.binding.retry.note_call(&error);
+                Err(ClientError::read(SETTING, xid, &error).into())
+            }
+            Err(CheckError::ClientGone) => Err(End::Done.into()),
         }
-        Err(CheckError::ClientGone) => return Err(End::Done),
-    })
+    }
 }
 
 /// A read whose rows may have been undone.

@@ -16,6 +16,7 @@ use crate::{
         lock_check::{CheckError, LockRequest, ReadCheck},
         locks::lock_key,
         read_committed::MAX_READS,
+        read_set::Writers,
     },
     postgres::{
         Connection, Transaction,
@@ -48,7 +49,12 @@ pub async fn mark(conn: &mut Connection, txn: &Transaction, statement: &Prepared
     {
         return None;
     }
-    let nothing = ReadCheck { reach: &Reach::only(BTreeSet::new()), since: None, holds_rows: false };
+    let nothing = ReadCheck {
+        reach: &Reach::only(BTreeSet::new()),
+        since: None,
+        holds_rows: false,
+        writers: Writers::ANY,
+    };
     // A failure surfaces at the check.
     lock_check(conn, &txn.binding).read(nothing, Duration::ZERO).await.ok().flatten()
 }
@@ -126,7 +132,7 @@ struct Check<'a> {
 
 impl Check<'_> {
     async fn table_state(&mut self, since: Option<UndoMark>) -> Result<TableState, Failure> {
-        let read = ReadCheck { reach: &self.reach, since, holds_rows: true };
+        let read = ReadCheck { reach: &self.reach, since, holds_rows: true, writers: Writers::ANY };
         match lock_check(self.conn, &self.txn.binding).read(read, Duration::ZERO).await {
             Ok(again) => Ok(again.map_or(TableState::Free, TableState::Undone)),
             Err(CheckError::Call(error))
@@ -189,7 +195,9 @@ impl Check<'_> {
         let mut locks = lock_check(self.conn, &self.txn.binding);
         let undone = match self.insert.locks {
             true => locks.await_holders(reach, since, wait).await.map(|()| None),
-            false => locks.read(ReadCheck { reach, since, holds_rows: true }, wait).await,
+            false => {
+                locks.read(ReadCheck { reach, since, holds_rows: true, writers: Writers::ANY }, wait).await
+            }
         };
         if undone.map_err(|error| self.refusal(error))?.is_none() {
             return Ok(());

@@ -1,9 +1,9 @@
 //! Reserves the keys of a write or locking read, and waits for them before the statement is queued.
 
 pub mod ddl;
-mod images;
-mod keys;
-mod side_query;
+pub mod images;
+pub mod keys;
+pub mod side_query;
 
 use super::{
     Connection, End, Transaction, capture::counter_update::is_counter_update, missed_rows::queries::text,
@@ -27,6 +27,7 @@ use atone_undo_log::{
     postgres::conditions,
     table::{Row, Table},
 };
+use images::InSession;
 use keys::{Expected, Named};
 use side_query::{Place, Stop};
 use std::{
@@ -70,7 +71,8 @@ pub async fn reserve(
     }
 }
 
-async fn fail(conn: &mut Connection, txn: &mut Transaction, response: Vec<u8>) -> Result<(), End> {
+/// Sends an error, and makes the local transaction fail.
+pub async fn fail(conn: &mut Connection, txn: &mut Transaction, response: Vec<u8>) -> Result<(), End> {
     txn.send(conn).await?;
     if !conn.state.skipping {
         conn.reply.bytes.extend(response);
@@ -124,20 +126,11 @@ impl Evaluator for Waiting<'_> {
     type Stop = Stop;
 
     async fn choose(&mut self, table: &Restricted, rows: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
-        match Place::of(self.conn, self.txn) {
-            Place::Implicit => Ok(None),
-            place => {
-                images::choose(
-                    self.conn,
-                    self.txn,
-                    (self.expected.statement, self.expected.bind),
-                    place,
-                    table,
-                    rows,
-                )
-                .await
-            }
+        let (place, Expected { statement, bind, .. }) = (Place::of(self.conn, self.txn), self.expected);
+        if place == Place::Implicit {
+            return Ok(None);
         }
+        InSession { conn: self.conn, txn: self.txn, statement, bind, place }.choose(table, rows).await
     }
 }
 

@@ -56,6 +56,11 @@ impl Place {
         }
     }
 
+    /// After a statement was executed.
+    pub fn after_statement(conn: &Connection) -> Self {
+        if conn.state.block || conn.state.text_block { Self::Block } else { Self::Implicit }
+    }
+
     /// Before a statement is executed.
     pub fn of(conn: &Connection, txn: &Transaction) -> Self {
         if conn.state.block || conn.state.text_block {

@@ -19,6 +19,7 @@ use crate::{
             skip_locked::note_first,
             targets::plain_targets,
             unenlisted::{admit_unchecked, execute_unchecked},
+            write_sources::{Sources, await_sources},
         },
         missed_rows,
         prepared::Prepared,
@@ -28,6 +29,7 @@ use crate::{
         reserve::reserve,
         route::{Route, route},
         rules::write_with_rules,
+        statements::Portal,
     },
     txn::ClientError,
     wire::postgres::{
@@ -48,6 +50,37 @@ impl Session {
         most: i32,
         message: &Message,
     ) -> Result<(), End> {
+        let is_new = |portal: &&mut Portal| self.reads.enabled && portal.done.is_none();
+        let Some((prepared, bind)) =
+            self.conn.statements.portal(portal).filter(is_new).map(|p| (p.prepared.clone(), p.bind.clone()))
+        else {
+            return self.execute_portal(portal, most, message).await;
+        };
+        note_first(&self.conn.state, &mut self.txn.skip_locked);
+        let sources = await_sources(&mut self.conn, &mut self.txn, &self.reads, (&prepared, &bind)).await?;
+        if self.conn.state.skipping {
+            return Ok(());
+        }
+        Box::pin(self.execute_portal(portal, most, message)).await?;
+        self.check_sources(sources, (&prepared, &bind)).await
+    }
+
+    /// Checks what a queued write reads.
+    async fn check_sources(
+        &mut self,
+        sources: Option<Sources>,
+        statement: (&Prepared, &Bind),
+    ) -> Result<(), End> {
+        // After a misprediction the write was dispatched anew, and checked then.
+        match sources {
+            Some(sources) if !Box::pin(self.flush_speculation()).await? => {
+                sources.check(&mut self.conn, &mut self.txn, statement).await
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    async fn execute_portal(&mut self, portal: &[u8], most: i32, message: &Message) -> Result<(), End> {
         let Self { conn, txn, .. } = self;
         let bound = txn.binding.is_bound();
         note_first(&conn.state, &mut txn.skip_locked);
@@ -159,7 +192,6 @@ impl Session {
 
     /// Runs one statement of a simple Query.
     pub(super) async fn run_simple(&mut self, prepared: &Arc<Prepared>) -> Result<(), End> {
-        let Self { conn, txn, .. } = self;
         let none = Bind {
             portal: Vec::new(),
             statement: QUERY.into(),
@@ -167,9 +199,19 @@ impl Session {
             values: Vec::new(),
             results: Vec::new(),
         };
+        let sources = await_sources(&mut self.conn, &mut self.txn, &self.reads, (prepared, &none)).await?;
+        if self.reads.enabled && self.conn.state.skipping {
+            return Ok(());
+        }
+        self.dispatch_simple(prepared, &none).await?;
+        self.check_sources(sources, (prepared, &none)).await
+    }
+
+    async fn dispatch_simple(&mut self, prepared: &Arc<Prepared>, none: &Bind) -> Result<(), End> {
+        let Self { conn, txn, .. } = self;
         let route = route(prepared, txn.route_state(conn));
         note_for_replay(conn, prepared);
-        if !reserve(conn, txn, prepared, &none, 0).await? {
+        if !reserve(conn, txn, prepared, none, 0).await? {
             return Ok(());
         }
         match route {
@@ -184,7 +226,7 @@ impl Session {
                         })
                         .await? =>
             {
-                return plan_write(conn, txn, prepared, &none, Invocation::Query).await;
+                return plan_write(conn, txn, prepared, none, Invocation::Query).await;
             }
             Route::Write(write)
                 if txn.checks_local_writes(&conn.settings)
@@ -202,7 +244,7 @@ impl Session {
                     && only_locks(conn, txn, &self.reads, prepared).await?
                     && plain_targets(conn, txn, &prepared.text, locking).await?)
         {
-            return plan_write(conn, txn, prepared, &none, Invocation::Query).await;
+            return plan_write(conn, txn, prepared, none, Invocation::Query).await;
         }
         if conn.state.skipping {
             return Ok(());
@@ -211,7 +253,7 @@ impl Session {
         if is_checked(&conn.state, &txn.binding, &self.reads, prepared)
             || locks_opaquely(conn, txn, &self.fences, prepared)
         {
-            return checked_simple(conn, txn, &self.fences, &self.reads, prepared, &none).await;
+            return checked_simple(conn, txn, &self.fences, &self.reads, prepared, none).await;
         }
         let refused = matches!(prepared.class(), Class::Unsupported(_) | Class::Locking(None))
             && !txn.checks_local_writes(&conn.settings)
@@ -220,7 +262,7 @@ impl Session {
         conn.pipeline.close(b'S', QUERY);
         conn.pipeline.parse(QUERY, prepared.sent(), &[], ReplyAction::DropExceptDiagnostics);
         if !refused {
-            conn.pipeline.bind(&none, ReplyAction::DropExceptDiagnostics);
+            conn.pipeline.bind(none, ReplyAction::DropExceptDiagnostics);
             conn.pipeline.describe(
                 "",
                 if runs_first(prepared) { ReplyAction::Withhold } else { ReplyAction::DropNoData },
@@ -229,7 +271,7 @@ impl Session {
         let mut frame = Vec::new();
         build::execute(&mut frame, "", 0);
         run_unchanged(conn, txn, prepared, &frame).await?;
-        missed_rows::note(conn, txn, prepared, &none).await;
+        missed_rows::note(conn, txn, prepared, none).await;
         Ok(())
     }
 

@@ -12,6 +12,7 @@ use crate::{
         autocommit::{COMMIT, combined, outside},
         diagnostics::PendingDiagnostics,
         isolation::{await_free, lock_check},
+        rows_read::check_sources,
         settings,
     },
     txn::ClientError,
@@ -283,6 +284,9 @@ pub async fn check_and_commit(
     reply: Option<(&OkPacket, &Bytes)>,
     mut left: PendingDiagnostics,
 ) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
+    if let Err(failure) = check_sources(conn, None).await? {
+        return conn.roll_back().await.map(|()| Err(failure.payload()));
+    }
     if !tables_are_free(conn, entries).await
         && let Err(failure) = check_keeping_diagnostics(conn, entries, &mut left).await?
     {

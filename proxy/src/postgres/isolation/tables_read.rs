@@ -1,0 +1,116 @@
+//! Finds the tables that a statement has read, from the session's table locks. That covers views, functions, partitions and
+//! cursors. If the statement names plain tables only, its conditions say which of their rows it has read.
+
+use crate::{
+    backend::Reach,
+    isolation::read_set::ReadSet,
+    postgres::{
+        Connection,
+        missed_rows::queries::{Row, entry, text},
+        prepared::Prepared,
+    },
+};
+use atone_undo_log::{
+    condition::{Conditions, TableUse},
+    postgres::{Class, conditions},
+};
+
+/// Returns whether the transaction has an id, whether a cursor WITH HOLD exists, and each accessed table or view: its kind,
+/// lock name, whether rows were locked, and its OID unless a read of it may reach other tables.
+pub const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
+    CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable) THEN 'h' END, t.kind, t.name, t.locks, t.plain FROM (VALUES (1)) one \
+    LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \
+    CASE WHEN r.relkind IN ('r', 'p') AND NOT (r.relrowsecurity OR r.relkind = 'r' AND r.relhassubclass) THEN r.oid END AS plain, \
+    CASE WHEN pg_catalog.bool_or(l.mode = 'RowShareLock') THEN 'l' END AS locks \
+    FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = l.relation \
+    JOIN pg_catalog.pg_class r ON r.oid = coalesce(pg_catalog.pg_partition_root(c.oid), c.oid) \
+    JOIN pg_catalog.pg_namespace n ON n.oid = r.relnamespace WHERE l.locktype = 'relation' \
+    AND l.pid = pg_catalog.pg_backend_pid() AND l.granted AND l.relation >= 16384 \
+    AND c.relkind IN ('r', 'p', 'f', 'm', 'v') AND (c.relpersistence <> 't' OR c.relkind = 'v') GROUP BY 1, 2, 3) t ON true";
+
+/// The result of [`TOUCHED`].
+#[derive(Default)]
+pub struct Touched {
+    pub has_written: bool,
+    pub has_holdable_cursor: bool,
+    /// The tables in which rows were locked.
+    pub locked: Vec<String>,
+    /// A table that cannot be checked, with the reason.
+    pub unclear: Option<String>,
+    tables: Vec<String>,
+    /// Tables and views, each with its OID if it is a plain table.
+    relations: Vec<(String, Option<u32>)>,
+}
+
+/// The conditions of a statement that calls no function which may read other tables.
+pub fn conditions_of(statement: &Prepared) -> Option<Conditions> {
+    let calls = match statement.class() {
+        Class::Read => false,
+        Class::Write(_) | Class::Locking(Some(_)) => statement.calls(),
+        _ => true,
+    };
+    (statement.is_utf8() && !calls).then(|| conditions(&statement.text, statement.standard_strings()))?
+}
+
+impl Touched {
+    pub fn read(rows: &[Row]) -> Option<Self> {
+        let first = rows.first()?;
+        let mut touched = Self {
+            has_written: first.first()?.is_some(),
+            has_holdable_cursor: first.get(1)?.is_some(),
+            ..Self::default()
+        };
+        for row in rows {
+            let (Some(kind), Some(Some(name))) = (text(row, 2), row.get(3)) else { continue };
+            let name = String::from_utf8_lossy(name).into_owned();
+            touched.locked.extend(text(row, 4).filter(|_| kind != "v").map(|_| name.clone()));
+            touched.relations.push((name.clone(), text(row, 5).and_then(|oid| oid.parse().ok())));
+            match kind {
+                "f" => {
+                    touched.unclear = Some(format!("foreign table {name}, whose rows are on another server,"))
+                }
+                "m" => {
+                    touched.unclear =
+                        Some(format!("materialized view {name}, whose rows may come from any earlier time,"))
+                }
+                "v" => {}
+                _ => touched.tables.push(name),
+            }
+        }
+        // A partitioned table comes once for itself and once for its partitions.
+        touched.relations.sort();
+        touched.relations.dedup();
+        Some(touched)
+    }
+
+    /// What the statement has read. The locks also show the tables of earlier statements, and those that it writes.
+    pub async fn read_set(&self, conn: &Connection, statement: Option<&Prepared>) -> ReadSet {
+        let whole = || ReadSet::whole(Reach::only(self.tables.iter().cloned().collect()));
+        let Some((statement, conditions)) = statement.and_then(|one| Some((one, conditions_of(one)?))) else {
+            return whole();
+        };
+        let mut uses = Vec::new();
+        for place in conditions.uses().filter(|place| !place.is_target()) {
+            match self.named_by(&place)[..] {
+                [] if place.may_be_common_table() => {}
+                [oid] => match entry(conn, oid).await {
+                    Ok(Some(entry)) => uses.push((place, entry)),
+                    Ok(None) | Err(_) => return whole(),
+                },
+                _ => return whole(),
+            }
+        }
+        // Without another explanation, a further table was read by an operator or a cast.
+        let is_alone = *statement.class() == Class::Read && !conn.state.block;
+        let is_named = |table: &String| uses.iter().any(|(_, entry)| entry.name == *table);
+        if is_alone && !self.tables.iter().all(is_named) { whole() } else { ReadSet::of(uses) }
+    }
+
+    /// The relations that a name may mean.
+    fn named_by(&self, place: &TableUse<'_>) -> Vec<Option<u32>> {
+        let path = place.path().join(".");
+        let is_meant =
+            |name: &str| name == path || name.strip_suffix(&path).is_some_and(|schema| schema.ends_with('.'));
+        self.relations.iter().filter(|(name, _)| is_meant(name)).map(|(_, oid)| *oid).collect()
+    }
+}
