@@ -15,6 +15,7 @@ pub struct Client {
     /// The server's id of the connection.
     pub id: u64,
     level: &'static str,
+    read_committed: bool,
 }
 
 impl Client {
@@ -24,7 +25,7 @@ impl Client {
             2 => Session::open(kind, port, schema).await?,
             _ => Session::open_like_driver(kind, port, schema).await?,
         };
-        let mut client = Self { session, id: 0, level: "" };
+        let mut client = Self { session, id: 0, level: "", read_committed: false };
         // The executor ends every wait. No timeout should do so on a busy machine.
         let (id, timeouts) = if kind.is_postgres() {
             ("SELECT pg_backend_pid()", "SET atone.lock_wait = '30s'")
@@ -43,6 +44,17 @@ impl Client {
                 Session::Postgres(_) => "SESSION CHARACTERISTICS AS",
             };
             self.must(&format!("SET {scope} TRANSACTION ISOLATION LEVEL {level}")).await;
+        }
+    }
+
+    /// Sets Atone's isolation of reads.
+    pub async fn set_read_committed(&mut self, on: bool) {
+        if std::mem::replace(&mut self.read_committed, on) != on {
+            let setting = match self.session {
+                Session::MySql(_) => "@atone_isolation",
+                Session::Postgres(_) => "atone.isolation",
+            };
+            self.must(&format!("SET {setting} = 'read_{}committed'", if on { "" } else { "un" })).await;
         }
     }
 

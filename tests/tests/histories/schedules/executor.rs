@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::lock_views::LockViews;
 use super::schedule::{Action, Scope, Statement, Step};
-use super::trace::{Event, Trace};
+use super::trace::{Answer, Claim, Event, Trace};
 use atone_tests::wait::Deadline;
 use atone_tests::{Failure, Result};
 use std::collections::BTreeMap;
@@ -25,6 +25,8 @@ pub struct Executor<'a> {
     /// By session. A running step owns its client.
     clients: &'a mut [Option<Client>],
     views: &'a mut LockViews,
+    /// The table from which claims take rows.
+    jobs: &'static str,
     queue: Vec<Step>,
     tasks: JoinSet<(Client, Event)>,
     /// By connection id.
@@ -40,10 +42,11 @@ impl<'a> Executor<'a> {
         route: Route,
         clients: &'a mut [Option<Client>],
         views: &'a mut LockViews,
+        jobs: &'static str,
         queue: Vec<Step>,
     ) -> Self {
         let (tasks, running, xids, trace) = Default::default();
-        Self { route, clients, views, queue, tasks, running, xids, tick: 0, trace }
+        Self { route, clients, views, jobs, queue, tasks, running, xids, tick: 0, trace }
     }
 
     pub async fn run(mut self) -> Result<Trace> {
@@ -80,6 +83,11 @@ impl<'a> Executor<'a> {
         let discard = self.route == Route::Direct
             && transaction.scope == Scope::GlobalRollback
             && transaction.autocommit;
+        let claim = (self.route == Route::Proxy && statement.skips()).then(|| {
+            let alone = self.running.is_empty() && !self.trace.has_other_open(transaction.number);
+            let held = alone.then(|| self.views.held_keys(self.jobs, self.xids.get(&transaction.number)));
+            Claim { held, taken: Vec::new() }
+        });
         self.tick += 1;
         self.running.insert(client.id, step.clone());
         let start = self.tick;
@@ -96,14 +104,13 @@ impl<'a> Executor<'a> {
             if discard || answer.is_refusal() {
                 client.must("ROLLBACK").await;
             }
-            (client, Event { step, sql, start, end: start, answer })
+            (client, Event { step, sql, start, end: start, answer, claim })
         });
     }
 
     fn statement(&self, step: &Step) -> Statement {
         let number = step.transaction.number;
-        let undone = step.transaction.scope == Scope::GlobalRollback
-            || self.trace.of(number).any(|event| event.answer.is_refusal());
+        let undone = step.transaction.scope == Scope::GlobalRollback || self.trace.is_undone(number);
         match &step.action {
             Action::Begin => Statement::plain("BEGIN"),
             Action::Run(statement) => {
@@ -128,8 +135,12 @@ impl<'a> Executor<'a> {
             match tokio::time::timeout(pause, self.tasks.join_next()).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(ended)) => {
-                    let (client, event) =
+                    let (client, mut event) =
                         ended.map_err(|error| Failure::new(format!("{}{error}", self.trace)))?;
+                    if let (Some(claim), Answer::Done { rows, .. }) = (&mut event.claim, &event.answer) {
+                        claim.taken = self.views.written_keys(self.jobs, event.step.transaction.number).await;
+                        claim.taken.extend(rows.iter().map(|row| row[0].clone()));
+                    }
                     self.finish(client, event);
                 }
                 Err(_) if self.next().is_some() && self.all_wait().await => return Ok(()),

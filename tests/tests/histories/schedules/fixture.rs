@@ -1,4 +1,4 @@
-//! One database with its own coordinator and proxy. All schedules reuse its tables and connections.
+//! One database with its own coordinator and two proxies. All schedules reuse its tables and connections.
 
 use super::client::Client;
 use super::executor::{Executor, Route};
@@ -15,16 +15,17 @@ use mysql_async::prelude::Queryable;
 const SCHEMA: &str = "shop_schedules";
 
 pub struct Fixture {
+    pub kind: Kind,
     proxied: Vec<Option<Client>>,
     direct: Vec<Option<Client>>,
     /// Fills and reads the tables, directly.
     owner: Client,
     views: LockViews,
-    _servers: (Proxy, Coordinator, Database),
+    _servers: ([Proxy; 2], Coordinator, Database),
 }
 
 impl Fixture {
-    pub async fn start(kind: Kind) -> Result<Self> {
+    pub async fn start(kind: Kind, profile: Profile) -> Result<Self> {
         let database = Database::lease(kind)?;
         let port = database.port();
         create_schema(kind, port).await?;
@@ -32,30 +33,29 @@ impl Fixture {
         for definition in DEFINITIONS {
             owner.must(definition).await;
         }
-        let coordinator = Coordinator::start(Profile::Debug)?;
-        let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database])?;
+        let coordinator = Coordinator::start(profile)?;
+        let proxy = || Proxy::start(profile, Some(&coordinator.grpc()), &[&database]);
+        let proxies = [proxy()?, proxy()?];
         // A seed then behaves alone as it does after other seeds.
-        Session::open(kind, proxy.port(kind), SCHEMA)
+        Session::open(kind, proxies[0].port(kind), SCHEMA)
             .await?
             .enlist(&TABLES)
             .await
             .expect("the tables are enlisted");
         let (mut proxied, mut direct) = (Vec::new(), Vec::new());
         for number in 0..MAX_SESSIONS {
+            // Only the last session uses the second proxy.
+            let proxy = &proxies[usize::from(number == MAX_SESSIONS - 1)];
             proxied.push(Some(Client::open(kind, proxy.port(kind), SCHEMA, number).await?));
             direct.push(Some(Client::open(kind, port, SCHEMA, number).await?));
         }
-        let views = LockViews {
-            kind,
-            server: Session::open_as(SERVICE, kind, port, SCHEMA).await?,
-            api: coordinator.api(),
-        };
-        Ok(Self { proxied, direct, owner, views, _servers: (proxy, coordinator, database) })
+        let views = LockViews::open(kind, port, SCHEMA, coordinator.api()).await?;
+        Ok(Self { kind, proxied, direct, owner, views, _servers: (proxies, coordinator, database) })
     }
 
     /// Resets the tables and sessions as the schedule says, and runs these steps.
     pub async fn run(&mut self, route: Route, schedule: &Schedule, steps: Vec<Step>) -> Trace {
-        for sql in TABLES.map(|table| format!("DELETE FROM {table}")).iter().chain(&schedule.setup) {
+        for sql in schedule.tables.map(|table| format!("DELETE FROM {table}")).iter().chain(&schedule.setup) {
             self.owner.must(sql).await;
         }
         let clients = match route {
@@ -64,11 +64,13 @@ impl Fixture {
         };
         for (client, level) in clients.iter_mut().flatten().zip(&schedule.levels) {
             client.set_level(level).await;
+            client.set_read_committed(route == Route::Proxy && schedule.read_committed).await;
         }
-        let run = Executor::new(route, clients, &mut self.views, steps).run().await;
+        let run = Executor::new(route, clients, &mut self.views, schedule.tables[0], steps).run().await;
         let mut trace = run.unwrap_or_else(|error| panic!("{}\n{error}", schedule.preamble()));
-        for table in TABLES {
-            trace.tables.push(self.owner.must(&format!("SELECT id, n, w, u FROM {table} ORDER BY id")).await);
+        for table in schedule.tables {
+            let rows = self.owner.must(&format!("SELECT id, n, w, u FROM {table} ORDER BY id")).await;
+            trace.tables.insert(table, rows);
         }
         trace
     }

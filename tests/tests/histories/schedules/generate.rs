@@ -1,8 +1,8 @@
 //! Makes a schedule from a seed. Each schedule uses few statement forms and favours one key and one condition, so that
 //! its sessions meet. Most subqueries read the first table, and most simple writes change it.
 
-use super::schedule::{Action, MAX_SESSIONS, Schedule, Scope, Statement, Step, TABLES, Transaction};
-use super::statements::{self, CONDITIONS, READS, SIMPLE_WRITES};
+use super::schedule::{Action, MAX_SESSIONS, Reads, Schedule, Scope, Statement, Step, Transaction};
+use super::statements::{self, CONDITIONS, MOVES, READS, SEARCHES, SIMPLE_WRITES};
 use atone_tests::servers::Kind;
 use rand::prelude::*;
 use std::collections::VecDeque;
@@ -10,13 +10,16 @@ use std::collections::VecDeque;
 const MAX_ID: u32 = 5;
 const LEVELS: [&str; 2] = ["READ COMMITTED", "REPEATABLE READ"];
 
-pub fn schedule(kind: Kind, seed: u64) -> Schedule {
-    let mut generator = Generator::new(kind, seed);
-    let setup = TABLES.map(|table| generator.rows(table)).to_vec();
-    let sessions = generator.rng.random_range(2..=MAX_SESSIONS);
-    let acyclic = generator.theme == Theme::Undecided;
+type Script = VecDeque<(Transaction, Action)>;
+
+/// Two or three sessions with statements of all forms. Most decisions follow the local commit at once.
+pub fn mixed(kind: Kind, seed: u64) -> Schedule {
+    let mut generator = Generator::mixed(kind, seed);
+    let setup = generator.tables.map(|table| generator.rows(table)).to_vec();
+    let sessions = generator.rng.random_range(2..MAX_SESSIONS);
+    let strict = generator.theme == Theme::ByKey;
     let default = LEVELS[usize::from(!kind.is_postgres())];
-    let levels = (0..sessions).map(|_| if acyclic { default } else { generator.pick(&LEVELS) }).collect();
+    let levels = (0..sessions).map(|_| if strict { default } else { generator.pick(&LEVELS) }).collect();
     let mut scripts: Vec<_> = (0..sessions).map(|session| generator.script(session)).collect();
     let mut steps = Vec::new();
     // A transaction that begins early has an old snapshot, or holds its locks for long.
@@ -32,7 +35,45 @@ pub fn schedule(kind: Kind, seed: u64) -> Schedule {
         steps.push(Step { id: steps.len(), transaction, action });
         scripts.retain(|script| !script.is_empty());
     }
-    Schedule { seed, acyclic, setup, levels, steps }
+    finish(Schedule { seed, strict, read_committed: false, tables: generator.tables, setup, levels, steps })
+}
+
+/// Two to four transactions, each in its own session, that stay undecided across each other's steps. The first is global,
+/// and moves rows into or out of the others' conditions.
+pub fn undecided(kind: Kind, seed: u64) -> Schedule {
+    let mut generator = Generator::undecided(kind, seed);
+    let setup = generator.tables.map(|table| generator.rows(table)).to_vec();
+    let other_level = generator.rng.random_bool(if kind.is_postgres() { 0.2 } else { 0.5 });
+    let levels = vec![LEVELS[usize::from(kind.is_postgres() == other_level)]; MAX_SESSIONS];
+    let mut sessions: Vec<usize> = (0..MAX_SESSIONS).collect();
+    sessions.shuffle(&mut generator.rng);
+    sessions.truncate(generator.rng.random_range(2..=MAX_SESSIONS));
+    let mut scripts: Vec<_> =
+        sessions.into_iter().map(|session| generator.undecided_script(session)).collect();
+    let head_start = if generator.rng.random_bool(0.7) { scripts[0].len() - 1 } else { 0 };
+    let mut order: Vec<_> = scripts[0].drain(..head_start).collect();
+    let weight = |script: &Script| if script[0].1 == Action::Decide { 1 } else { 5 };
+    while let Ok(script) = scripts.choose_weighted_mut(&mut generator.rng, weight) {
+        order.extend(script.pop_front());
+        scripts.retain(|script| !script.is_empty());
+    }
+    let steps =
+        order.into_iter().enumerate().map(|(id, (transaction, action))| Step { id, transaction, action });
+    let (tables, steps) = (generator.tables, steps.collect());
+    finish(Schedule { seed, strict: true, read_committed: false, tables, setup, levels, steps })
+}
+
+/// What a write only reads is exact only at `read_committed`, so that is set where a branch may be undone. The plain reads
+/// are then left out, because they fail at that level if they cannot be repeated.
+fn finish(mut schedule: Schedule) -> Schedule {
+    let reads = |step: &Step, reads| step.statement().is_some_and(|statement| statement.reads == reads);
+    let undoes =
+        schedule.strict || schedule.steps.iter().any(|step| step.transaction.scope == Scope::GlobalRollback);
+    if undoes && schedule.steps.iter().any(|step| reads(step, Reads::Source)) {
+        schedule.read_committed = true;
+        schedule.steps.retain(|step| !reads(step, Reads::Plain));
+    }
+    schedule
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,7 +83,10 @@ enum Theme {
     ChangedSource,
     /// The sessions compete to create one row, and the first transaction is rolled back.
     OneNewRow,
-    /// At the default isolation level, global transactions stay undecided, and half roll back under their waiters.
+    /// At the default isolation level, global transactions stay undecided, and half roll back under their waiters. They
+    /// name their rows by key, and lock them in one order.
+    ByKey,
+    /// All global transactions stay undecided, and most conditions name no unique key.
     Undecided,
 }
 
@@ -50,7 +94,9 @@ struct Generator {
     theme: Theme,
     kind: Kind,
     rng: StdRng,
+    tables: [&'static str; 2],
     forms: Vec<&'static str>,
+    conditions: &'static [&'static str],
     hot_id: u32,
     hot_condition: &'static str,
     /// The number of the transaction that is rolled back, if there are that many.
@@ -60,28 +106,44 @@ struct Generator {
 }
 
 impl Generator {
-    fn new(kind: Kind, seed: u64) -> Self {
+    fn mixed(kind: Kind, seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let theme = match rng.random_range(0..25) {
             0 => Theme::OneNewRow,
             1..12 => Theme::ChangedSource,
-            19.. => Theme::Undecided,
+            19.. => Theme::ByKey,
             _ => Theme::Mixed,
         };
         let mut complex = statements::complex(kind);
         if theme == Theme::ChangedSource {
-            complex.retain(|form| ["{o}", "{s}", "{first}"].iter().any(|source| form.contains(source)));
+            complex.retain(|form| statements::has_source(form));
         }
         let (pools, hot_id, rolled_back) = match theme {
             Theme::OneNewRow => ([statements::inserts_if_absent(kind); 3], MAX_ID, 1),
             Theme::ChangedSource => ([&complex[..]; 3], 1, rng.random_range(2..=20)),
-            Theme::Mixed | Theme::Undecided => {
+            Theme::Mixed | Theme::ByKey | Theme::Undecided => {
                 ([SIMPLE_WRITES, &complex, &complex], rng.random_range(1..=3), rng.random_range(1..=20))
             }
         };
         let forms = pools.iter().filter_map(|pool| pool.choose(&mut rng).copied()).collect();
         let hot_condition = CONDITIONS[rng.random_range(0..CONDITIONS.len())];
-        Self { kind, rng, theme, forms, hot_id, hot_condition, rolled_back, number: 0 }
+        let (tables, conditions) = (["a", "b"], CONDITIONS);
+        Self { kind, rng, theme, tables, forms, conditions, hot_id, hot_condition, rolled_back, number: 0 }
+    }
+
+    fn undecided(kind: Kind, seed: u64) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let tables = if rng.random_bool(0.7) { ["c", "b"] } else { ["a", "b"] };
+        let mut forms: Vec<_> = statements::searching(kind).choose_multiple(&mut rng, 2).copied().collect();
+        if rng.random_bool(0.2) {
+            forms.truncate(1);
+            forms.extend(statements::copying(kind).choose(&mut rng));
+        }
+        let (hot_id, hot_condition) =
+            (rng.random_range(1..=2), SEARCHES[rng.random_range(0..SEARCHES.len())]);
+        let rolled_back = usize::from(rng.random_bool(0.75));
+        let (theme, conditions) = (Theme::Undecided, SEARCHES);
+        Self { kind, rng, theme, tables, forms, conditions, hot_id, hot_condition, rolled_back, number: 0 }
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
@@ -90,18 +152,50 @@ impl Generator {
 
     fn rows(&mut self, table: &str) -> String {
         let missing = self.rng.random_range(2..=MAX_ID);
-        let ids =
-            (1..MAX_ID).filter(|id| *id != missing || self.theme == Theme::Undecided).collect::<Vec<_>>();
-        let rows: Vec<_> =
-            ids.iter().map(|id| format!("({id}, {}, 0, {id})", self.pick(&[0, 0, 1, 2]))).collect();
+        let ids = (1..MAX_ID).filter(|id| *id != missing || self.theme == Theme::ByKey).collect::<Vec<_>>();
+        let row = |id: &u32| {
+            let null = self.theme == Theme::Undecided && self.rng.random_bool(0.5);
+            let u = if null { "NULL".to_owned() } else { id.to_string() };
+            format!("({id}, {}, 0, {u})", self.pick(&[0, 0, 1, 2]))
+        };
+        let rows: Vec<_> = ids.iter().map(row).collect();
         format!("INSERT INTO {table} VALUES {}", rows.join(", "))
     }
 
-    fn script(&mut self, session: usize) -> VecDeque<(Transaction, Action)> {
+    fn undecided_script(&mut self, session: usize) -> Script {
+        self.number += 1;
+        let scope = match self.number {
+            number if number == self.rolled_back => Scope::GlobalRollback,
+            1 => Scope::GlobalCommit,
+            _ => self.pick(&[
+                Scope::Local,
+                Scope::Local,
+                Scope::GlobalCommit,
+                Scope::GlobalCommit,
+                Scope::GlobalRollback,
+            ]),
+        };
+        let (local, autocommit) = (scope == Scope::Local, self.rng.random_bool(0.5));
+        let count = if local && autocommit { 1 } else { self.pick(&[1, 1, 2]) };
+        let (forms, moves) = (self.forms.clone(), if self.number == 1 { 0.8 } else { 0.25 });
+        let mut actions = Vec::from_iter((!autocommit).then_some(Action::Begin));
+        for _ in 0..count {
+            let forms = if self.rng.random_bool(moves) { MOVES } else { &forms };
+            actions.push(self.statement(forms));
+        }
+        if !autocommit {
+            actions.push(if local && self.rng.random_bool(0.1) { Action::Rollback } else { Action::Commit });
+        }
+        actions.extend((!local).then_some(Action::Decide));
+        let transaction = Transaction { number: self.number, session, autocommit, scope, held: true };
+        actions.into_iter().map(|action| (transaction, action)).collect()
+    }
+
+    fn script(&mut self, session: usize) -> Script {
         let mut script = VecDeque::new();
         for _ in 0..self.pick(&[1, 2, 2]) {
             self.number += 1;
-            let undecided = self.theme == Theme::Undecided;
+            let undecided = self.theme == Theme::ByKey;
             let scope = if self.number == self.rolled_back || undecided && self.rng.random_ratio(2, 5) {
                 Scope::GlobalRollback
             } else {
@@ -122,7 +216,7 @@ impl Generator {
         let forms = if changes_source { statements::SOURCE_CHANGES.to_vec() } else { self.forms.clone() };
         let reads = if changes_source || self.theme == Theme::OneNewRow { 0.0 } else { 0.7 };
         let mut actions = Vec::new();
-        if self.theme == Theme::Undecided {
+        if self.theme == Theme::ByKey {
             actions = self.in_key_order(transaction.autocommit);
         } else if transaction.autocommit {
             actions.push(self.statement(&forms));
@@ -155,11 +249,19 @@ impl Generator {
 
     fn statement(&mut self, forms: &[&str]) -> Action {
         let form = self.pick(forms);
-        let target = usize::from(form.contains("{o}") == self.rng.random_bool(0.85));
+        let usual = self.theme == Theme::Undecided || self.rng.random_bool(0.85);
+        let target = usize::from(form.contains("{o}") == usual);
+        let reads = if READS.contains(&form) {
+            Reads::Plain
+        } else if statements::has_source(form) {
+            Reads::Source
+        } else {
+            Reads::Locked
+        };
         Action::Run(Statement {
             template: self.expand(form, target),
             prepared: self.rng.random_ratio(2, 5),
-            inserts_if_absent: statements::inserts_if_absent(self.kind).contains(&form),
+            reads,
         })
     }
 
@@ -170,21 +272,22 @@ impl Generator {
 
     fn value(&mut self, placeholder: &str, target: usize) -> String {
         let form = match placeholder {
-            "t" => TABLES[target],
-            "o" => TABLES[1 - target],
-            "s" => TABLES[self.pick(&[0, 0, 0, 0, 1])],
+            "t" => self.tables[target],
+            "o" => self.tables[1 - target],
+            "s" => self.tables[self.pick(&[0, 0, 0, 0, 1])],
             "id" | "u" if self.rng.random_bool(0.7) => return format!("[{}]", self.hot_id),
             "id" => return format!("[{}]", self.rng.random_range(1..=MAX_ID + 1)),
             "u" => return format!("[{}]", self.rng.random_range(MAX_ID - 1..=2 * MAX_ID)),
             "n" => self.pick(&["[0]", "[1]", "[2]"]),
             "w" => return self.number.to_string(),
             "if" if self.rng.random_bool(0.7) => self.hot_condition,
-            "if" => self.pick(CONDITIONS),
+            "if" => self.pick(self.conditions),
             "row" => self.pick(&["({id}, {n}, {w}, {u})", "({id}, {n}, {w}, NULL)"]),
             "first" => self.pick(&[
                 "SELECT id, n FROM {s} WHERE n = 0 ORDER BY id LIMIT 1",
                 "SELECT id, n FROM {s} WHERE {if} ORDER BY n, id LIMIT 2",
             ]),
+            "next" => "SELECT id FROM {t} WHERE {if} ORDER BY id",
             "share" if self.kind == Kind::Maria => "LOCK IN SHARE MODE",
             "share" => "FOR SHARE",
             other => panic!("unknown placeholder {other}"),

@@ -1,17 +1,46 @@
-//! Finds the connections that wait for a lock, in the database or at the coordinator.
+//! Finds the connections that wait for a lock, in the database or at the coordinator, and the rows that are held.
 
+use atone_tests::Result;
 use atone_tests::api::Api;
 use atone_tests::servers::Kind;
+use atone_tests::servers::database::SERVICE;
 use atone_tests::session::Session;
 
 pub struct LockViews {
     /// A direct connection of the service account.
-    pub server: Session,
-    pub api: Api,
-    pub kind: Kind,
+    server: Session,
+    api: Api,
+    kind: Kind,
 }
 
 impl LockViews {
+    pub async fn open(kind: Kind, port: u16, schema: &str, api: Api) -> Result<Self> {
+        let mut server = Session::open_as(SERVICE, kind, port, schema).await?;
+        if !kind.is_postgres() {
+            let dirty = "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED";
+            server.query(dirty).await.expect("the level can be set");
+        }
+        Ok(Self { server, api, kind })
+    }
+
+    /// The keys of this table on which other transactions than `own` have global locks.
+    pub fn held_keys(&self, table: &str, own: Option<&String>) -> Vec<String> {
+        let locks = self.api.locks("").expect("the coordinator answers");
+        let in_table = |name: &str| name.rsplit('.').next() == Some(table);
+        let others = locks.iter().filter(|lock| {
+            lock["table"].as_str().is_some_and(in_table) && own.is_none_or(|xid| lock["xid"] != **xid)
+        });
+        let keys = others.filter_map(|lock| lock["key"].as_str().filter(|key| key.parse::<i32>().is_ok()));
+        keys.map(str::to_owned).collect()
+    }
+
+    /// The keys of the rows that this transaction wrote last. On MySQL and MariaDB, where `UPDATE` returns no rows,
+    /// this includes uncommitted writes.
+    pub async fn written_keys(&mut self, table: &str, number: usize) -> Vec<String> {
+        let rows = self.server.query(&format!("SELECT id FROM {table} WHERE w = {number}")).await;
+        rows.expect("the table can be read").concat()
+    }
+
     pub async fn in_database(&mut self) -> Vec<u64> {
         let sql = match self.kind {
             Kind::Pg15 | Kind::Pg18 => "SELECT pid FROM pg_locks WHERE NOT granted",

@@ -1,8 +1,11 @@
-//! Schedule tests, in the manner of PostgreSQL's isolation tester. Two or three sessions run random statements through
-//! the proxy in a seeded order. The same steps on direct connections must give the same answers and rows.
+//! Schedule tests, in the manner of PostgreSQL's isolation tester. Two to four sessions run random statements through
+//! the proxy in a seeded order. The committed transactions must give the same answers and rows on direct connections.
 //!
-//! `ATONE_SCHEDULES` sets the number of schedules per server, and `ATONE_SCHEDULE_FROM` the first seed (default 1).
-//! `ATONE_SCHEDULE_SEED` runs and prints a single schedule.
+//! The tests in `mixed` cover many statement forms. Those in `undecided` keep transactions undecided while others search
+//! for their rows, and accept no needless lock error.
+//!
+//! `ATONE_SCHEDULES` sets the number of schedules per test, and `ATONE_SCHEDULE_FROM` the first seed (default 1).
+//! `ATONE_SCHEDULE_SEED` runs and prints a single schedule. `ATONE_SCHEDULE_SHRINK` sets how many failures are shrunk.
 
 mod client;
 mod executor;
@@ -10,6 +13,7 @@ mod fixture;
 mod generate;
 mod lock_views;
 mod oracle;
+mod replay;
 mod schedule;
 mod shrink;
 mod statements;
@@ -19,11 +23,12 @@ use atone_tests::servers::Kind;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::tier;
 use fixture::Fixture;
-use oracle::Verdict;
+use oracle::{Failure, Verdict};
+use schedule::Schedule;
 use std::collections::BTreeMap;
 
-/// Only the first failures are shrunk and printed. The others are listed by seed.
-const MAX_SHRUNK: usize = 3;
+/// By default only the first failures are shrunk and printed. The others are listed by seed.
+const MAX_SHRUNK: u64 = 3;
 const MAX_REFUSED_PERCENT: u64 = 5;
 const MAX_RACED_PERCENT: u64 = 1;
 /// A shorter run is too small a sample for a percentage. It gets the allowance of this many schedules.
@@ -34,41 +39,43 @@ fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
 }
 
-async fn run(kind: Kind) {
+async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
     let _programs = crate::programs(Profile::Debug).await;
-    let mut fixture = Fixture::start(kind).await.expect("the servers start");
+    let mut fixture = Fixture::start(kind, Profile::Debug).await.expect("the servers start");
     let single = number("ATONE_SCHEDULE_SEED");
     let first = single.or(number("ATONE_SCHEDULE_FROM")).unwrap_or(1);
     let count = single.map(|_| 1).or(number("ATONE_SCHEDULES")).unwrap_or(tier::pick(36, 1000));
+    let max_shrunk = number("ATONE_SCHEDULE_SHRINK").unwrap_or(MAX_SHRUNK);
     let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut failed, mut waited) = (Vec::new(), 0);
     for seed in first..first + count {
-        let schedule = generate::schedule(kind, seed);
+        let schedule = generate(kind, seed);
         let (trace, verdict) = oracle::check(&mut fixture, &schedule).await;
         if single.is_some() {
             println!("{}\n{trace}", schedule.preamble());
         }
         waited += u64::from(trace.events.iter().any(trace::Event::waited));
-        *totals.entry(verdict.name()).or_default() += 1;
+        let name = verdict.name();
+        *totals.entry(name).or_default() += 1;
         match verdict {
-            Verdict::Equal
-            | Verdict::EqualSerially
-            | Verdict::Conflict
-            | Verdict::ReadUndecided
-            | Verdict::DirectDeadlock => {}
-            Verdict::Raced => println!("{kind:?}, seed {seed}: raced"),
+            Verdict::Equal | Verdict::EqualSerially | Verdict::Conflict => {}
+            Verdict::Cycle | Verdict::OldSnapshot | Verdict::DirectDeadlock | Verdict::Raced => {
+                println!("{kind:?}, seed {seed}: {name}");
+            }
             Verdict::Refused(why) => println!("{kind:?}, seed {seed}: refused: {why}"),
-            Verdict::Different(report) => {
+            Verdict::Failed(failure, report) => {
                 failed.push(seed);
-                println!("=== {kind:?} differs: ATONE_SCHEDULE_SEED={seed}");
-                if failed.len() <= MAX_SHRUNK {
-                    println!("{}", shrink::shrink(&mut fixture, schedule, report).await);
-                }
+                let shrunk = if failed.len() as u64 <= max_shrunk {
+                    shrink::shrink(&mut fixture, schedule, failure, report).await
+                } else {
+                    String::new()
+                };
+                println!("=== {kind:?}, {name}: ATONE_SCHEDULE_SEED={seed}\n{shrunk}");
             }
         }
     }
     println!("{kind:?}: {count} schedules, {waited} with a lock wait: {totals:?}");
-    assert!(failed.is_empty(), "{kind:?}: {} of {count} schedules differ: seeds {failed:?}", failed.len());
+    assert!(failed.is_empty(), "{kind:?}: {} of {count} schedules fail: seeds {failed:?}", failed.len());
     for (name, percent) in [("refused", MAX_REFUSED_PERCENT), ("raced", MAX_RACED_PERCENT)] {
         let total = totals.get(name).copied().unwrap_or(0);
         assert!(total * 100 <= percent * count.max(MIN_SAMPLE), "{kind:?}: {total} of {count} {name}");
@@ -76,24 +83,56 @@ async fn run(kind: Kind) {
     assert!(waited >= count / 10, "{kind:?}: too few lock waits for a meaningful check");
 }
 
-#[tokio::test]
-async fn mysql_9() {
-    run(Kind::MySql).await;
+/// One test per server, for the generator of this name.
+macro_rules! tests {
+    ($generator:ident) => {
+        mod $generator {
+            use super::{Kind, generate, run};
+
+            #[tokio::test]
+            async fn mysql_9() {
+                run(Kind::MySql, generate::$generator).await;
+            }
+
+            #[tokio::test]
+            #[ignore = "full tier"]
+            async fn mariadb() {
+                run(Kind::Maria, generate::$generator).await;
+            }
+
+            #[tokio::test]
+            async fn postgresql_15() {
+                run(Kind::Pg15, generate::$generator).await;
+            }
+
+            #[tokio::test]
+            #[ignore = "full tier"]
+            async fn postgresql_18() {
+                run(Kind::Pg18, generate::$generator).await;
+            }
+        }
+    };
 }
 
+tests!(mixed);
+tests!(undecided);
+
+/// With this bug, statements do not wait for the rows that an undecided change hides. A replay must differ.
 #[tokio::test]
 #[ignore = "full tier"]
-async fn mariadb() {
-    run(Kind::Maria).await;
-}
-
-#[tokio::test]
-async fn postgresql_15() {
-    run(Kind::Pg15).await;
-}
-
-#[tokio::test]
-#[ignore = "full tier"]
-async fn postgresql_18() {
-    run(Kind::Pg18).await;
+async fn planted_ignore_hidden_rows() {
+    const ATTEMPTS: u64 = 100;
+    let profile = Profile::Planted("ignore_hidden_rows");
+    let _programs = crate::programs(profile).await;
+    'servers: for kind in [Kind::Maria, Kind::Pg15] {
+        let mut fixture = Fixture::start(kind, profile).await.expect("the servers start");
+        for seed in 1..=ATTEMPTS {
+            let (_, verdict) = oracle::check(&mut fixture, &generate::undecided(kind, seed)).await;
+            if let Verdict::Failed(Failure::Different, report) = verdict {
+                println!("{report}");
+                continue 'servers;
+            }
+        }
+        panic!("{kind:?}: none of {ATTEMPTS} schedules differs");
+    }
 }

@@ -1,16 +1,16 @@
-//! Judges a run through the proxy by replaying its steps on direct connections.
+//! Judges a run through the proxy by replaying its committed transactions on direct connections. Each write's count, each
+//! read's rows and the final tables must be equal.
 //!
 //! The proxy may make a step wait where the server alone would not. So a step that waited may take effect at any tick
 //! from its start to its end, and the run is right if one such order gives the same answers and rows.
 
 use super::executor::Route;
 use super::fixture::Fixture;
-use super::schedule::{Action, Schedule, Scope, Step};
-use super::trace::{Answer, Event, Trace};
-use std::collections::HashSet;
+use super::replay;
+use super::schedule::{Action, Reads, Schedule, Scope, Step};
+use super::trace::{Event, Trace};
+use atone_tests::servers::Kind;
 
-/// The most replays of one run.
-const MAX_ORDERS: usize = 64;
 /// A difference that a race in the server can explain counts if it shows in this many runs.
 const RACY_RUNS: usize = 3;
 /// The position of the column `w`.
@@ -18,22 +18,24 @@ const WRITER: usize = 2;
 
 pub enum Verdict {
     Equal,
-    /// The replay could not keep the order, because a write scanned and locked more rows than its image query. The
-    /// transactions give the same answers and rows one after another, in the order in which they ended.
+    /// The replay could not keep the order, because it waited for locks that the proxy's run did not meet. The
+    /// transactions give the same answers and rows one after another.
     EqualSerially,
-    /// Equal but for the victim of a deadlock or serialization failure that direct connections have too.
+    /// Equal but for a lock error that direct connections have too.
     Conflict,
+    /// Equal but for the victim of a cycle that only global locks or an undo close.
+    Cycle,
+    /// Equal but for a serialization failure on PostgreSQL, whose snapshot had fixed undecided rows.
+    OldSnapshot,
     /// Equal but for a transaction that failed with this error and changed nothing.
     Refused(String),
-    /// A statement may have read rows that were undone later, as the default isolation allows. No replay is exact
-    /// then, so only the decisions and the rows' writers were checked.
-    ReadUndecided,
-    /// The replay ran into a deadlock that the proxy's order of locks avoided. It was checked like the previous.
+    /// The replay ran into a deadlock that the proxy's order of locks avoided. Only the decisions and the rows' writers
+    /// were checked.
     DirectDeadlock,
-    /// It differed in a run with a race in the server, and not when it was repeated.
+    /// It failed in a run with a race in the server, and not when it was repeated.
     Raced,
     /// With the report.
-    Different(String),
+    Failed(Failure, String),
 }
 
 impl Verdict {
@@ -42,16 +44,33 @@ impl Verdict {
             Self::Equal => "equal",
             Self::EqualSerially => "equal serially",
             Self::Conflict => "conflict as directly",
+            Self::Cycle => "true cycle",
+            Self::OldSnapshot => "old snapshot",
             Self::Refused(_) => "refused",
-            Self::ReadUndecided => "read undecided rows",
             Self::DirectDeadlock => "deadlock only directly",
             Self::Raced => "raced",
-            Self::Different(_) => "different",
+            Self::Failed(Failure::Decision, _) => "failed decision",
+            Self::Failed(Failure::Different, _) => "different",
+            Self::Failed(Failure::LockError, _) => "needless lock error",
+            Self::Failed(Failure::Wait, _) => "needless wait",
         }
     }
 }
 
-struct Difference {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Failure {
+    /// A decision failed, or a row outlived its rollback.
+    Decision,
+    /// No replay gives the same answers and rows.
+    Different,
+    /// A lock error that one database does not have, without a true cycle.
+    LockError,
+    /// A claim with `SKIP LOCKED` waited for a global lock.
+    Wait,
+}
+
+struct Finding {
+    failure: Failure,
     detail: String,
     racy: bool,
 }
@@ -64,40 +83,46 @@ pub async fn check(fixture: &mut Fixture, schedule: &Schedule) -> (Trace, Verdic
         let verdict = match judge(fixture, schedule, &trace).await {
             Ok(verdict) if runs == 1 => verdict,
             Ok(_) => Verdict::Raced,
-            Err(difference) if difference.racy && runs < RACY_RUNS => continue,
-            Err(Difference { detail, .. }) => {
-                Verdict::Different(format!("{}\n-- Through the proxy:\n{trace}{detail}", schedule.preamble()))
-            }
+            Err(finding) if finding.racy && runs < RACY_RUNS => continue,
+            Err(Finding { failure, detail, .. }) => Verdict::Failed(
+                failure,
+                format!("{}\n-- Through the proxy:\n{trace}{detail}", schedule.preamble()),
+            ),
         };
         return (trace, verdict);
     }
 }
 
-async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Result<Verdict, Difference> {
-    check_decisions(trace).map_err(|detail| Difference { detail, racy: false })?;
-    if schedule.acyclic && trace.refusals().next().is_some() {
-        return Err(Difference { detail: "-- A lock error without a cycle.".to_owned(), racy: false });
+async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Result<Verdict, Finding> {
+    check_decisions(trace).map_err(|detail| Finding { failure: Failure::Decision, detail, racy: false })?;
+    let mut verdict = find_replay(fixture, schedule, trace).await?;
+    let met_only_global_locks =
+        |event: &&Event| event.claim.as_ref().is_some_and(|claim| claim.held.is_some());
+    if let Some(claim) = trace.events.iter().filter(met_only_global_locks).find(|event| event.waited()) {
+        let detail = format!("-- Step {} waits despite SKIP LOCKED.\n", claim.start);
+        return Err(Finding { failure: Failure::Wait, detail, racy: false });
     }
-    let events: Vec<&Event> =
-        trace.events.iter().filter(|event| event.step.action != Action::Decide).collect();
-    let verdict = match find_replay(fixture, schedule, trace, &events).await {
-        Ok(verdict) => verdict,
-        Err(_) if !schedule.acyclic && may_read_undecided(trace) => Verdict::ReadUndecided,
-        Err(difference) => return Err(difference),
-    };
-    let Some(refusal) = trace.refusals().last() else { return Ok(verdict) };
-    // Do direct connections fail too, if the refused steps are sent?
-    let mut steps: Vec<Step> = events.iter().map(|event| event.step.clone()).collect();
-    for event in trace.refusals().filter(|event| !event.step.commits()) {
-        let at = steps.iter().position(|step| step.id == event.step.id).expect("the step ran");
-        steps.insert(at + 1, Step { action: Action::Rollback, ..event.step.clone() });
+    let lock_errors = trace.events.iter().any(|event| event.answer.is_lock_error());
+    let conflict = lock_errors && conflicts_directly(fixture, schedule, trace).await;
+    for refusal in trace.refusals() {
+        let error = format!("{}: {}", refusal.sql, refusal.answer);
+        verdict = if !refusal.answer.is_lock_error() {
+            Verdict::Refused(error)
+        } else if conflict {
+            Verdict::Conflict
+        } else if is_in_cycle(fixture.kind, trace, refusal) {
+            Verdict::Cycle
+        } else if has_old_snapshot(schedule, trace, refusal) {
+            Verdict::OldSnapshot
+        } else if schedule.strict {
+            let detail =
+                format!("-- One database has no lock error, and step {} is in no cycle.\n", refusal.start);
+            return Err(Finding { failure: Failure::LockError, detail, racy: has_rival_waiters(trace) });
+        } else {
+            Verdict::Refused(error)
+        };
     }
-    let direct = fixture.run(Route::Direct, schedule, steps).await;
-    Ok(if direct.refusals().count() >= trace.refusals().count() {
-        Verdict::Conflict
-    } else {
-        Verdict::Refused(format!("{}: {}", refusal.sql, refusal.answer))
-    })
+    Ok(verdict)
 }
 
 /// Every decision succeeds, and no row remains of a transaction that was refused or rolled back.
@@ -105,129 +130,158 @@ fn check_decisions(trace: &Trace) -> Result<(), String> {
     for Event { step, answer, .. } in &trace.events {
         let number = step.transaction.number;
         if step.action == Action::Decide && !answer.is_value("committed") && !answer.is_value("rolled_back") {
-            return Err(format!("-- The decision of transaction {number} failed."));
+            return Err(format!("-- The decision of transaction {number} failed.\n"));
         }
-        let undone = answer.is_refusal() || answer.is_value("rolled_back");
-        if undone && trace.tables.iter().flatten().any(|row| row[WRITER] == number.to_string()) {
-            return Err(format!("-- A row with w = {number} outlived its transaction's rollback."));
+        if trace.is_undone(number)
+            && trace.tables.values().flatten().any(|row| row[WRITER] == number.to_string())
+        {
+            return Err(format!("-- A row with w = {number} outlived its transaction's rollback.\n"));
         }
     }
     Ok(())
 }
 
-async fn find_replay(
-    fixture: &mut Fixture,
-    schedule: &Schedule,
-    trace: &Trace,
-    events: &[&Event],
-) -> Result<Verdict, Difference> {
-    let mut replay = async |order: Vec<usize>| {
-        let steps = order.iter().map(|at| {
-            let Event { step, answer, .. } = events[*at];
-            if answer.is_refusal() { Step { action: Action::Rollback, ..step.clone() } } else { step.clone() }
-        });
-        let direct = fixture.run(Route::Direct, schedule, steps.collect()).await;
-        let same = |event: &&Event| {
-            event.answer.is_refusal()
-                || direct.event(&event.step).is_some_and(|other| other.answer == event.answer)
-        };
-        if direct.tables == trace.tables && events.iter().all(same) { Ok(()) } else { Err(direct) }
+async fn find_replay(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Result<Verdict, Finding> {
+    let all: Vec<&Event> = trace.events.iter().filter(|event| event.step.action != Action::Decide).collect();
+    let commits = |event: &&Event| !trace.is_undone(event.number());
+    let committed: Vec<&Event> = all.iter().copied().filter(commits).collect();
+    let compared = |event: &&&Event| event.step.statement().is_some() && !is_dirty_read(trace, event);
+    let steps = |events: &[&Event], order: Vec<usize>| -> Vec<Step> {
+        order.into_iter().map(|at| replay::step(trace, events[at])).collect()
+    };
+    let mut candidates: Vec<_> =
+        replay::orders(&committed).into_iter().map(|order| steps(&committed, order)).collect();
+    // In one database too, a transaction that rolls back can stop a statement halfway, while others change its rows.
+    if all.len() > committed.len() && committed.iter().any(|event| event.waited()) {
+        candidates.extend(replay::orders(&all).into_iter().map(|order| steps(&all, order)));
+    }
+    // And there, the rows of a global transaction appear only with its decision.
+    let decided: Vec<&Event> = trace.events.iter().filter(commits).collect();
+    if decided.len() > committed.len() {
+        candidates.extend(
+            replay::orders(&decided)
+                .into_iter()
+                .map(|order| replay::in_one_database(&steps(&decided, order))),
+        );
+    }
+    let mut run = async |steps| {
+        let direct = fixture.run(Route::Direct, schedule, steps).await;
+        let same =
+            |event: &&Event| direct.event(&event.step).is_some_and(|other| other.answer == event.answer);
+        if direct.tables == trace.tables && committed.iter().filter(compared).all(same) {
+            Ok(())
+        } else {
+            Err(direct)
+        }
     };
     let mut first = None;
-    for order in orders(events) {
-        let Err(direct) = replay(order).await else { return Ok(Verdict::Equal) };
+    for steps in candidates {
+        let Err(direct) = run(steps).await else { return Ok(Verdict::Equal) };
         first.get_or_insert(direct);
     }
     let direct = first.expect("there is an order");
+    let waits_only_directly =
+        committed.iter().any(|event| !event.waited() && direct.event(&event.step).is_some_and(Event::waited));
+    // A claim does not wait for the replay's further locks, but skips their rows.
+    let claims = committed.iter().any(|event| event.claim.is_some());
+    let out_of_order = claims || waits_only_directly;
+    if out_of_order {
+        for order in replay::serial_orders(&committed) {
+            if run(steps(&committed, order)).await.is_ok() {
+                return Ok(Verdict::EqualSerially);
+            }
+        }
+    }
     if direct.events.iter().any(|event| event.answer.is_deadlock()) {
         return Ok(Verdict::DirectDeadlock);
     }
-    if events.iter().any(|event| !event.waited() && direct.event(&event.step).is_some_and(Event::waited)) {
-        let mut serial: Vec<usize> = (0..events.len()).collect();
-        serial.sort_by_key(|at| {
-            let last = events
-                .iter()
-                .rfind(|event| event.step.transaction.number == events[*at].step.transaction.number);
-            last.map(|last| (last.end, last.waited(), last.start))
-        });
-        if replay(serial).await.is_ok() {
-            return Ok(Verdict::EqualSerially);
-        }
-    }
-    Err(Difference { racy: is_racy(events, &direct), detail: format!("-- Directly:\n{direct}") })
-}
-
-/// The orders in which the events may have taken effect, as lists of positions. The likeliest come first.
-fn orders(events: &[&Event]) -> Vec<Vec<usize>> {
-    // A refused step releases its transaction's locks when it ends.
-    let earliest = |event: &Event| if event.answer.is_refusal() { event.end } else { event.start };
-    let mut placements: Vec<Vec<usize>> = vec![
-        events.iter().map(|event| earliest(event)).collect(),
-        events.iter().map(|event| event.end).collect(),
-    ];
-    // Moves one more event at a time, breadth first.
-    let mut next = 0;
-    while next < placements.len() && placements.len() < 8 * MAX_ORDERS {
-        for (at, event) in events.iter().enumerate() {
-            for tick in (event.start..=event.end).rev() {
-                let mut moved = placements[next].clone();
-                moved[at] = tick;
-                if !placements.contains(&moved) {
-                    placements.push(moved);
-                }
-            }
-        }
-        next += 1;
-    }
-    let orders = placements.iter().flat_map(|ticks| {
-        // Waiters come after the step that starts in their tick, in the order of their arrival or the reverse.
-        [false, true].map(|reverse| {
-            let mut order: Vec<usize> = (0..events.len()).collect();
-            order.sort_by_key(|&at| {
-                (ticks[at], ticks[at] != events[at].start, if reverse { events.len() - at } else { at })
-            });
-            order
-        })
-    });
-    let mut seen = HashSet::new();
-    orders.filter(|order| seen.insert(order.clone())).take(MAX_ORDERS).collect()
-}
-
-/// Whether the server may answer the same steps differently. Two waiters can wake together. InnoDB's gap locks depend on
-/// when it purges deleted rows, so a step may wait in one run only.
-fn is_racy(events: &[&Event], direct: &Trace) -> bool {
-    events.iter().any(|event| {
-        if event.waited() {
-            events.iter().any(|other| other.waited() && (event.start + 1..event.end).contains(&other.start))
-        } else {
-            direct.event(&event.step).is_some_and(Event::waited)
-        }
+    // InnoDB's gap locks depend on when it purges deleted rows, so a step may wait in one run only.
+    let racy = out_of_order || has_rival_waiters(trace);
+    Err(Finding {
+        failure: Failure::Different,
+        racy,
+        detail: format!("-- The committed transactions, directly:\n{direct}"),
     })
 }
 
-/// Whether a statement ran between another transaction's local commit and the end of its undo.
-fn may_read_undecided(trace: &Trace) -> bool {
-    let undone =
-        |event: &&Event| event.step.transaction.scope == Scope::GlobalRollback && event.step.commits();
-    trace.events.iter().filter(undone).any(|commit| {
-        let number = commit.step.transaction.number;
+/// Whether the same steps get a lock error on direct connections, where global transactions end at their decisions or at
+/// their local commits.
+async fn conflicts_directly(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> bool {
+    let mut candidates = vec![replay::in_one_database(&schedule.steps)];
+    let mut events: Vec<&Event> = trace.events.iter().collect();
+    for by_end in [false, true] {
+        if by_end {
+            events.sort_by_key(|event| (event.end, event.waited()));
+        }
+        let mut steps = replay::as_sent(&events);
+        candidates.push(replay::in_one_database(&steps));
+        steps.retain(|step| step.action != Action::Decide);
+        candidates.push(steps);
+    }
+    events = trace.events.iter().filter(|event| event.step.action != Action::Decide).collect();
+    for order in replay::orders(&events) {
+        candidates.push(replay::as_sent(&order.into_iter().map(|at| events[at]).collect::<Vec<_>>()));
+    }
+    for steps in candidates {
+        if fixture.run(Route::Direct, schedule, steps).await.refusals().next().is_some() {
+            return true;
+        }
+    }
+    false
+}
+
+/// Whether the victim of a deadlock held locks from an earlier statement, and so did another transaction that waited then.
+/// On MySQL and MariaDB that can be an undo, which needs the rows and gaps that the earlier statement has scanned.
+fn is_in_cycle(kind: Kind, trace: &Trace, victim: &Event) -> bool {
+    let waits = |other: &Event| match other.step.action {
+        Action::Decide => {
+            let keeps_row_locks = !victim.step.transaction.autocommit && !kind.is_postgres();
+            keeps_row_locks && trace.is_undone(other.number())
+        }
+        Action::Begin | Action::Run(_) | Action::Commit | Action::Rollback => follows_statement(trace, other),
+    };
+    let mut others = trace.events.iter().filter(|other| other.number() != victim.number());
+    victim.answer.is_deadlock()
+        && victim.step.statement().is_some()
+        && follows_statement(trace, victim)
+        && others.any(|other| other.runs_at(victim.end) && waits(other))
+}
+
+/// Whether it failed on PostgreSQL because an earlier statement took its snapshot before an undo.
+fn has_old_snapshot(schedule: &Schedule, trace: &Trace, event: &Event) -> bool {
+    let transaction = event.step.transaction;
+    event.answer.has_code(&["40001"])
+        && schedule.levels[transaction.session] == "REPEATABLE READ"
+        && !transaction.autocommit
+        && follows_statement(trace, event)
+        && overlaps_undone_branch(trace, event)
+}
+
+/// Whether it is a plain read that may show rows which were undone later, as the default isolation allows.
+fn is_dirty_read(trace: &Trace, event: &Event) -> bool {
+    event.step.statement().is_some_and(|statement| statement.reads == Reads::Plain)
+        && overlaps_undone_branch(trace, event)
+}
+
+/// Whether a branch was between its local commit and its undo at some time from the event's `BEGIN` to its end.
+fn overlaps_undone_branch(trace: &Trace, event: &Event) -> bool {
+    let begin = trace.of(event.number()).next().map_or(event.start, |first| first.start);
+    trace.events.iter().any(|commit| {
+        let number = commit.number();
+        let undone = commit.step.transaction.scope != Scope::Local && trace.is_undone(number);
         let undone_at = trace.of(number).last().map_or(commit.end, |decision| decision.end);
-        trace.events.iter().any(|event| {
-            let overlaps = event.start <= undone_at && event.end >= commit.end;
-            overlaps && event.step.transaction.number != number && !is_isolated(trace, event)
-        })
+        undone && commit.step.commits() && commit.end <= event.end && begin <= undone_at
     })
 }
 
-/// Whether the step cannot have shown undecided rows. An insert-if-absent that commits has waited for their holder,
-/// but a later statement may use its snapshot.
-fn is_isolated(trace: &Trace, event: &Event) -> bool {
-    let Some(statement) = event.step.statement() else { return true };
-    let mut rest = trace.of(event.step.transaction.number).filter(|other| other.start >= event.start);
-    let succeeds = |other: &Event| matches!(other.answer, Answer::Done { .. });
-    event.answer.is_refusal()
-        || statement.inserts_if_absent
-            && rest.all(|other| {
-                succeeds(other) && other.step.statement().is_none_or(|later| later.inserts_if_absent)
-            })
+/// Whether its transaction has run a statement before it.
+fn follows_statement(trace: &Trace, event: &Event) -> bool {
+    trace.of(event.number()).any(|earlier| earlier.start < event.start && earlier.step.statement().is_some())
+}
+
+/// Whether two steps waited at once. They can wake together, and the server may then serve either first.
+fn has_rival_waiters(trace: &Trace) -> bool {
+    let waiters =
+        || trace.events.iter().filter(|event| event.waited() && event.step.action != Action::Decide);
+    waiters().any(|event| waiters().any(|other| (event.start + 1..event.end).contains(&other.start)))
 }

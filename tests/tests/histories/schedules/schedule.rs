@@ -1,18 +1,24 @@
 //! A schedule: initial rows, sessions, and the steps of their transactions in order.
 
-pub const MAX_SESSIONS: usize = 3;
-pub const TABLES: [&str; 2] = ["a", "b"];
+pub const MAX_SESSIONS: usize = 4;
+pub const TABLES: [&str; 3] = ["a", "b", "c"];
 /// `w` is the number of the transaction that last wrote the row. No statement copies it.
-pub const DEFINITIONS: [&str; 2] = [
+pub const DEFINITIONS: [&str; 4] = [
     "CREATE TABLE a (id int PRIMARY KEY, n int NOT NULL, w int NOT NULL, u int UNIQUE)",
     "CREATE TABLE b (id int PRIMARY KEY, n int NOT NULL, w int NOT NULL, u int)",
+    "CREATE TABLE c (id int PRIMARY KEY, n int NOT NULL, w int NOT NULL, u int)",
+    "CREATE INDEX c_n ON c (n)",
 ];
 
 #[derive(Clone)]
 pub struct Schedule {
     pub seed: u64,
-    /// Its transactions name their rows by key, and lock them in one order. None may get a lock error.
-    pub acyclic: bool,
+    /// A lock error needs a cause: the same error in one database, or a true cycle.
+    pub strict: bool,
+    /// Its sessions set Atone's isolation to `read_committed`, which covers what a statement only reads.
+    pub read_committed: bool,
+    /// Most writes change the first table, and so do all queue claims.
+    pub tables: [&'static str; 2],
     /// The statements that fill the tables.
     pub setup: Vec<String>,
     /// The isolation level of each session.
@@ -24,12 +30,15 @@ pub struct Schedule {
 impl Schedule {
     /// The SQL that comes before the steps.
     pub fn preamble(&self) -> String {
-        let (tables, rows) = (DEFINITIONS.join(";\n"), self.setup.join(";\n"));
-        format!("-- seed {}; sessions from s0: {}\n{tables};\n{rows};", self.seed, self.levels.join(", "))
+        let used = |sql: &&str| self.tables.iter().any(|table| sql.contains(&format!(" {table} (")));
+        let tables = DEFINITIONS.into_iter().filter(used).collect::<Vec<_>>().join(";\n");
+        let (levels, rows) = (self.levels.join(", "), self.setup.join(";\n"));
+        let isolation = if self.read_committed { "; all at Atone's read_committed" } else { "" };
+        format!("-- seed {}; sessions from s0: {levels}{isolation}\n{tables};\n{rows};", self.seed)
     }
 }
 
-/// A local transaction. If it is global, it is the only branch.
+/// A transaction. Only a global one may have several statements in autocommit, and each is then a branch.
 #[derive(Clone, Copy)]
 pub struct Transaction {
     /// From 1.
@@ -72,7 +81,7 @@ pub enum Action {
     Begin,
     Run(Statement),
     Commit,
-    /// In a replay, it stands for a step that was refused.
+    /// Rolls back locally. In a replay, it also stands for a step that was refused.
     Rollback,
     /// Commits or rolls back the global transaction.
     Decide,
@@ -83,13 +92,28 @@ pub struct Statement {
     /// Integers in square brackets are parameters if it is prepared, and literals otherwise.
     pub template: String,
     pub prepared: bool,
-    /// It inserts one row unless a key is taken.
-    pub inserts_if_absent: bool,
+    pub reads: Reads,
+}
+
+/// How a statement reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Reads {
+    /// It writes or locks all the rows that decide its result.
+    Locked,
+    /// It writes or locks rows, and has a subquery, join or source that it may only read.
+    Source,
+    /// It neither writes nor locks.
+    Plain,
 }
 
 impl Statement {
     pub fn plain(sql: impl Into<String>) -> Self {
-        Self { template: sql.into(), prepared: false, inserts_if_absent: false }
+        Self { template: sql.into(), prepared: false, reads: Reads::Locked }
+    }
+
+    /// Whether it is a queue claim that may skip rows.
+    pub fn skips(&self) -> bool {
+        self.template.contains("SKIP LOCKED")
     }
 
     pub fn text(&self) -> String {

@@ -1,15 +1,22 @@
 //! Reduces a failing schedule to one that fails with fewer and simpler steps.
 
 use super::fixture::Fixture;
-use super::oracle::{self, Verdict};
+use super::oracle::{self, Failure, Verdict};
 use super::schedule::{Action, Schedule, Scope};
 use std::collections::BTreeSet;
 
-/// Returns the report of the smallest schedule found.
-pub async fn shrink(fixture: &mut Fixture, mut schedule: Schedule, mut report: String) -> String {
+/// Returns the report of the smallest schedule found that fails in the same way.
+pub async fn shrink(
+    fixture: &mut Fixture,
+    mut schedule: Schedule,
+    failure: Failure,
+    mut report: String,
+) -> String {
     'smaller: loop {
         for candidate in simplifications(&schedule) {
-            if let (_, Verdict::Different(smaller)) = oracle::check(fixture, &candidate).await {
+            if let (_, Verdict::Failed(found, smaller)) = oracle::check(fixture, &candidate).await
+                && found == failure
+            {
                 (schedule, report) = (candidate, smaller);
                 continue 'smaller;
             }
@@ -31,14 +38,16 @@ fn simplifications(schedule: &Schedule) -> Vec<Schedule> {
         add(&|changed| changed.steps.retain(|step| step.transaction.number != number));
     }
     for (at, step) in schedule.steps.iter().enumerate() {
-        if step.statement().is_some() && !step.transaction.autocommit {
+        let own = schedule.steps.iter().filter(|other| other.transaction.number == step.transaction.number);
+        let several = own.filter_map(|other| other.statement()).count() > 1;
+        if step.statement().is_some() && several {
             add(&|changed| drop(changed.steps.remove(at)));
         }
         if let Some(mut statement) = step.statement().filter(|statement| statement.prepared).cloned() {
             statement.prepared = false;
             add(&|changed| changed.steps[at].action = Action::Run(statement.clone()));
         }
-        if step.action == Action::Decide {
+        if step.action == Action::Decide && !(several && step.transaction.autocommit) {
             add(&|changed| {
                 changed.steps.remove(at);
                 let own = changed

@@ -8,6 +8,7 @@
 //! | `{if}` | a condition on one table |
 //! | `{row}` | a row of values |
 //! | `{first}` | a query for the first rows of `{s}` that meet a condition |
+//! | `{next}` | a query for the keys of `{t}` that meet a condition, in order |
 //! | `{share}` | the shared locking clause |
 
 use atone_tests::servers::Kind;
@@ -22,6 +23,82 @@ pub const CONDITIONS: &[&str] = &[
     "u = {u}",
     "id >= {id}",
 ];
+
+/// Conditions that name no unique key, on columns that `MOVES` change.
+pub const SEARCHES: &[&str] = &[
+    "n = {n}",
+    "n = 0",
+    "n > 0",
+    "n BETWEEN [0] AND [1]",
+    "u IS NULL",
+    "u IS NOT NULL",
+    "n = {n} AND u IS NULL",
+    "(n = 0 OR u IS NULL)",
+    "id >= {id}",
+    "id <= {id} AND n < [2]",
+];
+
+/// Writes that move rows into or out of most searches.
+pub const MOVES: &[&str] = &[
+    "UPDATE {t} SET n = {n}, w = {w} WHERE id = {id}",
+    "UPDATE {t} SET n = n + 1, w = {w} WHERE {if}",
+    "UPDATE {t} SET n = 1 - n, w = {w} WHERE {if}",
+    "UPDATE {t} SET u = id, w = {w} WHERE {if}",
+    "UPDATE {t} SET u = NULL, n = {n}, w = {w} WHERE {if}",
+    "DELETE FROM {t} WHERE id = {id}",
+    "DELETE FROM {t} WHERE {if}",
+    "INSERT INTO {t} VALUES ({id}, {n}, {w}, NULL)",
+    "INSERT INTO {t} VALUES ([0], {n}, {w}, NULL)",
+];
+
+/// Statements that use only the first table. A claim with `SKIP LOCKED` has one `ORDER BY`, which follows its condition,
+/// and it returns the key first.
+pub fn searching(kind: Kind) -> Vec<&'static str> {
+    let common: &[&str] = &[
+        "UPDATE {t} SET w = {w} WHERE {if}",
+        "DELETE FROM {t} WHERE {if}",
+        "SELECT id, n, w FROM {t} WHERE {if} FOR UPDATE",
+        "SELECT id, n, w FROM {t} WHERE {if} {share}",
+        "SELECT id, n, w FROM {t} WHERE {if} ORDER BY id LIMIT 1 FOR UPDATE",
+        "SELECT id, n, w FROM {t} ORDER BY n, id LIMIT 2 FOR UPDATE",
+        "SELECT id, n, w FROM {t} WHERE {if} ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED",
+    ];
+    let own: &[&str] = if kind.is_postgres() {
+        &[
+            "UPDATE {t} SET n = n + 1, w = {w} WHERE id = ({next} LIMIT 1 FOR UPDATE) RETURNING id",
+            "UPDATE {t} SET n = n + 1, w = {w} WHERE id = ({next} LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id, n",
+            "WITH d AS ({next} LIMIT 2 FOR UPDATE SKIP LOCKED) \
+             UPDATE {t} x SET n = x.n + 1, w = {w} FROM d WHERE d.id = x.id RETURNING x.id, x.n",
+            "DELETE FROM {t} x USING ({next} LIMIT 1 FOR UPDATE SKIP LOCKED) d WHERE d.id = x.id RETURNING x.id, x.w",
+            "INSERT INTO {t} VALUES ({id}, {n}, {w}, NULL) ON CONFLICT (id) DO UPDATE SET n = {t}.n + 1, w = {w}",
+            "INSERT INTO {t} SELECT k, {n}, {w}, NULL FROM generate_series([0], {id}) k \
+             ON CONFLICT (id) DO UPDATE SET n = excluded.n, w = {w} WHERE {t}.n <> excluded.n",
+        ]
+    } else {
+        &[
+            "UPDATE {t} SET n = n + 1, w = {w} WHERE {if} ORDER BY id LIMIT 1",
+            "DELETE FROM {t} WHERE {if} ORDER BY n DESC, id LIMIT 2",
+            "UPDATE {t} x JOIN ({next} LIMIT 2 FOR UPDATE SKIP LOCKED) d ON d.id = x.id SET x.n = x.n + 1, x.w = {w}",
+            "INSERT INTO {t} VALUES ({id}, {n}, {w}, NULL) ON DUPLICATE KEY UPDATE n = n + 1, w = {w}",
+            "REPLACE INTO {t} VALUES ({id}, {n}, {w}, NULL)",
+        ]
+    };
+    [common, own].concat()
+}
+
+/// Writes to the second table that only read the first.
+pub fn copying(kind: Kind) -> [&'static str; 4] {
+    [
+        "INSERT INTO {t} SELECT id + 10 * {w}, n, {w}, NULL FROM {o} WHERE {if}",
+        "UPDATE {t} SET n = n + 1, w = {w} WHERE id IN (SELECT id FROM {o} WHERE {if})",
+        "UPDATE {t} SET n = (SELECT COUNT(*) FROM {o} WHERE {if}), w = {w} WHERE id = {id}",
+        if kind.is_postgres() {
+            "INSERT INTO {t} SELECT id, n, {w}, NULL FROM {o} WHERE {if} ON CONFLICT (id) DO UPDATE SET w = {w}"
+        } else {
+            "INSERT INTO {t} SELECT id, n, {w}, NULL FROM {o} WHERE {if} ON DUPLICATE KEY UPDATE w = {w}"
+        },
+    ]
+}
 
 pub const READS: &[&str] = &["SELECT id, n, w, u FROM {s}", "SELECT id, n FROM {s} WHERE {if}"];
 
@@ -102,6 +179,11 @@ const POSTGRES: &[&str] = &[
     "INSERT INTO {t} SELECT id, n, {w}, NULL FROM {o} WHERE {if} ON CONFLICT DO NOTHING",
     "INSERT INTO {t} VALUES {row}, {row} ON CONFLICT DO NOTHING RETURNING id",
 ];
+
+/// Whether a statement of this form may read rows that it does not lock.
+pub fn has_source(form: &str) -> bool {
+    ["{o}", "{s}", "{first}"].iter().any(|source| form.contains(source))
+}
 
 pub fn inserts_if_absent(kind: Kind) -> &'static [&'static str] {
     if kind.is_postgres() {

@@ -1,11 +1,14 @@
 //! What happened in one run of a schedule. It prints as SQL.
 
-use super::schedule::{Step, TABLES};
+use super::schedule::{Action, Scope, Step};
 use atone_tests::session::Rows;
+use std::collections::BTreeMap;
 use std::fmt;
 
-/// Lock timeouts, deadlocks, serialization failures, and statements that Atone cannot protect.
-const REFUSALS: [&str; 7] = ["1205", "1213", "1235", "55P03", "40P01", "40001", "0A000"];
+/// Lock timeouts, deadlocks and serialization failures.
+const LOCK_ERRORS: [&str; 5] = ["1205", "1213", "55P03", "40P01", "40001"];
+/// Statements that Atone cannot protect.
+const UNSUPPORTED: [&str; 2] = ["1235", "0A000"];
 
 #[derive(Clone)]
 pub enum Answer {
@@ -16,11 +19,19 @@ pub enum Answer {
 impl Answer {
     /// After such an error the client rolls back, and its transaction must have no effect.
     pub fn is_refusal(&self) -> bool {
-        matches!(self, Self::Error { code, .. } if REFUSALS.contains(&code.as_str()))
+        self.is_lock_error() || self.has_code(&UNSUPPORTED)
+    }
+
+    pub fn is_lock_error(&self) -> bool {
+        self.has_code(&LOCK_ERRORS)
     }
 
     pub fn is_deadlock(&self) -> bool {
-        matches!(self, Self::Error { code, .. } if code == "1213" || code == "40P01")
+        self.has_code(&["1213", "40P01"])
+    }
+
+    pub fn has_code(&self, codes: &[&str]) -> bool {
+        matches!(self, Self::Error { code, .. } if codes.contains(&code.as_str()))
     }
 
     pub fn is_value(&self, value: &str) -> bool {
@@ -57,11 +68,31 @@ pub struct Event {
     pub start: usize,
     pub end: usize,
     pub answer: Answer,
+    /// Only for a claim with `SKIP LOCKED` through the proxy.
+    pub claim: Option<Claim>,
+}
+
+/// What a claim with `SKIP LOCKED` met.
+pub struct Claim {
+    /// The keys with global locks, which it may skip. `None` if another transaction was open or waited: its row locks and
+    /// reservations are not known, so any row may be skipped.
+    pub held: Option<Vec<String>>,
+    /// The keys that it took, unless a waiter has already overwritten their rows.
+    pub taken: Vec<String>,
 }
 
 impl Event {
     pub fn waited(&self) -> bool {
         self.end > self.start
+    }
+
+    /// The number of its transaction.
+    pub fn number(&self) -> usize {
+        self.step.transaction.number
+    }
+
+    pub fn runs_at(&self, tick: usize) -> bool {
+        (self.start..=self.end).contains(&tick)
     }
 }
 
@@ -70,17 +101,39 @@ pub struct Trace {
     /// In the order of their start.
     pub events: Vec<Event>,
     /// The rows of each table at the end.
-    pub tables: Vec<Rows>,
+    pub tables: BTreeMap<&'static str, Rows>,
 }
 
 impl Trace {
+    /// The run of this step's statement. A `BEGIN` that was added for a replay shares its id.
     pub fn event(&self, step: &Step) -> Option<&Event> {
-        self.events.iter().find(|event| event.step.id == step.id)
+        self.events.iter().find(|event| event.step.id == step.id && event.step.statement().is_some())
     }
 
     /// The events of the transaction with this number.
     pub fn of(&self, number: usize) -> impl Iterator<Item = &Event> {
-        self.events.iter().filter(move |event| event.step.transaction.number == number)
+        self.events.iter().filter(move |event| event.number() == number)
+    }
+
+    /// Whether this transaction was rolled back, or is going to be.
+    pub fn is_undone(&self, number: usize) -> bool {
+        self.of(number).any(|Event { step, answer, .. }| {
+            step.transaction.scope == Scope::GlobalRollback
+                || step.action == Action::Rollback
+                || answer.is_refusal()
+        })
+    }
+
+    /// Whether a local transaction other than this one has begun and not ended.
+    pub fn has_other_open(&self, number: usize) -> bool {
+        let ends = |event: &Event| {
+            matches!(event.step.action, Action::Commit | Action::Rollback) || event.answer.is_refusal()
+        };
+        self.events.iter().any(|event| {
+            event.step.action == Action::Begin
+                && event.number() != number
+                && !self.of(event.number()).any(ends)
+        })
     }
 
     pub fn refusals(&self) -> impl Iterator<Item = &Event> {
@@ -100,10 +153,7 @@ impl fmt::Display for Trace {
             }
             writeln!(f, "{}", event.answer)?;
         }
-        TABLES
-            .iter()
-            .zip(&self.tables)
-            .try_for_each(|(name, rows)| writeln!(f, "-- {name}: {}", tuples(rows)))
+        self.tables.iter().try_for_each(|(name, rows)| writeln!(f, "-- {name}: {}", tuples(rows)))
     }
 }
 
