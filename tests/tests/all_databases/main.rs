@@ -18,4 +18,5 @@ mod shop;
 mod supported_sql;
 mod table_check;
 mod tags;
+mod undecided_rows;
 mod unusual_keys;

@@ -1,0 +1,87 @@
+//! A server with the schema `shop`, a coordinator and two proxies.
+
+use super::Checked;
+use super::client::{Client, Variant};
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::SERVICE;
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::session::Session;
+
+pub struct Cluster {
+    pub kind: Kind,
+    proxies: [Proxy; 2],
+    coordinator: Coordinator,
+    database: Database,
+}
+
+/// Creates the schema, and runs these statements in it. Returns the connection, which bypasses the proxy.
+pub async fn create_schema(database: &Database, definitions: &[&str]) -> Client {
+    let (kind, port) = (database.kind(), database.port());
+    let (home, owner) = if kind.is_postgres() { ("public", "AUTHORIZATION app") } else { ("mysql", "") };
+    let mut admin = Session::open_as(SERVICE, kind, port, home).await.unwrap();
+    admin.query(&format!("CREATE SCHEMA shop {owner}")).await.unwrap();
+    let mut direct = Client::open(kind, port).await;
+    for sql in definitions {
+        direct.must(sql).await;
+    }
+    direct
+}
+
+impl Cluster {
+    /// Also returns a direct connection.
+    pub async fn start(kind: Kind, definitions: &[&str]) -> (Self, Client) {
+        let database = Database::lease(kind).unwrap();
+        let direct = create_schema(&database, definitions).await;
+        let coordinator = Coordinator::start(Profile::Debug).unwrap();
+        let proxy = || Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        (Self { kind, proxies: [proxy(), proxy()], coordinator, database }, direct)
+    }
+
+    pub async fn client(&self, variant: Variant) -> Client {
+        let port = self.proxies[usize::from(variant.second_proxy)].port(self.database.kind());
+        let mut client = Client::open(self.kind, port).await;
+        client.prepared = variant.prepared;
+        if variant.global {
+            client.begin_global().await;
+        }
+        client
+    }
+
+    /// An undecided global transaction with one branch for each of these statements.
+    pub async fn holding(&self, script: &str) -> Client {
+        let mut holder = self.client(Variant { global: true, ..Variant::default() }).await;
+        holder.run(script).await.unwrap();
+        holder
+    }
+
+    /// Runs the work, and fails if the coordinator shows a lock wait meanwhile.
+    pub async fn without_wait<T>(&self, work: impl Future<Output = Checked<T>>) -> Checked<T> {
+        let api = self.coordinator.api();
+        let mut work = std::pin::pin!(work);
+        tokio::select! {
+            result = &mut work => return result,
+            () = api.await_waiters("", 1) => {}
+        }
+        work.await.and(Err("it waited".to_owned()))
+    }
+
+    /// Decides the holder as soon as the work has ended or waits for it. Also returns whether it waited.
+    pub async fn beside<T>(
+        &self,
+        mut holder: Client,
+        commits: bool,
+        work: impl Future<Output = Checked<T>>,
+    ) -> Checked<(T, bool)> {
+        let (api, xid) = (self.coordinator.api(), holder.xid.clone().expect("the holder is global"));
+        let mut work = std::pin::pin!(work);
+        let early = tokio::select! {
+            result = &mut work => Some(result),
+            () = api.await_waiters(&xid, 1) => None,
+        };
+        let waited = early.is_none();
+        let rest = async { if let Some(result) = early { result } else { work.await } };
+        let (result, decided) = tokio::join!(rest, holder.decide(commits));
+        let value = result?;
+        decided.map(|()| (value, waited))
+    }
+}

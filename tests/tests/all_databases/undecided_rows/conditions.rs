@@ -1,0 +1,187 @@
+//! A statement waits for an undecided change if the row meets its condition before or after that change, and not otherwise.
+//! Its answer and the tables must then be as on a direct connection that ran only the committed statements.
+
+use super::client::{Client, Variant};
+use super::cluster::Cluster;
+use super::{Checked, Failures, same};
+use atone_tests::servers::Kind;
+use atone_tests::session::Rows;
+
+const TABLES: [&str; 4] = [
+    "CREATE TABLE bill (id INT PRIMARY KEY, nr VARCHAR(20), state VARCHAR(9), customer INT, carrier INT)",
+    "CREATE INDEX by_nr ON bill (nr)",
+    "CREATE TABLE new_order (d INT, o INT, PRIMARY KEY (d, o))",
+    "CREATE TABLE report (id INT PRIMARY KEY, customer INT)",
+];
+const RESET: &str = "DELETE FROM bill | DELETE FROM new_order | DELETE FROM report \
+    | INSERT INTO bill VALUES (1, 'A1', 'open', 10, NULL), (2, 'A2', 'open', 20, NULL), (3, 'A3', 'paid', 30, 5) \
+    | INSERT INTO new_order VALUES (1, 1), (1, 2), (1, 3), (2, 1) | INSERT INTO report VALUES (0, 0)";
+
+const CANCEL: &str = "UPDATE bill SET state = 'void' WHERE nr = 'A1' AND state = 'open'";
+const PAY: &str = "UPDATE bill SET state = 'paid' WHERE nr = {'A1'} AND state = {'open'}";
+const DELIVER: &str = "DELETE FROM new_order WHERE d = 1 AND o = 1";
+const MOVE: &str = "UPDATE bill SET customer = 40 WHERE id = 2";
+const DELETE: &str = "DELETE FROM bill WHERE id = 2";
+const INSERT: &str = "INSERT INTO bill VALUES (4, 'A4', 'open', 40, NULL)";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expect {
+    WaitsForUndo,
+    WaitsForCommit,
+    NoWait,
+}
+use Expect::{NoWait, WaitsForCommit, WaitsForUndo};
+
+/// The undecided branches, and the statement that meets them.
+type Case = (&'static str, &'static str, Expect);
+
+const HIDDEN: &[Case] = &[
+    (CANCEL, PAY, WaitsForUndo),
+    (CANCEL, PAY, WaitsForCommit),
+    (CANCEL, "UPDATE bill SET state = 'paid' WHERE id = {1} AND state = {'open'}", WaitsForUndo),
+    (
+        "UPDATE bill SET carrier = 7 WHERE id = 1",
+        "UPDATE bill SET state = 'held' WHERE carrier IS NULL",
+        WaitsForUndo,
+    ),
+    (DELIVER, "SELECT o FROM new_order WHERE d = {1} ORDER BY o LIMIT 1 FOR UPDATE", WaitsForUndo),
+    (DELIVER, "SELECT o FROM new_order WHERE d = {1} ORDER BY o LIMIT 1 FOR UPDATE", WaitsForCommit),
+    // The change is only in the column that orders the rows.
+    (MOVE, "SELECT id FROM bill ORDER BY customer LIMIT 2 FOR UPDATE", WaitsForUndo),
+    (MOVE, "DELETE FROM bill WHERE customer BETWEEN {15} AND {25}", WaitsForUndo),
+    (DELETE, "UPDATE bill SET carrier = 1", WaitsForUndo),
+    (
+        DELETE,
+        "SELECT id FROM bill WHERE nr LIKE {'A%'} AND customer < {25} ORDER BY id FOR UPDATE",
+        WaitsForUndo,
+    ),
+    (INSERT, "UPDATE bill SET carrier = 1 WHERE state = {'open'}", WaitsForUndo),
+    // Only the first branch has the committed row.
+    (
+        "UPDATE bill SET customer = 40 WHERE id = 2 | UPDATE bill SET customer = 50 WHERE id = 2",
+        "UPDATE bill SET carrier = 1 WHERE customer = {20}",
+        WaitsForUndo,
+    ),
+    (CANCEL, "UPDATE bill SET state = 'paid' WHERE nr = {'A2'} AND state = {'open'}", NoWait),
+    (DELIVER, "SELECT o FROM new_order WHERE d = {2} ORDER BY o LIMIT 1 FOR UPDATE", NoWait),
+];
+
+const HIDDEN_ON_MYSQL: &[Case] = &[
+    // The column's collation ignores case.
+    (CANCEL, "UPDATE bill SET state = 'paid' WHERE nr = {'a1'} AND state = {'OPEN'}", WaitsForUndo),
+    (CANCEL, "UPDATE bill SET carrier = 1 WHERE state = {'open'} ORDER BY id LIMIT 1", WaitsForUndo),
+    (DELETE, "SELECT id FROM bill WHERE customer = {20} LOCK IN SHARE MODE", WaitsForUndo),
+    (
+        MOVE,
+        "UPDATE bill b JOIN report r ON r.id = 0 SET b.carrier = r.id WHERE b.customer = {20}",
+        WaitsForUndo,
+    ),
+];
+
+const HIDDEN_ON_POSTGRES: &[Case] = &[
+    (CANCEL, "UPDATE bill SET state = 'paid' WHERE lower(nr) = {'a1'} AND state = {'open'}", WaitsForUndo),
+    (
+        CANCEL,
+        "UPDATE bill SET carrier = 1 WHERE id = (SELECT id FROM bill WHERE state = {'open'} ORDER BY id LIMIT 1 FOR UPDATE)",
+        WaitsForUndo,
+    ),
+    (DELETE, "SELECT id FROM bill WHERE customer = {20} FOR SHARE", WaitsForUndo),
+    (
+        MOVE,
+        "UPDATE bill b SET carrier = r.id FROM report r WHERE r.id = 0 AND b.customer = {20}",
+        WaitsForUndo,
+    ),
+];
+
+const READ_COMMITTED: &[Case] = &[
+    (MOVE, "SELECT customer FROM bill WHERE id = {1}", NoWait),
+    (MOVE, "SELECT customer FROM bill WHERE id = {2}", WaitsForUndo),
+    (MOVE, "SELECT id FROM bill WHERE customer = {10}", NoWait),
+    (MOVE, "SELECT id FROM bill WHERE customer = {20}", WaitsForUndo),
+    (MOVE, "SELECT id FROM bill WHERE customer = {40}", WaitsForUndo),
+    (MOVE, "SELECT id FROM bill WHERE customer = {40}", WaitsForCommit),
+    (DELETE, "SELECT MAX(id) FROM bill WHERE customer IN ({10}, {30})", NoWait),
+    (DELETE, "SELECT MAX(id) FROM bill WHERE customer <= {20}", WaitsForUndo),
+    (INSERT, "SELECT o FROM bill b JOIN new_order n ON n.d = b.id WHERE b.customer = {20}", NoWait),
+    (INSERT, "SELECT id FROM bill ORDER BY id", WaitsForUndo),
+    (INSERT, "INSERT INTO report SELECT id, customer FROM bill", WaitsForUndo),
+    (INSERT, "INSERT INTO report SELECT id, customer FROM bill WHERE customer = {10}", NoWait),
+    (DELETE, "INSERT INTO report SELECT id, customer FROM bill WHERE customer = {20}", WaitsForUndo),
+    (
+        MOVE,
+        "UPDATE report SET customer = (SELECT customer FROM bill WHERE id = {2}) WHERE id = 0",
+        WaitsForUndo,
+    ),
+];
+
+pub async fn statements_wait_for_hidden_rows(kind: Kind) {
+    let own = if kind.is_postgres() { HIDDEN_ON_POSTGRES } else { HIDDEN_ON_MYSQL };
+    let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
+    let mut failures = check_all(&cluster, &mut direct, &[HIDDEN, own].concat(), None).await;
+    let nowait = "SELECT id FROM bill WHERE customer = {20} FOR UPDATE NOWAIT";
+    for variant in Variant::of_case(0) {
+        direct.run(RESET).await.unwrap();
+        let (holder, mut client) = (cluster.holding(MOVE).await, cluster.client(variant).await);
+        let refused = async {
+            let code = client.send(nowait).await.map_err(|(code, _)| code);
+            let expected = ["55P03", "3572", "1205"].map(|code| Err(code.to_owned()));
+            if expected.contains(&code) { Ok(()) } else { Err(format!("{code:?}, expected a lock error")) }
+        };
+        let result = cluster.beside(holder, false, refused).await;
+        let result = result.and_then(|((), waited)| same("it waited", waited, false));
+        failures.record(format!("{nowait}, {variant:?}"), result.and(client.decide(false).await));
+    }
+    failures.assert_none();
+}
+
+pub async fn read_committed_waits_by_row(kind: Kind) {
+    let name = if kind.is_postgres() { "atone.isolation" } else { "@atone_isolation" };
+    let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
+    let setting = format!("SET {name} = 'read_committed'");
+    check_all(&cluster, &mut direct, READ_COMMITTED, Some(&setting)).await.assert_none();
+}
+
+async fn check_all(
+    cluster: &Cluster,
+    direct: &mut Client,
+    cases: &[Case],
+    setting: Option<&str>,
+) -> Failures {
+    let mut failures = Failures::default();
+    for (number, &(held, sql, expect)) in cases.iter().enumerate() {
+        let commits = expect == WaitsForCommit;
+        direct.run(RESET).await.unwrap();
+        if commits {
+            direct.run(held).await.unwrap();
+        }
+        let (right_answer, right_rows) = (direct.run(sql).await.unwrap(), dump(direct).await);
+        for mut variant in Variant::of_case(number) {
+            // Inside a transaction, a plain read may fail instead, because its snapshot outlasts the undo.
+            variant.block &= setting.is_none() || !sql.starts_with("SELECT");
+            direct.run(RESET).await.unwrap();
+            let (holder, mut client) = (cluster.holding(held).await, cluster.client(variant).await);
+            if let Some(setting) = setting {
+                client.must(setting).await;
+            }
+            let work =
+                async { if variant.block { client.transaction(sql).await } else { client.run(sql).await } };
+            let result = cluster.beside(holder, commits, work).await;
+            let (decided, rows) = (client.decide(result.is_ok()).await, dump(direct).await);
+            let result: Checked = result.and_then(|(answer, waited)| {
+                same("the answer", &answer, &right_answer)?;
+                same("the tables", &rows, &right_rows)?;
+                same("it waited", waited, expect != NoWait)
+            });
+            failures.record(format!("{sql}\n    beside {held}, {variant:?}"), result.and(decided));
+        }
+    }
+    failures
+}
+
+async fn dump(direct: &mut Client) -> Vec<String> {
+    let mut rows = Rows::new();
+    for table in ["bill", "new_order", "report"] {
+        rows.extend(direct.must(&format!("SELECT * FROM {table} ORDER BY 1, 2")).await);
+    }
+    rows.iter().map(|row| row.join(" ")).collect()
+}

@@ -1,0 +1,64 @@
+//! A transaction that is rolled back leaves no trace in what others write, and nobody waits for rows that it does not need.
+//! The sessions use tags and the default lock wait. A test runs all its cases, and then lists those that failed.
+
+mod client;
+mod cluster;
+mod conditions;
+mod jobs;
+mod queues;
+mod row_locks;
+mod traffic;
+
+/// Defines each test for one kind of server.
+macro_rules! tests {
+    ($(#[$tier:meta])* $server:ident: $kind:ident) => {
+        tests!([$(#[$tier])*] $server: $kind,
+            conditions::statements_wait_for_hidden_rows,
+            conditions::read_committed_waits_by_row,
+            queues::a_claim_takes_a_free_job,
+            queues::workers_run_each_committed_job_once,
+            jobs::cleaners_pass_steady_orders,
+            jobs::deliveries_stay_in_turn,
+            jobs::sorted_upserts_wait_for_each_other,
+            row_locks::a_row_that_the_server_leaves_free_can_be_written
+        );
+    };
+    ($tier:tt $server:ident: $kind:ident, $($module:ident::$test:ident),*) => {
+        mod $server {
+            $(tests!($tier $kind, $module::$test);)*
+        }
+    };
+    ([$(#[$tier:meta])*] $kind:ident, $module:ident::$test:ident) => {
+        #[tokio::test]
+        $(#[$tier])*
+        async fn $test() {
+            super::$module::$test(atone_tests::servers::Kind::$kind).await;
+        }
+    };
+}
+
+tests!(mariadb: Maria);
+tests!(postgresql_15: Pg15);
+tests!(#[ignore = "full tier"] mysql_9: MySql);
+tests!(#[ignore = "full tier"] postgresql_18: Pg18);
+
+/// Why a case failed.
+type Checked<T = ()> = Result<T, String>;
+
+fn same<T: PartialEq + std::fmt::Debug>(what: &str, found: T, expected: T) -> Checked {
+    if found == expected { Ok(()) } else { Err(format!("{what}: {found:?}, expected {expected:?}")) }
+}
+
+/// The cases of a test that have failed.
+#[derive(Default)]
+struct Failures(Vec<String>);
+
+impl Failures {
+    fn record(&mut self, case: impl std::fmt::Display, result: Checked) {
+        self.0.extend(result.err().map(|why| format!("{case}\n    {why}")));
+    }
+
+    fn assert_none(self) {
+        assert!(self.0.is_empty(), "{} cases failed:\n{}", self.0.len(), self.0.join("\n"));
+    }
+}

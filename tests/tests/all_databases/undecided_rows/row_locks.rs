@@ -1,0 +1,94 @@
+//! Atone follows the server's row locks: it keeps none that the server does not, and sees the implicit ones.
+
+use super::Failures;
+use super::client::{Client, Variant};
+use super::cluster::{Cluster, create_schema};
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::Release;
+use atone_tests::servers::{Database, Kind, Proxy};
+
+const TABLE: [&str; 2] = ["CREATE TABLE t (id INT PRIMARY KEY, v INT)", "INSERT INTO t VALUES (1, 0)"];
+const BUMP: &str = "UPDATE t SET v = v + 1 WHERE id = 1";
+
+/// The first session stays in its transaction until the write has ended.
+pub async fn a_row_that_the_server_leaves_free_can_be_written(kind: Kind) {
+    let mut scripts = vec![vec!["SAVEPOINT s", BUMP, "ROLLBACK TO SAVEPOINT s"]];
+    if kind.is_postgres() {
+        scripts.push(vec!["SAVEPOINT s", BUMP, "SELECT 1 / 0"]);
+        scripts.push(vec!["SELECT v FROM t WHERE id = 1 FOR KEY SHARE"]);
+    }
+    let (cluster, mut direct) = Cluster::start(kind, &TABLE).await;
+    // Local writes reserve keys only in enlisted tables.
+    cluster.holding(BUMP).await.decide(true).await.unwrap();
+    let mut failures = Failures::default();
+    for script in scripts {
+        // In a global transaction on MySQL, the proxy has statements of its own before the savepoint, and InnoDB then keeps the lock.
+        for global in [false, true].into_iter().filter(|global| !global || kind.is_postgres()) {
+            let mut first = cluster.client(Variant { global, ..Variant::default() }).await;
+            first.set_level("READ COMMITTED").await;
+            first.must("BEGIN").await;
+            for sql in &script {
+                assert_eq!(first.send(sql).await.is_err(), sql.contains("/ 0"), "{sql}");
+            }
+            let probe = if kind.is_postgres() { "NO KEY UPDATE" } else { "UPDATE" };
+            direct.must(&format!("SELECT v FROM t WHERE id = 1 FOR {probe} NOWAIT")).await;
+            let mut writer = cluster.client(Variant { global: true, ..Variant::default() }).await;
+            let written = cluster.without_wait(writer.run(BUMP)).await.map(drop);
+            let decided = writer.decide(written.is_ok()).await;
+            first.must("ROLLBACK").await;
+            failures.record(
+                format!("{script:?}, global {global}"),
+                written.and(decided).and(first.decide(false).await),
+            );
+        }
+    }
+    failures.assert_none();
+}
+
+/// The lock of a new row is implicit. When a waiter makes it explicit, MySQL names the waiter's thread as its owner.
+async fn deadlock_through_a_new_row(mysql: Database) {
+    let databases = [mysql, Database::lease(Kind::Pg15).unwrap()];
+    for database in &databases {
+        create_schema(database, &TABLE).await;
+    }
+    let proxy = Proxy::start(Profile::Debug, None, &[&databases[0], &databases[1]]).unwrap();
+    let begin = async || {
+        let open =
+            async |at: usize| Client::open(databases[at].kind(), proxy.port(databases[at].kind())).await;
+        let (mut mysql, mut postgres) = (open(0).await, open(1).await);
+        mysql.begin_global().await;
+        postgres.xid.clone_from(&mysql.xid);
+        (mysql, postgres)
+    };
+    let ((mut inserter, first_waiter), (second_waiter, mut updater)) = (begin().await, begin().await);
+    inserter.run("BEGIN | INSERT INTO t VALUES (6, 0)").await.unwrap();
+    updater.run(&format!("BEGIN | {BUMP}")).await.unwrap();
+    let close = async |mut waiter: Client, sql, mut holder: Client| {
+        waiter.must("BEGIN").await;
+        let code = waiter.send(sql).await.err().map(|(code, _)| code);
+        waiter.must("ROLLBACK").await;
+        holder.must("ROLLBACK").await;
+        code
+    };
+    let (first, second) = tokio::join!(
+        close(first_waiter, BUMP, inserter),
+        close(second_waiter, "UPDATE t SET v = v + 1 WHERE id BETWEEN 1 AND 9", updater)
+    );
+    let codes = (first.as_deref(), second.as_deref());
+    assert!(
+        matches!(codes, (Some("40P01"), None) | (None, Some("1213"))),
+        "not one deadlock victim: {codes:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_deadlock_through_a_new_row_is_found_on_mysql_9() {
+    deadlock_through_a_new_row(Database::lease(Kind::MySql).unwrap()).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn a_deadlock_through_a_new_row_is_found_on_mysql_8_and_mariadb() {
+    deadlock_through_a_new_row(Database::lease(Kind::Maria).unwrap()).await;
+    deadlock_through_a_new_row(Database::start_release(Release::MySql80, &[]).unwrap()).await;
+}
