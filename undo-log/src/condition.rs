@@ -192,8 +192,7 @@ impl Conditions {
 
     /// Whether the statement skips locked rows anywhere.
     pub fn skips_locked(&self) -> bool {
-        let words = self.words();
-        (0..self.tokens.len()).any(|at| words.is(at, "SKIP") && words.is(at + 1, "LOCKED"))
+        self.blocks.iter().any(|block| block.skips_locked)
     }
 
     /// Whether it has a limit anywhere, so that other rows may take the place of those that it would choose now.
@@ -233,6 +232,11 @@ impl<'a> TableUse<'a> {
     /// Whether it is the first table of an UPDATE or DELETE.
     pub fn is_target(&self) -> bool {
         self.block.writes && std::ptr::eq(self.source, &self.block.sources[0])
+    }
+
+    /// Whether its query block has SKIP LOCKED.
+    pub fn skips_locked(&self) -> bool {
+        self.block.skips_locked
     }
 
     /// Whether the statement has a common table expression of this name.

@@ -4,6 +4,7 @@ use super::schema_version::Confirmed;
 use atone_protocol::enlistment::enlisted_name;
 use atone_undo_log::{
     postgres::{IndexValues, Layout},
+    record::Shape,
     table::{ColumnKind, Table},
 };
 use std::{collections::BTreeSet, sync::Arc};
@@ -53,6 +54,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Whether a table of an undo record is this one.
+    pub fn is(&self, shape: &Shape) -> bool {
+        self.name.strip_prefix(&shape.schema).and_then(|rest| rest.strip_prefix('.')) == Some(&shape.name)
+    }
+
     /// MySQL: whether it is a view, which has no storage engine.
     pub fn is_view(&self) -> bool {
         self.created.is_empty() && !self.non_transactional

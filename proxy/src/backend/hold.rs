@@ -43,6 +43,15 @@ impl Hold {
         taken.map_or(Ok(false), |taken| taken.map(|()| true))
     }
 
+    /// Adds rows with shared locks, which the holds of other sessions can have too. A failure releases all rows.
+    pub async fn share(&mut self, entry: &Entry, keys: &[Vec<Vec<u8>>]) {
+        if let Some(tx) = &mut self.tx
+            && !matches!(timeout_at(self.until, tx.share(entry, keys)).await, Ok(Ok(())))
+        {
+            self.tx = None;
+        }
+    }
+
     /// Runs a future, and releases the rows if it outlasts the time limit.
     pub async fn during<T>(hold: &mut Option<Self>, run: impl Future<Output = T>) -> T {
         let mut run = pin!(run);

@@ -141,6 +141,15 @@ impl Tx {
         on!(&mut self.side, tx => tx.copies(entry, rows).await)
     }
 
+    /// Like [`Self::hold`], with locks that conflict only with exclusive ones.
+    pub(super) async fn share(&mut self, entry: &Entry, keys: &[Vec<Vec<u8>>]) -> Result<(), BackendError> {
+        match (&mut self.side, &entry.table) {
+            (Open::Postgres(tx), _) => tx.lock_free_rows(entry, keys, "SHARE").await,
+            (Open::MySql(_), Ok(table)) => self.hold((entry, table), keys, false).await,
+            (Open::MySql(_), Err(_)) => Ok(()),
+        }
+    }
+
     /// Whether a step that is taken `quiet` cannot cascade either.
     pub fn quiet_steps_never_cascade(&self) -> bool {
         matches!(self.side, Open::MySql(_))

@@ -123,6 +123,17 @@ pub enum CheckError {
 }
 
 impl CheckError {
+    /// The coordinator's refusal, if it replied.
+    pub fn into_refusal(self) -> Option<Box<Refusal>> {
+        match self {
+            Self::Call(error) | Self::Unskippable(error) => match *error {
+                CallError::Refused(refusal) => Some(Box::new(refusal)),
+                CallError::Unavailable(_) => None,
+            },
+            Self::ClientGone => None,
+        }
+    }
+
     /// Whether the coordinator replied and refused.
     pub fn is_refusal(&self) -> bool {
         matches!(self, Self::Call(error) if matches!(**error, CallError::Refused(_)))

@@ -47,12 +47,6 @@ impl Restricted {
         self.entry.table.as_ref().ok()
     }
 
-    /// Whether an undo record's table is this one.
-    pub fn is(&self, shape: &Shape) -> bool {
-        self.entry.name.strip_prefix(&shape.schema).and_then(|rest| rest.strip_prefix('.'))
-            == Some(&shape.name)
-    }
-
     /// Judges each of these images of the table.
     pub async fn matches<E: Evaluator>(
         &self,

@@ -125,7 +125,7 @@ impl ReadSet {
                 for effect in record.effects() {
                     let shape = &record.tables[effect.row.table as usize];
                     for image in
-                        effect.before.into_iter().chain(&effect.row.after).filter(|_| table.is(shape))
+                        effect.before.into_iter().chain(&effect.row.after).filter(|_| table.entry.is(shape))
                     {
                         // Others may have added to the same counter, so the row need not equal either image.
                         if effect.is_counter_update && effect.changes(shape, table.by.depends_on.as_deref()) {

@@ -66,6 +66,9 @@ pub trait Waiter: Evaluator {
     /// Reserves keys. Returns whether others had them first.
     fn reserve(&mut self, locks: Locks, wait: Wait) -> impl Future<Output = Result<bool, Self::Stop>> + Send;
 
+    /// Fails if one of these keys has a global lock.
+    fn check(&mut self, locks: Locks) -> impl Future<Output = Result<(), Self::Stop>> + Send;
+
     /// Called after a wait for rows that these transactions had hidden.
     fn after_hidden_rows(
         &mut self,
@@ -84,7 +87,7 @@ pub struct RowWait<'a> {
     /// Its conditions on the tables whose rows it locks. Empty if no row can be hidden from it.
     pub conditions: Chosen,
     pub mode: LockMode,
-    /// With NOWAIT it does not wait for the rows that it sees.
+    /// With NOWAIT it reserves nothing, and fails if a row is hidden.
     pub is_nowait: bool,
 }
 
@@ -203,6 +206,9 @@ impl RowWait<'_> {
             if !locks.is_empty() {
                 least = Match::Yes;
             }
+            if self.is_nowait {
+                return waiter.check(locks).await;
+            }
             let waited = waiter.reserve(locks, Wait::Hidden).await?;
             waiter.after_hidden_rows(&hidden.holders).await?;
             restarts += usize::from(!waited);
@@ -237,10 +243,9 @@ impl RowWait<'_> {
             for (xid, record) in &records {
                 for effect in record.effects() {
                     let shape = &record.tables[effect.row.table as usize];
-                    if let Some(before) = effect
-                        .hidden()
-                        .filter(|_| table.is(shape) && effect.changes(shape, table.by.depends_on.as_deref()))
-                    {
+                    if let Some(before) = effect.hidden().filter(|_| {
+                        table.entry.is(shape) && effect.changes(shape, table.by.depends_on.as_deref())
+                    }) {
                         rows.push((*xid, effect.row));
                         images.push((shape, before));
                     }

@@ -7,7 +7,7 @@ use atone_undo_log::{
     carrier::Carried,
     postgres::{
         Class, Counted, ExpectedRows, Hidden, SkippingInsert, classify, classify_either_way,
-        locks_beside_write, skipping_inserts, stream,
+        locks_beside_write, skipped_tables, skipping_inserts, stream,
     },
     token::Kind,
 };
@@ -42,6 +42,7 @@ pub struct Prepared {
     locks_beside: OnceLock<bool>,
     parameter_count: OnceLock<usize>,
     skipping_inserts: OnceLock<Vec<SkippingInsert>>,
+    skipped_tables: OnceLock<Vec<String>>,
     expected_rows: OnceLock<Option<ExpectedRows>>,
     /// Its [`Hidden`] side effects, as of its last execution.
     writes: AtomicBool,
@@ -61,6 +62,7 @@ impl Prepared {
             locks_beside: OnceLock::new(),
             parameter_count: OnceLock::new(),
             skipping_inserts: OnceLock::new(),
+            skipped_tables: OnceLock::new(),
             expected_rows: OnceLock::new(),
             writes: false.into(),
             locks: false.into(),
@@ -109,6 +111,14 @@ impl Prepared {
     pub fn skipping_inserts(&self) -> &[SkippingInsert] {
         self.skipping_inserts.get_or_init(|| match mentions(self.text.as_bytes(), b"CONFLICT") {
             true => skipping_inserts(&self.text, self.standard_strings()),
+            false => Vec::new(),
+        })
+    }
+
+    /// The tables that its text reads with SKIP LOCKED.
+    pub fn skipped_tables(&self) -> &[String] {
+        self.skipped_tables.get_or_init(|| match mentions(self.text.as_bytes(), b"LOCKED") {
+            true => skipped_tables(&self.text, self.standard_strings()),
             false => Vec::new(),
         })
     }

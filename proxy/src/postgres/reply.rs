@@ -8,6 +8,8 @@ pub struct Reply {
     pub bytes: Vec<u8>,
     /// The offset of the last statement's CommandComplete.
     pub complete: Option<usize>,
+    /// How often a large result had to be sent before its end.
+    pub overflows: u64,
 }
 
 impl Reply {

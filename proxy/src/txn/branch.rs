@@ -342,11 +342,6 @@ impl Branch {
         self.versions.clear();
     }
 
-    /// Whether a savepoint follows its first change.
-    pub fn has_savepoints(&self) -> bool {
-        !self.savepoints.is_empty()
-    }
-
     /// PostgreSQL's SAVEPOINT: a later one with the same name hides this one until it is released.
     pub fn savepoint_nested(&mut self, name: String) {
         self.savepoints.push((name, self.changes.len()));

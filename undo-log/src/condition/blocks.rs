@@ -27,6 +27,7 @@ pub(super) struct Block {
     /// The list after ORDER BY.
     pub order: Option<Range<usize>>,
     pub has_limit: bool,
+    pub skips_locked: bool,
     /// The limit, if it takes the first rows of the table in that order.
     pub limit: Option<Range<usize>>,
     /// Everything that takes part in choosing rows.
@@ -130,6 +131,8 @@ fn block(words: Words<'_>, verb: usize) -> Option<Block> {
             block.choosing.push(body);
         }
     }
+    block.skips_locked =
+        words.top_level(verb..end).any(|at| words.is(at, "SKIP") && words.is(at + 1, "LOCKED"));
     block.is_single = items == 1 && block.sources.len() == 1;
     block.limit.take_if(|_| !takes_rows);
     Some(block)

@@ -1,6 +1,6 @@
 //! Word-level scans of routine bodies. They can be in any language, so nothing is parsed.
 
-use super::lexer::tokens;
+use super::{lexer::tokens, matching_images::conditions};
 use crate::token::Kind;
 use std::{collections::BTreeSet, ops::Range};
 
@@ -34,6 +34,13 @@ pub(super) fn calls(text: &str) -> impl Iterator<Item = String> {
 /// Strings count, because the routine may execute them. Comments do not.
 pub(super) fn locks(body: &str) -> Locks {
     locks_by(body, true)
+}
+
+/// The tables that a statement or routine reads with SKIP LOCKED, as written.
+pub fn skipped_tables(sql: &str, standard: bool) -> Vec<String> {
+    let all = conditions(sql, standard);
+    let uses = all.iter().flat_map(|all| all.uses()).filter(|one| one.skips_locked());
+    BTreeSet::from_iter(uses.map(|one| one.text().to_owned())).into_iter().collect()
 }
 
 /// Whether a write contains a locking read that does not name the written table.

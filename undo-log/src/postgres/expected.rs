@@ -10,10 +10,13 @@ use super::{
     on_conflict::renumbered,
 };
 use crate::{
-    table::{ColumnKind, GivenKeys, Intent, Key, Row, Table},
+    table::{ColumnKind, GivenKeys, Intent, Key, KeyPart, Row, Table},
     token::{Kind, LISTED, Token},
 };
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 /// The most combinations of listed values.
 const MAX_COMBINATIONS: usize = 1000;
@@ -101,6 +104,54 @@ impl ExpectedRows {
     /// Whether it is a locking read.
     pub fn is_read(&self) -> bool {
         matches!(self.class, Class::Locking(_))
+    }
+
+    /// For `INSERT … SELECT`: the query for the values that it gives to key columns, the indexes of the parameters in it, and
+    /// the names of those columns. `None` if they complete no unique key, or if the query cannot run twice.
+    pub fn source_query(&self, sql: &str, table: &Table) -> Option<(String, Vec<usize>, Vec<String>)> {
+        let Class::Write(write @ Write { verb: Verb::Insert, values: false, .. }) = &self.class else {
+            return None;
+        };
+        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
+        let place = |part: &KeyPart| names.iter().position(|name| *name == table.columns[part.column].name);
+        let keys = std::iter::once(&table.key).chain(&table.uniques);
+        let places: BTreeSet<usize> = keys
+            .filter_map(|key| key.parts.iter().map(place).collect::<Option<Vec<_>>>())
+            .flatten()
+            .collect();
+        let all = statement_tokens(sql, self.standard)?;
+        let words = Tokens { sql: sql.as_bytes(), tokens: &all };
+        let target = all.iter().position(|token| token.span() == write.reference)?;
+        let start = words.next_clause(target, &["SELECT", "WITH"]);
+        let ends =
+            |at: &usize| words.is(*at, "RETURNING") || words.is(*at, "ON") && words.is(at + 1, "CONFLICT");
+        let end = words.top_level(start..all.len()).find(ends).unwrap_or(all.len());
+        let insert = words.next_clause(0, &["INSERT"]);
+        let is_repeatable = |at: usize| words.may_run_twice(at) && !words.is_locking_clause(at);
+        if start >= end || !(0..insert).chain(start..end).all(is_repeatable) {
+            return None;
+        }
+        let list = |places: &mut dyn Iterator<Item = usize>| {
+            Vec::from_iter(places.map(|at| format!("c{at}"))).join(", ")
+        };
+        let query = format!(
+            "{} SELECT {} FROM ({}) s ({})",
+            &sql[..all[insert].start],
+            list(&mut places.iter().copied()),
+            &sql[all[start].start..all[end - 1].end],
+            list(&mut (0..=*places.last()?)),
+        );
+        let mut params = Vec::new();
+        let query = renumbered(&query, &statement_tokens(&query, self.standard)?, &mut params)?;
+        Some((query, params, places.into_iter().map(|at| names[at].clone()).collect()))
+    }
+
+    /// The same INSERT with the result of [`Self::source_query`], in text format, as its values.
+    pub fn with_source(&self, columns: Vec<String>, rows: Vec<Vec<Option<Vec<u8>>>>) -> Self {
+        let literal = |value: Option<Vec<u8>>| String::from_utf8(value?).ok().map(Constant::Literal);
+        let values = rows.into_iter().map(|row| row.into_iter().map(literal).collect()).collect();
+        let (tables, class) = (self.tables.clone(), self.class.clone());
+        Self { tables, conditions: BTreeMap::new(), columns, values, class, ..*self }
     }
 
     /// The keys that consist of integers, strings and UUIDs in the statement, and whether they name all rows that it can match.

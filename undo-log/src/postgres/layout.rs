@@ -364,11 +364,9 @@ pub fn before_images(table: &Table, keys: usize) -> String {
     format!("SELECT t.tableoid, pg_catalog.record_send(t.*) {}", rows_by_key(table, keys))
 }
 
-/// The query that locks the rows with these keys with SKIP LOCKED, and reads no data. Its locks conflict with
-/// FOR KEY SHARE only if `weak` is set.
-pub fn hold_rows(table: &Table, keys: usize, weak: bool) -> String {
-    let how = if weak { "UPDATE" } else { "NO KEY UPDATE" };
-    format!("SELECT {} FOR {how} SKIP LOCKED", rows_by_key(table, keys))
+/// The query that locks the rows with these keys with SKIP LOCKED, and reads no data. `strength` follows FOR.
+pub fn hold_rows(table: &Table, keys: usize, strength: &str) -> String {
+    format!("SELECT {} FOR {strength} SKIP LOCKED", rows_by_key(table, keys))
 }
 
 fn rows_by_key(table: &Table, keys: usize) -> String {

@@ -38,7 +38,7 @@ mod write;
 
 pub use analyze::{Class, Counted, Verb, Write, classify, classify_either_way};
 pub use binary::{record, record_values};
-pub use bodies::{code_without, locks_beside_write, may_search};
+pub use bodies::{code_without, locks_beside_write, may_search, skipped_tables};
 pub use comparison::Form;
 pub use ddl::Ddl;
 pub use expected::{Argument, ExpectedRows};

@@ -5,12 +5,12 @@
 
 use super::{
     analyze::Tokens,
-    bodies::{Locks, calls, locks, words},
+    bodies::{Locks, calls, locks, skipped_tables, words},
     functions::passes_for_builtin,
     lexer::tokens,
 };
 use crate::token::Kind;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// Keywords with which a routine body, in any language, may change rows directly or indirectly.
 const WRITING: &str = "insert update delete merge truncate copy call execute alter drop create";
@@ -76,6 +76,8 @@ pub struct SideEffects {
     only_locking: Routes,
     /// Routines with SKIP LOCKED.
     claiming: Routes,
+    /// The tables that any of them reads so, as written.
+    claimed: Vec<String>,
 }
 
 /// The tokens through which a statement reaches a set of objects.
@@ -121,19 +123,25 @@ impl SideEffects {
         let skips = |object: &&Object| {
             saying.get("locked").is_some_and(|all| all.iter().any(|other| other.oid == object.oid))
         };
-        let claimers = saying.get("skip").into_iter().flatten().copied().filter(skips).collect();
+        let claimers: Vec<_> = saying.get("skip").into_iter().flatten().copied().filter(skips).collect();
+        let claimed = claimers.iter().flat_map(|object| match &object.role {
+            Role::Routine { body, .. } => skipped_tables(body, true),
+            Role::Relation { .. } | Role::Operator | Role::Cast { .. } | Role::Domain => Vec::new(),
+        });
         Self {
             writing,
             all_writing,
+            claimed: BTreeSet::from_iter(claimed).into_iter().collect(),
             claiming: Routes::to(with_users(claimers, objects, &saying, &calling)),
             locking: lockers(Locks::ToWrite),
             only_locking: lockers(Locks::ToRead),
         }
     }
 
-    /// The hidden side effects of this SQL. `inside` a global transaction, locks on written rows do not
-    /// count, because those rows get global locks anyway.
+    /// The hidden side effects of this SQL. Locks on written rows do not count `inside` a global transaction, where those
+    /// rows get global locks anyway, or in a claim, whose written rows are checked at once.
     pub fn within(&self, sql: &[u8], inside: bool) -> Hidden {
+        let inside = inside || self.lead_to_a_claim(sql);
         Hidden { writes: self.writing.within(sql), locks: self.lockers(inside).0.within(sql) }
     }
 
@@ -145,6 +153,11 @@ impl SideEffects {
     /// Whether the SQL reaches a routine with SKIP LOCKED, as the claim of a job does.
     pub fn lead_to_a_claim(&self, sql: &[u8]) -> bool {
         self.claiming.within(sql)
+    }
+
+    /// The tables that the SQL may read with SKIP LOCKED in a routine.
+    pub fn claimed_tables(&self, sql: &[u8]) -> &[String] {
+        if self.lead_to_a_claim(sql) { &self.claimed } else { &[] }
     }
 
     /// The hidden side effects of a DO, whose body is a string.

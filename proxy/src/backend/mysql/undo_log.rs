@@ -10,13 +10,13 @@ use mysql_async::prelude::Queryable;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// MariaDB refreshes its lock wait tables only after this long without a query (CACHE_MIN_IDLE_TIME_NS).
+/// The server refreshes `innodb_trx` and MariaDB's lock wait tables only after this long without a query (CACHE_MIN_IDLE_TIME_NS).
 /// Until then it returns the previous result.
 const SERVER_CACHE_IDLE: Duration = Duration::from_millis(102);
 /// A result this recent is reused instead of waiting for a new one.
 const REUSE_FOR: Duration = Duration::from_millis(20);
 
-/// A cached result of MariaDB's lock wait query.
+/// A cached result of a query on those tables.
 pub(super) struct Waits {
     begun: Instant,
     ended: Instant,
@@ -66,13 +66,23 @@ impl MySql {
             JOIN performance_schema.threads r ON r.THREAD_ID = w.REQUESTING_THREAD_ID \
             JOIN performance_schema.threads b ON b.THREAD_ID = w.BLOCKING_THREAD_ID \
             WHERE r.PROCESSLIST_ID IS NOT NULL AND b.PROCESSLIST_ID IS NOT NULL";
+        const MYSQL_BY_TRANSACTION: &str = "SELECT DISTINCT r.trx_mysql_thread_id, b.trx_mysql_thread_id \
+            FROM performance_schema.data_lock_waits w \
+            JOIN information_schema.innodb_trx r ON r.trx_id = w.REQUESTING_ENGINE_TRANSACTION_ID \
+            JOIN information_schema.innodb_trx b ON b.trx_id = w.BLOCKING_ENGINE_TRANSACTION_ID \
+            WHERE b.trx_mysql_thread_id <> 0";
         const MARIADB: &str = "SELECT DISTINCT r.trx_mysql_thread_id, b.trx_mysql_thread_id \
             FROM information_schema.innodb_lock_waits w \
             JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id \
             JOIN information_schema.innodb_trx b ON b.trx_id = w.blocking_trx_id";
         if !self.mariadb {
             let (mut conn, _) = self.query_connection().await?;
-            return conn.query(MYSQL).await.map_err(|e| self.wrap(e));
+            let waits: Vec<(u64, u64)> = conn.query(MYSQL).await.map_err(|e| self.wrap(e))?;
+            // The lock of a new row is implicit. The waiter that makes it explicit is named as its thread, and only the
+            // transaction id leads to the holder. That needs the slower, cached table.
+            if waits.iter().all(|(waiter, holder)| waiter != holder) {
+                return Ok(waits);
+            }
         }
         let mut known = self.waits_known.lock().await;
         if let Some(known) = &*known {
@@ -83,7 +93,8 @@ impl MySql {
         }
         let (mut conn, _) = self.query_connection().await?;
         let begun = Instant::now();
-        let waits: Vec<(u64, u64)> = conn.query(MARIADB).await.map_err(|e| self.wrap(e))?;
+        let query = if self.mariadb { MARIADB } else { MYSQL_BY_TRANSACTION };
+        let waits: Vec<(u64, u64)> = conn.query(query).await.map_err(|e| self.wrap(e))?;
         *known = Some(Waits { begun, ended: Instant::now(), waits: waits.clone() });
         Ok(waits)
     }

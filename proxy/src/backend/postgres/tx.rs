@@ -359,11 +359,20 @@ impl Tx {
         keys: &[Vec<Vec<u8>>],
         weak: bool,
     ) -> Result<(), BackendError> {
+        self.lock_free_rows(entry, keys, if weak { "UPDATE" } else { "NO KEY UPDATE" }).await
+    }
+
+    pub async fn lock_free_rows(
+        &mut self,
+        entry: &Entry,
+        keys: &[Vec<Vec<u8>>],
+        strength: &str,
+    ) -> Result<(), BackendError> {
         let Ok(table) = &entry.table else { return Ok(()) };
         let role =
             if entry.trusted { None } else { self.role((&table.schema, &table.name), "ROW SHARE").await? };
         for keys in keys.chunks(keys_per_query(table, role.is_some())) {
-            let (sql, params) = (hold_rows(table, keys.len(), weak), parameters(entry, keys));
+            let (sql, params) = (hold_rows(table, keys.len(), strength), parameters(entry, keys));
             self.query_as(role.as_deref(), Query { sql: &sql, params: &bound(&params), columns: &[] })
                 .await?;
         }

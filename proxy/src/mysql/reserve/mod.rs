@@ -7,13 +7,14 @@ use super::{
     capture::{counter_update::is_counter_update, plan::Planner},
     connection::DEADLOCK,
     global::GlobalState,
-    isolation::{local_writes::commit::abandon_writes, locking_reads::Read},
+    isolation::{local_writes::commit::abandon_writes, lock_check, locking_reads::Read},
     service_reads::ImageReads,
     write::Writer,
 };
 use crate::{
     isolation::{
         ddl_queue::keys_to_await,
+        lock_check::LockRequest,
         lock_wait,
         locks::{Locks, lock_key},
         matching::{Evaluator, Restricted},
@@ -228,8 +229,22 @@ impl Waiter for Waiting<'_> {
         Ok(self.expected.read(self.conn, self.given.names_rows).await?)
     }
 
+    async fn check(&mut self, locks: Locks) -> Result<(), Stop> {
+        match lock_check(self.conn, self.xid)
+            .await_free(LockRequest { locks, ..LockRequest::default() }, Duration::ZERO)
+            .await
+        {
+            // Without a right on the table, the client learns nothing of its rows.
+            Err(error) => match (error.into_refusal(), wait_limit(self.conn, self.expected.tables).await?) {
+                (Some(refusal), Some(_)) => Err(Stop::Refused(refusal)),
+                _ => Ok(()),
+            },
+            Ok(()) => Ok(()),
+        }
+    }
+
     async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, Stop> {
-        let limit = |timeout| kind.limit(if self.expected.is_nowait { Duration::ZERO } else { timeout });
+        let limit = |timeout| kind.limit(timeout);
         wait(self.conn, self.xid, (locks, &self.given.parents), (self.begun, limit), self.expected.tables)
             .await
     }

@@ -45,6 +45,7 @@ pub async fn process_results(
     conn.state.refused |= refused;
     if flushed {
         conn.replay.forbid();
+        conn.reply.overflows += 1;
     }
     conn.reply.complete = last_complete.or(conn.reply.complete.filter(|_| !flushed));
     if let (Some((error, true)), true, Some(at)) =

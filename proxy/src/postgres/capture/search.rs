@@ -1,5 +1,5 @@
 //! Finds uncaptured changes at commit, in the tables that the counters named. It compares the transaction's
-//! view with the service account's, and needs READ COMMITTED.
+//! view with the service account's. A branch needs READ COMMITTED for that.
 //!
 //! A row was written by this transaction if the transaction sees it and its creator is still in progress. A
 //! row was deleted by it if it is visible outside both before and after the query, but not inside.
@@ -78,7 +78,9 @@ impl LocalCommit<'_> {
         }
         let newest = backend.newest_transaction().await.map_err(CommitError::Backend)?;
         let isolation = self.check_readable(&entries).await?;
-        if isolation != "read committed" {
+        // An older snapshot makes further rows look deleted. That only widens a local write's lock check.
+        let needs_images = self.txn.binding.is_bound();
+        if needs_images && isolation != "read committed" {
             let why = format!(
                 "at isolation level {isolation} they cannot be distinguished from other transactions' changes (use READ \
                  COMMITTED)"
@@ -127,7 +129,7 @@ impl LocalCommit<'_> {
             );
         }
         let bytes: usize = after.values().map(|row| row.row.size()).sum();
-        if branch.rows() > resource.max_rows || bytes > BRANCH_BYTES {
+        if needs_images && branch.rows() > resource.max_rows || bytes > BRANCH_BYTES {
             return Err(CommitError::TooLarge);
         }
         Ok(())

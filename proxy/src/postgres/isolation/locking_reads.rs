@@ -111,9 +111,11 @@ pub async fn check_locked_rows(
         let branch = txn.writes.open_branch();
         for (entry, row) in taken {
             let at = branch.table(&entry);
-            branch.changes.push(Change::Locked { table: at, key: row.key, shared });
+            // FOR KEY SHARE lets others update the row, as a foreign key's check does.
+            let keys = if locking.weak { row.references.referenced } else { vec![row.key] };
+            branch.changes.extend(keys.into_iter().map(|key| Change::Locked { table: at, key, shared }));
         }
-        if !conn.state.block && wanted.tables.is_empty() && locking.waits {
+        if !conn.state.block && !locking.weak && wanted.tables.is_empty() && locking.waits {
             // Register waits for these locks before the client gets any row.
             return Ok(());
         }

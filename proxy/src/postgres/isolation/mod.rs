@@ -1,5 +1,6 @@
 //! Isolation on PostgreSQL: local writes, DDL, locking reads and `read_committed`.
 
+pub mod claim;
 pub mod ddl;
 pub mod fenced;
 pub mod local_writes;

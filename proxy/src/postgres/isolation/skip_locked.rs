@@ -19,6 +19,7 @@ use crate::{
     postgres::{
         Connection, End, Transaction,
         capture::write::{Rewritten, queue_write},
+        prepared::Prepared,
         reply_action::ReplyAction,
         state::ProtocolState,
     },
@@ -92,7 +93,7 @@ pub async fn run_skip_locked(
     txn: &mut Transaction,
     read: &Rewritten,
 ) -> Result<(), End> {
-    let how = lock_release(conn, txn, read);
+    let how = lock_release(conn, txn, &read.prepared);
     txn.skip_locked.how = how;
     let savepoint = (how == Ok(LockRelease::ToSavepoint)).then_some(SAVEPOINT);
     queue_write(conn, txn, read, savepoint);
@@ -112,12 +113,17 @@ pub async fn run_skip_locked(
     Ok(())
 }
 
-fn lock_release(conn: &Connection, txn: &Transaction, read: &Rewritten) -> Result<LockRelease, &'static str> {
+/// How to release the row locks of a statement that has not run yet, or why that is impossible.
+pub fn lock_release(
+    conn: &Connection,
+    txn: &Transaction,
+    statement: &Prepared,
+) -> Result<LockRelease, &'static str> {
     if conn.state.failed() {
         return Err(ENDED);
     }
     let advisory = |word: &[u8]| word.eq_ignore_ascii_case(b"advisory");
-    if read.prepared.text.as_bytes().windows(8).any(advisory) {
+    if statement.text.as_bytes().windows(8).any(advisory) {
         return Err(ADVISORY);
     }
     if conn.state.block || conn.state.text_block {

@@ -103,6 +103,28 @@ impl Expected<'_> {
         (locks, named)
     }
 
+    /// For `INSERT … SELECT`: the keys of the rows that its query gives now.
+    pub async fn selected(
+        &self,
+        conn: &mut Connection,
+        txn: &mut Transaction,
+        tables: &Tables,
+    ) -> Result<Locks, Stop> {
+        let (place, statement) = (Place::of(conn, txn), self.statement);
+        let table = tables.first().and_then(|entry| entry.as_ref()?.table.as_ref().ok());
+        let table = table.filter(|_| place != Place::Implicit && !statement.has_hidden_effects());
+        let Some((sql, params, columns)) =
+            table.and_then(|table| self.rows.source_query(&statement.text, table))
+        else {
+            return Ok(Locks::default());
+        };
+        let params: Vec<_> =
+            params.into_iter().map(|at| Param::of_client(statement, self.bind, at)).collect();
+        let rows =
+            self.rows.with_source(columns, side_query::run(conn, txn, place, &sql, &params, MAX_KEYS).await?);
+        Ok(Expected { rows: &rows, ..*self }.given(tables).0)
+    }
+
     /// The keys of the rows that match now.
     pub async fn read(
         &self,

@@ -6,13 +6,14 @@ pub mod keys;
 pub mod side_query;
 
 use super::{
-    Connection, End, Transaction, capture::counter_update::is_counter_update, missed_rows::queries::text,
-    prepared::Prepared,
+    Connection, End, Transaction, capture::counter_update::is_counter_update,
+    isolation::locking_reads::lock_check, missed_rows::queries::text, prepared::Prepared,
 };
 use crate::{
     backend::Entry,
     config::Mode,
     isolation::{
+        lock_check::{CheckError, LockRequest},
         lock_wait,
         locks::Locks,
         matching::{Evaluator, Restricted},
@@ -62,6 +63,7 @@ pub async fn reserve(
     let runs = !(state.skipping || state.failed() || state.ended.is_some()) && statement.is_utf8();
     let waits = txn.captures(&conn.settings)
         && conn.resource.backend.mode() != Mode::Xa
+        && statement.skipped_tables().is_empty()
         && txn.reservations.are_possible();
     let Some(rows) = (runs && waits).then(|| statement.expected_rows()).flatten() else { return Ok(true) };
     match Box::pin(find_and_wait(conn, txn, Expected { statement, rows, bind, most })).await {
@@ -100,7 +102,10 @@ async fn find_and_wait(
 ) -> Result<(), Stop> {
     let begun = Instant::now();
     let tables = expected.tables(conn, txn).await?;
-    let (given, named) = expected.given(&tables);
+    let (mut given, named) = expected.given(&tables);
+    if given.is_empty() {
+        given = Box::pin(expected.selected(conn, txn, &tables)).await?;
+    }
     let is_counter_update = matches!(&tables[..], [Some(entry)] if is_counter_update(&conn.resource.backend, entry, expected.statement, expected.bind));
     let (mode, is_nowait) =
         (LockMode::of(expected.rows.intent, is_counter_update), expected.rows.is_nowait());
@@ -143,10 +148,17 @@ impl Waiter for Waiting<'_> {
         self.expected.read(self.conn, self.txn, self.tables).await
     }
 
+    async fn check(&mut self, locks: Locks) -> Result<(), Stop> {
+        let wanted = LockRequest { locks, ..LockRequest::default() };
+        let checked = lock_check(self.conn, &self.txn.binding).await_free(wanted, Duration::ZERO).await;
+        let refusal = checked.err().and_then(CheckError::into_refusal);
+        refusal
+            .map_or(Ok(()), |refusal| Err(ClientError::reservation(self.txn.binding.xid(), &refusal).into()))
+    }
+
     async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, Stop> {
         let (xid, place) = (self.txn.binding.xid(), Place::of(self.conn, self.txn));
-        let limit =
-            |timeout| kind.limit(if self.expected.rows.is_nowait() { Duration::ZERO } else { timeout });
+        let limit = |timeout| kind.limit(timeout);
         wait(self.conn, self.txn, xid, locks, (self.begun, limit), place).await
     }
 
@@ -222,8 +234,8 @@ pub fn keep_locked(conn: &Connection, txn: &mut Transaction) {
     let Some(branch) = txn.writes.branch.as_ref().filter(|_| conn.state.block) else {
         return reservations.release();
     };
-    // An error frees the row locks, unless a savepoint keeps the earlier ones.
-    if conn.state.failed() && !branch.has_savepoints() {
+    // An error frees the row locks since the last savepoint. ROLLBACK TO reserves the earlier ones again.
+    if conn.state.failed() {
         return reservations.release();
     }
     match known.filter(|(id, _)| *id == branch.id) {

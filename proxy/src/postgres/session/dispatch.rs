@@ -2,10 +2,11 @@
 
 use super::Session;
 use crate::{
+    backend::Hold,
     postgres::{
         End,
         capture::{
-            counting::{begin_counting, count_planning, run_counted},
+            counting::{begin_counting, check_counters, count_planning, run_counted},
             portals::run_portal,
             write::{Invocation, plan_write},
             xa::returns_images,
@@ -13,13 +14,14 @@ use crate::{
         control::{execute_control, simple_control},
         execute::run_unchanged,
         isolation::{
+            claim::{Claim, bind_again, claimed_tables},
             locking_reads::locks_opaquely,
             name_cache::{Retry, end_prediction, is_plain, queue_release},
             read_committed::{checked_cursor, checked_portal, checked_simple, is_checked, only_locks},
             skip_locked::note_first,
             targets::plain_targets,
             unenlisted::{admit_unchecked, execute_unchecked},
-            write_sources::{Sources, await_sources},
+            write_sources::await_sources,
         },
         missed_rows,
         prepared::Prepared,
@@ -29,7 +31,6 @@ use crate::{
         reserve::reserve,
         route::{Route, route},
         rules::write_with_rules,
-        statements::Portal,
     },
     txn::ClientError,
     wire::postgres::{
@@ -50,33 +51,93 @@ impl Session {
         most: i32,
         message: &Message,
     ) -> Result<(), End> {
-        let is_new = |portal: &&mut Portal| self.reads.enabled && portal.done.is_none();
-        let Some((prepared, bind)) =
-            self.conn.statements.portal(portal).filter(is_new).map(|p| (p.prepared.clone(), p.bind.clone()))
+        let Self { conn, txn, reads, .. } = self;
+        let new = conn.statements.portal(portal).filter(|portal| portal.done.is_none());
+        let checked = new
+            .filter(|portal| reads.enabled || !claimed_tables(&conn.resource, &portal.prepared).is_empty());
+        let Some((prepared, bind)) = checked.map(|portal| (portal.prepared.clone(), portal.bind.clone()))
         else {
             return self.execute_portal(portal, most, message).await;
         };
-        note_first(&self.conn.state, &mut self.txn.skip_locked);
-        let sources = await_sources(&mut self.conn, &mut self.txn, &self.reads, (&prepared, &bind)).await?;
+        note_first(&conn.state, &mut txn.skip_locked);
+        Box::pin(self.run_checked(&prepared, &bind, Some((most, message)))).await
+    }
+
+    /// Runs a statement that may need a check right after it: a claim, or a write with sources at `read_committed`. `execute` is
+    /// its row limit and Execute message, unless it came in a simple Query.
+    async fn run_checked(
+        &mut self,
+        prepared: &Arc<Prepared>,
+        bind: &Bind,
+        execute: Option<(i32, &Message)>,
+    ) -> Result<(), End> {
+        let sources = await_sources(&mut self.conn, &mut self.txn, &self.reads, (prepared, bind)).await?;
+        let claim =
+            Claim::of(&mut self.conn, &mut self.txn, prepared, execute.map(|_| &bind.statement[..])).await?;
         if self.conn.state.skipping {
             return Ok(());
         }
-        Box::pin(self.execute_portal(portal, most, message)).await?;
-        self.check_sources(sources, (&prepared, &bind)).await
-    }
-
-    /// Checks what a queued write reads.
-    async fn check_sources(
-        &mut self,
-        sources: Option<Sources>,
-        statement: (&Prepared, &Bind),
-    ) -> Result<(), End> {
+        match claim {
+            Some(claim) => self.run_claim(claim, prepared, bind, execute).await?,
+            None => self.run_once(prepared, bind, execute).await?,
+        }
         // After a misprediction the write was dispatched anew, and checked then.
         match sources {
-            Some(sources) if !Box::pin(self.flush_speculation()).await? => {
-                sources.check(&mut self.conn, &mut self.txn, statement).await
+            Some(sources) if !self.flush_speculation().await? => {
+                sources.check(&mut self.conn, &mut self.txn, (prepared, bind)).await
             }
             Some(_) | None => Ok(()),
+        }
+    }
+
+    async fn run_once(
+        &mut self,
+        prepared: &Arc<Prepared>,
+        bind: &Bind,
+        execute: Option<(i32, &Message)>,
+    ) -> Result<(), End> {
+        match execute {
+            Some((most, message)) => Box::pin(self.execute_portal(&bind.portal, most, message)).await,
+            None => Box::pin(self.dispatch_simple(prepared, bind)).await,
+        }
+    }
+
+    async fn run_claim(
+        &mut self,
+        mut claim: Claim,
+        prepared: &Arc<Prepared>,
+        bind: &Bind,
+        execute: Option<(i32, &Message)>,
+    ) -> Result<(), End> {
+        if let Some(withheld) = execute.and_then(|_| self.conn.statements.take_withheld(&bind.portal)) {
+            withheld.send(&mut self.conn, bind);
+        }
+        loop {
+            let mut hold = claim.hold(&self.conn.resource, self.txn.binding.xid()).await;
+            let run = async {
+                let before = claim.checkpoint(&mut self.conn, &mut self.txn).await?;
+                if !self.conn.state.skipping {
+                    self.run_once(prepared, bind, execute).await?;
+                }
+                while !self.conn.state.skipping
+                    && self.txn.targets.speculative.is_some()
+                    && self.flush_speculation().await?
+                {}
+                if !self.conn.state.skipping {
+                    check_counters(&mut self.conn, &mut self.txn).await?;
+                }
+                Ok::<_, End>(before)
+            };
+            let before = Hold::during(&mut hold, Box::pin(run)).await;
+            if let Some(hold) = hold {
+                hold.end().await;
+            }
+            if !claim.takes_back(&mut self.conn, &mut self.txn, before?).await? {
+                return Ok(());
+            }
+            if execute.is_some() {
+                bind_again(&mut self.conn, bind);
+            }
         }
     }
 
@@ -199,12 +260,10 @@ impl Session {
             values: Vec::new(),
             results: Vec::new(),
         };
-        let sources = await_sources(&mut self.conn, &mut self.txn, &self.reads, (prepared, &none)).await?;
-        if self.reads.enabled && self.conn.state.skipping {
-            return Ok(());
+        if self.reads.enabled || !claimed_tables(&self.conn.resource, prepared).is_empty() {
+            return Box::pin(self.run_checked(prepared, &none, None)).await;
         }
-        self.dispatch_simple(prepared, &none).await?;
-        self.check_sources(sources, (prepared, &none)).await
+        self.dispatch_simple(prepared, &none).await
     }
 
     async fn dispatch_simple(&mut self, prepared: &Arc<Prepared>, none: &Bind) -> Result<(), End> {

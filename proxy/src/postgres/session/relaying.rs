@@ -4,7 +4,7 @@ use super::Session;
 use crate::{
     net::{Event, duplex},
     postgres::{
-        End, IDLE, invalid,
+        End, FAILED, IDLE, invalid,
         isolation::{
             ddl::note_ddl_end,
             side_effects::may_have_side_effects,
@@ -165,6 +165,11 @@ impl Session {
                     note_ddl_end(conn, &mut txn.targets);
                     self.joining.ready(conn.state.status);
                     self.unchecked.ready();
+                    if conn.state.status == FAILED {
+                        // The error has freed row locks.
+                        txn.writes.reserved = None;
+                        txn.reservations.release();
+                    }
                     if conn.state.status == IDLE {
                         txn.binding.forget_tag();
                         txn.targets.ended();

@@ -145,7 +145,7 @@ pub async fn a_claim_takes_a_free_job(kind: Kind) {
     failures.assert_none();
 }
 
-/// The job is undone between the claim's snapshot and its row lock. The claim is the first statement, so it can be repeated.
+/// The job's transaction rolls back between the claim's snapshot and its row lock. An undo at that moment would fail the claim.
 #[tokio::test]
 async fn a_claim_at_repeatable_read_outlasts_an_undo_on_postgresql() {
     let claim = "SELECT id FROM job WHERE worker IS NULL AND NOT EXISTS (SELECT FROM heartbeat) \
@@ -157,13 +157,24 @@ async fn a_claim_at_repeatable_read_outlasts_an_undo_on_postgresql() {
         let mut worker = cluster.client(Variant { prepared, ..Variant::default() }).await;
         worker.set_level("REPEATABLE READ").await;
         // The server takes the snapshot, and then waits for this table.
-        direct.run("BEGIN | LOCK TABLE heartbeat").await.unwrap();
+        let mut locker = cluster.client(Variant::default()).await;
+        locker.run("BEGIN | LOCK TABLE heartbeat").await.unwrap();
         let undo = async {
-            let waiters = "SELECT DISTINCT 1 FROM pg_locks WHERE NOT granted";
-            wait::until("the claim waits", async || same("waiters", direct.must(waiters).await.len(), 1))
+            let mut await_waiters = async |count: usize| {
+                let waiters = "SELECT DISTINCT pid FROM pg_locks WHERE NOT granted";
+                wait::until("sessions wait", async || {
+                    same("waiters", direct.must(waiters).await.len(), count)
+                })
                 .await;
-            holder.decide(false).await.unwrap();
-            direct.must("COMMIT").await;
+            };
+            await_waiters(1).await;
+            let mut rollback = std::pin::pin!(holder.decide(false));
+            let undone = tokio::select! {
+                decided = &mut rollback => Some(decided),
+                () = await_waiters(2) => None,
+            };
+            locker.must("COMMIT").await;
+            if let Some(decided) = undone { decided } else { rollback.await }.unwrap();
         };
         let (answer, ()) = tokio::join!(worker.transaction(claim), undo);
         assert_eq!(answer.unwrap().rows, [["2"]], "prepared {prepared}");

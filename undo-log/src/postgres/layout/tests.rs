@@ -120,7 +120,7 @@ fn types_of_extensions_bring_their_equality_along() {
     let query = before_images(&table, 1);
     assert!(query.contains("t.\"id\" = $1::pg_catalog.int4"), "{query}");
     assert!(query.contains("t.\"a\" OPERATOR(\"Ext\".=) $2::\"Ext\".\"citext\""), "{query}");
-    let hold = hold_rows(&table, 2, false);
+    let hold = hold_rows(&table, 2, "NO KEY UPDATE");
     assert!(hold.contains("$4::") && hold.ends_with(" FOR NO KEY UPDATE SKIP LOCKED"), "{hold}");
-    assert!(hold_rows(&table, 1, true).ends_with(" FOR UPDATE SKIP LOCKED"));
+    assert!(hold_rows(&table, 1, "UPDATE").ends_with(" FOR UPDATE SKIP LOCKED"));
 }

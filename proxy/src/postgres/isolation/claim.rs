@@ -1,0 +1,270 @@
+//! Claims: statements that take jobs from a queue with SKIP LOCKED, in their own text or in a routine.
+//!
+//! In one database a job of an open transaction is invisible or locked, so a claim passes it over. Here its branch has
+//! committed locally. The service account therefore locks the queue's undecided rows while the claim runs, and the
+//! database skips them itself.
+//!
+//! A branch may commit in between, so the rows that the claim has written are checked before the client gets its reply.
+//! If one is undecided, the claim is rolled back, which frees its row locks, and runs again.
+
+use super::{
+    locking_reads::lock_check,
+    skip_locked::{LockRelease, lock_release, undo_implicit},
+};
+use crate::{
+    backend::{Entry, Hold, Tables},
+    config::Mode,
+    isolation::{lock_check::LockRequest, locks::Locks, undecided::Images},
+    postgres::{
+        Connection, End, Transaction,
+        capture::{
+            commit::{LocalCommit, commit_error_response},
+            counting::check_counters,
+        },
+        prepared::Prepared,
+        reply_action::ReplyAction,
+        reserve::{fail, keys, side_query::Stop},
+        statements::ENCODING,
+    },
+    resource::Resource,
+    txn::{AfterImages, Branch, CommitError},
+    wire::postgres::Bind,
+};
+use atone_protocol::{LockKey, Refusal, TxStatus, Xid, undecided::Scope};
+use atone_undo_log::postgres::{Class, Counted};
+use std::{sync::Arc, time::Duration};
+
+const SAVEPOINT: &str = "\"atone claim\"";
+/// The most runs of one claim, and the most that the same key may cause. Then the commit waits for that key.
+const MAX_RUNS: usize = 32;
+const MAX_RUNS_PER_KEY: usize = 4;
+/// The most rows of a table that are locked before a run.
+const MAX_HELD_ROWS: usize = 1_000;
+/// Rows that are being undone are not locked, because the locks of many workers could starve the undo. A claim waits this
+/// often and this long for them. At REPEATABLE READ, an undo after its snapshot would fail it.
+const UNDO_POLLS: usize = 20;
+const UNDO_POLL: Duration = Duration::from_millis(10);
+
+/// The runs of one claim.
+pub struct Claim {
+    tables: Vec<Arc<Entry>>,
+    /// `None`: it runs once. A plain locking read repeats itself.
+    release: Option<LockRelease>,
+    /// The key that has failed each run.
+    conflicts: Vec<LockKey>,
+}
+
+/// The session's state before a run.
+pub struct Checkpoint {
+    reply: (usize, Option<usize>, u64),
+    /// The number of changes in the branch, if there is one.
+    changes: Option<usize>,
+}
+
+/// The tables that a statement reads with SKIP LOCKED, as written.
+pub fn claimed_tables(resource: &Resource, statement: &Prepared) -> Vec<String> {
+    let mut names = match statement.class() {
+        // Shared locks would not make it skip anything.
+        Class::Locking(Some(locking)) if !locking.exclusive => return Vec::new(),
+        Class::Write(_) | Class::Locking(_) | Class::Counted(Counted::Plain) => {
+            statement.skipped_tables().to_vec()
+        }
+        _ => return Vec::new(),
+    };
+    if let Some(backend) = resource.backend.postgres() {
+        names.extend_from_slice(backend.side_effects().claimed_tables(statement.text.as_bytes()));
+    }
+    names
+}
+
+impl Claim {
+    /// `None` if the statement is no claim, or the client has an error. It has a `name` unless it came in a simple Query.
+    pub async fn of(
+        conn: &mut Connection,
+        txn: &mut Transaction,
+        statement: &Prepared,
+        name: Option<&[u8]>,
+    ) -> Result<Option<Self>, End> {
+        let runs = !(conn.state.skipping || conn.state.failed() || conn.state.ended.is_some());
+        if !runs
+            || !txn.captures(&conn.settings)
+            || conn.resource.backend.mode() == Mode::Xa
+            || !conn.resource.undecided.can_list()
+        {
+            return Ok(None);
+        }
+        // A second run needs the statement that the portal was bound to.
+        let is_current = name.is_none_or(|name| {
+            conn.statements.statement(name).is_some_and(|now| std::ptr::eq(&*now, statement))
+        });
+        let repeats = is_current && !matches!(statement.class(), Class::Locking(_));
+        let (release, mut tables) = (lock_release(conn, txn, statement).ok().filter(|_| repeats), Vec::new());
+        for name in claimed_tables(&conn.resource, statement) {
+            match Box::pin(keys::table(conn, txn, &name)).await {
+                Ok(entry) => tables.extend(entry),
+                Err(Stop::Error(response)) => return fail(conn, txn, response).await.map(|()| None),
+                Err(Stop::End(end)) => return Err(end),
+            }
+        }
+        Ok((!tables.is_empty()).then(|| Self { tables, release, conflicts: Vec::new() }))
+    }
+
+    /// Locks the undecided rows of its tables.
+    pub async fn hold(&self, resource: &Resource, xid: Option<Xid>) -> Option<Hold> {
+        let scope = || Scope::Tables(self.tables.iter().map(|entry| entry.name.clone()).collect());
+        let mut branches = resource.undecided.list(xid, scope(), None, 1).await.ok()?.branches;
+        let undoing: Vec<_> = branches
+            .iter()
+            .filter(|branch| branch.status == TxStatus::RollingBack)
+            .map(|branch| branch.id)
+            .collect();
+        for _ in 0..UNDO_POLLS {
+            if !branches.iter().any(|branch| undoing.contains(&branch.id)) {
+                break;
+            }
+            tokio::time::sleep(UNDO_POLL).await;
+            branches = resource.undecided.list(xid, scope(), None, 1).await.ok()?.branches;
+        }
+        branches.retain(|branch| !branch.keys.is_empty() && !undoing.contains(&branch.id));
+        let (images, mut hold) = (resource.undecided.images(&branches).await, None);
+        for entry in &self.tables {
+            let rows = images.iter().flat_map(|images| match images {
+                Images::Known(record) => Vec::from_iter(
+                    record.rows.iter().filter(|row| entry.is(&record.tables[row.table as usize])),
+                ),
+                Images::Absent | Images::Undone | Images::Unreadable => Vec::new(),
+            });
+            let present = rows.filter(|row| row.after.is_some() && !row.key.is_empty());
+            let keys: Vec<_> = present.take(MAX_HELD_ROWS).map(|row| row.key.clone()).collect();
+            if !keys.is_empty() {
+                if hold.is_none() {
+                    hold = Hold::begin(&resource.backend).await.ok();
+                }
+                hold.as_mut()?.share(entry, &keys).await;
+            }
+        }
+        hold
+    }
+
+    /// Prepares a run. The client's earlier messages are answered first, so that their replies outlast it.
+    pub async fn checkpoint(&self, conn: &mut Connection, txn: &mut Transaction) -> Result<Checkpoint, End> {
+        if self.release.is_some() {
+            check_counters(conn, txn).await?;
+        }
+        if self.release == Some(LockRelease::ToSavepoint) && !conn.state.skipping {
+            conn.queue_statement(&format!("SAVEPOINT {SAVEPOINT}"));
+        }
+        let reply = (conn.reply.bytes.len(), conn.reply.complete, conn.reply.overflows);
+        Ok(Checkpoint { reply, changes: txn.writes.branch.as_ref().map(|branch| branch.changes.len()) })
+    }
+
+    /// After a run: whether it has taken an undecided row. It is then rolled back, and must run again.
+    pub async fn takes_back(
+        &mut self,
+        conn: &mut Connection,
+        txn: &mut Transaction,
+        before: Checkpoint,
+    ) -> Result<bool, End> {
+        let Some(release) = self.release.filter(|_| !conn.state.skipping) else { return Ok(false) };
+        let is_unsent = conn.reply.overflows == before.reply.2;
+        let conflict = match self.conflict(conn, txn, before.changes.unwrap_or(0)).await {
+            Ok(conflict) => conflict.filter(|key| is_unsent && self.may_repeat(key)),
+            Err(Stop::End(end)) => return Err(end),
+            Err(Stop::Error(response)) => {
+                if is_unsent {
+                    conn.reply.bytes.truncate(before.reply.0);
+                }
+                return fail(conn, txn, response).await.map(|()| false);
+            }
+        };
+        if conflict.is_some() {
+            conn.reply.bytes.truncate(before.reply.0);
+            conn.reply.complete = before.reply.1;
+            txn.writes.reserved = None;
+            txn.writes.branch = txn.writes.branch.take().zip(before.changes).map(|(mut branch, changes)| {
+                branch.truncate(changes);
+                branch
+            });
+            if release == LockRelease::Whole {
+                undo_implicit(conn, txn).await?;
+            } else {
+                txn.writes.counters.forget_within();
+                conn.queue_statement(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
+            }
+        }
+        if release == LockRelease::ToSavepoint {
+            conn.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
+        }
+        if conflict.is_some() {
+            txn.send(conn).await?;
+        }
+        self.conflicts.extend(conflict.clone());
+        Ok(conflict.is_some() && !conn.state.skipping)
+    }
+
+    fn may_repeat(&self, key: &LockKey) -> bool {
+        self.conflicts.len() < MAX_RUNS
+            && self.conflicts.iter().filter(|other| *other == key).count() < MAX_RUNS_PER_KEY
+    }
+
+    /// A key of its tables that it has written and another global transaction holds. Its changes start at `first`.
+    async fn conflict(
+        &self,
+        conn: &mut Connection,
+        txn: &mut Transaction,
+        first: usize,
+    ) -> Result<Option<LockKey>, Stop> {
+        let is_claimed = |table: &String| self.tables.iter().any(|entry| entry.name == *table);
+        let Some(branch) = &txn.writes.branch else { return Ok(None) };
+        let mut locks = Locks::since(branch, first);
+        // The rows that a routine has written must be searched for, which changes the client encoding to UTF-8.
+        let mut unknown = Branch::new(branch.id);
+        unknown.written.clone_from(&branch.written);
+        unknown.uncaptured.extend(
+            branch
+                .uncaptured
+                .iter()
+                .chain(branch.unexplained.keys())
+                .filter(|table| is_claimed(table))
+                .cloned(),
+        );
+        let may_search = conn.settings.parameters.get(ENCODING).is_none_or(|encoding| encoding == "UTF8");
+        if may_search
+            && first_held(conn, txn, LockRequest::tables(Tables::only(unknown.uncaptured.clone())))
+                .await
+                .is_some()
+        {
+            let mut after = AfterImages::new();
+            match (LocalCommit { conn, txn, commit: None }).search(&mut unknown, &mut after).await {
+                Ok(()) => locks.extend(&Locks::of(&unknown, Some(&after))),
+                Err(CommitError::Lost) => return Err(End::Done.into()),
+                Err(error @ (CommitError::Database(_) | CommitError::Unsupported(..))) => {
+                    return Err(Stop::Error(commit_error_response(txn.binding.xid(), error)));
+                }
+                // The commit decides.
+                Err(_) => {}
+            }
+        }
+        let exclusive = locks.exclusive.into_iter().filter(|key| is_claimed(&key.table)).collect();
+        let wanted = LockRequest { locks: Locks { exclusive, ..Locks::default() }, ..LockRequest::default() };
+        Ok(first_held(conn, txn, wanted).await)
+    }
+}
+
+/// Binds the client's portal anew, for another run.
+pub fn bind_again(conn: &mut Connection, bind: &Bind) {
+    if !bind.portal.is_empty() {
+        conn.pipeline.close(b'P', &String::from_utf8_lossy(&bind.portal));
+    }
+    conn.pipeline.bind(bind, ReplyAction::DropUnlessError);
+    if let Some(portal) = conn.statements.portal(&bind.portal) {
+        portal.done = None;
+    }
+}
+
+/// A key among those wanted that has a global lock. Other failures are left to the commit.
+async fn first_held(conn: &mut Connection, txn: &Transaction, wanted: LockRequest) -> Option<LockKey> {
+    let refusal =
+        lock_check(conn, &txn.binding).await_free(wanted, Duration::ZERO).await.err()?.into_refusal()?;
+    if let Refusal::Conflict { key, .. } = *refusal { Some(key) } else { None }
+}
