@@ -69,8 +69,8 @@ pub trait Waiter: Evaluator {
     /// Fails if one of these keys has a global lock.
     fn check(&mut self, locks: Locks) -> impl Future<Output = Result<(), Self::Stop>> + Send;
 
-    /// Called after a wait for rows that these transactions had hidden.
-    fn after_hidden_rows(
+    /// Called after a wait or an undo, with the transactions that had hidden matching rows.
+    fn before_next_round(
         &mut self,
         _: &BTreeSet<Xid>,
     ) -> impl Future<Output = Result<(), Self::Stop>> + Send {
@@ -190,8 +190,11 @@ impl RowWait<'_> {
                 self.undecided.list(self.xid, scope, since, 1).await.ok()
             };
             let (waited, listed) = tokio::join!(waiter.reserve(locks, Wait::Visible), list);
-            if waited? && round < rounds {
-                continue;
+            if waited? {
+                waiter.before_next_round(&BTreeSet::new()).await?;
+                if round < rounds {
+                    continue;
+                }
             }
             let Some(listed) = listed else { break };
             let hidden = self.hidden(waiter, &listed.branches, least).await?;
@@ -210,7 +213,7 @@ impl RowWait<'_> {
                 return waiter.check(locks).await;
             }
             let waited = waiter.reserve(locks, Wait::Hidden).await?;
-            waiter.after_hidden_rows(&hidden.holders).await?;
+            waiter.before_next_round(&hidden.holders).await?;
             restarts += usize::from(!waited);
             if restarts > MAX_RESTARTS {
                 break;

@@ -7,6 +7,7 @@
 //! The stages borrow the session's [`Connection`] and [`Transaction`], or the parts of them that they need.
 
 mod access;
+mod block_start;
 mod cancel;
 mod capture;
 mod connection;

@@ -1,5 +1,6 @@
 //! Protocol state of a PostgreSQL session: the transaction block, the pipeline up to the next Sync, and error recovery.
 
+use super::block_start::BlockStart;
 use crate::txn::ClientError;
 
 /// ReadyForQuery status: no transaction is open.
@@ -16,6 +17,7 @@ pub struct ProtocolState {
     pub status: u8,
     /// The client has an explicit transaction block open.
     pub block: bool,
+    pub block_start: BlockStart,
     /// The proxy has opened a block around the statements of a multi-statement Query.
     pub text_block: bool,
     /// The server's "no transaction in progress" notice, saved for a PREPARE TRANSACTION that ends the proxy's block.
@@ -58,6 +60,11 @@ impl ProtocolState {
     /// Whether the block has failed, so that the server accepts only statements that end it.
     pub fn failed(&self) -> bool {
         self.block && self.status == FAILED
+    }
+
+    /// Records a statement that the client runs.
+    pub fn observe_statement(&mut self, text: &[u8]) {
+        self.block_start.observe(text, self.status == IDLE);
     }
 
     /// Whether an implicit transaction has executed something since the last Sync.

@@ -80,12 +80,26 @@ async fn a_portal_meets_locks_whenever_it_is_run() {
 }
 
 #[tokio::test]
+async fn for_key_share_locks_only_the_referenced_values() {
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "read_key_shares", TABLE).await;
+        let mut holder = inside(&schema, "SELECT id FROM t WHERE id = 2 FOR KEY SHARE").await;
+        let mut writer = inside(&schema, "UPDATE t SET v = 21 WHERE id = 2").await;
+        let (state, message) = error_of(&mut writer, "DELETE FROM t WHERE id = 2").await;
+        assert_eq!(state, "55P03", "{kind:?}: {message}");
+        for session in [&mut writer, &mut holder] {
+            assert_eq!(session.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn for_share_takes_a_shared_lock() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "read_shares", TABLE).await;
         for read in [
             "SELECT * FROM t WHERE id = 1 FOR SHARE",
-            "BEGIN; SELECT c.id, t.* FROM c JOIN t ON t.id = c.t_id FOR KEY SHARE OF t; COMMIT",
+            "BEGIN; SELECT c.id, t.* FROM c JOIN t ON t.id = c.t_id FOR SHARE OF t; COMMIT",
         ] {
             let (mut one, mut two) = (inside(&schema, read).await, inside(&schema, read).await);
             // Reads outside a global transaction can share it too.

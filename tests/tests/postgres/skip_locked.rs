@@ -15,6 +15,9 @@ const TABLES: &str =
 
 const NEXT: &str = "SELECT id FROM jobs ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED";
 
+/// It leaves no image of the row, so only a second run of a read can skip that.
+const LOCK_FIRST: &str = "SELECT id FROM jobs WHERE id = 1 FOR UPDATE";
+
 /// Reads that find row 1 first, and one that fails.
 const READS: [&str; 8] = [
     NEXT,
@@ -157,7 +160,7 @@ async fn after_other_statements_it_fails_with_a_reason() {
     for kind in Kind::postgres_versions() {
         let fixture = PgFixture::without_reservations(kind);
         let schema = fixture.schema(kind, "skip_behind", TABLES).await;
-        let _holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
+        let _holder = inside(&schema, LOCK_FIRST).await;
         for bound in [false, true] {
             let mut raw = schema.raw(true).await.unwrap();
             if bound {
@@ -240,7 +243,7 @@ async fn portals_give_rows_in_parts_and_come_again() {
 async fn a_portal_that_was_only_passed_on_is_not_lost() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "skip_passed", TABLES).await;
-        let mut holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
+        let mut holder = inside(&schema, LOCK_FIRST).await;
         let mut raw = schema.raw(true).await.unwrap();
         let other = [parse("o", "SELECT 'other'", &[]), bind("other", "o", &[], &[]), message(b'H', b"")];
         raw.send(&other.concat()).await.unwrap();

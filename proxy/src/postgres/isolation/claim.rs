@@ -23,7 +23,7 @@ use crate::{
         },
         prepared::Prepared,
         reply_action::ReplyAction,
-        reserve::{fail, keys, side_query::Stop},
+        reserve::{fail, keys, reported, side_query::Stop, snapshot},
         statements::ENCODING,
     },
     resource::Resource,
@@ -100,13 +100,14 @@ impl Claim {
         let repeats = is_current && !matches!(statement.class(), Class::Locking(_));
         let (release, mut tables) = (lock_release(conn, txn, statement).ok().filter(|_| repeats), Vec::new());
         for name in claimed_tables(&conn.resource, statement) {
-            match Box::pin(keys::table(conn, txn, &name)).await {
-                Ok(entry) => tables.extend(entry),
-                Err(Stop::Error(response)) => return fail(conn, txn, response).await.map(|()| None),
-                Err(Stop::End(end)) => return Err(end),
-            }
+            let entry = Box::pin(keys::table(conn, txn, &name)).await;
+            tables.extend(reported(conn, txn, entry).await?);
         }
-        Ok((!tables.is_empty()).then(|| Self { tables, release, conflicts: Vec::new() }))
+        Ok((!tables.is_empty() && !conn.state.skipping).then(|| Self {
+            tables,
+            release,
+            conflicts: Vec::new(),
+        }))
     }
 
     /// Locks the undecided rows of its tables.
@@ -148,7 +149,12 @@ impl Claim {
 
     /// Prepares a run. The client's earlier messages are answered first, so that their replies outlast it.
     pub async fn checkpoint(&self, conn: &mut Connection, txn: &mut Transaction) -> Result<Checkpoint, End> {
-        if self.release.is_some() {
+        // The snapshot must be younger than the hold, and a Parse may have taken it long before.
+        if snapshot::is_first(conn, txn) {
+            let renewed = snapshot::renew(conn, txn).await;
+            reported(conn, txn, renewed).await?;
+        }
+        if self.release.is_some() && !conn.state.skipping {
             check_counters(conn, txn).await?;
         }
         if self.release == Some(LockRelease::ToSavepoint) && !conn.state.skipping {

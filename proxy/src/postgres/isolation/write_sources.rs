@@ -15,8 +15,9 @@ use crate::{
         missed_rows::queries::text,
         prepared::Prepared,
         reserve::{
-            fail, keys,
+            keys, reported,
             side_query::{self, Place, Stop},
+            snapshot,
         },
     },
     txn::ClientError,
@@ -83,8 +84,9 @@ async fn wait(
         let Some(mark) = check.await_writers(conn, txn).await? else { break };
         check.since = Some(mark);
     }
-    let is_fresh = place == Place::Idle || setting(2).is_some_and(has_snapshot_per_statement);
-    Ok(Some(Sources { since: reads.mark_of_snapshot(conn.resource.marks.known(), is_fresh) }))
+    let since = conn.resource.marks.known();
+    let is_fresh = setting(2).is_some_and(has_snapshot_per_statement) || snapshot::renew(conn, txn).await?;
+    Ok(Some(Sources { since: reads.mark_of_snapshot(since, is_fresh) }))
 }
 
 impl Sources {
@@ -118,17 +120,5 @@ impl Sources {
         };
         let checked = Box::pin(checked).await;
         reported(conn, txn, checked).await
-    }
-}
-
-async fn reported<T: Default>(
-    conn: &mut Connection,
-    txn: &mut Transaction,
-    result: Result<T, Stop>,
-) -> Result<T, End> {
-    match result {
-        Ok(value) => Ok(value),
-        Err(Stop::Error(response)) => fail(conn, txn, response).await.map(|()| T::default()),
-        Err(Stop::End(end)) => Err(end),
     }
 }

@@ -4,6 +4,7 @@ pub mod ddl;
 pub mod images;
 pub mod keys;
 pub mod side_query;
+pub mod snapshot;
 
 use super::{
     Connection, End, Transaction, capture::counter_update::is_counter_update,
@@ -40,8 +41,6 @@ use std::{
 const TIMEOUTS: &str = "SELECT pg_catalog.current_setting('atone.lock_wait', true), \
     pg_catalog.current_setting('lock_timeout'), pg_catalog.current_setting('statement_timeout')";
 
-const HAS_ONE_SNAPSHOT: &str = "SELECT 1 WHERE pg_catalog.current_setting('transaction_isolation') IN ('repeatable read', 'serializable')";
-
 /// A statement that waits for its rows.
 struct Waiting<'a> {
     conn: &'a mut Connection,
@@ -66,10 +65,20 @@ pub async fn reserve(
         && statement.skipped_tables().is_empty()
         && txn.reservations.are_possible();
     let Some(rows) = (runs && waits).then(|| statement.expected_rows()).flatten() else { return Ok(true) };
-    match Box::pin(find_and_wait(conn, txn, Expected { statement, rows, bind, most })).await {
-        Ok(()) => Ok(!conn.state.skipping),
+    let waited = Box::pin(find_and_wait(conn, txn, Expected { statement, rows, bind, most })).await;
+    reported(conn, txn, waited).await.map(|()| !conn.state.skipping)
+}
+
+/// The value, or its default once the client has the error.
+pub async fn reported<T: Default>(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    result: Result<T, Stop>,
+) -> Result<T, End> {
+    match result {
+        Ok(value) => Ok(value),
+        Err(Stop::Error(response)) => fail(conn, txn, response).await.map(|()| T::default()),
         Err(Stop::End(end)) => Err(end),
-        Err(Stop::Error(response)) => fail(conn, txn, response).await.map(|()| false),
     }
 }
 
@@ -112,7 +121,10 @@ async fn find_and_wait(
     let mut waiting = Waiting { conn, txn, expected: &expected, tables: &tables, begun };
     let conditions = match named {
         Named::All | Named::UniqueKey if is_nowait => return Ok(()),
-        Named::All => return waiting.reserve(mode.applied_to(given), Wait::Visible).await.map(drop),
+        Named::All => {
+            let waited = waiting.reserve(mode.applied_to(given), Wait::Visible).await?;
+            return if waited { Box::pin(waiting.before_next_round(&BTreeSet::new())).await } else { Ok(()) };
+        }
         Named::UniqueKey => Chosen::default(),
         Named::Nothing => {
             let conditions = conditions(&expected.statement.text, expected.statement.standard_strings());
@@ -163,11 +175,9 @@ impl Waiter for Waiting<'_> {
     }
 
     /// If the transaction keeps its snapshot, it cannot see a row that an undo has brought back.
-    async fn after_hidden_rows(&mut self, holders: &BTreeSet<Xid>) -> Result<(), Stop> {
-        let place = Place::of(self.conn, self.txn);
-        if holders.is_empty()
-            || place == Place::Idle
-            || side_query::run(self.conn, self.txn, place, HAS_ONE_SNAPSHOT, &[], 1).await?.is_empty()
+    async fn before_next_round(&mut self, holders: &BTreeSet<Xid>) -> Result<(), Stop> {
+        if holders.is_empty() && !snapshot::is_first(self.conn, self.txn)
+            || snapshot::renew(self.conn, self.txn).await?
         {
             return Ok(());
         }

@@ -53,6 +53,7 @@ impl Session {
     ) -> Result<(), End> {
         let Self { conn, txn, reads, .. } = self;
         let new = conn.statements.portal(portal).filter(|portal| portal.done.is_none());
+        conn.state.observe_statement(new.as_ref().map_or(&[], |portal| portal.prepared.text.as_bytes()));
         let checked = new
             .filter(|portal| reads.enabled || !claimed_tables(&conn.resource, &portal.prepared).is_empty());
         let Some((prepared, bind)) = checked.map(|portal| (portal.prepared.clone(), portal.bind.clone()))
@@ -260,6 +261,7 @@ impl Session {
             values: Vec::new(),
             results: Vec::new(),
         };
+        self.conn.state.observe_statement(prepared.text.as_bytes());
         if self.reads.enabled || !claimed_tables(&self.conn.resource, prepared).is_empty() {
             return Box::pin(self.run_checked(prepared, &none, None)).await;
         }

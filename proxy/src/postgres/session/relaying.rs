@@ -13,9 +13,12 @@ use crate::{
         joining::{Relaying, relaying, writes_unchecked},
         scan, statements, trailing_tag,
     },
-    wire::postgres::{
-        header,
-        message::{HEADER, Message, parameter},
+    wire::{
+        postgres::{
+            header,
+            message::{HEADER, Message, parameter},
+        },
+        text::fields,
     },
 };
 
@@ -100,6 +103,12 @@ impl Session {
                 }
                 if let Passage::Write(admitted) = passage {
                     self.unchecked.add(admitted, self.relay.pending.readies());
+                }
+                let field = fields(body).nth(usize::from(tag == b'B')).unwrap_or_default();
+                match tag {
+                    b'Q' => conn.state.observe_statement(field),
+                    b'B' => conn.state.observe_statement(conn.statements.text(field).unwrap_or_default()),
+                    _ => {}
                 }
                 conn.statements.note(tag, body);
                 if conn.statements.changes_names(tag, body) {
@@ -217,6 +226,7 @@ impl Session {
         let pipelined = (self.txn.writes.may_have_written() || self.conn.query_continues_pipeline())
             && !self.conn.state.block;
         if message.tag == b'Q' {
+            self.conn.state.observe_statement(fields(message.body()).next().unwrap_or_default());
             self.conn.statements.note(message.tag, message.body());
             self.txn.targets.defines |= statements::may_define(message.body());
             if scan::changes_names(message.body()) {
