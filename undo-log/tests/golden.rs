@@ -203,16 +203,6 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
                 capture::image_of_write(&table, sql, write, &params, if moves { &asked } else { &[] }, None)
                     .replace('\n', " ");
             let _ = writeln!(page, "  image    {image}");
-            let expected = Some(()).filter(|()| !moves && table.assigns_unique(&write.assigned));
-            if let Some(expected) = expected
-                .and_then(|()| capture::predicted_keys(&table, sql, SqlMode::default(), write, &params))
-            {
-                let _ = writeln!(page, "  expects  {}", expected.join(", ").replace('\n', " "));
-                let weights = expected.len() - before.0.len();
-                let values = before.0.iter().cloned().chain(vec![Some(b"W".to_vec()); weights]).collect();
-                let proof = capture::proof(&table, &[values]).expect("a key that can be written");
-                let _ = writeln!(page, "  proof    {}", proof.join("; "));
-            }
             if !write.stable {
                 let again =
                     capture::on_captured_rows(&table, sql, write, &params, std::slice::from_ref(&row));

@@ -196,6 +196,13 @@ impl Reach {
         matches!(self, Self::Tables(tables) if tables.written.is_empty())
     }
 
+    pub fn writes(&self, table: &str) -> bool {
+        match self {
+            Self::Tables(tables) => tables.written.contains(table),
+            Self::Everything => true,
+        }
+    }
+
     pub fn only(written: BTreeSet<String>) -> Self {
         Self::Tables(Tables::only(written))
     }

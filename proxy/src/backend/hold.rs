@@ -3,18 +3,23 @@
 //! They are only an optimization: the rows that the read returns still go through the global lock check. So a
 //! hold may end at any time. It always ends after a time limit, because an undo of these rows waits for it.
 
-use super::{Backend, BackendError, Entry, Tx};
+use super::{Backend, BackendError, Entry, MySql, Tx, Visibility};
 use atone_undo_log::table::Table;
-use std::{pin::pin, time::Duration};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use std::{pin::pin, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// The longest time that a row is held.
 const LONGEST: Duration = Duration::from_secs(2);
+/// How soon a hold first looks whether it is in somebody's way. The interval then doubles.
+const FIRST_LOOK: Duration = Duration::from_millis(2);
 
 /// Rows locked by the service account. Dropping it releases them too.
 pub struct Hold {
     tx: Option<Tx>,
     until: Instant,
+    mysql: Option<Arc<MySql>>,
+    /// MySQL: the queries that have taken shared locks, each with the number of its rows.
+    shared: Vec<(String, usize)>,
 }
 
 impl Hold {
@@ -23,11 +28,11 @@ impl Hold {
         let until = Instant::now() + LONGEST;
         let begun = timeout_at(until, backend.begin_holding()).await;
         let tx = begun.unwrap_or_else(|_| Err(BackendError::Timeout(backend.name().to_owned())))?;
-        Ok(Self { tx: Some(tx), until })
+        Ok(Self { tx: Some(tx), until, mysql: backend.mysql().cloned(), shared: Vec::new() })
     }
 
     /// Adds rows by key, skipping those that are already locked. `table` must describe at least their keys.
-    /// `weak` means that the read is FOR KEY SHARE and must conflict too. False on timeout, which releases
+    /// `weak` means that the read is FOR KEY SHARE, or on MySQL FOR SHARE, and must conflict too. False on timeout, which releases
     /// all rows.
     pub async fn take(
         &mut self,
@@ -37,10 +42,10 @@ impl Hold {
     ) -> Result<bool, BackendError> {
         let Some(tx) = &mut self.tx else { return Ok(false) };
         let taken = timeout_at(self.until, tx.hold((entry, table), keys, weak)).await;
-        if !matches!(taken, Ok(Ok(()))) {
+        if !matches!(taken, Ok(Ok(_))) {
             self.tx = None;
         }
-        taken.map_or(Ok(false), |taken| taken.map(|()| true))
+        taken.map_or(Ok(false), |taken| taken.map(|shared| self.shared.extend(shared)).map(|()| true))
     }
 
     /// Adds rows with shared locks, which the holds of other sessions can have too. A failure releases all rows.
@@ -63,6 +68,38 @@ impl Hold {
             }
         }
         run.await
+    }
+
+    /// Runs a statement that may itself wait for the rows, as one does that scans the table which it joins to its SKIP LOCKED
+    /// query. They are released when it ends, or as soon as anybody waits. The flag is false if that was before its end.
+    pub async fn around<T>(hold: Option<Self>, run: impl Future<Output = T>) -> (T, bool) {
+        let mut run = pin!(run);
+        let Some(hold) = hold else { return (run.await, true) };
+        let done = tokio::select! {
+            biased;
+            done = &mut run => Some(done),
+            _ = Box::pin(timeout_at(hold.until, Self::until_wanted(hold.mysql.clone(), &hold.shared))) => None,
+        };
+        Box::pin(hold.end()).await;
+        match done {
+            Some(done) => (done, true),
+            None => (run.await, false),
+        }
+    }
+
+    /// A shared lock cannot pass a request that waits, so another connection then gets fewer rows than the hold did.
+    async fn until_wanted(mysql: Option<Arc<MySql>>, shared: &[(String, usize)]) {
+        let Some(mysql) = mysql else { return std::future::pending().await };
+        let (queries, mut pause) =
+            (Vec::from_iter(shared.iter().map(|(query, _)| query.clone())), FIRST_LOOK);
+        loop {
+            sleep(pause).await;
+            let now = mysql.read_rows(Visibility::Committed, &queries).await.unwrap_or_default();
+            if now.iter().zip(shared).any(|(rows, (_, held))| rows.len() < *held) {
+                return;
+            }
+            pause *= 2;
+        }
     }
 
     /// Releases the rows.

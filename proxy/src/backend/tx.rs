@@ -145,7 +145,7 @@ impl Tx {
     pub(super) async fn share(&mut self, entry: &Entry, keys: &[Vec<Vec<u8>>]) -> Result<(), BackendError> {
         match (&mut self.side, &entry.table) {
             (Open::Postgres(tx), _) => tx.lock_free_rows(entry, keys, "SHARE").await,
-            (Open::MySql(_), Ok(table)) => self.hold((entry, table), keys, false).await,
+            (Open::MySql(_), Ok(table)) => self.hold((entry, table), keys, false).await.map(drop),
             (Open::MySql(_), Err(_)) => Ok(()),
         }
     }
@@ -156,16 +156,18 @@ impl Tx {
     }
 
     /// Locks these rows with SKIP LOCKED. `table` must describe at least their keys. `weak` means that the
-    /// lock must conflict with FOR KEY SHARE too.
+    /// lock must conflict with the weakest row lock too: FOR KEY SHARE, or on MySQL FOR SHARE.
+    ///
+    /// Returns the queries that have taken shared locks on MySQL, each with the number of its rows.
     pub(super) async fn hold(
         &mut self,
         (entry, table): (&Entry, &Table),
         keys: &[Vec<Vec<u8>>],
         weak: bool,
-    ) -> Result<(), BackendError> {
+    ) -> Result<Vec<(String, usize)>, BackendError> {
         match &mut self.side {
-            Open::MySql(tx) => tx.hold(table, keys).await,
-            Open::Postgres(tx) => tx.hold(entry, keys, weak).await,
+            Open::MySql(tx) => tx.hold((entry, table), keys, weak).await,
+            Open::Postgres(tx) => tx.hold(entry, keys, weak).await.map(|()| Vec::new()),
         }
     }
 

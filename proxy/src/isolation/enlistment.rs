@@ -85,13 +85,6 @@ impl Enlistment {
         state.is_leased() && !state.tables.contains(&enlisted_name(table))
     }
 
-    /// Whether this proxy knows the table to be enlisted.
-    pub fn is_enlisted(&self, table: &str) -> bool {
-        let name = enlisted_name(table);
-        self.requested.get(&name).is_some_and(|at| at.elapsed() < RETIRE_AFTER)
-            || self.state().tables.contains(&name)
-    }
-
     /// Lets a statement run unchecked, if it reaches no enlisted table.
     pub fn admit(self: &Arc<Self>, reach: Neighborhood) -> Option<Unchecked> {
         let mut state = self.state();

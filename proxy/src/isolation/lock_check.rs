@@ -6,12 +6,16 @@ use super::{
     locks::{CHECK_LIMIT, Locks},
     read_committed::UndoMarks,
     read_set::Writers,
+    undecided::UndecidedRows,
 };
 use crate::{
     backend::{Backend, Reach, Tables},
     net::Packets,
 };
-use atone_protocol::{CallError, Check, CheckRead, Client, LockKey, Refusal, UndoMark, Xid};
+use atone_protocol::{
+    CallError, Check, CheckRead, Client, LockKey, Refusal, UndoMark, Xid,
+    undecided::{MAX_LISTED_KEYS, Scope, UndecidedBranch},
+};
 use atone_undo_log::table::Captured;
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
@@ -53,6 +57,13 @@ impl LockRequest {
             }
             Reach::Everything => self.everything = true,
         }
+    }
+
+    /// Every table that it concerns. `None` stands for all.
+    fn table_names(&self) -> Option<Vec<String>> {
+        let mut names = self.locks.tables();
+        names.extend(self.tables.written.union(&self.tables.referred).map(String::as_str));
+        (!self.everything).then(|| names.into_iter().map(str::to_owned).collect())
     }
 
     fn is_empty(&self) -> bool {
@@ -159,10 +170,7 @@ impl LockCheck<'_> {
         if wanted.is_empty() {
             return Ok(());
         }
-        let Tables { written, referred } = &wanted.tables;
-        let tables =
-            wanted.locks.tables().into_iter().map(str::to_owned).chain(written.union(referred).cloned());
-        let tables = (!wanted.everything).then(|| tables.collect());
+        let tables = wanted.table_names();
         let request = wanted.into_request(self.backend, self.xid, self.connection, wait);
         self.answer(tables, pin!(self.coordinator.check(request))).await
     }
@@ -195,6 +203,18 @@ impl LockCheck<'_> {
         };
         let tables = (!everything).then(|| request.tables.clone());
         self.answer(tables, pin!(self.marks.check(self.coordinator, request))).await
+    }
+
+    /// The other transactions' undecided branches in the tables of `scope`, with their keys there. It does not wait.
+    pub async fn undecided(
+        &mut self,
+        rows: &UndecidedRows,
+        scope: &LockRequest,
+    ) -> Result<Vec<UndecidedBranch>, CheckError> {
+        let (tables, xid) = (scope.table_names(), self.xid);
+        let scope = tables.clone().map_or(Scope::Everything, Scope::Tables);
+        let list = async { Ok(rows.list(xid, scope, None, MAX_LISTED_KEYS as u32).await?.branches) };
+        self.answer(tables, pin!(list)).await
     }
 
     /// The coordinator's answer. Without a coordinator, a check passes if none of its `tables` is enlisted. `None` stands for all.

@@ -122,19 +122,6 @@ impl PendingDiagnostics {
         *self = Self::Known(Diagnostics::results(server).await?.left(rows, true));
         server.results(queries.len()).await
     }
-
-    /// Like [`Self::query`], for a multi-statement that stops at its first error.
-    pub async fn run_together(
-        &mut self,
-        server: &mut ServerConnection,
-        sql: &str,
-    ) -> io::Result<Vec<QueryResult>> {
-        let Self::Unfetched(rows) = *self else { return server.run_together(sql).await };
-        let request = Diagnostics::queries(server);
-        server.send_payload(&request, &server.query_payload(sql), &[]).await?;
-        *self = Self::Known(Diagnostics::results(server).await?.left(rows, true));
-        server.multi_results(&[]).await
-    }
 }
 
 /// What a client's query wants from the saved diagnostics.

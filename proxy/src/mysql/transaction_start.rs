@@ -1,10 +1,12 @@
 //! How the open transaction began, so that the proxy can end it and begin it again unnoticed.
 
-use super::{Command, Connection};
+use super::{Command, Connection, statement::parts::without_outer_comments};
 use crate::wire::{
     mysql::{command, scan},
     text::mentions,
 };
+use atone_undo_log::mysql::sql::SqlMode;
+use bytes::Bytes;
 
 /// Statements that only open a transaction.
 const OPENS: [&str; 5] = [
@@ -15,30 +17,45 @@ const OPENS: [&str; 5] = [
     "START TRANSACTION READ ONLY",
 ];
 
+/// Statements that only set the next transaction's isolation level.
+const LEVELS: [&str; 4] = [
+    "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED",
+    "SET TRANSACTION ISOLATION LEVEL READ COMMITTED",
+    "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
+    "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
+];
+
 /// How the transaction began, as long as nothing else has run in it.
 #[derive(Debug, Default)]
 pub struct TransactionStart {
-    /// The last command was this opening statement.
-    last: Option<&'static str>,
-    /// The command before the current one was this opening statement.
-    by: Option<&'static str>,
+    /// The last commands were these opening statements.
+    last: Vec<&'static str>,
+    /// The commands before the current one were these.
+    by: Vec<&'static str>,
     /// A transaction was open when the last command arrived.
     in_one: bool,
-    /// SET TRANSACTION may have set characteristics for the next transaction only.
-    pub characterized: bool,
+    /// Another statement may have set characteristics for the next transaction only.
+    characterized: bool,
     /// A savepoint may exist. Without autocommit, the server does not report that as an open transaction.
     pub saved: bool,
 }
 
 impl TransactionStart {
-    /// The statement that opened the transaction, if the current command is its first.
-    pub fn opened_by(&self) -> Option<&'static str> {
-        self.by
+    /// The statements that begin the current command's transaction again. `None` if it may not be the first in it.
+    pub fn opening(&self, in_transaction: bool) -> Option<Vec<&'static str>> {
+        let is_opened = self.by.last().is_some_and(|last| OPENS.contains(last));
+        (!self.characterized && is_opened == in_transaction).then(|| self.by.clone())
     }
 
     /// An uninspected command is about to run.
     pub fn forget(&mut self) {
-        (self.last, self.by, self.characterized) = (None, None, true);
+        (self.last, self.by, self.characterized) = (Vec::new(), Vec::new(), true);
+    }
+
+    /// The proxy has committed an autocommit statement, which has used up any characteristics.
+    pub fn autocommitted(&mut self) {
+        self.by.clear();
+        self.characterized = false;
     }
 }
 
@@ -59,27 +76,40 @@ pub fn note_command(conn: &mut Connection, command: &Command) {
     let ended = std::mem::replace(&mut conn.transaction_start.in_one, in_one) && !in_one;
     conn.transaction_start.characterized &= !ended;
     conn.transaction_start.saved &= !ended;
-    conn.transaction_start.by = conn.transaction_start.last.take();
+    let start = &mut conn.transaction_start;
+    // A level that no BEGIN has followed may have applied to the last command, or may still be pending.
+    start.characterized |= start.by.iter().any(|by| LEVELS.contains(by)) && start.last.is_empty() && !ended;
+    start.by = std::mem::take(&mut start.last);
     if let Some(text) = conn.text_of(command) {
         conn.settings.isolation.note(&text, in_one);
-        conn.transaction_start.characterized |= characterizes(&text);
-        conn.transaction_start.saved |= mentions(&text, b"SAVEPOINT");
+        let start = &mut conn.transaction_start;
+        if characterizes(&text) {
+            start.last.extend(canonical(&text, &LEVELS).filter(|_| !in_one));
+            start.characterized |= start.last.is_empty();
+        }
+        start.saved |= mentions(&text, b"SAVEPOINT");
     }
 }
 
 /// Records a relayed command that opened a transaction.
 pub fn note_opened(conn: &mut Connection, command: &Command) {
-    if command.code() == command::QUERY && conn.state.in_transaction() {
-        conn.transaction_start.last = conn.text_of(command).and_then(|text| opens(&text));
+    if command.code() == command::QUERY
+        && conn.state.in_transaction()
+        && let Some(opens) = conn.text_of(command).and_then(|text| canonical(&text, &OPENS))
+    {
+        let start = &mut conn.transaction_start;
+        start.last = start.by.iter().copied().filter(|_| !start.in_one).chain([opens]).collect();
     }
 }
 
-/// The canonical form of a plain opening statement.
-fn opens(text: &[u8]) -> Option<&'static str> {
-    let text = std::str::from_utf8(text).ok()?.trim().trim_end_matches(';');
-    let words: Vec<String> = text.split_ascii_whitespace().map(str::to_ascii_uppercase).collect();
-    let words = words.join(" ");
-    OPENS.into_iter().find(|opens| *opens == words)
+/// The one of these statements that the text is, apart from comments around it.
+fn canonical(text: &Bytes, statements: &[&'static str]) -> Option<&'static str> {
+    let is = |word: &[u8]| scan::first_word(text).eq_ignore_ascii_case(word);
+    let text = (is(b"BEGIN") || is(b"START") || is(b"SET"))
+        .then(|| without_outer_comments(text.clone(), SqlMode::default()))?;
+    let words = std::str::from_utf8(&text).ok()?.trim().trim_end_matches(';').split_ascii_whitespace();
+    let words = words.map(str::to_ascii_uppercase).collect::<Vec<_>>().join(" ");
+    statements.iter().copied().find(|statement| *statement == words)
 }
 
 /// Whether it may set characteristics for the next transaction only.
@@ -100,17 +130,22 @@ fn characterizes(text: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{characterizes, opens};
+    use super::{OPENS, canonical, characterizes};
+
+    fn opens(text: &'static [u8]) -> Option<&'static str> {
+        canonical(&text.into(), &OPENS)
+    }
 
     #[test]
     fn only_a_plain_begin_is_repeatable() {
+        assert_eq!(opens(b"/* a */ BEGIN /* b */"), Some("BEGIN"));
         assert_eq!(opens(b" begin ;"), Some("BEGIN"));
         assert_eq!(opens(b"START  TRANSACTION\nREAD ONLY"), Some("START TRANSACTION READ ONLY"));
         for other in [
             &b"BEGIN; UPDATE t SET v = 1"[..],
             b"START TRANSACTION WITH CONSISTENT SNAPSHOT",
             b"BEGIN NOT ATOMIC UPDATE t SET v = 1; END",
-            b"/* a */ BEGIN",
+            b"BEGIN /*! NOT ATOMIC END */",
             b"SET autocommit = 0",
         ] {
             assert_eq!(opens(other), None, "{}", other.escape_ascii());

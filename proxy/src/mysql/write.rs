@@ -11,10 +11,14 @@ use super::{
         GlobalState,
         write::{execute_global, refuse_unplanned},
     },
-    isolation::local_writes::{
-        write::{LocalPlan, execute_local, plan_local, run_unplanned},
-        write_set::WriteSet,
+    isolation::{
+        local_writes::{
+            write::{LocalPlan, execute_local, plan_local, run_unplanned},
+            write_set::WriteSet,
+        },
+        rerun::{Rerun, Restart, sends_data_ahead},
     },
+    statement::read_kind::has_skip_locked,
 };
 use crate::wire::mysql::params::Param;
 use atone_protocol::Xid;
@@ -54,15 +58,26 @@ pub async fn plan_and_execute(
     execution: Option<Execution>,
 ) -> Result<(), End> {
     let params = execution.as_ref().map(Execution::params);
-    if let Some(params) = params
-        && !Box::pin(reserve_write(conn, &mut writer, text, params)).await?
-    {
+    if !reserve(conn, &mut writer, text, params).await? {
         return Ok(());
     }
     let before = writer.recorded();
     run_reserved(conn, &mut writer, text, command, params).await?;
     keep_written(conn, &writer, before);
     Ok(())
+}
+
+/// Waits for the rows of a write, before each of its runs. False if the client has its error.
+pub async fn reserve(
+    conn: &mut Connection,
+    writer: &mut Writer<'_>,
+    text: &Bytes,
+    params: Option<&[Param]>,
+) -> Result<bool, End> {
+    match params.filter(|_| !has_skip_locked(text, conn.settings.mode())) {
+        Some(params) => Box::pin(reserve_write(conn, writer, text, params)).await,
+        None => Ok(true),
+    }
 }
 
 async fn run_reserved(
@@ -72,6 +87,8 @@ async fn run_reserved(
     command: Command,
     params: Option<&[Param]>,
 ) -> Result<(), End> {
+    let may_repeat = writer.xid().is_none() && conn.state.autocommits() && !sends_data_ahead(conn, &command);
+    let mut rerun = Rerun::new(if may_repeat { Restart::of(conn, false).await? } else { None }, None);
     loop {
         let (plan, settings) = match &mut *writer {
             Writer::Global(global) => {
@@ -83,7 +100,9 @@ async fn run_reserved(
             }
             Writer::Local(writes) => match plan_local(conn, text, &command, params).await? {
                 LocalPlan::Rows(plan, settings) => (*plan, settings),
-                LocalPlan::Tables(no) => return run_unplanned(conn, writes, text, command, params, no).await,
+                LocalPlan::Unknown(no) => {
+                    return run_unplanned(conn, writes, text, command, params, no).await;
+                }
             },
         };
 
@@ -96,9 +115,9 @@ async fn run_reserved(
         let job = Job { plan: &plan, text, sql, command: &command, settings: &settings, autocommit };
         let attempt = match &mut *writer {
             Writer::Global(global) => return execute_global(conn, global, job).await,
-            Writer::Local(writes) => execute_local(conn, writes, job).await?,
+            Writer::Local(writes) => execute_local(conn, writes, job, &mut rerun).await?,
         };
-        if attempt == Attempt::Answered {
+        if attempt == Attempt::Answered || !reserve(conn, writer, text, params).await? {
             return Ok(());
         }
     }

@@ -93,12 +93,13 @@ async fn an_insert_only_account_can_insert() {
         for statement in ["BEGIN", "INSERT INTO u VALUES (12, 'twelve', 0)", "COMMIT"] {
             writer.query_drop(statement).await.unwrap();
         }
-        let mut holder = holding(&schema, kind, "UPDATE u SET v = 5 WHERE id = 1").await;
+        let mut holder = holding(&schema, kind, "DELETE FROM u WHERE id = 1").await;
         writer.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
-        let (code, message) = error_of(&mut writer, "INSERT INTO u VALUES (13, 'thirteen', 0)").await;
+        let (code, message) = error_of(&mut writer, "INSERT INTO u VALUES (13, 'one', 0)").await;
         assert_eq!(code, 1205, "{kind:?}: {message}");
+        writer.query_drop("INSERT INTO u VALUES (13, 'thirteen', 0)").await.unwrap();
         assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
-        assert_eq!(value(&mut schema.app(kind).await, "SELECT COUNT(*) FROM u").await, "5", "{kind:?}");
+        assert_eq!(value(&mut schema.app(kind).await, "SELECT COUNT(*) FROM u").await, "6", "{kind:?}");
     }
 }
 

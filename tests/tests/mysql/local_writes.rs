@@ -85,7 +85,11 @@ async fn a_locked_row_is_never_overwritten() {
         (held, "SET @x = bumped(1)", "SET @x = ABS(1)"),
         (held, "REPLACE INTO t VALUES (1, 1)", "REPLACE INTO u VALUES (1, 'one', 1)"),
         (held, "INSERT INTO t VALUES (1, 1) ON DUPLICATE KEY UPDATE v = 1", "INSERT INTO t VALUES (4, 1)"),
-        (held, "INSERT INTO t SELECT id + 10, v FROM u", "INSERT INTO u SELECT id + 10, id, v FROM f"),
+        (
+            "DELETE FROM t WHERE id = 2",
+            "INSERT INTO t SELECT id + 1, v FROM f",
+            "INSERT INTO t SELECT id + 10, v FROM u",
+        ),
         (held, "UPDATE t, u SET t.v = 7 WHERE t.id = u.id", "UPDATE u, f SET u.v = 7 WHERE f.id = u.id"),
         (held, "/*!50000 UPDATE t SET v = 7 */", "/*!50000 UPDATE u SET v = 7 */"),
         (held, "PREPARE w FROM 'UPDATE t SET v = 0 WHERE id = 1' | EXECUTE w", "PREPARE w FROM 'SELECT 1'"),

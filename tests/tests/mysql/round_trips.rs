@@ -49,11 +49,11 @@ const SHAPES: &[(&str, usize)] = &[
     ("Q UPDATE t SET v = 5 WHERE w = #", 1),
     ("Q UPDATE s SET v = 5 WHERE code = 'k#'", 1),
     ("Q UPDATE s SET name = 'm#' WHERE code = 'k#'", 1),
-    ("Q UPDATE s SET name = 'm#' WHERE name = 'n#'", 1),
-    ("Q UPDATE s SET name = CONCAT(name, 'x') WHERE code LIKE 'k#'", 1),
-    ("Q UPDATE f SET s = 'k#' WHERE w = 1", 1),
+    ("Q UPDATE s SET name = 'm#' WHERE name = 'n#'", 2),
+    ("Q UPDATE s SET name = CONCAT(name, 'x') WHERE code LIKE 'k#'", 2),
+    ("Q UPDATE f SET s = 'k#' WHERE w = 1", 2),
     ("Q DELETE FROM t WHERE id = #", 1),
-    // Statements with a table-level check.
+    // Statements with unknown keys.
     ("Q REPLACE INTO n VALUES (#, 5)", 1),
     ("Q INSERT INTO a (v, name) VALUES (1, 'm#') ON DUPLICATE KEY UPDATE v = v + 1", 1),
     ("Q CALL bump(#)", 1),
@@ -71,11 +71,11 @@ const SHAPES: &[(&str, usize)] = &[
         1,
     ),
     // Values that the server converts, stores with a warning, or computes.
-    ("Q UPDATE g SET at = '20#-01-01 10:00' WHERE w = #", 1),
-    ("Q UPDATE g SET stamp = '20#-01-01', kind = 'a' WHERE w = #", 1),
-    ("Q UPDATE g SET price = '#', raw = 'r#', kind = 1 WHERE w = #", 1),
-    ("Q UPDATE g SET kind = DEFAULT WHERE w = #", 1),
-    ("Q UPDATE s SET name = CONCAT('m#', SPACE(30)) WHERE name = 'n#'", 1),
+    ("Q UPDATE g SET at = '20#-01-01 10:00' WHERE w = #", 2),
+    ("Q UPDATE g SET stamp = '20#-01-01', kind = 'a' WHERE w = #", 2),
+    ("Q UPDATE g SET price = '#', raw = 'r#', kind = 1 WHERE w = #", 2),
+    ("Q UPDATE g SET kind = DEFAULT WHERE w = #", 2),
+    ("Q UPDATE s SET name = CONCAT('m#', SPACE(30)) WHERE name = 'n#'", 2),
     // After a statement that may change settings, they are queried again with the next write.
     ("Q BEGIN\nQ CALL bump(#)\nQ COMMIT", 0),
     ("Q BEGIN\nQ CALL bump(#)\nQ UPDATE t SET v = 5 WHERE id = #\nQ COMMIT", 0),
@@ -109,8 +109,8 @@ const SHAPES: &[(&str, usize)] = &[
     ("E is 'm# | 'm#", 1),
     ("E un 'm# | 'k#", 1),
     ("E uw #", 1),
-    ("E ux 'm# | 'n#", 1),
-    ("E uf 'k# | 1", 1),
+    ("E ux 'm# | 'n#", 2),
+    ("E uf 'k# | 1", 2),
     ("E rn #", 1),
     ("E ca #", 1),
     // Prepared, within a local transaction.
@@ -133,7 +133,7 @@ const RETURNING: &[(&str, usize)] = &[
         "Q BEGIN\nQ INSERT INTO n (v) VALUES (#) RETURNING id\nQ INSERT INTO t VALUES (#00, 1, 1) RETURNING *\nQ COMMIT",
         0,
     ),
-    ("Q BEGIN\nQ INSERT INTO a (v, name) VALUES (1, 'm#') RETURNING id\nQ COMMIT", 1),
+    ("Q BEGIN\nQ INSERT INTO a (v, name) VALUES (1, 'm#') RETURNING id\nQ COMMIT", 0),
 ];
 
 /// Counts the round trips of this many rounds in a new session.

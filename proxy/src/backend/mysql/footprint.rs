@@ -7,7 +7,7 @@ use super::{
 };
 use crate::backend::{Reach, Tables};
 use atone_undo_log::mysql::{
-    analyze::{Names, may_commit, names_in},
+    analyze::{Names, may_commit, names_in, variables_in},
     sql::SqlMode,
 };
 use mysql_async::{Conn, prelude::Queryable};
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A schema and a name, in lower case.
 type Named = (String, String);
-/// The names in a definition, or None if it cannot be read.
+/// The names and user variables in a definition, or None if it cannot be read.
 type Body = Option<Names>;
 
 /// The dependency graph of all user tables.
@@ -69,20 +69,18 @@ impl Footprint {
         Reach::Tables(found)
     }
 
-    /// Whether a statement with these names may reach a SELECT or UPDATE in a view, routine or trigger.
-    pub fn runs_queries(&self, names: &Names, schema: Option<&str>) -> bool {
-        let (mut seen, mut open) = (BTreeSet::new(), Vec::new());
-        let mut is_plain = self.name(names, schema, true, &mut open);
-        while is_plain && let Some((named, _)) = open.pop() {
-            is_plain = !seen.insert(named.clone())
-                || self.bodies.get(&named).into_iter().flatten().all(|body| {
-                    body.as_ref().is_some_and(|names| {
-                        !names.all.iter().any(|name| name == "select" || name == "update")
-                            && self.name(names, Some(&named.0), true, &mut open)
-                    })
-                });
+    /// The words and user variables of the views, routines and triggers that a statement with these names may reach. None if
+    /// they cannot be determined.
+    pub fn words_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<String>> {
+        let (mut seen, mut open, mut words) = (BTreeSet::new(), Vec::new(), BTreeSet::new());
+        self.name(names, schema, true, &mut open).then_some(())?;
+        while let Some((named, _)) = open.pop() {
+            for body in self.bodies.get(&named).filter(|_| seen.insert(named.clone())).into_iter().flatten() {
+                self.name(body.as_ref()?, Some(&named.0), true, &mut open).then_some(())?;
+                words.extend(body.as_ref()?.all.iter().cloned());
+            }
         }
-        !is_plain
+        Some(words)
     }
 
     /// Whether a statement with these names may call a procedure that commits.
@@ -212,7 +210,12 @@ fn modes() -> impl Iterator<Item = SqlMode> {
 }
 
 fn names_of(text: &str) -> Option<Names> {
-    modes().filter_map(|mode| names_in(text.as_bytes(), mode)).reduce(|mut all, more| {
+    let in_mode = |mode| {
+        let mut names = names_in(text.as_bytes(), mode)?;
+        names.all.extend(variables_in(text.as_bytes(), mode));
+        Some(names)
+    };
+    modes().filter_map(in_mode).reduce(|mut all, more| {
         all.called.extend(more.called);
         all.qualifiers.extend(more.qualifiers);
         all.all.extend(more.all);

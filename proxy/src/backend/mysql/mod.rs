@@ -46,6 +46,7 @@ pub use reads::Visibility;
 use requirements::ServerSettings;
 use server::Pools;
 use std::{
+    collections::BTreeSet,
     num::NonZeroU64,
     sync::Arc,
     time::{Duration, Instant},
@@ -283,7 +284,13 @@ impl MySql {
 
     /// Whether a statement with these names may reach a SELECT or UPDATE in a view, routine or trigger.
     pub async fn runs_queries(&self, names: &Names, schema: Option<&str>) -> Result<bool, BackendError> {
-        Ok(self.footprint(names, schema).await?.runs_queries(names, schema))
+        let words = self.footprint(names, schema).await?.words_reached(names, schema);
+        Ok(words.is_none_or(|words| words.contains("select") || words.contains("update")))
+    }
+
+    /// The words and user variables of the views, routines and triggers that it may reach. None if they are unknown.
+    pub async fn words_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<String>> {
+        self.footprint(names, schema).await.ok()?.words_reached(names, schema)
     }
 
     /// Whether a statement with these names may call a procedure that commits. True if the catalog cannot be

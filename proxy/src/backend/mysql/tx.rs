@@ -197,11 +197,19 @@ impl Tx {
         Ok(Some(found))
     }
 
-    pub async fn hold(&mut self, table: &Table, keys: &[Vec<Vec<u8>>]) -> Result<(), BackendError> {
-        for query in capture::hold_rows(table, keys).unwrap_or_default() {
-            self.conn.query_drop(query).await.map_err(|e| self.wrap(e))?;
+    /// Shared locks let the holds of several sessions overlap. An exclusive hold would skip a row that another is about to release.
+    pub async fn hold(
+        &mut self,
+        (entry, table): (&Entry, &Table),
+        keys: &[Vec<Vec<u8>>],
+        exclusive: bool,
+    ) -> Result<Vec<(String, usize)>, BackendError> {
+        let mut shared = Vec::new();
+        for query in capture::hold_rows(table, &entry.created, keys, exclusive).unwrap_or_default() {
+            let rows: Vec<u8> = self.conn.query(&query).await.map_err(|e| self.wrap(e))?;
+            shared.extend((!exclusive).then_some((query, rows.len())));
         }
-        Ok(())
+        Ok(shared)
     }
 
     /// Runs a step. With `unchecked`, foreign keys are neither checked nor cascaded.

@@ -16,7 +16,7 @@ use super::{
     write_error::{StatementError, WriteError, altered, rows_of, write_error},
 };
 use crate::{
-    mysql::{Connection, QueryResult, ServerConnection, TextRow},
+    mysql::{Connection, QueryResult, ServerConnection, TextRow, statement::read_kind::has_skip_locked},
     txn::{Branch, ClientError},
     wire::mysql::reply::OkPacket,
 };
@@ -187,5 +187,7 @@ fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &
     let joined = tables
         .into_iter()
         .map(|(target, table, rows)| Some((target.source.as_ref()?, table, rows.as_slice())));
-    overlaps.then(|| capture::join_on_rows(job.sql, write, params, &joined.collect::<Option<Vec<_>>>()?))?
+    // SKIP LOCKED may skip other rows the second time.
+    (overlaps || has_skip_locked(job.text, job.settings.mode))
+        .then(|| capture::join_on_rows(job.sql, write, params, &joined.collect::<Option<Vec<_>>>()?))?
 }

@@ -26,7 +26,6 @@ mod reads;
 pub mod returning;
 mod tally;
 pub mod trailing;
-mod upsert;
 mod watch;
 pub mod write;
 pub mod write_error;

@@ -34,7 +34,6 @@ pub struct Plan {
     /// The table written. In a join, the first target.
     pub entry: Arc<Entry>,
     pub write: Arc<Write>,
-    pub scope: Scope,
     pub method: Method,
     /// UPDATE, DELETE: the query that locks and reads the rows.
     pub image: Option<String>,
@@ -44,16 +43,12 @@ pub struct Plan {
     pub keep_variables: Option<[String; 2]>,
     /// UPDATE of key columns: how to find the new keys.
     pub key_change: Option<KeyChange>,
-    /// UPDATE: the image query also returns each row's predicted after image.
-    pub predicts_keys: bool,
     /// UPDATE, DELETE: the key literals of the only row that can match, if the WHERE clause gives the key.
     pub named: Option<Vec<String>>,
     /// INSERT: the key parts of each row.
     pub inserted: Vec<Inserted>,
     /// INSERT: key expressions that are evaluated before it.
     pub key_expressions: Vec<KeyExpression>,
-    /// A local upsert: the queries that find its rows afterwards, and how many rows they must return.
-    pub upserted: Option<(Vec<String>, usize)>,
     /// INSERT: `NO_AUTO_VALUE_ON_ZERO` is set.
     pub zero_is_zero: bool,
     /// The parameters as literals.
@@ -155,8 +150,6 @@ pub enum NoPlan {
     NoTable(TableName),
     /// The INSERT has more rows than this limit.
     TooManyRows(usize),
-    /// A local write whose keys cannot be read in the round trip that runs it.
-    Compared,
     /// The catalog query failed.
     Backend(BackendError),
 }
@@ -185,19 +178,17 @@ pub struct Planner<'a> {
 pub enum Scope {
     /// Row images, for a branch.
     Global,
-    /// Only keys, for the lock check. With `predicts_keys`, also the unique and foreign keys that an UPDATE will assign.
-    Local { predicts_keys: bool },
-    /// Row images, for a local write whose keys are known only by comparison.
-    LocalCompared,
+    /// Only keys, for the lock check.
+    Local,
 }
 
 impl Scope {
     pub fn keys_only(self) -> bool {
-        matches!(self, Self::Local { .. })
+        self == Self::Local
     }
 }
 
-/// The most keys kept for one local write. With more rows the whole table is checked.
+/// The most keys kept for one local write. With more rows its keys count as unknown.
 pub const MAX_KEYS: usize = 10_000;
 
 /// Plans a write, given in UTF-8.
@@ -222,11 +213,9 @@ pub async fn plan_write(
         return Err(NoPlan::TooManyRows(most));
     }
     // A system variable such as `@@warning_count` would see the effect of the proxy's queries.
-    if scope.keys_only() && (!write.stable || sql.contains("@@")) {
-        if !write.has_query && !sql.contains("@@") {
-            return Err(NoPlan::Compared);
-        }
-        return Err(Unsupported::new("a statement that may match other rows the second time").into());
+    let is_plain = write.join.is_none() && write.rows.query.is_none() && !write.ignore && !write.is_upsert();
+    if scope.keys_only() && (!is_plain || !write.stable || sql.contains("@@")) {
+        return Err(unknown_keys());
     }
     let (mysql, mut level) = (&conn.frontend.mysql, IsolationLevel::Unknown);
     if scope == Scope::Global && (write.has_query || write.join.is_some()) {
@@ -247,6 +236,11 @@ pub async fn plan_write(
             is_counter_update(backend, &entry, &plan.write, (text, settings.mode), &plan.params);
     }
     Ok(plan)
+}
+
+/// Why a local write has no plan: its keys cannot be read in the round trip that runs it.
+fn unknown_keys() -> NoPlan {
+    Unsupported::new("a write whose keys are not known in advance").into()
 }
 
 impl<'a> Planner<'a> {
@@ -272,30 +266,23 @@ impl<'a> Planner<'a> {
         let literals = params::literals(params, &write.params, write.limit, &self.settings.charset);
         let text = Text { sql, write: &write, params, literals: &literals };
         let local = self.scope.keys_only();
-        if local && (write.join.is_some() || write.rows.query.is_some() || write.ignore && !write.is_upsert())
-        {
-            return Err(NoPlan::Compared);
-        }
         let targets = self.targets(&text).await?;
         self.refuse_writers(sql.as_bytes()).await?;
         let entry = targets[0].entry.clone();
         let table = protectable(&entry)?;
         let cascades = targets[0].effect.cascades(&entry).next().is_some();
         let direct = !(table.is_keyless() || cascades || write.ignore || write.join.is_some());
-        if local && (table.is_keyless() || cascades && !write.is_upsert()) {
-            return Err(NoPlan::Compared);
+        if local && !direct {
+            return Err(unknown_keys());
         }
         let mut plan = Plan {
             entry: entry.clone(),
             write: write.clone(),
-            scope: self.scope,
             method: Method::Direct,
-            upserted: None,
             image: None,
             prediction: Prediction::Locked,
             keep_variables: None,
             key_change: None,
-            predicts_keys: false,
             named: None,
             inserted: Vec::new(),
             key_expressions: Vec::new(),
@@ -325,14 +312,9 @@ impl<'a> Planner<'a> {
             Verb::Update | Verb::Delete => {
                 plan.key_change = self.key_change(table, &text)?;
                 plan.named = self.named(table, &text).filter(|_| direct);
-                let predicted = (plan.named.is_none() && plan.key_change.is_none())
-                    .then(|| self.predicted_keys(table, &text));
-                let predicted = predicted.flatten();
-                let expressions = plan.key_change.as_ref().map(|change| &change.expressions);
-                let more = expressions.or(predicted.as_ref()).map_or(&[][..], Vec::as_slice);
+                let more = plan.key_change.as_ref().map_or(&[][..], |change| &change.expressions);
                 let most = local.then_some(MAX_KEYS + 1);
                 plan.image = Some(capture::image_of_write(table, sql, &write, &literals, more, most));
-                plan.predicts_keys = predicted.is_some();
                 // At READ COMMITTED the subqueries of an UPDATE read a fresh snapshot, as those of a SELECT do.
                 if write.has_query
                     && !write.stable
@@ -353,9 +335,6 @@ impl<'a> Planner<'a> {
             return Err(Unsupported::new(what).into());
         }
         plan.params = literals;
-        if local && write.is_upsert() {
-            plan.upserted = Some(self.upserted(sql, &plan, params).ok_or(NoPlan::Compared)?);
-        }
         Ok(plan)
     }
 
@@ -445,15 +424,6 @@ impl<'a> Planner<'a> {
             ))
             .into()),
         }
-    }
-
-    /// Expressions for the values that an UPDATE will assign to unique columns and foreign keys.
-    fn predicted_keys(&self, table: &Table, text: &Text<'_>) -> Option<Vec<String>> {
-        let Text { sql, write, literals, .. } = *text;
-        let gives = write.verb == Verb::Update
-            && (table.assigns_unique(&write.assigned) || table.assigns_references(&write.assigned));
-        let wanted = gives && self.scope == Scope::Local { predicts_keys: true };
-        wanted.then(|| capture::predicted_keys(table, sql, self.settings.mode, write, literals))?
     }
 
     /// A table's catalog entry, and its definition reduced to key columns. The inner `Err`: it has no usable

@@ -95,24 +95,15 @@ pub async fn capture_and_run(
     job: Job<'_>,
 ) -> Result<Ran, WriteError> {
     let first = branch.changes.len();
-    let (ran, compared) = run_plan(conn, branch, job).await?;
+    let (ran, compared) = match &job.plan.method {
+        Method::Direct => (capture_directly(conn, branch, job).await?, Ok(())),
+        Method::Matching(targets) => Box::pin(capture_matching(conn, branch, job, targets)).await?,
+        Method::Given(given) => Box::pin(capture_inserted(conn, branch, job, given)).await?,
+    };
     if job.plan.is_counter_update {
         branch.note_counter_update(first);
     }
     compared.map(|()| ran).map_err(abort_after_write)
-}
-
-/// Like [`capture_and_run`]. The inner `Err`: the write succeeded, but its rows could not be compared.
-pub async fn run_plan(
-    conn: &mut Connection,
-    branch: &mut Branch,
-    job: Job<'_>,
-) -> Result<Compared, WriteError> {
-    match &job.plan.method {
-        Method::Direct => Ok((capture_directly(conn, branch, job).await?, Ok(()))),
-        Method::Matching(targets) => Box::pin(capture_matching(conn, branch, job, targets)).await,
-        Method::Given(given) => Box::pin(capture_inserted(conn, branch, job, given)).await,
-    }
 }
 
 /// Runs the first queries of a write. In the same round trip it checks that no temporary table shadows one of

@@ -78,7 +78,6 @@ pub fn failure(no: NoPlan) -> ClientError {
         NoPlan::TooManyRows(most) => {
             ClientError::too_large(&format!("the local transaction would change over {most} rows (max_rows)"))
         }
-        NoPlan::Compared => ClientError::internal("a write was planned as a local one"),
         NoPlan::Backend(error) => ClientError::backend(&error),
     }
 }

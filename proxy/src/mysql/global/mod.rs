@@ -1,6 +1,7 @@
 //! Statements in a global transaction, and the branch that they build.
 
 pub mod bulk;
+mod claim;
 pub mod commit;
 mod prepared_rows;
 pub mod read;

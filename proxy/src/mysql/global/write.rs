@@ -3,6 +3,7 @@
 
 use super::{
     GlobalState,
+    claim::Claim,
     commit::commit_branch,
     uncaptured::{run_uncaptured, runs_uncaptured},
 };
@@ -62,7 +63,8 @@ pub async fn execute_global(
     let long = || conn.statements.long_parameters(&command.payload).is_none_or(|long| long.contains(&true));
     let repeatable = job.autocommit && job.is_repeatable() && (command.code() == command::QUERY || !long());
     global.binding.retry = Retry::new(repeatable);
-    while attempt_write(conn, global, job).await? == Attempt::Repeat {}
+    let mut claim = Claim::of(conn, job, global.branch.is_some()).await?;
+    while attempt_write(conn, global, job, claim.as_deref_mut()).await? == Attempt::Repeat {}
     global.binding.retry = Retry::default();
     Ok(())
 }
@@ -71,10 +73,19 @@ async fn attempt_write(
     conn: &mut Connection,
     global: &mut GlobalState,
     job: Job<'_>,
+    claim: Option<&mut Claim>,
 ) -> Result<Attempt, End> {
     let (autocommit, opened_before) = (job.autocommit, global.branch.is_some());
     let mut branch = global.branch.take().unwrap_or_else(|| Branch::new(crate::ids::branch()));
-    let ran = capture_and_run(conn, &mut branch, job).await;
+    let ran = match claim {
+        None => capture_and_run(conn, &mut branch, job).await,
+        Some(claim) => {
+            match Box::pin(claim.run(conn, global.binding.xid(), &mut branch, job)).await.transpose() {
+                Some(ran) => ran,
+                None => return Ok(Attempt::Repeat),
+            }
+        }
+    };
     if matches!(&ran, Err(WriteError::StatementError(StatementError::Refused(why))) if runs_uncaptured(&conn.resource, why))
     {
         global.branch = (!autocommit).then_some(branch);

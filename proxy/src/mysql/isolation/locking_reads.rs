@@ -8,6 +8,7 @@
 use super::{
     local_writes::{
         commit::check_writes,
+        touched::Trace,
         unparsed::finish_relayed,
         write_set::{WriteEntry, WriteSet},
     },
@@ -142,7 +143,8 @@ pub async fn run_local_locking_read(
         }
     };
     if others {
-        more.add(vec![WriteEntry::Reach(Reach::only(read.names()))]);
+        let trace = if read.locking.exclusive { Trace::ExclusiveLocks } else { Trace::AnyLocks };
+        more.add(vec![WriteEntry::Unknown(Reach::only(read.names()), trace)]);
     }
     if autocommit {
         conn.server.found = (!failed).then_some(relayed.rows.cast_signed());

@@ -5,6 +5,7 @@ pub mod locked_rows;
 pub mod locking_reads;
 pub mod reach;
 pub mod read_committed;
+pub mod rerun;
 pub mod row_locks;
 mod skip_locked;
 

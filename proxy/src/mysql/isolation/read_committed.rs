@@ -8,7 +8,7 @@
 
 use super::{
     local_writes::{
-        unparsed::{finish_relayed, run_unparsed},
+        unparsed::{finish_relayed, run_unparsed, skips_locked},
         write_set::{WriteEntry, WriteSet},
     },
     lock_check,
@@ -385,7 +385,7 @@ pub async fn checked_autocommit_read(
             if failed && reading.locks { Ok(None) } else { check_read(conn, reading, since, true).await? };
         if let Ok(None) = checked {
             let calls = conn.resource.checks_writes && reading.calls;
-            let written = calls.then(|| WriteEntry::Reach(reading.rows.reach().clone()));
+            let written = calls.then(|| WriteEntry::anything(reading.rows.reach().clone()));
             return finish_relayed(conn, written.as_slice(), held, end.sequence, &end.payload, failed).await;
         }
         conn.roll_back().await?;
@@ -418,6 +418,8 @@ pub async fn run_opaque_locking_read(
     let reach = reach_of(conn, text, &command).await?;
     if reach.is_nothing() {
         return conn.relay(command).await.map(drop);
+    } else if skips_locked(conn, text).await {
+        return run_unparsed(conn, writes, text, command).await;
     }
     let nowait = mentions(text, b"NOWAIT");
     let repeats = !conn.statements.sent_ahead(&command.payload);

@@ -4,37 +4,24 @@
 //! question, and the key query runs again. The database itself then skips them, so LIMIT and ORDER BY keep
 //! their meaning.
 //!
-//! InnoDB keeps row locks after ROLLBACK TO SAVEPOINT, so they can be released only if the read is the whole
-//! transaction. Otherwise the rows stay locked and are excluded by key. Their holder's undo must then wait
-//! for this transaction to end.
+//! The locks can be released only if the read is the whole transaction (see [`super::rerun`]). Otherwise the rows stay
+//! locked and are excluded by key. Their holder's undo must then wait for this transaction to end.
 
 use super::{
     lock_check,
-    locking_reads::{Read, ReadContext},
+    locking_reads::Read,
+    rerun::Restart,
     row_locks::{LockFailure, Taken, lock_bounded, wanted},
 };
 use crate::{
     backend::{Entry, Hold},
     isolation::{lock_check::HELD_ROWS_PER_ATTEMPT, locks::lock_key, skip_locked::SkipAttempts},
-    mysql::{Connection, End, QueryResult},
+    mysql::{Connection, End},
     resource::Resource,
     txn::ClientError,
-    wire::mysql::{
-        capability::{AUTOCOMMIT, IN_TRANS},
-        command, packet,
-    },
 };
 use atone_undo_log::{mysql::capture, table::Captured};
 use std::sync::Arc;
-
-/// How to release the row locks.
-#[derive(Clone, Copy)]
-enum LockRelease {
-    /// ROLLBACK. The next statement opens a transaction by itself.
-    RollBack,
-    /// ROLLBACK, then this opening statement.
-    Reopen(&'static str),
-}
 
 /// Rows that other global transactions hold.
 struct HeldLocks {
@@ -50,7 +37,7 @@ pub async fn skip_locked(
     autocommit: bool,
     most: usize,
 ) -> Result<Result<Taken, LockFailure>, End> {
-    let how = lock_release(conn, read.reader, autocommit).await?;
+    let how = Restart::of(conn, read.reader.has_written).await?;
     let mut hold = None;
     let taken = lock_free_rows(conn, read, (autocommit, most), how, &mut hold).await;
     if let Some(hold) = hold {
@@ -63,7 +50,7 @@ async fn lock_free_rows(
     conn: &mut Connection,
     read: &Read<'_>,
     (autocommit, most): (bool, usize),
-    mut how: Option<LockRelease>,
+    mut how: Option<Restart>,
     hold: &mut Option<Hold>,
 ) -> Result<Result<Taken, LockFailure>, End> {
     let (mut attempts, mut passed, mut begins) = (SkipAttempts::default(), Vec::new(), autocommit);
@@ -75,9 +62,11 @@ async fn lock_free_rows(
             Err(not) => return Ok(Err(not)),
         };
         let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
-        if let Some(way) = how.filter(|_| attempts.with(met.rows.iter().map(key)).is_ok()) {
-            if let Err(why) = Hold::during(hold, release_row_locks(conn, way)).await? {
-                return Ok(Err(LockFailure::Refused(met.failure.because(&why))));
+        if let Some(way) = how.as_ref().filter(|_| attempts.with(met.rows.iter().map(key)).is_ok()) {
+            if !Hold::during(hold, way.run(conn)).await? {
+                return Ok(Err(LockFailure::Refused(
+                    met.failure.because("Its row lock could not be released"),
+                )));
             }
             if !hold_rows(&conn.resource, read, &taken, &met, hold).await {
                 how = None;
@@ -107,47 +96,6 @@ async fn lock_and_check(
     };
     let met = find_held(conn, read, &taken).await;
     Ok(met.map(|met| (taken, met)).map_err(LockFailure::Refused))
-}
-
-/// Decides, before the read opens a transaction, how to release its locks. `None`: the transaction has
-/// done more, or cannot be reopened identically.
-async fn lock_release(
-    conn: &mut Connection,
-    reader: ReadContext,
-    autocommit: bool,
-) -> Result<Option<LockRelease>, End> {
-    if conn.transaction_start.characterized || conn.state.tracked {
-        return Ok(None);
-    }
-    if autocommit {
-        return Ok(Some(LockRelease::RollBack));
-    }
-    let nothing = !reader.has_written && conn.state.aborted.is_none();
-    if conn.state.in_transaction() {
-        return Ok(conn.transaction_start.opened_by().filter(|_| nothing).map(LockRelease::Reopen));
-    }
-    // Autocommit is off, and an earlier error would have hidden an open transaction.
-    let ping = packet::frames(&[command::PING], 0).0;
-    let QueryResult::Ok(ok, _) = conn.server.run_raw(&ping).await? else { return Err(End::Done) };
-    let none = ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !conn.transaction_start.saved;
-    Ok((none && nothing).then_some(LockRelease::RollBack))
-}
-
-async fn release_row_locks(conn: &mut Connection, how: LockRelease) -> Result<Result<(), String>, End> {
-    let mut statements = vec!["ROLLBACK AND NO CHAIN NO RELEASE"];
-    if let LockRelease::Reopen(by) = how {
-        statements.push(by);
-    }
-    for result in conn.server.query(&statements).await? {
-        match result {
-            QueryResult::Ok(ok, _) => conn.state.status = ok.status,
-            QueryResult::Error(error) => {
-                return Ok(Err(format!("Its row lock could not be released: {}", error.message())));
-            }
-            QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
-        }
-    }
-    Ok(Ok(()))
 }
 
 /// Finds the rows that global transactions hold. `None`: all are free.
@@ -183,7 +131,9 @@ async fn hold_rows(
         let own = met.rows.iter().map(|at| &taken.rows[*at]).filter(|(of, _)| of.name == entry.name);
         let rows: Vec<&Captured> = own.map(|(_, row)| row).collect();
         let keys = capture::keys_of(table, rows);
-        if !keys.is_empty() && !held.take((entry, table), &keys, false).await.unwrap_or(false) {
+        if !keys.is_empty()
+            && !held.take((entry, table), &keys, !read.locking.exclusive).await.unwrap_or(false)
+        {
             return false;
         }
     }

@@ -150,6 +150,12 @@ pub fn may_lock(text: &[u8]) -> bool {
         || places(text, b"LOCK").any(|at| follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"]))
 }
 
+/// Whether the text itself has SKIP LOCKED.
+pub fn has_skip_locked(text: &[u8], mode: SqlMode) -> bool {
+    let skips = |pair: &[Token]| pair[0].is_word(text, "SKIP") && pair[1].is_word(text, "LOCKED");
+    mentions(text, b"SKIP") && tokens(text, mode).is_ok_and(|all| all.windows(2).any(skips))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,7 +4,7 @@
 //! The check only refuses earlier, with a clearer message.
 
 use super::{
-    Value, ValueKind, functions, names,
+    Value, functions, names,
     stability::{is_clock, listed_unstable},
     write::Write,
 };
@@ -21,10 +21,6 @@ const PURE: &str =
 
 /// Functions that return a new value each time.
 pub(super) const RANDOM: &str = "RAND UUID UUID_SHORT UUID_V4 UUID_V7 SYS_GUID RANDOM_BYTES";
-
-/// Functions whose result keeps the collation of their arguments.
-const BLENDING: &str = "CONCAT CONCAT_WS UPPER LOWER UCASE LCASE TRIM LTRIM RTRIM REPLACE LEFT RIGHT SUBSTRING SUBSTR MID \
-    REVERSE REPEAT LPAD RPAD IF IFNULL COALESCE NULLIF";
 
 /// Whether an UPDATE assigns a column to itself: `SET id = id`.
 pub fn assigns_itself(sql: &str, mode: SqlMode, write: &Write, at: usize) -> bool {
@@ -70,26 +66,6 @@ pub fn check_update_key(sql: &str, mode: SqlMode, write: &Write, at: usize) -> R
     }
     unchanging(sql, mode, write, value)
         .map_err(|why| Unsupported::new(format!("an UPDATE that assigns its key column {column} from {why}")))
-}
-
-/// Whether a value for a text column certainly has the column's collation, or is coercible to it.
-pub fn keeps_collation(sql: &str, mode: SqlMode, value: &Value, column: &str) -> bool {
-    if value.kind != ValueKind::Expression {
-        return true;
-    }
-    let text = sql[value.span.clone()].as_bytes();
-    let Ok(found) = tokens(text, mode) else { return false };
-    found.iter().enumerate().all(|(at, token)| match token.kind {
-        Kind::String | Kind::Number | Kind::Param | Kind::Punct => true,
-        Kind::Variable => false,
-        Kind::Word | Kind::Quoted => names::name(text, token).is_some_and(|name| {
-            let called = found.get(at + 1).is_some_and(|next| next.is_punct(text, b'('));
-            match called {
-                true => functions::listed(BLENDING, &name),
-                false => name.to_lowercase() == column.to_lowercase(),
-            }
-        }),
-    })
 }
 
 /// Refuses an INSERT's key expression that cannot be evaluated in advance.

@@ -57,6 +57,13 @@ pub fn names_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
     Some(found)
 }
 
+/// The user variables in a text, as it spells them.
+pub fn variables_in(sql: &[u8], mode: SqlMode) -> impl Iterator<Item = String> {
+    let variables = stream(sql, mode).map_while(Result::ok).filter(|token| token.kind == Kind::Variable);
+    let names = variables.map(|token| String::from_utf8_lossy(token.text(sql)).into_owned());
+    names.filter(|name| !name.starts_with("@@"))
+}
+
 /// Appends a name. Duplicates are removed whenever the list gets long.
 fn add(names: &mut Vec<String>, name: String) -> Option<()> {
     names.push(name);

@@ -31,12 +31,10 @@ mod write;
 
 pub use classify::{Class, Completion, classify, split};
 pub use commits::may_commit;
-pub use computed::{
-    Evaluation, assigns_itself, check_insert_key, check_update_key, evaluation, keeps_collation,
-};
+pub use computed::{Evaluation, assigns_itself, check_insert_key, check_update_key, evaluation};
 
 pub use ddl::{Taken, taken, widens_column, write_locked};
-pub use functions::{Names, names_in};
+pub use functions::{Names, names_in, variables_in};
 pub use join::{Join, Source};
 pub use locking::{Locked, Locking, Locks, Nested, locks, nested_locks, with_inner_clause};
 pub use names::TableName;

@@ -12,10 +12,10 @@ mod key;
 mod key_change;
 mod locking_read;
 mod matching_images;
-mod predicted;
 pub mod probe;
 mod query;
 mod restricted;
+pub mod touched;
 mod whole_row;
 
 pub use expected::{ExpectedRows, GivenRow};
@@ -25,11 +25,10 @@ pub use key::{KeyValue, key_literal, key_of_numbers, naming_literal, referenced_
 pub use key_change::{Computed, KeyChange, NewPart};
 pub use locking_read::{LockingRead, widths_of_keys};
 pub use matching_images::{MatchingImages, conditions};
-pub use predicted::{predicted_keys, proof};
 pub(crate) use query::where_key;
 pub use query::{
-    ALL_ROWS, computed, decode, generated_keys, hold_rows, image_by, image_of_inserts, image_of_rows,
-    image_of_write, image_without_lock, keys_of, lock_matching, on_captured_rows,
+    ALL_ROWS, computed, decode, generated_keys, hold_rows, image_of_inserts, image_of_rows, image_of_write,
+    image_without_lock, keys_of, lock_matching, on_captured_rows,
 };
 pub use whole_row::Scope;
 pub(crate) use whole_row::{is_row, rows_condition};

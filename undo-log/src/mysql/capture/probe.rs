@@ -1,9 +1,6 @@
 //! Queries that find the rows of an INSERT by the values that it gives, and the children of rows.
 
-use super::{
-    predicted::number_of_label,
-    query::{ALL_ROWS, condition_by, name_of, select_list, splice},
-};
+use super::query::{ALL_ROWS, condition_by, name_of, select_list, splice};
 use crate::{
     mysql::{analyze::Write, sql::identifier},
     table::{ColumnKind, Key, Storage, Table},
@@ -29,6 +26,14 @@ pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<St
         (ColumnKind::Labels(labels), None) => Some(kind.expression_of(number_of_label(expression, labels)?)),
         _ => kind.computed(expression),
     }
+}
+
+/// The number that an ENUM stores for a label or a number. None for a SET, or if another session might lex
+/// the labels differently.
+fn number_of_label(value: &str, full_type: &str) -> Option<String> {
+    let labels = full_type.strip_prefix("enum(")?.strip_suffix(')')?;
+    let plain = labels.is_ascii() && !labels.contains('\\');
+    plain.then(|| format!("COALESCE(NULLIF(FIELD(CONCAT((\n{value}\n)), {labels}), 0), (\n{value}\n))"))
 }
 
 /// A part of the statement, with its parameters as literals.

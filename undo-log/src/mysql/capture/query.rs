@@ -4,14 +4,18 @@ use super::key;
 use crate::{
     mysql::{
         analyze::{Verb, Write},
-        sql::identifier,
+        sql::{SqlMode, identifier, tokens},
     },
     table::{Captured, ColumnKind, Key, KeyPart, Moment, Row, Storage, Table},
+    token::Kind,
 };
 use std::{fmt::Write as _, ops::Range};
 
 /// Maximum rows per query.
-const ROWS_PER_QUERY: usize = 500;
+pub(super) const ROWS_PER_QUERY: usize = 500;
+
+/// The clause for shared locks that SKIP LOCKED or NOWAIT may follow. Each server ignores the other's spelling.
+pub(super) const SHARED: &str = "/*!80000 FOR SHARE */ /*M! LOCK IN SHARE MODE */";
 
 /// Overrides the session's `sql_select_limit`, which drivers set for a statement's maximum of rows.
 pub const ALL_ROWS: &str = "LIMIT 18446744073709551615";
@@ -172,39 +176,65 @@ pub fn image_without_lock(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<St
 
 /// Locks and reads rows by key literals.
 pub fn image_of_inserts(table: &Table, keys: &[Vec<String>]) -> Vec<String> {
-    image_by(table, &table.key, keys)
-}
-
-/// Locks and reads rows by literals for any of the table's unique keys.
-pub fn image_by(table: &Table, by: &Key, keys: &[Vec<String>]) -> Vec<String> {
     let query = |keys: &[Vec<String>]| {
         format!(
             "SELECT {} FROM {}.{} FORCE INDEX ({}) WHERE {} {ALL_ROWS} FOR UPDATE",
             select_list(table),
             identifier(&table.schema),
             identifier(&table.name),
-            identifier(&by.name),
-            condition_by(table, by, "", keys)
+            identifier(&table.key.name),
+            condition(table, keys)
         )
     };
     keys.chunks(ROWS_PER_QUERY).map(query).collect()
 }
 
-/// Locks the rows with these keys with SKIP LOCKED, and reads no data. None if a key value is damaged.
-pub fn hold_rows(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
+/// Locks the rows with these keys with SKIP LOCKED, and reads no data. `created` is the output of SHOW CREATE TABLE. None if
+/// a key value is damaged.
+///
+/// It locks their entries in the other indexes too. A read through such an index would keep its lock on the entry of a
+/// row that it skips, and so hold up the row's undo.
+pub fn hold_rows(
+    table: &Table,
+    created: &str,
+    keys: &[Vec<Vec<u8>>],
+    exclusive: bool,
+) -> Option<Vec<String>> {
     if table.is_keyless() {
         return None;
     }
-    let (schema, name) = (identifier(&table.schema), identifier(&table.name));
-    let index = identifier(&table.key.name);
-    let query = |keys: &[Vec<Vec<u8>>]| {
+    let (name, lock) = (name_of(table), if exclusive { "FOR UPDATE" } else { SHARED });
+    let mut joins = vec![String::new()];
+    for (index, columns) in created.lines().filter_map(secondary_index) {
+        let own = table.key.parts.iter().map(|part| identifier(&table.columns[part.column].name));
+        let same: Vec<_> =
+            columns.into_iter().chain(own).map(|column| format!("b.{column} <=> a.{column}")).collect();
+        joins.push(format!(" STRAIGHT_JOIN {name} b FORCE INDEX ({index}) ON {}", same.join(" AND ")));
+    }
+    let (from, mut queries) = (format!("{name} a FORCE INDEX ({})", identifier(&table.key.name)), Vec::new());
+    for keys in keys.chunks(ROWS_PER_QUERY) {
         let literal =
             |key: &Vec<Vec<u8>>| literals(table, &key.iter().map(Vec::as_slice).collect::<Vec<_>>());
-        let condition = condition(table, &keys.iter().map(literal).collect::<Option<Vec<_>>>()?);
-        let from = format!("FROM {schema}.{name} FORCE INDEX ({index})");
-        Some(format!("SELECT 1 {from} WHERE {condition} FOR UPDATE SKIP LOCKED"))
-    };
-    keys.chunks(ROWS_PER_QUERY).map(query).collect()
+        let rows =
+            condition_by(table, &table.key, "a.", &keys.iter().map(literal).collect::<Option<Vec<_>>>()?);
+        queries.extend(
+            joins.iter().map(|join| format!("SELECT 1 FROM {from}{join} WHERE {rows} {lock} SKIP LOCKED")),
+        );
+    }
+    Some(queries)
+}
+
+/// The quoted name and columns of the index that a line of SHOW CREATE TABLE defines, if rows can be looked up in it.
+fn secondary_index(line: &str) -> Option<(String, Vec<String>)> {
+    let definition = line.strip_prefix("  KEY ").or_else(|| line.strip_prefix("  UNIQUE KEY "))?;
+    let is_usable =
+        !["((", ",(", "INVISIBLE", " IGNORED", "USING HASH"].iter().any(|mark| line.contains(mark));
+    let all = tokens(definition.as_bytes(), SqlMode::default()).ok().filter(|_| is_usable)?;
+    let mut names = all
+        .iter()
+        .filter(|token| token.kind == Kind::Quoted)
+        .map(|token| definition[token.start..token.end].to_owned());
+    Some((names.next()?, names.collect()))
 }
 
 /// The literals of a row's key values.

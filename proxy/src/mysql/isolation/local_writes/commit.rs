@@ -2,30 +2,67 @@
 
 use super::{
     relay_local,
+    touched::{Touched, Trace, find_touched},
     write_set::{WriteEntry, WriteSet, described},
 };
 use crate::{
     backend::{Reach, Tables},
-    isolation::lock_check::{CheckError, LockRequest},
+    isolation::{
+        lock_check::{CheckError, LockRequest},
+        locks::{CHECK_LIMIT, Locks},
+    },
     mysql::{
         Command, Connection, End, QueryResult, ServerConnection, Settings,
         autocommit::{COMMIT, combined, outside},
         diagnostics::PendingDiagnostics,
-        isolation::{await_free, lock_check},
+        isolation::{await_free, lock_check, rerun::Rerun},
         rows_read::check_sources,
         settings,
     },
     txn::ClientError,
     wire::mysql::reply::OkPacket,
 };
-use atone_protocol::planted::{Bug, WINDOW, planted};
+use atone_protocol::{
+    CallError, Refusal, TxStatus,
+    planted::{Bug, WINDOW, planted},
+};
 use atone_undo_log::{mysql::capture, table::Captured};
 use bytes::Bytes;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
-/// Errors that prevent reading the keys: the account may write but not read or lock, or INSERT IGNORE
-/// accepted a value that a comparison rejects.
+/// Errors that prevent reading the keys: the account may write but not read or lock, or a comparison rejects a value.
 const UNREADABLE_KEYS: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
+
+/// How long a check waits for the undo of a branch that it may not have touched. Its row locks may be in the way.
+const UNDO_WAIT: Duration = Duration::from_secs(2);
+const UNDO_POLL: Duration = Duration::from_millis(10);
+
+/// Why the writes must be rolled back.
+pub enum CheckFailure {
+    Lock(CheckError),
+    Query(ClientError),
+}
+
+impl From<CheckFailure> for ClientError {
+    fn from(failure: CheckFailure) -> Self {
+        match failure {
+            CheckFailure::Lock(error) => Self::lock_check(None, &error),
+            CheckFailure::Query(failure) => failure,
+        }
+    }
+}
+
+/// What follows the check of one statement.
+pub enum Checked<T> {
+    Passed(T),
+    /// It was rolled back, and runs again.
+    Repeat,
+    /// The transaction was rolled back, and the client gets this ERR payload.
+    Failed(Vec<u8>),
+}
 
 /// Waits until the written rows have no global lock. After the inner `Err`, the local transaction must be
 /// rolled back.
@@ -33,7 +70,7 @@ pub async fn check_writes(
     conn: &mut Connection,
     entries: &[WriteEntry],
 ) -> Result<Result<(), ClientError>, End> {
-    check_keeping_diagnostics(conn, entries, &mut PendingDiagnostics::none()).await
+    Ok(check(conn, entries, &mut PendingDiagnostics::none(), conn.lock_wait()).await?.map_err(Into::into))
 }
 
 /// Checks the writes so far, before a statement that may commit. After the inner `Err`, they have been
@@ -61,49 +98,70 @@ pub async fn abandon_writes(
     Ok(())
 }
 
-async fn check_keeping_diagnostics(
+/// Checks the statement that has just run. `Ok(false)`: it runs again. After `Err`, the transaction must be rolled back.
+pub async fn check_statement(
     conn: &mut Connection,
     entries: &[WriteEntry],
     left: &mut PendingDiagnostics,
-) -> Result<Result<(), ClientError>, End> {
-    if entries
-        .iter()
-        .any(|write_entry| matches!(write_entry, WriteEntry::Upserted { .. } | WriteEntry::Copied(_)))
-    {
-        let tables = match lock_request(&mut conn.server, entries, left, false).await? {
-            Ok(wanted) => wanted,
-            Err(failure) => return Ok(Err(failure)),
-        };
-        let checked = lock_check(conn, None).await_free(tables, Duration::ZERO).await;
-        if !checked.as_ref().is_err_and(CheckError::is_refusal) {
-            return Ok(checked.map_err(|error| ClientError::lock_check(None, &error)));
-        }
-    }
-    let wanted = match lock_request(&mut conn.server, entries, left, true).await? {
-        Ok(wanted) => wanted,
-        Err(failure) => return Ok(Err(failure)),
-    };
-    if planted(Bug::CheckBeforeRowLock) {
-        return Ok(Ok(()));
-    }
-    let wait = conn.lock_wait();
-    Ok(await_free(conn, None, wanted, wait).await)
+    rerun: &mut Rerun,
+) -> Result<Result<bool, ClientError>, End> {
+    let wait = rerun.lock_wait(conn);
+    Ok(match check(conn, entries, left, wait).await? {
+        Ok(()) => Ok(true),
+        Err(CheckFailure::Lock(error)) if rerun.is_due(conn, None, &error, wait).await? => Ok(false),
+        Err(failure) => Err(failure.into()),
+    })
 }
 
-/// A quick check by table before unknown keys are read. Usually no row of these tables is locked.
-async fn tables_are_free(conn: &mut Connection, entries: &[WriteEntry]) -> bool {
-    let mut wanted = LockRequest::default();
-    for write_entry in entries {
-        match write_entry {
-            WriteEntry::Rows { entry, again: true, .. } | WriteEntry::Inserted { entry, .. } => {
-                wanted.tables.whole(entry);
+async fn check(
+    conn: &mut Connection,
+    entries: &[WriteEntry],
+    left: &mut PendingDiagnostics,
+    wait: Duration,
+) -> Result<Result<(), CheckFailure>, End> {
+    let Touched { locks, unclear } = match keys_to_check(conn, entries, left).await? {
+        Ok(_) if planted(Bug::CheckBeforeRowLock) => return Ok(Ok(())),
+        Ok(touched) => touched,
+        Err(failure) => return Ok(Err(failure)),
+    };
+    let request = |locks| LockRequest { locks, ..LockRequest::default() };
+    if let Err(error) = lock_check(conn, None).await_free(request(locks), wait).await {
+        return Ok(Err(CheckFailure::Lock(error)));
+    }
+    let mut undo_ends = None;
+    loop {
+        // The coordinator refuses a wait for an undo. If this one finishes, it has needed nothing that the session has locked.
+        match lock_check(conn, None).await_free(request(unclear.clone()), wait).await {
+            Err(CheckError::Call(error))
+                if matches!(
+                    *error,
+                    CallError::Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, .. })
+                ) && Instant::now() < *undo_ends.get_or_insert(Instant::now() + wait.min(UNDO_WAIT)) =>
+            {
+                tokio::time::sleep(UNDO_POLL).await;
             }
-            // If any keys are known, one exact check is cheaper.
-            _ => return false,
+            checked => return Ok(checked.map_err(CheckFailure::Lock)),
         }
     }
-    !planted(Bug::CheckBeforeRowLock)
-        && lock_check(conn, None).await_free(wanted, Duration::ZERO).await.is_ok()
+}
+
+async fn keys_to_check(
+    conn: &mut Connection,
+    entries: &[WriteEntry],
+    left: &mut PendingDiagnostics,
+) -> Result<Result<Touched, CheckFailure>, End> {
+    let (mut locks, mut unknown) = match known_keys(&mut conn.server, entries, left).await? {
+        Ok(keys) => keys,
+        Err(failure) => return Ok(Err(CheckFailure::Query(failure))),
+    };
+    if locks.len() > CHECK_LIMIT {
+        let tables = std::mem::take(&mut locks).tables().into_iter().map(str::to_owned).collect();
+        unknown.push((Reach::only(tables), Trace::ExclusiveLocks));
+    }
+    match unknown.is_empty() {
+        true => Ok(Ok(Touched { locks, ..Touched::default() })),
+        false => Box::pin(find_touched(conn, locks, &unknown, left)).await,
+    }
 }
 
 /// A planted bug: checks before the statement has locked its rows.
@@ -115,74 +173,49 @@ pub async fn check_early(conn: &mut Connection, table: &str) -> Result<(), Clien
     Ok(())
 }
 
-/// Builds the lock request, reading the new keys of rows that the session has locked. Upserts and copies are
-/// checked by table unless `by_row` is set.
-async fn lock_request(
+/// The known keys, and the writes with unknown ones.
+type Keys = (Locks, Vec<(Reach, Trace)>);
+
+/// Collects the keys of the entries, reading the new keys of rows that the session has locked.
+async fn known_keys(
     server: &mut ServerConnection,
     entries: &[WriteEntry],
     left: &mut PendingDiagnostics,
-    by_row: bool,
-) -> Result<Result<LockRequest, ClientError>, End> {
-    let mut wanted = LockRequest::default();
-    let mut queries: Vec<String> = Vec::new();
-    let mut lookups = Vec::new();
+) -> Result<Result<Keys, ClientError>, End> {
+    let (mut wanted, mut unknown) = (LockRequest::default(), Vec::new());
+    let (mut queries, mut lookups) = (Vec::new(), Vec::new());
     for write_entry in entries {
         let (entry, more, expected) = match write_entry {
-            WriteEntry::Reach(reach) => {
-                wanted.reach(reach);
-                continue;
-            }
-            WriteEntry::Copied(copied) => {
-                wanted.reach(&copied.target);
-                let result = if by_row {
-                    left.query(server, std::slice::from_ref(&copied.query)).await?.pop()
-                } else {
-                    None
-                };
-                if let Some(QueryResult::Error(error)) = &result
-                    && !UNREADABLE_KEYS.contains(&error.code)
-                {
-                    return Ok(Err(ClientError::database(error.code, &error.message())));
-                }
-                copied.add_rows(&mut wanted, result);
+            WriteEntry::Unknown(reach, trace) => {
+                unknown.push((reach.clone(), *trace));
                 continue;
             }
             WriteEntry::Keys(locks) => {
                 wanted.locks.extend(locks);
                 continue;
             }
-            WriteEntry::Rows { entry, rows, linked, again, .. } => {
+            WriteEntry::Rows { entry, rows, linked, again } => {
                 // A row that is read again shows its current references itself.
-                let gone = *linked && !*again;
-                rows.iter().for_each(|row| wanted.row(&entry.name, row, gone));
+                rows.iter().for_each(|row| wanted.row(&entry.name, row, *linked && !*again));
                 let (true, Some(table)) = (*again, described(entry)) else { continue };
-                let keys = capture::keys_of(table, rows);
                 let before: &[Captured] = if *linked { rows } else { &[] };
-                (entry, capture::image_of_rows(table, &keys), (0, *linked, before))
-            }
-            WriteEntry::Upserted { entry, queries, expected } => {
-                (entry, by_row.then(|| queries.clone()), (*expected, true, &[][..]))
+                (entry, capture::image_of_rows(table, &capture::keys_of(table, rows)), (0, *linked, before))
             }
             WriteEntry::Inserted { entry, keys } => {
                 let Some(table) = described(entry) else { continue };
                 (entry, Some(capture::image_of_inserts(table, keys)), (keys.len(), true, &[][..]))
             }
         };
-        // If the keys cannot be read, check the whole table.
         match more {
-            Some(more) if !wanted.tables.written.contains(&entry.name) => {
+            Some(more) => {
                 lookups.push((entry, more.len(), expected));
                 queries.extend(more);
             }
-            _ => {
-                wanted.tables.whole(entry);
-            }
+            None => wanted.tables.whole(entry),
         }
     }
-    if queries.is_empty() {
-        return Ok(Ok(wanted));
-    }
-    let mut results = left.query(server, &queries).await?.into_iter();
+    let mut results =
+        if queries.is_empty() { Vec::new() } else { left.query(server, &queries).await? }.into_iter();
     for (entry, count, (expected, linked, before)) in lookups {
         let mut before: BTreeMap<&[u8], &Captured> =
             before.iter().map(|row| (row.key.bytes.as_slice(), row)).collect();
@@ -190,19 +223,15 @@ async fn lock_request(
         for result in results.by_ref().take(count) {
             let rows = match result {
                 QueryResult::Rows(rows) => rows,
-                QueryResult::Error(error) if UNREADABLE_KEYS.contains(&error.code) => {
+                QueryResult::Error(error) if !UNREADABLE_KEYS.contains(&error.code) => {
+                    return Ok(Err(ClientError::database(error.code, &error.message())));
+                }
+                QueryResult::Error(_) | QueryResult::Ok(..) | QueryResult::TooMany => {
                     wanted.tables.whole(entry);
                     continue;
                 }
-                QueryResult::Error(error) => {
-                    return Ok(Err(ClientError::database(error.code, &error.message())));
-                }
-                QueryResult::Ok(..) | QueryResult::TooMany => continue,
             };
-            for row in rows {
-                let Some(row) = described(entry).and_then(|table| capture::decode(table, row)) else {
-                    continue;
-                };
+            for row in rows.into_iter().filter_map(|row| capture::decode(described(entry)?, row)) {
                 let was = before.remove(row.key.bytes.as_slice());
                 wanted.row(&entry.name, &row, false);
                 if linked {
@@ -212,37 +241,32 @@ async fn lock_request(
             }
         }
         before.values().for_each(|was| wanted.locks.references(&entry.name, was));
-        // A key was stored differently than given, or its row is gone, so the rows cannot be identified.
+        // A key was stored differently than given, or its row is gone.
         if found < expected {
             wanted.tables.whole(entry);
         }
     }
-    Ok(Ok(wanted))
+    if !wanted.tables.is_empty() {
+        unknown.push((Reach::Tables(wanted.tables), Trace::Changes));
+    }
+    Ok(Ok((wanted.locks, unknown)))
 }
 
-/// Reads all missing keys now. An error may have ended the transaction, so it causes a full rollback.
+/// Finds all keys now. An error may have ended the transaction, so it causes a full rollback.
 pub async fn resolve_keys(
     conn: &mut Connection,
     writes: &mut WriteSet,
 ) -> Result<Result<(), ClientError>, End> {
     let local_writes = std::mem::take(writes);
-    let wanted =
-        match lock_request(&mut conn.server, local_writes.entries(), &mut PendingDiagnostics::none(), true)
-            .await?
-        {
-            Ok(wanted) => wanted,
-            Err(failure) => {
-                abandon_writes(conn, writes, local_writes).await?;
-                return Ok(Err(failure));
-            }
-        };
-    let reach = match wanted.everything {
-        true => Reach::Everything,
-        false => Reach::Tables(wanted.tables),
-    };
-    if !local_writes.is_clear() {
+    match keys_to_check(conn, local_writes.entries(), &mut PendingDiagnostics::none()).await? {
+        Ok(_) if local_writes.is_clear() => {}
         // The savepoints are gone, so a later ROLLBACK TO keeps everything.
-        writes.add(vec![WriteEntry::Keys(wanted.locks), WriteEntry::Reach(reach)]);
+        Ok(Touched { locks, unclear }) => {
+            writes.add(vec![WriteEntry::Keys(locks), WriteEntry::Keys(unclear)])
+        }
+        Err(failure) => {
+            return abandon_writes(conn, writes, local_writes).await.map(|()| Err(failure.into()));
+        }
     }
     Ok(Ok(()))
 }
@@ -276,22 +300,21 @@ pub async fn run_committing(
     Ok(())
 }
 
-/// Checks and commits an autocommit statement. Returns the client's OK payload or ERR payload, and saves
-/// its diagnostics.
+/// Checks and commits an autocommit statement. Returns the client's OK payload, and saves its diagnostics.
 pub async fn check_and_commit(
     conn: &mut Connection,
     entries: &[WriteEntry],
     reply: Option<(&OkPacket, &Bytes)>,
     mut left: PendingDiagnostics,
-) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
+    rerun: &mut Rerun,
+) -> Result<Checked<Vec<u8>>, End> {
     if let Err(failure) = check_sources(conn, None).await? {
-        return conn.roll_back().await.map(|()| Err(failure.payload()));
+        return conn.roll_back().await.map(|()| Checked::Failed(failure.payload()));
     }
-    if !tables_are_free(conn, entries).await
-        && let Err(failure) = check_keeping_diagnostics(conn, entries, &mut left).await?
-    {
-        conn.roll_back().await?;
-        return Ok(Err(failure.payload()));
+    match check_statement(conn, entries, &mut left, rerun).await? {
+        Ok(true) => conn.transaction_start.autocommitted(),
+        Ok(false) => return Ok(Checked::Repeat),
+        Err(failure) => return conn.roll_back().await.map(|()| Checked::Failed(failure.payload())),
     }
     // The statement may have changed the settings that the next one is parsed with.
     let unsettled = conn.server.identity.is_some() && conn.settings.may_have_changed();
@@ -304,26 +327,16 @@ pub async fn check_and_commit(
             conn.settings.confirm(settings, &conn.frontend.settings_cache);
         }
     }
-    reply_to_commit(conn, results.pop(), reply, left).await
-}
-
-/// The client's reply, given the result of the proxy's COMMIT.
-pub async fn reply_to_commit(
-    conn: &mut Connection,
-    result: Option<QueryResult>,
-    reply: Option<(&OkPacket, &Bytes)>,
-    left: PendingDiagnostics,
-) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
-    Ok(match result {
+    Ok(match results.pop() {
         Some(QueryResult::Ok(commit, payload)) => {
             conn.state.status = outside(commit.status);
             let deprecate_eof = conn.server.deprecates_eof();
             conn.diagnostics.saved = left.known().map(|diagnostics| diagnostics.outside(deprecate_eof));
-            Ok(reply.map_or_else(Vec::new, |(ok, own)| combined(ok, own, Some(&payload))))
+            Checked::Passed(reply.map_or_else(Vec::new, |(ok, own)| combined(ok, own, Some(&payload))))
         }
         Some(QueryResult::Error(error)) => {
             conn.roll_back().await?;
-            Err(error.payload.to_vec())
+            Checked::Failed(error.payload.to_vec())
         }
         Some(QueryResult::Rows(_) | QueryResult::TooMany) | None => return Err(End::Done),
     })

@@ -1,6 +1,6 @@
 //! Derives a local write's write-set entries from the queries around it and from its OK packet.
 
-use super::write_set::WriteEntry;
+use super::{behavior::trace_of_update, touched::Trace, write_set::WriteEntry};
 use crate::{
     isolation::locks::{Locks, lock_key},
     mysql::{
@@ -35,7 +35,8 @@ pub fn write_entries(
         Verb::Delete => matched(plan, ok.affected, seen),
         Verb::Update => matched(plan, updated_rows(server, ok), seen),
     };
-    entries.unwrap_or_else(|| vec![WriteEntry::table(&plan.entry, plan.write.verb)])
+    let trace = if plan.write.verb == Verb::Update { trace_of_update(ok) } else { Trace::Changes };
+    entries.unwrap_or_else(|| vec![WriteEntry::table(&plan.entry, trace)])
 }
 
 /// What a statement that names one row by its key writes, if that row exists. `None`: the row must be read first.
@@ -59,13 +60,7 @@ fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Opti
     let (table, entry) = (plan.table()?, plan.entry.clone());
     let found = seen.behind.and_then(|behind| read_behind(table, behind));
     if let Some(rows) = found.filter(|rows| rows.len() as u64 == ok.affected) {
-        return Some(vec![WriteEntry::Rows {
-            entry,
-            rows,
-            linked: true,
-            again: false,
-            predicted: Vec::new(),
-        }]);
+        return Some(vec![WriteEntry::Rows { entry, rows, linked: true, again: false }]);
     }
     let keys = resolved_keys(plan, table, seen.key_queries).ok()?;
     let step = settings.auto_increment_increment;
@@ -97,7 +92,7 @@ fn matched(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
         return None;
     }
     let width = capture::widths_of_keys(table);
-    let (mut rows, mut predicted) = (Vec::with_capacity(images.len()), Vec::new());
+    let mut rows = Vec::with_capacity(images.len());
     for mut row in images {
         let computed = row.split_off(width.min(row.len()));
         let row = capture::decode(table, row)?;
@@ -105,9 +100,6 @@ fn matched(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
             return None;
         }
         rows.push(row);
-        if plan.predicts_keys {
-            predicted.push(computed);
-        }
     }
     let (deletes, assigned) = (plan.write.verb == Verb::Delete, &plan.write.assigned);
     let linked = deletes || table.assigns_references(assigned);
@@ -115,7 +107,7 @@ fn matched(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
     let now = seen.behind.filter(|_| again).and_then(|behind| read_behind(table, behind));
     Some(vec![match now.and_then(|now| as_left(&rows, now)) {
         Some(now) => WriteEntry::Keys(changed(&entry.name, &rows, &now)),
-        None => WriteEntry::Rows { entry, rows, linked, again, predicted },
+        None => WriteEntry::Rows { entry, rows, linked, again },
     }])
 }
 
@@ -127,7 +119,7 @@ fn as_left(rows: &[Captured], found: Vec<Captured>) -> Option<Vec<Captured>> {
 }
 
 /// The locks of updated rows, before and after.
-pub fn changed(table: &str, before: &[Captured], now: &[Captured]) -> Locks {
+fn changed(table: &str, before: &[Captured], now: &[Captured]) -> Locks {
     let mut locks = Locks::default();
     for (was, now) in before.iter().zip(now) {
         locks.row(table, was);

@@ -84,7 +84,7 @@ pub async fn fence_large(conn: &mut Connection, writes: &mut WriteSet, length: u
     }
 }
 
-/// Streams a command that may write anything. No key in the database may be locked.
+/// Streams a command that may write anything.
 pub async fn run_large_checked(
     conn: &mut Connection,
     writes: &mut WriteSet,
@@ -93,7 +93,7 @@ pub async fn run_large_checked(
     // A check before the statement would have to buffer it in order to refuse it.
     conn.state.tables_locked = false;
     if !conn.state.autocommits() {
-        writes.add(vec![WriteEntry::Reach(Reach::Everything)]);
+        writes.add(vec![WriteEntry::anything(Reach::Everything)]);
         return relay_large(conn, length).await;
     }
     conn.statements.by_name.clear();
@@ -101,7 +101,7 @@ pub async fn run_large_checked(
     conn.statements.forget_types();
     conn.server.found = None;
     let (relayed, end, passed) = run_large_in_transaction(conn, length).await?;
-    let written = (!passed).then_some(WriteEntry::Reach(Reach::Everything));
+    let written = (!passed).then_some(WriteEntry::anything(Reach::Everything));
     let failed = relayed.outcome.error.is_some();
     finish_relayed(conn, written.as_slice(), Vec::new(), end.sequence, &end.payload, failed).await
 }

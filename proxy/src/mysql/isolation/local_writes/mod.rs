@@ -3,18 +3,20 @@
 //! Before such a transaction commits, the coordinator is asked whether one of its rows has a global lock. The
 //! session holds the row locks during the check, so no global transaction can lock the rows afterwards.
 //!
-//! Only keys are captured, and nothing is registered. A write that cannot be captured is not refused: every
-//! table that it may reach is checked instead.
+//! Nothing is registered, and no write is refused. There are two ways to its keys:
+//!
+//! * A plain write to one table gives them, or they are read with it ([`write`]).
+//! * Any other write is relayed ([`unparsed`]), and the undecided rows of the tables that it may reach are inspected
+//!   afterwards ([`touched`]).
 
+pub mod behavior;
 pub mod commit;
-mod compared;
-mod copied;
 mod ddl;
 mod entries;
 mod fenced;
 pub mod large;
-mod predicted;
-mod returning;
+pub mod lookups;
+pub mod touched;
 mod unenlisted;
 pub mod unparsed;
 pub mod write;
@@ -178,7 +180,7 @@ async fn check_execution(
         if !conn.statements.has_oversized {
             return Ok(Next::Pass(command));
         }
-        return run_reaching(conn, writes, Reach::Everything, None, &Bytes::new(), command)
+        return run_reaching(conn, writes, Reach::Everything, None, &Bytes::new(), command, None)
             .await
             .map(|()| Next::Done);
     };

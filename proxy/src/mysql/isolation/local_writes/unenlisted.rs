@@ -31,7 +31,7 @@ pub async fn admit_unchecked(conn: &Connection, text: &[u8], command: &Command) 
     if entry.protectable().is_err() || !entry.cascades.is_empty() {
         return None;
     }
-    let planner = Planner { mysql, settings, scope: Scope::Local { predicts_keys: false } };
+    let planner = Planner { mysql, settings, scope: Scope::Local };
     planner.refuse_writers(text).await.ok()?;
     conn.resource.enlistment.admit(entry.neighborhood().collect())
 }

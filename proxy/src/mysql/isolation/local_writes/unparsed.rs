@@ -1,22 +1,29 @@
-//! Local statements of which only the names are known. Every table that they may reach must be free of global
-//! locks, or the whole database if even that is unknown.
+//! Local statements of which only the names are known. They are relayed, and checked against the undecided rows of the
+//! tables that they may reach, or of the whole database if even those are unknown.
+//!
+//! In a transaction the check comes before the commit. A statement whose reply makes the client act on rows is checked at
+//! once: a claim, or a routine that returns the rows of a locking read.
 
 use super::{
-    commit::{abandon_writes, check_and_commit, check_so_far},
+    behavior::Behavior,
+    commit::{Checked, abandon_writes, check_and_commit, check_so_far, check_statement},
     fenced::{commits_by_itself, run_fenced},
     relay_local, relay_local_with_settings,
     write_set::{WriteEntry, WriteSet},
 };
 use crate::{
-    backend::Reach,
-    isolation::{lock_check::LockRequest, read_committed::BUFFER_LIMIT},
+    backend::{Hold, Reach},
+    isolation::{lock_check::LockRequest, locks::Locks, read_committed::BUFFER_LIMIT},
     mysql::{
         Command, Connection, End, Settings,
         autocommit::{ended_outside, run_in_transaction},
+        capture::write::Attempt,
+        connection::DEADLOCK,
         diagnostics::{NO_ROWS, PendingDiagnostics},
         isolation::{
             await_free,
             reach::{SideEffect, reach_by, reach_of, reach_unless, side_effect},
+            rerun::Rerun,
         },
         server_errors::TOO_LARGE,
         sql_prepare::{executed_text, invalidate_prepared, named_by, stays_within},
@@ -25,10 +32,11 @@ use crate::{
             parts::may_be_multi_statement,
             read_kind::{SETTING, may_lock, surely_free},
         },
+        write::{Writer, reserve},
     },
     txn::ClientError,
     wire::{
-        mysql::{packet::HEADER, reply::OkPacket, scan::first_word},
+        mysql::{packet::HEADER, params::Param, reply::OkPacket, scan::first_word},
         text::{mentions, places},
     },
 };
@@ -44,6 +52,17 @@ pub async fn run_unparsed(
     text: &Bytes,
     command: Command,
 ) -> Result<(), End> {
+    run_unknown(conn, writes, text, command, None).await
+}
+
+/// Like [`run_unparsed`]. With `params`, it is a write that has reserved its rows.
+pub async fn run_unknown(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    text: &Bytes,
+    command: Command,
+    params: Option<&[Param]>,
+) -> Result<(), End> {
     if !conn.state.tables_locked && commits_by_itself(conn, text).await {
         return Box::pin(run_fenced(conn, writes, text, command)).await;
     }
@@ -56,7 +75,7 @@ pub async fn run_unparsed(
         // With the session's real default schema it may reach some tables.
         reach = reach_of(conn, text, &command).await?;
     }
-    run_reaching(conn, writes, reach, predicted.as_deref(), text, command).await
+    run_reaching(conn, writes, reach, predicted.as_deref(), text, command, params).await
 }
 
 /// Whether it is a read that returns rows which it locks.
@@ -67,6 +86,11 @@ pub async fn is_locking_read(conn: &mut Connection, text: &Bytes) -> Result<bool
     Ok(reads && (may_lock(text) && !surely_free(text) || side_effect(conn, text).await? == SideEffect::Locks))
 }
 
+/// Whether a statement has SKIP LOCKED, itself or in what it reaches.
+pub async fn skips_locked(conn: &Connection, text: &Bytes) -> bool {
+    Box::pin(Behavior::of(conn, conn.settings.current.as_deref(), text)).await.skips.is_some()
+}
+
 /// Runs a statement whose `reach` was computed from settings that may be only `predicted`.
 pub async fn run_reaching(
     conn: &mut Connection,
@@ -75,6 +99,7 @@ pub async fn run_reaching(
     predicted: Option<&Settings>,
     text: &Bytes,
     command: Command,
+    params: Option<&[Param]>,
 ) -> Result<(), End> {
     let executes = first_word(text).eq_ignore_ascii_case(b"EXECUTE");
     let unclear = may_be_multi_statement(text) || !stays_within(conn, text);
@@ -98,41 +123,35 @@ pub async fn run_reaching(
     if reach.is_nothing() {
         return relay_local(conn, command).await.map(drop);
     }
-    run_with_entry(conn, writes, WriteEntry::Reach(reach), predicted, text, command).await
+    let settings = predicted.or(conn.settings.current.as_deref()).filter(|_| reach != Reach::Everything);
+    let behavior = Box::pin(Behavior::of(conn, settings, text)).await;
+    // LOAD DATA requests a file midway, so its reply cannot be buffered.
+    let is_checked_at_once =
+        (behavior.is_claim || Box::pin(returns_locked_rows(conn, text)).await) && !may_load(text);
+    let mut rerun = behavior.rerun(conn, &command, !writes.is_clear()).await?;
+    let run = Run { text, command: &command, reach, predicted, behavior, is_checked_at_once };
+    loop {
+        let hold = Box::pin(rerun.hold(conn, None, &run.reach)).await;
+        let attempt = match conn.state.autocommits() {
+            true => run.in_autocommit(conn, writes, hold, &mut rerun).await?,
+            false => run.in_transaction(conn, writes, hold, &mut rerun).await?,
+        };
+        if attempt == Attempt::Answered || !reserve(conn, &mut Writer::Local(writes), text, params).await? {
+            return Ok(());
+        }
+    }
 }
 
 /// Whether it may return the result of a locking read, directly or from a routine.
 async fn returns_locked_rows(conn: &Connection, text: &Bytes) -> bool {
     let text = named_by(conn, text).map_or(text, |(_, prepared)| prepared);
-    // LOAD DATA requests a file midway, so its reply cannot be buffered.
-    if kind::writes(text) || may_load(text) {
+    if kind::writes(text) {
         return false;
     }
     let mode = conn.settings.mode();
     match names_in(text, mode) {
         Some(names) => conn.frontend.mysql.calls_lock(&names).await,
         None => true,
-    }
-}
-
-/// Sends a buffered reply once no table that the statement may reach has a global lock.
-async fn send_when_free(
-    conn: &mut Connection,
-    writes: &mut WriteSet,
-    wanted: LockRequest,
-    held: Option<Vec<u8>>,
-) -> Result<(), End> {
-    let Some(held) = held else {
-        return fail_all(conn, writes, ClientError::result_too_large(Some(SETTING))).await;
-    };
-    if let Some(&[0xff, low, high]) = held.get(HEADER..HEADER + 3)
-        && STOPPED.contains(&u16::from_le_bytes([low, high]))
-    {
-        return Ok(conn.client.write(&held).await?);
-    }
-    match await_free(conn, None, wanted, conn.lock_wait()).await {
-        Ok(()) => Ok(conn.client.write(&held).await?),
-        Err(failure) => fail_all(conn, writes, failure).await,
     }
 }
 
@@ -143,63 +162,113 @@ async fn fail_all(conn: &mut Connection, writes: &mut WriteSet, failure: ClientE
     conn.fail(&failure.for_whole_transaction()).await
 }
 
-/// Runs a statement that writes at most `write_entry`, provided the settings are as `predicted`.
-pub async fn run_with_entry(
-    conn: &mut Connection,
-    writes: &mut WriteSet,
-    mut write_entry: WriteEntry,
-    predicted: Option<&Settings>,
-    text: &Bytes,
-    command: Command,
-) -> Result<(), End> {
-    let predicted = predicted.filter(|_| conn.settings.current.is_none());
-    let locks = Box::pin(returns_locked_rows(conn, text)).await;
-    if !conn.state.autocommits() {
-        let mut wanted = LockRequest::default();
-        if let (WriteEntry::Reach(reach), true) = (&write_entry, locks) {
-            wanted.reach(reach);
+/// A statement that writes at most the tables of `reach`, provided the settings are as `predicted`.
+struct Run<'a> {
+    text: &'a Bytes,
+    command: &'a Command,
+    reach: Reach,
+    predicted: Option<&'a Settings>,
+    behavior: Behavior,
+    is_checked_at_once: bool,
+}
+
+impl Run<'_> {
+    fn reads_settings(&self, conn: &Connection) -> bool {
+        self.predicted.is_some() && conn.settings.current.is_none()
+    }
+
+    /// What it has written, given the last packet of its reply.
+    async fn entry(&self, conn: &Connection, end: &[u8]) -> WriteEntry {
+        if let Some(predicted) = self.predicted
+            && let Some(other) = reach_unless(conn, predicted, self.text, self.command).await
+        {
+            return WriteEntry::anything(other);
         }
-        // Record it even if it fails: a procedure may have written before the error.
-        writes.add(vec![write_entry]);
-        if locks {
+        WriteEntry::Unknown(self.reach.clone(), self.behavior.trace(end))
+    }
+
+    async fn in_transaction(
+        &self,
+        conn: &mut Connection,
+        writes: &mut WriteSet,
+        hold: Option<Hold>,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let (buffers, reads_settings) =
+            (self.is_checked_at_once || self.behavior.counts_changes, self.reads_settings(conn));
+        if buffers {
             conn.client.hold_up_to(BUFFER_LIMIT);
         }
-        let run = relay_local_with_settings(conn, command.clone(), predicted.is_some()).await;
-        let held = locks.then(|| conn.client.release_whole());
+        let (run, _) =
+            Hold::around(hold, relay_local_with_settings(conn, self.command.clone(), reads_settings)).await;
+        let held = if buffers { conn.client.release_whole() } else { Some(Vec::new()) };
         run?;
-        if let Some(predicted) = predicted
-            && let Some(other) = reach_unless(conn, predicted, text, &command).await
-        {
-            wanted.reach(&other);
-            writes.add(vec![WriteEntry::Reach(other)]);
+        let first = held.as_ref().and_then(|held| held.get(HEADER..)).unwrap_or_default();
+        // It counts even if it has failed: a procedure may have written before the error.
+        let mut entries = vec![self.entry(conn, first).await];
+        let error = if let [0xff, low, high, ..] = first { u16::from_le_bytes([*low, *high]) } else { 0 };
+        if error == DEADLOCK && self.behavior.is_claim && rerun.after_miss(conn).await? {
+            return Ok(Attempt::Repeat);
         }
-        let Some(held) = held else { return Ok(()) };
-        return Box::pin(send_when_free(conn, writes, wanted, held)).await;
+        let mut failure = held.is_none().then(|| ClientError::result_too_large(Some(SETTING)));
+        if self.is_checked_at_once && !STOPPED.contains(&error) && failure.is_none() {
+            let ok = OkPacket::read(first).filter(|_| first.first() == Some(&0));
+            let mut left = PendingDiagnostics::Unfetched(ok.map_or(NO_ROWS, |ok| ok.affected.cast_signed()));
+            match check_statement(conn, &entries, &mut left, rerun).await? {
+                Ok(true) => {
+                    conn.diagnostics.saved = left.known();
+                    let has_written = !is_locking_read(conn, self.text).await?;
+                    entries = Vec::from_iter(has_written.then(|| WriteEntry::Keys(Locks::default())));
+                }
+                Ok(false) => return Ok(Attempt::Repeat),
+                Err(refusal) => failure = Some(refusal),
+            }
+        }
+        writes.add(entries);
+        match failure {
+            Some(failure) => fail_all(conn, writes, failure).await?,
+            None => conn.client.write(&held.unwrap_or_default()).await?,
+        }
+        Ok(Attempt::Answered)
     }
-    // A multi-statement that fails midway has still written.
-    let one = ["INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "WITH"];
-    let one = one.iter().any(|word| first_word(text).eq_ignore_ascii_case(word.as_bytes()));
-    let more = conn.server.multi_statements && may_be_multi_statement(text);
-    // LOAD DATA requests a file midway, so the earlier results cannot be buffered.
-    let buffers_all = more && !may_load(text);
-    // No result is sent before all statements are committed.
-    if buffers_all || locks {
-        conn.client.hold_up_to(if buffers_all { usize::MAX } else { BUFFER_LIMIT });
+
+    async fn in_autocommit(
+        &self,
+        conn: &mut Connection,
+        writes: &mut WriteSet,
+        hold: Option<Hold>,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let (Self { text, command, .. }, reads_settings) = (self, self.reads_settings(conn));
+        // A multi-statement that fails midway has still written.
+        let one = ["INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "WITH"];
+        let one = one.iter().any(|word| first_word(text).eq_ignore_ascii_case(word.as_bytes()));
+        let more = conn.server.multi_statements && may_be_multi_statement(text);
+        // No result is sent before all statements are committed. LOAD DATA requests a file midway, so the results before it
+        // cannot be buffered.
+        let buffers = (more || self.is_checked_at_once) && !may_load(text);
+        if buffers {
+            conn.client.hold_up_to(if more { usize::MAX } else { BUFFER_LIMIT });
+        }
+        let (run, _) = Hold::around(hold, run_in_transaction(conn, command, reads_settings)).await;
+        let held = if buffers { conn.client.release_whole() } else { Some(Vec::new()) };
+        let (relayed, end, passed) = run?;
+        let Some(held) = held else {
+            let failure = ClientError::result_too_large(Some(SETTING));
+            return fail_all(conn, writes, failure).await.map(|()| Attempt::Answered);
+        };
+        if !buffers && (relayed.rows > 0 || end.sequence != conn.state.reply_sequence) {
+            rerun.stop();
+        }
+        if relayed.outcome.error == Some(DEADLOCK) && self.behavior.is_claim && rerun.after_miss(conn).await?
+        {
+            return Ok(Attempt::Repeat);
+        }
+        let failed = relayed.outcome.error.is_some();
+        conn.note_counts(command, failed);
+        let written = (!(passed || failed && one && !more)).then_some(self.entry(conn, &end.payload).await);
+        finish_or_repeat(conn, written.as_slice(), held, (end.sequence, &end.payload), failed, rerun).await
     }
-    let run = run_in_transaction(conn, &command, predicted.is_some()).await;
-    let held = if buffers_all || locks { conn.client.release_whole() } else { Some(Vec::new()) };
-    let (relayed, end, passed) = run?;
-    let Some(held) = held else {
-        return fail_all(conn, writes, ClientError::result_too_large(Some(SETTING))).await;
-    };
-    if let Some(predicted) = predicted {
-        write_entry =
-            reach_unless(conn, predicted, text, &command).await.map_or(write_entry, WriteEntry::Reach);
-    }
-    conn.note_counts(&command, relayed.outcome.error.is_some());
-    let failed = relayed.outcome.error.is_some();
-    let written = (!(passed || failed && one && !more)).then_some(write_entry);
-    finish_relayed(conn, written.as_slice(), held, end.sequence, &end.payload, failed).await
 }
 
 /// Checks and commits a statement whose reply was relayed except for the last packet.
@@ -211,6 +280,17 @@ pub async fn finish_relayed(
     end: &Bytes,
     failed: bool,
 ) -> Result<(), End> {
+    finish_or_repeat(conn, entries, held, (sequence, end), failed, &mut Rerun::default()).await.map(drop)
+}
+
+async fn finish_or_repeat(
+    conn: &mut Connection,
+    entries: &[WriteEntry],
+    held: Vec<u8>,
+    (sequence, end): (u8, &Bytes),
+    failed: bool,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
     if failed && end.get(1..3) == Some(&TOO_LARGE.to_le_bytes()) {
         conn.client.send(end, sequence).await?;
         return Err(End::Done);
@@ -224,15 +304,18 @@ pub async fn finish_relayed(
         (None, _) => (NO_ROWS, last.as_ref().is_none_or(|ok| ok.warnings > 0)),
     };
     let left = PendingDiagnostics::of(rows, warned);
-    let reply = match check_and_commit(conn, entries, ok.as_ref().map(|ok| (ok, end)), left).await? {
-        Ok(reply) if ok.is_some() => reply,
-        Ok(_) => ended_outside(end, failed, deprecate_eof),
+    let reply = match check_and_commit(conn, entries, ok.as_ref().map(|ok| (ok, end)), left, rerun).await? {
+        Checked::Passed(reply) if ok.is_some() => reply,
+        Checked::Passed(_) => ended_outside(end, failed, deprecate_eof),
+        Checked::Repeat => return Ok(Attempt::Repeat),
         // The error either replaces the buffered reply or ends the rows already sent.
-        Err(failed) if !held.is_empty() => return conn.send_reply(&failed).await,
-        Err(failed) => failed,
+        Checked::Failed(failed) if !held.is_empty() => {
+            return conn.send_reply(&failed).await.map(|()| Attempt::Answered);
+        }
+        Checked::Failed(failed) => failed,
     };
     conn.client.write(&held).await?;
-    conn.send_last_packet(&reply, sequence).await
+    conn.send_last_packet(&reply, sequence).await.map(|()| Attempt::Answered)
 }
 
 /// Runs a statement under LOCK TABLES, which a BEGIN would release. No other session can write these

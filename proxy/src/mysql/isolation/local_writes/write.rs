@@ -1,14 +1,10 @@
 //! The local side of a write's path: chooses the scope of its plan, records its keys and, in autocommit, commits.
 
 use super::{
-    commit::{check_and_commit, check_early},
-    compared::{plan_compared, run_compared},
-    copied::plan_copy,
+    commit::{Checked, check_and_commit, check_early},
     entries::{entry_by_key, write_entries},
-    predicted::{commit_as_predicted, prediction},
     relay_local,
-    returning::run_local_returning,
-    unparsed::{run_unparsed, run_with_entry},
+    unparsed::{run_unknown, run_unparsed},
     write_set::{WriteEntry, WriteSet},
 };
 use crate::{
@@ -21,8 +17,12 @@ use crate::{
             write::{Attempt, Job, Ran},
         },
         diagnostics::PendingDiagnostics,
-        isolation::reach::{calls_writers, reach_of, reach_unless},
+        isolation::{
+            reach::{calls_writers, reach_of, reach_unless},
+            rerun::Rerun,
+        },
         server_errors::report_with_diagnostics,
+        statement::read_kind::has_skip_locked,
     },
     wire::mysql::{command, params::Param},
 };
@@ -34,8 +34,8 @@ use std::sync::Arc;
 pub enum LocalPlan {
     /// The rows of this plan. Its settings may be predicted ones, which the server must confirm.
     Rows(Box<Plan>, Arc<Settings>),
-    /// The tables that the write may reach, with the planner's reason if it gave one.
-    Tables(Option<NoPlan>),
+    /// Its keys are unknown, with the planner's reason if it gave one.
+    Unknown(Option<NoPlan>),
 }
 
 pub async fn plan_local(
@@ -46,7 +46,7 @@ pub async fn plan_local(
 ) -> Result<LocalPlan, End> {
     let (tracked, autocommit) = (conn.state.tracked, conn.state.autocommits());
     if tracked && !autocommit {
-        return Ok(LocalPlan::Tables(None));
+        return Ok(LocalPlan::Unknown(None));
     }
     let predicted = conn.predicted_settings();
     let settings = match &predicted {
@@ -55,31 +55,26 @@ pub async fn plan_local(
     };
     let readable = settings.readable(text)
         && (command.code() == command::QUERY || conn.reads_as_prepared(&command.payload, &settings));
-    let Some(params) = params.filter(|_| readable && !conn.state.read_only()) else {
-        return Ok(LocalPlan::Tables(None));
+    let Some(params) =
+        params.filter(|_| readable && !has_skip_locked(text, settings.mode) && !conn.state.read_only())
+    else {
+        return Ok(LocalPlan::Unknown(None));
     };
-    let scope = Scope::Local { predicts_keys: autocommit && !tracked };
-    let mut plan = match plan_write(conn, &settings.in_utf8(text), params, &settings, scope).await {
+    let mut plan = match plan_write(conn, &settings.in_utf8(text), params, &settings, Scope::Local).await {
         Ok(plan) => plan,
         // The table may exist in the session's real default schema.
         Err(NoPlan::NoTable(_)) if predicted.is_some() => {
             conn.settings().await?;
             return Box::pin(plan_local(conn, text, command, Some(params))).await;
         }
-        Err(NoPlan::Compared) if !tracked => {
-            return Box::pin(plan_compared(conn, text, command, params)).await;
-        }
-        Err(no) => return Ok(LocalPlan::Tables(Some(no))),
+        Err(no) => return Ok(LocalPlan::Unknown(Some(no))),
     };
     let fits = |query: &String| query.len() + 1024 <= settings.max_allowed_packet;
-    let usable = match plan.upserted {
-        Some(_) => !tracked,
-        None => plan.write.returning || plan.key_queries().iter().chain(&plan.image).all(fits),
-    };
-    if !plan.write.returning && entry_by_key(&plan).is_some() {
+    let usable = !plan.write.returning && plan.key_queries().iter().chain(&plan.image).all(fits);
+    if entry_by_key(&plan).is_some() {
         plan.image = None;
     }
-    Ok(if usable { LocalPlan::Rows(Box::new(plan), settings) } else { LocalPlan::Tables(None) })
+    Ok(if usable { LocalPlan::Rows(Box::new(plan), settings) } else { LocalPlan::Unknown(None) })
 }
 
 /// Runs a write that has no plan.
@@ -104,12 +99,7 @@ pub async fn run_unplanned(
     if unchecked {
         return relay_local(conn, command).await.map(drop);
     }
-    match Box::pin(plan_copy(conn, text, &command, params)).await? {
-        Some(copied) => {
-            run_with_entry(conn, writes, WriteEntry::Copied(Arc::new(copied)), None, text, command).await
-        }
-        None => run_unparsed(conn, writes, text, command).await,
-    }
+    run_unknown(conn, writes, text, command, params).await
 }
 
 /// Runs a planned write. After [`Attempt::Repeat`] it must be planned again.
@@ -117,17 +107,10 @@ pub async fn execute_local(
     conn: &mut Connection,
     writes: &mut WriteSet,
     job: Job<'_>,
+    rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
     let Job { plan, text, command, settings, autocommit, .. } = job;
-    if plan.scope == Scope::LocalCompared {
-        Box::pin(run_compared(conn, writes, job)).await?;
-    } else if let Some((queries, expected)) = plan.upserted.clone() {
-        // An upsert is checked by table first. Its rows are read only if that finds a global lock.
-        let entry = WriteEntry::Upserted { entry: plan.entry.clone(), queries, expected };
-        run_with_entry(conn, writes, entry, Some(settings), text, command.clone()).await?;
-    } else if plan.write.returning {
-        run_local_returning(conn, writes, job).await?;
-    } else if planted(Bug::CheckBeforeRowLock)
+    if planted(Bug::CheckBeforeRowLock)
         && let Err(failure) = check_early(conn, &plan.entry.name).await
     {
         conn.roll_back().await?;
@@ -152,11 +135,11 @@ pub async fn execute_local(
                 let reply = seen.behind.as_mut().and_then(|behind| behind.reply.take());
                 let diagnostics = reply.map(|reply| reply.left(ok.affected.cast_signed(), ok.warnings > 0));
                 let entries = match reach_unless(conn, settings, text, command).await {
-                    Some(reach) => vec![WriteEntry::Reach(reach)],
+                    Some(reach) => vec![WriteEntry::anything(reach)],
                     None => write_entries(&conn.server, plan, settings, &ok, seen),
                 };
-                finish_local(conn, writes, job, Ran { payload, ok, given: None, diagnostics }, entries)
-                    .await?;
+                let ran = Ran { payload, ok, given: None, diagnostics };
+                return finish_local(conn, writes, job, ran, entries, rerun).await;
             }
         }
     }
@@ -164,13 +147,14 @@ pub async fn execute_local(
 }
 
 /// Keeps a write's entries or, in autocommit, checks them and commits. Then it replies.
-pub async fn finish_local(
+async fn finish_local(
     conn: &mut Connection,
     writes: &mut WriteSet,
     job: Job<'_>,
     ran: Ran,
     mut entries: Vec<WriteEntry>,
-) -> Result<(), End> {
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
     if job.plan.is_counter_update {
         entries.iter_mut().for_each(WriteEntry::share_counters);
     }
@@ -178,15 +162,19 @@ pub async fn finish_local(
     if !job.autocommit {
         (conn.state.status, conn.diagnostics.saved) = (ok.status, diagnostics);
         writes.add(entries);
-        return conn.send_reply(&payload).await;
+        return conn.send_reply(&payload).await.map(|()| Attempt::Answered);
     }
     let pending = match diagnostics {
         Some(diagnostics) => PendingDiagnostics::Known(diagnostics),
         None => PendingDiagnostics::of(ok.affected.cast_signed(), ok.warnings > 0),
     };
-    let reply = match prediction(&entries, job.settings.max_allowed_packet) {
-        Some(prediction) => commit_as_predicted(conn, prediction, &entries, (&ok, &payload), pending).await?,
-        None => check_and_commit(conn, &entries, Some((&ok, &payload)), pending).await?,
-    };
-    conn.send_reply(&reply.unwrap_or_else(|failed| failed)).await
+    if !job.is_repeatable() {
+        rerun.stop();
+    }
+    match check_and_commit(conn, &entries, Some((&ok, &payload)), pending, rerun).await? {
+        Checked::Passed(reply) | Checked::Failed(reply) => {
+            conn.send_reply(&reply).await.map(|()| Attempt::Answered)
+        }
+        Checked::Repeat => Ok(Attempt::Repeat),
+    }
 }

@@ -1,15 +1,11 @@
 //! The write set of a local transaction outside any global transaction: just enough for its lock check.
 
-use super::copied::Copied;
+use super::touched::Trace;
 use crate::{
     backend::{Entry, Reach, Tables},
     isolation::locks::Locks,
-    mysql::TextRow,
 };
-use atone_undo_log::{
-    mysql::analyze::Verb,
-    table::{Captured, Table},
-};
+use atone_undo_log::table::{Captured, Table};
 use std::sync::Arc;
 
 /// The entries in order, and the savepoints among them.
@@ -23,16 +19,12 @@ pub struct WriteSet {
 #[derive(Debug, Clone)]
 pub enum WriteEntry {
     /// Rows by their old keys. `again`: their unique values must be read again. `linked`: their references
-    /// may have changed. `predicted`: their predicted images.
-    Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool, predicted: Vec<TextRow> },
+    /// may have changed.
+    Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool },
     /// Inserted rows, as key literals.
     Inserted { entry: Arc<Entry>, keys: Vec<Vec<String>> },
-    /// An upsert. If the queries return `expected` rows it wrote those, otherwise any row of the table.
-    Upserted { entry: Arc<Entry>, queries: Vec<String>, expected: usize },
-    /// Rows copied from one table to another.
-    Copied(Arc<Copied>),
-    /// Any row of these tables.
-    Reach(Reach),
+    /// The rows of these tables on which it has left this trace.
+    Unknown(Reach, Trace),
     /// Exactly these keys.
     Keys(Locks),
 }
@@ -50,15 +42,16 @@ impl WriteEntry {
         }
     }
 
-    /// An entry for a whole table.
-    pub fn table(entry: &Entry, verb: Verb) -> Self {
+    /// An entry for unknown rows of one table.
+    pub fn table(entry: &Entry, trace: Trace) -> Self {
         let mut tables = Tables::default();
-        match verb {
-            // Deleted rows reference nothing.
-            Verb::Delete => drop(tables.written.insert(entry.name.clone())),
-            Verb::Insert | Verb::Update => tables.whole(entry),
-        }
-        Self::Reach(Reach::Tables(tables))
+        tables.whole(entry);
+        Self::Unknown(Reach::Tables(tables), trace)
+    }
+
+    /// An entry for a statement that may have done anything to these tables.
+    pub fn anything(reach: Reach) -> Self {
+        Self::Unknown(reach, Trace::AnyLocks)
     }
 }
 
@@ -120,9 +113,9 @@ mod tests {
     fn rolled_back_entries_are_dropped() {
         let mut local_writes = WriteSet::default();
         local_writes.savepoint("a".into());
-        local_writes.add(vec![WriteEntry::Reach(Reach::Everything)]);
+        local_writes.add(vec![WriteEntry::anything(Reach::Everything)]);
         local_writes.savepoint("b".into());
-        local_writes.add(vec![WriteEntry::Reach(Reach::Everything)]);
+        local_writes.add(vec![WriteEntry::anything(Reach::Everything)]);
         local_writes.rollback_to("unseen");
         assert_eq!(local_writes.entries().len(), 2);
         local_writes.rollback_to("b");

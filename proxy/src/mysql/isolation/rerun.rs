@@ -1,0 +1,186 @@
+//! Runs a statement again that has met a global lock after it took its row locks.
+//!
+//! InnoDB keeps row locks after ROLLBACK TO SAVEPOINT, so the statement must be the whole of its transaction: it
+//! autocommits, or is the first one. The proxy rolls back before the client has seen anything, waits for the key without
+//! row locks, and begins the transaction again. A statement with SKIP LOCKED does not wait: its next run skips the row.
+
+use super::{local_writes::lookups::Lookups, lock_check};
+use crate::{
+    backend::{Hold, Reach},
+    isolation::lock_check::{CheckError, LockRequest},
+    mysql::{Command, Connection, End, QueryResult, reserve::await_keys},
+    txn::Retry,
+    wire::mysql::{
+        capability::{AUTOCOMMIT, IN_TRANS},
+        command, packet,
+    },
+};
+use atone_protocol::{CallError, Refusal, Xid};
+use std::time::{Duration, Instant};
+
+/// For how long after its start, and how often, a statement with SKIP LOCKED runs again at once. Then it waits, as others do.
+const SKIPPING: Duration = Duration::from_secs(2);
+const MAX_SKIPS: u32 = 16;
+/// See [`Rerun::after_miss`].
+const MAX_MISSES: u32 = 4;
+
+/// How a statement with SKIP LOCKED locks the rows that it takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Skips {
+    Exclusively,
+    Sharing,
+}
+
+/// The statements that bring the session back to where it was before a statement, after a ROLLBACK.
+#[derive(Clone, Default)]
+pub struct Restart(Vec<String>);
+
+impl Restart {
+    /// Call it before the statement. `None`: the transaction has done more, or cannot be begun identically.
+    pub async fn of(conn: &mut Connection, has_written: bool) -> Result<Option<Self>, End> {
+        let Some(opening) = conn.transaction_start.opening(conn.state.in_transaction()) else {
+            return Ok(None);
+        };
+        let mut is_first =
+            !has_written && conn.state.aborted.is_none() && !conn.state.tracked && conn.server.xa.is_none();
+        if is_first && !conn.state.autocommit() && !conn.state.in_transaction() {
+            // An earlier error would have hidden an open transaction.
+            let ping = packet::frames(&[command::PING], 0).0;
+            let QueryResult::Ok(ok, _) = conn.server.run_raw(&ping).await? else { return Err(End::Done) };
+            is_first = ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !conn.transaction_start.saved;
+        }
+        Ok(is_first.then(|| Self(opening.into_iter().map(str::to_owned).collect())))
+    }
+
+    /// Saves these user variables, or `LAST_INSERT_ID()`, so that the restart restores them.
+    pub async fn keeping(mut self, conn: &mut Connection, values: &[String]) -> Result<Option<Self>, End> {
+        let (mut save, mut restore) = (Vec::new(), Vec::new());
+        for (at, value) in values.iter().enumerate() {
+            let copy = format!("@`atone kept {at}`");
+            save.push(format!("{copy} = {value}"));
+            restore.push(match value.starts_with('@') {
+                true => format!("{value} = {copy}"),
+                false => format!("{copy} = LAST_INSERT_ID({copy})"),
+            });
+        }
+        if values.is_empty() {
+            return Ok(Some(self));
+        }
+        self.0.insert(0, format!("SET {}", restore.join(", ")));
+        let saved = conn.server.query_one(&format!("SET {}", save.join(", "))).await?;
+        Ok(matches!(saved, QueryResult::Ok(..)).then_some(self))
+    }
+
+    /// Rolls back and begins again. False if that has failed, or if a table without transactions keeps its changes.
+    pub async fn run(&self, conn: &mut Connection) -> Result<bool, End> {
+        let statements: Vec<&str> = ["ROLLBACK AND NO CHAIN NO RELEASE"]
+            .into_iter()
+            .chain(self.0.iter().map(String::as_str))
+            .collect();
+        for result in conn.server.query(&statements).await? {
+            match result {
+                QueryResult::Ok(ok, _) if ok.warnings == 0 => {
+                    (conn.state.status, conn.state.unverified_error) = (ok.status, None)
+                }
+                QueryResult::Ok(..) | QueryResult::Error(_) => return Ok(false),
+                QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Whether a parameter was sent as long data, which the server discards with the first execution.
+pub fn sends_data_ahead(conn: &Connection, command: &Command) -> bool {
+    command.code() != command::QUERY && conn.statements.sent_ahead(&command.payload)
+}
+
+/// The runs of one statement.
+#[derive(Default)]
+pub struct Rerun {
+    /// `None`: it runs only once.
+    restart: Option<Restart>,
+    retry: Retry,
+    skips: Option<(Skips, Instant)>,
+    skipped: u32,
+    misses: u32,
+}
+
+impl Rerun {
+    /// For a statement that begins now.
+    pub fn new(restart: Option<Restart>, skips: Option<Skips>) -> Self {
+        Self {
+            restart,
+            retry: Retry::new(true),
+            skips: skips.map(|skips| (skips, Instant::now())),
+            skipped: 0,
+            misses: 0,
+        }
+    }
+
+    /// The last run cannot be taken back.
+    pub fn stop(&mut self) {
+        self.restart = None;
+    }
+
+    fn skips(&self) -> bool {
+        self.skipped < MAX_SKIPS && self.skips.is_some_and(|(_, begun)| begun.elapsed() < SKIPPING)
+    }
+
+    /// How long a run's lock check waits with its row locks.
+    pub fn lock_wait(&self, conn: &Connection) -> Duration {
+        if self.skips() && self.restart.is_some() { Duration::ZERO } else { conn.lock_wait() }
+    }
+
+    /// After a check that has `waited` at most that long and failed: whether the statement runs again. If not, the caller
+    /// must roll back.
+    pub async fn is_due(
+        &mut self,
+        conn: &mut Connection,
+        xid: Option<Xid>,
+        error: &CheckError,
+        waited: Duration,
+    ) -> Result<bool, End> {
+        let (Some(restart), CheckError::Call(error)) = (&self.restart, error) else { return Ok(false) };
+        self.retry.note_call(error);
+        let due = self.retry.due(conn.lock_wait());
+        let is_conflict = matches!(**error, CallError::Refused(Refusal::Conflict { .. }));
+        if is_conflict && (self.skips() || waited < conn.lock_wait()) {
+            self.skipped += 1;
+            return restart.run(conn).await;
+        }
+        let Some((key, begun)) = due else { return Ok(false) };
+        Ok(restart.run(conn).await? && Box::pin(await_keys(conn, xid, key, begun)).await?)
+    }
+
+    /// Takes back a claim that has got no rows through no fault of its own: it was the victim of a deadlock, perhaps with an
+    /// undo, or has lost its hold. Returns whether it runs again.
+    pub async fn after_miss(&mut self, conn: &mut Connection) -> Result<bool, End> {
+        let Some(restart) = self.restart.as_ref().filter(|_| self.misses < MAX_MISSES) else {
+            return Ok(false);
+        };
+        self.misses += 1;
+        // The caller could not report the first run any more.
+        if restart.run(conn).await? { Ok(true) } else { Err(End::Done) }
+    }
+
+    /// Before a run with SKIP LOCKED: has the service account lock the undecided rows of its tables, so that the database
+    /// skips them.
+    pub async fn hold(&self, conn: &mut Connection, xid: Option<Xid>, reach: &Reach) -> Option<Hold> {
+        let shares = self.skips.filter(|_| self.skips())?.0 == Skips::Sharing;
+        let (resource, mysql, mut scope) =
+            (conn.resource.clone(), conn.frontend.mysql.clone(), LockRequest::default());
+        scope.reach(reach);
+        let branches = lock_check(conn, xid).undecided(&resource.undecided, &scope).await.ok()?;
+        let lookups = Lookups::of(&mysql, &resource.undecided, &branches, &|table| reach.writes(table)).await;
+        let mut hold = None;
+        for lookup in lookups.tables.into_values().filter(|lookup| !lookup.rows.is_empty()) {
+            if hold.is_none() {
+                hold = Hold::begin(&resource.backend).await.ok();
+            }
+            let (table, keys) = (lookup.entry.table.as_ref().ok()?, Vec::from_iter(lookup.rows));
+            hold.as_mut()?.take((&lookup.entry, table), &keys, shares).await.ok()?;
+        }
+        hold
+    }
+}
