@@ -230,13 +230,19 @@ impl<'a> TableUse<'a> {
     }
 
     /// Whether it is the first table of an UPDATE or DELETE.
-    pub fn is_target(&self) -> bool {
+    fn is_target(&self) -> bool {
         self.block.writes && std::ptr::eq(self.source, &self.block.sources[0])
     }
 
     /// Whether its query block has SKIP LOCKED.
     pub fn skips_locked(&self) -> bool {
         self.block.skips_locked
+    }
+
+    /// Whether the statement only reads these rows. A claim writes those that it selects with SKIP LOCKED.
+    pub fn is_only_read(&self) -> bool {
+        let is_written = |other: TableUse<'_>| other.is_target() && other.path() == self.path();
+        !(self.is_target() || self.block.skips_locked && self.conditions.uses().any(is_written))
     }
 
     /// Whether the statement has a common table expression of this name.

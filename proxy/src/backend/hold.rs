@@ -48,13 +48,15 @@ impl Hold {
         taken.map_or(Ok(false), |taken| taken.map(|shared| self.shared.extend(shared)).map(|()| true))
     }
 
-    /// Adds rows with shared locks, which the holds of other sessions can have too. A failure releases all rows.
-    pub async fn share(&mut self, entry: &Entry, keys: &[Vec<Vec<u8>>]) {
-        if let Some(tx) = &mut self.tx
-            && !matches!(timeout_at(self.until, tx.share(entry, keys)).await, Ok(Ok(())))
-        {
+    /// Adds rows with shared locks, which the holds of other sessions can have too. Returns whether it certainly has them
+    /// all. A failure releases all rows.
+    pub async fn share(&mut self, entry: &Entry, keys: &[Vec<Vec<u8>>]) -> bool {
+        let Some(tx) = &mut self.tx else { return false };
+        let Ok(Ok(has_all)) = timeout_at(self.until, tx.share(entry, keys)).await else {
             self.tx = None;
-        }
+            return false;
+        };
+        has_all
     }
 
     /// Runs a future, and releases the rows if it outlasts the time limit.

@@ -141,12 +141,12 @@ impl Tx {
         on!(&mut self.side, tx => tx.copies(entry, rows).await)
     }
 
-    /// Like [`Self::hold`], with locks that conflict only with exclusive ones.
-    pub(super) async fn share(&mut self, entry: &Entry, keys: &[Vec<Vec<u8>>]) -> Result<(), BackendError> {
+    /// Like [`Self::hold`], with locks that conflict only with exclusive ones. Returns whether it certainly has every row.
+    pub(super) async fn share(&mut self, entry: &Entry, keys: &[Vec<Vec<u8>>]) -> Result<bool, BackendError> {
         match (&mut self.side, &entry.table) {
-            (Open::Postgres(tx), _) => tx.lock_free_rows(entry, keys, "SHARE").await,
-            (Open::MySql(_), Ok(table)) => self.hold((entry, table), keys, false).await.map(drop),
-            (Open::MySql(_), Err(_)) => Ok(()),
+            (Open::Postgres(tx), _) => Ok(tx.lock_free_rows(entry, keys, "SHARE").await? == keys.len()),
+            (Open::MySql(_), Ok(table)) => self.hold((entry, table), keys, false).await.map(|_| false),
+            (Open::MySql(_), Err(_)) => Ok(false),
         }
     }
 

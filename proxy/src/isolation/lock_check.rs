@@ -246,12 +246,13 @@ impl LockCheck<'_> {
         unless_gone(self.client, answer).await
     }
 
-    /// Waits until every transaction that holds rows of these tables now is decided. Later ones are not waited for.
+    /// Waits until those of `writers` that hold rows of these tables now are decided. Later ones are not waited for.
     ///
     /// This suits a session that already holds the row locks that matter. `since` is a mark from before it took them.
     pub async fn await_holders(
         &mut self,
         reach: &Reach,
+        writers: Writers,
         mut since: Option<UndoMark>,
         wait: Duration,
     ) -> Result<(), CheckError> {
@@ -260,7 +261,7 @@ impl LockCheck<'_> {
         }
         // An earlier undo is harmless here, but the reply that reports one has not waited for anybody.
         while let Some(mark) =
-            self.read(ReadCheck { reach, since, holds_rows: true, writers: Writers::ANY }, wait).await?
+            self.read(ReadCheck { reach, since, holds_rows: true, writers: writers.clone() }, wait).await?
         {
             since = Some(mark);
         }

@@ -24,6 +24,7 @@ pub struct ReadSet {
 }
 
 /// Who can have changed the rows that were read.
+#[derive(Clone)]
 pub enum Writers {
     Nobody,
     /// Such a change was undone. The read must be repeated with this mark.

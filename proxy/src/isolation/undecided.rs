@@ -6,7 +6,7 @@
 
 use super::read_committed::UndoMarks;
 use crate::{
-    backend::{Backend, BackendError, Stored},
+    backend::{Backend, BackendError, Entry, Stored},
     phase_two::{Signer, SigningKey},
 };
 use atone_protocol::{
@@ -32,6 +32,21 @@ pub enum Images {
     Undone,
     /// The record is too large, damaged or another tenant's, or the query has failed. Only its keys are known.
     Unreadable,
+}
+
+impl Images {
+    /// The key values of the rows that the branch has left in a table. `None` if they are unknown.
+    pub fn present_keys(&self, entry: &Entry) -> Option<Vec<Vec<Vec<u8>>>> {
+        let record = match self {
+            Self::Known(record) => record,
+            Self::Absent | Self::Undone => return Some(Vec::new()),
+            Self::Unreadable => return None,
+        };
+        let rows = record.rows.iter().filter(|row| entry.is(&record.tables[row.table as usize]));
+        rows.filter(|row| row.after.is_some())
+            .map(|row| (!row.key.is_empty()).then(|| row.key.clone()))
+            .collect()
+    }
 }
 
 #[derive(Clone)]

@@ -56,7 +56,7 @@ impl RowsRead {
         let literals: Vec<_> = params.iter().map(|param| param.literal(&settings.charset)).collect();
         let Some(conditions) = conditions(sql, settings.mode, &literals) else { return Ok(None) };
         let mut uses = Vec::new();
-        for place in conditions.uses().filter(|place| !place.is_target()) {
+        for place in conditions.uses().filter(|place| place.is_only_read()) {
             let mut path = place.path();
             let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
             match Planner::new(&conn.frontend.mysql, settings).keyed(&name).await {

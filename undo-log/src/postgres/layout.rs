@@ -176,6 +176,19 @@ impl Layout {
         Some(parts.canonical(&index.name))
     }
 
+    /// The values of a row key, from its canonical form. None if that does not preserve them.
+    pub fn key_values(&self, table: &Table, mut canonical: &[u8]) -> Option<Vec<Vec<u8>>> {
+        let mut values = Vec::new();
+        for part in &table.key.parts {
+            let (length, rest) = canonical.split_first_chunk()?;
+            let (value, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+            let is_kept = matches!(self.forms.get(part.column)?, Form::Plain | Form::Sent | Form::Padded);
+            values.push(is_kept.then(|| value.to_vec())?);
+            canonical = rest;
+        }
+        (canonical.is_empty() && !table.is_keyless()).then_some(values)
+    }
+
     /// The stored columns that keys are made of.
     pub fn key_columns(&self, table: &Table) -> Vec<usize> {
         if table.is_keyless() {

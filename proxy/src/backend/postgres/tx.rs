@@ -359,24 +359,26 @@ impl Tx {
         keys: &[Vec<Vec<u8>>],
         weak: bool,
     ) -> Result<(), BackendError> {
-        self.lock_free_rows(entry, keys, if weak { "UPDATE" } else { "NO KEY UPDATE" }).await
+        self.lock_free_rows(entry, keys, if weak { "UPDATE" } else { "NO KEY UPDATE" }).await.map(drop)
     }
 
+    /// Returns how many rows it has locked.
     pub async fn lock_free_rows(
         &mut self,
         entry: &Entry,
         keys: &[Vec<Vec<u8>>],
         strength: &str,
-    ) -> Result<(), BackendError> {
-        let Ok(table) = &entry.table else { return Ok(()) };
+    ) -> Result<usize, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(0) };
         let role =
             if entry.trusted { None } else { self.role((&table.schema, &table.name), "ROW SHARE").await? };
+        let mut locked = 0;
         for keys in keys.chunks(keys_per_query(table, role.is_some())) {
             let (sql, params) = (hold_rows(table, keys.len(), strength), parameters(entry, keys));
-            self.query_as(role.as_deref(), Query { sql: &sql, params: &bound(&params), columns: &[] })
-                .await?;
+            let query = Query { sql: &sql, params: &bound(&params), columns: &[] };
+            locked += self.query_as(role.as_deref(), query).await?.len();
         }
-        Ok(())
+        Ok(locked)
     }
 
     pub async fn set_constraints(&mut self, deferred: bool) -> Result<(), BackendError> {

@@ -20,6 +20,7 @@ use crate::{
         lock_check::CheckError,
         read_committed,
         read_committed::{BUFFER_LIMIT, MAX_READS},
+        read_set::Writers,
     },
     mysql::{
         Command, Connection, End, QueryResult, Settings, Statement,
@@ -246,7 +247,7 @@ async fn classify_write(
     let conditions = std::str::from_utf8(text).ok().and_then(|sql| conditions(sql, settings.mode, &[]));
     let has_sources = conditions.map_or_else(
         || mentions(text, b"SELECT") || mentions(text, b"JOIN"),
-        |all| all.uses().any(|one| !one.is_target()),
+        |all| all.uses().any(|one| one.is_only_read()),
     );
     if !has_sources || command.code() == command::STMT_BULK_EXECUTE {
         return Ok(ReadRoute::Other);
@@ -440,7 +441,10 @@ pub async fn run_opaque_locking_read(
     };
     if !failed {
         let wait = if reading.nowait { Duration::ZERO } else { conn.lock_wait() };
-        match lock_check(conn, reading.xid).await_holders(reading.rows.reach(), since, wait).await {
+        match lock_check(conn, reading.xid)
+            .await_holders(reading.rows.reach(), Writers::ANY, since, wait)
+            .await
+        {
             Ok(()) => {}
             Err(CheckError::ClientGone) => return Err(End::Done),
             Err(error) => {

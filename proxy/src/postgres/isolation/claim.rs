@@ -14,7 +14,7 @@ use super::{
 use crate::{
     backend::{Entry, Hold, Tables},
     config::Mode,
-    isolation::{lock_check::LockRequest, locks::Locks, undecided::Images},
+    isolation::{lock_check::LockRequest, locks::Locks},
     postgres::{
         Connection, End, Transaction,
         capture::{
@@ -30,7 +30,10 @@ use crate::{
     txn::{AfterImages, Branch, CommitError},
     wire::postgres::Bind,
 };
-use atone_protocol::{LockKey, Refusal, TxStatus, Xid, undecided::Scope};
+use atone_protocol::{
+    LockKey, Refusal, TxStatus, Xid,
+    undecided::{Scope, UndecidedBranch},
+};
 use atone_undo_log::postgres::{Class, Counted};
 use std::{sync::Arc, time::Duration};
 
@@ -113,7 +116,8 @@ impl Claim {
     /// Locks the undecided rows of its tables.
     pub async fn hold(&self, resource: &Resource, xid: Option<Xid>) -> Option<Hold> {
         let scope = || Scope::Tables(self.tables.iter().map(|entry| entry.name.clone()).collect());
-        let mut branches = resource.undecided.list(xid, scope(), None, 1).await.ok()?.branches;
+        let mut branches =
+            resource.undecided.list(xid, scope(), None, MAX_HELD_ROWS as u32).await.ok()?.branches;
         let undoing: Vec<_> = branches
             .iter()
             .filter(|branch| branch.status == TxStatus::RollingBack)
@@ -124,19 +128,19 @@ impl Claim {
                 break;
             }
             tokio::time::sleep(UNDO_POLL).await;
-            branches = resource.undecided.list(xid, scope(), None, 1).await.ok()?.branches;
+            branches = resource.undecided.list(xid, scope(), None, MAX_HELD_ROWS as u32).await.ok()?.branches;
         }
         branches.retain(|branch| !branch.keys.is_empty() && !undoing.contains(&branch.id));
-        let (images, mut hold) = (resource.undecided.images(&branches).await, None);
+        let mut hold = None;
         for entry in &self.tables {
-            let rows = images.iter().flat_map(|images| match images {
-                Images::Known(record) => Vec::from_iter(
-                    record.rows.iter().filter(|row| entry.is(&record.tables[row.table as usize])),
-                ),
-                Images::Absent | Images::Undone | Images::Unreadable => Vec::new(),
-            });
-            let present = rows.filter(|row| row.after.is_some() && !row.key.is_empty());
-            let keys: Vec<_> = present.take(MAX_HELD_ROWS).map(|row| row.key.clone()).collect();
+            let mut keys = match locked_keys(entry, &branches) {
+                Some(keys) => keys,
+                None => {
+                    let images = resource.undecided.images(&branches).await;
+                    images.iter().filter_map(|images| images.present_keys(entry)).flatten().collect()
+                }
+            };
+            keys.truncate(MAX_HELD_ROWS);
             if !keys.is_empty() {
                 if hold.is_none() {
                     hold = Hold::begin(&resource.backend).await.ok();
@@ -255,6 +259,14 @@ impl Claim {
         let wanted = LockRequest { locks: Locks { exclusive, ..Locks::default() }, ..LockRequest::default() };
         Ok(first_held(conn, txn, wanted).await)
     }
+}
+
+/// The key values of the rows that these branches have locked in a table. `None` if the lock keys do not preserve them.
+fn locked_keys(entry: &Entry, branches: &[UndecidedBranch]) -> Option<Vec<Vec<Vec<u8>>>> {
+    let (table, layout) = (entry.table.as_ref().ok()?, entry.layout.as_ref()?);
+    let keys = branches.iter().flat_map(|branch| &branch.keys);
+    let rows = keys.filter(|key| key.table == entry.name && key.index == table.key.name);
+    rows.map(|key| layout.key_values(table, &key.key)).collect()
 }
 
 /// Binds the client's portal anew, for another run.

@@ -14,6 +14,7 @@ use crate::{
     isolation::{
         lock_check::{CheckError, LockCheck, LockRequest},
         locks::lock_key,
+        read_set::Writers,
     },
     postgres::{
         Connection, Transaction, capture::write::check_row_limit, prepared::Prepared, run_result::CapturedRow,
@@ -160,5 +161,5 @@ pub async fn await_holders(
     wait: Duration,
 ) -> Result<(), CheckError> {
     let (reach, since) = (Reach::only(tables.into_iter().collect()), conn.resource.marks.known());
-    lock_check(conn, binding).await_holders(&reach, since, wait).await
+    lock_check(conn, binding).await_holders(&reach, Writers::ANY, since, wait).await
 }

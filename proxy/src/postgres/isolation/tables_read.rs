@@ -90,7 +90,7 @@ impl Touched {
             return whole();
         };
         let mut uses = Vec::new();
-        for place in conditions.uses().filter(|place| !place.is_target()) {
+        for place in conditions.uses().filter(|place| place.is_only_read()) {
             match self.named_by(&place)[..] {
                 [] if place.may_be_common_table() => {}
                 [oid] => match entry(conn, oid).await {

@@ -56,7 +56,7 @@ async fn wait(
 ) -> Result<Option<Sources>, Stop> {
     let conditions = conditions(&statement.text, statement.standard_strings());
     let places: Vec<_> =
-        conditions.iter().flat_map(|all| all.uses()).filter(|place| !place.is_target()).collect();
+        conditions.iter().flat_map(|all| all.uses()).filter(|place| place.is_only_read()).collect();
     if conditions.is_some() && places.is_empty() {
         return Ok(None);
     }

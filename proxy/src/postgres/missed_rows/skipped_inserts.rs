@@ -4,14 +4,14 @@
 //! tries three things in turn:
 //! 1. The table has no holder, and no undo since the statement began.
 //! 2. Each proposed row has a conflicting row, and those have no holder.
-//! 3. All holders of the table commit.
+//! 3. The holders of the table commit. `DO UPDATE` locks the rows that it skips, so only the holders of locked rows count.
 
 use super::{
     queries,
     queries::{Failure, Param, Row, text},
 };
 use crate::{
-    backend::{Entry, Reach},
+    backend::{Entry, Hold, Reach},
     isolation::{
         lock_check::{CheckError, LockRequest, ReadCheck},
         locks::lock_key,
@@ -30,7 +30,7 @@ use crate::{
     txn::{ClientError, ErrorKind},
     wire::postgres::Bind,
 };
-use atone_protocol::{CallError, Refusal, UndoMark};
+use atone_protocol::{CallError, Refusal, UndoMark, undecided::Scope};
 use atone_undo_log::postgres::{ConflictQuery, SkippingInsert};
 use std::{collections::BTreeSet, time::Duration};
 
@@ -190,14 +190,32 @@ impl Check<'_> {
         Ok(Some(wanted))
     }
 
+    /// The transactions with an undecided row in the table that another session cannot lock.
+    async fn holders_of_locked_rows(&mut self) -> Writers {
+        let (resource, scope) = (&self.conn.resource, Scope::Tables(vec![self.entry.name.clone()]));
+        let Ok(listed) = resource.undecided.list(self.txn.binding.xid(), scope, None, 1).await else {
+            return Writers::ANY;
+        };
+        let images = resource.undecided.images(&listed.branches).await;
+        let Ok(mut hold) = Hold::begin(&resource.backend).await else { return Writers::ANY };
+        let mut holders = BTreeSet::new();
+        for (branch, images) in listed.branches.iter().zip(images) {
+            match images.present_keys(self.entry) {
+                Some(keys) if keys.is_empty() || hold.share(self.entry, &keys).await => {}
+                Some(_) | None => drop(holders.insert(branch.xid)),
+            }
+        }
+        hold.end().await;
+        if holders.is_empty() { Writers::Nobody } else { Writers::Undecided(holders.into_iter().collect()) }
+    }
+
     async fn by_table(&mut self, since: Option<UndoMark>) -> Result<(), Failure> {
+        let writers = if self.insert.locks { self.holders_of_locked_rows().await } else { Writers::ANY };
         let (wait, reach) = (self.conn.lock_wait(), &self.reach);
         let mut locks = lock_check(self.conn, &self.txn.binding);
         let undone = match self.insert.locks {
-            true => locks.await_holders(reach, since, wait).await.map(|()| None),
-            false => {
-                locks.read(ReadCheck { reach, since, holds_rows: true, writers: Writers::ANY }, wait).await
-            }
+            true => locks.await_holders(reach, writers, since, wait).await.map(|()| None),
+            false => locks.read(ReadCheck { reach, since, holds_rows: true, writers }, wait).await,
         };
         if undone.map_err(|error| self.refusal(error))?.is_none() {
             return Ok(());

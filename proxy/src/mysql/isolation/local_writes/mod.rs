@@ -160,7 +160,11 @@ async fn follow_route(
             writes.forget_savepoints();
             return Ok(Next::Pass(command));
         }
-        LocalRoute::RollbackTo(name) => relay_then(conn, command, || writes.rollback_to(&name)).await?,
+        LocalRoute::RollbackTo(name) => {
+            relay_then(conn, command, || writes.rollback_to(&name)).await?;
+            // The server may have freed the rows. Those that stay locked are still checked at the commit.
+            conn.reservations.release();
+        }
         LocalRoute::Release(name) => relay_then(conn, command, || writes.release(&name)).await?,
     }
     Ok(Next::Done)
