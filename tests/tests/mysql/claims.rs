@@ -52,12 +52,14 @@ async fn assert_has_job_2(schema: &Schema<'_>, kind: Kind, place: &str) {
     direct.query_drop("UPDATE job SET worker = NULL WHERE id = 2").await.unwrap();
 }
 
-fn writes(kind: Kind) -> [String; 2] {
-    // MySQL needs the derived table. With one, MariaDB would scan the table first, and wait for any locked row.
-    let subquery = if kind == Kind::Maria { FREE.to_owned() } else { format!("SELECT id FROM ({FREE}) one") };
+fn writes() -> [String; 4] {
+    let unfiltered = "SELECT j.id FROM job j ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED";
     [
         format!("UPDATE job a JOIN ({FREE}) b ON a.id = b.id SET worker = 1"),
-        format!("UPDATE job SET worker = 1 WHERE id = ({subquery})"),
+        format!("UPDATE job SET worker = 1 WHERE id = (SELECT id FROM ({unfiltered}) one)"),
+        // These scan the table, after their subquery and before it.
+        format!("UPDATE ({FREE}) b STRAIGHT_JOIN job a ON a.id + 0 = b.id SET worker = 1"),
+        format!("UPDATE job a STRAIGHT_JOIN ({FREE}) b ON a.id = b.id SET worker = 1"),
     ]
 }
 
@@ -68,15 +70,9 @@ async fn skip_locked_passes_an_undecided_job() {
         let mut holder = inside(&schema, kind, ENQUEUE).await;
         let by_read =
             format!("SELECT id INTO @id FROM ({FREE}) one | UPDATE job SET worker = 1 WHERE id = @id");
-        // It scans the table, and so waits for the rows that the proxy holds for its query.
-        let by_scan = format!("UPDATE ({FREE}) b STRAIGHT_JOIN job a ON a.id + 0 = b.id SET worker = 1");
         // MySQL ignores SKIP LOCKED in a function.
         let by_function = (kind == Kind::Maria).then_some("SELECT claimed()");
-        for claim in writes(kind)
-            .iter()
-            .map(String::as_str)
-            .chain(["CALL claim()", &by_read, &by_scan])
-            .chain(by_function)
+        for claim in writes().iter().map(String::as_str).chain(["CALL claim()", &by_read]).chain(by_function)
         {
             for (before, after) in FIRST.into_iter().chain([("BEGIN | DELETE FROM gate", "COMMIT")]) {
                 let script = format!("{before} | {claim} | {after}");
@@ -102,7 +98,7 @@ async fn it_does_so_in_a_global_transaction_too() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("claims_global", TABLES).await;
         let _holder = inside(&schema, kind, ENQUEUE).await;
-        for claim in writes(kind) {
+        for claim in writes() {
             for (before, after) in FIRST {
                 let script = format!("{before} | {claim} | {after}");
                 let mut worker = inside(&schema, kind, &script).await;

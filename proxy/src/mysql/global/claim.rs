@@ -9,12 +9,12 @@ use crate::{
     mysql::{
         Connection, End,
         capture::{
-            plan::Method,
+            plan::{Method, Scope, plan_write},
             write::{Job, Ran, capture_and_run},
             write_error::{StatementError, WriteError},
         },
         connection::DEADLOCK,
-        isolation::{local_writes::behavior::Behavior, lock_check, rerun::Rerun},
+        isolation::{local_writes::behavior::Behavior, lock_check, rerun::Rerun, skipping::Skipped},
     },
     txn::{Branch, ClientError},
     wire::text::mentions,
@@ -57,7 +57,25 @@ impl Claim {
         let joined = if let Method::Matching(targets) = &job.plan.method { targets.as_slice() } else { &[] };
         let tables = joined.iter().map(|target| &target.entry).chain([&job.plan.entry]);
         let reach = Reach::only(tables.map(|entry| entry.name.clone()).collect());
-        let (first, hold) = (branch.changes.len(), self.rerun.hold(conn, xid, &reach).await);
+        let (first, skipped) = (branch.changes.len(), Skipped::of(conn, xid, &reach, &self.rerun).await);
+        let rewritten =
+            skipped.exclude(conn, (job.text, job.command), |_, _| Some(job.plan.params.clone())).await;
+        let mut planned = None;
+        if let Some((text, command)) = rewritten.map_err(WriteError::End)? {
+            let settings = conn.settings().await.map_err(WriteError::End)?;
+            planned = plan_write(conn, &text, &[], &settings, Scope::Global)
+                .await
+                .ok()
+                .map(|plan| (plan, text, command));
+        }
+        let job = planned.as_ref().map_or(job, |(plan, text, command)| Job {
+            plan,
+            text,
+            sql: std::str::from_utf8(text).unwrap_or_default(),
+            command,
+            ..job
+        });
+        let hold = if planned.is_some() && job.autocommit { None } else { skipped.hold(conn).await };
         let (ran, was_held) = Hold::around(hold, capture_and_run(conn, branch, job)).await;
         let has_missed = match &ran {
             // Without the hold, the write selects other rows than its image query did, and is kept from changing them.

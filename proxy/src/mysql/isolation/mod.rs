@@ -8,6 +8,7 @@ pub mod read_committed;
 pub mod rerun;
 pub mod row_locks;
 mod skip_locked;
+pub mod skipping;
 
 use super::Connection;
 use crate::{

@@ -4,10 +4,8 @@
 //! autocommits, or is the first one. The proxy rolls back before the client has seen anything, waits for the key without
 //! row locks, and begins the transaction again. A statement with SKIP LOCKED does not wait: its next run skips the row.
 
-use super::{local_writes::lookups::Lookups, lock_check};
 use crate::{
-    backend::{Hold, Reach},
-    isolation::lock_check::{CheckError, LockRequest},
+    isolation::lock_check::CheckError,
     mysql::{Command, Connection, End, QueryResult, reserve::await_keys},
     txn::Retry,
     wire::mysql::{
@@ -123,13 +121,15 @@ impl Rerun {
         self.restart = None;
     }
 
-    fn skips(&self) -> bool {
-        self.skipped < MAX_SKIPS && self.skips.is_some_and(|(_, begun)| begun.elapsed() < SKIPPING)
+    /// How the next run skips undecided rows, if it does.
+    pub fn skips(&self) -> Option<Skips> {
+        let (skips, begun) = self.skips?;
+        (self.skipped < MAX_SKIPS && begun.elapsed() < SKIPPING).then_some(skips)
     }
 
     /// How long a run's lock check waits with its row locks.
     pub fn lock_wait(&self, conn: &Connection) -> Duration {
-        if self.skips() && self.restart.is_some() { Duration::ZERO } else { conn.lock_wait() }
+        if self.skips().is_some() && self.restart.is_some() { Duration::ZERO } else { conn.lock_wait() }
     }
 
     /// After a check that has `waited` at most that long and failed: whether the statement runs again. If not, the caller
@@ -145,7 +145,7 @@ impl Rerun {
         self.retry.note_call(error);
         let due = self.retry.due(conn.lock_wait());
         let is_conflict = matches!(**error, CallError::Refused(Refusal::Conflict { .. }));
-        if is_conflict && (self.skips() || waited < conn.lock_wait()) {
+        if is_conflict && (self.skips().is_some() || waited < conn.lock_wait()) {
             self.skipped += 1;
             return restart.run(conn).await;
         }
@@ -162,25 +162,5 @@ impl Rerun {
         self.misses += 1;
         // The caller could not report the first run any more.
         if restart.run(conn).await? { Ok(true) } else { Err(End::Done) }
-    }
-
-    /// Before a run with SKIP LOCKED: has the service account lock the undecided rows of its tables, so that the database
-    /// skips them.
-    pub async fn hold(&self, conn: &mut Connection, xid: Option<Xid>, reach: &Reach) -> Option<Hold> {
-        let shares = self.skips.filter(|_| self.skips())?.0 == Skips::Sharing;
-        let (resource, mysql, mut scope) =
-            (conn.resource.clone(), conn.frontend.mysql.clone(), LockRequest::default());
-        scope.reach(reach);
-        let branches = lock_check(conn, xid).undecided(&resource.undecided, &scope).await.ok()?;
-        let lookups = Lookups::of(&mysql, &resource.undecided, &branches, &|table| reach.writes(table)).await;
-        let mut hold = None;
-        for lookup in lookups.tables.into_values().filter(|lookup| !lookup.rows.is_empty()) {
-            if hold.is_none() {
-                hold = Hold::begin(&resource.backend).await.ok();
-            }
-            let (table, keys) = (lookup.entry.table.as_ref().ok()?, Vec::from_iter(lookup.rows));
-            hold.as_mut()?.take((&lookup.entry, table), &keys, shares).await.ok()?;
-        }
-        hold
     }
 }

@@ -2,10 +2,13 @@
 
 use super::{
     probe::has_values,
-    query::{ROWS_PER_QUERY, SHARED, condition, condition_by, literals, name_of, select_list},
+    query::{ROWS_PER_QUERY, SHARED, condition, condition_by, literals, name_of, select_list, splice},
 };
 use crate::{
-    mysql::sql::identifier,
+    mysql::{
+        analyze::{Locks, Write, locks},
+        sql::{SqlMode, identifier, tokens},
+    },
     record::{RowEntry, Shape, UndoRecord},
     table::{Captured, ColumnKind, Key, Row, Table},
 };
@@ -88,6 +91,42 @@ pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Ve
         });
     }
     canonical.is_empty().then_some(values)
+}
+
+/// The write, whose subquery with SKIP LOCKED excludes the rows with these keys. Its parameters become literals. None unless
+/// that subquery reads just this table. `schema` is the session's default.
+pub fn excluding(
+    sql: &str,
+    mode: SqlMode,
+    (write, params): (&Write, &[String]),
+    schema: Option<&str>,
+    (table, keys): (&Table, &[Vec<Vec<u8>>]),
+) -> Option<String> {
+    let (text, mut open) = (sql.as_bytes(), Vec::new());
+    let all = tokens(text, mode).ok()?;
+    let block = all.iter().enumerate().find_map(|(at, token)| {
+        if token.is_punct(text, b'(') {
+            open.push(token.end);
+        }
+        let start = token.is_punct(text, b')').then(|| open.pop())??;
+        all[at - 1].is_word(text, "LOCKED").then_some(start..token.start)
+    })?;
+    let Locks::Of(read) = locks(&text[block.clone()], mode) else { return None };
+    let [locked] = read.tables.as_slice() else { return None };
+    let is_table =
+        locked.name.name == table.name && locked.name.schema.as_deref().or(schema) == Some(&table.schema);
+    (read.skips && read.single && is_table).then_some(())?;
+    let literal = |key: &Vec<Vec<u8>>| literals(table, &Vec::from_iter(key.iter().map(Vec::as_slice)));
+    let qualifier = format!("{}.", &sql[block.clone()][locked.reference.clone()]);
+    let rows =
+        condition_by(table, &table.key, &qualifier, &keys.iter().map(literal).collect::<Option<Vec<_>>>()?);
+    let part = |range| splice(sql, range, write, params);
+    let (start, end) =
+        read.filter.as_ref().map_or((read.condition, read.condition), |filter| (filter.start, filter.end));
+    let (start, end) = (block.start + start, block.start + end);
+    let before = read.filter.map_or("WHERE".to_owned(), |_| format!("({}\n) AND", part(start..end)));
+    // With NOT IN the server might choose another index, and lock every row that it scans.
+    Some(format!("{} {before} ({rows}) IS NOT TRUE {}", part(0..start), part(end..sql.len())))
 }
 
 /// Reads the rows that have one of these values in these columns.

@@ -33,6 +33,8 @@ pub struct Behavior {
     pub counts_changes: bool,
     /// It has SKIP LOCKED, in this mode.
     pub skips: Option<Skips>,
+    /// Locks that it takes with a subquery are on rows that it then changes.
+    pub writes_what_it_locks: bool,
     /// It takes some of the rows that match, as a worker takes a job: by SKIP LOCKED, or by a write with LIMIT.
     pub is_claim: bool,
     /// The user variables and calls whose values a first run may change. `None` if it cannot run again.
@@ -98,6 +100,7 @@ impl Behavior {
             trace,
             counts_changes: is(b"UPDATE") && trace == Trace::ExclusiveLocks && !leaves_rows,
             skips,
+            writes_what_it_locks: !leaves_rows && trace < Trace::AnyLocks,
             is_claim: skips.is_some() || has("limit") && has("update delete"),
             session_state: (is_single && are_plain && !lasts).then(|| state.collect()),
         })

@@ -24,6 +24,7 @@ use crate::{
             await_free,
             reach::{SideEffect, reach_by, reach_of, reach_unless, side_effect},
             rerun::Rerun,
+            skipping::{Skipped, literals_of},
         },
         server_errors::TOO_LARGE,
         sql_prepare::{executed_text, invalidate_prepared, named_by, stays_within},
@@ -131,10 +132,21 @@ pub async fn run_reaching(
     let mut rerun = behavior.rerun(conn, &command, !writes.is_clear()).await?;
     let run = Run { text, command: &command, reach, predicted, behavior, is_checked_at_once };
     loop {
-        let hold = Box::pin(rerun.hold(conn, None, &run.reach)).await;
+        let skipped = Box::pin(Skipped::of(conn, None, &run.reach, &rerun)).await;
+        let literals = |write: &_, charset: &_| {
+            literals_of(params.filter(|_| run.behavior.writes_what_it_locks)?, write, charset)
+        };
+        let rewritten = Box::pin(skipped.exclude(conn, (text, &command), literals)).await?;
+        // The locks of an autocommit statement delay no undo for long.
+        let hold = if rewritten.is_some() && conn.state.autocommits() {
+            None
+        } else {
+            Box::pin(skipped.hold(conn)).await
+        };
+        let sent = (rewritten.as_ref().map_or(&command, |(_, query)| query), hold);
         let attempt = match conn.state.autocommits() {
-            true => run.in_autocommit(conn, writes, hold, &mut rerun).await?,
-            false => run.in_transaction(conn, writes, hold, &mut rerun).await?,
+            true => run.in_autocommit(conn, writes, sent, &mut rerun).await?,
+            false => run.in_transaction(conn, writes, sent, &mut rerun).await?,
         };
         if attempt == Attempt::Answered || !reserve(conn, &mut Writer::Local(writes), text, params).await? {
             return Ok(());
@@ -191,7 +203,7 @@ impl Run<'_> {
         &self,
         conn: &mut Connection,
         writes: &mut WriteSet,
-        hold: Option<Hold>,
+        (sent, hold): (&Command, Option<Hold>),
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
         let (buffers, reads_settings) =
@@ -200,7 +212,7 @@ impl Run<'_> {
             conn.client.hold_up_to(BUFFER_LIMIT);
         }
         let (run, _) =
-            Hold::around(hold, relay_local_with_settings(conn, self.command.clone(), reads_settings)).await;
+            Hold::around(hold, relay_local_with_settings(conn, sent.clone(), reads_settings)).await;
         let held = if buffers { conn.client.release_whole() } else { Some(Vec::new()) };
         run?;
         let first = held.as_ref().and_then(|held| held.get(HEADER..)).unwrap_or_default();
@@ -236,7 +248,7 @@ impl Run<'_> {
         &self,
         conn: &mut Connection,
         writes: &mut WriteSet,
-        hold: Option<Hold>,
+        (sent, hold): (&Command, Option<Hold>),
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
         let (Self { text, command, .. }, reads_settings) = (self, self.reads_settings(conn));
@@ -250,7 +262,7 @@ impl Run<'_> {
         if buffers {
             conn.client.hold_up_to(if more { usize::MAX } else { BUFFER_LIMIT });
         }
-        let (run, _) = Hold::around(hold, run_in_transaction(conn, command, reads_settings)).await;
+        let (run, _) = Hold::around(hold, run_in_transaction(conn, sent, reads_settings)).await;
         let held = if buffers { conn.client.release_whole() } else { Some(Vec::new()) };
         let (relayed, end, passed) = run?;
         let Some(held) = held else {
