@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::Resource;
+use crate::undecided::{BranchChanges, ListUndecided, Scope, TableColumns, Undecided, UndecidedBranch};
 use crate::{InspectedColumn, InspectedRow};
 use proptest::prelude::*;
 
@@ -34,6 +35,48 @@ fn resource() -> impl Strategy<Value = Resource> {
 
 fn mark() -> impl Strategy<Value = UndoMark> {
     any::<(u64, u64)>().prop_map(|(run, count)| UndoMark { run, count })
+}
+
+fn columns() -> impl Strategy<Value = Vec<TableColumns>> {
+    let table = (".{0,9}", prop::option::of(prop::collection::vec(".{0,9}", 0..3)));
+    prop::collection::vec(table.prop_map(|(table, columns)| TableColumns { table, columns }), 1..3)
+}
+
+fn list_undecided() -> impl Strategy<Value = ListUndecided> {
+    let scope = prop_oneof![
+        prop::collection::vec(".{0,9}", 1..3).prop_map(Scope::Tables),
+        Just(Scope::Everything),
+        columns().prop_map(Scope::Changed),
+    ];
+    (prop::option::of(ids()), ".*", scope, prop::option::of(mark()), any::<u32>()).prop_map(
+        |(ids, resource, scope, since, max_keys)| ListUndecided {
+            xid: ids.map(|(xid, _)| xid),
+            resource,
+            scope,
+            since,
+            max_keys,
+        },
+    )
+}
+
+fn undecided() -> impl Strategy<Value = Undecided> {
+    let branch = (ids(), any::<Option<[u8; 16]>>(), keys(), keys(), any::<bool>()).prop_map(
+        |((xid, id), undo_key, keys, shared, has_more_keys)| UndecidedBranch {
+            xid,
+            id,
+            status: TxStatus::RollingBack,
+            undo_key: undo_key.map(crate::UndoKey),
+            keys,
+            shared,
+            has_more_keys,
+        },
+    );
+    let undone = prop::option::of(prop::collection::vec(ids().prop_map(|(_, id)| id), 0..3));
+    (prop::collection::vec(branch, 0..3), mark(), undone).prop_map(|(branches, mark, undone)| Undecided {
+        branches,
+        mark,
+        undone,
+    })
 }
 
 fn message() -> impl Strategy<Value = FromProxy> {
@@ -128,6 +171,7 @@ fn message() -> impl Strategy<Value = FromProxy> {
             wait
         }),
         ids().prop_map(|(xid, _)| Request::StatusOf { xid }),
+        list_undecided().prop_map(Request::ListUndecided),
     ];
     prop_oneof![
         (".*", resource(), ".*").prop_map(|(proxy, resource, tenant)| FromProxy::Hello {
@@ -144,6 +188,11 @@ fn message() -> impl Strategy<Value = FromProxy> {
             primary,
         }),
         resource().prop_map(FromProxy::Primary),
+        (ids(), columns()).prop_map(|((xid, branch), tables)| FromProxy::Changes(BranchChanges {
+            xid,
+            branch,
+            tables
+        })),
         (".*", any::<u64>(), prop::option::of(ids()), prop::collection::vec(any::<u64>(), 0..3)).prop_map(
             |(resource, session, ids, by)| {
                 let xid = ids.map(|(xid, _)| xid);
@@ -185,6 +234,7 @@ fn answer() -> impl Strategy<Value = Answer> {
         (status, ".*").prop_map(|(status, reason)| Answer::Status(status, reason)),
         refusal.prop_map(Answer::Refused),
         Just(Answer::Done),
+        undecided().prop_map(Answer::Undecided),
         ".*".prop_map(Answer::Unavailable),
         ".*".prop_map(Answer::NotLeader),
     ]

@@ -15,7 +15,15 @@ const TABLES: [&str; 4] = [
 ];
 const RESET: &str = "DELETE FROM bill | DELETE FROM new_order | DELETE FROM report \
     | INSERT INTO bill VALUES (1, 'A1', 'open', 10, NULL), (2, 'A2', 'open', 20, NULL), (3, 'A3', 'paid', 30, 5) \
-    | INSERT INTO new_order VALUES (1, 1), (1, 2), (1, 3), (2, 1) | INSERT INTO report VALUES (0, 0)";
+    | INSERT INTO new_order VALUES (1, 1), (1, 2), (1, 3), (2, 1) | INSERT INTO report VALUES (0, 0) \
+    | DELETE FROM offer | INSERT INTO offer VALUES (1, 'small', '2020-01-01 15:00:00', 1.50, 0.1, 0)";
+const OFFER_ON_MYSQL: [&str; 1] = [
+    "CREATE TABLE offer (id INT PRIMARY KEY, size ENUM('small', 'big'), due TIMESTAMP NULL, price DECIMAL(8, 2), rate DOUBLE, n INT)",
+];
+const OFFER_ON_POSTGRES: [&str; 2] = [
+    "CREATE TYPE size AS ENUM ('small', 'big')",
+    "CREATE TABLE offer (id INT PRIMARY KEY, size size, due TIMESTAMPTZ, price DECIMAL(8, 2), rate FLOAT8, n INT)",
+];
 
 const CANCEL: &str = "UPDATE bill SET state = 'void' WHERE nr = 'A1' AND state = 'open'";
 const PAY: &str = "UPDATE bill SET state = 'paid' WHERE nr = {'A1'} AND state = {'open'}";
@@ -93,6 +101,18 @@ const HIDDEN_ON_POSTGRES: &[Case] = &[
     ),
 ];
 
+const WITHDRAW: &str = "DELETE FROM offer WHERE id = 1";
+/// The statements run in another time zone than the change.
+const TYPES: &[Case] = &[
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE size = 'small'", WaitsForUndo),
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE size = 'big'", NoWait),
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE due = '2020-01-01 15:00:00'", WaitsForUndo),
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE due < '2020-01-01 14:00:00'", NoWait),
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE due < NOW()", WaitsForUndo),
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE price = 1.5 AND rate = 0.1", WaitsForUndo),
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE price > 1.5", NoWait),
+];
+
 const READ_COMMITTED: &[Case] = &[
     (MOVE, "SELECT customer FROM bill WHERE id = {1}", NoWait),
     (MOVE, "SELECT customer FROM bill WHERE id = {2}", WaitsForUndo),
@@ -114,9 +134,21 @@ const READ_COMMITTED: &[Case] = &[
     ),
 ];
 
+async fn start(kind: Kind) -> (Cluster, Client) {
+    let offer: &[&str] = if kind.is_postgres() { &OFFER_ON_POSTGRES } else { &OFFER_ON_MYSQL };
+    Cluster::start(kind, &[&TABLES, offer].concat()).await
+}
+
+pub async fn conditions_compare_as_in_the_session(kind: Kind) {
+    let zone = if kind.is_postgres() { "SET TIME ZONE 5" } else { "SET time_zone = '+05:00'" };
+    let (cluster, mut direct) = start(kind).await;
+    direct.must(zone).await;
+    check_all(&cluster, &mut direct, TYPES, Some(zone)).await.assert_none();
+}
+
 pub async fn statements_wait_for_hidden_rows(kind: Kind) {
     let own = if kind.is_postgres() { HIDDEN_ON_POSTGRES } else { HIDDEN_ON_MYSQL };
-    let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
+    let (cluster, mut direct) = start(kind).await;
     let mut failures = check_all(&cluster, &mut direct, &[HIDDEN, own].concat(), None).await;
     let nowait = "SELECT id FROM bill WHERE customer = {20} FOR UPDATE NOWAIT";
     for variant in Variant::of_case(0) {
@@ -136,7 +168,7 @@ pub async fn statements_wait_for_hidden_rows(kind: Kind) {
 
 pub async fn read_committed_waits_by_row(kind: Kind) {
     let name = if kind.is_postgres() { "atone.isolation" } else { "@atone_isolation" };
-    let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
+    let (cluster, mut direct) = start(kind).await;
     let setting = format!("SET {name} = 'read_committed'");
     check_all(&cluster, &mut direct, READ_COMMITTED, Some(&setting)).await.assert_none();
 }
@@ -180,7 +212,7 @@ async fn check_all(
 
 async fn dump(direct: &mut Client) -> Vec<String> {
     let mut rows = Rows::new();
-    for table in ["bill", "new_order", "report"] {
+    for table in ["bill", "new_order", "report", "offer"] {
         rows.extend(direct.must(&format!("SELECT * FROM {table} ORDER BY 1, 2")).await);
     }
     rows.iter().map(|row| row.join(" ")).collect()

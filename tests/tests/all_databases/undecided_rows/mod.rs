@@ -6,6 +6,7 @@ mod cluster;
 mod conditions;
 mod jobs;
 mod queues;
+mod round_trips;
 mod row_locks;
 mod traffic;
 
@@ -14,12 +15,14 @@ macro_rules! tests {
     ($(#[$tier:meta])* $server:ident: $kind:ident) => {
         tests!([$(#[$tier])*] $server: $kind,
             conditions::statements_wait_for_hidden_rows,
+            conditions::conditions_compare_as_in_the_session,
             conditions::read_committed_waits_by_row,
             queues::a_claim_takes_a_free_job,
             queues::workers_run_each_committed_job_once,
             jobs::cleaners_pass_steady_orders,
             jobs::deliveries_stay_in_turn,
             jobs::sorted_upserts_wait_for_each_other,
+            round_trips::only_a_change_of_the_conditions_columns_costs_a_round_trip,
             row_locks::a_row_that_the_server_leaves_free_can_be_written
         );
     };
