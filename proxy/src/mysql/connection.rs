@@ -40,6 +40,7 @@ use std::{io, sync::Arc, time::Duration};
 pub const STATEMENT_LIMIT: usize = 64 << 20;
 /// ER_LOCK_DEADLOCK.
 pub const DEADLOCK: u16 = 1213;
+const DUPLICATE_KEY: u16 = 1062;
 
 /// Why a session ended.
 #[derive(Debug)]
@@ -259,6 +260,8 @@ impl Connection {
 
     /// Sends a reply's final packet with this sequence id.
     pub async fn send_last_packet(&mut self, payload: &[u8], number: u8) -> Result<(), End> {
+        self.state.met_duplicate =
+            matches!(payload, [0xff, code @ ..] if code.starts_with(&DUPLICATE_KEY.to_le_bytes()));
         let payload = self.server.tracked.send_reply(payload);
         Ok(self.client.send(&payload, number).await?)
     }

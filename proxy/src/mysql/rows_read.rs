@@ -102,14 +102,32 @@ impl RowsRead {
     }
 }
 
-/// What an autocommit write has read. It is checked before the write commits.
+/// What the running write reads. If it autocommits, that is checked before its commit.
 pub enum Sources {
     Unchecked(Box<RowsRead>, Option<UndoMark>),
     /// The check has failed, because a writer of those rows was rolled back.
     Undone,
 }
 
-/// Checks what the running autocommit write has read. After the inner `Err` it must be rolled back.
+/// Waits for the writers of the rows that the next write will read, and notes the mark for the check after it.
+pub async fn renew_sources(conn: &mut Connection, xid: Option<Xid>) -> Result<Result<(), CallError>, End> {
+    let Some(Sources::Unchecked(rows, _)) = conn.sources.take() else { return Ok(Ok(())) };
+    let (mut since, mut waited) = (conn.resource.marks.known(), Ok(()));
+    // A check that reports an earlier undo has not waited for anybody.
+    for _ in 0..2 {
+        match rows.await_writers(conn, (xid, since), false, conn.lock_wait()).await? {
+            Ok(Some(mark)) => since = Some(mark),
+            other => {
+                waited = other.map(drop);
+                break;
+            }
+        }
+    }
+    conn.sources = Some(Sources::Unchecked(rows, conn.resource.marks.known()));
+    Ok(waited)
+}
+
+/// Checks what the running write has read. After the inner `Err` it must be rolled back.
 pub async fn check_sources(conn: &mut Connection, xid: Option<Xid>) -> Result<Result<(), ClientError>, End> {
     let Some(Sources::Unchecked(rows, since)) = conn.sources.take() else { return Ok(Ok(())) };
     let (sources, checked) = match Box::pin(rows.await_writers(conn, (xid, since), true, conn.lock_wait()))
@@ -117,7 +135,7 @@ pub async fn check_sources(conn: &mut Connection, xid: Option<Xid>) -> Result<Re
     {
         // The write may yet run again.
         Ok(None) => (Some(Sources::Unchecked(rows, since)), Ok(())),
-        Ok(Some(_)) => (Some(Sources::Undone), Err(ClientError::undone(SETTING, true))),
+        Ok(Some(_)) => (Some(Sources::Undone), Err(ClientError::undone(SETTING, conn.state.autocommits()))),
         Err(error) => {
             (is_being_undone(&error).then_some(Sources::Undone), Err(ClientError::read(SETTING, xid, &error)))
         }

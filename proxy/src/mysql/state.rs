@@ -22,6 +22,8 @@ pub struct ProtocolState {
     pub last_relayed: bool,
     /// Outside a global transaction: an error that may have ended the local transaction. ERR packets carry no status flags.
     pub unverified_error: Option<u16>,
+    /// The proxy has passed on an error for a duplicate key.
+    pub met_duplicate: bool,
     /// The local transaction was rolled back without the client's request. Every statement gets this error until the client ends it.
     pub aborted: Option<ClientError>,
 }
@@ -35,6 +37,7 @@ impl ProtocolState {
             tracked: false,
             last_relayed: false,
             unverified_error: None,
+            met_duplicate: false,
             aborted: None,
         }
     }

@@ -63,7 +63,7 @@ pub async fn plan_and_execute(
     }
     let before = writer.recorded();
     run_reserved(conn, &mut writer, text, command, params).await?;
-    keep_written(conn, &writer, before);
+    keep_written(conn, &mut writer, before);
     Ok(())
 }
 

@@ -26,7 +26,7 @@ use crate::{
         Command, Connection, End, QueryResult, Settings, Statement,
         autocommit::BEGIN,
         control, relay,
-        rows_read::{RowsRead, Sources, is_being_undone},
+        rows_read::{RowsRead, Sources, check_sources, is_being_undone, renew_sources},
         sql_prepare::executed_text,
         statement::{
             kind,
@@ -257,32 +257,34 @@ async fn classify_write(
     Ok(ReadRoute::Write(Reading { xid, rows, locks: false, nowait: false, calls, repeats }))
 }
 
-/// Before a write, waits for the writers of the rows that it will read. Returns the mark for the check after it.
-pub async fn await_sources(
-    conn: &mut Connection,
-    reading: &Reading,
-) -> Result<Result<Option<UndoMark>, ClientError>, End> {
-    let mut since = conn.resource.marks.known();
-    // A check that reports an earlier undo has not waited for anybody.
-    for _ in 0..2 {
-        match check_read(conn, reading, since, false).await? {
-            Ok(None) => break,
-            Ok(mark) => since = mark,
-            Err(error) => return Ok(Err(reading.failure(&error))),
-        }
+/// Before a write, waits for the writers of the rows that it will read.
+pub async fn await_sources(conn: &mut Connection, reading: &Reading) -> Result<Result<(), ClientError>, End> {
+    conn.sources = Some(Sources::Unchecked(Box::new(reading.rows.clone()), None));
+    let waited = renew_sources(conn, reading.xid).await?;
+    if waited.is_err() {
+        conn.sources = None;
     }
-    let since = conn.resource.marks.known();
-    conn.sources =
-        conn.state.autocommits().then(|| Sources::Unchecked(Box::new(reading.rows.clone()), since));
-    Ok(Ok(since))
+    Ok(waited.map_err(|error| reading.failure(&error)))
 }
 
-/// After an autocommit write, whose commit has checked its sources.
-pub fn judge_sources(conn: &mut Connection, reading: &Reading, round: usize) -> Verdict {
-    match conn.sources.take() {
-        Some(Sources::Undone) if reading.repeats && round < MAX_READS => Verdict::Repeat,
-        Some(Sources::Undone | Sources::Unchecked(..)) | None => Verdict::Send,
+/// After a write with this reply. If it autocommits, its commit has checked its sources. Otherwise it runs again only if
+/// its transaction `can_restart`.
+pub async fn judge_sources(
+    conn: &mut Connection,
+    reading: &Reading,
+    reply: &[u8],
+    (autocommit, can_restart): (bool, bool),
+    round: usize,
+) -> Result<Verdict, End> {
+    let mut verdict = Verdict::Send;
+    if !autocommit
+        && reply.get(packet::HEADER) != Some(&0xff)
+        && let Err(failure) = check_sources(conn, reading.xid).await?
+    {
+        verdict = Verdict::Fail(failure);
     }
+    let may_repeat = (autocommit || can_restart) && reading.repeats && round < MAX_READS;
+    Ok(if may_repeat && matches!(conn.sources, Some(Sources::Undone)) { Verdict::Repeat } else { verdict })
 }
 
 /// Whether the session wants `read_committed`. It is queried again whenever the settings may have

@@ -79,6 +79,11 @@ impl Expected<'_> {
         let versions: &[_] =
             if names_rows { &[Visibility::Latest] } else { &[Visibility::Committed, Visibility::Latest] };
         for row in self.query(&conn.frontend, &query, versions).await {
+            if let Some(selected) = &self.rows.selected {
+                let (entry, table) = &self.tables[0];
+                locks.given(&entry.name, &self.rows.keys(table, selected, Some(row)), self.rows.intent);
+                continue;
+            }
             let mut values = row.into_iter();
             for (entry, table) in self.tables {
                 let own = values.by_ref().take(capture::widths_of_keys(table)).collect();

@@ -8,6 +8,7 @@ use super::{
     connection::DEADLOCK,
     global::GlobalState,
     isolation::{local_writes::commit::abandon_writes, lock_check, locking_reads::Read},
+    rows_read::renew_sources,
     service_reads::ImageReads,
     write::Writer,
 };
@@ -21,7 +22,7 @@ use crate::{
         reservations::{MAX_KEYS, Progress, Reservations},
         row_wait::{Chosen, LockMode, RowWait, Wait, Waiter},
     },
-    txn::{Binding, Change, ClientError, ErrorKind},
+    txn::{Binding, Branch, Change, ClientError, ErrorKind},
     wire::mysql::params::{self, Param},
 };
 use atone_protocol::{LockKey, Refusal, Xid};
@@ -62,6 +63,7 @@ struct Waiting<'a> {
     given: &'a Given,
     xid: Option<Xid>,
     begun: Instant,
+    has_waited: bool,
 }
 
 /// Under LOCK TABLES no undo could finish, and a client that tracks its transaction would see the proxy's queries.
@@ -170,7 +172,9 @@ async fn reserve(
     let (begun, xid) = (Instant::now(), writer.xid());
     // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo.
     let given = expected.given(conn, xid.is_some() && !conn.state.autocommits() && !expected.is_nowait).await;
-    match (Waiting { conn, expected: &expected, given: &given, xid, begun }).run().await {
+    let mut waiting = Waiting { conn, expected: &expected, given: &given, xid, begun, has_waited: false };
+    match waiting.run().await {
+        Ok(()) if waiting.has_waited => Box::pin(renew_sources(conn, xid)).await.map(|_| true),
         Ok(()) => Ok(true),
         Err(Stop::Refused(refusal)) => {
             fail(conn, writer, ClientError::reservation(xid, &refusal)).await.map(|()| false)
@@ -190,7 +194,7 @@ impl Waiting<'_> {
         let is_use_of = |path: &[String], table: &Table| {
             path.last().is_some_and(|name| name.eq_ignore_ascii_case(&table.name))
         };
-        let conditions = match self.given.names_rows {
+        let conditions = match self.given.names_rows || rows.selected.is_some() {
             true => Chosen::default(),
             false => Chosen::new(
                 conditions(sql, settings.mode, literals).as_ref(),
@@ -245,8 +249,16 @@ impl Waiter for Waiting<'_> {
 
     async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, Stop> {
         let limit = |timeout| kind.limit(timeout);
-        wait(self.conn, self.xid, (locks, &self.given.parents), (self.begun, limit), self.expected.tables)
-            .await
+        let waited = wait(
+            self.conn,
+            self.xid,
+            (locks, &self.given.parents),
+            (self.begun, limit),
+            self.expected.tables,
+        )
+        .await?;
+        self.has_waited |= waited;
+        Ok(waited)
     }
 }
 
@@ -356,12 +368,19 @@ async fn fail(conn: &mut Connection, writer: &mut Writer<'_>, failure: ClientErr
 }
 
 /// Keeps the reservations of a write that has changed rows. `before` is [`Writer::recorded`] before it.
-pub fn keep_written(conn: &mut Connection, writer: &Writer<'_>, before: usize) {
+pub fn keep_written(conn: &mut Connection, writer: &mut Writer<'_>, before: usize) {
+    let mut locks = conn.reservations.expected().clone();
     if writer.recorded() <= before {
+        // InnoDB keeps a shared lock on the row that an insert has met as a duplicate.
+        if std::mem::take(&mut conn.state.met_duplicate) && conn.state.in_transaction() {
+            if let Writer::Global(global) = writer {
+                global.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+            }
+            conn.reservations.keep(writer.xid(), LockMode::Shared.applied_to(locks));
+        }
         return;
     }
-    let mut locks = conn.reservations.expected().clone();
-    if let Writer::Global(GlobalState { branch: Some(branch), .. }) = writer {
+    if let Writer::Global(GlobalState { branch: Some(branch), .. }) = &*writer {
         locks.extend(&Locks::since(branch, before));
         for change in &branch.changes[before..] {
             let (Change::Inserted(at, keys), Some(table)) = (change, branch.description(change.table()))

@@ -14,6 +14,7 @@ use crate::{
                 inspect_settings, judge_read, judge_sources, note_mark, refresh_mark, sets_before_others,
                 stop_checked,
             },
+            rerun::Restart,
         },
         multi_statement::send_part,
         prepared::{finish_execution, refuse_command},
@@ -167,29 +168,44 @@ impl Session {
         command: Command,
     ) -> Result<(), End> {
         let (autocommit, mut round) = (self.conn.state.autocommits(), 1);
+        // A write keeps its row locks, so inside a transaction only the first statement can run again.
+        let restart = match writes && !autocommit {
+            true => {
+                Restart::of(&mut self.conn, self.global.branch.is_some() || !self.writes.is_clear()).await?
+            }
+            false => None,
+        };
         let failure = loop {
-            let since = match (writes, autocommit) {
-                (true, _) => match await_sources(&mut self.conn, reading).await? {
-                    Ok(since) => since,
-                    Err(failure) => break failure,
-                },
-                (false, true) => self.conn.resource.marks.known(),
-                (false, false) => self.reads.since,
-            };
+            if writes && let Err(failure) = await_sources(&mut self.conn, reading).await? {
+                break failure;
+            }
+            let since = if autocommit { self.conn.resource.marks.known() } else { self.reads.since };
             self.conn.client.hold_up_to(BUFFER_LIMIT);
             let done = Box::pin(self.dispatch_plain(statement, command.clone())).await;
             let held = self.conn.client.release_whole();
             done?;
-            let committed = (writes && autocommit).then(|| judge_sources(&mut self.conn, reading, round));
-            let Some(held) = held else { break ClientError::result_too_large(Some(SETTING)) };
-            let verdict = match committed {
-                Some(verdict) => verdict,
-                None => judge_read(&mut self.conn, reading, &held, since, autocommit, round).await?,
+            let restart = restart.as_ref().filter(|_| self.conn.server.xa.is_none());
+            let verdict = match &held {
+                None => Verdict::Fail(ClientError::result_too_large(Some(SETTING))),
+                Some(held) if writes => {
+                    judge_sources(&mut self.conn, reading, held, (autocommit, restart.is_some()), round)
+                        .await?
+                }
+                Some(held) => judge_read(&mut self.conn, reading, held, since, autocommit, round).await?,
             };
+            self.conn.sources = None;
             match verdict {
-                Verdict::Send => return Ok(self.conn.client.write(&held).await?),
+                Verdict::Send => return Ok(self.conn.client.write(&held.unwrap_or_default()).await?),
                 Verdict::Repeat => (self.conn.diagnostics.saved, round) = (None, round + 1),
                 Verdict::Fail(failure) => break failure,
+            }
+            if let Some(restart) = restart {
+                if !restart.run(&mut self.conn).await? {
+                    break ClientError::undone(SETTING, false);
+                }
+                self.global.branch = None;
+                self.writes.clear();
+                self.conn.reservations.release();
             }
         };
         if autocommit || !self.global.binding.is_bound() {

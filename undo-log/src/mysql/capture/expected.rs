@@ -20,7 +20,9 @@ pub struct ExpectedRows<'a> {
     pub intent: Intent,
     /// The values that it gives for rows of its only table.
     pub given: Vec<GivenRow>,
-    /// They name all rows that it can match.
+    /// `INSERT … SELECT`: the key columns that it selects. [`Self::query`] then returns an image for each new row.
+    pub selected: Option<GivenRow>,
+    /// The given values name all rows that it can match.
     pub complete: bool,
     query: Box<dyn Fn() -> Option<String> + Send + Sync + 'a>,
     mode: SqlMode,
@@ -47,6 +49,10 @@ impl<'a> ExpectedRows<'a> {
             matches!(value.kind, ValueKind::Number | ValueKind::Text | ValueKind::Param(_))
                 .then(|| splice(sql, value.span.clone(), write, params))
         };
+        if let ([(table, None)], Some(source)) = (&tables[..], write.rows.query.clone()) {
+            let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
+            return Self::of_selected(table, names, splice(sql, source, write, params), mode);
+        }
         let (mut given, mut complete) = (Vec::new(), write.verb == Verb::Insert);
         if let [(table, None)] = tables[..] {
             let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
@@ -75,7 +81,33 @@ impl<'a> ExpectedRows<'a> {
             Verb::Update => Intent::Update,
             Verb::Delete => Intent::Delete,
         };
-        Self { intent, given, complete, query: Box::new(query), mode }
+        Self { intent, given, selected: None, complete, query: Box::new(query), mode }
+    }
+
+    /// For an insert of these columns from a query.
+    fn of_selected(table: &'a Table, names: &[String], source: String, mode: SqlMode) -> Self {
+        let mut row = GivenRow { values: vec![None; table.columns.len()], new: true };
+        for (at, column) in names.iter().enumerate().filter_map(|(at, name)| Some((at, table.column(name)?)))
+        {
+            row.values[column] = Some(format!("s.c{at}"));
+        }
+        let has_key = std::iter::once(&table.key).chain(&table.uniques).any(|key| row.has(key));
+        let (values, width) = (row.values.clone(), names.len());
+        let query = move || {
+            // The union names the columns.
+            let names: Vec<String> = (0..width).map(|at| format!("NULL AS c{at}")).collect();
+            let rows = format!("((SELECT {} LIMIT 0) UNION ALL ({source})) s", names.join(", "));
+            Some(images_of_values(table, &rows, |column| values[column].clone()))
+        };
+        let selected = has_key.then_some(row);
+        Self {
+            intent: Intent::Insert,
+            given: Vec::new(),
+            selected,
+            complete: !has_key,
+            query: Box::new(query),
+            mode,
+        }
     }
 
     /// For a locking read.
@@ -99,7 +131,14 @@ impl<'a> ExpectedRows<'a> {
             locking.nested.is_none().then(|| query.trim_end().trim_end_matches(ALL_ROWS).to_owned())
         };
         let intent = if locking.exclusive { Intent::Update } else { Intent::Share };
-        Self { intent, given: matched.into_iter().collect(), complete, query: Box::new(query), mode }
+        Self {
+            intent,
+            given: matched.into_iter().collect(),
+            selected: None,
+            complete,
+            query: Box::new(query),
+            mode,
+        }
     }
 
     /// The query for the keys of the rows that match, table after table. It locks nothing and calls no stored function by
@@ -115,24 +154,9 @@ impl<'a> ExpectedRows<'a> {
         {
             return None;
         }
-        // This gives each value its column's type and collation.
-        let spelled = |column: usize| {
-            let value = row.values[column].as_ref().and_then(|value| restricted(value, self.mode));
-            format!(
-                "IF(FALSE, t.{}, {})",
-                identifier(&table.columns[column].name),
-                value.as_deref().unwrap_or("NULL")
-            )
-        };
-        // If the table itself were joined, MariaDB would leave all its partitions marked as pruned, and a later UPDATE of
-        // any session could find no rows.
-        let columns: Vec<String> = table.columns.iter().map(|column| identifier(&column.name)).collect();
-        Some(format!(
-            "SELECT {} FROM (SELECT 1) one LEFT JOIN (SELECT {} FROM {} LIMIT 0) t ON FALSE",
-            image_of(table, &spelled).join(", "),
-            columns.join(", "),
-            name_of(table)
-        ))
+        Some(images_of_values(table, "(SELECT 1) one", |column| {
+            restricted(row.values[column].as_ref()?, self.mode)
+        }))
     }
 
     /// The keys of a given row. Without the result of [`Self::image_query`], only those of integers.
@@ -169,6 +193,24 @@ impl<'a> ExpectedRows<'a> {
             parent_rows: parents(false),
         }
     }
+}
+
+/// The query for the images of rows with these values, one for each row of `from`.
+fn images_of_values(table: &Table, from: &str, value: impl Fn(usize) -> Option<String>) -> String {
+    // This gives each value its column's type and collation.
+    let spelled = |column: usize| {
+        let name = identifier(&table.columns[column].name);
+        format!("IF(FALSE, t.{name}, {})", value(column).as_deref().unwrap_or("NULL"))
+    };
+    // If the table itself were joined, MariaDB would leave all its partitions marked as pruned, and a later UPDATE of
+    // any session could find no rows.
+    let columns: Vec<String> = table.columns.iter().map(|column| identifier(&column.name)).collect();
+    format!(
+        "SELECT {} FROM {from} LEFT JOIN (SELECT {} FROM {} LIMIT 0) t ON FALSE",
+        image_of(table, &spelled).join(", "),
+        columns.join(", "),
+        name_of(table)
+    )
 }
 
 impl GivenRow {
