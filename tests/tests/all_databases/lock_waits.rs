@@ -262,7 +262,7 @@ async fn a_waiter_that_holds_a_gap_which_the_undo_needs_is_the_victim() {
             Tagged::holding(&shop, &format!("{BUMP} | DELETE FROM t WHERE id = 2")).await,
             Tagged::open(&shop, false).await,
         );
-        waiter.run("SET @atone_lock_wait_ms = 600000, innodb_lock_wait_timeout = 600 | BEGIN | DELETE FROM t WHERE id > 1").await.unwrap();
+        waiter.run("SET @atone_lock_wait_ms = 600000, innodb_lock_wait_timeout = 600 | BEGIN | DELETE FROM t WHERE id > 1 AND v < 0").await.unwrap();
         let both = async { tokio::join!(waiter.run(BUMP), holder.roll_back_under_waiter(&shop)).0 };
         assert_eq!(
             tokio::time::timeout(wait::TIMEOUT, both).await.unwrap().unwrap_err().0,

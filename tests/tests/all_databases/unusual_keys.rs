@@ -96,7 +96,7 @@ fn of_mysql() -> Case {
     let tables =
         "CREATE TABLE u (id INT PRIMARY KEY, v INT, n JSON, UNIQUE ((CAST(n->'$' AS UNSIGNED ARRAY))));
         INSERT INTO u VALUES (1, 0, '[1, 2]'), (2, 0, '[3]')";
-    let lines = "DELETE FROM u WHERE id = 1 | INSERT INTO u VALUES (3, 0, '[2, 5]') | UPDATE u SET v = 1
+    let lines = "DELETE FROM u WHERE id = 1 | INSERT INTO u VALUES (3, 0, '[2, 5]') | UPDATE u SET v = 1 WHERE id > 1
         UPDATE u SET n = '[1]' WHERE id = 1 | UPDATE u SET n = '[2]' WHERE id = 2 | UPDATE u SET v = 2, n = '[3]' WHERE id = 2";
     (tables.into(), lines)
 }

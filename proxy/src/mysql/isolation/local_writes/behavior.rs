@@ -21,7 +21,8 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// A rollback does not take these back.
-const LASTING: &str = "nextval setval get_lock release_lock release_all_locks outfile dumpfile load";
+const LASTING: &str =
+    "nextval setval get_lock release_lock release_all_locks outfile dumpfile load temporary";
 /// In the statement itself, these would see the proxy's queries.
 const DIAGNOSTICS: &str = "row_count found_rows";
 
