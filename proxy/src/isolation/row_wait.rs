@@ -175,7 +175,10 @@ impl RowWait<'_> {
                 locks.extend(&self.given);
             }
             let locks = self.mode.applied_to(locks);
-            waiter.reservations().supersede(position, &reserved, &locks);
+            // Without a limit it keeps its earlier keys, so that those behind it cannot bring a matching row back first.
+            if self.conditions.has_limit {
+                waiter.reservations().supersede(position, &reserved, &locks);
+            }
             reserved = locks.clone();
             let list = async {
                 let columns = |table: &Restricted| TableColumns {

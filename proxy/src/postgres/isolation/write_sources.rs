@@ -15,7 +15,7 @@ use crate::{
         missed_rows::queries::text,
         prepared::Prepared,
         reserve::{
-            keys, reported,
+            keys, reported, reserve,
             side_query::{self, Place, Stop},
             snapshot,
         },
@@ -67,15 +67,18 @@ async fn wait(
         return Ok(None);
     }
     conn.settings.lock_wait = lock_wait::read("atone.lock_wait", setting(1)).map_err(ClientError::misuse)?;
+    // A later wait for its own rows would leave the mark older than the undos in that time.
+    if !Box::pin(reserve(conn, txn, statement, bind, 0)).await? {
+        return Ok(None);
+    }
     let mut uses = Vec::new();
     for one in places {
         uses.extend(keys::table(conn, txn, one.text()).await?.map(|entry| (one, entry)));
     }
     let rows = ReadSet::of(uses);
-    let (statement, holds_rows) =
-        ((place != Place::Implicit).then_some((statement, bind)), txn.writes.may_have_written());
+    let statement = (place != Place::Implicit).then_some((statement, bind));
     let mut check =
-        RowsRead { rows: &rows, statement, place, since: conn.resource.marks.known(), holds_rows };
+        RowsRead { rows: &rows, statement, place, since: conn.resource.marks.known(), holds_rows: false };
     // A check that reports an earlier undo has not waited for anybody.
     for _ in 0..2 {
         if rows.reach().is_nothing() {

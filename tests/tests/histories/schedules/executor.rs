@@ -7,11 +7,14 @@ use super::trace::{Answer, Claim, Event, Trace};
 use atone_tests::wait::Deadline;
 use atone_tests::{Failure, Result};
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// The first and the longest pause between two reads of the lock views.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(4), Duration::from_millis(50));
+/// A claim whose plan scans its table meets the proxy's own hold, which then gives way. Only a longer wait is one for another
+/// transaction. This is shorter than the hold's time limit.
+const HOLD_GIVES_WAY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Route {
@@ -51,11 +54,12 @@ impl<'a> Executor<'a> {
 
     pub async fn run(mut self) -> Result<Trace> {
         while !self.queue.is_empty() || !self.running.is_empty() {
+            let mut grace = Duration::ZERO;
             if let Some(at) = self.next() {
                 let step = self.queue.remove(at);
-                self.start(step).await;
+                grace = self.start(step).await;
             }
-            self.settle().await?;
+            self.settle(Instant::now() + grace).await?;
         }
         self.trace.events.sort_by_key(|event| event.start);
         Ok(self.trace)
@@ -71,7 +75,8 @@ impl<'a> Executor<'a> {
         })
     }
 
-    async fn start(&mut self, step: Step) {
+    /// Returns for how long a wait of this step does not count.
+    async fn start(&mut self, step: Step) -> Duration {
         let transaction = step.transaction;
         let mut client = self.clients[transaction.session].take().expect("the session is free");
         let global = self.route == Route::Proxy && transaction.scope != Scope::Local;
@@ -88,6 +93,7 @@ impl<'a> Executor<'a> {
             let held = alone.then(|| self.views.held_keys(self.jobs, self.xids.get(&transaction.number)));
             Claim { held, taken: Vec::new() }
         });
+        let meets_only_holds = claim.as_ref().is_some_and(|claim| claim.held.is_some());
         self.tick += 1;
         self.running.insert(client.id, step.clone());
         let start = self.tick;
@@ -106,6 +112,7 @@ impl<'a> Executor<'a> {
             }
             (client, Event { step, sql, start, end: start, answer, claim })
         });
+        if meets_only_holds { HOLD_GIVES_WAY } else { Duration::ZERO }
     }
 
     fn statement(&self, step: &Step) -> Statement {
@@ -129,7 +136,7 @@ impl<'a> Executor<'a> {
 
     /// Returns when no step runs, or when all wait and another can start. Otherwise they are in a deadlock, which the
     /// server or Atone must break.
-    async fn settle(&mut self) -> Result<()> {
+    async fn settle(&mut self, earliest: Instant) -> Result<()> {
         let (deadline, mut pause) = (Deadline::new(), POLL_INTERVALS.0);
         while !deadline.is_over() {
             match tokio::time::timeout(pause, self.tasks.join_next()).await {
@@ -143,7 +150,9 @@ impl<'a> Executor<'a> {
                     }
                     self.finish(client, event);
                 }
-                Err(_) if self.next().is_some() && self.all_wait().await => return Ok(()),
+                Err(_) if Instant::now() >= earliest && self.next().is_some() && self.all_wait().await => {
+                    return Ok(());
+                }
                 Err(_) => pause = (pause * 2).min(POLL_INTERVALS.1),
             }
         }
