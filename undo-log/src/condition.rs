@@ -5,8 +5,7 @@
 //! errs on one side: a conjunct that is not understood is left out, and so counts as true.
 
 mod blocks;
-#[cfg(test)]
-mod tests;
+mod searches;
 
 use crate::{
     table::Table,
@@ -14,6 +13,8 @@ use crate::{
 };
 use blocks::Block;
 use std::ops::Range;
+
+pub use searches::Search;
 
 /// The reserved words in a condition.
 const RESERVED: &str = "ALL AND ANY ARRAY AS ASC ASYMMETRIC BETWEEN BINARY BOTH CASE COLLATE CURRENT_DATE CURRENT_TIMESTAMP \

@@ -14,14 +14,14 @@
 use super::{
     locks::{Locks, lock_key},
     matching::{Evaluator, Match, Restricted},
-    reservations::Reservations,
+    reservations::{MAX_KEYS, Reservations},
     undecided::{Images, UndecidedRows},
 };
 use crate::backend::Entry;
 use atone_protocol::{
-    LockKey, Xid,
+    LockKey, UndoMark, Xid,
     planted::{Bug, planted},
-    undecided::{Scope, TableColumns, UndecidedBranch},
+    undecided::{Scope, TableColumns, Undecided, UndecidedBranch},
 };
 use atone_undo_log::{
     condition::{Conditions, Restriction},
@@ -180,18 +180,7 @@ impl RowWait<'_> {
                 waiter.reservations().supersede(position, &reserved, &locks);
             }
             reserved = locks.clone();
-            let list = async {
-                let columns = |table: &Restricted| TableColumns {
-                    table: table.entry.name.clone(),
-                    columns: table.by.depends_on.clone(),
-                };
-                let scope = Scope::Changed(self.conditions.tables.iter().map(columns).collect());
-                if self.conditions.tables.is_empty() || planted(Bug::IgnoreHiddenRows) {
-                    return None;
-                }
-                // Like a reservation, this is skipped without a coordinator.
-                self.undecided.list(self.xid, scope, since, 1).await.ok()
-            };
+            let list = self.conditions.changes(self.undecided, self.xid, since);
             let (waited, listed) = tokio::join!(waiter.reserve(locks, Wait::Visible), list);
             if waited? {
                 waiter.before_next_round(&BTreeSet::new()).await?;
@@ -200,7 +189,7 @@ impl RowWait<'_> {
                 }
             }
             let Some(listed) = listed else { break };
-            let hidden = self.hidden(waiter, &listed.branches, least).await?;
+            let hidden = self.conditions.hidden(self.undecided, waiter, &listed.branches, least).await?;
             if hidden.keys.is_empty()
                 && !hidden.has_undo
                 && listed.undone.is_some_and(|undone| undone.is_empty())
@@ -224,16 +213,59 @@ impl RowWait<'_> {
         }
         Ok(())
     }
+}
+
+impl Chosen {
+    /// Adds a use of a table, by a statement whose matching rows cannot be read beforehand.
+    pub fn add(&mut self, entry: Arc<Entry>, restriction: impl FnOnce(&Table) -> Restriction) {
+        if let Ok(by) = entry.table.as_ref().map(restriction) {
+            self.tables.push(Restricted { entry, by });
+        }
+    }
+
+    /// The keys of the rows that may be hidden from it now. They do not show their values, because a routine's caller may
+    /// have no right to read those.
+    pub async fn hidden_keys<E: Evaluator>(
+        &self,
+        undecided: &UndecidedRows,
+        xid: Option<Xid>,
+        evaluator: &mut E,
+    ) -> Result<Locks, E::Stop> {
+        let branches =
+            self.changes(undecided, xid, None).await.map(|listed| listed.branches).unwrap_or_default();
+        let hidden = self.hidden(undecided, evaluator, &branches, Match::Perhaps).await?;
+        let keys = hidden.keys.into_iter().map(|key| LockKey { shown: "hidden row".into(), ..key });
+        Ok(Locks { shared: keys.take(MAX_KEYS).collect(), ..Locks::default() })
+    }
+
+    /// The branches that have deleted rows of its tables, or changed a column of its conditions. Like a reservation, this is
+    /// skipped without a coordinator.
+    async fn changes(
+        &self,
+        undecided: &UndecidedRows,
+        xid: Option<Xid>,
+        since: Option<UndoMark>,
+    ) -> Option<Undecided> {
+        if self.tables.is_empty() || planted(Bug::IgnoreHiddenRows) {
+            return None;
+        }
+        let columns = |table: &Restricted| TableColumns {
+            table: table.entry.name.clone(),
+            columns: table.by.depends_on.clone(),
+        };
+        undecided.list(xid, Scope::Changed(self.tables.iter().map(columns).collect()), since, 1).await.ok()
+    }
 
     /// The hidden rows of these branches that match, or with `least` [`Match::Perhaps`] may match.
     async fn hidden<E: Evaluator>(
         &self,
+        undecided: &UndecidedRows,
         evaluator: &mut E,
         branches: &[UndecidedBranch],
         least: Match,
     ) -> Result<Hidden, E::Stop> {
         let (mut hidden, mut records) = (Hidden::default(), Vec::new());
-        for (branch, images) in branches.iter().zip(self.undecided.images(branches).await) {
+        for (branch, images) in branches.iter().zip(undecided.images(branches).await) {
             match images {
                 Images::Known(record) => records.push((branch.xid, record)),
                 Images::Unreadable if least == Match::Perhaps => {
@@ -244,7 +276,7 @@ impl RowWait<'_> {
                 Images::Absent | Images::Unreadable => {}
             }
         }
-        for table in &self.conditions.tables {
+        for table in &self.tables {
             let (mut rows, mut images) = (Vec::new(), Vec::new());
             for (xid, record) in &records {
                 for effect in record.effects() {

@@ -314,11 +314,8 @@ async fn a_job_claim_gets_the_free_job_when_another_is_rolled_back() {
         worker.run(&format!("CREATE FUNCTION claim() RETURNS int LANGUAGE plpgsql AS $$ DECLARE got int; BEGIN {CLAIM} INTO got; RETURN got; END $$")).await.unwrap();
         for script in [CLAIM, &format!("BEGIN | {CLAIM}"), "SELECT claim()"] {
             let mut holder = Tagged::holding(&shop, "INSERT INTO t (id) VALUES (0)").await;
-            assert_eq!(
-                tokio::join!(worker.run(script), holder.roll_back_under_waiter(&shop)).0.expect(script),
-                [["1"]],
-                "{kind:?}: {script}"
-            );
+            assert_eq!(worker.run(script).await.expect(script), [["1"]], "{kind:?}: {script}");
+            holder.decide("rollback").await;
             worker.run("COMMIT | UPDATE t SET s = NULL").await.unwrap();
         }
     }

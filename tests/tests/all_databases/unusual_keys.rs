@@ -85,7 +85,7 @@ fn of_postgres() -> Vec<Case> {
         ),
         (
             indexed(&format!("{plain}; CREATE TABLE heir (PRIMARY KEY (id)) INHERITS (u); INSERT INTO heir VALUES (9, 0, 'x')"), "u ((n::int))"),
-            "DELETE FROM u WHERE id = 1 | INSERT INTO u VALUES (2, 0, '01') | UPDATE u SET v = 1
+            "DELETE FROM u WHERE id = 1 | INSERT INTO u VALUES (2, 0, '01') | UPDATE u SET v = 1 WHERE id > 1
             DELETE FROM u WHERE id = 1 | INSERT INTO u VALUES (2, 0, '01') | INSERT INTO u VALUES (3, 0, '3')",
         ),
         (indexed(&of_rows, "u (v, f(u))"), "DELETE FROM u | INSERT INTO u VALUES (2, 0, '01') | INSERT INTO u VALUES (3, 1, '1')"),

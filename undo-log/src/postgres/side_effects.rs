@@ -9,7 +9,7 @@ use super::{
     functions::passes_for_builtin,
     lexer::tokens,
 };
-use crate::token::Kind;
+use crate::{condition::Search, token::Kind};
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// Keywords with which a routine body, in any language, may change rows directly or indirectly.
@@ -78,6 +78,8 @@ pub struct SideEffects {
     claiming: Routes,
     /// The tables that any of them reads so, as written.
     claimed: Vec<String>,
+    /// By the lower-case name of a routine that may write or lock: its searches, and the names that it calls.
+    searching: HashMap<String, (Vec<Search>, Vec<String>)>,
 }
 
 /// The tokens through which a statement reaches a set of objects.
@@ -128,12 +130,24 @@ impl SideEffects {
             Role::Routine { body, .. } => skipped_tables(body, true),
             Role::Relation { .. } | Role::Operator | Role::Cast { .. } | Role::Domain => Vec::new(),
         });
+        let locking_routes = lockers(Locks::ToWrite);
+        let mut searching = HashMap::<_, (Vec<_>, Vec<_>)>::new();
+        for Object { name, role, .. } in objects {
+            if let Role::Routine { body, .. } = role
+                && (all_writing.called.contains(name) || locking_routes.called.contains(name))
+            {
+                let (own, called) = searching.entry(name.to_ascii_lowercase()).or_default();
+                own.extend(searches(body));
+                called.extend(calls(body));
+            }
+        }
         Self {
+            searching,
             writing,
             all_writing,
             claimed: BTreeSet::from_iter(claimed).into_iter().collect(),
             claiming: Routes::to(with_users(claimers, objects, &saying, &calling)),
-            locking: lockers(Locks::ToWrite),
+            locking: locking_routes,
             only_locking: lockers(Locks::ToRead),
         }
     }
@@ -160,6 +174,20 @@ impl SideEffects {
         if self.lead_to_a_claim(sql) { &self.claimed } else { &[] }
     }
 
+    /// The searches of a statement that is not understood, such as a MERGE, and of the routines that it calls.
+    pub fn searches(&self, sql: &str, is_understood: bool) -> BTreeSet<Search> {
+        let mut found = BTreeSet::from_iter(if is_understood { Vec::new() } else { searches(sql) });
+        let mut open: Vec<_> = calls(sql).filter(|name| self.searching.contains_key(name)).collect();
+        let mut seen = HashSet::new();
+        while let Some(name) = open.pop() {
+            if let Some((own, called)) = self.searching.get(&name).filter(|_| seen.insert(name)) {
+                found.extend(own.iter().cloned());
+                open.extend(called.iter().cloned());
+            }
+        }
+        found
+    }
+
     /// The hidden side effects of a DO, whose body is a string.
     pub fn within_block(&self, sql: &str, inside: bool) -> Hidden {
         let (ways, least) = self.lockers(inside);
@@ -173,6 +201,10 @@ impl SideEffects {
     fn lockers(&self, inside: bool) -> (&Routes, Locks) {
         if inside { (&self.only_locking, Locks::ToRead) } else { (&self.locking, Locks::ToWrite) }
     }
+}
+
+fn searches(sql: &str) -> Vec<Search> {
+    Search::all(sql, &tokens(sql.as_bytes(), true).unwrap_or_default())
 }
 
 impl Routes {

@@ -6,9 +6,13 @@ use super::{
     writers::locks,
 };
 use crate::backend::{Reach, Tables};
-use atone_undo_log::mysql::{
-    analyze::{Names, may_commit, names_in, variables_in},
-    sql::SqlMode,
+use atone_undo_log::{
+    condition::Search,
+    mysql::{
+        analyze::{Names, may_commit, names_in, variables_in},
+        capture::searches,
+        sql::SqlMode,
+    },
 };
 use mysql_async::{Conn, prelude::Queryable};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +29,8 @@ pub struct Footprint {
     tables: BTreeMap<Named, BTreeSet<String>>,
     /// Views and routines by name, triggers by table.
     bodies: BTreeMap<Named, Vec<Body>>,
+    /// The searches in those bodies.
+    searches: BTreeMap<Named, Vec<Search>>,
     /// The children of each table with cascading foreign keys.
     children: BTreeMap<Named, Vec<Named>>,
     /// The tables that each table references.
@@ -72,15 +78,25 @@ impl Footprint {
     /// The words and user variables of the views, routines and triggers that a statement with these names may reach. None if
     /// they cannot be determined.
     pub fn words_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<String>> {
-        let (mut seen, mut open, mut words) = (BTreeSet::new(), Vec::new(), BTreeSet::new());
+        let bodies = self.bodies_reached(names, schema)?.into_iter().flat_map(|named| &self.bodies[&named]);
+        Some(bodies.flatten().flat_map(|body| &body.all).cloned().collect())
+    }
+
+    /// The searches in the routines and triggers that a statement with these names may reach.
+    pub fn searches_reached(&self, names: &Names, schema: Option<&str>) -> Vec<Search> {
+        let reached = self.bodies_reached(names, schema).unwrap_or_default();
+        reached.iter().filter_map(|named| self.searches.get(named)).flatten().cloned().collect()
+    }
+
+    fn bodies_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<Named>> {
+        let (mut seen, mut open) = (BTreeSet::new(), Vec::new());
         self.name(names, schema, true, &mut open).then_some(())?;
         while let Some((named, _)) = open.pop() {
             for body in self.bodies.get(&named).filter(|_| seen.insert(named.clone())).into_iter().flatten() {
                 self.name(body.as_ref()?, Some(&named.0), true, &mut open).then_some(())?;
-                words.extend(body.as_ref()?.all.iter().cloned());
             }
         }
-        Some(words)
+        Some(seen)
     }
 
     /// Whether a statement with these names may call a procedure that commits.
@@ -177,6 +193,7 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
             Some(_) | None => drop(all.committing.insert(named.1.clone())),
         }
         readers.extend(body.clone().filter(|_| kind != "TRIGGER").map(|names| (named.1.clone(), names)));
+        all.searches.entry(named.clone()).or_default().extend(searches(&text, SqlMode::default()));
         all.bodies.entry(named).or_default().push(body);
     }
     while let Some(at) = procedures.iter().position(|(_, names)| all.commits(names)) {

@@ -35,6 +35,7 @@ use crate::config::Account;
 pub use accounts::Login;
 use atone_protocol::Lineage;
 use atone_undo_log::{
+    condition::Search,
     mysql::{analyze::Names, capture},
     table::{Captured, Table},
 };
@@ -291,6 +292,14 @@ impl MySql {
     /// The words and user variables of the views, routines and triggers that it may reach. None if they are unknown.
     pub async fn words_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<String>> {
         self.footprint(names, schema).await.ok()?.words_reached(names, schema)
+    }
+
+    /// The searches in the routines and triggers that it may reach.
+    pub async fn searches_reached(&self, names: &Names, schema: Option<&str>) -> Vec<Search> {
+        self.footprint(names, schema)
+            .await
+            .map(|known| known.searches_reached(names, schema))
+            .unwrap_or_default()
     }
 
     /// Whether a statement with these names may call a procedure that commits. True if the catalog cannot be

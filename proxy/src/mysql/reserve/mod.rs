@@ -13,12 +13,13 @@ use super::{
     write::Writer,
 };
 use crate::{
+    backend::Reach,
     isolation::{
         ddl_queue::keys_to_await,
         lock_check::LockRequest,
         lock_wait,
         locks::{Locks, lock_key},
-        matching::{Evaluator, Restricted},
+        matching::{Evaluator, Restricted, Unevaluated},
         reservations::{MAX_KEYS, Progress, Reservations},
         row_wait::{Chosen, LockMode, RowWait, Wait, Waiter},
     },
@@ -27,6 +28,7 @@ use crate::{
 };
 use atone_protocol::{LockKey, Refusal, Xid};
 use atone_undo_log::{
+    condition::Search,
     mysql::{
         analyze::{Source, Write, analyze_write},
         capture::{ExpectedRows, LockingRead, conditions, key_of_numbers},
@@ -114,6 +116,32 @@ pub async fn reserve_write(
     let (tables, settings, statement) = (&tables, &settings, (sql, &literals[..]));
     reserve(conn, writer, Expected { rows, tables, settings, is_counter_update, is_nowait: false, statement })
         .await
+}
+
+/// Like [`reserve_write`], for the searches of the routines and triggers that a statement runs. `reach` has their tables.
+pub async fn reserve_for_routines(
+    conn: &mut Connection,
+    writer: &mut Writer<'_>,
+    searches: &[Search],
+    reach: &Reach,
+) -> Result<bool, End> {
+    let (Reach::Tables(tables), true) = (reach, may_reserve(conn, writer)) else { return Ok(true) };
+    let (begun, xid, mut chosen) = (Instant::now(), writer.xid(), Chosen::default());
+    for (schema, name) in tables.written.iter().filter_map(|table| table.split_once('.')) {
+        for search in searches.iter().filter(|search| search.uses(name)) {
+            if let Ok(Some(entry)) = conn.frontend.mysql.table(schema, name).await {
+                chosen.add(entry, |table| search.restriction(table));
+            }
+        }
+    }
+    let Ok(locks) = chosen.hidden_keys(&conn.resource.undecided, xid, &mut Unevaluated).await;
+    match wait(conn, xid, (locks, &[]), (begun, |timeout| Wait::Hidden.limit(timeout)), &[]).await {
+        Ok(_) => Ok(true),
+        Err(Stop::Refused(refusal)) => {
+            fail(conn, writer, ClientError::reservation(xid, &refusal)).await.map(|()| false)
+        }
+        Err(Stop::End(end)) => Err(end),
+    }
 }
 
 /// Whether a multi-table write changes this table of its join.

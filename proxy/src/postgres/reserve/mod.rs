@@ -5,6 +5,7 @@ pub mod images;
 pub mod keys;
 pub mod side_query;
 pub mod snapshot;
+mod unplanned;
 
 use super::{
     Connection, End, Transaction, capture::counter_update::is_counter_update,
@@ -37,6 +38,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+use unplanned::Unplanned;
 
 const TIMEOUTS: &str = "SELECT pg_catalog.current_setting('atone.lock_wait', true), \
     pg_catalog.current_setting('lock_timeout'), pg_catalog.current_setting('statement_timeout')";
@@ -64,8 +66,16 @@ pub async fn reserve(
         && conn.resource.backend.mode() != Mode::Xa
         && statement.skipped_tables().is_empty()
         && txn.reservations.are_possible();
-    let Some(rows) = (runs && waits).then(|| statement.expected_rows()).flatten() else { return Ok(true) };
-    let waited = Box::pin(find_and_wait(conn, txn, Expected { statement, rows, bind, most })).await;
+    if !runs || !waits {
+        return Ok(true);
+    }
+    let mut waited = Ok(());
+    if let Some(unplanned) = Unplanned::of(conn, statement) {
+        waited = Box::pin(unplanned.wait(conn, txn, statement, bind)).await;
+    }
+    if let (Ok(()), Some(rows)) = (&waited, statement.expected_rows()) {
+        waited = Box::pin(find_and_wait(conn, txn, Expected { statement, rows, bind, most })).await;
+    }
     reported(conn, txn, waited).await.map(|()| !conn.state.skipping)
 }
 

@@ -101,6 +101,34 @@ const HIDDEN_ON_POSTGRES: &[Case] = &[
     ),
 ];
 
+const PAY_BILL: &str = "UPDATE bill SET state = 'paid' WHERE nr = which AND state = 'open'";
+const IN_ROUTINES: &[Case] = &[
+    (CANCEL, "CALL pay('A1')", WaitsForUndo),
+    (CANCEL, "CALL settle('A1')", WaitsForUndo),
+    (CANCEL, "CALL pay('A1')", WaitsForCommit),
+    (DELETE, "CALL pay('A2')", WaitsForUndo),
+    (MOVE, "CALL pay('A1')", NoWait),
+    (INSERT, "CALL pay('A1')", NoWait),
+];
+const IN_TRIGGERS_ON_MYSQL: &[Case] = &[(CANCEL, "INSERT INTO payment VALUES ('A1')", WaitsForUndo)];
+const UNPARSED_ON_POSTGRES: &[Case] = &[
+    (
+        DELETE,
+        "WITH paid AS (UPDATE bill SET state = 'paid' WHERE id = {1} RETURNING id) SELECT id FROM paid",
+        NoWait,
+    ),
+    (
+        CANCEL,
+        "WITH paid AS (UPDATE bill SET state = 'paid' WHERE nr = 'A1' AND state = 'open' RETURNING id) SELECT id FROM paid",
+        WaitsForUndo,
+    ),
+    (
+        CANCEL,
+        "MERGE INTO bill b USING report r ON r.id = 0 AND b.state = 'open' WHEN MATCHED THEN UPDATE SET carrier = 1",
+        WaitsForUndo,
+    ),
+];
+
 const WITHDRAW: &str = "DELETE FROM offer WHERE id = 1";
 /// The statements run in another time zone than the change.
 const TYPES: &[Case] = &[
@@ -134,21 +162,41 @@ const READ_COMMITTED: &[Case] = &[
     ),
 ];
 
-async fn start(kind: Kind) -> (Cluster, Client) {
+async fn start(kind: Kind, more: &[&str]) -> (Cluster, Client) {
     let offer: &[&str] = if kind.is_postgres() { &OFFER_ON_POSTGRES } else { &OFFER_ON_MYSQL };
-    Cluster::start(kind, &[&TABLES, offer].concat()).await
+    Cluster::start(kind, &[&TABLES, offer, more].concat()).await
+}
+
+pub async fn routines_wait_for_hidden_rows(kind: Kind) {
+    let [open, close] = if kind.is_postgres() { ["LANGUAGE plpgsql AS $$", "$$"] } else { ["", ""] };
+    let procedures = [("pay", PAY_BILL), ("settle", "CALL pay(which)")].map(|(name, body)| {
+        format!("CREATE PROCEDURE {name}(which VARCHAR(20)) {open} BEGIN {body}; END {close}")
+    });
+    let mut definitions = vec![&procedures[0][..], &procedures[1]];
+    if !kind.is_postgres() {
+        definitions.push("CREATE TABLE payment (nr VARCHAR(20))");
+        definitions.push("CREATE TRIGGER paid AFTER INSERT ON payment FOR EACH ROW CALL pay(NEW.nr)");
+    }
+    let (cluster, mut direct) = start(kind, &definitions).await;
+    let own = if kind.is_postgres() { UNPARSED_ON_POSTGRES } else { IN_TRIGGERS_ON_MYSQL };
+    // In a global transaction, only PostgreSQL runs procedures, and only inside BEGIN … COMMIT.
+    let adjust = |variant: Variant| Variant {
+        global: variant.global && variant.block && kind.is_postgres(),
+        ..variant
+    };
+    check_variants(&cluster, &mut direct, &[IN_ROUTINES, own].concat(), None, adjust).await.assert_none();
 }
 
 pub async fn conditions_compare_as_in_the_session(kind: Kind) {
     let zone = if kind.is_postgres() { "SET TIME ZONE 5" } else { "SET time_zone = '+05:00'" };
-    let (cluster, mut direct) = start(kind).await;
+    let (cluster, mut direct) = start(kind, &[]).await;
     direct.must(zone).await;
     check_all(&cluster, &mut direct, TYPES, Some(zone)).await.assert_none();
 }
 
 pub async fn statements_wait_for_hidden_rows(kind: Kind) {
     let own = if kind.is_postgres() { HIDDEN_ON_POSTGRES } else { HIDDEN_ON_MYSQL };
-    let (cluster, mut direct) = start(kind).await;
+    let (cluster, mut direct) = start(kind, &[]).await;
     let mut failures = check_all(&cluster, &mut direct, &[HIDDEN, own].concat(), None).await;
     let nowait = "SELECT id FROM bill WHERE customer = {20} FOR UPDATE NOWAIT";
     for variant in Variant::of_case(0) {
@@ -168,7 +216,7 @@ pub async fn statements_wait_for_hidden_rows(kind: Kind) {
 
 pub async fn read_committed_waits_by_row(kind: Kind) {
     let name = if kind.is_postgres() { "atone.isolation" } else { "@atone_isolation" };
-    let (cluster, mut direct) = start(kind).await;
+    let (cluster, mut direct) = start(kind, &[]).await;
     let setting = format!("SET {name} = 'read_committed'");
     check_all(&cluster, &mut direct, READ_COMMITTED, Some(&setting)).await.assert_none();
 }
@@ -179,6 +227,16 @@ async fn check_all(
     cases: &[Case],
     setting: Option<&str>,
 ) -> Failures {
+    check_variants(cluster, direct, cases, setting, |variant| variant).await
+}
+
+async fn check_variants(
+    cluster: &Cluster,
+    direct: &mut Client,
+    cases: &[Case],
+    setting: Option<&str>,
+    adjust: impl Fn(Variant) -> Variant,
+) -> Failures {
     let mut failures = Failures::default();
     for (number, &(held, sql, expect)) in cases.iter().enumerate() {
         let commits = expect == WaitsForCommit;
@@ -187,7 +245,7 @@ async fn check_all(
             direct.run(held).await.unwrap();
         }
         let (right_answer, right_rows) = (direct.run(sql).await.unwrap(), dump(direct).await);
-        for mut variant in Variant::of_case(number) {
+        for mut variant in Variant::of_case(number).map(&adjust) {
             // Inside a transaction, a plain read may fail instead, because its snapshot outlasts the undo.
             variant.block &= setting.is_none() || !sql.starts_with("SELECT");
             direct.run(RESET).await.unwrap();

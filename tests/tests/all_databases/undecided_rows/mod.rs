@@ -16,6 +16,7 @@ macro_rules! tests {
         tests!([$(#[$tier])*] $server: $kind,
             conditions::statements_wait_for_hidden_rows,
             conditions::conditions_compare_as_in_the_session,
+            conditions::routines_wait_for_hidden_rows,
             conditions::read_committed_waits_by_row,
             queues::a_claim_takes_a_free_job,
             queues::workers_run_each_committed_job_once,

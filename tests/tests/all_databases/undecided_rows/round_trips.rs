@@ -15,7 +15,7 @@ const WRITES: [&str; 3] = [
     "UPDATE t SET n = n + 1 WHERE nr = 1 AND state = 1",
     "UPDATE t SET n = n + 1 WHERE state = 1",
 ];
-/// Undecided changes of other rows, and how many round trips each adds to each of the writes.
+/// Undecided changes of other rows, and how many queries each adds to each of the writes.
 const CHANGES: [(&str, [usize; 3]); 3] = [
     ("UPDATE t SET n = 7 WHERE id = 3", [0, 0, 0]),
     ("INSERT INTO t VALUES (4, 4, 4, 0)", [0, 0, 0]),
@@ -46,10 +46,13 @@ pub async fn only_a_change_of_the_conditions_columns_costs_a_round_trip(kind: Ki
     holder.run(WRITES[0]).await.unwrap();
     holder.decide(true).await.unwrap();
     let alone = measure().await;
+    // The second write needs one query more than the first, for its primary key.
+    let per_query = alone[1] - alone[0];
+    assert!((1..=2).contains(&per_query), "{alone:?}");
     for (change, added) in CHANGES {
         holder.begin_global().await;
         holder.run(change).await.unwrap();
-        assert_eq!(measure().await, [0, 1, 2].map(|at| alone[at] + added[at]), "{change}");
+        assert_eq!(measure().await, [0, 1, 2].map(|at| alone[at] + added[at] * per_query), "{change}");
         holder.decide(false).await.unwrap();
     }
 }

@@ -7,7 +7,7 @@ use super::{
     restricted::restricted,
 };
 use crate::{
-    condition::{Conditions, Restriction, Syntax},
+    condition::{Conditions, Restriction, Search, Syntax},
     mysql::{
         analyze::name,
         sql::{SqlMode, identifier, tokens},
@@ -50,6 +50,11 @@ pub fn conditions(sql: &str, mode: SqlMode, params: &[String]) -> Option<Conditi
         all = tokens(sql.as_bytes(), mode).ok()?;
     }
     Conditions::new(sql, all, Box::new(MySql(mode)))
+}
+
+/// The searches in the body of a routine or trigger.
+pub fn searches(body: &str, mode: SqlMode) -> Vec<Search> {
+    Search::all(body, &tokens(body.as_bytes(), mode).unwrap_or_default())
 }
 
 /// A query for the images that a restriction chooses. The service account may run it.

@@ -13,9 +13,12 @@ use crate::{
     },
     wire::mysql::{reply::OkPacket, scan::first_word},
 };
-use atone_undo_log::mysql::{
-    analyze::{names_in, objects_in, variables_in},
-    sql::SqlMode,
+use atone_undo_log::{
+    condition::Search,
+    mysql::{
+        analyze::{names_in, objects_in, variables_in},
+        sql::SqlMode,
+    },
 };
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -38,6 +41,8 @@ pub struct Behavior {
     pub writes_what_it_locks: bool,
     /// It takes some of the rows that match, as a worker takes a job: by SKIP LOCKED, or by a write with LIMIT.
     pub is_claim: bool,
+    /// How its routines and triggers choose rows.
+    pub searches: Vec<Search>,
     /// The user variables and calls whose values a first run may change. `None` if it cannot run again.
     session_state: Option<Vec<String>>,
 }
@@ -50,6 +55,7 @@ impl Behavior {
             let (objects, schema) = (objects_in(text, *mode)?, schema.as_ref().map(|s| s.to_lowercase()));
             let mut behavior =
                 Self::of_text(text, *mode, &mysql.words_reached(&objects, schema.as_deref()).await?)?;
+            behavior.searches = mysql.searches_reached(&objects, schema.as_deref()).await;
             // MySQL ignores SKIP LOCKED in a function.
             let is_call = first_word(text).eq_ignore_ascii_case(b"CALL");
             if !(mysql.is_mariadb() || is_call || objects.called.is_empty() || has_skip_locked(text, *mode)) {
@@ -103,6 +109,7 @@ impl Behavior {
             skips,
             writes_what_it_locks: !leaves_rows && trace < Trace::AnyLocks,
             is_claim: skips.is_some() || has("limit") && has("update delete"),
+            searches: Vec::new(),
             session_state: (is_single && are_plain && !lasts).then(|| state.collect()),
         })
     }

@@ -26,6 +26,7 @@ use crate::{
             rerun::Rerun,
             skipping::{Skipped, literals_of},
         },
+        reserve::reserve_for_routines,
         server_errors::TOO_LARGE,
         sql_prepare::{executed_text, invalidate_prepared, named_by, stays_within},
         statement::{
@@ -126,6 +127,14 @@ pub async fn run_reaching(
     }
     let settings = predicted.or(conn.settings.current.as_deref()).filter(|_| reach != Reach::Everything);
     let behavior = Box::pin(Behavior::of(conn, settings, text)).await;
+    // A claim's other statements work on the jobs that it has taken.
+    if !behavior.searches.is_empty()
+        && behavior.skips.is_none()
+        && !Box::pin(reserve_for_routines(conn, &mut Writer::Local(writes), &behavior.searches, &reach))
+            .await?
+    {
+        return Ok(());
+    }
     // LOAD DATA requests a file midway, so its reply cannot be buffered.
     let is_checked_at_once =
         (behavior.is_claim || Box::pin(returns_locked_rows(conn, text)).await) && !may_load(text);

@@ -1,5 +1,7 @@
-use super::Conditions;
-use crate::{
+//! What statements and routines say of their rows, in both dialects.
+
+use atone_undo_log::{
+    condition::Conditions,
     mysql::{self, sql::SqlMode},
     postgres,
     table::{Column, ColumnKind, Key, Table},
@@ -118,12 +120,32 @@ fn the_choice_of_rows_depends_on_the_columns_of_all_conditions() {
 }
 
 #[test]
+fn a_routine_depends_on_the_columns_of_its_searches() {
+    for (body, expected) in [
+        (
+            "BEGIN IF x THEN UPDATE s.`T` SET b = ';' WHERE a = x; END IF; DELETE FROM t ORDER BY id; END",
+            &["a", "id"][..],
+        ),
+        ("SELECT b INTO x FROM u JOIN t ON t.id = u.x FOR UPDATE", &["id"]),
+        ("SELECT a FROM t WHERE b = 1; UPDATE u SET a = 1", &[]),
+        ("INSERT INTO t VALUES (1) ON DUPLICATE KEY UPDATE a = 1", &[]),
+        ("SELECT id FROM t WHERE a = 1 FOR UPDATE SKIP LOCKED", &[]),
+    ] {
+        let searches = mysql::capture::searches(body, SqlMode::default());
+        let of_t = searches.iter().filter(|search| search.uses("t"));
+        let columns = of_t.map(|search| search.restriction(&table()).depends_on.unwrap().join(" "));
+        assert_eq!(Vec::from_iter(columns), expected, "{body}");
+    }
+}
+
+#[test]
 fn no_prefix_of_a_statement_panics() {
     let sql = "WITH c (x) AS (SELECT 1) UPDATE ONLY s.t AS x SET a = 1 FROM (SELECT 1) d LEFT JOIN t ON (t.a = 1 AND ()) , f(1) \
         WHERE x.a BETWEEN 1 AND 2 AND x.b IN (SELECT b FROM t WHERE a[1] = 1 ORDER BY b FETCH FIRST 1 ROWS ONLY) ORDER BY a LIMIT 1";
     for end in 0..=sql.len() {
         for text in [&sql[..end], &sql[end..]] {
             both(text).iter().flatten().for_each(|conditions| drop(of_t(conditions)));
+            drop(mysql::capture::searches(text, SqlMode::default()));
         }
     }
 }
