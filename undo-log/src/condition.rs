@@ -100,8 +100,11 @@ impl Words<'_> {
     /// Whether a word in a condition is certainly no name: it is reserved, or stands next to an operand.
     fn is_keyword(&self, at: usize) -> bool {
         let is_value = |at| self.is_kind(at, &[Kind::Number, Kind::String, Kind::Param]);
-        let ends_operand =
-            |at| is_value(at) || self.is_punct(at, b')') || self.is_name(at) && !self.is(at, RESERVED);
+        let ends_operand = |at| {
+            is_value(at)
+                || self.is_punct(at, b')')
+                || self.is_name(at) && !self.is(at, RESERVED) && !self.is(at, "WHERE ON BY")
+        };
         let is_beside_operand = is_value(at + 1)
             || self.is(at + 1, "FROM")
             || ends_operand(at - 1)
