@@ -15,7 +15,8 @@ const TABLES: &str =
 
 const NEXT: &str = "SELECT id FROM jobs ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED";
 
-/// It leaves no image of the row, so only a second run of a read can skip that.
+/// No rows are held for it beforehand, so only a second run can skip a globally locked one.
+const SHARE_NEXT: &str = "SELECT id FROM jobs ORDER BY id LIMIT 1 FOR SHARE SKIP LOCKED";
 const LOCK_FIRST: &str = "SELECT id FROM jobs WHERE id = 1 FOR UPDATE";
 
 /// Reads that find row 1 first, and one that fails.
@@ -166,14 +167,15 @@ async fn after_other_statements_it_fails_with_a_reason() {
             if bound {
                 raw.one("SELECT atone_begin()").await.unwrap();
             }
-            let (state, why) = error_of(&mut raw, &format!("INSERT INTO log (job) VALUES (9); {NEXT}")).await;
+            let (state, why) =
+                error_of(&mut raw, &format!("INSERT INTO log (job) VALUES (9); {SHARE_NEXT}")).await;
             assert!(state == "55P03" && why.contains("SKIP LOCKED cannot"), "{kind:?}: {state} {why}");
             let insert = "INSERT INTO log (job) VALUES (8)";
             let run = |sql| [parse("", sql, &[]), bind("", "", &[], &[]), execute("", 0)].concat();
-            raw.send(&[run(insert), run(NEXT), message(b'S', b"")].concat()).await.unwrap();
+            raw.send(&[run(insert), run(SHARE_NEXT), message(b'S', b"")].concat()).await.unwrap();
             let (state, why) = error_in(&raw.until(b'Z').await.unwrap());
             assert!(state == "55P03" && why.contains("SKIP LOCKED cannot"), "{kind:?}: {state} {why}");
-            let advisory = NEXT.replace("id FROM", "pg_try_advisory_lock(id) FROM");
+            let advisory = SHARE_NEXT.replace("id FROM", "pg_try_advisory_lock(id) FROM");
             let (state, why) = error_of(&mut raw, &advisory).await;
             assert!(state == "55P03" && why.contains("advisory"), "{kind:?}: {state} {why}");
             if !bound {
@@ -248,7 +250,7 @@ async fn a_portal_that_was_only_passed_on_is_not_lost() {
         let other = [parse("o", "SELECT 'other'", &[]), bind("other", "o", &[], &[]), message(b'H', b"")];
         raw.send(&other.concat()).await.unwrap();
         raw.until(b'2').await.unwrap();
-        let read = [parse("r", NEXT, &[]), bind("p", "r", &[], &[]), execute("p", 0)];
+        let read = [parse("r", SHARE_NEXT, &[]), bind("p", "r", &[], &[]), execute("p", 0)];
         raw.send(&[read.concat(), execute("other", 0), message(b'S', b"")].concat()).await.unwrap();
         let (state, reported) = error_in(&raw.until(b'Z').await.unwrap());
         assert!(

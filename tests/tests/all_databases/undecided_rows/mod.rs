@@ -24,6 +24,7 @@ macro_rules! tests {
             jobs::deliveries_stay_in_turn,
             jobs::sorted_upserts_wait_for_each_other,
             round_trips::only_a_change_of_the_conditions_columns_costs_a_round_trip,
+            row_locks::a_commit_locks_no_other_rows,
             row_locks::a_row_that_the_server_leaves_free_can_be_written
         );
     };

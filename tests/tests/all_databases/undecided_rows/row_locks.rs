@@ -92,3 +92,23 @@ async fn a_deadlock_through_a_new_row_is_found_on_mysql_8_and_mariadb() {
     deadlock_through_a_new_row(Database::lease(Kind::Maria).unwrap()).await;
     deadlock_through_a_new_row(Database::start_release(Release::MySql80, &[]).unwrap()).await;
 }
+
+/// The images of a branch are read by key. In a small table of key columns only, MySQL would rather scan and lock all rows.
+pub async fn a_commit_locks_no_other_rows(kind: Kind) {
+    let table = [
+        "CREATE TABLE link (a INT, b INT, PRIMARY KEY (a, b))",
+        "INSERT INTO link VALUES (1, 1), (1, 2), (2, 1), (2, 2), (3, 1), (4, 1)",
+    ];
+    let (cluster, mut direct) = Cluster::start(kind, &table).await;
+    direct.run("BEGIN | SELECT a FROM link WHERE a = 4 AND b = 1 FOR UPDATE").await.unwrap();
+    let mut writer = cluster.client(Variant { global: true, ..Variant::default() }).await;
+    writer
+        .must(if kind.is_postgres() { "SET lock_timeout = '5s'" } else { "SET innodb_lock_wait_timeout = 5" })
+        .await;
+    let delete = |(a, b)| format!("DELETE FROM link WHERE a = {a} AND b = {b}");
+    let deletes = [(1, 1), (1, 2), (2, 1), (2, 2)].map(delete).join(" | ");
+    writer.run(&format!("BEGIN | {deletes} | COMMIT")).await.unwrap();
+    direct.must("ROLLBACK").await;
+    writer.decide(false).await.unwrap();
+    assert_eq!(direct.must("SELECT COUNT(*) FROM link").await, [["6"]]);
+}

@@ -9,7 +9,7 @@ use crate::{
     table::{Captured, ColumnKind, Key, KeyPart, Moment, Row, Storage, Table},
     token::Kind,
 };
-use std::{fmt::Write as _, ops::Range};
+use std::{collections::HashSet, fmt::Write as _, ops::Range};
 
 /// Maximum rows per query.
 pub(super) const ROWS_PER_QUERY: usize = 500;
@@ -19,6 +19,9 @@ pub(super) const SHARED: &str = "/*!80000 FOR SHARE */ /*M! LOCK IN SHARE MODE *
 
 /// Overrides the session's `sql_select_limit`, which drivers set for a statement's maximum of rows.
 pub const ALL_ROWS: &str = "LIMIT 18446744073709551615";
+
+/// The most rows that are read with a query each.
+const MAX_SINGLE_LOOKUPS: usize = 32;
 
 /// The table's qualified name, as SQL.
 pub(super) fn name_of(table: &Table) -> String {
@@ -160,18 +163,25 @@ pub fn on_captured_rows(
 
 /// Locks and reads rows by key; several queries when there are many. None when a key's value is damaged.
 pub fn image_of_rows(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
-    let literals = keys
-        .iter()
-        .map(|key| literals(table, &key.iter().map(Vec::as_slice).collect::<Vec<_>>()))
-        .collect::<Option<Vec<_>>>()?;
+    let mut literals = literals_of_keys(table, keys)?;
+    // If the key's index has all the columns, the server scans a small table despite FORCE INDEX, and locks every row.
+    if table.columns.len() == table.key.parts.len() && (2..=MAX_SINGLE_LOOKUPS).contains(&keys.len()) {
+        let mut seen = HashSet::new();
+        literals.retain(|key| seen.insert(key.clone()));
+        return Some(literals.chunks(1).flat_map(|key| image_of_inserts(table, key)).collect());
+    }
     Some(image_of_inserts(table, &literals))
 }
 
 /// Like [`image_of_rows`], for the service account and without locking.
 pub fn image_without_lock(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
-    let queries = image_of_rows(table, keys)?;
+    let queries = image_of_inserts(table, &literals_of_keys(table, keys)?);
     let end = format!(" {ALL_ROWS} FOR UPDATE");
     Some(queries.into_iter().map(|q| q.trim_end_matches(&end).to_owned()).collect())
+}
+
+fn literals_of_keys(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<Vec<String>>> {
+    keys.iter().map(|key| literals(table, &Vec::from_iter(key.iter().map(Vec::as_slice)))).collect()
 }
 
 /// Locks and reads rows by key literals.
