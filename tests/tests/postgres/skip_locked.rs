@@ -197,7 +197,7 @@ async fn after_other_statements_it_fails_with_a_reason() {
             assert_eq!(rows(&answer), ["2"], "{kind:?}: {}", line(&answer));
             assert_eq!(error_in(&answer).0, "22012", "{kind:?}");
             assert_eq!(raw.one("SELECT count(*) FROM log").await.unwrap(), "0", "{kind:?}");
-            let text = raw.query(&format!("{NEXT}; {insert}; {NEXT}")).await.unwrap();
+            let text = raw.query(&format!("{SHARE_NEXT}; {insert}; {SHARE_NEXT}")).await.unwrap();
             assert_eq!(rows(&text), ["2"], "{kind:?}: {}", line(&text));
             assert_eq!(error_in(&text).0, "55P03", "{kind:?}");
             assert_eq!(raw.one("SELECT count(*) FROM log").await.unwrap(), "0", "{kind:?}");

@@ -8,9 +8,10 @@ use super::{
 };
 use crate::{
     isolation::row_wait::{Chosen, Wait},
-    postgres::{Connection, Transaction, prepared::Prepared},
+    postgres::{Connection, Transaction, isolation::name_cache::guess, prepared::Prepared},
     wire::postgres::Bind,
 };
+use atone_protocol::undecided::Scope;
 use atone_undo_log::{
     condition::{Conditions, Restriction, Search, TableUse},
     postgres::{Class, Counted, conditions},
@@ -56,6 +57,14 @@ impl Unplanned {
         bind: &Bind,
     ) -> Result<(), Stop> {
         let (begun, xid, mut chosen) = (Instant::now(), txn.binding.xid(), Chosen::default());
+        // A CALL may change what names mean, so they would cost a round trip each time.
+        let mut names = self.searches.iter().flat_map(|search| &search.tables);
+        if names.any(|name| guess(&txn.targets, name).is_none()) {
+            let listed = conn.resource.undecided.list(xid, Scope::Everything, None, 1).await;
+            if listed.is_ok_and(|listed| listed.branches.is_empty()) {
+                return Ok(());
+            }
+        }
         for target in Vec::from_iter(self.targets()) {
             if let Some(entry) = keys::table(conn, txn, target.text()).await? {
                 let evaluates = Place::of(conn, txn) != Place::Implicit;
