@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// The longest time that a row is held.
 const LONGEST: Duration = Duration::from_secs(2);
-/// How soon a hold first looks whether it is in somebody's way. The interval then doubles.
+/// How soon a hold first looks whether it blocks a session. The interval then doubles.
 const FIRST_LOOK: Duration = Duration::from_millis(2);
 
 /// Rows locked by the service account. Dropping it releases them too.

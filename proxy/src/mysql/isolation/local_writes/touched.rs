@@ -3,7 +3,7 @@
 //! The session holds its row locks, so no branch can newly register a row that it has touched. It is enough to look at
 //! the branches that are undecided now, and their tables need never be free.
 //!
-//! 1. The service account finds the rows that somebody has touched. Usually there are none. A row is changed if it
+//! 1. The service account finds the rows that a session has touched. Usually there are none. A row is changed if it
 //!    differs between READ COMMITTED and READ UNCOMMITTED, and locked if SKIP LOCKED skips it.
 //! 2. The session tries to lock each of them with NOWAIT. That fails if the row is another transaction's.
 //! 3. The service account looks at the rest again, because the other transaction may have ended in between.
