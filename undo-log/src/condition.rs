@@ -14,7 +14,7 @@ use crate::{
 use blocks::Block;
 use std::ops::Range;
 
-pub use searches::Search;
+pub use searches::{Routine, Search};
 
 /// The reserved words in a condition.
 const RESERVED: &str = "ALL AND ANY ARRAY AS ASC ASYMMETRIC BETWEEN BINARY BOTH CASE COLLATE CURRENT_DATE CURRENT_TIMESTAMP \

@@ -1,7 +1,7 @@
 //! What statements and routines say of their rows, in both dialects.
 
 use atone_undo_log::{
-    condition::Conditions,
+    condition::{Conditions, Routine},
     mysql::{self, sql::SqlMode},
     postgres,
     table::{Column, ColumnKind, Key, Table},
@@ -131,10 +131,57 @@ fn a_routine_depends_on_the_columns_of_its_searches() {
         ("INSERT INTO t VALUES (1) ON DUPLICATE KEY UPDATE a = 1", &[]),
         ("SELECT id FROM t WHERE a = 1 FOR UPDATE SKIP LOCKED", &[]),
     ] {
-        let searches = mysql::capture::searches(body, SqlMode::default());
+        let searches =
+            Routine::searches([&mysql::capture::routine(body, SqlMode::default(), &[])], |_| Vec::new());
         let of_t = searches.iter().filter(|search| search.uses("t"));
-        let columns = of_t.map(|search| search.restriction(&table()).depends_on.unwrap().join(" "));
-        assert_eq!(Vec::from_iter(columns), expected, "{body}");
+        let columns = of_t.map(|search| search.restriction(&table(), |_| None).depends_on.unwrap().join(" "));
+        let mut columns = Vec::from_iter(columns);
+        columns.sort();
+        assert_eq!(columns, expected, "{body}");
+    }
+}
+
+#[test]
+fn a_search_gets_the_arguments_that_stay_constant() {
+    let mode = SqlMode::default();
+    let outer = mysql::capture::routine("CALL p(x + 1, x)", mode, &["x".into()]);
+    for (call, body, expected) in [
+        (
+            "CALL p(1, 'x')",
+            "UPDATE t SET b = 1 WHERE t.id = x AND y = a AND b >= x",
+            "(id = 1) AND (a = 'x')",
+        ),
+        (
+            "SELECT p(-1, @v)",
+            "DELETE FROM t WHERE id = x AND a = y AND b = 2 LIMIT 1",
+            "(id = -1) AND (b = 2)",
+        ),
+        ("CALL outer_p(?)", "SELECT 1 FROM t WHERE id = x AND a = y FOR UPDATE", "(a = 7)"),
+        ("CALL p(1, 2)", "SET x = 5; DELETE FROM t WHERE id = x AND a = y", "(a = 2)"),
+        ("CALL p(1, 2)", "SELECT 1, 2 INTO z, y; DELETE FROM t WHERE id = x AND a = y", "(id = 1)"),
+        ("CALL p(1, 2)", "DECLARE a INT; DELETE FROM t WHERE a = x AND NEW.b = y", ""),
+        ("CALL p(1, 2)", "DELETE FROM t WHERE id = x OR a = y", ""),
+        ("CALL p(1, 2)", "DELETE FROM t WHERE id <= x AND a = y + 1 AND NOT b = y", ""),
+        ("CALL p(1, 2)", "UPDATE t, u SET a = 1 WHERE u.id = x", ""),
+    ] {
+        let routine = mysql::capture::routine(body, mode, &["x".into(), "y".into()]);
+        let named = |name: &str| {
+            Vec::from_iter(
+                [("p", &routine), ("outer_p", &outer)]
+                    .into_iter()
+                    .filter(|(own, _)| *own == name)
+                    .map(|(_, found)| found),
+            )
+        };
+        let calls = mysql::capture::calls(call, mode, &["7".into()]);
+        let searches = Routine::searches([&calls], named);
+        let filters = searches.iter().map(|search| {
+            search
+                .restriction(&table(), |sql| mysql::capture::conditions(sql, mode, &[]))
+                .filter
+                .unwrap_or_default()
+        });
+        assert_eq!(Vec::from_iter(filters), [expected], "{call}: {body}");
     }
 }
 
@@ -145,7 +192,7 @@ fn no_prefix_of_a_statement_panics() {
     for end in 0..=sql.len() {
         for text in [&sql[..end], &sql[end..]] {
             both(text).iter().flatten().for_each(|conditions| drop(of_t(conditions)));
-            drop(mysql::capture::searches(text, SqlMode::default()));
+            drop(mysql::capture::routine(text, SqlMode::default(), &["a".into()]));
         }
     }
 }

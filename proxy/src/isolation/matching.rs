@@ -6,7 +6,7 @@ use atone_undo_log::{
     record::Shape,
     table::{Row, Table},
 };
-use std::{convert::Infallible, sync::Arc};
+use std::sync::Arc;
 
 /// The most images in one query.
 const IMAGES_PER_QUERY: usize = 500;
@@ -31,17 +31,6 @@ pub trait Evaluator {
         table: &Restricted,
         images: &[Row],
     ) -> impl Future<Output = Result<Option<Vec<usize>>, Self::Stop>> + Send;
-}
-
-/// For restrictions without a filter.
-pub struct Unevaluated;
-
-impl Evaluator for Unevaluated {
-    type Stop = Infallible;
-
-    async fn choose(&mut self, _: &Restricted, _: &[Row]) -> Result<Option<Vec<usize>>, Infallible> {
-        Ok(None)
-    }
 }
 
 /// Whether the statement would choose an image.

@@ -12,22 +12,15 @@
 //! undo since step 1, the rows may be others, and the next round begins.
 
 use super::{
-    locks::{Locks, lock_key},
-    matching::{Evaluator, Match, Restricted},
-    reservations::{MAX_KEYS, Reservations},
-    undecided::{Images, UndecidedRows},
+    hidden_rows::Chosen,
+    locks::Locks,
+    matching::{Evaluator, Match},
+    reservations::Reservations,
+    undecided::UndecidedRows,
 };
-use crate::backend::Entry;
-use atone_protocol::{
-    LockKey, UndoMark, Xid,
-    planted::{Bug, planted},
-    undecided::{Scope, TableColumns, Undecided, UndecidedBranch},
-};
-use atone_undo_log::{
-    condition::{Conditions, Restriction},
-    table::{Canonical, Intent, Table},
-};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use atone_protocol::Xid;
+use atone_undo_log::table::Intent;
+use std::{collections::BTreeSet, time::Duration};
 
 /// The most rounds of a statement without a limit. The first has reserved all rows that matched then, and further rows
 /// could as well have come after the statement.
@@ -91,53 +84,12 @@ pub struct RowWait<'a> {
     pub is_nowait: bool,
 }
 
-/// How a statement chooses its rows.
-#[derive(Default)]
-pub struct Chosen {
-    tables: Vec<Restricted>,
-    has_limit: bool,
-}
-
-impl Chosen {
-    /// `locked` are the tables whose rows it locks, and `is_use_of` tells which of them a name means. Without
-    /// `conditions`, any of their rows may match.
-    pub fn new<'e>(
-        conditions: Option<&Conditions>,
-        locked: impl Iterator<Item = &'e Arc<Entry>>,
-        is_use_of: impl Fn(&[String], &Table) -> bool,
-    ) -> Self {
-        // A hidden row is locked, so it would be skipped anyway.
-        let locked = locked.filter(|_| !conditions.is_some_and(Conditions::skips_locked));
-        let mut tables = Vec::new();
-        for (entry, table) in locked.filter_map(|entry| Some((entry, entry.table.as_ref().ok()?))) {
-            let uses =
-                conditions.into_iter().flat_map(Conditions::uses).filter(|one| is_use_of(&one.path(), table));
-            let mut restrictions: Vec<_> = uses.map(|one| one.restriction(table)).collect();
-            if restrictions.is_empty() {
-                restrictions.push(Restriction::default());
-            }
-            tables.extend(restrictions.into_iter().map(|by| Restricted { entry: entry.clone(), by }));
-        }
-        Self { tables, has_limit: conditions.is_some_and(Conditions::has_limit) }
-    }
-}
-
 /// The locks that a statement takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockMode {
     Exclusive,
     Shared,
     Counter,
-}
-
-/// The hidden rows that a statement must wait for.
-#[derive(Default)]
-struct Hidden {
-    keys: BTreeSet<LockKey>,
-    /// The transactions that hide rows which certainly match.
-    holders: BTreeSet<Xid>,
-    /// A listed branch has just been undone.
-    has_undo: bool,
 }
 
 impl LockMode {
@@ -163,7 +115,7 @@ impl LockMode {
 impl RowWait<'_> {
     /// Waits until the statement's rows are reserved, and none is hidden.
     pub async fn run<W: Waiter>(&self, waiter: &mut W) -> Result<(), W::Stop> {
-        let rounds = if self.conditions.has_limit { MAX_ROUNDS_WITH_LIMIT } else { MAX_ROUNDS };
+        let rounds = if self.conditions.has_limit() { MAX_ROUNDS_WITH_LIMIT } else { MAX_ROUNDS };
         let (position, mut reserved) = (waiter.reservations().position(), Locks::default());
         // Under steady traffic some row always matches perhaps, so such rows are awaited only once.
         let (mut least, mut restarts) = (Match::Perhaps, 0);
@@ -176,7 +128,7 @@ impl RowWait<'_> {
             }
             let locks = self.mode.applied_to(locks);
             // Without a limit it keeps its earlier keys, so that those behind it cannot bring a matching row back first.
-            if self.conditions.has_limit {
+            if self.conditions.has_limit() {
                 waiter.reservations().supersede(position, &reserved, &locks);
             }
             reserved = locks.clone();
@@ -191,7 +143,7 @@ impl RowWait<'_> {
             let Some(listed) = listed else { break };
             let hidden = self.conditions.hidden(self.undecided, waiter, &listed.branches, least).await?;
             if hidden.keys.is_empty()
-                && !hidden.has_undo
+                && hidden.undone.is_empty()
                 && listed.undone.is_some_and(|undone| undone.is_empty())
             {
                 break;
@@ -212,96 +164,5 @@ impl RowWait<'_> {
             }
         }
         Ok(())
-    }
-}
-
-impl Chosen {
-    /// Adds a use of a table, by a statement whose matching rows cannot be read beforehand.
-    pub fn add(&mut self, entry: Arc<Entry>, restriction: impl FnOnce(&Table) -> Restriction) {
-        if let Ok(by) = entry.table.as_ref().map(restriction) {
-            self.tables.push(Restricted { entry, by });
-        }
-    }
-
-    /// The keys of the rows that may be hidden from it now. They do not show their values, because a routine's caller may
-    /// have no right to read those.
-    pub async fn hidden_keys<E: Evaluator>(
-        &self,
-        undecided: &UndecidedRows,
-        xid: Option<Xid>,
-        evaluator: &mut E,
-    ) -> Result<Locks, E::Stop> {
-        let branches =
-            self.changes(undecided, xid, None).await.map(|listed| listed.branches).unwrap_or_default();
-        let hidden = self.hidden(undecided, evaluator, &branches, Match::Perhaps).await?;
-        let keys = hidden.keys.into_iter().map(|key| LockKey { shown: "hidden row".into(), ..key });
-        Ok(Locks { shared: keys.take(MAX_KEYS).collect(), ..Locks::default() })
-    }
-
-    /// The branches that have deleted rows of its tables, or changed a column of its conditions. Like a reservation, this is
-    /// skipped without a coordinator.
-    async fn changes(
-        &self,
-        undecided: &UndecidedRows,
-        xid: Option<Xid>,
-        since: Option<UndoMark>,
-    ) -> Option<Undecided> {
-        if self.tables.is_empty() || planted(Bug::IgnoreHiddenRows) {
-            return None;
-        }
-        let columns = |table: &Restricted| TableColumns {
-            table: table.entry.name.clone(),
-            columns: table.by.depends_on.clone(),
-        };
-        undecided.list(xid, Scope::Changed(self.tables.iter().map(columns).collect()), since, 1).await.ok()
-    }
-
-    /// The hidden rows of these branches that match, or with `least` [`Match::Perhaps`] may match.
-    async fn hidden<E: Evaluator>(
-        &self,
-        undecided: &UndecidedRows,
-        evaluator: &mut E,
-        branches: &[UndecidedBranch],
-        least: Match,
-    ) -> Result<Hidden, E::Stop> {
-        let (mut hidden, mut records) = (Hidden::default(), Vec::new());
-        for (branch, images) in branches.iter().zip(undecided.images(branches).await) {
-            match images {
-                Images::Known(record) => records.push((branch.xid, record)),
-                Images::Unreadable if least == Match::Perhaps => {
-                    hidden.keys.extend(branch.keys.iter().cloned())
-                }
-                Images::Undone => hidden.has_undo = true,
-                // Without a record its rows were visible at step 1, or it has committed.
-                Images::Absent | Images::Unreadable => {}
-            }
-        }
-        for table in &self.tables {
-            let (mut rows, mut images) = (Vec::new(), Vec::new());
-            for (xid, record) in &records {
-                for effect in record.effects() {
-                    let shape = &record.tables[effect.row.table as usize];
-                    if let Some(before) = effect.hidden().filter(|_| {
-                        table.entry.is(shape) && effect.changes(shape, table.by.depends_on.as_deref())
-                    }) {
-                        rows.push((*xid, effect.row));
-                        images.push((shape, before));
-                    }
-                }
-            }
-            let Some(index) = table.table().map(|table| &table.key.name) else { continue };
-            for ((xid, row), found) in rows.into_iter().zip(table.matches(evaluator, &images).await?) {
-                if found == Match::Yes || found == least {
-                    let key = Canonical {
-                        index: index.clone(),
-                        bytes: row.canonical.clone(),
-                        shown: row.shown.clone(),
-                    };
-                    hidden.keys.insert(lock_key(&table.entry.name, &key));
-                    hidden.holders.extend((found == Match::Yes).then_some(xid));
-                }
-            }
-        }
-        Ok(hidden)
     }
 }

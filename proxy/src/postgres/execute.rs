@@ -42,7 +42,13 @@ pub async fn run_unchanged(
     if matches!(prepared.class(), Class::Read | Class::Counted(_))
         && scan::changes_names(prepared.text.as_bytes())
     {
-        txn.targets.forget(prepared.text.as_bytes());
+        let is_call = scan::first_word(prepared.text.as_bytes()).eq_ignore_ascii_case(b"CALL");
+        match conn.resource.backend.postgres() {
+            Some(backend) if is_call && backend.side_effects().keep_names(&prepared.text) => {
+                txn.targets.expire()
+            }
+            Some(_) | None => txn.targets.forget(prepared.text.as_bytes()),
+        }
     }
     // The server reports a new encoding only at the next Sync.
     let encoding = conn.settings.parameters.get(ENCODING).map_or("", String::as_str);
@@ -145,7 +151,7 @@ pub async fn run_unchanged(
             txn.send_last(conn).await?;
             if !conn.state.skipping {
                 conn.state.set_block(true);
-                txn.targets.forget(b"ROLLBACK");
+                txn.targets.expire();
                 txn.writes.reserved = None;
                 txn.writes.counters.forget_within();
                 if let Some(branch) = &mut txn.writes.branch {

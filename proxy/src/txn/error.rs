@@ -277,6 +277,13 @@ impl ClientError {
         Self::new(ErrorKind::Retry, message)
     }
 
+    /// A statement without reservations may have missed a row that an undo has brought back.
+    pub fn missed_row() -> Self {
+        let message = "a global transaction that may have changed matching rows was rolled back while the statement ran; \
+            retry the local transaction";
+        Self::new(ErrorKind::Retry, message)
+    }
+
     /// A result is too large to buffer. `setting` is given if turning `read_committed` off would help.
     pub fn result_too_large(setting: Option<&str>) -> Self {
         let alternative =

@@ -63,7 +63,8 @@ pub struct Undecided {
     /// The mark for the next request.
     pub mark: UndoMark,
     /// The branches that were undone in those tables after the request's mark, or committed together with another one
-    /// of the same database. `None` if the leader does not remember them.
+    /// of the same database. [`Scope::Changed`] leaves out those that do not concern its columns. `None` if the leader does
+    /// not remember them.
     pub undone: Option<Vec<BranchId>>,
 }
 

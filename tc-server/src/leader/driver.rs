@@ -266,7 +266,7 @@ fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
     let no_waiters = memory.waiters.len() + memory.checks.len() == 0;
     for xid in &effects.decided {
         memory.proxies.drop_branch_reports(*xid);
-        memory.changes.forget(*xid);
+        memory.changes.decide(*xid, state.transaction(*xid));
         let Some(tx) = state.transaction(*xid) else { continue };
         if no_waiters {
             continue;

@@ -10,23 +10,42 @@ use atone_protocol::undecided::{
     BranchChanges, ListUndecided, MAX_LISTED_KEYS, Scope, TableColumns, Undecided, UndecidedBranch,
 };
 use atone_protocol::{BranchId, Xid};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// If the tables have more locks, it is faster to search the open transactions.
 const MAX_SCANNED_LOCKS: usize = 2_000;
 
-/// The reported changes of the branches of active transactions.
+/// How many branches of decided transactions keep their reports.
+const MAX_DECIDED: usize = 10_000;
+
+/// What each branch has changed, as far as it was reported.
 #[derive(Debug, Default)]
-pub(super) struct Changes(BTreeMap<Xid, BTreeMap<BranchId, Vec<TableColumns>>>);
+pub(super) struct Changes {
+    active: BTreeMap<Xid, BTreeMap<BranchId, Vec<TableColumns>>>,
+    /// What an undo brings back, for the branches that [`Undecided::undone`] may name.
+    decided: BTreeMap<BranchId, Vec<TableColumns>>,
+    oldest_first: VecDeque<BranchId>,
+}
 
 impl Changes {
-    /// Drops those of a decided transaction.
-    pub fn forget(&mut self, xid: Xid) {
-        self.0.remove(&xid);
+    /// A transaction is decided.
+    pub fn decide(&mut self, xid: Xid, tx: Option<&Transaction>) {
+        let reports = self.active.remove(&xid).unwrap_or_default();
+        let decided = match tx.filter(|tx| tx.decision == Some(Decision::Commit)) {
+            Some(tx) if tx.branches.len() > 1 => tx.branches.keys().map(|id| (*id, Vec::new())).collect(),
+            Some(_) => return,
+            None => reports,
+        };
+        self.oldest_first.extend(decided.keys());
+        self.decided.extend(decided);
+        for branch in self.oldest_first.drain(..self.oldest_first.len().saturating_sub(MAX_DECIDED)) {
+            self.decided.remove(&branch);
+        }
     }
 
-    fn may_overlap(&self, xid: Xid, branch: BranchId, wanted: &[TableColumns]) -> bool {
-        let changed = self.0.get(&xid).and_then(|branches| branches.get(&branch));
+    fn may_overlap(&self, xid: Option<Xid>, branch: BranchId, wanted: &[TableColumns]) -> bool {
+        let active = xid.and_then(|xid| self.active.get(&xid)?.get(&branch));
+        let changed = active.or_else(|| self.decided.get(&branch));
         changed.is_none_or(|changed| changed.iter().any(|one| wanted.iter().any(|other| one.overlaps(other))))
     }
 }
@@ -69,7 +88,7 @@ impl Leader {
     pub fn report_changes(&self, BranchChanges { xid, branch, tables }: BranchChanges) {
         self.with(|state, memory| {
             if state.transaction(xid).is_some_and(|tx| tx.decision.is_none() && tx.branch(branch).is_some()) {
-                memory.changes.0.entry(xid).or_default().insert(branch, tables);
+                memory.changes.active.entry(xid).or_default().insert(branch, tables);
             }
         });
     }
@@ -91,7 +110,7 @@ impl Leader {
         self.with(|state, memory| {
             let (mut listed, mut budget) = (Vec::new(), MAX_LISTED_KEYS);
             for (xid, tx, id, branch) in branches(state, &request, tables) {
-                if changed.is_some_and(|wanted| !memory.changes.may_overlap(xid, id, wanted)) {
+                if changed.is_some_and(|wanted| !memory.changes.may_overlap(Some(xid), id, wanted)) {
                     continue;
                 }
                 let limit = budget.min(request.max_keys as usize).max(1);
@@ -116,8 +135,11 @@ impl Leader {
                 });
             }
             let since = request.since.filter(|since| since.run == self.run);
-            let undone = since
+            let mut undone = since
                 .and_then(|since| state.undo_counts().branches_since(since.count, &request.resource, tables));
+            if let Some((undone, wanted)) = undone.as_mut().zip(changed) {
+                undone.retain(|branch| memory.changes.may_overlap(None, *branch, wanted));
+            }
             Answer::Undecided(Undecided { branches: listed, mark: self.mark(state), undone })
         })
     }

@@ -9,11 +9,16 @@ use super::{
     functions::passes_for_builtin,
     lexer::tokens,
 };
-use crate::{condition::Search, token::Kind};
+use crate::{
+    condition::{Routine, Search},
+    token::Kind,
+};
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// Keywords with which a routine body, in any language, may change rows directly or indirectly.
 const WRITING: &str = "insert update delete merge truncate copy call execute alter drop create";
+/// Words with which a routine body may change the role or the search path, or create a table.
+const RENAMING: &str = "set_config search_path role schema authorization reset execute alter drop create";
 /// Operators that the server also uses implicitly: for IN, BETWEEN, LIKE, ORDER BY and joins.
 const IMPLIED: &str = "= <> < > <= >= ~ !~ ~~ !~~ ~~* !~~*";
 
@@ -37,6 +42,8 @@ pub enum Role {
     Routine {
         /// Its text.
         body: String,
+        /// The names of its leading input parameters.
+        parameters: Vec<String>,
         /// It takes a row, and `t.name` calls it.
         like_column: bool,
     },
@@ -78,8 +85,10 @@ pub struct SideEffects {
     claiming: Routes,
     /// The tables that any of them reads so, as written.
     claimed: Vec<String>,
-    /// By the lower-case name of a routine that may write or lock: its searches, and the names that it calls.
-    searching: HashMap<String, (Vec<Search>, Vec<String>)>,
+    /// The routines that may write or lock, by their lower-case names.
+    searching: HashMap<String, Vec<Routine>>,
+    /// Routines that may change what the session's names mean.
+    renaming: Routes,
 }
 
 /// The tokens through which a statement reaches a set of objects.
@@ -131,18 +140,21 @@ impl SideEffects {
             Role::Relation { .. } | Role::Operator | Role::Cast { .. } | Role::Domain => Vec::new(),
         });
         let locking_routes = lockers(Locks::ToWrite);
-        let mut searching = HashMap::<_, (Vec<_>, Vec<_>)>::new();
+        let mut searching = HashMap::<_, Vec<_>>::new();
         for Object { name, role, .. } in objects {
-            if let Role::Routine { body, .. } = role
+            if let Role::Routine { body, parameters, .. } = role
                 && (all_writing.called.contains(name) || locking_routes.called.contains(name))
             {
-                let (own, called) = searching.entry(name.to_ascii_lowercase()).or_default();
-                own.extend(searches(body));
-                called.extend(calls(body));
+                searching
+                    .entry(name.to_ascii_lowercase())
+                    .or_default()
+                    .extend(routines(body, Some(parameters)));
             }
         }
+        let renamers = RENAMING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
         Self {
             searching,
+            renaming: Routes::to(with_users(renamers.collect(), objects, &saying, &calling)),
             writing,
             all_writing,
             claimed: BTreeSet::from_iter(claimed).into_iter().collect(),
@@ -176,16 +188,17 @@ impl SideEffects {
 
     /// The searches of a statement that is not understood, such as a MERGE, and of the routines that it calls.
     pub fn searches(&self, sql: &str, is_understood: bool) -> BTreeSet<Search> {
-        let mut found = BTreeSet::from_iter(if is_understood { Vec::new() } else { searches(sql) });
-        let mut open: Vec<_> = calls(sql).filter(|name| self.searching.contains_key(name)).collect();
-        let mut seen = HashSet::new();
-        while let Some(name) = open.pop() {
-            if let Some((own, called)) = self.searching.get(&name).filter(|_| seen.insert(name)) {
-                found.extend(own.iter().cloned());
-                open.extend(called.iter().cloned());
-            }
+        let mut own = routines(sql, None);
+        if is_understood {
+            own[0] = std::mem::take(&mut own[0]).only_calls();
         }
-        found
+        Routine::searches(&own, |name| self.searching.get(name).into_iter().flatten().collect())
+    }
+
+    /// Whether a CALL leaves the meaning of the session's names as it is.
+    pub fn keep_names(&self, call: &str) -> bool {
+        calls(call).any(|name| self.all_writing.called.contains(&name))
+            && !self.renaming.within(call.as_bytes())
     }
 
     /// The hidden side effects of a DO, whose body is a string.
@@ -203,8 +216,36 @@ impl SideEffects {
     }
 }
 
-fn searches(sql: &str) -> Vec<Search> {
-    Search::all(sql, &tokens(sql.as_bytes(), true).unwrap_or_default())
+/// A text, and the strings in it that it may run: the body of a DO, and dynamic SQL.
+fn routines(sql: &str, parameters: Option<&[String]>) -> Vec<Routine> {
+    let all = tokens(sql.as_bytes(), true).unwrap_or_default();
+    let is_block =
+        parameters.is_none() && all.first().is_some_and(|first| first.is_word(sql.as_bytes(), "DO"));
+    let is_dynamic = parameters.is_some() && all.iter().any(|token| token.is_word(sql.as_bytes(), "EXECUTE"));
+    let mut found = vec![Routine::read(sql, &all, parameters)];
+    for string in all.iter().filter(|token| token.kind == Kind::String && (is_block || is_dynamic)) {
+        let text = content(&sql[string.span()]);
+        if is_block {
+            found.extend(routines(&text, Some(&[])));
+        } else {
+            // It may end within a string, which the next part closes.
+            let text = text.replace('\'', " ");
+            let all = tokens(text.as_bytes(), true).unwrap_or_default();
+            found.push(Routine::read(&text, &all, Some(&[])).without_values());
+        }
+    }
+    found
+}
+
+/// The text of a string literal. Backslashes stay.
+fn content(literal: &str) -> String {
+    match literal.strip_prefix('$').and_then(|rest| rest.split_once('$')) {
+        Some((tag, rest)) => rest.strip_suffix(&format!("${tag}$")).unwrap_or(rest).to_owned(),
+        None => {
+            let rest = literal.split_once('\'').map_or("", |(_, rest)| rest);
+            rest.strip_suffix('\'').unwrap_or(rest).replace("''", "'")
+        }
+    }
 }
 
 impl Routes {
@@ -303,7 +344,7 @@ mod tests {
     }
 
     fn routine(body: &str) -> Role {
-        Role::Routine { body: body.into(), like_column: false }
+        Role::Routine { body: body.into(), parameters: Vec::new(), like_column: false }
     }
 
     #[test]

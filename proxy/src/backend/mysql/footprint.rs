@@ -7,10 +7,10 @@ use super::{
 };
 use crate::backend::{Reach, Tables};
 use atone_undo_log::{
-    condition::Search,
+    condition::{Routine, Search},
     mysql::{
         analyze::{Names, may_commit, names_in, variables_in},
-        capture::searches,
+        capture::routine,
         sql::SqlMode,
     },
 };
@@ -29,8 +29,8 @@ pub struct Footprint {
     tables: BTreeMap<Named, BTreeSet<String>>,
     /// Views and routines by name, triggers by table.
     bodies: BTreeMap<Named, Vec<Body>>,
-    /// The searches in those bodies.
-    searches: BTreeMap<Named, Vec<Search>>,
+    /// The same bodies with their searches. Each says whether it runs without a call, as a view or trigger does.
+    routines: BTreeMap<Named, Vec<(Routine, bool)>>,
     /// The children of each table with cascading foreign keys.
     children: BTreeMap<Named, Vec<Named>>,
     /// The tables that each table references.
@@ -82,10 +82,17 @@ impl Footprint {
         Some(bodies.flatten().flat_map(|body| &body.all).cloned().collect())
     }
 
-    /// The searches in the routines and triggers that a statement with these names may reach.
-    pub fn searches_reached(&self, names: &Names, schema: Option<&str>) -> Vec<Search> {
+    /// The searches in the routines and triggers that a statement with these names and `calls` may reach.
+    pub fn searches_reached(&self, names: &Names, schema: Option<&str>, calls: &Routine) -> BTreeSet<Search> {
         let reached = self.bodies_reached(names, schema).unwrap_or_default();
-        reached.iter().filter_map(|named| self.searches.get(named)).flatten().cloned().collect()
+        let all = |name: Option<&str>| {
+            let named = reached.iter().filter(|named| name.is_none_or(|name| named.1 == name));
+            let bodies = named.filter_map(|named| self.routines.get(named)).flatten();
+            Vec::from_iter(
+                bodies.filter(|(_, is_implied)| *is_implied == name.is_none()).map(|(body, _)| body),
+            )
+        };
+        Routine::searches(all(None).into_iter().chain([calls]), |name| all(Some(name)))
     }
 
     fn bodies_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<Named>> {
@@ -182,6 +189,16 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
              WHERE TRIGGER_SCHEMA {OURS}"
         ))
         .await?;
+    let declared: Vec<(String, String, String, String)> = conn
+        .query(format!(
+            "SELECT SPECIFIC_SCHEMA, SPECIFIC_NAME, ROUTINE_TYPE, PARAMETER_NAME FROM information_schema.PARAMETERS \
+             WHERE SPECIFIC_SCHEMA {OURS} AND PARAMETER_NAME IS NOT NULL ORDER BY ORDINAL_POSITION"
+        ))
+        .await?;
+    let mut parameters = BTreeMap::<_, Vec<_>>::new();
+    for (schema, name, kind, parameter) in declared {
+        parameters.entry((lower(&schema, &name), kind)).or_default().push(parameter);
+    }
     let (mut procedures, mut readers) = (Vec::new(), Vec::new());
     for (schema, name, text, kind) in bodies {
         let (named, text) = (lower(&schema, &name), text.unwrap_or_default());
@@ -193,7 +210,12 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
             Some(_) | None => drop(all.committing.insert(named.1.clone())),
         }
         readers.extend(body.clone().filter(|_| kind != "TRIGGER").map(|names| (named.1.clone(), names)));
-        all.searches.entry(named.clone()).or_default().extend(searches(&text, SqlMode::default()));
+        let is_implied = kind == "TRIGGER" || kind == "VIEW";
+        let parameters = parameters.remove(&(named.clone(), kind)).unwrap_or_default();
+        all.routines
+            .entry(named.clone())
+            .or_default()
+            .push((routine(&text, SqlMode::default(), &parameters), is_implied));
         all.bodies.entry(named).or_default().push(body);
     }
     while let Some(at) = procedures.iter().position(|(_, names)| all.commits(names)) {

@@ -35,7 +35,7 @@ use crate::config::Account;
 pub use accounts::Login;
 use atone_protocol::Lineage;
 use atone_undo_log::{
-    condition::Search,
+    condition::{Routine, Search},
     mysql::{analyze::Names, capture},
     table::{Captured, Table},
 };
@@ -295,10 +295,15 @@ impl MySql {
     }
 
     /// The searches in the routines and triggers that it may reach.
-    pub async fn searches_reached(&self, names: &Names, schema: Option<&str>) -> Vec<Search> {
+    pub async fn searches_reached(
+        &self,
+        names: &Names,
+        schema: Option<&str>,
+        calls: &Routine,
+    ) -> BTreeSet<Search> {
         self.footprint(names, schema)
             .await
-            .map(|known| known.searches_reached(names, schema))
+            .map(|known| known.searches_reached(names, schema, calls))
             .unwrap_or_default()
     }
 

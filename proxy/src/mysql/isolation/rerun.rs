@@ -153,8 +153,8 @@ impl Rerun {
         Ok(restart.run(conn).await? && Box::pin(await_keys(conn, xid, key, begun)).await?)
     }
 
-    /// Takes back a claim that has got no rows through no fault of its own: it was the victim of a deadlock, perhaps with an
-    /// undo, or has lost its hold. Returns whether it runs again.
+    /// Takes back a statement that has missed rows through no fault of its own: they were hidden, it was the victim of a
+    /// deadlock, perhaps with an undo, or it has lost its hold. Returns whether it runs again.
     pub async fn after_miss(&mut self, conn: &mut Connection) -> Result<bool, End> {
         let Some(restart) = self.restart.as_ref().filter(|_| self.misses < MAX_MISSES) else {
             return Ok(false);

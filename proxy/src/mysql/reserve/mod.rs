@@ -7,7 +7,14 @@ use super::{
     capture::{counter_update::is_counter_update, plan::Planner},
     connection::DEADLOCK,
     global::GlobalState,
-    isolation::{local_writes::commit::abandon_writes, lock_check, locking_reads::Read},
+    isolation::{
+        local_writes::{
+            commit::abandon_writes,
+            write_set::{WriteEntry, WriteSet},
+        },
+        lock_check,
+        locking_reads::Read,
+    },
     rows_read::renew_sources,
     service_reads::ImageReads,
     write::Writer,
@@ -16,12 +23,14 @@ use crate::{
     backend::Reach,
     isolation::{
         ddl_queue::keys_to_await,
+        hidden_rows::Chosen,
         lock_check::LockRequest,
         lock_wait,
         locks::{Locks, lock_key},
-        matching::{Evaluator, Restricted, Unevaluated},
+        matching::{Evaluator, Restricted},
         reservations::{MAX_KEYS, Progress, Reservations},
-        row_wait::{Chosen, LockMode, RowWait, Wait, Waiter},
+        row_wait::{LockMode, RowWait, Wait, Waiter},
+        unreserved::Unreserved,
     },
     txn::{Binding, Branch, Change, ClientError, ErrorKind},
     wire::mysql::params::{self, Param},
@@ -39,6 +48,7 @@ use atone_undo_log::{
 use bytes::Bytes;
 use keys::{Expected, Given, Keyed};
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -118,30 +128,45 @@ pub async fn reserve_write(
         .await
 }
 
-/// Like [`reserve_write`], for the searches of the routines and triggers that a statement runs. `reach` has their tables.
+/// Like [`reserve_write`], for the searches of the routines and triggers that a local statement runs. `reach` has their tables.
+/// Returns what must be checked before the commit, or `None` if the client has its error.
 pub async fn reserve_for_routines(
     conn: &mut Connection,
-    writer: &mut Writer<'_>,
-    searches: &[Search],
+    writes: &mut WriteSet,
+    (searches, settings): (&BTreeSet<Search>, &Settings),
     reach: &Reach,
-) -> Result<bool, End> {
-    let (Reach::Tables(tables), true) = (reach, may_reserve(conn, writer)) else { return Ok(true) };
-    let (begun, xid, mut chosen) = (Instant::now(), writer.xid(), Chosen::default());
+) -> Result<Option<Vec<WriteEntry>>, End> {
+    let writer = &mut Writer::Local(writes);
+    let (Reach::Tables(tables), true) = (reach, may_reserve(conn, writer)) else {
+        return Ok(Some(Vec::new()));
+    };
+    let (begun, mut chosen, mut images) =
+        (Instant::now(), Chosen::default(), ImageReads::new(conn, settings));
     for (schema, name) in tables.written.iter().filter_map(|table| table.split_once('.')) {
         for search in searches.iter().filter(|search| search.uses(name)) {
-            if let Ok(Some(entry)) = conn.frontend.mysql.table(schema, name).await {
-                chosen.add(entry, |table| search.restriction(table));
+            let Ok(Some(entry)) = conn.frontend.mysql.table(schema, name).await else { continue };
+            let Ok(table) = &entry.table else { continue };
+            let mut by = search.restriction(table, |sql| conditions(sql, settings.mode, &[]));
+            if by.filter.is_some()
+                && !images.admit(conn, settings, &Restricted { entry: entry.clone(), by: by.clone() }).await?
+            {
+                by.filter = None;
             }
+            chosen.add(entry, |_| by);
         }
     }
-    let Ok(locks) = chosen.hidden_keys(&conn.resource.undecided, xid, &mut Unevaluated).await;
-    match wait(conn, xid, (locks, &[]), (begun, |timeout| Wait::Hidden.limit(timeout)), &[]).await {
-        Ok(_) => Ok(true),
-        Err(Stop::Refused(refusal)) => {
-            fail(conn, writer, ClientError::reservation(xid, &refusal)).await.map(|()| false)
+    let (resource, mut unreserved) = (conn.resource.clone(), Unreserved::new(chosen, None));
+    let Ok(locks) = unreserved.before(&resource.undecided, &mut images).await;
+    if !locks.is_empty() {
+        match wait(conn, None, (locks, &[]), (begun, |timeout| Wait::Hidden.limit(timeout)), &[]).await {
+            Ok(_) => drop(unreserved.before(&resource.undecided, &mut images).await),
+            Err(Stop::Refused(refusal)) => {
+                return fail(conn, writer, ClientError::reservation(None, &refusal)).await.map(|()| None);
+            }
+            Err(Stop::End(end)) => return Err(end),
         }
-        Err(Stop::End(end)) => Err(end),
     }
+    Ok(Some(vec![WriteEntry::Searched(Box::new(unreserved), images)]))
 }
 
 /// Whether a multi-table write changes this table of its join.

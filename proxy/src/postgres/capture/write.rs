@@ -14,7 +14,7 @@ use crate::{
         Connection, End, Transaction,
         isolation::{
             local_writes::{check_early, key_parts, returns_all_changes, targets_of},
-            skip_locked::run_skip_locked,
+            skip_locked::{run_polling, run_skip_locked},
             unenlisted::enlist_targets,
         },
         missed_rows,
@@ -163,6 +163,19 @@ pub async fn plan_write(
     match write.prepared.class() {
         Class::Locking(Some(locking)) if locking.skips => {
             Box::pin(run_skip_locked(conn, txn, &write)).await?
+        }
+        Class::Locking(Some(locking))
+            if txn.skip_locked.polls
+                && locking.waits
+                && most == 0
+                && withheld.is_none()
+                && !write.prepared.calls() =>
+        {
+            // Earlier reads in the queue must not be taken for this one.
+            if !txn.writes.running.is_empty() {
+                txn.send(conn).await?;
+            }
+            Box::pin(run_polling(conn, txn, &write)).await?
         }
         _ => queue_write(conn, txn, &write, None),
     }

@@ -3,6 +3,7 @@
 use super::{counters::Counters, write::Running};
 use crate::{
     ids,
+    isolation::unreserved::Unreserved,
     postgres::missed_rows::{Pending, prepared_rows::Marks},
     txn::Branch,
 };
@@ -16,6 +17,8 @@ pub struct WriteSet {
     pub running: Vec<Running>,
     /// Writes in the pipeline that may miss rows.
     pub to_check: Vec<Pending>,
+    /// The hidden rows of the next statement, if it has no reservations.
+    pub unreserved: Option<Box<Unreserved>>,
     /// What the branch marks if it is prepared.
     pub marks: Marks,
     /// The captured rows. Outside a global transaction only their keys are kept.

@@ -105,7 +105,8 @@ pub async fn check_locked_rows(
     if bound {
         check_row_limit(&conn.resource, &txn.writes, taken.len())?;
     }
-    if locking.skips && find_held(conn, txn, &wanted, &taken).await? {
+    let polls = txn.skip_locked.polls && txn.skip_locked.how.is_ok() && wanted.tables.is_empty();
+    if (locking.skips || polls) && find_held(conn, txn, &wanted, &taken).await? {
         return Ok(());
     }
     if bound {
@@ -121,8 +122,8 @@ pub async fn check_locked_rows(
             return Ok(());
         }
     }
-    if locking.skips {
-        // The SKIP LOCKED check above has covered them.
+    if locking.skips || polls {
+        // The check above has covered them.
         return Ok(());
     }
     let wait = if locking.waits { conn.lock_wait() } else { Duration::ZERO };

@@ -7,6 +7,9 @@
 //! In a block, the locks are released by rolling back to a savepoint set before the read. Outside one, the
 //! read must be first in its implicit transaction, which is rolled back. Keeping the locks would block their
 //! holders' undo for as long as the client likes.
+//!
+//! A read that polls an empty queue without SKIP LOCKED is repeated in the same way. It has reserved nothing, so it may
+//! lock a job that has just arrived. It then waits for that job without the row lock.
 
 use super::locking_reads::{lock_check, lock_error};
 use crate::{
@@ -21,6 +24,7 @@ use crate::{
         capture::write::{Rewritten, queue_write},
         prepared::Prepared,
         reply_action::ReplyAction,
+        reserve::reserve,
         state::ProtocolState,
     },
     resource::Resource,
@@ -31,12 +35,17 @@ use std::{collections::BTreeMap, sync::Arc};
 
 const SAVEPOINT: &str = "\"atone skip locked\"";
 
+/// The most runs of a polling read that are taken back.
+const MAX_POLLS: usize = 4;
+
 /// The state of a running SKIP LOCKED read.
 pub struct SkipLocked {
     /// The current statement is the first of an implicit transaction.
     pub is_first: bool,
     /// The relay has forwarded Bind messages, whose portals are unknown here.
     pub bound_unseen: bool,
+    /// It has a limit, and no row matched just before it.
+    pub polls: bool,
     /// How to release the read's row locks, or why that is impossible.
     pub how: Result<LockRelease, &'static str>,
     /// The globally locked rows of its last run.
@@ -61,7 +70,7 @@ pub struct HeldLocks {
 
 impl Default for SkipLocked {
     fn default() -> Self {
-        Self { is_first: false, bound_unseen: false, how: Err(ENDED), met: None }
+        Self { is_first: false, bound_unseen: false, polls: false, how: Err(ENDED), met: None }
     }
 }
 
@@ -110,6 +119,35 @@ pub async fn run_skip_locked(
     if savepoint.is_some() && !conn.state.skipping {
         conn.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
     }
+    Ok(())
+}
+
+/// Runs a read that polls an empty queue in a block.
+pub async fn run_polling(conn: &mut Connection, txn: &mut Transaction, read: &Rewritten) -> Result<(), End> {
+    for _ in 0..MAX_POLLS {
+        if !txn.skip_locked.polls || lock_release(conn, txn, &read.prepared) != Ok(LockRelease::ToSavepoint) {
+            break;
+        }
+        txn.skip_locked.how = Ok(LockRelease::ToSavepoint);
+        queue_write(conn, txn, read, Some(SAVEPOINT));
+        txn.send(conn).await?;
+        txn.skip_locked.give_up();
+        let has_met_job = txn.skip_locked.met.take().is_some();
+        if conn.state.skipping {
+            return Ok(());
+        } else if has_met_job {
+            conn.queue_statement(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
+        }
+        conn.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
+        if !has_met_job {
+            return Ok(());
+        }
+        txn.send(conn).await?;
+        if conn.state.skipping || !Box::pin(reserve(conn, txn, &read.prepared, &read.bind, 0)).await? {
+            return Ok(());
+        }
+    }
+    queue_write(conn, txn, read, None);
     Ok(())
 }
 

@@ -91,6 +91,13 @@ impl Targets {
         }
     }
 
+    /// Like [`Self::forget`], if the names probably mean what they did. The guesses stay.
+    pub fn expire(&mut self) {
+        self.known.clear();
+        self.written.clear();
+        (self.moved, self.written_expires) = (true, true);
+    }
+
     /// The transaction has ended, which reverts its local settings.
     pub fn ended(&mut self) {
         if std::mem::take(&mut self.written_expires) {

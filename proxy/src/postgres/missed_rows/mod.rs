@@ -2,13 +2,14 @@
 //!
 //! A statement is noted when it is queued. It is checked after it has run, before the client has its result.
 
+mod hidden_rows;
 mod indirect_reads;
 pub mod prepared_rows;
 pub mod queries;
 mod skipped_inserts;
 
 use super::{Connection, End, Transaction, prepared::Prepared, run_result::Completion};
-use crate::wire::postgres::Bind;
+use crate::{isolation::unreserved::Unreserved, wire::postgres::Bind};
 use atone_protocol::UndoMark;
 use atone_undo_log::postgres::{Class, Verb};
 use queries::Failure;
@@ -27,10 +28,17 @@ enum Check {
     SkippedInserts(Bind, Option<UndoMark>),
     PreparedRows(Bind),
     IndirectReads,
+    HiddenRows(Bind, Box<Unreserved>),
 }
 
 /// Notes the statement that was queued last.
 pub async fn note(conn: &mut Connection, txn: &mut Transaction, statement: &Arc<Prepared>, bind: &Bind) {
+    if let Some((unreserved, position)) = txn.writes.unreserved.take().zip(conn.pipeline.last_statement())
+        && !conn.state.skipping
+    {
+        let check = Check::HiddenRows(bind.clone(), unreserved);
+        txn.writes.to_check.push(Pending { statement: statement.clone(), position, check });
+    }
     let matches_rows = match statement.class() {
         _ if conn.state.skipping || conn.state.failed() || !txn.captures(&conn.settings) => return,
         Class::Write(write) => write.verb != Verb::Insert,
@@ -79,6 +87,9 @@ pub async fn check(
         let checked = match check {
             Check::SkippedInserts(bind, mark) => {
                 skipped_inserts::check(conn, txn, &statement, &bind, completion.rows, mark).await
+            }
+            Check::HiddenRows(bind, unreserved) => {
+                hidden_rows::check(conn, txn, (&statement, &bind), &unreserved).await
             }
             Check::IndirectReads => indirect_reads::check(conn, txn, &statement).await,
             Check::PreparedRows(bind) => {

@@ -5,7 +5,7 @@ use crate::{
     isolation::matching::{Evaluator, Restricted},
     postgres::{
         Connection, Transaction,
-        missed_rows::queries::{Param, text},
+        missed_rows::queries::{self, Param, text},
         prepared::Prepared,
     },
     wire::postgres::Bind,
@@ -31,25 +31,32 @@ impl Evaluator for InSession<'_> {
     type Stop = Stop;
 
     async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
-        let (statement, bind) = (self.statement, self.bind);
-        let query = table.table().and_then(|described| {
-            matching_images(described, &table.by, images.len(), statement.standard_strings())
-        });
-        let Some((sql, own)) = query else { return Ok(None) };
-        let values = images.iter().flat_map(|image| &image.0).map(|value| Param {
-            kind: 0,
-            format: 1,
-            value: value.clone(),
-        });
-        let params: Vec<_> =
-            own.into_iter().map(|at| Param::of_client(statement, bind, at)).chain(values).collect();
-        if params.len() > MAX_PARAMETERS {
-            return Ok(None);
-        }
-        let rows = side_query::run(self.conn, self.txn, self.place, &sql, &params, 0).await?;
-        let numbers = || rows.iter().filter_map(|row| text(row, 0));
-        Ok(numbers()
-            .any(|number| number == EVALUATED)
-            .then(|| numbers().filter_map(|number| number.parse().ok()).collect()))
+        let Some((sql, params)) = query(table, images, (self.statement, self.bind)) else { return Ok(None) };
+        Ok(chosen(&side_query::run(self.conn, self.txn, self.place, &sql, &params, 0).await?))
     }
+}
+
+/// The query for the images that a statement would choose, and its parameters.
+pub fn query(
+    table: &Restricted,
+    images: &[Row],
+    (statement, bind): (&Prepared, &Bind),
+) -> Option<(String, Vec<Param>)> {
+    let (sql, own) = matching_images(table.table()?, &table.by, images.len(), statement.standard_strings())?;
+    let values = images.iter().flat_map(|image| &image.0).map(|value| Param {
+        kind: 0,
+        format: 1,
+        value: value.clone(),
+    });
+    let params: Vec<_> =
+        own.into_iter().map(|at| Param::of_client(statement, bind, at)).chain(values).collect();
+    (params.len() <= MAX_PARAMETERS).then_some((sql, params))
+}
+
+/// The indexes in the result of that query. `None` if it has not evaluated the condition.
+pub fn chosen(rows: &[queries::Row]) -> Option<Vec<usize>> {
+    let numbers = || rows.iter().filter_map(|row| text(row, 0));
+    numbers()
+        .any(|number| number == EVALUATED)
+        .then(|| numbers().filter_map(|number| number.parse().ok()).collect())
 }

@@ -15,12 +15,13 @@ use crate::{
     backend::Entry,
     config::Mode,
     isolation::{
+        hidden_rows::Chosen,
         lock_check::{CheckError, LockRequest},
         lock_wait,
         locks::Locks,
         matching::{Evaluator, Restricted},
         reservations::{Progress, Reservations},
-        row_wait::{Chosen, LockMode, RowWait, Wait, Waiter},
+        row_wait::{LockMode, RowWait, Wait, Waiter},
     },
     txn::ClientError,
     wire::postgres::Bind,
@@ -50,6 +51,7 @@ struct Waiting<'a> {
     expected: &'a Expected<'a>,
     tables: &'a [Option<Arc<Entry>>],
     begun: Instant,
+    has_limit: bool,
 }
 
 /// Returns whether the statement may run. Otherwise the client has its error. `most`: the row limit of its Execute.
@@ -60,6 +62,7 @@ pub async fn reserve(
     bind: &Bind,
     most: usize,
 ) -> Result<bool, End> {
+    (txn.writes.unreserved, txn.skip_locked.polls) = (None, false);
     let state = &conn.state;
     let runs = !(state.skipping || state.failed() || state.ended.is_some()) && statement.is_utf8();
     let waits = txn.captures(&conn.settings)
@@ -128,7 +131,7 @@ async fn find_and_wait(
     let is_counter_update = matches!(&tables[..], [Some(entry)] if is_counter_update(&conn.resource.backend, entry, expected.statement, expected.bind));
     let (mode, is_nowait) =
         (LockMode::of(expected.rows.intent, is_counter_update), expected.rows.is_nowait());
-    let mut waiting = Waiting { conn, txn, expected: &expected, tables: &tables, begun };
+    let mut waiting = Waiting { conn, txn, expected: &expected, tables: &tables, begun, has_limit: false };
     let conditions = match named {
         Named::All | Named::UniqueKey if is_nowait => return Ok(()),
         Named::All => {
@@ -142,6 +145,7 @@ async fn find_and_wait(
             Chosen::new(conditions.as_ref(), tables.iter().flatten(), is_use_of)
         }
     };
+    waiting.has_limit = conditions.has_limit();
     let (resource, xid) = (waiting.conn.resource.clone(), waiting.txn.binding.xid());
     Box::pin(
         RowWait { undecided: &resource.undecided, xid, given, conditions, mode, is_nowait }.run(&mut waiting),
@@ -167,7 +171,9 @@ impl Waiter for Waiting<'_> {
     }
 
     async fn read_keys(&mut self) -> Result<Locks, Stop> {
-        self.expected.read(self.conn, self.txn, self.tables).await
+        let keys = self.expected.read(self.conn, self.txn, self.tables).await?;
+        self.txn.skip_locked.polls = self.has_limit && keys.is_empty();
+        Ok(keys)
     }
 
     async fn check(&mut self, locks: Locks) -> Result<(), Stop> {

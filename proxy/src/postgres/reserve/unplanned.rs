@@ -7,14 +7,19 @@ use super::{
     snapshot, wait,
 };
 use crate::{
-    isolation::row_wait::{Chosen, Wait},
-    postgres::{Connection, Transaction, isolation::name_cache::guess, prepared::Prepared},
+    isolation::{
+        hidden_rows::Chosen,
+        matching::{Evaluator, Restricted},
+        row_wait::Wait,
+        unreserved::Unreserved,
+    },
+    postgres::{Connection, Transaction, prepared::Prepared},
     wire::postgres::Bind,
 };
-use atone_protocol::undecided::Scope;
 use atone_undo_log::{
     condition::{Conditions, Restriction, Search, TableUse},
     postgres::{Class, Counted, conditions},
+    table::Row,
 };
 use std::{collections::BTreeSet, time::Instant};
 
@@ -36,10 +41,6 @@ impl Unplanned {
         }
         let own = is_unplanned.then(|| conditions(text, statement.standard_strings())).flatten();
         let effects = conn.resource.backend.postgres()?.side_effects();
-        // A claim's other statements work on the jobs that it has taken.
-        if effects.lead_to_a_claim(text.as_bytes()) {
-            return None;
-        }
         let searches = effects.searches(text, own.is_some() || !is_unplanned);
         let found = Self { own, searches };
         (found.targets().next().is_some() || !found.searches.is_empty()).then_some(found)
@@ -49,6 +50,7 @@ impl Unplanned {
         self.own.iter().flat_map(Conditions::uses).filter(|one| !one.is_only_read())
     }
 
+    /// Waits for the rows that are hidden now, and leaves what the check after the statement needs.
     pub async fn wait(
         &self,
         conn: &mut Connection,
@@ -57,38 +59,57 @@ impl Unplanned {
         bind: &Bind,
     ) -> Result<(), Stop> {
         let (begun, xid, mut chosen) = (Instant::now(), txn.binding.xid(), Chosen::default());
-        // A CALL may change what names mean, so they would cost a round trip each time.
-        let mut names = self.searches.iter().flat_map(|search| &search.tables);
-        if names.any(|name| guess(&txn.targets, name).is_none()) {
-            let listed = conn.resource.undecided.list(xid, Scope::Everything, None, 1).await;
-            if listed.is_ok_and(|listed| listed.branches.is_empty()) {
-                return Ok(());
-            }
-        }
         for target in Vec::from_iter(self.targets()) {
             if let Some(entry) = keys::table(conn, txn, target.text()).await? {
-                let evaluates = Place::of(conn, txn) != Place::Implicit;
-                chosen.add(entry, |table| match target.restriction(table) {
-                    all if evaluates => all,
-                    Restriction { depends_on, .. } => Restriction { depends_on, ..Restriction::default() },
-                });
+                chosen.add(entry, |table| target.restriction(table));
             }
         }
         for search in &self.searches {
             for name in &search.tables {
                 if let Some(entry) = keys::table(conn, txn, name).await? {
-                    chosen.add(entry, |table| search.restriction(table));
+                    chosen.add(entry, |table| {
+                        search.restriction(table, |sql| conditions(sql, statement.standard_strings()))
+                    });
                 }
             }
         }
-        let (resource, place) = (conn.resource.clone(), Place::of(conn, txn));
-        let locks = chosen
-            .hidden_keys(&resource.undecided, xid, &mut InSession { conn, txn, statement, bind, place })
-            .await?;
-        let limit = |timeout| Wait::Hidden.limit(timeout);
-        if wait(conn, txn, xid, locks, (begun, limit), place).await? && snapshot::is_first(conn, txn) {
-            snapshot::renew(conn, txn).await?;
+        let (resource, place, mut unreserved) =
+            (conn.resource.clone(), Place::of(conn, txn), Unreserved::new(chosen, xid));
+        let mut trial =
+            Trial { session: InSession { conn, txn, statement, bind, place }, evaluated: Vec::new() };
+        let locks = unreserved.before(&resource.undecided, &mut trial).await?;
+        if !locks.is_empty() {
+            let InSession { conn, txn, .. } = &mut trial.session;
+            wait(conn, txn, xid, locks, (begun, |timeout| Wait::Hidden.limit(timeout)), place).await?;
+            unreserved.before(&resource.undecided, &mut trial).await?;
+            let InSession { conn, txn, .. } = &mut trial.session;
+            if snapshot::is_first(conn, txn) {
+                snapshot::renew(conn, txn).await?;
+            }
         }
+        unreserved
+            .chosen
+            .evaluate_only(|table| trial.evaluated.contains(&(table.entry.name.clone(), table.by.clone())));
+        trial.session.txn.writes.unreserved = Some(Box::new(unreserved));
         Ok(())
+    }
+}
+
+/// Notes the conditions that the session can evaluate. After the statement, an error would fail the client's transaction.
+struct Trial<'a> {
+    session: InSession<'a>,
+    evaluated: Vec<(String, Restriction)>,
+}
+
+impl Evaluator for Trial<'_> {
+    type Stop = Stop;
+
+    async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
+        if self.session.place == Place::Implicit {
+            return Ok(None);
+        }
+        let chosen = self.session.choose(table, images).await?;
+        self.evaluated.extend(chosen.as_ref().map(|_| (table.entry.name.clone(), table.by.clone())));
+        Ok(chosen)
     }
 }

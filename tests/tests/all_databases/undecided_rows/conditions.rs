@@ -6,6 +6,7 @@ use super::cluster::Cluster;
 use super::{Checked, Failures, same};
 use atone_tests::servers::Kind;
 use atone_tests::session::Rows;
+use atone_tests::wait;
 
 const TABLES: [&str; 4] = [
     "CREATE TABLE bill (id INT PRIMARY KEY, nr VARCHAR(20), state VARCHAR(9), customer INT, carrier INT)",
@@ -107,11 +108,26 @@ const IN_ROUTINES: &[Case] = &[
     (CANCEL, "CALL settle('A1')", WaitsForUndo),
     (CANCEL, "CALL pay('A1')", WaitsForCommit),
     (DELETE, "CALL pay('A2')", WaitsForUndo),
+    (CANCEL, "CALL pay('A2')", NoWait),
+    (CANCEL, "CALL settle({'A2'})", NoWait),
+    (CANCEL, "CALL settle({'A1'})", WaitsForUndo),
+    (CANCEL, "CALL pay_job('A1')", WaitsForUndo),
     (MOVE, "CALL pay('A1')", NoWait),
     (INSERT, "CALL pay('A1')", NoWait),
 ];
 const IN_TRIGGERS_ON_MYSQL: &[Case] = &[(CANCEL, "INSERT INTO payment VALUES ('A1')", WaitsForUndo)];
 const UNPARSED_ON_POSTGRES: &[Case] = &[
+    (
+        CANCEL,
+        "DO $$BEGIN UPDATE bill SET state = 'paid' WHERE nr = 'A1' AND state = 'open'; END$$",
+        WaitsForUndo,
+    ),
+    (CANCEL, "DO $$BEGIN UPDATE bill SET state = 'paid' WHERE nr = 'A2' AND state = 'open'; END$$", NoWait),
+    (
+        CANCEL,
+        "DO $$BEGIN EXECUTE 'UPDATE bill SET carrier = 1 WHERE state = ' || quote_literal('open'); END$$",
+        WaitsForUndo,
+    ),
     (
         DELETE,
         "WITH paid AS (UPDATE bill SET state = 'paid' WHERE id = {1} RETURNING id) SELECT id FROM paid",
@@ -167,12 +183,73 @@ async fn start(kind: Kind, more: &[&str]) -> (Cluster, Client) {
     Cluster::start(kind, &[&TABLES, offer, more].concat()).await
 }
 
-pub async fn routines_wait_for_hidden_rows(kind: Kind) {
+fn procedure(kind: Kind, name: &str, body: &str) -> String {
     let [open, close] = if kind.is_postgres() { ["LANGUAGE plpgsql AS $$", "$$"] } else { ["", ""] };
-    let procedures = [("pay", PAY_BILL), ("settle", "CALL pay(which)")].map(|(name, body)| {
-        format!("CREATE PROCEDURE {name}(which VARCHAR(20)) {open} BEGIN {body}; END {close}")
-    });
-    let mut definitions = vec![&procedures[0][..], &procedures[1]];
+    format!("CREATE PROCEDURE {name}(which VARCHAR(20)) {open} BEGIN {body}; END {close}")
+}
+
+/// The cancellation commits locally while the procedure waits for a row lock, and is then rolled back.
+pub async fn a_routine_does_not_miss_a_row_that_is_hidden_while_it_runs(kind: Kind) {
+    let pay = procedure(kind, "pay", &format!("UPDATE report SET customer = 1 WHERE id = 0; {PAY_BILL}"));
+    let (cluster, mut direct) = start(kind, &[&pay]).await;
+    let running = match kind.is_postgres() {
+        true => "SELECT count(*) FROM pg_locks WHERE NOT granted",
+        false => "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE 'UPDATE report%'",
+    };
+    for (block, is_undone_first) in [(false, false), (true, false), (false, true), (true, true)] {
+        direct.run(RESET).await.unwrap();
+        let mut client = cluster.client(Variant::default()).await;
+        client.set_level("READ COMMITTED").await;
+        direct.run("BEGIN | UPDATE report SET customer = 2 WHERE id = 0").await.unwrap();
+        let call = async {
+            if block {
+                client.transaction("CALL pay('A1')").await
+            } else {
+                client.run("CALL pay('A1')").await
+            }
+        };
+        let cancel = async {
+            wait::until("the procedure runs", async || {
+                same("waiters", direct.must(running).await.concat().concat(), "1".into())
+            })
+            .await;
+            let mut holder = cluster.holding(CANCEL).await;
+            if is_undone_first {
+                holder.decide(false).await.unwrap();
+            }
+            direct.must("ROLLBACK").await;
+            holder
+        };
+        let mut call = std::pin::pin!(call);
+        let holder = tokio::select! {
+            holder = cancel => holder,
+            early = &mut call => panic!("the procedure did not wait: {early:?}"),
+        };
+        let result = if is_undone_first {
+            call.await
+        } else {
+            cluster.beside(holder, false, call).await.map(|(answer, _)| answer)
+        };
+        let state = direct.must("SELECT state FROM bill WHERE id = 1").await.concat().concat();
+        match result {
+            Ok(_) => assert_eq!(state, "paid", "in a block: {block}"),
+            // Only MySQL repeats a procedure, and only in autocommit.
+            Err(error) => {
+                let code = if kind.is_postgres() { "error 40001" } else { "error 1213" };
+                assert!(error.starts_with(code) && (block || kind.is_postgres()), "{error}");
+                assert_eq!(state, "open");
+            }
+        }
+    }
+}
+
+pub async fn routines_wait_for_hidden_rows(kind: Kind) {
+    let claim = format!(
+        "DELETE FROM report WHERE id IN (SELECT * FROM (SELECT id FROM report FOR UPDATE SKIP LOCKED) job); {PAY_BILL}"
+    );
+    let procedures = [("pay", PAY_BILL), ("settle", "CALL pay(which)"), ("pay_job", &claim)]
+        .map(|(name, body)| procedure(kind, name, body));
+    let mut definitions = Vec::from_iter(procedures.iter().map(String::as_str));
     if !kind.is_postgres() {
         definitions.push("CREATE TABLE payment (nr VARCHAR(20))");
         definitions.push("CREATE TRIGGER paid AFTER INSERT ON payment FOR EACH ROW CALL pay(NEW.nr)");

@@ -144,6 +144,31 @@ pub async fn deliveries_stay_in_turn(kind: Kind) {
     assert!(errors.is_empty(), "{errors:#?}");
 }
 
+/// Workers poll an empty queue without SKIP LOCKED, late in their transactions. Every job that arrives is rolled back.
+#[tokio::test]
+async fn polling_an_empty_queue_gives_no_error_on_postgres() {
+    let tables = ["CREATE TABLE new_order (d INT, o INT, PRIMARY KEY (d, o))"];
+    let (cluster, _) = Cluster::start(Kind::Pg15, &tables).await;
+    let is_over = Cell::new(false);
+    let producer = async {
+        let mut client = cluster.client(Variant::default()).await;
+        for o in 0..tier::pick(60, 600) {
+            client.begin_global().await;
+            client.run(&format!("INSERT INTO new_order VALUES (1, {o})")).await.unwrap();
+            client.decide(false).await.unwrap();
+        }
+        is_over.set(true);
+    };
+    let workers = [false, true].map(async |prepared| {
+        let mut client = cluster.client(Variant { prepared, ..Variant::default() }).await;
+        while !is_over.get() {
+            let poll = "SELECT 1 | SELECT o FROM new_order WHERE d = {1} ORDER BY o LIMIT 1 FOR UPDATE";
+            assert_eq!(client.transaction(poll).await.map(|answer| answer.count), Ok(0));
+        }
+    });
+    tokio::join!(producer, join_all(workers));
+}
+
 async fn deliver(client: &mut Client) -> Checked<Vec<String>> {
     let mut orders = Vec::new();
     client.must("BEGIN").await;

@@ -17,6 +17,7 @@ macro_rules! tests {
             conditions::statements_wait_for_hidden_rows,
             conditions::conditions_compare_as_in_the_session,
             conditions::routines_wait_for_hidden_rows,
+            conditions::a_routine_does_not_miss_a_row_that_is_hidden_while_it_runs,
             conditions::read_committed_waits_by_row,
             queues::a_claim_takes_a_free_job,
             queues::workers_run_each_committed_job_once,

@@ -7,7 +7,7 @@ use super::{
     restricted::restricted,
 };
 use crate::{
-    condition::{Conditions, Restriction, Search, Syntax},
+    condition::{Conditions, Restriction, Routine, Syntax},
     mysql::{
         analyze::name,
         sql::{SqlMode, identifier, tokens},
@@ -42,6 +42,11 @@ impl Syntax for MySql {
 
 /// The conditions of a statement. `params` are its parameters as literals.
 pub fn conditions(sql: &str, mode: SqlMode, params: &[String]) -> Option<Conditions> {
+    let (sql, all) = with_literals(sql, mode, params)?;
+    Conditions::new(sql, all, Box::new(MySql(mode)))
+}
+
+fn with_literals(sql: &str, mode: SqlMode, params: &[String]) -> Option<(String, Vec<Token>)> {
     let mut all = tokens(sql.as_bytes(), mode).ok()?;
     let places: Vec<usize> =
         all.iter().filter(|token| token.kind == Kind::Param).map(|token| token.start).collect();
@@ -49,12 +54,18 @@ pub fn conditions(sql: &str, mode: SqlMode, params: &[String]) -> Option<Conditi
     if !places.is_empty() {
         all = tokens(sql.as_bytes(), mode).ok()?;
     }
-    Conditions::new(sql, all, Box::new(MySql(mode)))
+    Some((sql, all))
 }
 
-/// The searches in the body of a routine or trigger.
-pub fn searches(body: &str, mode: SqlMode) -> Vec<Search> {
-    Search::all(body, &tokens(body.as_bytes(), mode).unwrap_or_default())
+/// The calls in a statement. `params` are its parameters as literals.
+pub fn calls(sql: &str, mode: SqlMode, params: &[String]) -> Routine {
+    let read = with_literals(sql, mode, params).map(|(sql, all)| Routine::read(&sql, &all, None));
+    read.unwrap_or_default().only_calls()
+}
+
+/// The body of a routine or trigger with parameters of these names.
+pub fn routine(body: &str, mode: SqlMode, parameters: &[String]) -> Routine {
+    Routine::read(body, &tokens(body.as_bytes(), mode).unwrap_or_default(), Some(parameters))
 }
 
 /// A query for the images that a restriction chooses. The service account may run it.

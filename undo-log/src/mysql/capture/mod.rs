@@ -24,7 +24,7 @@ pub use json::restorable;
 pub use key::{KeyValue, key_literal, key_of_numbers, naming_literal, referenced_by_numbers};
 pub use key_change::{Computed, KeyChange, NewPart};
 pub use locking_read::{LockingRead, widths_of_keys};
-pub use matching_images::{MatchingImages, conditions, searches};
+pub use matching_images::{MatchingImages, calls, conditions, routine};
 pub(crate) use query::where_key;
 pub use query::{
     ALL_ROWS, computed, decode, generated_keys, hold_rows, image_of_inserts, image_of_rows, image_of_write,

@@ -11,12 +11,13 @@ use crate::{
             read_kind::{has_skip_locked, may_lock},
         },
     },
-    wire::mysql::{reply::OkPacket, scan::first_word},
+    wire::mysql::{params::Param, reply::OkPacket, scan::first_word},
 };
 use atone_undo_log::{
     condition::Search,
     mysql::{
         analyze::{names_in, objects_in, variables_in},
+        capture::calls,
         sql::SqlMode,
     },
 };
@@ -42,20 +43,24 @@ pub struct Behavior {
     /// It takes some of the rows that match, as a worker takes a job: by SKIP LOCKED, or by a write with LIMIT.
     pub is_claim: bool,
     /// How its routines and triggers choose rows.
-    pub searches: Vec<Search>,
+    pub searches: BTreeSet<Search>,
     /// The user variables and calls whose values a first run may change. `None` if it cannot run again.
     session_state: Option<Vec<String>>,
 }
 
 impl Behavior {
-    pub async fn of(conn: &Connection, settings: Option<&Settings>, text: &Bytes) -> Self {
+    pub async fn of(conn: &Connection, settings: Option<&Settings>, text: &Bytes, params: &[Param]) -> Self {
         let known = async {
-            let (Settings { mode, schema, .. }, mysql) = (settings?, &conn.frontend.mysql);
+            let (Settings { mode, schema, charset, .. }, mysql) = (settings?, &conn.frontend.mysql);
             let (text, schema) = executed_in(conn, text, settings?).unwrap_or((text, schema));
             let (objects, schema) = (objects_in(text, *mode)?, schema.as_ref().map(|s| s.to_lowercase()));
-            let mut behavior =
-                Self::of_text(text, *mode, &mysql.words_reached(&objects, schema.as_deref()).await?)?;
-            behavior.searches = mysql.searches_reached(&objects, schema.as_deref()).await;
+            let inner = mysql.words_reached(&objects, schema.as_deref()).await?;
+            let mut behavior = Self::of_text(text, *mode, &inner)?;
+            if !inner.is_empty() {
+                let literals: Vec<_> = params.iter().map(|param| param.literal(charset)).collect();
+                let calls = calls(&String::from_utf8_lossy(&settings?.in_utf8(text)), *mode, &literals);
+                behavior.searches = mysql.searches_reached(&objects, schema.as_deref(), &calls).await;
+            }
             // MySQL ignores SKIP LOCKED in a function.
             let is_call = first_word(text).eq_ignore_ascii_case(b"CALL");
             if !(mysql.is_mariadb() || is_call || objects.called.is_empty() || has_skip_locked(text, *mode)) {
@@ -109,7 +114,7 @@ impl Behavior {
             skips,
             writes_what_it_locks: !leaves_rows && trace < Trace::AnyLocks,
             is_claim: skips.is_some() || has("limit") && has("update delete"),
-            searches: Vec::new(),
+            searches: BTreeSet::new(),
             session_state: (is_single && are_plain && !lasts).then(|| state.collect()),
         })
     }

@@ -10,6 +10,7 @@ use crate::{
     isolation::{
         lock_check::{CheckError, LockRequest},
         locks::{CHECK_LIMIT, Locks},
+        unreserved::Missed,
     },
     mysql::{
         Command, Connection, End, QueryResult, ServerConnection, Settings,
@@ -44,6 +45,7 @@ const UNDO_POLL: Duration = Duration::from_millis(10);
 pub enum CheckFailure {
     Lock(CheckError),
     Query(ClientError),
+    Missed,
 }
 
 impl From<CheckFailure> for ClientError {
@@ -51,6 +53,7 @@ impl From<CheckFailure> for ClientError {
         match failure {
             CheckFailure::Lock(error) => Self::lock_check(None, &error),
             CheckFailure::Query(failure) => failure,
+            CheckFailure::Missed => Self::missed_row(),
         }
     }
 }
@@ -109,6 +112,7 @@ pub async fn check_statement(
     Ok(match check(conn, entries, left, wait).await? {
         Ok(()) => Ok(true),
         Err(CheckFailure::Lock(error)) if rerun.is_due(conn, None, &error, wait).await? => Ok(false),
+        Err(CheckFailure::Missed) if rerun.after_miss(conn).await? => Ok(false),
         Err(failure) => Err(failure.into()),
     })
 }
@@ -128,6 +132,9 @@ async fn check(
     if let Err(error) = lock_check(conn, None).await_free(request(locks), wait).await {
         return Ok(Err(CheckFailure::Lock(error)));
     }
+    if let Err(failure) = Box::pin(check_searches(conn, entries, wait)).await {
+        return Ok(Err(failure));
+    }
     let mut undo_ends = None;
     loop {
         // The coordinator refuses a wait for an undo. If this one finishes, it has needed nothing that the session has locked.
@@ -143,6 +150,24 @@ async fn check(
             checked => return Ok(checked.map_err(CheckFailure::Lock)),
         }
     }
+}
+
+/// Waits for the branches that may have hidden rows from routines and triggers, and fails if one is undone.
+async fn check_searches(
+    conn: &mut Connection,
+    entries: &[WriteEntry],
+    wait: Duration,
+) -> Result<(), CheckFailure> {
+    let (resource, missed) = (conn.resource.clone(), |Missed| CheckFailure::Missed);
+    for entry in entries {
+        let WriteEntry::Searched(unreserved, images) = entry else { continue };
+        let Ok(suspects) = unreserved.after(&resource.undecided, &mut images.clone()).await;
+        let suspects = suspects.map_err(missed)?;
+        let wanted = LockRequest { locks: suspects.locks.clone(), ..LockRequest::default() };
+        lock_check(conn, None).await_free(wanted, wait).await.map_err(CheckFailure::Lock)?;
+        unreserved.confirm(&resource.undecided, &suspects).await.map_err(missed)?;
+    }
+    Ok(())
 }
 
 async fn keys_to_check(
@@ -190,6 +215,7 @@ async fn known_keys(
                 unknown.push((reach.clone(), *trace));
                 continue;
             }
+            WriteEntry::Searched(..) => continue,
             WriteEntry::Keys(locks) => {
                 wanted.locks.extend(locks);
                 continue;
@@ -262,7 +288,9 @@ pub async fn resolve_keys(
         Ok(_) if local_writes.is_clear() => {}
         // The savepoints are gone, so a later ROLLBACK TO keeps everything.
         Ok(Touched { locks, unclear }) => {
-            writes.add(vec![WriteEntry::Keys(locks), WriteEntry::Keys(unclear)])
+            let searches =
+                local_writes.entries().iter().filter(|entry| matches!(entry, WriteEntry::Searched(..)));
+            writes.add(searches.cloned().chain([locks, unclear].map(WriteEntry::Keys)).collect());
         }
         Err(failure) => {
             return abandon_writes(conn, writes, local_writes).await.map(|()| Err(failure.into()));

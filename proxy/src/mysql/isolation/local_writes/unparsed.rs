@@ -38,7 +38,7 @@ use crate::{
     },
     txn::ClientError,
     wire::{
-        mysql::{packet::HEADER, params::Param, reply::OkPacket, scan::first_word},
+        mysql::{command, packet::HEADER, params::Param, reply::OkPacket, scan::first_word},
         text::{mentions, places},
     },
 };
@@ -90,7 +90,7 @@ pub async fn is_locking_read(conn: &mut Connection, text: &Bytes) -> Result<bool
 
 /// Whether a statement has SKIP LOCKED, itself or in what it reaches.
 pub async fn skips_locked(conn: &Connection, text: &Bytes) -> bool {
-    Box::pin(Behavior::of(conn, conn.settings.current.as_deref(), text)).await.skips.is_some()
+    Box::pin(Behavior::of(conn, conn.settings.current.as_deref(), text, &[])).await.skips.is_some()
 }
 
 /// Runs a statement whose `reach` was computed from settings that may be only `predicted`.
@@ -125,22 +125,25 @@ pub async fn run_reaching(
     if reach.is_nothing() {
         return relay_local(conn, command).await.map(drop);
     }
-    let settings = predicted.or(conn.settings.current.as_deref()).filter(|_| reach != Reach::Everything);
-    let behavior = Box::pin(Behavior::of(conn, settings, text)).await;
-    // A claim's other statements work on the jobs that it has taken.
-    if !behavior.searches.is_empty()
-        && behavior.skips.is_none()
-        && !Box::pin(reserve_for_routines(conn, &mut Writer::Local(writes), &behavior.searches, &reach))
-            .await?
-    {
-        return Ok(());
-    }
+    let current = conn.settings.current.clone();
+    let settings = predicted.or(current.as_deref()).filter(|_| reach != Reach::Everything);
+    let arguments = match command.code() {
+        command::STMT_EXECUTE => conn.statements.params(&command.payload, conn.server.has_attributes()),
+        _ => None,
+    };
+    let behavior = Box::pin(Behavior::of(conn, settings, text, &arguments.unwrap_or_default())).await;
     // LOAD DATA requests a file midway, so its reply cannot be buffered.
     let is_checked_at_once =
         (behavior.is_claim || Box::pin(returns_locked_rows(conn, text)).await) && !may_load(text);
     let mut rerun = behavior.rerun(conn, &command, !writes.is_clear()).await?;
-    let run = Run { text, command: &command, reach, predicted, behavior, is_checked_at_once };
+    let mut run =
+        Run { text, command: &command, reach, predicted, behavior, is_checked_at_once, searched: Vec::new() };
     loop {
+        if let Some(settings) = settings.filter(|_| !run.behavior.searches.is_empty()) {
+            let reserved = reserve_for_routines(conn, writes, (&run.behavior.searches, settings), &run.reach);
+            let Some(searched) = Box::pin(reserved).await? else { return Ok(()) };
+            run.searched = searched;
+        }
         let skipped = Box::pin(Skipped::of(conn, None, &run.reach, &rerun)).await;
         let literals = |write: &_, charset: &_| {
             literals_of(params.filter(|_| run.behavior.writes_what_it_locks)?, write, charset)
@@ -191,6 +194,8 @@ struct Run<'a> {
     predicted: Option<&'a Settings>,
     behavior: Behavior,
     is_checked_at_once: bool,
+    /// The entries for the searches of its routines.
+    searched: Vec<WriteEntry>,
 }
 
 impl Run<'_> {
@@ -199,13 +204,13 @@ impl Run<'_> {
     }
 
     /// What it has written, given the last packet of its reply.
-    async fn entry(&self, conn: &Connection, end: &[u8]) -> WriteEntry {
+    async fn entries(&self, conn: &Connection, end: &[u8]) -> Vec<WriteEntry> {
         if let Some(predicted) = self.predicted
             && let Some(other) = reach_unless(conn, predicted, self.text, self.command).await
         {
-            return WriteEntry::anything(other);
+            return vec![WriteEntry::anything(other)];
         }
-        WriteEntry::Unknown(self.reach.clone(), self.behavior.trace(end))
+        [&[WriteEntry::Unknown(self.reach.clone(), self.behavior.trace(end))], &self.searched[..]].concat()
     }
 
     async fn in_transaction(
@@ -226,7 +231,7 @@ impl Run<'_> {
         run?;
         let first = held.as_ref().and_then(|held| held.get(HEADER..)).unwrap_or_default();
         // It counts even if it has failed: a procedure may have written before the error.
-        let mut entries = vec![self.entry(conn, first).await];
+        let mut entries = self.entries(conn, first).await;
         let error = if let [0xff, low, high, ..] = first { u16::from_le_bytes([*low, *high]) } else { 0 };
         if error == DEADLOCK && self.behavior.is_claim && rerun.after_miss(conn).await? {
             return Ok(Attempt::Repeat);
@@ -287,8 +292,12 @@ impl Run<'_> {
         }
         let failed = relayed.outcome.error.is_some();
         conn.note_counts(command, failed);
-        let written = (!(passed || failed && one && !more)).then_some(self.entry(conn, &end.payload).await);
-        finish_or_repeat(conn, written.as_slice(), held, (end.sequence, &end.payload), failed, rerun).await
+        let written = if passed || failed && one && !more {
+            Vec::new()
+        } else {
+            self.entries(conn, &end.payload).await
+        };
+        finish_or_repeat(conn, &written, held, (end.sequence, &end.payload), failed, rerun).await
     }
 }
 

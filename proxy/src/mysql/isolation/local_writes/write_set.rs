@@ -3,20 +3,21 @@
 use super::touched::Trace;
 use crate::{
     backend::{Entry, Reach, Tables},
-    isolation::locks::Locks,
+    isolation::{locks::Locks, unreserved::Unreserved},
+    mysql::service_reads::ImageReads,
 };
 use atone_undo_log::table::{Captured, Table};
 use std::sync::Arc;
 
 /// The entries in order, and the savepoints among them.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct WriteSet {
     entries: Vec<WriteEntry>,
     savepoints: Vec<(String, usize)>,
 }
 
 /// What one statement wrote.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub enum WriteEntry {
     /// Rows by their old keys. `again`: their unique values must be read again. `linked`: their references
     /// may have changed.
@@ -27,6 +28,8 @@ pub enum WriteEntry {
     Unknown(Reach, Trace),
     /// Exactly these keys.
     Keys(Locks),
+    /// Its routines or triggers have searched for rows, and may have missed hidden ones.
+    Searched(Box<Unreserved>, ImageReads),
 }
 
 impl WriteEntry {
