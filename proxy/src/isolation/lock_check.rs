@@ -17,7 +17,11 @@ use atone_protocol::{
     undecided::{MAX_LISTED_KEYS, Scope, UndecidedBranch},
 };
 use atone_undo_log::table::Captured;
-use std::{collections::BTreeMap, pin::pin, time::Duration};
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    time::{Duration, Instant},
+};
 
 /// How many globally locked rows one SKIP LOCKED attempt looks for.
 pub const HELD_ROWS_PER_ATTEMPT: usize = 64;
@@ -257,6 +261,18 @@ impl LockCheck<'_> {
         wait: Duration,
     ) -> Result<(), CheckError> {
         if reach.is_nothing() {
+            return Ok(());
+        }
+        if let Writers::Undecided(only) = &writers
+            && !only.is_empty()
+        {
+            // The reply comes at once if one of them has been undone, however often it is asked.
+            let deadline = Instant::now() + wait;
+            for writer in only {
+                let read =
+                    ReadCheck { reach, since, holds_rows: true, writers: Writers::Undecided(vec![*writer]) };
+                self.read(read, deadline.saturating_duration_since(Instant::now())).await?;
+            }
             return Ok(());
         }
         // An earlier undo is harmless here, but the reply that reports one has not waited for anybody.

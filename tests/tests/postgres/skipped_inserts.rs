@@ -126,6 +126,23 @@ async fn the_row_exists_however_its_holder_ends() {
     }
 }
 
+/// The proxy cannot tell which rows the upsert has skipped, and their holder commits two branches.
+#[tokio::test]
+async fn a_skipped_update_ends_with_its_holder() {
+    let schema = schema(Kind::Pg15, "skipped_update_ends", TABLE).await;
+    let (first, second) = (schema.app().await, schema.app().await);
+    let holder = hold(&first).await;
+    first.batch_execute(&tagged("INSERT INTO t VALUES (-3)", &holder)).await.unwrap();
+    let upsert =
+        "INSERT INTO t SELECT -2 + (0 * random())::int ON CONFLICT (id) DO UPDATE SET v = 1 WHERE t.v > 0";
+    let commit = async {
+        schema.fixture.api().await_waiters(&holder, 1).await;
+        decide(&schema, &first, "commit", &holder).await;
+    };
+    let (count, ()) = tokio::join!(tokio::time::timeout(wait::TIMEOUT, second.execute(upsert, &[])), commit);
+    assert_eq!(count.expect("the upsert ends").unwrap(), 0);
+}
+
 /// The insert skips its first row and then waits for its second, so the undo ends before the proxy's check.
 #[tokio::test]
 async fn an_undo_during_the_statement_is_noticed() {
