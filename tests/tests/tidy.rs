@@ -187,7 +187,7 @@ fn planted_bugs_are_in_the_named_places_only() {
         "proxy/src/postgres/capture/write.rs",
         "proxy/src/mysql/isolation/local_writes/commit.rs",
         "proxy/src/mysql/isolation/local_writes/write.rs",
-        "proxy/src/isolation/row_wait.rs",
+        "proxy/src/isolation/hidden_rows.rs",
         "proxy/src/phase_two/batched.rs",
         "proxy/src/phase_two/xa.rs",
         "proxy/src/txn/messaging.rs",

@@ -1,6 +1,6 @@
 //! The path of an INSERT, UPDATE or DELETE, in a global transaction or outside one: reserve, plan, execute and reply.
 
-use super::reserve::{keep_written, reserve_write};
+use super::reserve::{Reserved, keep_written, reserve_write};
 use super::{
     Command, Connection, End,
     capture::{
@@ -40,6 +40,14 @@ impl Writer<'_> {
         }
     }
 
+    /// Whether a rollback would lose writes or savepoints.
+    pub fn has_written(&self) -> bool {
+        match self {
+            Self::Global(global) => global.branch.is_some(),
+            Self::Local(writes) => !writes.is_clear(),
+        }
+    }
+
     /// The number of changes or entries that it has recorded.
     pub fn recorded(&self) -> usize {
         match self {
@@ -58,25 +66,26 @@ pub async fn plan_and_execute(
     execution: Option<Execution>,
 ) -> Result<(), End> {
     let params = execution.as_ref().map(Execution::params);
-    if !reserve(conn, &mut writer, text, params).await? {
+    let reserved = reserve(conn, &mut writer, text, params).await?;
+    if reserved == Reserved::Refused {
         return Ok(());
     }
     let before = writer.recorded();
-    run_reserved(conn, &mut writer, text, command, params).await?;
+    run_reserved(conn, &mut writer, text, command, params, reserved).await?;
     keep_written(conn, &mut writer, before);
     Ok(())
 }
 
-/// Waits for the rows of a write, before each of its runs. False if the client has its error.
+/// Waits for the rows of a write, before each of its runs.
 pub async fn reserve(
     conn: &mut Connection,
     writer: &mut Writer<'_>,
     text: &Bytes,
     params: Option<&[Param]>,
-) -> Result<bool, End> {
+) -> Result<Reserved, End> {
     match params.filter(|_| !has_skip_locked(text, conn.settings.mode())) {
         Some(params) => Box::pin(reserve_write(conn, writer, text, params)).await,
-        None => Ok(true),
+        None => Ok(Reserved::AtOnce),
     }
 }
 
@@ -86,9 +95,16 @@ async fn run_reserved(
     text: &Bytes,
     command: Command,
     params: Option<&[Param]>,
+    reserved: Reserved,
 ) -> Result<(), End> {
-    let may_repeat = writer.xid().is_none() && conn.state.autocommits() && !sends_data_ahead(conn, &command);
-    let mut rerun = Rerun::new(if may_repeat { Restart::of(conn, false).await? } else { None }, None);
+    // In a transaction, a second run needs a check right after the first.
+    let may_repeat =
+        if conn.state.autocommits() { writer.xid().is_none() } else { reserved == Reserved::AfterWait };
+    let restart = match may_repeat && !sends_data_ahead(conn, &command) {
+        true => Restart::of(conn, writer.has_written()).await?,
+        false => None,
+    };
+    let mut rerun = Rerun::new(restart, None);
     loop {
         let (plan, settings) = match &mut *writer {
             Writer::Global(global) => {
@@ -114,10 +130,10 @@ async fn run_reserved(
         let sql = std::str::from_utf8(&utf8).unwrap_or_default();
         let job = Job { plan: &plan, text, sql, command: &command, settings: &settings, autocommit };
         let attempt = match &mut *writer {
-            Writer::Global(global) => return execute_global(conn, global, job).await,
+            Writer::Global(global) => return execute_global(conn, global, job, params, rerun).await,
             Writer::Local(writes) => execute_local(conn, writes, job, &mut rerun).await?,
         };
-        if attempt == Attempt::Answered || !reserve(conn, writer, text, params).await? {
+        if attempt == Attempt::Answered || reserve(conn, writer, text, params).await? == Reserved::Refused {
             return Ok(());
         }
     }

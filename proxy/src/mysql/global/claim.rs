@@ -28,11 +28,12 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// `None` for another write. One that autocommits and may wait needs only Register.
+    /// `None` for another write, unless it can `rerun`. One that autocommits and may wait needs only Register.
     pub async fn of(
         conn: &mut Connection,
         job: Job<'_>,
         has_written: bool,
+        rerun: Rerun,
     ) -> Result<Option<Box<Self>>, End> {
         let may_be = job.plan.write.verb != Verb::Insert
             && (mentions(job.text, b"LIMIT") || mentions(job.text, b"SKIP"));
@@ -40,7 +41,7 @@ impl Claim {
             may_be.then(|| Behavior::of_text(job.text, job.settings.mode, &BTreeSet::new())).flatten();
         let Some(behavior) = behavior.filter(|it| it.skips.is_some() || it.is_claim && !job.autocommit)
         else {
-            return Ok(None);
+            return Ok((rerun.is_possible() && job.is_repeatable()).then(|| Box::new(Self { rerun })));
         };
         let rerun = behavior.rerun(conn, job.command, has_written).await?;
         Ok(Some(Box::new(Self { rerun })))

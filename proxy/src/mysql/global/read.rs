@@ -24,7 +24,7 @@ use crate::{
             row_locks::{LockFailure, lock_and_wait},
         },
         multi_statement::trimmed,
-        reserve::reserve_read,
+        reserve::{Reserved, reserve_read},
         write::Writer,
     },
     txn::{Branch, Change, ClientError},
@@ -119,11 +119,14 @@ async fn lock_and_read(
     for (entry, _) in read.tables.iter().flatten() {
         conn.resource.enlist(&entry.name).await;
     }
-    if !reserve_read(conn, &mut Writer::Global(global), &read, settings).await? {
+    let reserved = reserve_read(conn, &mut Writer::Global(global), &read, settings).await?;
+    if reserved == Reserved::Refused {
         return Ok(());
     }
     let most = conn.resource.max_rows.saturating_sub(global.branch.as_ref().map_or(0, Branch::rows));
-    let taken = match lock_and_wait(conn, &read, autocommit, most).await? {
+    let locked = lock_and_wait(conn, &mut Writer::Global(global), (&read, settings, reserved), most).await?;
+    let Some(locked) = locked else { return Ok(()) };
+    let taken = match locked {
         Ok(taken) => taken,
         Err(LockFailure::Server(error)) => return global.report_server_error(conn, error, autocommit).await,
         Err(LockFailure::Refused(failure)) => return global.abort(conn, failure, autocommit).await,

@@ -19,13 +19,15 @@ use crate::{
             write_error::{StatementError, WriteError, failure},
         },
         diagnostics::NO_ROWS,
+        isolation::rerun::Rerun,
         multi_statement::{SYNTAX, code_of, syntax_error},
-        reserve::await_keys,
+        reserve::{Reserved, await_keys},
         rows_read::check_sources,
         statement::parts::may_be_multi_statement,
+        write::{Writer, reserve},
     },
     txn::{Branch, ClientError, Retry},
-    wire::mysql::command,
+    wire::mysql::{command, params::Param},
 };
 use atone_undo_log::{
     Unsupported,
@@ -37,6 +39,8 @@ pub async fn execute_global(
     conn: &mut Connection,
     global: &mut GlobalState,
     job: Job<'_>,
+    params: Option<&[Param]>,
+    rerun: Rerun,
 ) -> Result<(), End> {
     let write = &job.plan.write;
     if conn.resource.backend.mode().may_prepare()
@@ -63,8 +67,10 @@ pub async fn execute_global(
     let long = || conn.statements.long_parameters(&command.payload).is_none_or(|long| long.contains(&true));
     let repeatable = job.autocommit && job.is_repeatable() && (command.code() == command::QUERY || !long());
     global.binding.retry = Retry::new(repeatable);
-    let mut claim = Claim::of(conn, job, global.branch.is_some()).await?;
-    while attempt_write(conn, global, job, claim.as_deref_mut()).await? == Attempt::Repeat {}
+    let mut claim = Claim::of(conn, job, global.branch.is_some(), rerun).await?;
+    while attempt_write(conn, global, job, claim.as_deref_mut()).await? == Attempt::Repeat
+        && reserve(conn, &mut Writer::Global(global), job.text, params).await? != Reserved::Refused
+    {}
     global.binding.retry = Retry::default();
     Ok(())
 }

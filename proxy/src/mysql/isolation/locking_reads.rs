@@ -26,7 +26,7 @@ use crate::{
             write::Execution,
         },
         relay,
-        reserve::reserve_read,
+        reserve::{Reserved, reserve_read},
         server_errors::report_failure,
         statement::read_kind::{reads_more, surely_free},
         write::Writer,
@@ -90,17 +90,21 @@ pub async fn run_local_locking_read(
     }
     let reader = ReadContext { xid: None, has_written: !writes.is_clear() };
     let read = match analyze_read(conn, reader, text, &command, execution.as_ref(), &settings).await? {
-        Ok(Some(read)) if !reserve_read(conn, &mut Writer::Local(writes), &read, &settings).await? => {
-            return Ok(Next::Done);
-        }
-        Ok(Some(read)) if read.tables.is_ok() && !read.only_drifts() => read,
+        Ok(Some(read)) => read,
         Ok(None) => return Ok(Next::Pass(command)),
-        Ok(Some(_)) | Err(_) => {
-            return run_opaque_locking_read(conn, writes, text, command).await.map(|()| Next::Done);
-        }
+        Err(_) => return run_opaque_locking_read(conn, writes, text, command).await.map(|()| Next::Done),
     };
+    let reserved = reserve_read(conn, &mut Writer::Local(writes), &read, &settings).await?;
+    if reserved == Reserved::Refused {
+        return Ok(Next::Done);
+    } else if read.tables.is_err() || read.only_drifts() {
+        return run_opaque_locking_read(conn, writes, text, command).await.map(|()| Next::Done);
+    }
     let autocommit = conn.state.autocommits();
-    let taken = match lock_and_wait(conn, &read, autocommit, usize::MAX).await? {
+    let locked =
+        lock_and_wait(conn, &mut Writer::Local(writes), (&read, &settings, reserved), usize::MAX).await?;
+    let Some(locked) = locked else { return Ok(Next::Done) };
+    let taken = match locked {
         Ok(taken) if !read.is_left_to_the_server(&taken) => taken,
         Err(LockFailure::Server(error)) => {
             return report_failure(conn, error, autocommit).await.map(|()| Next::Done);

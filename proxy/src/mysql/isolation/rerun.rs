@@ -116,6 +116,10 @@ impl Rerun {
         }
     }
 
+    pub fn is_possible(&self) -> bool {
+        self.restart.is_some()
+    }
+
     /// The last run cannot be taken back.
     pub fn stop(&mut self) {
         self.restart = None;

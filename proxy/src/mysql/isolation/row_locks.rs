@@ -1,10 +1,20 @@
 //! The key query of a locking read: takes its row locks and identifies the rows.
 
-use super::{await_free, locking_reads::Read, skip_locked::skip_locked};
+use super::{
+    lock_check,
+    locking_reads::Read,
+    rerun::{Rerun, Restart},
+    skip_locked::skip_locked,
+};
 use crate::{
     backend::{Entry, Tables},
     isolation::{lock_check::LockRequest, locks::lock_key},
-    mysql::{Connection, End, QueryResult, server_errors::LOCKED},
+    mysql::{
+        Connection, End, QueryResult, Settings,
+        reserve::{Reserved, reserve_read},
+        server_errors::LOCKED,
+        write::Writer,
+    },
     txn::ClientError,
 };
 use atone_undo_log::{mysql::capture, table::Captured};
@@ -40,34 +50,45 @@ pub fn wanted(read: &Read<'_>, taken: &Taken) -> LockRequest {
     wanted
 }
 
-/// Locks the rows, and waits until no other global transaction holds them.
+/// Locks the rows, and waits until no other global transaction holds them. `None`: the client has its error.
+///
+/// If the read is the first statement of its transaction, it frees its row locks for a holder's undo, and runs again.
 pub async fn lock_and_wait(
     conn: &mut Connection,
-    read: &Read<'_>,
-    autocommit: bool,
+    writer: &mut Writer<'_>,
+    (read, settings, reserved): (&Read<'_>, &Settings, Reserved),
     most: usize,
-) -> Result<Result<Taken, LockFailure>, End> {
-    let taken = if read.locking.skips {
-        Box::pin(skip_locked(conn, read, autocommit, most)).await?
-    } else {
-        match lock_bounded(conn, read, autocommit, most, &[]).await? {
-            Ok(taken) => {
-                let free = await_free(
-                    conn,
-                    read.reader.xid,
-                    wanted(read, &taken),
-                    read.wait_limit(conn.lock_wait()),
-                )
-                .await;
-                free.map(|()| taken).map_err(LockFailure::Refused)
-            }
-            not => not,
+) -> Result<Option<Result<Taken, LockFailure>>, End> {
+    let (autocommit, xid) = (conn.state.autocommits(), read.reader.xid);
+    // Otherwise it takes a round trip to learn whether a transaction is open.
+    let is_known = conn.state.autocommit() || conn.state.in_transaction() || reserved == Reserved::AfterWait;
+    let restart = match read.locking.waits && !read.locking.skips && is_known {
+        true => Restart::of(conn, read.reader.has_written).await?,
+        false => None,
+    };
+    let mut rerun = Rerun::new(restart, None);
+    let taken = loop {
+        if read.locking.skips {
+            break Box::pin(skip_locked(conn, read, autocommit, most)).await?;
+        }
+        let taken = match lock_bounded(conn, read, autocommit, most, &[]).await? {
+            Ok(taken) => taken,
+            not => break not,
+        };
+        let wait = read.wait_limit(conn.lock_wait());
+        let Err(error) = lock_check(conn, xid).await_free(wanted(read, &taken), wait).await else {
+            break Ok(taken);
+        };
+        if !Box::pin(rerun.is_due(conn, xid, &error, wait)).await? {
+            break Err(LockFailure::Refused(ClientError::lock_check(xid, &error)));
+        } else if reserve_read(conn, writer, read, settings).await? == Reserved::Refused {
+            return Ok(None);
         }
     };
     if let Ok(taken) = &taken {
-        conn.reservations.keep(read.reader.xid, wanted(read, taken).locks);
+        conn.reservations.keep(xid, wanted(read, taken).locks);
     }
-    Ok(taken)
+    Ok(Some(taken))
 }
 
 /// Locks the rows. Fails above `most`, which is set if each row needs its own global lock.

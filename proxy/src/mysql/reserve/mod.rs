@@ -56,6 +56,16 @@ use std::{
 const TIMEOUTS: &str =
     "SELECT CAST(@atone_lock_wait_ms AS BINARY), CAST(@@innodb_lock_wait_timeout * 1000 AS BINARY) LIMIT 1";
 
+/// How the wait for a statement's rows has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Reserved {
+    AtOnce,
+    /// Others may have woken with it, and may change rows so that they match.
+    AfterWait,
+    /// The client has its error.
+    Refused,
+}
+
 /// Why a statement does not run.
 enum Stop {
     Refused(Box<Refusal>),
@@ -84,15 +94,15 @@ fn may_reserve(conn: &Connection, writer: &Writer<'_>) -> bool {
     conn.reservations.are_possible() && !conn.state.tables_locked && !is_tracked
 }
 
-/// Returns whether the write may run. Otherwise the client has its error.
+/// Waits for the rows of a write.
 pub async fn reserve_write(
     conn: &mut Connection,
     writer: &mut Writer<'_>,
     text: &Bytes,
     params: &[Param],
-) -> Result<bool, End> {
+) -> Result<Reserved, End> {
     if !may_reserve(conn, writer) || conn.state.read_only() {
-        return Ok(true);
+        return Ok(Reserved::AtOnce);
     }
     let settings = match conn.predicted_settings() {
         Some(predicted) => predicted,
@@ -100,9 +110,9 @@ pub async fn reserve_write(
     };
     let (text, mode, mysql) = (settings.in_utf8(text), settings.mode, conn.frontend.mysql.clone());
     let write = conn.frontend.analyses.get(&text, mode, || analyze_write(&text, mode).map(Arc::new));
-    let (Ok(sql), Ok(write)) = (std::str::from_utf8(&text), write) else { return Ok(true) };
+    let (Ok(sql), Ok(write)) = (std::str::from_utf8(&text), write) else { return Ok(Reserved::AtOnce) };
     if params.len() != write.params.len() {
-        return Ok(true);
+        return Ok(Reserved::AtOnce);
     }
     let (mut tables, mut references) = (Vec::new(), Vec::new());
     let sources = write.join.as_ref().map_or(vec![None], |join| join.sources.iter().map(Some).collect());
@@ -185,10 +195,12 @@ pub async fn reserve_read(
     writer: &mut Writer<'_>,
     read: &Read<'_>,
     settings: &Settings,
-) -> Result<bool, End> {
-    let (Ok(sql), Ok(tables)) = (std::str::from_utf8(&read.sql), &read.tables) else { return Ok(true) };
+) -> Result<Reserved, End> {
+    let (Ok(sql), Ok(tables)) = (std::str::from_utf8(&read.sql), &read.tables) else {
+        return Ok(Reserved::AtOnce);
+    };
     if read.locking.skips || !may_reserve(conn, writer) {
-        return Ok(true);
+        return Ok(Reserved::AtOnce);
     }
     let (is_nowait, statement) = (!read.locking.waits, (sql, &read.literals[..]));
     let read = LockingRead {
@@ -216,21 +228,21 @@ async fn reserve(
     conn: &mut Connection,
     writer: &mut Writer<'_>,
     mut expected: Expected<'_>,
-) -> Result<bool, End> {
+) -> Result<Reserved, End> {
     let is_excluded = expected.tables.iter().all(|(entry, _)| conn.resource.rules.excludes(&entry.name));
     expected.is_nowait |= expected.settings.lock_wait == Some(Duration::ZERO);
     if is_excluded || expected.is_nowait && expected.rows.complete || expected.settings.unreadable.is_some() {
-        return Ok(true);
+        return Ok(Reserved::AtOnce);
     }
     let (begun, xid) = (Instant::now(), writer.xid());
     // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo.
     let given = expected.given(conn, xid.is_some() && !conn.state.autocommits() && !expected.is_nowait).await;
     let mut waiting = Waiting { conn, expected: &expected, given: &given, xid, begun, has_waited: false };
     match waiting.run().await {
-        Ok(()) if waiting.has_waited => Box::pin(renew_sources(conn, xid)).await.map(|_| true),
-        Ok(()) => Ok(true),
+        Ok(()) if waiting.has_waited => Box::pin(renew_sources(conn, xid)).await.map(|_| Reserved::AfterWait),
+        Ok(()) => Ok(Reserved::AtOnce),
         Err(Stop::Refused(refusal)) => {
-            fail(conn, writer, ClientError::reservation(xid, &refusal)).await.map(|()| false)
+            fail(conn, writer, ClientError::reservation(xid, &refusal)).await.map(|()| Reserved::Refused)
         }
         Err(Stop::End(end)) => Err(end),
     }

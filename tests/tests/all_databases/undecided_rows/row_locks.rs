@@ -1,11 +1,12 @@
 //! Atone follows the server's row locks: it keeps none that the server does not, and sees the implicit ones.
 
-use super::Failures;
 use super::client::{Client, Variant};
 use super::cluster::{Cluster, create_schema};
+use super::{Failures, same};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::Release;
 use atone_tests::servers::{Database, Kind, Proxy};
+use atone_tests::wait;
 
 const TABLE: [&str; 2] = ["CREATE TABLE t (id INT PRIMARY KEY, v INT)", "INSERT INTO t VALUES (1, 0)"];
 const BUMP: &str = "UPDATE t SET v = v + 1 WHERE id = 1";
@@ -111,4 +112,38 @@ pub async fn a_commit_locks_no_other_rows(kind: Kind) {
     direct.must("ROLLBACK").await;
     writer.decide(false).await.unwrap();
     assert_eq!(direct.must("SELECT COUNT(*) FROM link").await, [["6"]]);
+}
+
+/// The read reserves row 2 and waits for row 1 in the server. The holder then overtakes it on row 2, and is rolled back.
+#[tokio::test]
+async fn a_first_locking_read_runs_again_after_an_undo_on_mariadb() {
+    let tables = ["CREATE TABLE c (id INT PRIMARY KEY, n INT)", "INSERT INTO c VALUES (1, 0), (2, 1)"];
+    let (cluster, mut direct) = Cluster::start(Kind::Maria, &tables).await;
+    for global in [false, true] {
+        let mut holder = cluster.client(Variant { global: true, ..Variant::default() }).await;
+        let mut reader = cluster.client(Variant { global, ..Variant::default() }).await;
+        holder.run("BEGIN | DELETE FROM c WHERE id = 1").await.unwrap();
+        let answer = {
+            let mut read = std::pin::pin!(reader.transaction("SELECT n FROM c WHERE n > 0 FOR UPDATE"));
+            let overtake = async {
+                let running = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE 'SELECT%FOR UPDATE%' AND ID <> CONNECTION_ID()";
+                wait::until("the read runs", async || {
+                    same("readers", direct.must(running).await.concat().concat(), "1".into())
+                })
+                .await;
+                holder.run("UPDATE c SET n = 2 WHERE id = 2 | COMMIT").await.unwrap();
+            };
+            tokio::select! {
+                () = overtake => {}
+                early = &mut read => panic!("the read did not wait: {early:?}"),
+            }
+            cluster.beside(holder, false, read).await
+        };
+        assert_eq!(
+            answer.map(|(answer, _)| answer.rows.concat()),
+            Ok(vec!["1".to_owned()]),
+            "global: {global}"
+        );
+        reader.decide(true).await.unwrap();
+    }
 }

@@ -26,7 +26,7 @@ use crate::{
             rerun::Rerun,
             skipping::{Skipped, literals_of},
         },
-        reserve::reserve_for_routines,
+        reserve::{Reserved, reserve_for_routines},
         server_errors::TOO_LARGE,
         sql_prepare::{executed_text, invalidate_prepared, named_by, stays_within},
         statement::{
@@ -160,7 +160,9 @@ pub async fn run_reaching(
             true => run.in_autocommit(conn, writes, sent, &mut rerun).await?,
             false => run.in_transaction(conn, writes, sent, &mut rerun).await?,
         };
-        if attempt == Attempt::Answered || !reserve(conn, &mut Writer::Local(writes), text, params).await? {
+        if attempt == Attempt::Answered
+            || reserve(conn, &mut Writer::Local(writes), text, params).await? == Reserved::Refused
+        {
             return Ok(());
         }
     }

@@ -1,7 +1,7 @@
 //! The local side of a write's path: chooses the scope of its plan, records its keys and, in autocommit, commits.
 
 use super::{
-    commit::{Checked, check_and_commit, check_early},
+    commit::{Checked, check_and_commit, check_early, check_statement},
     entries::{entry_by_key, write_entries},
     relay_local,
     unparsed::{run_unknown, run_unparsed},
@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     backend::Reach,
+    isolation::locks::Locks,
     mysql::{
         Command, Connection, End, Settings,
         capture::{
@@ -159,17 +160,33 @@ async fn finish_local(
         entries.iter_mut().for_each(WriteEntry::share_counters);
     }
     let Ran { ok, payload, diagnostics, .. } = ran;
-    if !job.autocommit {
+    if !job.is_repeatable() {
+        rerun.stop();
+    }
+    if !job.autocommit && !rerun.is_possible() {
         (conn.state.status, conn.diagnostics.saved) = (ok.status, diagnostics);
         writes.add(entries);
         return conn.send_reply(&payload).await.map(|()| Attempt::Answered);
     }
-    let pending = match diagnostics {
+    let mut pending = match diagnostics {
         Some(diagnostics) => PendingDiagnostics::Known(diagnostics),
         None => PendingDiagnostics::of(ok.affected.cast_signed(), ok.warnings > 0),
     };
-    if !job.is_repeatable() {
-        rerun.stop();
+    if !job.autocommit {
+        conn.state.status = ok.status;
+        match Box::pin(check_statement(conn, &entries, &mut pending, rerun)).await? {
+            Ok(true) => {
+                conn.diagnostics.saved = pending.known();
+                writes.add(vec![WriteEntry::Keys(Locks::default())]);
+                conn.send_reply(&payload).await?;
+            }
+            Ok(false) => return Ok(Attempt::Repeat),
+            Err(failure) => {
+                conn.roll_back().await?;
+                conn.fail(&failure.for_whole_transaction()).await?;
+            }
+        }
+        return Ok(Attempt::Answered);
     }
     match check_and_commit(conn, &entries, Some((&ok, &payload)), pending, rerun).await? {
         Checked::Passed(reply) | Checked::Failed(reply) => {
