@@ -65,7 +65,7 @@ impl CounterColumns {
     /// An error says why the column cannot be a counter.
     pub fn resolve(counter: &Counter, entry: &Entry) -> Result<Self, String> {
         let table = entry.table.as_ref().map_err(Clone::clone)?;
-        if entry.fires || !entry.triggers.is_empty() {
+        if entry.postgres.fires || !entry.triggers.is_empty() {
             return Err("the table has triggers".into());
         }
         if table.is_keyless() {
@@ -79,7 +79,7 @@ impl CounterColumns {
         });
         ignored.extend(timestamps.map(|column| column.name.clone()));
         // On PostgreSQL it is not known which columns an expression reads.
-        if entry.layout.is_some()
+        if entry.postgres.layout.is_some()
             && table.derived.iter().flat_map(|index| index.names()).any(|part| table.column(part).is_none())
         {
             return Err("the table has a unique index with an expression or a condition".into());
@@ -117,6 +117,7 @@ fn spelled(table: &Table, name: &str) -> Result<String, String> {
 fn definition<'e>(entry: &'e Entry, column: &str) -> &'e str {
     let start = format!("  {} ", identifier(column));
     entry
+        .mysql
         .created
         .lines()
         .find_map(|line| line.strip_prefix(&start)?.split(" COMMENT ").next())

@@ -100,7 +100,7 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
             .by_name
             .values()
             .filter(needs_capture)
-            .filter(|entry| entry.fires)
+            .filter(|entry| entry.postgres.fires)
             .map(|entry| entry.name.clone())
             .collect(),
         invalid_counters: catalog.invalid_counters(),
@@ -149,7 +149,8 @@ impl Catalog<'_> {
             return vec![Gap::new(&entry.name, &["INSERT", "UPDATE", "DELETE"], &why)];
         }
         let mut gaps: Vec<Gap> = Vec::new();
-        if entry.layout.as_ref().is_some_and(|layout| layout.unvalidated) && !self.rules.excludes(&entry.name)
+        if entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated)
+            && !self.rules.excludes(&entry.name)
         {
             let why = "an old row that violates its NOT VALID constraint could not be restored. Correct such rows, and \
                  run VALIDATE CONSTRAINT";

@@ -22,15 +22,8 @@ pub struct Entry {
     /// Not even an XA branch may write it. On MySQL its storage engine has no transactions. On PostgreSQL it is unlogged,
     /// foreign, a system catalog or the proxy's own.
     pub non_transactional: bool,
-    /// MySQL: the output of SHOW CREATE TABLE.
-    pub created: String,
     /// Triggers that an undo would fire: their events on MySQL, their names on PostgreSQL.
     pub triggers: Vec<String>,
-    /// PostgreSQL: it has triggers that the undo suppresses.
-    pub fires: bool,
-    /// PostgreSQL: a write to it has no side effects. It has no triggers, no cascading foreign keys, and no
-    /// user functions in its defaults, constraints, indexes or types.
-    pub self_contained: bool,
     /// Its foreign keys, if an undo can turn off the server's checks of them. On PostgreSQL that is when its
     /// triggers can be suppressed.
     pub quiet: Option<ForeignKeys>,
@@ -38,19 +31,38 @@ pub struct Entry {
     pub cascades: Vec<Reference>,
     /// The tables that its foreign keys reference, as lock keys name them.
     pub parents: Vec<String>,
-    /// PostgreSQL: its own foreign keys.
-    pub foreign_keys: Vec<Parent>,
-    /// PostgreSQL: the binary row format, if the table can be captured.
-    pub layout: Option<Layout>,
-    /// PostgreSQL: the expressions and predicates of its unique indexes, as last read.
-    pub index_values: IndexValues,
-    /// PostgreSQL: its owner's code may run as the service account.
-    pub trusted: bool,
-    /// PostgreSQL: it is trusted, or has no such code.
-    pub runs_as_service: bool,
-    /// PostgreSQL: it has no partitions, user types or stored expressions other than defaults.
-    pub is_simple: bool,
     pub confirmed: Confirmed,
+    pub mysql: MySqlEntry,
+    pub postgres: PostgresEntry,
+}
+
+/// What is known only of a MySQL or MariaDB table.
+#[derive(Debug, Clone, Default)]
+pub struct MySqlEntry {
+    /// The output of SHOW CREATE TABLE.
+    pub created: String,
+}
+
+/// What is known only of a PostgreSQL table.
+#[derive(Debug, Clone, Default)]
+pub struct PostgresEntry {
+    /// It has triggers that the undo suppresses.
+    pub fires: bool,
+    /// A write to it has no side effects. It has no triggers, no cascading foreign keys, and no user functions in its
+    /// defaults, constraints, indexes or types.
+    pub self_contained: bool,
+    /// Its own foreign keys.
+    pub foreign_keys: Vec<Parent>,
+    /// The binary row format, if the table can be captured.
+    pub layout: Option<Layout>,
+    /// The expressions and predicates of its unique indexes, as last read.
+    pub index_values: IndexValues,
+    /// Its owner's code may run as the service account.
+    pub trusted: bool,
+    /// It is trusted, or has no such code.
+    pub runs_as_service: bool,
+    /// It has no partitions, user types or stored expressions other than defaults.
+    pub is_simple: bool,
 }
 
 impl Entry {
@@ -61,7 +73,7 @@ impl Entry {
 
     /// MySQL: whether it is a view, which has no storage engine.
     pub fn is_view(&self) -> bool {
-        self.created.is_empty() && !self.non_transactional
+        self.mysql.created.is_empty() && !self.non_transactional
     }
 
     /// MySQL: the table's description, or the reason why no write to it can be undone.
@@ -97,16 +109,17 @@ impl Entry {
         Self {
             name: self.name.clone(),
             table: self.table.as_ref().map(|table| table.project(used)).map_err(Clone::clone),
-            layout: self.layout.as_ref().map(|layout| layout.project(used)),
-            created: self.created.clone(),
+            non_transactional: self.non_transactional,
             triggers: self.triggers.clone(),
             quiet: self.quiet.clone(),
             cascades: self.cascades.clone(),
             parents: self.parents.clone(),
-            foreign_keys: self.foreign_keys.clone(),
-            index_values: self.index_values.clone(),
             confirmed: Confirmed::default(),
-            ..*self
+            mysql: self.mysql.clone(),
+            postgres: PostgresEntry {
+                layout: self.postgres.layout.as_ref().map(|layout| layout.project(used)),
+                ..self.postgres.clone()
+            },
         }
     }
 
@@ -118,7 +131,8 @@ impl Entry {
 
     /// Whether the definition and the side effects of a write are the same.
     pub fn acts_like(&self, other: &Self) -> bool {
-        (&self.table, &self.triggers, self.fires) == (&other.table, &other.triggers, other.fires)
+        (&self.table, &self.triggers, self.postgres.fires)
+            == (&other.table, &other.triggers, other.postgres.fires)
             && (&self.quiet, &self.cascades) == (&other.quiet, &other.cascades)
     }
 }

@@ -84,7 +84,7 @@ impl Undo<'_> {
                         _ => {
                             let mut places = later.iter().enumerate();
                             let found = places.find_map(|(at, step)| {
-                                let layout = entry_of(record, entries, step).1.layout.as_ref()?;
+                                let layout = entry_of(record, entries, step).1.postgres.layout.as_ref()?;
                                 Some((at, apart(record, tables, step, &layout.nullable)?))
                             });
                             match found {
@@ -114,7 +114,7 @@ impl Undo<'_> {
         let Some(step) = entry.table.as_ref().ok().and_then(|table| merged(table, steps)) else {
             return Ok(false);
         };
-        let quiet = entry.quiet.is_some() && entry.fires;
+        let quiet = entry.quiet.is_some() && entry.postgres.fires;
         match self.tx.take(entry, &step, quiet).await {
             Ok(()) => {
                 self.unchecked.extend(quiet.then_some(at));
@@ -122,7 +122,7 @@ impl Undo<'_> {
             }
             Err(error) if error.is_order_dependent() => Ok(false),
             // MySQL's upsert also checks the columns that do not change.
-            Err(error) if entry.layout.is_none() && error.refusal().is_some() => Ok(false),
+            Err(error) if entry.postgres.layout.is_none() && error.refusal().is_some() => Ok(false),
             Err(error) => Err(Stop::Failed(error)),
         }
     }
@@ -168,7 +168,7 @@ impl Undo<'_> {
         how: Strategy,
     ) -> Result<Option<Stop>, Stop> {
         let (at, entry) = entry_of(record, entries, step);
-        let quiet = entry.quiet.is_some() && (entry.fires || how == Strategy::Unchecked);
+        let quiet = entry.quiet.is_some() && (entry.postgres.fires || how == Strategy::Unchecked);
         match self.tx.take(entry, step, quiet).await {
             Ok(()) => {
                 if quiet {

@@ -155,7 +155,7 @@ pub async fn run_unchanged(
                 txn.writes.reserved = None;
                 txn.writes.counters.forget_within();
                 if let Some(branch) = &mut txn.writes.branch {
-                    branch.rollback_to_nested(name);
+                    branch.rollback_to(name);
                 }
             }
         }

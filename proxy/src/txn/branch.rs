@@ -32,45 +32,58 @@ pub struct Branch {
     pub changes: Vec<Change>,
     /// The size of the captured rows.
     pub bytes: usize,
-    /// PostgreSQL: the OIDs of the tables and partitions written, each with the table name used in its lock
-    /// keys.
-    pub written: BTreeMap<u32, String>,
-    /// PostgreSQL: those names with changes that no statement returned.
-    pub uncaptured: BTreeSet<String>,
-    /// PostgreSQL: per table name, the counted changes that no statement returned. Cascades may explain them.
-    pub unexplained: BTreeMap<String, u64>,
-    /// PostgreSQL: the tables that the uncaptured rows may reference.
-    pub referred: BTreeSet<String>,
-    /// PostgreSQL: the number of uncaptured changes, by the row counters.
-    pub counted: usize,
-    /// PostgreSQL: tables whose keys were updated. The old key of each row is known.
-    pub moved: BTreeSet<String>,
     /// Foreign-key or referenced columns may have been updated. Only the images show whether they changed.
     pub relinked: bool,
-    /// PostgreSQL: DDL may have truncated, dropped or altered tables, or added foreign keys.
-    pub takes_tables: bool,
-    /// PostgreSQL, local writes only: tables that were altered or got triggers or unique indexes.
-    pub named: Vec<String>,
-    /// PostgreSQL: tables with foreign keys were created, and have no known rows yet.
-    pub links: bool,
     /// Rows that referenced a missing parent before the branch, or were that parent, by table index and canonical key.
     pub orphans: BTreeSet<(usize, Vec<u8>)>,
-    /// MySQL: it has held the metadata locks of all its tables since then, if that is known.
-    pub locked: Option<Instant>,
     /// Set once it has writes that are not captured, and so must be prepared: the tables that those may have changed.
     pub xa: Option<LockRequest>,
-    /// MySQL: the server's count of opened tables since then, if that is known.
-    pub opened: Option<NonZeroU64>,
-    /// MySQL: all after images, if they were read with the last statement.
-    pub after: Option<AfterImages>,
-    /// PostgreSQL: the schema versions that the session has read under its table locks, by OID.
-    pub versions: BTreeMap<u32, Version>,
+    pub mysql: MySqlBranch,
+    pub postgres: PostgresBranch,
     /// The indexes of the changes that counter updates made.
     pub(super) counter_changes: BTreeSet<usize>,
     /// The rows that got no other change, by table index and canonical key.
     pub(super) counter_rows: BTreeSet<(usize, Vec<u8>)>,
-    statements: usize,
     savepoints: Vec<(String, usize)>,
+}
+
+/// What the last statement on MySQL has left, which can save the commit its queries. A further write drops it.
+#[derive(Debug, Default)]
+pub struct MySqlBranch {
+    /// Since when the transaction has held the metadata locks of all its tables, if that is known.
+    pub locked: Option<Instant>,
+    /// The server's count of opened tables at that time, if it is known.
+    pub opened: Option<NonZeroU64>,
+    /// All after images, if they were read with that statement.
+    pub after: Option<AfterImages>,
+}
+
+/// What PostgreSQL's row counters and catalog have shown, besides the rows that statements returned. Table names are those
+/// of lock keys.
+#[derive(Debug, Default)]
+pub struct PostgresBranch {
+    /// The tables and partitions written, by OID.
+    pub written: BTreeMap<u32, String>,
+    /// The tables with changes that no statement returned.
+    pub uncaptured: BTreeSet<String>,
+    /// For each table, the number of counted changes that no statement returned. Cascades may explain them.
+    pub unexplained: BTreeMap<String, u64>,
+    /// The tables that the uncaptured rows may reference.
+    pub referred: BTreeSet<String>,
+    /// The number of uncaptured changes.
+    pub counted: usize,
+    /// The tables whose keys were updated. The old key of each row is known.
+    pub moved: BTreeSet<String>,
+    /// DDL may have truncated, dropped or altered tables, or added foreign keys.
+    pub takes_tables: bool,
+    /// The tables that local DDL has altered, or given triggers or unique indexes.
+    pub named: Vec<String>,
+    /// Tables with foreign keys were created, and have no known rows yet.
+    pub links: bool,
+    /// The schema versions that the session has read under its table locks, by OID.
+    pub versions: BTreeMap<u32, Version>,
+    /// The number of statements that have returned rows.
+    statements: usize,
 }
 
 /// A table without a key has only `Deleted` and `Resolved`, for each copy that was removed or added.
@@ -132,25 +145,13 @@ impl Branch {
             tables: Vec::new(),
             changes: Vec::new(),
             bytes: 0,
-            written: BTreeMap::new(),
-            uncaptured: BTreeSet::new(),
-            unexplained: BTreeMap::new(),
-            referred: BTreeSet::new(),
-            counted: 0,
-            moved: BTreeSet::new(),
             relinked: false,
-            takes_tables: false,
-            named: Vec::new(),
-            links: false,
             orphans: BTreeSet::new(),
-            locked: None,
             xa: None,
-            opened: None,
-            after: None,
-            versions: BTreeMap::new(),
+            mysql: MySqlBranch::default(),
+            postgres: PostgresBranch::default(),
             counter_changes: BTreeSet::new(),
             counter_rows: BTreeSet::new(),
-            statements: 0,
             savepoints: Vec::new(),
         }
     }
@@ -158,23 +159,23 @@ impl Branch {
     /// Whether no change is known.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
-            && self.uncaptured.is_empty()
-            && self.unexplained.is_empty()
-            && !self.takes_tables
+            && self.postgres.uncaptured.is_empty()
+            && self.postgres.unexplained.is_empty()
+            && !self.postgres.takes_tables
             && self.xa.is_none()
     }
 
     /// Whether it has done more than lock rows.
     pub fn has_writes(&self) -> bool {
         self.changes.iter().any(|change| !matches!(change, Change::Locked { .. }))
-            || !self.uncaptured.is_empty()
-            || !self.unexplained.is_empty()
+            || !self.postgres.uncaptured.is_empty()
+            || !self.postgres.unexplained.is_empty()
             || self.xa.is_some()
     }
 
     /// The index of a table, which is added if it is new.
     pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
-        (self.locked, self.opened, self.after) = (None, None, None);
+        self.mysql = MySqlBranch::default();
         let known = self.tables.iter().position(|t| t.name == entry.name && t.table == entry.table);
         known.unwrap_or_else(|| {
             self.tables.push(entry.clone());
@@ -223,7 +224,7 @@ impl Branch {
         let description = self.description(table).filter(|table| table.refers_or_is_referred_to());
         // An upsert may have updated the row instead of inserting it.
         let surely = gone || new && assigned.is_empty();
-        let fires = self.tables.get(table).is_some_and(|entry| entry.fires);
+        let fires = self.tables.get(table).is_some_and(|entry| entry.postgres.fires);
         let touched = description.is_some_and(|table| new || fires || table.assigns_references(assigned));
         let unknown = description.is_some() && touched && !surely;
         let linked = |row: &Captured, old: &Option<Option<Captured>>| match old {
@@ -235,8 +236,8 @@ impl Branch {
         let linked: Vec<bool> = rows.iter().map(|(row, old)| linked(row, old)).collect();
         self.relinked |= unknown && rows.iter().any(|(_, old)| old.is_none());
         self.bytes += rows.iter().map(size).sum::<usize>();
-        self.statements += 1;
-        let statement = self.statements;
+        self.postgres.statements += 1;
+        let statement = self.postgres.statements;
         let change = |((row, old), linked)| Change::Left { table, row, gone, new, old, linked, statement };
         self.changes.extend(rows.into_iter().zip(linked).map(change));
     }
@@ -339,7 +340,7 @@ impl Branch {
     pub fn truncate(&mut self, changes: usize) {
         self.changes.truncate(changes);
         self.counter_changes.retain(|at| *at < changes);
-        self.versions.clear();
+        self.postgres.versions.clear();
     }
 
     /// PostgreSQL's SAVEPOINT: a later one with the same name hides this one until it is released.
@@ -348,14 +349,11 @@ impl Branch {
     }
 
     /// ROLLBACK TO the latest savepoint with this name.
-    pub fn rollback_to_nested(&mut self, name: &str) {
-        let Some(at) = self.savepoints.iter().rposition(|s| s.0 == name) else {
-            self.truncate(0);
-            self.savepoints.clear();
-            return;
-        };
-        self.truncate(self.savepoints[at].1);
-        self.savepoints.truncate(at + 1);
+    pub fn rollback_to(&mut self, name: &str) {
+        // An unknown savepoint predates the first write, so everything is undone.
+        let at = self.savepoints.iter().rposition(|s| s.0 == name);
+        self.truncate(at.map_or(0, |at| self.savepoints[at].1));
+        self.savepoints.truncate(at.map_or(0, |at| at + 1));
     }
 
     /// RELEASE of the latest savepoint with this name, and of all later ones.
@@ -371,18 +369,6 @@ impl Branch {
     pub fn savepoint(&mut self, name: String) {
         self.savepoints.retain(|s| s.0 != name);
         self.savepoints.push((name, self.changes.len()));
-    }
-
-    /// ROLLBACK TO: drops the changes that the server has undone.
-    pub fn rollback_to(&mut self, name: &str) {
-        // An unknown savepoint predates the first write, so everything is undone.
-        let Some(at) = self.savepoints.iter().position(|s| s.0 == name) else {
-            self.truncate(0);
-            self.savepoints.clear();
-            return;
-        };
-        self.truncate(self.savepoints[at].1);
-        self.savepoints.truncate(at + 1);
     }
 
     /// RELEASE SAVEPOINT.

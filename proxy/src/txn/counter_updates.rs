@@ -30,8 +30,13 @@ impl Branch {
         if rows.is_empty() {
             return;
         }
-        let mut exclusive: BTreeSet<&String> =
-            self.uncaptured.iter().chain(&self.moved).chain(self.unexplained.keys()).collect();
+        let mut exclusive: BTreeSet<&String> = self
+            .postgres
+            .uncaptured
+            .iter()
+            .chain(&self.postgres.moved)
+            .chain(self.postgres.unexplained.keys())
+            .collect();
         for (_, change) in self.changes.iter().enumerate().filter(|(at, _)| !marked.contains(at)) {
             match id(change) {
                 Some(row) => rows.remove(&row),

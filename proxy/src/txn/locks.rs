@@ -117,7 +117,7 @@ impl Locks {
 
 /// Whether the undo relies on the server's checks at each step.
 fn checked_by_step(entry: &crate::backend::Entry) -> bool {
-    entry.quiet.is_none() || entry.layout.is_none()
+    entry.quiet.is_none() || entry.postgres.layout.is_none()
 }
 
 fn key_of(row: &Captured) -> &[u8] {
@@ -130,7 +130,7 @@ mod tests {
     use crate::backend;
     use atone_protocol::{BranchId, EXISTENCE, LockKey};
     use atone_undo_log::table::{Canonical, References};
-    use atone_undo_log::{postgres::IndexValues, table::Row};
+    use atone_undo_log::table::Row;
     use std::sync::Arc;
 
     fn key(index: &str, value: &str) -> Canonical {
@@ -150,21 +150,14 @@ mod tests {
         let mut branch = Branch::new(BranchId::new(1));
         branch.tables.push(Arc::new(backend::Entry {
             non_transactional: false,
-            created: String::new(),
             name: "c".into(),
             table: Err(String::new()),
             triggers: Vec::new(),
-            fires: false,
-            self_contained: false,
             quiet: None,
             cascades: Vec::new(),
             parents: Vec::new(),
-            foreign_keys: Vec::new(),
-            layout: None,
-            index_values: IndexValues::default(),
-            trusted: false,
-            runs_as_service: false,
-            is_simple: false,
+            mysql: Default::default(),
+            postgres: Default::default(),
             confirmed: Default::default(),
         }));
         branch.changes = changes;

@@ -17,7 +17,7 @@ mod undo_record;
 pub mod xa;
 
 pub use binding::{Binding, Scope};
-pub use branch::{AfterImages, BRANCH_BYTES, Branch, Change, size};
+pub use branch::{AfterImages, BRANCH_BYTES, Branch, Change, PostgresBranch, size};
 pub use error::{ClientError, ErrorKind};
 pub use phase_one::{CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, ServerError, UndoRows};
 pub use retry::Retry;

@@ -305,12 +305,17 @@ impl<L: Local> PhaseOne<'_, L> {
             answer
         });
         let looks = async {
-            let locked = branch.locked.unwrap_or_else(Instant::now);
+            let locked = branch.mysql.locked.unwrap_or_else(Instant::now);
             let after = match read {
                 Some(read) => Ok(read),
                 None => self.local.images(branch).await,
             };
-            (after, self.backend.changed(&branch.tables, locked, branch.opened, &branch.versions).await)
+            (
+                after,
+                self.backend
+                    .changed(&branch.tables, locked, branch.mysql.opened, &branch.postgres.versions)
+                    .await,
+            )
         };
         let mut answered = None;
         let (after, same) = {

@@ -96,8 +96,8 @@ impl<L: Local> PhaseOne<'_, L> {
             }
         }
         branch.tables.iter().for_each(|entry| wanted.tables.whole(entry));
-        wanted.tables.written.extend(branch.written.values().cloned());
-        wanted.tables.referred.append(&mut branch.referred);
+        wanted.tables.written.extend(branch.postgres.written.values().cloned());
+        wanted.tables.referred.append(&mut branch.postgres.referred);
         Ok(wanted)
     }
 }

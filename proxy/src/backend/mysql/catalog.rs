@@ -1,6 +1,7 @@
 //! Table descriptions from `information_schema`, cached for a second.
 
 use super::{derived, footprint::Footprint, foreign_keys::of_table, version, writers::Writers};
+use crate::backend::entry::MySqlEntry;
 use crate::backend::{
     Entry, ForeignKeys, Reference,
     load_turns::LoadTurns,
@@ -9,7 +10,6 @@ use crate::backend::{
 };
 use atone_undo_log::{
     mysql::sql::{hex, identifier, without_escapes},
-    postgres::IndexValues,
     table::{
         Column, ColumnDefault, ColumnKind, Key, KeyPart, Moment, Parent, Storage, Table, referenced_key,
     },
@@ -59,7 +59,9 @@ impl Catalog {
     pub(super) async fn unchanged(&self, conn: &mut Conn, entry: &Entry) -> Result<bool, mysql_async::Error> {
         let Ok(table) = &entry.table else { return Ok(false) };
         let named = (table.schema.as_str(), table.name.as_str());
-        if created(conn, named).await? != entry.created || triggers(conn, named).await? != entry.triggers {
+        if created(conn, named).await? != entry.mysql.created
+            || triggers(conn, named).await? != entry.triggers
+        {
             return Ok(false);
         }
         let keys = of_table(conn, self.mariadb, named).await?;
@@ -193,20 +195,13 @@ pub(super) async fn read(
         non_transactional,
         name,
         table,
-        created,
         triggers,
         cascades,
         parents,
-        fires: false,
-        self_contained: false,
         quiet: checkable.then_some(keys_across),
-        foreign_keys: Vec::new(),
-        layout: None,
-        index_values: IndexValues::default(),
-        trusted: false,
-        runs_as_service: false,
-        is_simple: false,
         confirmed: Default::default(),
+        mysql: MySqlEntry { created },
+        postgres: Default::default(),
     }))
 }
 

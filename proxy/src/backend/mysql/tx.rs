@@ -205,7 +205,7 @@ impl Tx {
         exclusive: bool,
     ) -> Result<Vec<(String, usize)>, BackendError> {
         let mut shared = Vec::new();
-        for query in capture::hold_rows(table, &entry.created, keys, exclusive).unwrap_or_default() {
+        for query in capture::hold_rows(table, &entry.mysql.created, keys, exclusive).unwrap_or_default() {
             let rows: Vec<u8> = self.conn.query(&query).await.map_err(|e| self.wrap(e))?;
             shared.extend((!exclusive).then_some((query, rows.len())));
         }

@@ -17,7 +17,7 @@ impl Postgres {
     /// The entry that this name had last, if the service account may write its table.
     pub async fn entry_named(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         let Some(oid) = self.catalog.oid_of(schema, table) else { return Ok(None) };
-        Ok(self.entry(oid).await?.filter(|entry| entry.runs_as_service))
+        Ok(self.entry(oid).await?.filter(|entry| entry.postgres.runs_as_service))
     }
 }
 
@@ -28,9 +28,13 @@ impl Tx {
         let mut requests =
             vec![Request::command(format!("LOCK TABLE {} IN ROW EXCLUSIVE MODE", names.join(", ")))];
         for KeyedRows { entry, .. } in wanted {
-            let query = if entry.is_simple { version::SIMPLE_QUERY } else { version::QUERY };
+            let query = if entry.postgres.is_simple { version::SIMPLE_QUERY } else { version::QUERY };
             requests.extend(
-                entry.layout.iter().map(|layout| Request::new(query, vec![(&layout.oid, Type::OID)])),
+                entry
+                    .postgres
+                    .layout
+                    .iter()
+                    .map(|layout| Request::new(query, vec![(&layout.oid, Type::OID)])),
             );
         }
         requests

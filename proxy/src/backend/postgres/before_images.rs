@@ -59,11 +59,11 @@ impl Postgres {
         let (Ok(table), false) = (&entry.table, rows.is_empty()) else { return Ok(Vec::new()) };
         let key = |row: &&Captured| table.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect();
         let wanted: Vec<Vec<Vec<u8>>> = rows.iter().map(key).collect();
-        if entry.runs_as_service && wanted.len() <= BATCHED_KEYS && !session.in_transaction() {
+        if entry.postgres.runs_as_service && wanted.len() <= BATCHED_KEYS && !session.in_transaction() {
             let (name, params) = (qualified(&table.schema, &table.name), tx::parameters(entry, &wanted));
             let mut requests =
                 vec![Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE"))];
-            requests.extend((!entry.trusted).then(|| assert_service(entry, &name, &self.owners)));
+            requests.extend((!entry.postgres.trusted).then(|| assert_service(entry, &name, &self.owners)));
             requests.extend([
                 Request::new(before_images(table, wanted.len()), tx::bound(&params)),
                 Request::command("ROLLBACK"),

@@ -92,8 +92,8 @@ impl Catalog {
     /// Only the entry of a table without code or index expressions follows from its versions.
     fn renewable(&self, oid: u32) -> Option<Cached> {
         let is_plain = |entry: &Arc<Entry>| {
-            entry.self_contained
-                && entry.runs_as_service
+            entry.postgres.self_contained
+                && entry.postgres.runs_as_service
                 && entry.restorable().is_ok_and(|table| table.derived.is_empty())
         };
         self.tables

@@ -63,7 +63,7 @@ impl Postgres {
         entry: &Entry,
         rows: &[(&Row, Option<&Row>)],
     ) -> Result<Option<String>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(None) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
         let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;
         for constraint in session.query(&format!("{TREE}{UNVALIDATED}"), &[(&layout.oid, Type::OID)]).await? {
             let read = || Ok((constraint.try_get(0)?, constraint.try_get(1)?, constraint.try_get(2)?));
@@ -101,7 +101,7 @@ impl Postgres {
         key: &Parent,
         rows: &[&Row],
     ) -> Result<Vec<usize>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(Vec::new()) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(Vec::new()) };
         let columns: Option<Vec<usize>> = key.columns.iter().map(|(own, _)| table.column(own)).collect();
         let (Some(columns), Some(parent)) = (columns, self.entry(key.oid).await?) else {
             return Ok(Vec::new());

@@ -4,9 +4,10 @@ use super::{
     foreign_keys, forms, keys, owners,
     pool::{Connection, Session},
 };
+use crate::backend::entry::PostgresEntry;
 use crate::backend::{BackendError, Entry};
 use atone_undo_log::{
-    postgres::{Field, Form, IndexValues, Layout, quote},
+    postgres::{Field, Form, Layout, quote},
     table::{Column, ColumnKind, Table},
 };
 use tokio_postgres::{
@@ -147,22 +148,20 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         non_transactional: persistence == "u"
             || !matches!(kind.as_str(), "r" | "p")
             || matches!(schema.as_str(), "atone" | "pg_catalog" | "information_schema" | "pg_toast"),
-        created: String::new(),
         triggers: row.try_get(7)?,
-        fires: !ordinary.is_empty(),
-        self_contained: row.try_get(12)?,
         quiet: None,
         cascades: across.keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect(),
         parents: across.parents_locked_as(),
-        foreign_keys: across.keys.parents.clone(),
-        layout: None,
-        index_values: IndexValues::default(),
-        trusted: false,
-        runs_as_service: false,
-        is_simple: false,
         confirmed: Default::default(),
+        mysql: Default::default(),
+        postgres: PostgresEntry {
+            fires: !ordinary.is_empty(),
+            self_contained: row.try_get(12)?,
+            foreign_keys: across.keys.parents.clone(),
+            ..PostgresEntry::default()
+        },
     };
-    entry.self_contained &= !across.cascades;
+    entry.postgres.self_contained &= !across.cascades;
     if can_be_quiet {
         entry.quiet = Some(across.keys.clone());
     } else {
@@ -221,7 +220,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
                 partitioned,
                 locked_as,
             };
-            entry.layout = entry.table.is_ok().then_some(layout);
+            entry.postgres.layout = entry.table.is_ok().then_some(layout);
         }
     }
     Ok(Some(entry))

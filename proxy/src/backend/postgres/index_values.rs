@@ -76,7 +76,7 @@ impl Postgres {
         session: &mut Session,
         entry: &Entry,
     ) -> Result<IndexValues, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
             return Ok(IndexValues::default());
         };
         if wanted(table).is_empty() {
@@ -157,7 +157,9 @@ impl Session {
         records: &[&[u8]],
         folds: &mut Folds,
     ) -> Result<(), BackendError> {
-        let (asked, Some(layout)) = (&entry.index_values, &entry.layout) else { return Ok(()) };
+        let (asked, Some(layout)) = (&entry.postgres.index_values, &entry.postgres.layout) else {
+            return Ok(());
+        };
         if asked.is_empty() {
             return Ok(());
         }
@@ -183,7 +185,8 @@ impl Session {
         let open: Vec<_> = open.into_iter().collect();
         let Some((first, _)) = open.first() else { return Ok(()) };
         let built_in = asked.is_built_in() && first.iter().all(|(kind, _)| *kind < FIRST_USER_OID);
-        let owner = if built_in || entry.trusted { None } else { self.evaluator(entry, policy).await? };
+        let owner =
+            if built_in || entry.postgres.trusted { None } else { self.evaluator(entry, policy).await? };
         for rows in open.chunks(ROWS_PER_QUERY.min(PARAMS_AS_OWNER / first.len().max(1))) {
             let inputs: Vec<_> = rows.iter().map(|(inputs, _)| inputs.as_slice()).collect();
             let fetched =
@@ -207,7 +210,7 @@ impl Session {
         entry: &Entry,
         policy: &OwnerPolicy,
     ) -> Result<Option<String>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(None) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
         let uncomputed = |why: String| BackendError::Uncomputed(entry.name.clone(), why);
         match self.run_as(&qualified(&table.schema, &table.name), policy).await? {
             RunAs::Trusted => Ok(None),
@@ -215,7 +218,7 @@ impl Session {
             RunAs::Refused(why) => Err(uncomputed(why)),
             // The cached expressions may be of an index that is gone, and their names may mean something else now.
             RunAs::NoCode(owner) => match self.expressions(table, layout).await {
-                Ok(now) if now == entry.index_values => Ok(None),
+                Ok(now) if now == entry.postgres.index_values => Ok(None),
                 Ok(_) | Err(_) => owner.map(Some).ok_or_else(|| uncomputed("they are being changed".into())),
             },
         }

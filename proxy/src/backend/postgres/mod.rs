@@ -225,9 +225,9 @@ impl Postgres {
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
             entry.confirmed.set(version);
-            entry.is_simple = is_simple;
+            entry.postgres.is_simple = is_simple;
             Box::pin(session.check_owner(entry, &self.owners)).await?;
-            entry.index_values = self.index_values(&mut session, entry).await?;
+            entry.postgres.index_values = self.index_values(&mut session, entry).await?;
         }
         let entry = entry.map(Arc::new);
         self.catalog.remember(oid, asked, entry.clone(), [version, surroundings]);
@@ -237,7 +237,11 @@ impl Postgres {
     /// Like [`Self::entry`], but read again unless it fits a row that a write has returned. That may have waited for DDL.
     pub async fn entry_fitting(&self, oid: u32, row: &[u8]) -> Result<Option<Arc<Entry>>, BackendError> {
         let entry = self.entry(oid).await?;
-        if entry.as_ref().and_then(|entry| entry.layout.as_ref()).is_none_or(|layout| layout.fits(row)) {
+        if entry
+            .as_ref()
+            .and_then(|entry| entry.postgres.layout.as_ref())
+            .is_none_or(|layout| layout.fits(row))
+        {
             return Ok(entry);
         }
         self.catalog.forget();

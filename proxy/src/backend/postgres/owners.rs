@@ -202,7 +202,7 @@ pub(super) fn assert_service<'a>(entry: &Entry, table: &'a String, policy: &'a O
             FROM ({QUERY}) q (owner, privileged, reachable, authors)"
         )
     });
-    if entry.is_simple && !policy.always_run_as_owner {
+    if entry.postgres.is_simple && !policy.always_run_as_owner {
         let sql =
             concat!("SELECT 1 / ", t_is_simple!(), "::int4 FROM pg_class t WHERE t.oid = to_regclass($1)");
         return Request::new(sql, vec![(table, Type::TEXT)]);
@@ -273,7 +273,7 @@ impl Session {
         (schema, table): (&str, &str),
         policy: &OwnerPolicy,
     ) -> Result<Option<String>, BackendError> {
-        if entry.trusted {
+        if entry.postgres.trusted {
             return Ok(None);
         }
         // The entry may be a second old, so the table is examined again.
@@ -291,10 +291,10 @@ impl Session {
         entry: &mut Entry,
         policy: &OwnerPolicy,
     ) -> Result<(), BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(()) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(()) };
         let run_as = self.run_as(&qualified(&table.schema, &table.name), policy).await?;
-        entry.trusted = run_as == RunAs::Trusted;
-        entry.runs_as_service = matches!(run_as, RunAs::Trusted | RunAs::NoCode(_));
+        entry.postgres.trusted = run_as == RunAs::Trusted;
+        entry.postgres.runs_as_service = matches!(run_as, RunAs::Trusted | RunAs::NoCode(_));
         let mut refusal = match run_as {
             RunAs::Trusted | RunAs::NoCode(_) => None,
             RunAs::Owner(owner) => {
@@ -311,7 +311,7 @@ impl Session {
             RunAs::Refused(why) => Some(why),
         };
         // The undo also reads cascading children, and every related table if it suppresses triggers.
-        let keys = entry.quiet.iter().filter(|_| entry.fires);
+        let keys = entry.quiet.iter().filter(|_| entry.postgres.fires);
         let children =
             entry.cascades.iter().chain(keys.clone().flat_map(|keys| &keys.children)).map(|key| &key.child);
         for (schema, name) in children.chain(keys.flat_map(|keys| &keys.parents).map(|key| &key.table)) {
@@ -322,7 +322,7 @@ impl Session {
             }
         }
         if let Some(why) = refusal {
-            (entry.table, entry.layout) = (Err(why), None);
+            (entry.table, entry.postgres.layout) = (Err(why), None);
         }
         Ok(())
     }

@@ -14,7 +14,8 @@ use atone_undo_log::{
 
 impl Tx {
     pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
-        let (Some(keys), Ok(table), Some(layout)) = (&entry.quiet, &entry.table, &entry.layout) else {
+        let (Some(keys), Ok(table), Some(layout)) = (&entry.quiet, &entry.table, &entry.postgres.layout)
+        else {
             return Ok(None);
         };
         for Parent { table: (schema, name), columns, .. } in &keys.parents {
@@ -77,7 +78,7 @@ impl Tx {
         reference: &Reference,
         row: &Row,
     ) -> Result<Vec<tokio_postgres::Row>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(Vec::new()) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(Vec::new()) };
         let Some((condition, columns)) = pointing(table, reference) else { return Ok(Vec::new()) };
         let mut params = Vec::new();
         for column in columns {

@@ -89,13 +89,13 @@ pub fn rows_per_query(values: usize) -> usize {
 
 /// The values of a condition on rows of this table, with their types.
 pub(super) fn values<'r>(entry: &Entry, matching: &Matching<'r>) -> Vec<(Raw<'r>, Type)> {
-    let Some(layout) = &entry.layout else { return Vec::new() };
+    let Some(layout) = &entry.postgres.layout else { return Vec::new() };
     matching.params.iter().map(|(column, value)| (Raw(*value), type_of(layout, *column))).collect()
 }
 
 /// The key values, flattened.
 pub(super) fn parameters<'k>(entry: &Entry, keys: &'k [Vec<Vec<u8>>]) -> Vec<(Raw<'k>, Type)> {
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Vec::new() };
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Vec::new() };
     keys.iter()
         .flat_map(|key| key.iter().zip(&table.key.parts))
         .map(|(value, part)| (Raw(Some(value)), type_of(layout, part.column)))
@@ -347,7 +347,7 @@ impl Tx {
         entry: &Entry,
         rows: &[tokio_postgres::Row],
     ) -> Result<Option<Vec<Captured>>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(None) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
         let records = self.session.finish(records(rows))?;
         let folds = self.session.folds(entry, &records).await?;
         Ok(records.iter().map(|record| layout.decode(table, record, &folds)).collect())
@@ -370,8 +370,11 @@ impl Tx {
         strength: &str,
     ) -> Result<usize, BackendError> {
         let Ok(table) = &entry.table else { return Ok(0) };
-        let role =
-            if entry.trusted { None } else { self.role((&table.schema, &table.name), "ROW SHARE").await? };
+        let role = if entry.postgres.trusted {
+            None
+        } else {
+            self.role((&table.schema, &table.name), "ROW SHARE").await?
+        };
         let mut locked = 0;
         for keys in keys.chunks(keys_per_query(table, role.is_some())) {
             let (sql, params) = (hold_rows(table, keys.len(), strength), parameters(entry, keys));

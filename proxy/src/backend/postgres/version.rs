@@ -92,7 +92,9 @@ impl Postgres {
     ) -> Result<Option<String>, BackendError> {
         let locked = Instant::now();
         for entry in tables {
-            let Some(oid) = entry.layout.as_ref().map(|l| l.oid) else { return Ok(Some(entry.name.clone())) };
+            let Some(oid) = entry.postgres.layout.as_ref().map(|l| l.oid) else {
+                return Ok(Some(entry.name.clone()));
+            };
             // After a failure the whole definition is compared, which reports the error.
             let read = async { self.query_connection().await.ok()?.0.schema_version(oid).await.ok()? };
             let version = match versions.get(&oid) {
@@ -100,9 +102,9 @@ impl Postgres {
                 None => Box::pin(entry.confirmed.query.get(locked, read)).await,
             };
             let same = |now: &Entry| {
-                (&now.name, &now.layout) == (&entry.name, &entry.layout)
+                (&now.name, &now.postgres.layout) == (&entry.name, &entry.postgres.layout)
                     && now.acts_like(entry)
-                    && now.self_contained >= entry.self_contained
+                    && now.postgres.self_contained >= entry.postgres.self_contained
             };
             // The version does not cover types, privileges and other tables' names. Only a recent entry has those right.
             if self

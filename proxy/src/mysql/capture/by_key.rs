@@ -90,13 +90,13 @@ pub async fn capture_by_key(
         _ => None,
     };
     let same_rows = |now: &Vec<_>| now.iter().map(key_of).eq(captured.iter().map(key_of));
-    branch.after = match write.verb {
+    branch.mysql.after = match write.verb {
         Verb::Delete => job.autocommit.then(AfterImages::new),
         Verb::Update | Verb::Insert => now
             .filter(same_rows)
             .map(|now| now.into_iter().map(|row| ((table, row.key.bytes.clone()), row)).collect()),
     };
-    (branch.locked, branch.opened) = (Some(Instant::now()), opened);
+    (branch.mysql.locked, branch.mysql.opened) = (Some(Instant::now()), opened);
     branch.relinked |= write.verb == Verb::Update && description.assigns_references(&write.assigned);
     branch.captured(table, captured, write.verb == Verb::Delete);
     conn.note_matched(write.verb, &ok);

@@ -91,7 +91,7 @@ async fn lock_children(
 ) -> Result<Vec<Captured>, WriteError> {
     let table = child.table.as_ref().map_err(|_| altered())?;
     let columns: Vec<&str> = key.columns.iter().map(|(column, _)| column.as_str()).collect();
-    let index = probe::index_on(&child.created, &columns);
+    let index = probe::index_on(&child.mysql.created, &columns);
     let query = |values| probe::children(table, index, &columns, values);
     let queries: Vec<String> = values.chunks(PARENTS_PER_QUERY).map(query).collect();
     images::read(server, table, &queries).await.map_err(write_error)

@@ -53,7 +53,7 @@ pub async fn capture_directly(
         Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => image_error = Some(error.message()),
         Some(result) => (captured, computed) = before_images(plan, description, rows_of(result)?)?,
     }
-    branch.locked = (plan.image.is_some() && image_error.is_none()).then(Instant::now);
+    branch.mysql.locked = (plan.image.is_some() && image_error.is_none()).then(Instant::now);
     let written = |column: usize| {
         write.verb == Verb::Delete
             || write.assigned.iter().any(|name| description.column(name) == Some(column))

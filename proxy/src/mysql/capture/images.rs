@@ -98,7 +98,7 @@ pub async fn read_after_images(
     server.opened = OpenedTables::Wanted;
     let after = after_images(server, branch).await;
     if let OpenedTables::Counted(opened) = std::mem::take(&mut server.opened) {
-        branch.opened = opened;
+        branch.mysql.opened = opened;
     }
     after
 }

@@ -222,7 +222,7 @@ async fn find_numbered(
     let table = entry.table.as_ref().map_err(|_| altered())?;
     let Some(column) = table.auto_increment.filter(|_| first > 0) else { return Ok(()) };
     let (index, mut next) =
-        (probe::index_on(&entry.created, &[&table.columns[column].name]), u128::from(first));
+        (probe::index_on(&entry.mysql.created, &[&table.columns[column].name]), u128::from(first));
     let new = |watched: &Watched| watched.after.iter().filter(|row| !watched.has(row)).count();
     while missing > 0 {
         let query = probe::numbered_from(table, column, index, next, missing);

@@ -22,7 +22,6 @@ use atone_undo_log::{
         capture,
         capture::KeyChange,
     },
-    postgres::IndexValues,
     table::Table,
 };
 use bytes::Bytes;
@@ -458,22 +457,15 @@ impl<'a> Planner<'a> {
         Ok(match &entry.table {
             Ok(table) if self.scope.keys_only() => Arc::new(Entry {
                 non_transactional: false,
-                created: String::new(),
                 name: entry.name.clone(),
                 table: Ok(table.keys_only()),
                 triggers: entry.triggers.clone(),
                 cascades: entry.cascades.clone(),
                 parents: entry.parents.clone(),
-                fires: false,
-                self_contained: false,
                 quiet: None,
-                foreign_keys: Vec::new(),
-                layout: None,
-                index_values: IndexValues::default(),
-                trusted: false,
-                runs_as_service: false,
-                is_simple: false,
                 confirmed: Default::default(),
+                mysql: Default::default(),
+                postgres: Default::default(),
             }),
             _ => entry,
         })

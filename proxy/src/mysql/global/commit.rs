@@ -42,7 +42,7 @@ impl Local for LocalTransaction<'_> {
     }
 
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
-        let after = match branch.after.take() {
+        let after = match branch.mysql.after.take() {
             Some(after) => after,
             None => read_after_images(self.server, branch).await?,
         };

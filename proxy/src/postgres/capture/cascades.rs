@@ -129,7 +129,8 @@ impl LocalCommit<'_> {
                         continue;
                     }
                     let entry = backend.entry(reference.oid).await.map_err(CommitError::Backend)?;
-                    let Some(entry) = entry.filter(|entry| branch.unexplained.contains_key(&entry.name))
+                    let Some(entry) =
+                        entry.filter(|entry| branch.postgres.unexplained.contains_key(&entry.name))
                     else {
                         continue;
                     };
@@ -158,7 +159,7 @@ impl LocalCommit<'_> {
         }
         let explained =
             |(name, counted)| children.get(name).is_some_and(|child| child.explains(u64::clone(counted)));
-        if !branch.unexplained.iter().all(explained) {
+        if !branch.postgres.unexplained.iter().all(explained) {
             return Ok(false);
         }
         add(branch, after, order.iter().filter_map(|name| children.remove(name)));
@@ -207,7 +208,8 @@ impl LocalCommit<'_> {
         entry: &Arc<Entry>,
         wanted: &[Captured],
     ) -> Result<BTreeMap<Vec<u8>, Captured>, CommitError> {
-        let (Ok(table), Some(layout), false) = (&entry.table, &entry.layout, wanted.is_empty()) else {
+        let (Ok(table), Some(layout), false) = (&entry.table, &entry.postgres.layout, wanted.is_empty())
+        else {
             return Ok(BTreeMap::new());
         };
         let query = |rows: &[Captured]| {

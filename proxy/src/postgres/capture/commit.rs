@@ -239,14 +239,16 @@ impl Local for LocalCommit<'_> {
     /// Without other unique keys and without triggers that may assign keys, a row's before image has the same
     /// lock keys.
     fn keys_are_known(&self, branch: &Branch) -> bool {
-        let plain =
-            |entry: &Arc<Entry>| !entry.fires && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique());
-        let all_captured = branch.uncaptured.is_empty() && branch.moved.is_empty() && !branch.relinked;
+        let plain = |entry: &Arc<Entry>| {
+            !entry.postgres.fires && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique())
+        };
+        let all_captured =
+            branch.postgres.uncaptured.is_empty() && branch.postgres.moved.is_empty() && !branch.relinked;
         // A refusal after Register would doom the global transaction.
         let may_be_refused =
-            |entry: &Arc<Entry>| entry.layout.as_ref().is_some_and(|layout| layout.unvalidated);
+            |entry: &Arc<Entry>| entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated);
         all_captured
-            && branch.unexplained.is_empty()
+            && branch.postgres.unexplained.is_empty()
             && branch.tables.iter().all(|entry| plain(entry) && !may_be_refused(entry))
     }
 

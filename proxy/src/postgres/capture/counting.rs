@@ -120,9 +120,9 @@ pub async fn check_before(conn: &mut Connection, txn: &mut Transaction) -> Resul
 /// Deferred triggers fire at COMMIT, and must be counted even if the baseline was dropped.
 pub async fn count_what_is_deferred(conn: &mut Connection, txn: &mut Transaction) {
     let fires = |branch: &Branch| {
-        !branch.uncaptured.is_empty()
-            || !branch.unexplained.is_empty()
-            || branch.tables.iter().any(|entry| !entry.self_contained)
+        !branch.postgres.uncaptured.is_empty()
+            || !branch.postgres.unexplained.is_empty()
+            || branch.tables.iter().any(|entry| !entry.postgres.self_contained)
     };
     let missing = txn.writes.counters.are_missing() && txn.writes.branch.as_ref().is_some_and(fires);
     if missing && (!txn.checks_local_writes(&conn.settings) || may_defer(&conn.resource).await) {
@@ -226,10 +226,11 @@ pub async fn note_uncaptured(
     }
     entry.restorable().map_err(|why| refused(&why))?;
     let branch = txn.writes.open_branch();
-    branch.referred.extend(entry.parents.iter().cloned());
-    branch.written.insert(uncaptured.oid, entry.name.clone());
-    *branch.unexplained.entry(entry.name.clone()).or_default() += uncaptured.counted - uncaptured.captured;
-    branch.counted += usize::try_from(uncaptured.counted).unwrap_or(usize::MAX);
+    branch.postgres.referred.extend(entry.parents.iter().cloned());
+    branch.postgres.written.insert(uncaptured.oid, entry.name.clone());
+    *branch.postgres.unexplained.entry(entry.name.clone()).or_default() +=
+        uncaptured.counted - uncaptured.captured;
+    branch.postgres.counted += usize::try_from(uncaptured.counted).unwrap_or(usize::MAX);
     check_row_limit(&conn.resource, &txn.writes, 0)
 }
 

@@ -1,6 +1,7 @@
 //! Completes a branch's images at its local commit.
 
 use super::{commit::LocalCommit, key_changes, restorable};
+use crate::txn::PostgresBranch;
 use crate::{
     backend::Postgres,
     txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError},
@@ -16,9 +17,11 @@ impl LocalCommit<'_> {
         let backend =
             resource.backend.postgres().ok_or(CommitError::Malformed("not a PostgreSQL database"))?;
         let mut after = AfterImages::new();
-        for name in std::mem::take(&mut branch.moved) {
-            if branch.unexplained.contains_key(&name) || !key_changes::collapse(branch, &name, &mut after) {
-                branch.uncaptured.insert(name);
+        for name in std::mem::take(&mut branch.postgres.moved) {
+            if branch.postgres.unexplained.contains_key(&name)
+                || !key_changes::collapse(branch, &name, &mut after)
+            {
+                branch.postgres.uncaptured.insert(name);
             }
         }
         loop {
@@ -30,14 +33,14 @@ impl LocalCommit<'_> {
                     after.append(&mut more);
                     break;
                 }
-                Replayed::Moved(name) => branch.uncaptured.insert(name),
+                Replayed::Moved(name) => branch.postgres.uncaptured.insert(name),
             };
         }
-        let explained = branch.unexplained.is_empty()
-            || branch.uncaptured.is_empty()
+        let explained = branch.postgres.unexplained.is_empty()
+            || branch.postgres.uncaptured.is_empty()
                 && Box::pin(self.follow_cascades(backend, branch, &mut after)).await?;
         if !explained {
-            branch.uncaptured.extend(branch.unexplained.keys().cloned());
+            branch.postgres.uncaptured.extend(branch.postgres.unexplained.keys().cloned());
             drop_uncaptured(branch, &mut after);
         }
         self.search(branch, &mut after).await?;
@@ -48,7 +51,7 @@ impl LocalCommit<'_> {
 
 /// Drops what is known of the tables that will be scanned. The scan finds all their changes.
 fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
-    let Branch { changes, tables, uncaptured, .. } = branch;
+    let Branch { changes, tables, postgres: PostgresBranch { uncaptured, .. }, .. } = branch;
     let stays = |table: usize| !uncaptured.contains(&tables[table].name);
     changes.retain(|change| matches!(change, Change::Locked { .. }) || stays(change.table()));
     after.retain(|(table, _), _| stays(*table));
@@ -84,9 +87,9 @@ async fn before(
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
     let (mut before, mut bytes, mut seen) = (Before::new(), 0, BTreeSet::new());
     // If nothing else has written, the first statement on a row saw its before image.
-    let all_returned = branch.uncaptured.is_empty() && branch.unexplained.is_empty();
+    let all_returned = branch.postgres.uncaptured.is_empty() && branch.postgres.unexplained.is_empty();
     for left in left(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
-        match left.old.filter(|_| all_returned && branch.tables[left.table].self_contained) {
+        match left.old.filter(|_| all_returned && branch.tables[left.table].postgres.self_contained) {
             Some(old) => before.extend(old.map(|old| ((left.table, old.key.bytes.clone()), old.clone()))),
             None => drop(wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row)),
         }
@@ -120,14 +123,14 @@ fn replay(branch: &Branch, mut state: Before) -> Result<Replayed, CommitError> {
         let id = (left.table, left.row.key.bytes.clone());
         let entry = &branch.tables[left.table];
         match (state.remove(&id), left.gone) {
-            (None, gone) if (gone || !left.new) && branch.unexplained.contains_key(&entry.name) => {
+            (None, gone) if (gone || !left.new) && branch.postgres.unexplained.contains_key(&entry.name) => {
                 return Ok(Replayed::Moved(entry.name.clone()));
             }
             (None, true) => return Err(CommitError::Malformed("a deleted row has no before image")),
             (None, false) if left.new => {
                 changes.push(Change::Resolved(left.table, vec![left.row.clone()]));
             }
-            (None, false) if entry.fires => return Ok(Replayed::Moved(entry.name.clone())),
+            (None, false) if entry.postgres.fires => return Ok(Replayed::Moved(entry.name.clone())),
             (None, false) => return Err(CommitError::Malformed("an updated row has no before image")),
             (Some(was), true) => changes.push(Change::Deleted(left.table, was)),
             (Some(was), false) => changes.push(Change::Updated(left.table, was)),

@@ -21,7 +21,7 @@ pub async fn check(backend: &Postgres, branch: &mut Branch, after: &AfterImages)
         if rows.is_empty() {
             continue;
         }
-        if entry.layout.as_ref().is_some_and(|layout| layout.unvalidated) {
+        if entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated) {
             let images: Vec<_> =
                 rows.iter().map(|(before, after)| (&before.row, after.map(|row| &row.row))).collect();
             if let Some(constraint) = backend.violated(entry, &images).await.map_err(CommitError::Backend)? {
@@ -41,7 +41,7 @@ pub async fn check(backend: &Postgres, branch: &mut Branch, after: &AfterImages)
         }
         if entry.quiet.is_none()
             && swaps_unique_values(entry, &rows)
-            && branch.uncaptured.contains(&entry.name)
+            && branch.postgres.uncaptured.contains(&entry.name)
         {
             return refused(format!(
                 "rows that other tables may reference swapped NOT NULL unique values; {GRANT}"
@@ -99,7 +99,7 @@ async fn find_orphans<'b>(
             .iter()
             .all(|(table, key)| deleted.contains(&(&**table, &key.index, &key.bytes)))
     };
-    for key in &entry.foreign_keys {
+    for key in &entry.postgres.foreign_keys {
         let columns: Vec<usize> = key.columns.iter().filter_map(|(own, _)| table.column(own)).collect();
         let written = |(before, after): &&Images<'b>| {
             !is_known(before)
@@ -125,7 +125,7 @@ async fn find_orphans<'b>(
 /// Whether no order of UPDATEs restores these rows, and one of them would have to be deleted for a moment although
 /// foreign keys reference the table.
 fn swaps_unique_values(entry: &Entry, rows: &[Images<'_>]) -> bool {
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return false };
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return false };
     if table.referenced.is_empty() {
         return false;
     }

@@ -38,7 +38,8 @@ pub async fn record_rows(
         return Ok(());
     }
     let table = entry.restorable().map_err(|why| ClientError::table(&entry.name, &why))?;
-    let layout = entry.layout.as_ref().ok_or_else(|| ClientError::internal("a table without a layout"))?;
+    let layout =
+        entry.postgres.layout.as_ref().ok_or_else(|| ClientError::internal("a table without a layout"))?;
     let key = |column: &&String| table.key.parts.iter().any(|p| table.columns[p.column].name == **column);
     // If a key is assigned, a row's origin is known only from its old values. An identity column accepts
     // only its next value. A trigger may assign either; that is detectable in an UPDATE, but not in an
@@ -52,7 +53,7 @@ pub async fn record_rows(
     }
     let returns_old = rows.iter().all(|row| row.old.is_some());
     let moves = assigned.iter().any(|a| key(&a) || Some(a) == always)
-        || upsert && entry.fires
+        || upsert && entry.postgres.fires
         || table.is_keyless() && (upsert || verb == Verb::Update);
     let own = rows.iter().filter(|row| row.found == row.target || layout.partitioned);
     let folds =
@@ -86,11 +87,11 @@ pub async fn record_rows(
     // The same row may have been written through both a partition and its parent.
     uncaptured |= branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table);
     let own = rows.iter().filter(|row| !children.contains(&row.found));
-    branch.written.extend(own.map(|row| (row.found, entry.name.clone())));
+    branch.postgres.written.extend(own.map(|row| (row.found, entry.name.clone())));
     if uncaptured {
-        branch.uncaptured.insert(entry.name.clone());
+        branch.postgres.uncaptured.insert(entry.name.clone());
     } else if moved && !table.is_keyless() {
-        branch.moved.insert(entry.name.clone());
+        branch.postgres.moved.insert(entry.name.clone());
     }
     let bytes = branch.bytes + captured.iter().map(size).sum::<usize>();
     if bytes > BRANCH_BYTES {

@@ -52,14 +52,15 @@ const LARGE: &str = "SELECT t FROM pg_catalog.unnest($1::pg_catalog.text::pg_cat
 fn oids(entries: &[Arc<Entry>]) -> String {
     format!(
         "{{{}}}",
-        Vec::from_iter(entries.iter().filter_map(|e| Some(e.layout.as_ref()?.oid.to_string()))).join(",")
+        Vec::from_iter(entries.iter().filter_map(|e| Some(e.postgres.layout.as_ref()?.oid.to_string())))
+            .join(",")
     )
 }
 
 impl LocalCommit<'_> {
     /// Adds the uncaptured changes to the branch.
     pub async fn search(&mut self, branch: &mut Branch, after: &mut AfterImages) -> Result<(), CommitError> {
-        if branch.uncaptured.is_empty() {
+        if branch.postgres.uncaptured.is_empty() {
             return Ok(());
         }
         let resource = self.conn.resource.clone();
@@ -189,7 +190,9 @@ impl LocalCommit<'_> {
 /// The tables and partitions to search.
 async fn written(backend: &Postgres, branch: &Branch) -> Result<Vec<Arc<Entry>>, CommitError> {
     let mut entries = Vec::new();
-    for (oid, name) in branch.written.iter().filter(|(_, name)| branch.uncaptured.contains(*name)) {
+    for (oid, name) in
+        branch.postgres.written.iter().filter(|(_, name)| branch.postgres.uncaptured.contains(*name))
+    {
         let refused = |why: &str| CommitError::Unsearchable(name.clone(), why.to_owned());
         let entry = backend.entry(*oid).await.map_err(CommitError::Backend)?;
         let entry = entry.ok_or_else(|| refused("it was dropped"))?;
@@ -207,7 +210,7 @@ pub async fn rows(
     answer: Answer,
 ) -> Result<Vec<Captured>, CommitError> {
     let changed = || CommitError::Changed(entry.name.clone());
-    let layout = entry.layout.as_ref().ok_or_else(changed)?;
+    let layout = entry.postgres.layout.as_ref().ok_or_else(changed)?;
     let record = |values: &Vec<Option<Vec<u8>>>| {
         super::columns::unhex(std::str::from_utf8(values.first()?.as_deref()?).ok()?)
     };

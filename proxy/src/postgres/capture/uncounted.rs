@@ -63,8 +63,8 @@ pub fn queue_target(conn: &mut Connection, writes: &mut WriteSet, name: &str, pr
     let is_read = writes
         .branch
         .as_ref()
-        .zip(predicted.layout.as_ref())
-        .is_some_and(|(branch, layout)| branch.versions.contains_key(&layout.oid));
+        .zip(predicted.postgres.layout.as_ref())
+        .is_some_and(|(branch, layout)| branch.postgres.versions.contains_key(&layout.oid));
     let is_queued = writes.running.last().is_some_and(|last| {
         last.uncounted && last.write().is_some_and(|write| last.statement.text[write.table.clone()] == *name)
     });
@@ -97,7 +97,7 @@ pub async fn confirm_target(
             || backend.changed(&[entry], &versions).await.map_err(|e| ClientError::backend(&e))?.is_none())
     {
         if returned {
-            txn.writes.open_branch().versions.append(&mut versions);
+            txn.writes.open_branch().postgres.versions.append(&mut versions);
         }
         return Ok(());
     }
@@ -117,7 +117,7 @@ fn returns_all(write: &Write, entry: &Entry) -> bool {
     let (Ok(table), Some(names)) = (entry.restorable(), &write.contained) else { return false };
     let keys = table.key.parts.iter().map(|part| part.column).chain(table.auto_increment);
     let moves = keys.into_iter().any(|column| write.assigned.contains(&table.columns[column].name));
-    entry.self_contained
+    entry.postgres.self_contained
         && !table.is_keyless()
         && !moves
         && names.iter().all(|name| table.insert_order.contains(name))

@@ -279,7 +279,7 @@ pub fn queue_write(conn: &mut Connection, txn: &mut Transaction, write: &Rewritt
 /// Fails if `more` rows would exceed `max_rows`.
 pub fn check_row_limit(resource: &Resource, writes: &WriteSet, more: usize) -> Result<(), ClientError> {
     let most = resource.max_rows;
-    let rows = writes.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.counted));
+    let rows = writes.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.postgres.counted));
     if rows.saturating_add(more) <= most {
         return Ok(());
     }

@@ -65,7 +65,7 @@ mod tests {
         assert!(!writes.may_have_written());
         writes.counters.rely();
         assert!(writes.may_have_written() && !writes.has_changes());
-        writes.open_branch().uncaptured.insert("s.t".into());
+        writes.open_branch().postgres.uncaptured.insert("s.t".into());
         assert!(writes.has_changes());
     }
 }

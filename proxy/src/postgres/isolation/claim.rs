@@ -229,18 +229,19 @@ impl Claim {
         let mut locks = Locks::since(branch, first);
         // The rows that a routine has written must be searched for, which changes the client encoding to UTF-8.
         let mut unknown = Branch::new(branch.id);
-        unknown.written.clone_from(&branch.written);
-        unknown.uncaptured.extend(
+        unknown.postgres.written.clone_from(&branch.postgres.written);
+        unknown.postgres.uncaptured.extend(
             branch
+                .postgres
                 .uncaptured
                 .iter()
-                .chain(branch.unexplained.keys())
+                .chain(branch.postgres.unexplained.keys())
                 .filter(|table| is_claimed(table))
                 .cloned(),
         );
         let may_search = conn.settings.parameters.get(ENCODING).is_none_or(|encoding| encoding == "UTF8");
         if may_search
-            && first_held(conn, txn, LockRequest::tables(Tables::only(unknown.uncaptured.clone())))
+            && first_held(conn, txn, LockRequest::tables(Tables::only(unknown.postgres.uncaptured.clone())))
                 .await
                 .is_some()
         {
@@ -263,7 +264,7 @@ impl Claim {
 
 /// The key values of the rows that these branches have locked in a table. `None` if the lock keys do not preserve them.
 fn locked_keys(entry: &Entry, branches: &[UndecidedBranch]) -> Option<Vec<Vec<Vec<u8>>>> {
-    let (table, layout) = (entry.table.as_ref().ok()?, entry.layout.as_ref()?);
+    let (table, layout) = (entry.table.as_ref().ok()?, entry.postgres.layout.as_ref()?);
     let keys = branches.iter().flat_map(|branch| &branch.keys);
     let rows = keys.filter(|key| key.table == entry.name && key.index == table.key.name);
     rows.map(|key| layout.key_values(table, &key.key)).collect()

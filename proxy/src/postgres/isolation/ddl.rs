@@ -161,7 +161,7 @@ pub async fn run_unparsed(
         txn.send(conn).await?;
         if let Some(branch) = &mut txn.writes.branch {
             // With an unknown savepoint name, a later ROLLBACK TO may undo any of these rows.
-            branch.uncaptured.extend(branch.tables.iter().map(|entry| entry.name.clone()));
+            branch.postgres.uncaptured.extend(branch.tables.iter().map(|entry| entry.name.clone()));
         }
         return Ok(());
     }
@@ -174,9 +174,9 @@ pub async fn run_unparsed(
     }
     if takes || links {
         let branch = txn.writes.open_branch();
-        branch.takes_tables |= takes;
-        branch.named.extend(named(text));
-        branch.links |= links;
+        branch.postgres.takes_tables |= takes;
+        branch.postgres.named.extend(named(text));
+        branch.postgres.links |= links;
     }
     txn.targets.defines |= may_define(text.as_bytes());
     txn.targets.forget(text.as_bytes());
@@ -187,7 +187,7 @@ pub async fn run_unparsed(
 /// The counters show a write to this system catalog, perhaps by DDL in a routine.
 pub fn catalog_written(writes: &mut WriteSet, oid: u32) {
     if DEFINITIONS.contains(&oid) {
-        writes.open_branch().takes_tables = true;
+        writes.open_branch().postgres.takes_tables = true;
     }
 }
 

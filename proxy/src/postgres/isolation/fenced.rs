@@ -225,8 +225,8 @@ async fn raise_fence(
         check_counters(conn, txn).await?;
         if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &txn.writes.branch) {
             branch.tables.iter().for_each(|entry| tables.whole(entry));
-            tables.written.extend(branch.uncaptured.iter().cloned());
-            tables.referred.extend(branch.referred.iter().cloned());
+            tables.written.extend(branch.postgres.uncaptured.iter().cloned());
+            tables.referred.extend(branch.postgres.referred.iter().cloned());
         }
     }
     if conn.state.skipping || reach.is_nothing() || fences.standing.iter().any(|(around, _)| *around == reach)

@@ -11,6 +11,7 @@ use super::{
     fenced::Fences,
     locking_reads::{await_free, lock_check, locks_opaquely},
 };
+use crate::txn::PostgresBranch;
 use crate::{
     backend::{BackendError, Entry, Tables, UNDO_LOG},
     isolation::{lock_check::LockRequest, locks::Locks},
@@ -112,7 +113,7 @@ pub async fn record_keys(
         rely_if_counted(writes);
         return Ok(());
     };
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else {
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
         // A table that cannot be captured has no global locks, unless it was just altered.
         whole_table(writes, target, &entry, gone);
         return Ok(());
@@ -149,7 +150,7 @@ pub async fn record_keys(
     let is_key = |column: &String| table.key.parts.iter().any(|p| table.columns[p.column].name == *column);
     let always = table.auto_increment.map(|c| &table.columns[c].name);
     let may_move = assigned.iter().any(|a| is_key(a) || Some(a) == always)
-        || (entry.fires || table.is_keyless())
+        || (entry.postgres.fires || table.is_keyless())
             && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
     let returns_old = rows.iter().all(|row| row.old.is_some());
     let many = check_row_limit(&conn.resource, writes, keys.len()).is_err();
@@ -163,7 +164,7 @@ pub async fn record_keys(
     }
     if !many {
         let branch = writes.open_branch();
-        branch.written.insert(target, entry.name.clone());
+        branch.postgres.written.insert(target, entry.name.clone());
         let at = branch.table(&entry);
         branch.left(at, keys, verb == Verb::Delete, verb == Verb::Insert, assigned);
         if std::mem::take(&mut branch.relinked) {
@@ -219,7 +220,9 @@ pub async fn targets_of(
     let mut entries = Vec::new();
     for name in names {
         entries.push(match txn.targets.number(name) {
-            Some(oid) => backend.entry(oid).await.ok().flatten().filter(|e| e.index_values.for_all()),
+            Some(oid) => {
+                backend.entry(oid).await.ok().flatten().filter(|e| e.postgres.index_values.for_all())
+            }
             None => None,
         });
     }
@@ -235,7 +238,8 @@ pub fn returns_all_changes(
     targets: &[Option<Arc<Entry>>],
 ) -> bool {
     let Class::Write(_) = prepared.class() else { return false };
-    let self_contained = matches!(targets, [Some(entry)] if entry.self_contained && entry.layout.is_some());
+    let self_contained =
+        matches!(targets, [Some(entry)] if entry.postgres.self_contained && entry.postgres.layout.is_some());
     txn.checks_local_writes(settings) && self_contained && !prepared.calls() && !txn.targets.sets_lock_wait
 }
 
@@ -301,7 +305,7 @@ async fn shared_table(
         return Err(ClientError::undo_table());
     }
     if let (Some(branch), None) = (&mut writes.branch, &entry) {
-        branch.takes_tables |= branch.links;
+        branch.postgres.takes_tables |= branch.postgres.links;
     }
     match entry.filter(|entry| !resource.rules.excludes(&entry.name)) {
         Some(entry) if conn.settings.requires_xid => Err(ClientError::xid_required(Some(&entry.name))),
@@ -312,10 +316,10 @@ async fn shared_table(
 /// Marks a whole table as written. If rows were only deleted (`gone`), no references were added.
 fn whole_table(writes: &mut WriteSet, oid: u32, entry: &Entry, gone: bool) {
     let branch = writes.open_branch();
-    branch.written.insert(oid, entry.name.clone());
-    branch.uncaptured.insert(entry.name.clone());
+    branch.postgres.written.insert(oid, entry.name.clone());
+    branch.postgres.uncaptured.insert(entry.name.clone());
     if !gone {
-        branch.referred.extend(entry.parents.iter().cloned());
+        branch.postgres.referred.extend(entry.parents.iter().cloned());
     }
 }
 
@@ -358,23 +362,25 @@ pub async fn commit_checked(
 
 /// The expressions that return a table's keys. Expression index values are included only for `written` rows.
 pub fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return KeyParts::default() };
-    layout.key_parts(table, written.then_some(&entry.index_values))
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
+        return KeyParts::default();
+    };
+    layout.key_parts(table, written.then_some(&entry.postgres.index_values))
 }
 
 /// Decodes a returned row. It has only key columns if its table is in `requested`.
 pub fn keys_of(requested: &[Arc<Entry>], entry: &Entry, bytes: &[u8], folds: &Folds) -> Option<Captured> {
     let (known, keys_only) = known(requested, entry);
-    let (Ok(table), Some(layout)) = (&known.table, &known.layout) else { return None };
+    let (Ok(table), Some(layout)) = (&known.table, &known.postgres.layout) else { return None };
     match keys_only {
-        true => layout.decode_keys(table, &known.index_values, bytes, folds),
+        true => layout.decode_keys(table, &known.postgres.index_values, bytes, folds),
         false => layout.decode(table, bytes, folds),
     }
 }
 
 /// The table's entry as it was when the statement was rewritten, and whether only keys were requested.
 fn known<'e>(requested: &'e [Arc<Entry>], entry: &'e Entry) -> (&'e Entry, bool) {
-    let number = |entry: &Entry| entry.layout.as_ref().map(|layout| layout.oid);
+    let number = |entry: &Entry| entry.postgres.layout.as_ref().map(|layout| layout.oid);
     let found = requested.iter().find(|requested| number(requested) == number(entry));
     found.map_or((entry, false), |found| (&**found, true))
 }
@@ -392,10 +398,13 @@ impl LocalCommit<'_> {
             return Ok(());
         }
         branch.find_counter_rows();
-        if branch.takes_tables {
-            self.check_tables(&branch.named).await?;
+        if branch.postgres.takes_tables {
+            self.check_tables(&branch.postgres.named).await?;
         }
-        let tables = Tables { written: branch.uncaptured.clone(), referred: branch.referred.clone() };
+        let tables = Tables {
+            written: branch.postgres.uncaptured.clone(),
+            referred: branch.postgres.referred.clone(),
+        };
         let mut after = None;
         let held = match lock_check(self.conn, &self.txn.binding)
             .await_free(LockRequest::tables(tables.clone()), Duration::ZERO)
@@ -411,7 +420,8 @@ impl LocalCommit<'_> {
             match self.search(branch, &mut found).await {
                 Ok(()) => {
                     // The search result replaces the returned rows of these tables.
-                    let Branch { changes, uncaptured, tables, .. } = &mut *branch;
+                    let Branch { changes, postgres: PostgresBranch { uncaptured, .. }, tables, .. } =
+                        &mut *branch;
                     changes.retain(|change| match change {
                         Change::Left { table, .. } => !uncaptured.contains(&tables[*table].name),
                         _ => true,

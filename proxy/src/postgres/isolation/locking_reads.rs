@@ -71,7 +71,7 @@ pub async fn check_locked_rows(
         // A row can be skipped only by its key.
         let by_table =
             overflow.contains_key(oid) || locking.skips && entry.table.as_ref().is_ok_and(|t| t.is_keyless());
-        let (Ok(_), Some(layout), false) = (&entry.table, &entry.layout, by_table) else {
+        let (Ok(_), Some(layout), false) = (&entry.table, &entry.postgres.layout, by_table) else {
             tables.insert(entry.name.clone());
             continue;
         };

@@ -202,9 +202,9 @@ pub async fn enlist_targets(resource: &Resource, targets: &Targets, prepared: &P
         Class::Write(write) => {
             let Some(oid) = guess(targets, &prepared.text[write.table.clone()]).flatten() else { return };
             let entry = backend.entry(oid).await.ok().flatten();
-            let Some(entry) =
-                entry.filter(|entry| entry.fires || write.verb == Verb::Delete && !entry.cascades.is_empty())
-            else {
+            let Some(entry) = entry.filter(|entry| {
+                entry.postgres.fires || write.verb == Verb::Delete && !entry.cascades.is_empty()
+            }) else {
                 return;
             };
             entry.name.clone()

@@ -68,5 +68,6 @@ pub(super) async fn check(
 
 /// Whether a write to this table may run a trigger, cascade or function.
 async fn runs_code(conn: &Connection, statement: &Prepared, table: Option<u32>) -> Result<bool, Failure> {
-    Ok(statement.calls() || queries::entry(conn, table).await?.is_none_or(|entry| !entry.self_contained))
+    Ok(statement.calls()
+        || queries::entry(conn, table).await?.is_none_or(|entry| !entry.postgres.self_contained))
 }

@@ -177,7 +177,7 @@ impl Check<'_> {
     async fn keys(&self, rows: &BTreeSet<Row>) -> Result<Option<LockRequest>, Failure> {
         let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| unhex(text(row, 0)?)).collect();
         let (Some(records), Some(backend), Ok(table), Some(layout)) =
-            (records, self.conn.resource.backend.postgres(), &self.entry.table, &self.entry.layout)
+            (records, self.conn.resource.backend.postgres(), &self.entry.table, &self.entry.postgres.layout)
         else {
             return Ok(None);
         };

@@ -88,7 +88,9 @@ impl Expected<'_> {
         let [Some(entry)] = tables else {
             return (locks, if tables.iter().all(Option::is_none) { Named::All } else { Named::Nothing });
         };
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return (locks, Named::All) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
+            return (locks, Named::All);
+        };
         let argument = |at| {
             let Param { kind, format, value } = Param::of_client(self.statement, self.bind, at);
             Some(Argument { kind, binary: format == 1, value: value? })

@@ -115,7 +115,7 @@ async fn is_additive(
         !table.is_keyless()
             && redefined
                 .iter()
-                .all(|new| !table.is_in_a_key(&new.column) && widens_column(&entry.created, new))
+                .all(|new| !table.is_in_a_key(&new.column) && widens_column(&entry.mysql.created, new))
     }))
 }
 
