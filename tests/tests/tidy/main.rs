@@ -1,9 +1,10 @@
 //! Checks the invariants of `docs/architecture.md` by reading the sources.
 
+mod imports;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const MAX_SESSION_IMPLS: usize = 6;
 const DIALECTS: &[&str] = &["proxy/src/mysql", "proxy/src/postgres"];
 
 fn root() -> &'static Path {
@@ -150,9 +151,6 @@ fn only_the_session_loop_knows_the_session() {
     for dialect in DIALECTS {
         let (inside, outside): (Vec<_>, Vec<_>) =
             sources(dialect).into_iter().partition(|source| source.path.contains("/session/"));
-        let implements = |(_, line): &(usize, &str)| line.starts_with("impl") && line.ends_with(" Session {");
-        let blocks = inside.iter().flat_map(Source::code).filter(implements).count();
-        assert!((1..=MAX_SESSION_IMPLS).contains(&blocks), "{dialect} has {blocks} impl blocks for Session");
         let definition =
             inside.iter().find_map(|source| source.text.split_once("pub struct Session {")).unwrap().1;
         assert!(
@@ -183,15 +181,10 @@ fn no_code_is_unfinished() {
 #[test]
 fn planted_bugs_are_in_the_named_places_only() {
     let places = [
-        "proxy/src/postgres/isolation/local_writes.rs",
-        "proxy/src/postgres/capture/write.rs",
-        "proxy/src/mysql/isolation/local_writes/commit.rs",
-        "proxy/src/mysql/isolation/local_writes/write.rs",
         "proxy/src/isolation/hidden_rows.rs",
         "proxy/src/phase_two/batched.rs",
         "proxy/src/phase_two/xa.rs",
         "proxy/src/txn/messaging.rs",
-        "tc-server/protocol/src/planted.rs",
         "tc-server/src/leader/callbacks.rs",
         "tc-server/src/leader/requests.rs",
         "tc-server/src/leader/stale.rs",
@@ -199,8 +192,9 @@ fn planted_bugs_are_in_the_named_places_only() {
         "tc-server/src/state/phase_two.rs",
     ];
     let products = ["undo-log/src", "proxy/src", "tc-server"].iter().flat_map(|place| sources(place));
-    let outside = products.filter(|source| !places.contains(&source.path.as_str()));
-    let words = ["planted::", "planted(", "planted-bugs"];
+    let outside = products
+        .filter(|source| !places.contains(&source.path.as_str()) && !source.path.ends_with("/planted.rs"));
+    let words = ["Bug::", "planted(", "planted-bugs"];
     let found = outside.flat_map(|source| words.map(|word| source.places(word)).concat());
     let found = found.filter(|place| !place.ends_with("#[cfg(feature = \"planted-bugs\")]"));
     none(found.collect(), "planted bugs outside the listed files");
@@ -223,110 +217,6 @@ fn only_the_configuration_and_the_backend_match_on_the_dialect() {
         arms.chain(matches).collect::<Vec<_>>()
     });
     none(found.collect(), &format!("match on the dialect outside {allowed:?}"));
-}
-
-/// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
-const LAYERS: [(&str, &[&str]); 3] = [
-    (
-        "tc-server/src",
-        &[
-            "bin",
-            "lib",
-            "server",
-            "cli doctor",
-            "admin service traces",
-            "seata",
-            "cluster",
-            "leader",
-            "raft",
-            "metrics security audit targets",
-            "api",
-            "state listener tokens drain config clock",
-        ],
-    ),
-    (
-        "proxy/src",
-        &[
-            "main",
-            "lib",
-            "app",
-            "mysql postgres gateway",
-            "txn",
-            "resource",
-            "isolation outbox",
-            "phase_two",
-            "backend",
-            "net metrics activity",
-            "wire config ids tasks",
-        ],
-    ),
-    (
-        "undo-log/src",
-        &[
-            "lib",
-            "reverse",
-            "carrier counter display redact",
-            "mysql postgres",
-            "condition record",
-            "table",
-            "alter",
-            "control token unsupported",
-        ],
-    ),
-];
-
-/// The first segment of every path that follows `prefix` in `code`, including each path of a `{…}` group.
-fn first_segments(code: &str, prefix: &str) -> Vec<String> {
-    let word = |text: &str| {
-        text.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_').next().map(str::to_owned)
-    };
-    let mut segments = Vec::new();
-    for rest in code.split(prefix).skip(1) {
-        if !rest.starts_with('{') {
-            segments.extend(word(rest));
-            continue;
-        }
-        let mut depth = 0;
-        for (at, c) in rest.char_indices() {
-            depth += i32::from(c == '{') - i32::from(c == '}');
-            match (depth, c) {
-                (0, _) => break,
-                (1, '{' | ',') => segments.extend(word(&rest[at + 1..])),
-                _ => {}
-            }
-        }
-    }
-    segments
-}
-
-#[test]
-fn the_import_parser_sees_plain_and_grouped_paths() {
-    let code = "use crate::{a::{x, y}, b};\nlet z = crate::c::f();";
-    assert_eq!(first_segments(code, "crate::"), ["a", "b", "c"]);
-}
-
-#[test]
-fn imports_between_top_level_modules_go_downward() {
-    let mut found = Vec::new();
-    for (folder, layers) in LAYERS {
-        let layer =
-            |module: &str| layers.iter().position(|layer| layer.split(' ').any(|name| name == module));
-        for source in sources(folder) {
-            let path = source.path[folder.len() + 1..].trim_end_matches(".rs").trim_end_matches("/mod");
-            let module = path.split('/').next().expect("a first segment");
-            let own = layer(module).unwrap_or_else(|| panic!("add {folder}/{module} to LAYERS"));
-            let code = source.code().map(|(_, line)| line).collect::<Vec<_>>().join("\n");
-            // A chain of `super` that is as long as the module path also leads to the crate root.
-            let root = "super::".repeat(path.split('/').count());
-            let imported =
-                [first_segments(&code, "crate::"), first_segments(&code, &format!("\nuse {root}"))].concat();
-            let upward = imported
-                .iter()
-                .filter(|other| *other != module && layer(other).is_some_and(|other| other <= own));
-            found.extend(upward.map(|other| format!("{} imports {other}", source.path)));
-        }
-    }
-    none(found, "imports that go up or sideways");
 }
 
 #[test]

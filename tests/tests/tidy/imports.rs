@@ -1,0 +1,205 @@
+//! Imports go downward: between the top-level modules of each crate, and between the modules of each large folder.
+
+use super::{Source, none, sources};
+use std::collections::BTreeMap;
+
+/// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
+const LAYERS: [(&str, &[&str]); 3] = [
+    (
+        "tc-server/src",
+        &[
+            "bin",
+            "lib",
+            "server",
+            "cli doctor",
+            "admin service traces",
+            "seata",
+            "cluster",
+            "leader",
+            "raft",
+            "metrics security audit targets",
+            "api",
+            "state listener tokens drain config clock",
+        ],
+    ),
+    (
+        "proxy/src",
+        &[
+            "main",
+            "lib",
+            "app",
+            "mysql postgres gateway",
+            "txn",
+            "resource",
+            "isolation outbox",
+            "phase_two",
+            "backend",
+            "net metrics activity",
+            "wire config ids tasks",
+        ],
+    ),
+    (
+        "undo-log/src",
+        &[
+            "lib",
+            "reverse",
+            "carrier counter display redact",
+            "mysql postgres",
+            "condition record",
+            "table",
+            "alter",
+            "control token unsupported",
+        ],
+    ),
+];
+
+/// The folders whose module comment has a numbered list under `# Floors`, from the top down. Each line starts with the modules of
+/// one floor, which do not import each other. `mod` stands for the folder's own items, and is above all others unless it is listed.
+const WITH_FLOORS: [&str; 4] =
+    ["proxy/src/mysql", "proxy/src/postgres", "proxy/src/backend", "tc-server/src/leader"];
+
+type Path = Vec<String>;
+
+/// The paths in a `use` tree, or at the start of other code.
+fn paths(tree: &str) -> Vec<Path> {
+    let tree = tree.trim_start();
+    let end = tree.find(|c: char| !c.is_alphanumeric() && !"_:".contains(c)).unwrap_or(tree.len());
+    let head: Path =
+        tree[..end].split("::").filter(|part| !["", "self"].contains(part)).map(String::from).collect();
+    let group = &tree[end..];
+    if !group.starts_with('{') {
+        return vec![head];
+    }
+    let (mut found, mut depth) = (Vec::new(), 0);
+    for (at, c) in group.char_indices() {
+        depth += i32::from(c == '{') - i32::from(c == '}');
+        match (depth, c) {
+            (0, _) => break,
+            (1, '{' | ',') if !group[at + 1..].trim_start().starts_with('}') => {
+                found.extend(paths(&group[at + 1..]).into_iter().map(|rest| [head.clone(), rest].concat()));
+            }
+            _ => {}
+        }
+    }
+    found
+}
+
+#[derive(Default)]
+struct Module {
+    file: String,
+    imports: Vec<Path>,
+    /// What it passes on by `pub use`.
+    exports: Vec<Path>,
+}
+
+/// The modules of a crate by their paths. Unit tests are left out.
+struct Crate(BTreeMap<Path, Module>);
+
+impl Crate {
+    fn read(src: &str) -> Self {
+        let read = |source: Source| {
+            let name = source.path[src.len() + 1..].trim_end_matches(".rs").trim_end_matches("/mod");
+            let own: Path = name.split('/').map(String::from).collect();
+            let code = source.code().map(|(_, line)| line).collect::<Vec<_>>().join("\n");
+            let code = code.split("#[cfg(test)]\nmod tests {").next().expect("a first part");
+            let absolute = |path: Path| {
+                let up = path.iter().take_while(|part| *part == "super").count();
+                match path.first().is_some_and(|first| first == "crate") {
+                    true => path[1..].to_vec(),
+                    false => [&own[..own.len().saturating_sub(up)], &path[up..]].concat(),
+                }
+            };
+            let mut module = Module { file: source.path.clone(), ..Module::default() };
+            for statement in code.split(';') {
+                let line = statement.trim_start();
+                if let Some((_, tree)) =
+                    line.split_once("use ").filter(|(head, _)| head.starts_with("pub") && head.len() < 12)
+                {
+                    module.exports.extend(paths(tree).into_iter().map(absolute));
+                } else if let Some(tree) = line.strip_prefix("use ") {
+                    module.imports.extend(paths(tree).into_iter().map(absolute));
+                } else {
+                    let starts = ["crate::", "super::"].iter().flat_map(|root| line.match_indices(root));
+                    let starts = starts.filter(|(at, _)| !line[..*at].ends_with("::"));
+                    module.imports.extend(starts.flat_map(|(at, _)| paths(&line[at..])).map(absolute));
+                }
+            }
+            (own, module)
+        };
+        Self(
+            sources(src).into_iter().filter(|source| !source.path.ends_with("/tests.rs")).map(read).collect(),
+        )
+    }
+
+    /// The module that defines what a path names.
+    fn definer(&self, path: &[String]) -> Option<Path> {
+        let (own, module) =
+            (1..=path.len()).rev().find_map(|length| self.0.get_key_value(&path[..length]))?;
+        let mut passed = module.exports.iter().chain(&module.imports);
+        match passed.find(|other| {
+            other.last() == path.get(own.len()) && other.split_last().is_some_and(|(_, from)| from != own)
+        }) {
+            Some(other) => self.definer(other),
+            None => Some(own.clone()),
+        }
+    }
+
+    /// The imports between the children of `folder` that do not lead to a lower floor.
+    fn upward(&self, folder: &[String], floors: &[Vec<&str>]) -> Vec<String> {
+        let child = |path: &[String]| {
+            Some(path.strip_prefix(folder)?.first().map_or("mod", String::as_str).to_owned())
+        };
+        let floor = |name: &str| match floors.iter().position(|floor| floor.contains(&name)) {
+            None if name == "mod" => 0,
+            found => 1 + found.unwrap_or_else(|| panic!("{name} is on no floor of {folder:?}")),
+        };
+        let mut found = Vec::new();
+        for (own, module) in self.0.iter().filter_map(|(path, module)| Some((child(path)?, module))) {
+            let level = floor(&own);
+            let imported = module.imports.iter().filter_map(|path| child(&self.definer(path)?));
+            let upward = imported.filter(|other| *other != own && floor(other) <= level);
+            found.extend(upward.map(|other| format!("{} imports {other}", module.file)));
+        }
+        found.dedup();
+        found
+    }
+}
+
+#[test]
+fn the_import_parser_sees_plain_and_grouped_paths() {
+    let found = |code| Vec::from_iter(paths(code).iter().map(|path| path.join("::")));
+    assert_eq!(found("crate::{a::{self, x as y,}, b};"), ["crate::a", "crate::a::x", "crate::b"]);
+    assert_eq!(found("super::c::f(1)"), ["super::c::f"]);
+}
+
+#[test]
+fn imports_between_top_level_modules_go_downward() {
+    let upward = LAYERS.iter().flat_map(|(src, layers)| {
+        Crate::read(src).upward(&[], &Vec::from_iter(layers.iter().map(|layer| layer.split(' ').collect())))
+    });
+    none(upward.collect(), "imports that go up or sideways");
+}
+
+#[test]
+fn imports_within_the_large_folders_go_downward() {
+    let mut found = Vec::new();
+    for folder in WITH_FLOORS {
+        let own =
+            [format!("{folder}/mod.rs"), format!("{folder}.rs")].iter().flat_map(|file| sources(file)).next();
+        let text = own.expect("the folder's own file").text;
+        let Some((_, list)) = text.split_once("//! # Floors\n") else {
+            found.push(format!("{folder} lists no floors"));
+            continue;
+        };
+        let lines = list.lines().map_while(|line| line.strip_prefix("//!"));
+        let items = lines.filter_map(|line| {
+            line.trim_start().split_once(". `").filter(|(number, _)| number.parse::<u8>().is_ok())
+        });
+        let floors = items
+            .map(|(_, item)| item.split(':').next().expect("a first part").split('`').step_by(2).collect());
+        let (src, path) = folder.split_once("/src/").expect("a folder of a crate");
+        let path: Path = path.split('/').map(String::from).collect();
+        found.extend(Crate::read(&format!("{src}/src")).upward(&path, &Vec::from_iter(floors)));
+    }
+    none(found, "imports that go up or sideways");
+}
