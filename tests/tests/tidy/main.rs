@@ -191,7 +191,7 @@ fn planted_bugs_are_in_the_named_places_only() {
         "tc-server/src/state/callbacks.rs",
         "tc-server/src/state/phase_two.rs",
     ];
-    let products = ["undo-log/src", "proxy/src", "tc-server"].iter().flat_map(|place| sources(place));
+    let products = ["undo-log/src", "proxy/src", "tc-server/src"].iter().flat_map(|place| sources(place));
     let outside = products
         .filter(|source| !places.contains(&source.path.as_str()) && !source.path.ends_with("/planted.rs"));
     let words = ["Bug::", "planted(", "planted-bugs"];
