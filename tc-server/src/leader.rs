@@ -2,54 +2,42 @@
 //!
 //! Nothing here is replicated or authoritative. Each new leader rebuilds it from the state. Lock order,
 //! without exception: the state's lock, then `memory`'s, then `activity`'s. None is held over an await.
+//!
+//! # Floors
+//!
+//! 1. `driver`, `requests`: the background tasks, and the handlers of requests that change or wait for transactions.
+//! 2. `operators`, `primaries`, `streams`, `upgrade`: the other handlers.
+//! 3. `mod`: [`Leader`], which owns the parts below.
+//! 4. `memory`, `observations`: the parts behind the two large locks.
+//! 5. `locks`: the wait queues and the wait-for graph.
+//! 6. `accepted`, `failing_calls`, `leases`, `origins`, `proxies`, `seata_tasks`: parts that know no other.
 
-mod activity;
-mod begin;
-mod callbacks;
-mod checks;
-mod commit;
-mod database_deadlock;
-mod deadlock;
-mod delivery_problems;
+mod accepted;
 mod driver;
-mod enlistment;
-mod inspect;
-mod jobs;
+mod failing_calls;
+mod leases;
+mod locks;
 mod memory;
-mod open_branches;
-mod open_requests;
+mod observations;
+mod operators;
 mod origins;
-mod outboxes;
 mod primaries;
 mod proxies;
-mod reads;
 mod requests;
-mod reservations;
-mod reserve;
-mod resolve;
-mod rollback;
-mod sagas;
-mod seata;
-mod sessions;
-#[cfg(feature = "planted-bugs")]
-mod stale;
+mod seata_tasks;
 mod streams;
-mod succession;
-mod tenants;
-mod undecided;
 mod upgrade;
-mod wait;
-mod waiters;
 
-pub use activity::{Actor, Finished, Sample, Wait, WaitKind};
-pub use memory::{ProxyInfo, Waiting};
-pub use origins::Record;
+pub use locks::wait::{Actor, Wait, WaitKind};
+pub use observations::Sample;
+pub use operators::{
+    counts::{ProxyInfo, Waiting},
+    sessions::Sessions,
+};
+pub use origins::{Finished, Record};
 pub use proxies::{SessionId, TaskTarget};
-pub use requests::LeaderRef;
-pub use resolve::Resolved;
-pub use sagas::Saga;
-pub use seata::{SeataCall, SeataOutcome, SeataTask, SeataTransport};
-pub use sessions::Sessions;
+pub use requests::{LeaderRef, resolve::Resolved, sagas::Saga, seata::SeataCall};
+pub use seata_tasks::{SeataOutcome, SeataTask, SeataTransport};
 
 use crate::clock::Clock;
 use crate::raft::Environment;
@@ -111,11 +99,14 @@ pub struct Leader {
     term: watch::Receiver<()>,
     inbox: Arc<Inbox>,
     memory: Mutex<Memory>,
-    activity: Mutex<activity::Observations>,
-    accepted: begin::Accepted,
-    failing_calls: delivery_problems::FailingCalls,
-    leases: enlistment::Leases,
-    primaries: primaries::Signals,
+    activity: Mutex<observations::Observations>,
+    accepted: accepted::Accepted,
+    failing_calls: failing_calls::FailingCalls,
+    leases: leases::Leases,
+    /// Signalled when a proxy has connected or reported a primary.
+    primary_reported: Notify,
+    /// Signalled when a round of the succession may have ended.
+    round_ended: watch::Sender<()>,
     /// Signalled when task reports wait to be proposed.
     reported: Notify,
     /// Signalled when calls to targets are due.
@@ -149,10 +140,11 @@ impl Leader {
             inbox,
             memory,
             activity: Mutex::default(),
-            accepted: begin::Accepted::default(),
-            failing_calls: delivery_problems::FailingCalls::default(),
-            leases: enlistment::Leases::default(),
-            primaries: primaries::Signals::default(),
+            accepted: accepted::Accepted::default(),
+            failing_calls: failing_calls::FailingCalls::default(),
+            leases: leases::Leases::default(),
+            primary_reported: Notify::new(),
+            round_ended: watch::Sender::default(),
             reported,
             due: Notify::new(),
             clock,
@@ -161,7 +153,7 @@ impl Leader {
             former,
         });
         leader.with(|state, memory| {
-            memory.open = open_branches::OpenTable::new(state);
+            memory.open = memory::open_branches::OpenTable::new(state);
             for (xid, _) in state.unfinished() {
                 memory.refresh(state, xid);
             }

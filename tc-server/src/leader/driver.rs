@@ -1,11 +1,12 @@
 //! The leader's background loops: handling effects and reports, waking waiters, assigning tasks, and
 //! timeouts.
 
-use super::Leader;
-use super::jobs::Phase;
-use super::memory::Memory;
-use super::proxies::SessionId;
-use super::wait::LockRequest;
+use super::{
+    Leader,
+    locks::wait::LockRequest,
+    memory::{Memory, jobs::Phase},
+    proxies::SessionId,
+};
 use crate::metrics::RetryReason;
 use crate::state::{Decision, Effects, Entry, Lock, State};
 use atone_protocol::messages::ToProxy;
@@ -101,7 +102,7 @@ impl Leader {
         let id = self.with(|state, memory| {
             memory.proxies.connect(who, resources, outbox, (state.topology(), self.run))
         })?;
-        self.primaries.reported.notify_one();
+        self.primary_reported.notify_one();
         self.inbox.wake.notify_one();
         Ok(id)
     }

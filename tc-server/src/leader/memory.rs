@@ -1,20 +1,30 @@
 //! The parts of the leader's memory, behind one lock. Each part has its own file.
 
-use super::checks::Checks;
-use super::inspect::Inspections;
-use super::jobs::{Jobs, Phase, wanted};
-use super::open_branches::OpenTable;
-use super::outboxes::OutboxRequests;
-use super::proxies::{Proxies, Session, SessionId, TaskTarget};
-use super::reads::Readers;
-use super::sessions::SessionRequests;
-use super::undecided::Changes;
-use super::wait::{LockRequest, LockTable};
-use super::waiters::Waiters;
-use super::{Leader, jobs};
+pub(super) mod changes;
+pub(super) mod inspections;
+pub(super) mod jobs;
+pub(super) mod open_branches;
+pub(super) mod readers;
+pub(super) mod replies;
+
+use super::{
+    locks::{
+        checks::Checks,
+        database_deadlock::Recipient,
+        wait::{LockRequest, LockTable},
+        waiters::Waiters,
+    },
+    proxies::{Proxies, SessionId, TaskTarget},
+};
 use crate::state::{Entry, Lock, State};
-use atone_protocol::messages::ToProxy;
-use atone_protocol::{BranchId, LockKey, Task, TaskId, TaskKind, TxStatus, UndoKey, Xid};
+use atone_protocol::{DeadlockRequest, Task, TaskId, TaskKind, TxStatus, UndoKey, Xid};
+use atone_protocol::{activity::SessionInfo, messages::ToProxy, targets::OutboxList};
+use changes::Changes;
+use inspections::Inspections;
+use jobs::{Jobs, Phase, wanted};
+use open_branches::OpenTable;
+use readers::Readers;
+use replies::Replies;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -31,8 +41,8 @@ pub(super) struct Memory {
     pub changes: Changes,
     pub jobs: Jobs,
     pub inspections: Inspections,
-    pub session_requests: SessionRequests,
-    pub outbox_requests: OutboxRequests,
+    pub session_requests: Replies<Vec<SessionInfo>>,
+    pub outbox_requests: Replies<OutboxList>,
     /// Transactions in which calls to targets have become due.
     pub calling: BTreeSet<Xid>,
     /// Transactions with a pending commit request, and the number of such requests.
@@ -43,38 +53,6 @@ pub(super) struct Memory {
     pub reports: Vec<(Entry, jobs::Key)>,
     /// Callers that wait for a change to a transaction.
     pub watchers: BTreeMap<Xid, watch::Sender<()>>,
-}
-
-/// Current counts, for metrics.
-#[derive(Debug, Clone, Copy)]
-pub struct Counts {
-    /// Requests waiting for locks.
-    pub waiters: usize,
-    /// Connected proxies.
-    pub proxies: usize,
-    /// Outstanding phase-two tasks.
-    pub tasks: usize,
-}
-
-/// A connected proxy.
-pub struct ProxyInfo {
-    pub name: String,
-    pub resources: BTreeSet<String>,
-    pub tenant: String,
-    /// Its protocol version.
-    pub protocol: u32,
-    /// Its outstanding phase-two tasks.
-    pub tasks: usize,
-}
-
-/// Counts the waiters of each lock.
-pub struct Waiting<'a>(&'a Waiters, &'a Checks);
-
-impl Waiting<'_> {
-    /// The number of waiters for one key.
-    pub fn of(&self, resource: &str, key: &LockKey) -> usize {
-        self.0.waiting_for(resource, key) + self.1.waiting_for(resource, key)
-    }
 }
 
 impl LockTable for State {
@@ -113,8 +91,8 @@ impl Memory {
             changes: Changes::default(),
             jobs: Jobs::new(seed),
             inspections: Inspections::default(),
-            session_requests: SessionRequests::default(),
-            outbox_requests: OutboxRequests::default(),
+            session_requests: Replies::default(),
+            outbox_requests: Replies::default(),
             calling: BTreeSet::new(),
             committing: BTreeMap::new(),
             proposed_commits: BTreeSet::new(),
@@ -137,6 +115,25 @@ impl Memory {
         };
         for (session, task) in self.jobs.reconcile(xid, tasks) {
             self.release(session, task);
+        }
+    }
+
+    /// Sends the pending requests of deadlock detection. One that does not fit into a proxy's queue is repeated with the next
+    /// report of the wait.
+    pub fn send_queries(&mut self) {
+        for (to, request) in std::mem::take(&mut self.waiters.graph.queries.to_send) {
+            let resource = match &request {
+                DeadlockRequest::QueryBindings { resource, .. } => resource,
+                DeadlockRequest::Interrupt(victim) => &victim.resource,
+            };
+            let meant = |id: &SessionId| match &to {
+                Recipient::Proxy(proxy) => proxy == id,
+                Recipient::All => true,
+            };
+            let sessions = self.proxies.sessions.iter().filter(|(id, _)| meant(id));
+            for (_, session) in sessions.filter(|(_, session)| session.resources.contains_key(resource)) {
+                let _ = session.outbox.try_send(ToProxy::DeadlockRequest(request.clone()));
+            }
         }
     }
 
@@ -255,39 +252,5 @@ impl Memory {
         if self.watchers.get(&xid).is_some_and(|watchers| watchers.receiver_count() == 0) {
             self.watchers.remove(&xid);
         }
-    }
-}
-
-impl Leader {
-    /// Counts, for metrics.
-    pub fn counts(&self) -> Counts {
-        let memory = self.memory();
-        let waiters = memory.waiters.len() + memory.checks.len() + memory.readers.len();
-        let proxies = memory.proxies.sessions.len();
-        Counts { waiters, proxies, tasks: memory.jobs.table.len() }
-    }
-
-    /// Reads the state together with the waiter counts, for the list of locks.
-    pub fn read_locks<T>(&self, look: impl FnOnce(&State, Waiting<'_>) -> T) -> T {
-        self.with(|state, memory| look(state, Waiting(&memory.waiters, &memory.checks)))
-    }
-
-    /// The connected proxies and their resources.
-    pub fn proxies(&self) -> Vec<ProxyInfo> {
-        let info = |session: &Session| ProxyInfo {
-            name: session.name.clone(),
-            resources: session.resources.keys().cloned().collect(),
-            tenant: session.tenant.to_string(),
-            protocol: session.version,
-            tasks: session.outstanding.len(),
-        };
-        self.memory().proxies.sessions.values().map(info).collect()
-    }
-
-    /// Why a branch's phase two is delayed: its task was postponed, or no proxy serves its database.
-    pub fn delay_reason(&self, xid: Xid, branch: BranchId) -> Option<String> {
-        let memory = self.memory();
-        let job = memory.jobs.table.get(&(xid, branch))?;
-        memory.proxies.unreached(&job.target).or_else(|| Some(job.why.clone())).filter(|why| !why.is_empty())
     }
 }

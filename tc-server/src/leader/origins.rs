@@ -172,6 +172,13 @@ fn size(origin: &Origin) -> usize {
     texts.into_iter().chain(&origin.statements).map(String::len).sum()
 }
 
+/// A finished transaction, for the trace exporter.
+pub struct Finished {
+    pub xid: Xid,
+    pub transaction: Transaction,
+    pub record: Record,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

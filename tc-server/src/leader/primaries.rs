@@ -1,14 +1,12 @@
 //! Logs each database's primary, keeps branches off its other servers, and shows them to operators.
 
-use super::succession::ROUND;
-use super::{Leader, SessionId};
+use super::{Leader, SessionId, proxies::succession::ROUND};
 use crate::api;
 use crate::state::{Entry, TOPOLOGY_FORMAT, TopologyChange};
 use atone_protocol::messages::Answer;
 use atone_protocol::primaries::Standing;
 use atone_protocol::{Refusal, Resource};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// The resolution of a round's timeout.
@@ -16,21 +14,13 @@ const DECIDE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a request waits for a round.
 const ROUND_WAIT: Duration = ROUND.saturating_add(Duration::from_secs(1));
 
-#[derive(Default)]
-pub(super) struct Signals {
-    /// A proxy has connected or reported.
-    pub reported: Notify,
-    /// Signalled when a round may have ended.
-    decided: watch::Sender<()>,
-}
-
 impl Leader {
     /// Handles the result of a proxy's probe.
     pub fn report_primary(&self, id: SessionId, resource: Resource) {
         if let Some(database) = self.memory().proxies.databases.get_mut(&resource.name) {
             database.report(id, resource);
         }
-        self.primaries.reported.notify_one();
+        self.primary_reported.notify_one();
     }
 
     /// Ends rounds, logs their results and sends the verdicts, forever.
@@ -60,16 +50,16 @@ impl Leader {
                 }
                 entries
             });
-            self.primaries.decided.send_replace(());
+            self.round_ended.send_replace(());
             if entries.is_empty() || self.proposer.propose_all(entries).await.is_err() {
-                let _ = timeout(DECIDE_INTERVAL, self.primaries.reported.notified()).await;
+                let _ = timeout(DECIDE_INTERVAL, self.primary_reported.notified()).await;
             }
         }
     }
 
     /// Evaluates `decided` until it has a result, for as long as a round may take.
     async fn await_round<T>(&self, decided: impl Fn() -> Option<T>) -> Option<T> {
-        let (mut changes, deadline) = (self.primaries.decided.subscribe(), Instant::now() + ROUND_WAIT);
+        let (mut changes, deadline) = (self.round_ended.subscribe(), Instant::now() + ROUND_WAIT);
         loop {
             if let Some(result) = decided() {
                 return Some(result);
@@ -104,7 +94,7 @@ impl Leader {
             Some(database) => database.nominate(wanted)?,
             None => return Err(format!("no connected proxy serves a database '{resource}'")),
         };
-        self.primaries.reported.notify_one();
+        self.primary_reported.notify_one();
         let settled = || {
             Some(self.memory().proxies.databases.get(resource).filter(|db| db.is_settled())?.primary.clone())
         };

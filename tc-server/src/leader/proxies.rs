@@ -1,6 +1,7 @@
 //! The connected proxies, the primaries they report, and the branches they report as locally committed.
 
-use super::succession::Succession;
+pub(super) mod succession;
+
 use crate::state::{Branch, Topology, Transaction};
 use atone_protocol::messages::ToProxy;
 use atone_protocol::primaries::Verdict;
@@ -8,6 +9,7 @@ use atone_protocol::targets::Backlog;
 use atone_protocol::{BranchId, Lineage, Resource, SIGNED_UNDO, TaskId, VERDICTS, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use succession::Succession;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

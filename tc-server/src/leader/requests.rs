@@ -1,11 +1,31 @@
 //! Handlers for the requests of proxies and operators. Answers come only from applied entries.
 
-use super::Leader;
-use super::activity::{Place, WaitKind};
-use super::checks::Waiting;
-use super::deadlock::WaitingRead;
-use super::wait::{Connection, LockRequest, LockTable, Party, conflict};
-use super::waiters::QueuePosition;
+pub(super) mod begin;
+pub(super) mod callbacks;
+pub(super) mod commit;
+pub(super) mod enlistment;
+pub(super) mod open_requests;
+pub(super) mod reads;
+pub(super) mod reserve;
+pub(super) mod resolve;
+pub(super) mod rollback;
+pub(super) mod sagas;
+pub(super) mod seata;
+#[cfg(feature = "planted-bugs")]
+pub(super) mod stale;
+pub(super) mod tenants;
+pub(super) mod undecided;
+
+use super::{
+    Leader,
+    locks::{
+        checks::Waiting,
+        deadlock::WaitingRead,
+        wait::{Connection, LockRequest, LockTable, Party, WaitKind, conflict},
+        waiters::QueuePosition,
+    },
+    observations::Place,
+};
 use crate::raft::ProposeError;
 use crate::state::{Entry, Lock, Reply, State, Transaction};
 use atone_protocol::messages::{Answer, Request};
@@ -308,7 +328,7 @@ impl Leader {
             }
             let joined = self.with(|state, memory| {
                 #[cfg(feature = "planted-bugs")]
-                if super::stale::was_free(state, &check) {
+                if stale::was_free(state, &check) {
                     return Ok(None);
                 }
                 let Some((want, who)) = obstacle(state, &check) else { return Ok(None) };

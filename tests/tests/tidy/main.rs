@@ -185,9 +185,9 @@ fn planted_bugs_are_in_the_named_places_only() {
         "proxy/src/phase_two/batched.rs",
         "proxy/src/phase_two/xa.rs",
         "proxy/src/txn/messaging.rs",
-        "tc-server/src/leader/callbacks.rs",
+        "tc-server/src/leader/requests/callbacks.rs",
         "tc-server/src/leader/requests.rs",
-        "tc-server/src/leader/stale.rs",
+        "tc-server/src/leader/requests/stale.rs",
         "tc-server/src/state/callbacks.rs",
         "tc-server/src/state/phase_two.rs",
     ];

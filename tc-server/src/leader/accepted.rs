@@ -1,0 +1,34 @@
+//! The begins that the leader has accepted, and that are not in the state yet.
+
+use crate::state::State;
+use atone_protocol::Xid;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The state may refuse an xid whose time is further from the leader's clock, so its begin waits for the log.
+pub(super) const MAX_SKEW_MS: u64 = 60_000;
+
+/// The tenants of the accepted begins. Logged ones are removed as others are accepted. It is locked after the state.
+#[derive(Default)]
+pub(super) struct Accepted(Mutex<BTreeMap<Xid, String>>);
+
+impl Accepted {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Xid, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The tenant of a begin that the state does not know yet.
+    pub fn tenant_of(&self, xid: Xid) -> Option<String> {
+        self.lock().get(&xid).cloned()
+    }
+
+    pub fn unlogged(&self, state: &State) -> MutexGuard<'_, BTreeMap<Xid, String>> {
+        let mut accepted = self.lock();
+        let is_over =
+            |xid: Xid| state.status(xid).is_some() || xid.begun_ms() + 2 * MAX_SKEW_MS < state.clock();
+        while let Some(first) = accepted.first_entry().filter(|first| is_over(*first.key())) {
+            first.remove();
+        }
+        accepted
+    }
+}

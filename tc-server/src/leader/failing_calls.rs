@@ -1,0 +1,76 @@
+//! The calls for saga steps and TCC branches that keep failing.
+
+use crate::api::DeliveryProblem;
+use crate::state::{State, Step};
+use atone_protocol::{Xid, targets::Failure};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::time::Instant;
+
+/// A call keeps failing from this many failed attempts on.
+const FAILING_ATTEMPTS: u32 = 5;
+
+struct FailingCall {
+    target: String,
+    error: String,
+    since: Instant,
+}
+
+/// It is locked after the state.
+#[derive(Default)]
+pub(super) struct FailingCalls(Mutex<BTreeMap<(Xid, Step), FailingCall>>);
+
+/// Removes its call from the [`FailingCalls`] when it is dropped.
+pub(super) struct TrackedCall<'a> {
+    calls: &'a FailingCalls,
+    key: (Xid, Step),
+    since: Instant,
+}
+
+impl FailingCalls {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Xid, Step), FailingCall>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn by_target(&self, state: &State) -> Vec<DeliveryProblem> {
+        let mut targets = BTreeMap::new();
+        for ((xid, step), FailingCall { target, error, since }) in self.lock().iter() {
+            // A call that was resolved during its pause is still tracked.
+            if state.transaction(*xid).is_some_and(|tx| tx.steps().contains(step)) {
+                let first = || DeliveryProblem {
+                    kind: "failing_calls".to_owned(),
+                    target: target.clone(),
+                    age_ms: since.elapsed().as_millis() as u64,
+                    xid: Some(xid.to_string()),
+                    error: Some(error.clone()),
+                    ..DeliveryProblem::default()
+                };
+                targets.entry(target.clone()).or_insert_with(first).count += 1;
+            }
+        }
+        targets.into_values().collect()
+    }
+
+    pub fn track(&self, key: (Xid, Step)) -> TrackedCall<'_> {
+        TrackedCall { calls: self, key, since: Instant::now() }
+    }
+}
+
+impl TrackedCall<'_> {
+    pub fn record(&self, target: &str, failure: &Failure, attempts: u32) {
+        if attempts >= FAILING_ATTEMPTS && failure.is_attempt() {
+            self.calls.lock().insert(
+                self.key,
+                FailingCall { target: target.to_owned(), error: failure.why.clone(), since: self.since },
+            );
+        } else {
+            self.calls.lock().remove(&self.key);
+        }
+    }
+}
+
+impl Drop for TrackedCall<'_> {
+    fn drop(&mut self) {
+        self.calls.lock().remove(&self.key);
+    }
+}

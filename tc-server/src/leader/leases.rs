@@ -1,0 +1,109 @@
+//! The proxies' leases on the sets of enlisted tables.
+//!
+//! A proxy with a lease relays writes to other tables unchecked. So a new table can get a global lock only once each holder has
+//! acknowledged it, or its lease has ended.
+
+use crate::state::{Enlistment, EnlistmentChange, State};
+use atone_protocol::enlistment::LEASE;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+/// Added to a lease, for clocks that run at different rates.
+const MARGIN: Duration = Duration::from_millis(100);
+
+/// What the leader knows of the holders.
+#[derive(Default)]
+pub(super) struct Leases {
+    /// By resource and id. It is locked after the state.
+    holders: Mutex<BTreeMap<(String, u64), Holder>>,
+    /// Signalled when a set may have changed.
+    changed: watch::Sender<()>,
+    sweep: Notify,
+}
+
+struct Holder {
+    /// `None`: the end of its lease is being logged.
+    expires: Option<Instant>,
+    seen: u64,
+    busy: Vec<String>,
+}
+
+impl Holder {
+    fn renewed(seen: u64, busy: Vec<String>) -> Self {
+        Self { expires: Some(Instant::now() + LEASE + MARGIN), seen, busy }
+    }
+
+    fn has_acknowledged(&self, name: &String, version: u64) -> bool {
+        self.expires.is_none() || self.seen >= version && !self.busy.contains(name)
+    }
+}
+
+impl Leases {
+    fn holders(&self) -> MutexGuard<'_, BTreeMap<(String, u64), Holder>> {
+        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A table has been added to a set.
+    pub fn announce(&self) {
+        self.changed.send_replace(());
+        self.sweep.notify_one();
+    }
+
+    /// Changes to the sets have been logged.
+    pub fn logged(&self) {
+        self.changed.send_replace(());
+    }
+
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Extends a lease, with the version that its holder has seen and the tables that it still writes unchecked. False if the
+    /// lease has run out.
+    pub fn renew(&self, key: (String, u64), seen: u64, busy: Vec<String>) -> bool {
+        let mut holders = self.holders();
+        let lasts = holders.get(&key).is_none_or(|known| known.expires.is_some());
+        if lasts {
+            holders.insert(key, Holder::renewed(seen, busy));
+        }
+        self.request_sweep();
+        lasts
+    }
+
+    pub fn request_sweep(&self) {
+        self.sweep.notify_one();
+    }
+
+    pub async fn sweep_requested(&self) {
+        self.sweep.notified().await;
+    }
+
+    /// Forgets the holders whose end is logged.
+    pub fn drop_ended(&self, state: &State) {
+        self.holders().retain(|(resource, id), holder| {
+            let set = state.enlistments().get(resource);
+            holder.expires.is_some() || set.is_some_and(|set| set.holders.contains(id))
+        });
+    }
+
+    /// The ends of leases and the acknowledgements that are due.
+    pub fn due(&self, resource: &str, set: &Enlistment) -> Vec<EnlistmentChange> {
+        let (mut holders, mut changes, now) = (self.holders(), Vec::new(), Instant::now());
+        for id in &set.holders {
+            // An earlier leader may just have renewed this lease.
+            let unheard = || Holder::renewed(0, Vec::new());
+            let holder = holders.entry((resource.to_owned(), *id)).or_insert_with(unheard);
+            holder.expires.take_if(|expires| *expires <= now);
+            changes.extend(holder.expires.is_none().then_some(EnlistmentChange::LeaseEnded(*id)));
+        }
+        let of_set = || set.holders.iter().filter_map(|id| holders.get(&(resource.to_owned(), *id)));
+        let pending = set.tables.iter().filter_map(|(name, table)| Some((name.clone(), table.pending?)));
+        let ready = |(name, version): &(String, u64)| of_set().all(|h| h.has_acknowledged(name, *version));
+        let ready: Vec<_> = pending.filter(ready).collect();
+        changes.extend((!ready.is_empty()).then_some(EnlistmentChange::Acknowledged(ready)));
+        changes
+    }
+}

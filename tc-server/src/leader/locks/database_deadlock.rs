@@ -1,0 +1,129 @@
+//! Deadlocks that lie entirely within databases. The leader asks proxies which transactions the blocking
+//! connections are bound to, and has the victim's statement interrupted.
+
+use super::{
+    deadlock::Graph,
+    wait::{Connection, Party},
+};
+use crate::leader::proxies::SessionId;
+use atone_protocol::{Bound, DeadlockRequest, Interrupt, Xid};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The recipients of a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::leader) enum Recipient {
+    /// The proxy that reported the statement.
+    Proxy(SessionId),
+    /// All proxies that serve the database.
+    All,
+}
+
+/// The reported bindings of connections, and the requests still to send.
+#[derive(Debug, Default)]
+pub(in crate::leader) struct ProxyQueries {
+    bound: BTreeMap<Connection, (Xid, SessionId)>,
+    /// Sent after each search for cycles, before the memory's lock is released.
+    pub to_send: Vec<(Recipient, DeadlockRequest)>,
+}
+
+impl ProxyQueries {
+    pub fn bound(&self, connection: &Connection) -> Option<Xid> {
+        self.bound.get(connection).map(|(xid, _)| *xid)
+    }
+
+    /// Keeps only the bindings of connections that block others.
+    pub fn keep(&mut self, is_awaited: impl Fn(&Connection) -> bool) {
+        self.bound.retain(|connection, _| is_awaited(connection));
+    }
+
+    /// Drops the bindings reported by a disconnected proxy.
+    pub fn forget(&mut self, reporter: SessionId) {
+        self.bound.retain(|_, (_, proxy)| *proxy != reporter);
+    }
+}
+
+impl Graph {
+    /// Asks for the bindings of blocking connections whose owner is unknown. Repeated with every reported
+    /// wait, because a proxy does not answer for a connection that is running a statement.
+    pub(in crate::leader) fn query_bindings(&mut self) {
+        let mut unknown: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+        for connection in self.awaited() {
+            let known =
+                self.waits_for_global_lock(connection) || matches!(self.owner(connection), Party::Global(_));
+            if !known {
+                unknown.entry(connection.resource.clone()).or_default().push(connection.number);
+            }
+        }
+        let query =
+            |(resource, sessions)| (Recipient::All, DeadlockRequest::QueryBindings { resource, sessions });
+        self.queries.to_send.extend(unknown.into_iter().map(query));
+    }
+
+    /// Records a connection's binding. Returns the node from which to search for a cycle.
+    pub fn bound(&mut self, reporter: SessionId, bound: Bound) -> Option<Party> {
+        let connection = Connection::new(&bound.resource, bound.session)?;
+        match bound.xid {
+            Some(xid) if self.is_awaited(&connection) => {
+                self.queries.bound.insert(connection, (xid, reporter));
+                Some(Party::Global(xid))
+            }
+            Some(_) => None,
+            None => {
+                let known = self.queries.bound.get(&connection);
+                if known.is_some_and(|(_, proxy)| *proxy == reporter) {
+                    self.queries.bound.remove(&connection);
+                }
+                None
+            }
+        }
+    }
+
+    /// Interrupts the statement with which `xid` waits for the next member of the cycle. Returns false if
+    /// there is none.
+    pub(in crate::leader) fn interrupt(&mut self, xid: Xid, cycle: &[Party]) -> bool {
+        let found =
+            self.row_waits_of(xid).find_map(|(first, reporter)| Some((self.chain(first, cycle)?, reporter)));
+        let Some((chain, reporter)) = found else { return false };
+        // It counts as interrupted until its proxy reports it again, so that one cycle has only one victim.
+        self.interrupting(&chain[0]);
+        let resource = chain[0].resource.clone();
+        let cycle = cycle.iter().map(Party::to_string).collect();
+        let chain = chain.into_iter().map(|connection| connection.number).collect();
+        let victim = Interrupt { resource, xid, chain, cycle };
+        self.queries.to_send.push((Recipient::Proxy(reporter), DeadlockRequest::Interrupt(victim)));
+        true
+    }
+
+    /// Follows the cycle from `first` through database waits only. Returns the chain of connections in the
+    /// first database, as far as they wait there. The proxy verifies it, because reports of different ages can form a
+    /// cycle that never existed.
+    ///
+    /// The sessions of one transaction do not share their waits. A session that waits depends only on its own
+    /// blockers. A session that waits here, or is about to continue, is not part of such a cycle.
+    fn chain(&self, first: &Connection, cycle: &[Party]) -> Option<Vec<Connection>> {
+        let mut chain = vec![first.clone()];
+        let mut here = BTreeSet::from([first]);
+        let mut same_database = true;
+        for who in cycle.iter().skip(1).chain(cycle.first()) {
+            let by = here.iter().filter_map(|connection| self.database_blockers(connection)).flatten();
+            let reached: BTreeSet<_> =
+                by.filter(|by| self.owner(by) == *who && !self.waits_for_global_lock(by)).collect();
+            if same_database {
+                chain.push((*reached.first()?).clone());
+            }
+            let waits_itself =
+                reached.len() == 1 && reached.iter().all(|one| self.database_blockers(one).is_some());
+            same_database &= waits_itself || matches!(who, Party::Local(_));
+            here = BTreeSet::new();
+            for connection in &reached {
+                match who {
+                    Party::Global(xid) if self.database_blockers(connection).is_none() => {
+                        here.extend(self.row_waits_of(*xid).map(|(other, _)| other));
+                    }
+                    Party::Global(_) | Party::Local(_) => drop(here.insert(connection)),
+                }
+            }
+        }
+        here.contains(first).then_some(chain)
+    }
+}

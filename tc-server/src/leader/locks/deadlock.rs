@@ -1,0 +1,352 @@
+//! Deadlock detection: cycles in the wait-for graph, searched for whenever a new wait adds an edge.
+//!
+//! A request in the lock queue waits for transactions. A statement in a database waits for connections, which
+//! the proxies report. Such a connection may itself wait here, for the transaction whose statement waits
+//! there. If no member of a cycle waits here, a statement is interrupted in its database
+//! (`database_deadlock`).
+
+use super::{
+    database_deadlock::ProxyQueries,
+    wait::{Actor, Connection, Held, LockRequest, Party, Wait, WaitKind, Wakeup, conflict, with_cycle},
+    waiters::Waiters,
+};
+use crate::leader::proxies::SessionId;
+use atone_protocol::{Refusal, RowLockWait, Xid};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Maximum row-lock waits that are tracked.
+const MAX_ROW_LOCK_WAITS: usize = 4096;
+/// Maximum blocking connections tracked per statement.
+const MAX_BLOCKERS: usize = 64;
+
+/// The edges of the wait-for graph that are not in the lock queue.
+#[derive(Debug, Default)]
+pub(in crate::leader) struct Graph {
+    /// Statements that wait for row locks in their databases.
+    stuck: BTreeMap<Connection, RowWait>,
+    /// The same, by global transaction.
+    row_waits_by_xid: BTreeMap<Xid, BTreeSet<Connection>>,
+    /// The connections they wait for, with the number of waiters.
+    awaited: BTreeMap<Connection, usize>,
+    /// Local transactions that wait for a global lock while holding row locks.
+    locals: BTreeMap<Connection, (LockRequest, Arc<Wakeup>)>,
+    /// The connections of requests in the lock queue.
+    queued: BTreeMap<Connection, Xid>,
+    /// Reads whose results are held back, and locking reads that wait.
+    readers: BTreeMap<Party, BTreeMap<u64, WaitingRead>>,
+    /// State and outbox for queries to proxies.
+    pub queries: ProxyQueries,
+}
+
+/// A waiting read and the transactions it waits for.
+#[derive(Debug)]
+pub(in crate::leader) struct WaitingRead {
+    pub behind: BTreeSet<Xid>,
+    /// The refusal it gets as a deadlock victim. The cycle is added then.
+    pub refusal: Refusal,
+    pub wakeup: Arc<Wakeup>,
+    /// A locking read ranks like a write when the victim is chosen. A plain read is the first choice.
+    pub locks: bool,
+}
+
+#[derive(Debug)]
+struct RowWait {
+    xid: Option<Xid>,
+    by: Vec<Connection>,
+    reporter: SessionId,
+    /// When it was first reported.
+    since: Instant,
+    /// The statement is being interrupted.
+    interrupting: bool,
+}
+
+impl Graph {
+    pub fn has_row_lock_waits(&self) -> bool {
+        !self.stuck.is_empty()
+    }
+
+    /// Records that a connection's branch is queued for a global lock.
+    pub fn waits(&mut self, connection: Connection, xid: Xid) {
+        self.remove(&connection);
+        self.queued.insert(connection, xid);
+    }
+
+    pub fn stop_waiting(&mut self, connection: &Connection) {
+        self.queued.remove(connection);
+    }
+
+    /// Records that a local transaction outside any global one waits for a key.
+    pub fn local_waits(&mut self, connection: Connection, want: LockRequest, wakeup: Arc<Wakeup>) {
+        self.remove(&connection);
+        self.locals.insert(connection, (want, wakeup));
+    }
+
+    pub fn local_stop_waiting(&mut self, connection: &Connection) {
+        self.locals.remove(connection);
+    }
+
+    /// A connection that waits here has its row locks, so earlier reports about it are stale.
+    pub(in crate::leader) fn waits_for_global_lock(&self, connection: &Connection) -> bool {
+        self.queued.contains_key(connection) || self.locals.contains_key(connection)
+    }
+
+    /// Records a waiting read.
+    pub fn reader_waits(&mut self, who: Party, id: u64, reading: WaitingRead) {
+        self.readers.entry(who).or_default().insert(id, reading);
+    }
+
+    pub fn reader_stop_waiting(&mut self, who: &Party, id: u64) {
+        if let Some(readings) = self.readers.get_mut(who) {
+            readings.remove(&id);
+            if readings.is_empty() {
+                self.readers.remove(who);
+            }
+        }
+    }
+
+    /// Fails the waiting locking reads of a transaction that has been decided.
+    pub fn fail_lockers(&mut self, xid: Xid, own: &Refusal) {
+        let readings = self.readers.get(&Party::Global(xid)).into_iter().flat_map(BTreeMap::values);
+        readings.filter(|reading| reading.locks).for_each(|reading| reading.wakeup.fail(own.clone()));
+    }
+
+    /// Whether `who` has a waiting read that takes no locks.
+    fn only_reads(&self, who: &Party) -> bool {
+        self.readers.get(who).is_some_and(|readings| readings.values().any(|reading| !reading.locks))
+    }
+
+    /// Fails the waiting reads of a deadlock victim. Returns whether there were any.
+    pub fn fail_readers(&mut self, who: &Party, cycle: &[Party]) -> bool {
+        let Some(readings) = self.readers.remove(who) else { return false };
+        for WaitingRead { refusal, wakeup, .. } in readings.into_values() {
+            wakeup.fail(with_cycle(refusal, cycle));
+        }
+        true
+    }
+
+    /// Records a proxy's report of a row-lock wait. If the statement waits, returns the node from which to
+    /// search for a cycle.
+    pub fn report_row_wait(&mut self, reporter: SessionId, stuck: RowLockWait) -> Option<Party> {
+        let connection = Connection::new(&stuck.resource, stuck.session)?;
+        // Another proxy may see the same wait without knowing its transaction.
+        let known = self.stuck.get(&connection);
+        if known.is_some_and(|known| known.reporter != reporter && known.xid.is_some() && stuck.xid.is_none())
+        {
+            return None;
+        }
+        let since = known.map_or_else(Instant::now, |known| known.since);
+        let by = stuck.by.iter().take(MAX_BLOCKERS);
+        let by: Vec<_> = by.filter_map(|number| Connection::new(&stuck.resource, *number)).collect();
+        self.remove(&connection);
+        if by.is_empty() || self.stuck.len() >= MAX_ROW_LOCK_WAITS {
+            self.forget_bound();
+            return None;
+        }
+        self.insert(connection.clone(), RowWait { xid: stuck.xid, by, reporter, since, interrupting: false });
+        self.forget_bound();
+        self.query_bindings();
+        Some(self.owner(&connection))
+    }
+
+    fn insert(&mut self, connection: Connection, stuck: RowWait) {
+        for other in &stuck.by {
+            *self.awaited.entry(other.clone()).or_default() += 1;
+        }
+        if let Some(xid) = stuck.xid {
+            self.row_waits_by_xid.entry(xid).or_default().insert(connection.clone());
+        }
+        self.stuck.insert(connection, stuck);
+    }
+
+    fn remove(&mut self, connection: &Connection) {
+        let Some(stuck) = self.stuck.remove(connection) else { return };
+        for other in &stuck.by {
+            if let Some(count) = self.awaited.get_mut(other) {
+                *count -= 1;
+                if *count == 0 {
+                    self.awaited.remove(other);
+                }
+            }
+        }
+        if let Some((xid, all)) = stuck.xid.and_then(|xid| Some((xid, self.row_waits_by_xid.get_mut(&xid)?)))
+        {
+            all.remove(connection);
+            if all.is_empty() {
+                self.row_waits_by_xid.remove(&xid);
+            }
+        }
+    }
+
+    /// The connections that block others and are not reported as waiting themselves.
+    pub(in crate::leader) fn awaited(&self) -> impl Iterator<Item = &Connection> {
+        self.awaited.keys().filter(|connection| !self.stuck.contains_key(connection))
+    }
+
+    /// Whether any statement is reported to wait for this connection.
+    pub(in crate::leader) fn is_awaited(&self, connection: &Connection) -> bool {
+        self.awaited.contains_key(connection)
+    }
+
+    fn forget_bound(&mut self) {
+        let awaited = &self.awaited;
+        self.queries.keep(|connection| awaited.contains_key(connection));
+    }
+
+    /// Marks a statement as being interrupted. It leaves the graph until it is reported again.
+    pub(in crate::leader) fn interrupting(&mut self, connection: &Connection) {
+        if let Some(stuck) = self.stuck.get_mut(connection) {
+            stuck.interrupting = true;
+        }
+    }
+
+    /// A transaction's statements that wait in their databases, each with the proxy that reported it.
+    pub(in crate::leader) fn row_waits_of(&self, xid: Xid) -> impl Iterator<Item = (&Connection, SessionId)> {
+        let own = self.row_waits_by_xid.get(&xid).into_iter().flatten();
+        let own = own.filter_map(|connection| Some((connection, self.stuck.get(connection)?)));
+        own.filter(|(connection, stuck)| self.counts(connection, stuck)).map(|(c, stuck)| (c, stuck.reporter))
+    }
+
+    /// The connections that this one waits for in its database, if any.
+    pub(in crate::leader) fn database_blockers(&self, connection: &Connection) -> Option<&[Connection]> {
+        let stuck = self.stuck.get(connection).filter(|stuck| self.counts(connection, stuck));
+        stuck.map(|stuck| stuck.by.as_slice())
+    }
+
+    /// Whether the report is still valid, as far as the leader knows.
+    fn counts(&self, connection: &Connection, stuck: &RowWait) -> bool {
+        !stuck.interrupting && !self.waits_for_global_lock(connection)
+    }
+
+    /// The statements that wait in their databases, for operators.
+    pub(in crate::leader) fn row_lock_waits(&self) -> Vec<Wait> {
+        let actor = |connection: &Connection| {
+            let xid = if let Party::Global(xid) = self.owner(connection) { Some(xid) } else { None };
+            Actor { xid, connection: Some(connection.number) }
+        };
+        let current = self.stuck.iter().filter(|(connection, stuck)| self.counts(connection, stuck));
+        let wait = |(connection, stuck): (&Connection, &RowWait)| Wait {
+            kind: WaitKind::RowLock,
+            resource: connection.resource.clone(),
+            waiter: actor(connection),
+            lock: None,
+            waited: stuck.since.elapsed(),
+            blockers: stuck.by.iter().map(actor).collect(),
+        };
+        current.map(wait).collect()
+    }
+
+    /// Drops the reports of a disconnected proxy.
+    pub fn forget(&mut self, reporter: SessionId) {
+        let reported = self.stuck.iter().filter(|(_, stuck)| stuck.reporter == reporter);
+        for connection in reported.map(|(connection, _)| connection.clone()).collect::<Vec<_>>() {
+            self.remove(&connection);
+        }
+        self.queries.forget(reporter);
+    }
+
+    pub(in crate::leader) fn owner(&self, connection: &Connection) -> Party {
+        let reported = self.stuck.get(connection).and_then(|stuck| stuck.xid);
+        let queued = || self.queued.get(connection).copied();
+        match reported.or_else(queued).or_else(|| self.queries.bound(connection)) {
+            Some(xid) => Party::Global(xid),
+            None => Party::Local(connection.clone()),
+        }
+    }
+
+    /// Returns whether the connection was waiting in a check.
+    pub fn fail_local(&mut self, connection: &Connection, cycle: &[Party], held: Held<'_>) -> bool {
+        let Some((want, wakeup)) = self.locals.remove(connection) else { return false };
+        match held.others(&want, None).into_iter().next() {
+            Some((holder, status)) => wakeup.fail(with_cycle(conflict(&want.lock, holder, status), cycle)),
+            // The key has been released meanwhile.
+            None => wakeup.wake(),
+        }
+        true
+    }
+}
+
+impl Waiters {
+    fn waits_for(&self, who: &Party, held: Held<'_>) -> BTreeSet<Party> {
+        let graph = &self.graph;
+        let mut found = BTreeSet::new();
+        let in_database = |connection: &Connection| {
+            let by = graph.database_blockers(connection).unwrap_or_default();
+            by.iter().map(|other| graph.owner(other)).collect::<Vec<_>>()
+        };
+        match who {
+            Party::Global(xid) => {
+                found.extend(self.queued_behind(*xid, held).into_iter().map(Party::Global));
+                graph.row_waits_of(*xid).for_each(|(connection, _)| found.extend(in_database(connection)));
+            }
+            Party::Local(connection) => {
+                if let Some((want, _)) = graph.locals.get(connection) {
+                    let others = held.others(want, None);
+                    found.extend(others.into_iter().map(|(other, _)| Party::Global(other)));
+                }
+                found.extend(in_database(connection));
+            }
+        }
+        let readings = graph.readers.get(who).into_iter().flat_map(BTreeMap::values);
+        found.extend(readings.flat_map(|reading| &reading.behind).map(|xid| Party::Global(*xid)));
+        found.extend(self.reservations.waits_for(who, held));
+        found.remove(who);
+        found
+    }
+
+    /// A shortest cycle through `who`, starting there. Shortest, so that the victim is never a mere
+    /// bystander.
+    fn cycle(&self, who: &Party, held: Held<'_>) -> Option<Vec<Party>> {
+        let mut reached: BTreeMap<Party, Party> = BTreeMap::new();
+        let mut next = VecDeque::from([who.clone()]);
+        while let Some(at) = next.pop_front() {
+            for behind in self.waits_for(&at, held) {
+                if behind == *who {
+                    let before = |last: &Party| reached.get(last).cloned();
+                    let mut cycle: Vec<Party> = std::iter::successors(Some(at), before).collect();
+                    cycle.reverse();
+                    return Some(cycle);
+                }
+                if !reached.contains_key(&behind) {
+                    reached.insert(behind.clone(), at.clone());
+                    next.push_back(behind);
+                }
+            }
+        }
+        None
+    }
+
+    /// Chooses the victim of a cycle through `who`, and returns the cycle starting at the victim.
+    ///
+    /// The order of preference is a plain read, a local transaction, then the youngest global transaction. A
+    /// statement that waits in a database is chosen only if nothing waits here, because it must be
+    /// interrupted.
+    pub(in crate::leader) fn choose_victim(
+        &self,
+        who: &Party,
+        held: Held<'_>,
+    ) -> Option<(Party, Vec<Party>)> {
+        let mut cycle = self.cycle(who, held)?;
+        let reserves = |who: &Party| self.reservations.waits_for(who, held).next().is_some();
+        let rank = |who: &Party| match who {
+            _ if self.graph.only_reads(who) => Some((3, None)),
+            Party::Local(connection) => {
+                (self.graph.locals.contains_key(connection) || reserves(who)).then_some((2, None))
+            }
+            Party::Global(xid)
+                if self.graph.readers.contains_key(who) || self.is_blocked(*xid, held) || reserves(who) =>
+            {
+                Some((1, Some(*xid)))
+            }
+            Party::Global(xid) => self.graph.row_waits_of(*xid).next().map(|_| (0, Some(*xid))),
+        };
+        let (at, _) = cycle
+            .iter()
+            .enumerate()
+            .filter_map(|(at, who)| Some((at, rank(who)?)))
+            .max_by(|a, b| a.1.cmp(&b.1))?;
+        cycle.rotate_left(at);
+        Some((cycle[0].clone(), cycle))
+    }
+}

@@ -1,0 +1,392 @@
+//! The queue of reservations, in order of arrival. Pure.
+//!
+//! A reservation waits for other transactions' global locks, through their undo, and for conflicting reservations. Two
+//! local transactions never conflict here: their database orders them. Only a global lock makes a reservation fail.
+//! If other reservations keep it too long, or in a cycle, it overtakes them and meets their row locks in the database.
+//!
+//! DDL reserves the fence keys of its tables. It waits for all that hold or have reserved keys there, and other
+//! transactions that request those fence keys wait for it.
+
+use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle};
+use crate::leader::proxies::SessionId;
+use crate::state::Lock;
+use atone_protocol::reservations::Ticket;
+use atone_protocol::{Refusal, TxStatus, Xid};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The most keys with reservations. Further requests are not recorded.
+const MAX_KEYS: usize = 1_000_000;
+
+/// The order of arrival.
+pub(in crate::leader) type Position = u64;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Waiting,
+    /// It waits only for global locks and granted reservations.
+    First,
+    /// It waits only for global locks.
+    Overtaking,
+    Granted,
+}
+
+#[derive(Debug)]
+pub(in crate::leader) struct Reservation {
+    pub xid: Option<Xid>,
+    pub connection: Connection,
+    pub wants: Vec<LockRequest>,
+    /// Those of them that only the database will lock, to check foreign keys.
+    parents: BTreeSet<Lock>,
+    pub wakeup: Arc<Wakeup>,
+    stage: Stage,
+}
+
+/// What a reservation waits for.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::leader) enum Blocker<'a> {
+    Lock(Xid, TxStatus),
+    /// A global lock on a parent row. It can be overtaken.
+    Parent(Xid, TxStatus),
+    Granted(&'a Reservation),
+    Waiting(&'a Reservation),
+}
+
+/// The reservations of one key, each with whether it is shared.
+#[derive(Debug, Default)]
+struct Queue {
+    granted: BTreeMap<Position, bool>,
+    waiting: BTreeMap<Position, bool>,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::leader) struct Reservations {
+    next: Position,
+    all: BTreeMap<Position, Reservation>,
+    by_ticket: BTreeMap<(SessionId, Ticket), Position>,
+    by_lock: BTreeMap<Lock, Queue>,
+    by_party: BTreeSet<(Party, Position)>,
+    waiting: BTreeSet<(Party, Position)>,
+    /// The granted reservations of DDL, and the resources for which those have changed.
+    ddl: BTreeSet<Position>,
+    ddl_changes: BTreeSet<String>,
+}
+
+impl Reservation {
+    pub fn new(xid: Option<Xid>, connection: Connection, wants: Vec<LockRequest>) -> Self {
+        Self {
+            xid,
+            connection,
+            wants,
+            parents: BTreeSet::new(),
+            wakeup: Arc::default(),
+            stage: Stage::Waiting,
+        }
+    }
+
+    /// Adds a parent row. Those who wait for its global lock go on one at a time: with the shared row lock all at once,
+    /// they would deadlock if they then update it.
+    pub fn add_parent(&mut self, mut want: LockRequest, held: Held<'_>) {
+        want.shared = held.others(&want, self.xid).is_empty();
+        self.parents.insert(want.lock.clone());
+        self.wants.push(want);
+    }
+
+    pub fn is_ddl(&self) -> bool {
+        self.xid.is_none() && self.wants.first().is_some_and(|want| want.lock.key.is_fence())
+    }
+
+    pub fn party(&self) -> Party {
+        self.xid.map_or_else(|| Party::Local(self.connection.clone()), Party::Global)
+    }
+
+    fn has_same_owner(&self, other: &Self) -> bool {
+        self.xid.is_some() && self.xid == other.xid || self.connection == other.connection
+    }
+}
+
+impl Blocker<'_> {
+    pub fn party(&self) -> Party {
+        match self {
+            Self::Lock(xid, _) | Self::Parent(xid, _) => Party::Global(*xid),
+            Self::Granted(other) | Self::Waiting(other) => other.party(),
+        }
+    }
+
+    /// How hard it is to get past. Overtaking a waiter is harmless, and a global lock cannot be overtaken.
+    pub fn strength(&self) -> u8 {
+        match self {
+            Self::Waiting(_) => 0,
+            Self::Granted(_) | Self::Parent(..) => 1,
+            Self::Lock(..) => 2,
+        }
+    }
+}
+
+impl Reservations {
+    /// The number that wait.
+    pub fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub fn waiting_for(&self, lock: &Lock) -> usize {
+        self.by_lock.get(lock).map_or(0, |queue| queue.waiting.len())
+    }
+
+    pub fn has_several(&self, who: &Party) -> bool {
+        self.by_party.range((who.clone(), 0)..=(who.clone(), Position::MAX)).nth(1).is_some()
+    }
+
+    pub fn get(&self, position: Position) -> Option<&Reservation> {
+        self.all.get(&position)
+    }
+
+    /// Queues a reservation, unless it is queued already. `None` if there is no room.
+    pub fn join(&mut self, ticket: (SessionId, Ticket), reservation: Reservation) -> Option<Position> {
+        if let Some(known) = self.by_ticket.get(&ticket) {
+            return Some(*known);
+        }
+        if self.by_lock.len() + reservation.wants.len() > MAX_KEYS {
+            return None;
+        }
+        self.next += 1;
+        for want in &reservation.wants {
+            *self.by_lock.entry(want.lock.clone()).or_default().waiting.entry(self.next).or_insert(true) &=
+                want.shared;
+        }
+        self.waiting.insert((reservation.party(), self.next));
+        self.by_party.insert((reservation.party(), self.next));
+        self.by_ticket.insert(ticket, self.next);
+        self.all.insert(self.next, reservation);
+        Some(self.next)
+    }
+
+    pub fn grant(&mut self, position: Position) {
+        let Some(reservation) = self.all.get_mut(&position) else { return };
+        reservation.stage = Stage::Granted;
+        if reservation.is_ddl() {
+            self.ddl.insert(position);
+            self.ddl_changes.insert(reservation.connection.resource.clone());
+        }
+        self.waiting.remove(&(reservation.party(), position));
+        for want in &reservation.wants {
+            if let Some(queue) = self.by_lock.get_mut(&want.lock) {
+                queue.granted.extend(queue.waiting.remove_entry(&position));
+            }
+        }
+    }
+
+    pub fn release(&mut self, ticket: (SessionId, Ticket), held: Held<'_>) {
+        if let Some(position) = self.by_ticket.remove(&ticket) {
+            self.remove(position, held);
+        }
+    }
+
+    /// Releases the reservations of a proxy whose stream has ended.
+    pub fn disconnect(&mut self, proxy: SessionId, held: Held<'_>) {
+        let own = self.by_ticket.range((proxy, Ticket(0))..=(proxy, Ticket(u64::MAX)));
+        for ticket in own.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
+            self.release(ticket, held);
+        }
+    }
+
+    pub fn remove(&mut self, position: Position, held: Held<'_>) {
+        let Some(reservation) = self.all.remove(&position) else { return };
+        if self.ddl.remove(&position) {
+            self.ddl_changes.insert(reservation.connection.resource.clone());
+        }
+        self.by_party.remove(&(reservation.party(), position));
+        self.waiting.remove(&(reservation.party(), position));
+        for want in &reservation.wants {
+            let Some(queue) = self.by_lock.get_mut(&want.lock) else { continue };
+            queue.granted.remove(&position);
+            queue.waiting.remove(&position);
+            if queue.granted.is_empty() && queue.waiting.is_empty() {
+                self.by_lock.remove(&want.lock);
+            }
+        }
+        self.wake_next(reservation.wants.iter().map(|want| &want.lock), held);
+    }
+
+    /// Wakes the waiters for these keys that nothing blocks any longer.
+    pub fn wake_next<'l>(&self, locks: impl IntoIterator<Item = &'l Lock>, held: Held<'_>) {
+        if self.waiting.is_empty() {
+            return;
+        }
+        let queues = locks.into_iter().filter_map(|lock| self.by_lock.get(lock));
+        for position in queues.flat_map(|queue| queue.waiting.keys()).collect::<BTreeSet<_>>() {
+            if self.blockers(*position, held).next().is_none() {
+                self.all[position].wakeup.wake();
+            }
+        }
+    }
+
+    /// What is in a reservation's way, by key.
+    pub fn blockers<'a>(
+        &'a self,
+        position: Position,
+        held: Held<'a>,
+    ) -> impl Iterator<Item = (&'a LockRequest, Blocker<'a>)> {
+        let own = self.all.get(&position).filter(|own| own.stage != Stage::Granted);
+        own.into_iter().flat_map(move |own| {
+            own.wants.iter().flat_map(move |want| {
+                self.blockers_of(position, want, held).into_iter().map(move |blocker| (want, blocker))
+            })
+        })
+    }
+
+    fn blockers_of(&self, position: Position, want: &LockRequest, held: Held<'_>) -> Vec<Blocker<'_>> {
+        let (own, queue) = (&self.all[&position], &self.by_lock[&want.lock]);
+        let blocker = |(xid, status)| match own.parents.contains(&want.lock) {
+            true => (own.stage != Stage::Overtaking && status != TxStatus::Blocked)
+                .then_some(Blocker::Parent(xid, status)),
+            false => Some(Blocker::Lock(xid, status)),
+        };
+        let mut found: Vec<_> = match own.is_ddl() {
+            true => self.users_of(&want.lock, held, own.stage != Stage::Overtaking),
+            false => held.others(want, own.xid).into_iter().filter_map(blocker).collect(),
+        };
+        if own.stage == Stage::Overtaking {
+            return found;
+        }
+        let conflicting = |(other, shared): (&Position, &bool)| {
+            let other = &self.all[other];
+            (own.xid != other.xid && !own.has_same_owner(other) && !(want.shared && *shared))
+                .then_some((other, *shared))
+        };
+        if own.xid.is_some_and(|xid| held.holds(&want.lock, xid))
+            || want.lock.key.is_fence() && self.is_awaited_by_ddl(own, queue, held)
+        {
+            return found;
+        }
+        found.extend(queue.granted.iter().filter_map(conflicting).map(|(other, _)| Blocker::Granted(other)));
+        if own.stage == Stage::First || queue.granted.keys().any(|other| own.has_same_owner(&self.all[other]))
+        {
+            return found;
+        }
+        for (other, shared) in queue.waiting.range(..position).rev().filter_map(conflicting) {
+            found.push(Blocker::Waiting(other));
+            // That one waits for the rest itself.
+            if !shared && other.xid.is_some() {
+                break;
+            }
+        }
+        found
+    }
+
+    /// The global transactions that hold keys in the table of a fence key and, `with_reservations`, that have reserved some.
+    fn users_of(&self, fence: &Lock, held: Held<'_>, with_reservations: bool) -> Vec<Blocker<'_>> {
+        let mut first = fence.clone();
+        first.key.index.clear();
+        let of_table = self.by_lock.range(first..).take_while(|(lock, _)| {
+            with_reservations && (&lock.resource, &lock.key.table) == (&fence.resource, &fence.key.table)
+        });
+        let positions = of_table.flat_map(|(lock, queue)| {
+            queue.granted.keys().chain(queue.waiting.keys().filter(|_| !lock.key.is_fence()))
+        });
+        let reserved = positions.collect::<BTreeSet<_>>().into_iter().map(|position| &self.all[position]);
+        let holders = held.holders_in(fence).into_iter().map(|(xid, status, _)| Blocker::Lock(xid, status));
+        holders.chain(reserved.filter(|other| other.xid.is_some()).map(Blocker::Granted)).collect()
+    }
+
+    /// Whether the DDL in a fence key's queue needs this reservation's transaction to finish.
+    fn is_awaited_by_ddl(&self, own: &Reservation, queue: &Queue, held: Held<'_>) -> bool {
+        let ddl = queue.granted.keys().filter(|position| own.xid.is_some() && self.ddl.contains(position));
+        let mut users = ddl
+            .flat_map(|position| &self.all[position].wants)
+            .flat_map(|want| self.users_of(&want.lock, held, true));
+        users.any(|user| user.party() == own.party())
+    }
+
+    /// Each resource whose DDL has changed since the last call, with its closed tables.
+    pub fn take_ddl_changes(&mut self) -> Vec<(String, Vec<String>)> {
+        let changed = std::mem::take(&mut self.ddl_changes);
+        let locks = || self.ddl.iter().flat_map(|position| &self.all[position].wants).map(|want| &want.lock);
+        let closed = |resource: String| {
+            let tables: BTreeSet<_> =
+                locks().filter(|lock| lock.resource == resource).map(|lock| lock.key.table.clone()).collect();
+            (resource, tables.into_iter().collect())
+        };
+        changed.into_iter().map(closed).collect()
+    }
+
+    /// The conflict with a global lock whose holder has such a status.
+    pub fn lock_conflict(
+        &self,
+        position: Position,
+        held: Held<'_>,
+        is_meant: impl Fn(TxStatus) -> bool,
+    ) -> Option<Refusal> {
+        self.blockers(position, held).find_map(|(want, blocker)| {
+            let Blocker::Lock(holder, status) = blocker else { return None };
+            is_meant(status).then(|| {
+                let rows =
+                    if self.all[&position].is_ddl() { held.holders_in(&want.lock) } else { Vec::new() };
+                let row = rows.iter().find(|(xid, ..)| *xid == holder);
+                conflict(row.map_or(&want.lock, |(_, _, lock)| lock), holder, status)
+            })
+        })
+    }
+
+    fn waits_of<'a>(
+        &'a self,
+        who: &Party,
+        held: Held<'a>,
+    ) -> impl Iterator<Item = (Position, Blocker<'a>)> + use<'a> {
+        let own = self.waiting.range((who.clone(), 0)..=(who.clone(), Position::MAX));
+        own.flat_map(move |(_, position)| {
+            self.blockers(*position, held).map(|(_, blocker)| (*position, blocker))
+        })
+    }
+
+    /// The edges of the wait-for graph that start at `who`.
+    pub fn waits_for<'a>(&'a self, who: &Party, held: Held<'a>) -> impl Iterator<Item = Party> + use<'a> {
+        self.waits_of(who, held).map(|(_, blocker)| blocker.party())
+    }
+
+    /// The strongest reason for which `who` waits here for `whom`.
+    fn edge<'a>(&'a self, who: &Party, whom: &Party, held: Held<'a>) -> Option<(Position, Blocker<'a>)> {
+        self.waits_of(who, held)
+            .filter(|(_, blocker)| blocker.party() == *whom)
+            .max_by_key(|(_, blocker)| blocker.strength())
+    }
+
+    /// Breaks a cycle without an error, if one of its members waits only for a reservation of the next.
+    pub fn overtake(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
+        let edges = cycle
+            .iter()
+            .zip(cycle.iter().cycle().skip(1))
+            .filter_map(|(who, whom)| self.edge(who, whom, held));
+        let (position, stage) = match edges.min_by_key(|(_, blocker)| blocker.strength()) {
+            Some((position, Blocker::Waiting(_))) => (position, Stage::First),
+            Some((position, Blocker::Granted(_) | Blocker::Parent(..))) => (position, Stage::Overtaking),
+            Some((_, Blocker::Lock(..))) | None => return false,
+        };
+        if let Some(reservation) = self.all.get_mut(&position) {
+            reservation.stage = stage;
+            reservation.wakeup.wake();
+        }
+        true
+    }
+
+    /// Stops waiting for parent rows if one is being undone. That undo may need the session's other row locks.
+    pub fn overtake_undo_of_parent(&mut self, position: Position, held: Held<'_>) {
+        if self
+            .blockers(position, held)
+            .any(|(_, blocker)| matches!(blocker, Blocker::Parent(_, TxStatus::RollingBack)))
+            && let Some(reservation) = self.all.get_mut(&position)
+        {
+            reservation.stage = Stage::Overtaking;
+        }
+    }
+
+    /// Fails the reservation with which the first member of a cycle waits for the second. Returns whether there is one.
+    pub fn fail_victim(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
+        let [victim, next, ..] = cycle else { return false };
+        let Some((position, _)) = self.edge(victim, next, held) else { return false };
+        let Some(refusal) = self.lock_conflict(position, held, |_| true) else { return false };
+        self.all[&position].wakeup.fail(with_cycle(refusal, cycle));
+        self.remove(position, held);
+        true
+    }
+}

@@ -1,0 +1,141 @@
+//! Types shared by all kinds of waiters: what is waited for, who waits, and how a waiter is woken or failed.
+
+use crate::state::Lock;
+use atone_protocol::{Refusal, TxStatus, Xid};
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// A requested lock and its mode.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::leader) struct LockRequest {
+    pub lock: Lock,
+    pub shared: bool,
+}
+
+/// The view of the lock table that waiters need.
+pub(in crate::leader) trait LockTable {
+    /// The holders that conflict with this request by `xid` (`None`: a local transaction), with their status.
+    fn others(&self, want: &LockRequest, xid: Option<Xid>) -> Vec<(Xid, TxStatus)>;
+
+    /// Whether `xid` already holds the lock in either mode.
+    fn holds(&self, lock: &Lock, xid: Xid) -> bool;
+    /// The holders of keys in the table of this fence key, each with its status and its first key.
+    fn holders_in(&self, fence: &Lock) -> Vec<(Xid, TxStatus, Lock)>;
+}
+
+/// A borrowed lock table.
+pub(in crate::leader) type Held<'a> = &'a dyn LockTable;
+
+/// A connection to a database, identified by the database's connection id.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::leader) struct Connection {
+    pub resource: String,
+    pub number: u64,
+}
+
+impl Connection {
+    /// `None` if the id is unknown (0).
+    pub fn new(resource: &str, number: u64) -> Option<Self> {
+        (number != 0).then(|| Self { resource: resource.to_owned(), number })
+    }
+}
+
+/// A node of the wait-for graph.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::leader) enum Party {
+    /// A global transaction, with all its sessions.
+    Global(Xid),
+    /// A session outside any global transaction.
+    Local(Connection),
+}
+
+impl fmt::Display for Party {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Global(xid) => write!(f, "{}", xid.prefix()),
+            Self::Local(Connection { resource, number }) => write!(f, "connection {number} of {resource}"),
+        }
+    }
+}
+
+/// Wakes or fails one waiter.
+#[derive(Debug, Default)]
+pub(in crate::leader) struct Wakeup {
+    woken: Notify,
+    verdict: Mutex<Option<Refusal>>,
+}
+
+impl Wakeup {
+    /// Waits to be woken. `None` means try again.
+    pub async fn woken(&self) -> Option<Refusal> {
+        self.woken.notified().await;
+        self.verdict.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// Wakes the waiter to try again.
+    pub fn wake(&self) {
+        self.woken.notify_one();
+    }
+
+    pub fn fail(&self, refusal: Refusal) {
+        self.verdict.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(refusal);
+        self.woken.notify_one();
+    }
+}
+
+pub(in crate::leader) fn conflict(lock: &Lock, holder: Xid, holder_status: TxStatus) -> Refusal {
+    Refusal::Conflict {
+        key: lock.key.clone(),
+        holder,
+        holder_status,
+        deadlock: Vec::new(),
+        blocked: Box::default(),
+    }
+}
+
+/// Adds the wait-for cycle to a conflict.
+pub(in crate::leader) fn with_cycle(refusal: Refusal, cycle: &[Party]) -> Refusal {
+    match refusal {
+        Refusal::Conflict { key, holder, holder_status, blocked, .. } => {
+            let deadlock = cycle.iter().map(Party::to_string).collect();
+            Refusal::Conflict { key, holder, holder_status, deadlock, blocked }
+        }
+        other => other,
+    }
+}
+
+/// Why a session waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WaitKind {
+    /// A branch needs a global lock.
+    Lock,
+    /// A local write or a locking read needs the key to be free.
+    Check,
+    /// A `read_committed` read needs the holder's decision.
+    Read,
+    /// A statement waits in its database for a row lock.
+    RowLock,
+}
+
+/// A session that waits, or the one that it waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Actor {
+    /// Its global transaction, if it has one and that is known.
+    pub xid: Option<Xid>,
+    /// The database's id of its connection, if known.
+    pub connection: Option<u64>,
+}
+
+/// A current wait.
+#[derive(Debug, Clone)]
+pub struct Wait {
+    pub kind: WaitKind,
+    pub resource: String,
+    pub waiter: Actor,
+    /// `None` for a row lock.
+    pub lock: Option<Lock>,
+    pub waited: Duration,
+    pub blockers: Vec<Actor>,
+}

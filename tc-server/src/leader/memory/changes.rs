@@ -1,0 +1,44 @@
+//! Which columns each branch has changed. A branch without a report, as after a failover, counts as having changed everything.
+
+use crate::state::{Decision, Transaction};
+use atone_protocol::{BranchId, Xid, undecided::TableColumns};
+use std::collections::{BTreeMap, VecDeque};
+
+/// How many branches of decided transactions keep their reports.
+const MAX_DECIDED: usize = 10_000;
+
+/// What each branch has changed, as far as it was reported.
+#[derive(Debug, Default)]
+pub(in crate::leader) struct Changes {
+    active: BTreeMap<Xid, BTreeMap<BranchId, Vec<TableColumns>>>,
+    /// What an undo brings back, for the branches that were undone lately.
+    decided: BTreeMap<BranchId, Vec<TableColumns>>,
+    oldest_first: VecDeque<BranchId>,
+}
+
+impl Changes {
+    pub fn report(&mut self, xid: Xid, branch: BranchId, tables: Vec<TableColumns>) {
+        self.active.entry(xid).or_default().insert(branch, tables);
+    }
+
+    /// A transaction is decided.
+    pub fn decide(&mut self, xid: Xid, tx: Option<&Transaction>) {
+        let reports = self.active.remove(&xid).unwrap_or_default();
+        let decided = match tx.filter(|tx| tx.decision == Some(Decision::Commit)) {
+            Some(tx) if tx.branches.len() > 1 => tx.branches.keys().map(|id| (*id, Vec::new())).collect(),
+            Some(_) => return,
+            None => reports,
+        };
+        self.oldest_first.extend(decided.keys());
+        self.decided.extend(decided);
+        for branch in self.oldest_first.drain(..self.oldest_first.len().saturating_sub(MAX_DECIDED)) {
+            self.decided.remove(&branch);
+        }
+    }
+
+    pub fn may_overlap(&self, xid: Option<Xid>, branch: BranchId, wanted: &[TableColumns]) -> bool {
+        let active = xid.and_then(|xid| self.active.get(&xid)?.get(&branch));
+        let changed = active.or_else(|| self.decided.get(&branch));
+        changed.is_none_or(|changed| changed.iter().any(|one| wanted.iter().any(|other| one.overlaps(other))))
+    }
+}

@@ -1,0 +1,60 @@
+//! The inspections of a branch's rows that wait for a proxy's reply.
+
+use crate::leader::proxies::SessionId;
+use atone_protocol::{TaskId, TaskOutcome};
+use std::collections::BTreeMap;
+use tokio::sync::oneshot;
+
+struct PendingInspection {
+    session: SessionId,
+    resource: String,
+    reply: oneshot::Sender<TaskOutcome>,
+}
+
+/// The inspections in progress.
+#[derive(Default)]
+pub(in crate::leader) struct Inspections(BTreeMap<TaskId, PendingInspection>);
+
+impl Inspections {
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub fn add(
+        &mut self,
+        task: TaskId,
+        session: SessionId,
+        resource: String,
+        reply: oneshot::Sender<TaskOutcome>,
+    ) {
+        self.0.insert(task, PendingInspection { session, resource, reply });
+    }
+
+    pub fn remove(&mut self, task: TaskId) {
+        self.0.remove(&task);
+    }
+
+    /// Delivers an outcome to the waiting caller, or returns it if it belongs to another kind of task. Rows
+    /// read from a former primary are discarded.
+    pub fn answer(
+        &mut self,
+        task: TaskId,
+        outcome: TaskOutcome,
+        is_primary: impl FnOnce(&str) -> bool,
+    ) -> Option<TaskOutcome> {
+        let Some(inspection) = self.0.remove(&task) else { return Some(outcome) };
+        let outcome = match outcome {
+            TaskOutcome::Inspection(_) if !is_primary(&inspection.resource) => {
+                TaskOutcome::Retry("the database's primary has changed".to_owned())
+            }
+            outcome => outcome,
+        };
+        let _ = inspection.reply.send(outcome);
+        None
+    }
+
+    /// Fails the inspections assigned to a disconnected proxy.
+    pub fn disconnect(&mut self, session: SessionId) {
+        self.0.retain(|_, inspection| inspection.session != session);
+    }
+}

@@ -1,0 +1,304 @@
+//! Phase-two scheduling: the progress of each branch's task, and the proxy it is assigned to.
+//!
+//! The set of tasks follows from the state alone ([`wanted`]). This table only tracks their progress.
+
+use crate::leader::proxies::{SessionId, TaskTarget};
+use crate::state::{BranchStatus, Decision, Kind, Transaction};
+use atone_protocol::{BranchId, TaskId, TaskKind, Xid};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A task without a report is assigned again after this time.
+pub(in crate::leader) const RESEND: Duration = Duration::from_secs(10);
+const BACKOFF: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+pub(in crate::leader) type Key = (Xid, BranchId);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::leader) enum Phase {
+    /// Waits for a proxy.
+    Queued,
+    /// Assigned to a proxy.
+    Sent(SessionId),
+    /// Waits for a retry.
+    Backoff,
+    /// Reported; waits to be applied.
+    Reported,
+}
+
+#[derive(Debug)]
+pub(in crate::leader) struct Job {
+    pub id: TaskId,
+    pub kind: TaskKind,
+    pub target: TaskTarget,
+    pub phase: Phase,
+    pub last: Option<SessionId>,
+    pub due: Option<Instant>,
+    /// Why it was postponed, for `atone tx show`.
+    pub why: String,
+    backoff: Duration,
+    /// Its position in its database's queue.
+    place: Option<u64>,
+}
+
+/// All outstanding jobs.
+#[derive(Debug)]
+pub(in crate::leader) struct Jobs {
+    pub table: BTreeMap<Key, Job>,
+    ids: BTreeMap<TaskId, Key>,
+    ready: BTreeMap<TaskTarget, BTreeMap<u64, Key>>,
+    next_place: u64,
+    due: BTreeSet<(Instant, Key)>,
+    rng: StdRng,
+}
+
+/// The tasks a transaction needs now. `committing`: a caller waits for its commit. `is_committed` names the
+/// branches that need no Resolve task.
+pub(in crate::leader) fn wanted(
+    tx: &Transaction,
+    committing: bool,
+    is_committed: impl Fn(BranchId, &str) -> bool,
+) -> BTreeMap<BranchId, (TaskKind, TaskTarget)> {
+    let target = |b: &crate::state::Branch| TaskTarget::of(tx, b);
+    let task = |kind: TaskKind| move |(id, b): (BranchId, &crate::state::Branch)| (id, (kind, target(b)));
+    let of = |kind: Kind| tx.registered().filter(move |(_, b)| b.kind == kind);
+    // A prepared branch may hold the row locks that an undo needs, or the rows of messages.
+    let after_xa =
+        |(_, b): &(BranchId, &crate::state::Branch)| of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource);
+    match &tx.decision {
+        None if committing && tx.rollback_only.is_none() => {
+            let unknown = |kind| of(kind).filter(|(id, b)| !is_committed(*id, &b.resource));
+            let xa = unknown(Kind::Xa).map(task(TaskKind::ResolveXa));
+            unknown(Kind::At).map(task(TaskKind::Resolve)).chain(xa).collect()
+        }
+        None => BTreeMap::new(),
+        Some(Decision::Commit) => of(Kind::At)
+            .map(task(TaskKind::Forget))
+            .chain(of(Kind::Xa).map(task(TaskKind::CommitXa)))
+            .chain(of(Kind::Messages).filter(after_xa).map(task(TaskKind::Release)))
+            .collect(),
+        Some(Decision::Rollback(_)) => newest_of_each_resource(tx)
+            .into_iter()
+            .filter(after_xa)
+            .filter_map(|(id, b)| Some((id, (undo(b.status)?, target(b)))))
+            .chain(of(Kind::Xa).map(task(TaskKind::RollBackXa)))
+            .chain(of(Kind::Messages).filter(after_xa).map(task(TaskKind::Discard)))
+            .collect(),
+    }
+}
+
+/// The task that undoes a branch in this status. A blocked branch has none.
+fn undo(status: BranchStatus) -> Option<TaskKind> {
+    match status {
+        BranchStatus::Registered => Some(TaskKind::RollBack),
+        BranchStatus::Restoring => Some(TaskKind::Restore),
+        BranchStatus::Keeping => Some(TaskKind::Keep),
+        BranchStatus::Failed | BranchStatus::Done | BranchStatus::Blocked => None,
+    }
+}
+
+/// Each resource is undone one branch at a time, newest first. A blocked branch keeps the older ones waiting.
+fn newest_of_each_resource(tx: &Transaction) -> Vec<(BranchId, &crate::state::Branch)> {
+    let mut newest: BTreeMap<&str, (BranchId, &crate::state::Branch)> = BTreeMap::new();
+    for (id, branch) in &tx.branches {
+        let open = branch.status.is_open() && branch.kind == Kind::At;
+        let newer = newest.get(branch.resource.as_str()).is_none_or(|(_, b)| b.sequence < branch.sequence);
+        if open && newer {
+            newest.insert(&branch.resource, (*id, branch));
+        }
+    }
+    newest.into_values().collect()
+}
+
+impl Jobs {
+    /// An empty table. The seed must differ each time, or task ids would repeat.
+    pub fn new(seed: u64) -> Self {
+        Self {
+            table: BTreeMap::new(),
+            ids: BTreeMap::new(),
+            ready: BTreeMap::new(),
+            next_place: 0,
+            due: BTreeSet::new(),
+            rng: StdRng::seed_from_u64(seed),
+        }
+    }
+
+    /// Reconciles the table with the tasks that `xid` needs, leaving matching jobs untouched. Returns the
+    /// assigned tasks that are no longer needed.
+    pub fn reconcile(
+        &mut self,
+        xid: Xid,
+        mut wanted: BTreeMap<BranchId, (TaskKind, TaskTarget)>,
+    ) -> Vec<(SessionId, TaskId)> {
+        let first = (xid, BranchId::new(0));
+        let last = (xid, BranchId::new(u64::MAX));
+        let mut gone = Vec::new();
+        for (key, job) in self.table.range(first..=last) {
+            if wanted.get(&key.1).is_some_and(|(kind, _)| *kind == job.kind) {
+                wanted.remove(&key.1);
+            } else {
+                gone.push(*key);
+            }
+        }
+        let recalled = gone.into_iter().filter_map(|key| self.remove(key)).collect();
+        for (branch, (kind, target)) in wanted {
+            // Random, so that no later leader reuses it: a late report must not match another task.
+            let id = TaskId(self.rng.random());
+            let (phase, backoff, why) = (Phase::Queued, BACKOFF, String::new());
+            let job = Job { id, kind, target, phase, last: None, due: None, why, backoff, place: None };
+            self.table.insert((xid, branch), job);
+            self.ids.insert(id, (xid, branch));
+            self.requeue((xid, branch));
+        }
+        recalled
+    }
+
+    fn remove(&mut self, key: Key) -> Option<(SessionId, TaskId)> {
+        self.unschedule(key);
+        let job = self.table.remove(&key)?;
+        self.ids.remove(&job.id);
+        if let Phase::Sent(session) = job.phase { Some((session, job.id)) } else { None }
+    }
+
+    /// Removes a job from the queue and the timers.
+    fn unschedule(&mut self, key: Key) {
+        let Some(job) = self.table.get_mut(&key) else { return };
+        if let Some(at) = job.due.take() {
+            self.due.remove(&(at, key));
+        }
+        if let Some(place) = job.place.take()
+            && let Some(queue) = self.ready.get_mut(&job.target)
+        {
+            queue.remove(&place);
+            if queue.is_empty() {
+                self.ready.remove(&job.target);
+            }
+        }
+    }
+
+    /// The job of a task.
+    pub fn find(&self, id: TaskId) -> Option<Key> {
+        self.ids.get(&id).copied()
+    }
+
+    fn set(&mut self, key: Key, phase: Phase, due: Option<Instant>) {
+        self.unschedule(key);
+        let Some(job) = self.table.get_mut(&key) else { return };
+        (job.phase, job.due) = (phase, due);
+        if let Some(at) = due {
+            self.due.insert((at, key));
+        }
+        if phase == Phase::Queued {
+            job.place = Some(self.next_place);
+            self.ready.entry(job.target.clone()).or_default().insert(self.next_place, key);
+            self.next_place += 1;
+        }
+    }
+
+    pub fn sent(&mut self, key: Key, session: SessionId, now: Instant) {
+        if let Some(job) = self.table.get_mut(&key) {
+            job.last = Some(session);
+        }
+        self.set(key, Phase::Sent(session), Some(now + RESEND));
+    }
+
+    /// Marks the outcome as being proposed. If the entry has no effect because of a competing one, the task
+    /// is assigned again.
+    pub fn reported(&mut self, key: Key, now: Instant) {
+        self.set(key, Phase::Reported, Some(now + RESEND));
+    }
+
+    pub fn requeue(&mut self, key: Key) {
+        self.set(key, Phase::Queued, None);
+    }
+
+    /// Schedules a retry with exponential backoff and jitter.
+    pub fn postpone(&mut self, key: Key, why: String, now: Instant) {
+        let Some(job) = self.table.get_mut(&key) else { return };
+        let wait = job.backoff.mul_f64(self.rng.random_range(0.5..1.0));
+        job.backoff = (job.backoff * 2).min(BACKOFF_MAX);
+        job.why = why;
+        self.set(key, Phase::Backoff, Some(now + wait));
+    }
+
+    /// A random number from 0 to 1.
+    pub fn jitter(&mut self) -> f64 {
+        self.rng.random()
+    }
+
+    /// Requeues the jobs that are due. Returns those whose proxy did not report in time.
+    pub fn expire(&mut self, now: Instant) -> Vec<(SessionId, TaskId)> {
+        let mut late = Vec::new();
+        while let Some((at, key)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
+            self.due.remove(&(at, key));
+            if let Some(job) = self.table.get(&key)
+                && let Phase::Sent(session) = job.phase
+            {
+                late.push((session, job.id));
+            }
+            self.requeue(key);
+        }
+        late
+    }
+
+    /// When [`Jobs::expire`] next has work.
+    pub fn next_due(&self) -> Option<Instant> {
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    /// Databases with queued jobs.
+    pub fn ready_targets(&self) -> Vec<TaskTarget> {
+        self.ready.keys().cloned().collect()
+    }
+
+    /// The oldest queued job of a database.
+    pub fn first_ready(&self, target: &TaskTarget) -> Option<Key> {
+        self.ready.get(target)?.first_key_value().map(|(_, key)| *key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::leader::proxies::Proxies;
+    use crate::state::{Entry, State};
+    use atone_protocol::{Resource, SIGNED_UNDO};
+
+    #[test]
+    fn an_xa_branch_is_rolled_back_first_and_never_by_an_older_proxy() {
+        let (now, mut state) = (1_800_000_000_000, State::default());
+        let (xid, resource, [xa, at]) = (Xid::new(now, 1), || "db".to_owned(), [1, 2].map(BranchId::new));
+        for entry in [
+            Entry::Begin { xid, name: String::new(), timeout_ms: 1000 },
+            Entry::AddBranch { xid, branch: xa, resource: resource(), lineage: None, kind: Kind::Xa },
+            Entry::Register { xid, branch: at, resource: resource(), keys: Vec::new() },
+            Entry::Rollback { xid, reason: String::new() },
+        ] {
+            state.apply(now, entry);
+        }
+        let tasks = |state: &State| {
+            Vec::from_iter(wanted(state.transaction(xid).unwrap(), false, |_, _| false).into_values())
+        };
+        let [(TaskKind::RollBackXa, target)] = &tasks(&state)[..] else { panic!("{:?}", tasks(&state)) };
+
+        let (mut proxies, (outbox, _tasks)) = (Proxies::default(), tokio::sync::mpsc::channel(1));
+        for version in [SIGNED_UNDO - 1, SIGNED_UNDO] {
+            let served = Resource { name: resource(), ..Resource::default() };
+            let id = proxies
+                .connect(
+                    (String::new(), "".into(), version),
+                    vec![served],
+                    outbox.clone(),
+                    (state.topology(), 0),
+                )
+                .unwrap();
+            assert_eq!(proxies.choose(target, None), (version == SIGNED_UNDO).then_some(id));
+        }
+        state.apply(now, Entry::Done { xid, branches: vec![xa] });
+        assert!(matches!(tasks(&state)[..], [(TaskKind::RollBack, _)]));
+    }
+}

@@ -1,0 +1,227 @@
+//! The table of open branches: local transactions that have written under an xid and have not ended.
+//!
+//! The branches are not logged, only the proxies that may have some (the reporters). Each stream starts with its proxy's
+//! list, and a new leader commits a transaction that it has inherited only after it has the list of every reporter.
+
+use crate::leader::proxies::SessionId;
+use crate::state::{Reporter, State};
+use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
+use atone_protocol::{BranchId, Xid};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A proxy that has no stream for this long has lost its sessions.
+const RECONNECT: Duration = Duration::from_secs(5);
+/// A proxy stays a reporter for this long after its last open branch, so that steady traffic costs no log write.
+const LINGER: Duration = Duration::from_secs(2);
+/// For this long a proxy may still bring a begin that an earlier leader has accepted.
+pub(in crate::leader) const LATE_BEGIN: Duration = Duration::from_secs(35);
+
+pub(in crate::leader) struct Open {
+    pub branch: OpenBranch,
+    reporter: u64,
+    /// A commit has been requested since it opened, or may have been at an earlier leader.
+    pub awaited: bool,
+    /// Its branch is registered, so the database can tell its outcome.
+    pub registered: bool,
+    pub since: Instant,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Link {
+    /// It was a reporter when this leader started, and has not sent its list.
+    Unheard(Instant),
+    /// `logged`: it was made a reporter during this stream. That also proves that no later leader has its list.
+    Connected {
+        session: SessionId,
+        logged: bool,
+    },
+    Disconnected(Instant),
+}
+
+struct Proxy {
+    reporter: Reporter,
+    stream: u64,
+    link: Link,
+    last_open: Instant,
+}
+
+#[derive(Default)]
+pub(in crate::leader) struct OpenTable {
+    proxies: BTreeMap<u64, Proxy>,
+    branches: BTreeMap<OpenKey, Open>,
+    /// The transactions that an earlier leader knew, while a reporter is unheard.
+    inherited: BTreeSet<Xid>,
+}
+
+fn all_of(xid: Xid) -> RangeInclusive<OpenKey> {
+    (xid, BranchId::new(0))..=(xid, BranchId::new(u64::MAX))
+}
+
+impl Proxy {
+    fn is_on(&self, stream: SessionId) -> bool {
+        matches!(self.link, Link::Connected { session, .. } if session == stream)
+    }
+
+    /// How long it has been without a stream.
+    fn absence(&self) -> Duration {
+        match self.link {
+            Link::Unheard(since) | Link::Disconnected(since) => since.elapsed(),
+            Link::Connected { .. } => Duration::ZERO,
+        }
+    }
+
+    fn silence(&self) -> String {
+        format!(
+            "proxy {} may have had an open branch, and has not reached the new leader",
+            self.reporter.name
+        )
+    }
+}
+
+impl OpenTable {
+    pub fn new(state: &State) -> Self {
+        let now = Instant::now();
+        let unheard = |(id, reporter): (&u64, &Reporter)| {
+            (*id, Proxy { reporter: reporter.clone(), stream: 0, link: Link::Unheard(now), last_open: now })
+        };
+        let proxies = state.topology().reporters.iter().map(unheard).collect();
+        Self { proxies, branches: BTreeMap::new(), inherited: state.active().map(|(xid, _)| xid).collect() }
+    }
+
+    /// Takes the list that a stream starts with.
+    pub fn replace(&mut self, session: SessionId, reporter: Reporter, list: OpenBranches) {
+        let OpenBranches { reporter: id, stream, branches, begins } = list;
+        self.inherited.extend(begins);
+        if self.proxies.get(&id).is_some_and(|known| known.stream > stream) {
+            return;
+        }
+        let link = Link::Connected { session, logged: false };
+        self.proxies.insert(id, Proxy { reporter, stream, link, last_open: Instant::now() });
+        let listed: BTreeSet<OpenKey> = branches.iter().map(|branch| branch.key).collect();
+        self.branches.retain(|key, open| open.reporter != id || listed.contains(key));
+        branches.into_iter().for_each(|branch| self.insert(id, branch, true));
+    }
+
+    fn insert(&mut self, reporter: u64, branch: OpenBranch, awaited: bool) {
+        let open = Open { branch, reporter, awaited, registered: false, since: Instant::now() };
+        self.branches.entry(open.branch.key).or_insert(open);
+    }
+
+    /// Adds a branch, unless a newer stream has replaced this one.
+    pub fn open(&mut self, session: SessionId, branch: OpenBranch) {
+        if let Some((&id, proxy)) = self.proxies.iter_mut().find(|(_, proxy)| proxy.is_on(session)) {
+            proxy.last_open = Instant::now();
+            self.insert(id, branch, false);
+        }
+    }
+
+    /// A branch with its proxy.
+    pub fn get(&self, key: OpenKey) -> Option<(&Open, &Reporter)> {
+        let open = self.branches.get(&key)?;
+        Some((open, &self.proxies.get(&open.reporter)?.reporter))
+    }
+
+    pub fn remove(&mut self, key: OpenKey) {
+        self.branches.remove(&key);
+    }
+
+    /// The reporter of a branch, and whether it is logged. `None` if the branch or the stream has ended.
+    pub fn reporter_of(&mut self, key: OpenKey) -> Option<(u64, &Reporter, &mut bool)> {
+        let id = self.branches.get(&key)?.reporter;
+        let Proxy { reporter, link: Link::Connected { logged, .. }, .. } = self.proxies.get_mut(&id)? else {
+            return None;
+        };
+        Some((id, reporter, logged))
+    }
+
+    pub fn set_registered(&mut self, xid: Xid, resource: &str, session: u64) {
+        for (_, open) in self.branches.range_mut(all_of(xid)) {
+            open.registered |= open.branch.resource == resource && open.branch.session == session;
+        }
+    }
+
+    pub fn disconnect(&mut self, session: SessionId) {
+        if let Some((id, proxy)) = self.proxies.iter_mut().find(|(_, proxy)| proxy.is_on(session)) {
+            proxy.link = Link::Disconnected(Instant::now());
+            self.branches.retain(|_, open| open.reporter != *id || !open.registered);
+        }
+    }
+
+    fn unheard(&self) -> impl Iterator<Item = &Proxy> {
+        self.proxies.values().filter(|proxy| matches!(proxy.link, Link::Unheard(_)))
+    }
+
+    /// The open branches of a transaction, each with its proxy.
+    pub fn of(&self, xid: Xid) -> impl Iterator<Item = (&Open, &Reporter)> {
+        self.branches.range(all_of(xid)).filter_map(|(key, _)| self.get(*key))
+    }
+
+    /// Records a commit request. Returns what it must wait for, as the reason for a rollback.
+    pub fn request_commit(&mut self, xid: Xid, tenant: &str) -> Option<String> {
+        self.branches.range_mut(all_of(xid)).for_each(|(_, open)| open.awaited = true);
+        if let Some((open, proxy)) = self.of(xid).find(|(_, proxy)| proxy.tenant == tenant) {
+            return Some(open.describe(proxy, "was still open when the commit stopped waiting"));
+        }
+        self.inherited.get(&xid)?;
+        self.unheard().find(|proxy| proxy.reporter.tenant == tenant).map(Proxy::silence)
+    }
+
+    /// The branches of proxies that have not come back.
+    pub fn lost(&self) -> Vec<OpenKey> {
+        let is_lost =
+            |open: &&Open| self.proxies.get(&open.reporter).is_some_and(|proxy| proxy.absence() >= RECONNECT);
+        self.branches.values().filter(is_lost).map(|open| open.branch.key).collect()
+    }
+
+    /// The inherited transactions in which a silent reporter may have had a branch, each with that reason.
+    pub fn unaccounted(&self, state: &State) -> Vec<(Xid, String)> {
+        let silent: Vec<_> = self.unheard().filter(|proxy| proxy.absence() >= RECONNECT).collect();
+        let reason = |xid: &Xid| {
+            let tenant = &state.transaction(*xid)?.tenant;
+            Some((*xid, silent.iter().find(|proxy| proxy.reporter.tenant == *tenant)?.silence()))
+        };
+        self.inherited.iter().filter_map(reason).collect()
+    }
+
+    /// A transaction from [`Self::unaccounted`] is rollback-only now.
+    pub fn accounted(&mut self, xid: Xid) {
+        self.inherited.remove(&xid);
+    }
+
+    /// Returns the reporters that need not be any longer, and forgets proxies that are gone. Their removal must reach the
+    /// log before any later proposal.
+    pub fn retire(&mut self, state: &State) -> Vec<u64> {
+        let busy: BTreeSet<u64> = self.branches.values().map(|open| open.reporter).collect();
+        let accounted = self.unaccounted(state).is_empty();
+        let mut retired = Vec::new();
+        for (id, proxy) in self.proxies.iter_mut().filter(|(id, _)| !busy.contains(id)) {
+            let idle = match &mut proxy.link {
+                Link::Unheard(since) => accounted && since.elapsed() >= RECONNECT,
+                Link::Connected { logged, .. } => {
+                    let idle = proxy.last_open.elapsed() >= LINGER;
+                    *logged &= !idle;
+                    idle
+                }
+                Link::Disconnected(_) => true,
+            };
+            retired.extend((idle && state.topology().reporters.contains_key(id)).then_some(*id));
+        }
+        let needed = |id: &u64| busy.contains(id) || state.topology().reporters.contains_key(id);
+        self.proxies.retain(|id, proxy| needed(id) || proxy.absence() < LATE_BEGIN);
+        if self.unheard().next().is_none() {
+            self.inherited.clear();
+        }
+        retired
+    }
+}
+
+impl Open {
+    /// A reason for a rollback that names the session.
+    pub fn describe(&self, proxy: &Reporter, what: &str) -> String {
+        let OpenBranch { resource, session, .. } = &self.branch;
+        format!("the local transaction of session {session} on {resource} (proxy {}) {what}", proxy.name)
+    }
+}

@@ -1,0 +1,47 @@
+//! The `read_committed` reads that wait for transactions to be decided.
+
+use crate::leader::locks::wait::Wakeup;
+use atone_protocol::Xid;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// All waiting readers, by the transactions they wait for.
+#[derive(Debug, Default)]
+pub(in crate::leader) struct Readers {
+    next: u64,
+    by_xid: BTreeMap<Xid, BTreeMap<u64, Arc<Wakeup>>>,
+    count: usize,
+}
+
+impl Readers {
+    pub fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Wakes the readers that wait for a transaction.
+    pub fn notify(&self, xid: Xid) {
+        self.by_xid.get(&xid).into_iter().flat_map(BTreeMap::values).for_each(|wakeup| wakeup.wake());
+    }
+
+    pub fn join(&mut self, behind: &BTreeSet<Xid>, wakeup: &Arc<Wakeup>) -> u64 {
+        let id = self.next;
+        self.next += 1;
+        self.count += 1;
+        for xid in behind {
+            self.by_xid.entry(*xid).or_default().insert(id, Arc::clone(wakeup));
+        }
+        id
+    }
+
+    pub fn leave(&mut self, behind: &BTreeSet<Xid>, id: u64) {
+        self.count -= 1;
+        for xid in behind {
+            if let Some(wakeups) = self.by_xid.get_mut(xid) {
+                wakeups.remove(&id);
+                if wakeups.is_empty() {
+                    self.by_xid.remove(xid);
+                }
+            }
+        }
+    }
+}

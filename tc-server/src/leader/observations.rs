@@ -1,0 +1,127 @@
+//! What the leader records for operators: current waits, hot rows and recent rates. No decision depends on it.
+
+use super::{
+    locks::{
+        reservations::Position,
+        wait::{Actor, LockRequest, WaitKind},
+    },
+    origins::{Origins, PastWait},
+};
+use crate::state::{Lock, Millis, Totals};
+use std::collections::{BTreeMap, VecDeque};
+
+const MAX_SAMPLES: usize = 300;
+/// Waits are counted in two periods of this length: the current one and the one before.
+const HOT_PERIOD_MS: u64 = 30_000;
+/// The most keys that are counted in a period.
+const MAX_HOT_ROWS: usize = 2_000;
+
+/// The waits for one key in the last 30 to 60 seconds.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Contention {
+    pub waits: u64,
+    pub waited_ms: u64,
+}
+
+/// The cluster's counts at one time.
+#[derive(Debug, Clone, Copy)]
+pub struct Sample {
+    pub at: Millis,
+    pub totals: Totals,
+    pub active: usize,
+    pub locks: usize,
+    pub waiters: usize,
+    /// The lock waits that have ended under this leader.
+    pub waits: u64,
+}
+
+/// Where a waiter is queued.
+#[derive(Clone, Copy)]
+pub(super) enum Place {
+    LockQueue(u64),
+    Reservation(Position),
+}
+
+pub(super) struct CurrentWait {
+    pub kind: WaitKind,
+    pub waiter: Actor,
+    /// The first key that was in its way.
+    pub want: LockRequest,
+    /// Its position in a queue, which has all its keys.
+    pub position: Option<Place>,
+    pub since: Millis,
+}
+
+#[derive(Default)]
+pub(super) struct Observations {
+    pub origins: Origins,
+    next: u64,
+    waits: BTreeMap<u64, CurrentWait>,
+    ended_waits: u64,
+    hot: [BTreeMap<Lock, Contention>; 2],
+    hot_since: Millis,
+    samples: VecDeque<Sample>,
+}
+
+impl Observations {
+    pub fn add_sample(&mut self, sample: Sample) {
+        if self.samples.len() == MAX_SAMPLES {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(sample);
+        if self.hot_since + HOT_PERIOD_MS <= sample.at {
+            self.hot = [BTreeMap::new(), std::mem::take(&mut self.hot[0])];
+            self.hot_since = sample.at;
+        }
+    }
+
+    pub fn samples(&self) -> Vec<Sample> {
+        self.samples.iter().copied().collect()
+    }
+
+    /// Returns the id for [`Self::end_wait`].
+    pub fn begin_wait(&mut self, wait: CurrentWait) -> u64 {
+        self.next += 1;
+        self.waits.insert(self.next, wait);
+        self.next
+    }
+
+    pub fn end_wait(&mut self, id: u64, now: Millis) {
+        let Some(CurrentWait { waiter, want: LockRequest { lock, .. }, since, .. }) = self.waits.remove(&id)
+        else {
+            return;
+        };
+        self.ended_waits += 1;
+        if let Some(xid) = waiter.xid {
+            let (resource, table, key) =
+                (lock.resource.clone(), lock.key.table.clone(), lock.key.shown.clone());
+            self.origins.add_wait(xid, PastWait { resource, table, key, started_at: since, ended_at: now });
+        }
+        let hot = &mut self.hot[0];
+        if hot.len() < MAX_HOT_ROWS || hot.contains_key(&lock) {
+            let contention = hot.entry(lock).or_default();
+            contention.waits += 1;
+            contention.waited_ms += now.saturating_sub(since);
+        }
+    }
+
+    pub fn waits(&self) -> impl Iterator<Item = &CurrentWait> {
+        self.waits.values()
+    }
+
+    pub fn ended_waits(&self) -> u64 {
+        self.ended_waits
+    }
+
+    pub fn hot_rows(&self, limit: usize) -> Vec<(Lock, Contention)> {
+        let [mut all, before] = self.hot.clone();
+        for (lock, Contention { waits, waited_ms }) in before {
+            let sum = all.entry(lock).or_default();
+            (sum.waits, sum.waited_ms) = (sum.waits + waits, sum.waited_ms + waited_ms);
+        }
+        let mut all: Vec<_> = all.into_iter().collect();
+        all.sort_by_key(|(_, contention)| std::cmp::Reverse((contention.waited_ms, contention.waits)));
+        all.truncate(limit);
+        all
+    }
+}

@@ -1,0 +1,8 @@
+//! What operators ask the leader: waits, hot rows, sessions, outboxes and the rows of a branch. No decision depends on it.
+
+pub(super) mod activity;
+pub(super) mod counts;
+pub(super) mod delivery_problems;
+pub(super) mod inspect;
+pub(super) mod outboxes;
+pub(super) mod sessions;

@@ -1,0 +1,199 @@
+//! Records waits, origins and samples, and reports them to operators.
+
+use crate::leader::{
+    Leader,
+    locks::{
+        reservations::{Blocker, Position, Reservations},
+        wait::{Actor, Connection, LockRequest, LockTable, Wait, WaitKind},
+    },
+    observations::{Contention, CurrentWait, Observations, Place, Sample},
+    origins::{BranchRun, Finished, Origins},
+};
+use crate::state::{Effects, Lock, State};
+use atone_protocol::Xid;
+use atone_protocol::activity::Details;
+use atone_protocol::targets::Operation;
+use std::collections::BTreeSet;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The most keys that are listed for one waiting request.
+const MAX_KEYS_SHOWN: usize = 16;
+
+/// The keys that a reservation waits for, each with its holders. A key without one has the waiters ahead instead.
+fn blockers_of<'a>(
+    reservations: &'a Reservations,
+    position: Position,
+    state: &'a State,
+) -> Vec<(&'a Lock, Vec<Actor>)> {
+    let all: Vec<_> = reservations.blockers(position, state).collect();
+    let actor = |(_, blocker): &(_, Blocker<'_>)| match blocker {
+        Blocker::Lock(xid, _) | Blocker::Parent(xid, _) => Actor { xid: Some(*xid), connection: None },
+        Blocker::Granted(other) | Blocker::Waiting(other) => {
+            Actor { xid: other.xid, connection: Some(other.connection.number) }
+        }
+    };
+    let by_key = all.chunk_by(|one, next| one.0 == next.0).take(MAX_KEYS_SHOWN);
+    by_key
+        .map(|of_key| {
+            let strongest =
+                of_key.iter().take_while(|(_, blocker)| blocker.strength() == of_key[0].1.strength());
+            (&of_key[0].0.lock, strongest.map(actor).collect())
+        })
+        .collect()
+}
+
+/// Shows a wait to operators until it is dropped.
+pub(in crate::leader) struct ShownWait<'a>(&'a Leader, u64);
+
+impl Drop for ShownWait<'_> {
+    fn drop(&mut self) {
+        self.0.activity().end_wait(self.1, self.0.now());
+    }
+}
+
+impl Leader {
+    /// This lock comes last in the lock order.
+    fn activity(&self) -> MutexGuard<'_, Observations> {
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(in crate::leader) fn record_attempt(
+        &self,
+        xid: Xid,
+        branch: atone_protocol::BranchId,
+        operation: Operation,
+        error: Option<&str>,
+    ) {
+        self.activity().origins.add_attempt(xid, branch, operation, error);
+    }
+
+    pub(in crate::leader) fn show_wait(
+        &self,
+        kind: WaitKind,
+        (xid, connection): (Option<Xid>, Option<&Connection>),
+        want: LockRequest,
+        position: Option<Place>,
+    ) -> ShownWait<'_> {
+        let (waiter, since) = (Actor { xid, connection: connection.map(|one| one.number) }, self.now());
+        ShownWait(self, self.activity().begin_wait(CurrentWait { kind, waiter, want, position, since }))
+    }
+
+    /// Records a proxy's description of a branch or of a begin.
+    pub fn report_details(&self, proxy: &str, Details { xid, branch, mut origin, elapsed }: Details) {
+        if self.node.read(|state| state.transaction(xid).is_none() && self.accepted.tenant_of(xid).is_none())
+        {
+            return;
+        }
+        proxy.clone_into(&mut origin.proxy);
+        let ended_at = self.now();
+        let started_at = ended_at.saturating_sub(elapsed.as_millis() as u64);
+        let origins = &mut self.activity().origins;
+        match branch {
+            Some(id) => {
+                origins.add_branch(xid, BranchRun { id, origin: Arc::new(origin), started_at, ended_at })
+            }
+            None => origins.add_begin(xid, origin),
+        }
+    }
+
+    /// Reads the state together with the origins of its transactions.
+    pub fn read_origins<T>(&self, read: impl FnOnce(&State, &Origins) -> T) -> T {
+        self.node.read(|state| read(state, &self.activity().origins))
+    }
+
+    /// The current waits, longest first. A request for several held keys has one for each.
+    pub fn waits(&self) -> Vec<Wait> {
+        let now = self.now();
+        let mut all = self.with(|state, memory| {
+            let mut all = memory.waiters.graph.row_lock_waits();
+            for CurrentWait { kind, waiter, want, position, since } in self.activity().waits() {
+                let holders = |want| state.others(want, waiter.xid).into_iter().map(|(xid, _)| xid).collect();
+                let wait = |lock: &Lock, blockers| Wait {
+                    kind: *kind,
+                    resource: lock.resource.clone(),
+                    waiter: *waiter,
+                    lock: Some(lock.clone()),
+                    waited: Duration::from_millis(now.saturating_sub(*since)),
+                    blockers,
+                };
+                let queued = match position {
+                    Some(Place::Reservation(position)) => {
+                        let keys = blockers_of(&memory.waiters.reservations, *position, state);
+                        all.extend(keys.into_iter().map(|(lock, by)| wait(lock, by)));
+                        continue;
+                    }
+                    Some(Place::LockQueue(position)) => memory.waiters.by_id.get(position),
+                    None => None,
+                };
+                let wants = queued.map_or(std::slice::from_ref(want), |queued| &queued.wants);
+                let held = wants.iter().map(|want| (want, holders(want)));
+                let mut held: Vec<(_, BTreeSet<Xid>)> =
+                    held.filter(|(_, by): &(_, BTreeSet<_>)| !by.is_empty()).take(MAX_KEYS_SHOWN).collect();
+                if let (true, Some(queued)) = (held.is_empty(), queued) {
+                    held.push((want, memory.waiters.queued_behind(queued.xid, state)));
+                }
+                all.extend(held.into_iter().filter(|(_, by)| !by.is_empty()).map(|(want, by)| {
+                    wait(
+                        &want.lock,
+                        by.into_iter().map(|xid| Actor { xid: Some(xid), connection: None }).collect(),
+                    )
+                }));
+            }
+            all
+        });
+        all.sort_by_key(|wait| std::cmp::Reverse(wait.waited));
+        all
+    }
+
+    /// The keys that sessions have recently waited for, by total waiting time.
+    pub fn hot_rows(&self, limit: usize) -> Vec<(Lock, Contention)> {
+        self.activity().hot_rows(limit)
+    }
+
+    /// One sample a second, for the last five minutes of this leader.
+    pub fn samples(&self) -> Vec<Sample> {
+        self.activity().samples()
+    }
+
+    /// The counts now.
+    pub fn sample(&self) -> Sample {
+        let (totals, active, locks) =
+            self.node.read(|state| (state.totals(), state.counts().1, state.locks().len()));
+        let waiters = self.counts().waiters;
+        Sample { at: self.now(), totals, active, locks, waiters, waits: self.activity().ended_waits() }
+    }
+
+    /// Takes samples, and logs origins and delivery problems, forever.
+    pub async fn observe(&self) {
+        let mut problems = BTreeSet::new();
+        loop {
+            self.log_delivery_problems(&mut problems);
+            let sample = self.sample();
+            self.activity().add_sample(sample);
+            let entries = self.read_origins(|state, origins| origins.to_log(state, sample.at));
+            if !entries.is_empty()
+                && let Err(error) = self.proposer.propose_all(entries).await
+            {
+                tracing::debug!("cannot log the origins of branches: {error}");
+            }
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    /// Hands the transactions that these effects finished to the trace exporter, if there is one.
+    pub(in crate::leader) fn export_finished(&self, state: &State, effects: &Effects) {
+        let Some(exporter) = self.inbox.exporter.get() else { return };
+        let origins = &mut self.activity().origins;
+        for &xid in effects.decided.iter().chain(&effects.moved) {
+            let finished = state.transaction(xid).filter(|tx| tx.finished_at.is_some());
+            let Some(tx) = finished.filter(|_| !origins.of(xid).exported) else { continue };
+            let record = origins.grow(xid, 0);
+            record.exported = true;
+            if exporter.try_send(Finished { xid, transaction: tx.clone(), record: record.clone() }).is_err() {
+                self.node.metrics.traces_dropped.inc();
+            }
+        }
+    }
+}

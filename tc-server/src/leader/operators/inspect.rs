@@ -1,0 +1,96 @@
+//! Inspection of a branch's rows for an operator. The request goes to one proxy, is not retried, and its
+//! result is not stored.
+
+use crate::leader::{Leader, proxies::TaskTarget};
+use atone_protocol::{BranchId, Inspection, Task, TaskId, TaskKind, TaskOutcome, Xid};
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Maximum concurrent inspections.
+const MAX_INSPECTIONS: usize = 16;
+/// How long a proxy may take.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Why an inspection failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InspectError(String);
+
+/// Removes the inspection when its caller stops waiting.
+struct InspectionGuard<'a>(&'a Leader, TaskId);
+
+impl Drop for InspectionGuard<'_> {
+    fn drop(&mut self) {
+        self.0.memory().inspections.remove(self.1);
+    }
+}
+
+impl Leader {
+    /// Reads the rows of a branch through a proxy that serves its database.
+    pub async fn inspect_rows(
+        &self,
+        (xid, branch): (Xid, BranchId),
+        target: TaskTarget,
+        (rows, all): (u32, bool),
+    ) -> Result<Inspection, InspectError> {
+        let (resource, undo_key) = (&target.resource, self.node.read(|state| state.undo_key((xid, branch))));
+        let (reply, answer) = oneshot::channel();
+        let id = TaskId(rand::random());
+        self.assign_inspection(
+            Task {
+                id,
+                xid,
+                branch,
+                resource: resource.to_owned(),
+                kind: TaskKind::Inspect { rows, all },
+                undo_key,
+            },
+            &target,
+            reply,
+        )?;
+        let _guard = InspectionGuard(self, id);
+        match tokio::time::timeout(TIMEOUT, answer).await {
+            Ok(Ok(TaskOutcome::Inspection(looked))) => Ok(*looked),
+            Ok(Ok(TaskOutcome::Retry(why))) => Err(InspectError(format!(
+                "cannot read the rows of branch {branch} on {resource}: {why}; try again"
+            ))),
+            Ok(Ok(
+                outcome @ (TaskOutcome::Done
+                | TaskOutcome::Committed
+                | TaskOutcome::Guarded
+                | TaskOutcome::Blocked(_)),
+            )) => Err(InspectError(format!("unexpected reply to an inspection on {resource}: {outcome:?}"))),
+            Ok(Err(_)) => Err(InspectError(format!(
+                "the proxy disconnected while reading rows on {resource}; try again"
+            ))),
+            Err(_) => Err(InspectError(format!(
+                "reading rows on {resource} timed out after {} s; try again",
+                TIMEOUT.as_secs()
+            ))),
+        }
+    }
+
+    fn assign_inspection(
+        &self,
+        task: Task,
+        target: &TaskTarget,
+        reply: oneshot::Sender<TaskOutcome>,
+    ) -> Result<(), InspectError> {
+        let mut memory = self.memory();
+        let resource = &task.resource;
+        if memory.inspections.len() >= MAX_INSPECTIONS {
+            return Err(InspectError(format!(
+                "too many concurrent row inspections (limit {MAX_INSPECTIONS}); try again"
+            )));
+        }
+        if let Some(why) = memory.proxies.unreached(target) {
+            return Err(InspectError(format!("cannot read rows on '{resource}': {why}")));
+        }
+        let busy = || InspectError(format!("all proxies for '{resource}' are busy; try again"));
+        let chosen = memory.proxies.choose(target, None).ok_or_else(busy)?;
+        let session = memory.proxies.sessions.get(&chosen).ok_or_else(busy)?;
+        session.outbox.try_send(task.clone().into()).map_err(|_| busy())?;
+        memory.inspections.add(task.id, chosen, task.resource, reply);
+        Ok(())
+    }
+}

@@ -1,0 +1,258 @@
+//! Decides which server of one database is its primary. Replicas and restored copies have the same lineage.
+//!
+//! Another writable server is a candidate if a proxy saw it replace the primary, if it is at an address of the primary, or
+//! if an operator chose it. A candidate starts a round, during which no server counts as the primary and every proxy probes.
+//! If one still finds the primary writable, the candidate is a copy. Otherwise it succeeds.
+
+use super::SessionId;
+use crate::state::Primary;
+use atone_protocol::primaries::Standing;
+use atone_protocol::{Lineage, Resource};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a round waits for the proxies that last reported the primary.
+pub(in crate::leader) const ROUND: Duration = Duration::from_secs(3);
+/// An older proxy does not know rounds. Its report counts if it arrives this long after the start.
+const UNNUMBERED_AFTER: Duration = Duration::from_secs(1);
+/// The most addresses, and the most copies, that are kept.
+const MAX_KEPT: usize = 64;
+
+/// What one proxy finds at its address.
+#[derive(Default)]
+pub(in crate::leader) struct View {
+    pub address: String,
+    /// Empty if an older proxy has not said.
+    pub server: String,
+    unusable: bool,
+    knows_rounds: bool,
+    /// It was probed recently at the hello, or has been reported since the last succession.
+    fresh: bool,
+    /// It was probed during the current round.
+    answered: bool,
+    /// The address led to the primary before, or an operator chose this server.
+    follows_primary: bool,
+    /// The address led to a copy before, which may only have restarted.
+    follows_copy: bool,
+}
+
+pub(in crate::leader) struct Succession {
+    pub name: String,
+    pub lineage: Option<Lineage>,
+    pub primary: Primary,
+    /// What the log has. A server acts only once it is logged.
+    pub logged: Primary,
+    pub views: BTreeMap<SessionId, View>,
+    /// The number of the last round. A branch report is valid only until the next.
+    pub round: u64,
+    /// When the current round began, if there is one.
+    contested: Option<Instant>,
+    /// A proxy has reported the primary to this leader.
+    reported: bool,
+}
+
+impl Succession {
+    /// `round` must be random, so that a probe for another leader does not count.
+    pub fn new(resource: &Resource, primary: Primary, round: u64) -> Self {
+        let (name, lineage, logged) = (resource.name.clone(), resource.lineage, primary.clone());
+        Self {
+            name,
+            lineage,
+            primary,
+            logged,
+            views: BTreeMap::new(),
+            round,
+            contested: None,
+            reported: false,
+        }
+    }
+
+    pub fn connect(&mut self, id: SessionId, resource: Resource, knows_rounds: bool) {
+        let Resource { primary, address, evidence, .. } = resource;
+        let (history, fresh) = (&evidence.history, !primary.is_empty());
+        let server = if fresh { primary } else { history.last().cloned().unwrap_or_default() };
+        let mut since_primary = history.iter().rev().take_while(|seen| **seen != self.primary.server);
+        let follows_copy = since_primary.any(|seen| self.primary.copies.contains(seen));
+        let follows_primary =
+            !follows_copy && server != self.primary.server && history.contains(&self.primary.server);
+        let unusable = evidence.unusable;
+        let view = View {
+            address,
+            server,
+            unusable,
+            knows_rounds,
+            fresh,
+            answered: false,
+            follows_primary,
+            follows_copy,
+        };
+        if follows_primary || self.is_candidate(&view) {
+            self.start_round();
+        }
+        self.views.insert(id, view);
+        self.decide();
+    }
+
+    /// Handles a probe's result. It may be from a frozen proxy, and predate what others have reported.
+    pub fn report(&mut self, id: SessionId, Resource { primary: server, evidence, .. }: Resource) {
+        let Some(view) = self.views.get_mut(&id).filter(|_| !server.is_empty()) else { return };
+        let (was_primary, is_primary) = (view.server == self.primary.server, server == self.primary.server);
+        let in_round = |start: Instant| match view.knows_rounds {
+            true => evidence.round == self.round,
+            false => start.elapsed() >= UNNUMBERED_AFTER,
+        };
+        view.answered = self.contested.is_some_and(in_round) || is_primary && view.follows_primary;
+        view.follows_primary = !is_primary && (view.follows_primary || was_primary);
+        let is_copy = evidence.round == self.round && self.primary.copies.contains(&server);
+        view.follows_copy = !is_primary && (view.follows_copy || is_copy);
+        let changed = view.server != server;
+        (view.server, view.unusable, view.fresh) = (server, evidence.unusable, true);
+        // Even if the new server is unusable, the primary may be gone.
+        if changed && (was_primary || self.views.get(&id).is_some_and(|view| self.is_candidate(view))) {
+            self.start_round();
+        }
+        self.decide();
+    }
+
+    /// Makes the writable server with this identity or address a candidate, and returns its identity.
+    pub fn nominate(&mut self, wanted: &str) -> Result<String, String> {
+        let named = |view: &&mut View| {
+            !view.unusable && !view.server.is_empty() && (view.server == wanted || view.address == wanted)
+        };
+        let mut views = self.views.values_mut().filter(named);
+        let view = views.next().ok_or_else(|| {
+            format!("no connected proxy of '{}' reaches a writable server '{wanted}'", self.name)
+        })?;
+        if views.any(|other| other.server != view.server) {
+            return Err(format!(
+                "'{wanted}' leads to several servers; give the identity that atone health shows"
+            ));
+        }
+        view.follows_primary = view.server != self.primary.server;
+        let server = view.server.clone();
+        self.decide();
+        Ok(server)
+    }
+
+    /// A running round starts again, because a probe that is under way may predate the news.
+    fn start_round(&mut self) {
+        self.contested.get_or_insert_with(Instant::now);
+        self.round = self.round.wrapping_add(1);
+        self.views.values_mut().for_each(|view| view.answered = false);
+    }
+
+    fn is_candidate(&self, view: &View) -> bool {
+        let Primary { server, addresses, copies } = &self.primary;
+        let is_copy = view.follows_copy || copies.contains(&view.server);
+        let in_its_place = view.fresh && (server.is_empty() || addresses.contains(&view.address) && !is_copy);
+        !view.unusable && view.server != *server && (view.follows_primary || in_its_place)
+    }
+
+    /// Starts or ends a round, as the views and the time demand.
+    pub fn decide(&mut self) {
+        if self.contested.is_none() && self.views.values().any(|view| self.is_candidate(view)) {
+            self.start_round();
+        }
+        if let Some(start) = self.contested {
+            let first = self.primary.server.is_empty();
+            let incumbents = || {
+                self.views
+                    .values()
+                    .filter(|view| !first && view.server == self.primary.server && !view.unusable)
+            };
+            let proven =
+                |view: &&View| self.is_candidate(view) && (first || view.follows_primary || view.answered);
+            if incumbents().any(|view| view.answered) {
+                self.refuse_candidates();
+            } else if (incumbents().next().is_none() || start.elapsed() >= ROUND)
+                && let Some(successor) = self.views.values().find(proven)
+            {
+                self.promote(successor.server.clone());
+            }
+        }
+        for view in self.views.values().filter(|view| view.fresh && view.server == self.primary.server) {
+            self.reported = true;
+            if !self.primary.addresses.contains(&view.address) && self.primary.addresses.len() < MAX_KEPT {
+                self.primary.addresses.push(view.address.clone());
+            }
+        }
+    }
+
+    fn refuse_candidates(&mut self) {
+        let candidates = self.views.iter().filter(|(_, view)| self.is_candidate(view));
+        for id in Vec::from_iter(candidates.map(|(id, _)| *id)) {
+            let Some(view) = self.views.get_mut(&id) else { continue };
+            tracing::warn!(
+                resource = self.name,
+                primary = self.primary.server,
+                other = view.server,
+                "a second writable server is refused"
+            );
+            (view.follows_primary, view.follows_copy) = (false, view.answered);
+            let copies = &mut self.primary.copies;
+            copies.retain(|copy| *copy != view.server);
+            copies.push(view.server.clone());
+            copies.drain(..copies.len().saturating_sub(MAX_KEPT));
+        }
+        self.contested = None;
+    }
+
+    fn promote(&mut self, server: String) {
+        if !self.primary.server.is_empty() {
+            tracing::warn!(
+                resource = self.name,
+                old = self.primary.server,
+                new = server,
+                "the primary has changed; its undecided branches will be checked again"
+            );
+        }
+        for view in self.views.values_mut() {
+            (view.follows_primary, view.fresh) = (false, view.server == server);
+        }
+        self.primary.copies.retain(|copy| *copy != server);
+        (self.primary.server, self.primary.addresses, self.contested) = (server, Vec::new(), None);
+    }
+
+    pub fn is_settled(&self) -> bool {
+        self.contested.is_none() && self.logged.server == self.primary.server
+    }
+
+    /// Whether results from this server count.
+    pub fn is_primary(&self, server: &str) -> bool {
+        self.is_settled() && self.reported && self.primary.server == server
+    }
+
+    /// Whether a proxy is at the primary, as far as is known.
+    pub fn admits(&self, id: SessionId) -> bool {
+        self.views.get(&id).is_none_or(|view| view.server.is_empty() || view.server == self.primary.server)
+    }
+
+    pub fn standing(&self, view: &View) -> Standing {
+        if self.is_primary(&view.server) {
+            Standing::Primary
+        } else if !view.fresh
+            || !self.is_settled() && (view.server == self.primary.server || self.is_candidate(view))
+        {
+            Standing::Undecided(self.round)
+        } else {
+            Standing::Refused(self.refusal(view))
+        }
+    }
+
+    /// Why a server is not used, with advice for the operator.
+    pub fn refusal(&self, View { server, address, unusable, .. }: &View) -> String {
+        let (name, primary, addresses) =
+            (&self.name, &self.primary.server, self.primary.addresses.join(", "));
+        if *unusable {
+            return format!("the server at {address} ({server}) is read-only or fails its proxy's checks");
+        }
+        format!(
+            "the server at {address} ({server}) is a copy or replica of '{name}', whose primary is at {addresses} \
+             ({primary}). If it has replaced the primary, run: atone primary set {name} {address}"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,74 @@
+//! Begins global transactions.
+//!
+//! A pipelined begin is accepted before it is logged. It precedes every later entry in the log, so it usually shares the
+//! write of its first Register. If the leader fails in between, the proxy sends it to the next one. Until then the xid is
+//! unknown, and nothing can be registered under it.
+
+use super::{plain, unavailable};
+use crate::leader::{Leader, accepted::MAX_SKEW_MS};
+use crate::state::{DEFAULT_TIMEOUT_MS, Entry, MAX_TIMEOUT_MS};
+use atone_protocol::messages::{Answer, Request};
+use atone_protocol::{Refusal, Xid};
+use std::time::Duration;
+
+const MAX_NAME: usize = 256;
+
+fn entry(xid: Xid, name: &str, timeout: Duration, tenant: &str) -> Result<Entry, String> {
+    let timeout_ms = match u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) {
+        0 => DEFAULT_TIMEOUT_MS,
+        ms if ms > MAX_TIMEOUT_MS => {
+            return Err(format!("timeout of {ms} ms exceeds the limit of {MAX_TIMEOUT_MS} ms"));
+        }
+        ms => ms,
+    };
+    if name.len() > MAX_NAME {
+        return Err(format!("the transaction name exceeds {MAX_NAME} bytes"));
+    }
+    Ok(Entry::BeginFor { xid, name: name.to_owned(), timeout_ms, tenant: tenant.to_owned() })
+}
+
+impl Leader {
+    /// Begins a transaction, and waits for the log.
+    pub(in crate::leader) async fn begin(
+        &self,
+        xid: Xid,
+        name: String,
+        timeout: Duration,
+        tenant: &str,
+    ) -> Answer {
+        match entry(xid, &name, timeout, tenant) {
+            Ok(entry) => self.propose(entry).await,
+            Err(why) => Answer::Refused(Refusal::Invalid(why)),
+        }
+    }
+
+    /// Accepts a pipelined begin, and returns the answer that follows once it is logged. `None`: the request must be
+    /// answered like any other.
+    pub fn accept_begin(
+        &self,
+        tenant: &str,
+        request: &Request,
+    ) -> Option<impl Future<Output = Answer> + use<>> {
+        let Request::PipelinedBegin { xid, name, timeout } = request else { return None };
+        let usual = xid.begun_ms().abs_diff(self.now()) < MAX_SKEW_MS;
+        let entry = entry(*xid, name, *timeout, tenant).ok().filter(|_| usual)?;
+        let logged = self.node.read(|state| {
+            let mut accepted = self.accepted.unlogged(state);
+            if state.status(*xid).is_some() || accepted.contains_key(xid) {
+                return None;
+            }
+            let logged = self.proposer.propose_later(entry)?;
+            accepted.insert(*xid, tenant.to_owned());
+            Some(logged)
+        })?;
+        Some(async { logged.await.map_or_else(unavailable, plain) })
+    }
+
+    /// Waits until the accepted begins are in the state.
+    pub async fn flush_begins(&self) {
+        if self.node.read(|state| !self.accepted.unlogged(state).is_empty()) {
+            // On failure this node no longer leads, and the proxies send them to the next leader.
+            let _ = self.proposer.propose(Entry::Tick).await;
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Calls the targets of TCC branches and saga steps, and delivers messages for the proxies.
+//!
+//! What is due follows from the state alone ([`Transaction::steps`]). Only the count of attempts is in memory, so a
+//! new leader starts it again.
+
+use super::rollback::truncate_reason;
+use crate::leader::Leader;
+
+use crate::state::{CALLBACK_FORMAT, Callback, Entry, FIRST_UPGRADE, Kind, Step, Transaction};
+use crate::targets::{Call, Failure, Target, check_path};
+use atone_protocol::messages::Answer;
+use atone_protocol::planted::{Bug, planted};
+use atone_protocol::targets::{
+    FailureKind, Headers, MAX_KEY, MAX_QUEUE_WAIT, Message, Operation, Policy, TargetRequest, Tcc,
+    check_payload,
+};
+use atone_protocol::{BranchId, Refusal, Xid};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use sha2::{Digest, Sha256};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The pause before an entry is proposed again.
+const PROPOSE_PAUSE: Duration = Duration::from_millis(100);
+/// The pause for a message whose target is not configured.
+const UNKNOWN_TARGET_PAUSE: Duration = Duration::from_secs(30);
+
+pub(in crate::leader) fn invalid(why: String) -> Answer {
+    Answer::Refused(Refusal::Invalid(why))
+}
+
+impl Leader {
+    fn target(&self, tenant: &str, name: &str) -> Result<Arc<Target>, String> {
+        self.inbox.targets().find(tenant, name)
+    }
+
+    pub(in crate::leader) fn check_callback(&self, tenant: &str, callback: &Callback) -> Result<(), String> {
+        if !self.target(tenant, &callback.target)?.transport.has_paths() {
+            return Err(format!("target '{}' is a broker, which takes only messages", callback.target));
+        }
+        check_payload(callback.payload.len())?;
+        check_path(&callback.forward)?;
+        if callback.backward.is_empty() { Ok(()) } else { check_path(&callback.backward) }
+    }
+
+    /// Answers a tenant's request that concerns a target.
+    pub(in crate::leader) async fn answer_target(&self, tenant: &str, request: TargetRequest) -> Answer {
+        let entry = match request {
+            TargetRequest::Policy(name) => {
+                return self
+                    .target(tenant, &name)
+                    .map_or_else(invalid, |target| Answer::Policy(target.policy));
+            }
+            TargetRequest::Deliver(message) => {
+                let reads_failures = message.is_retry.is_some();
+                return match self.deliver(tenant, message).await {
+                    Ok(()) => Answer::Done,
+                    Err(failure) if reads_failures => Answer::Undelivered(failure),
+                    Err(Failure { why, kind: FailureKind::Busy, .. }) => Answer::Unavailable(why),
+                    Err(failure) => invalid(failure.why),
+                };
+            }
+            TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload, headers }) => {
+                let callback =
+                    Callback { target, forward: confirm, backward: cancel, payload: payload.into() };
+                if let Err(why) = self
+                    .check_callback(tenant, &callback)
+                    .and_then(|()| check_path(&callback.backward))
+                    .and_then(|()| headers.check())
+                {
+                    return invalid(why);
+                }
+                if !headers.is_empty() {
+                    return self
+                        .propose_in(CALLBACK_FORMAT, Entry::TccWithHeaders(xid, branch, callback, headers))
+                        .await;
+                }
+                let resource = callback.resource();
+                Entry::AddBranch { xid, branch, resource, lineage: None, kind: Kind::Tcc(Box::new(callback)) }
+            }
+            TargetRequest::Messages { xid, resource, lineage } => {
+                // One branch for all messages of the transaction in this database.
+                let branch = BranchId::new(u64::from_le_bytes(digest(&resource)));
+                Entry::AddBranch { xid, branch, resource, lineage, kind: Kind::Messages }
+            }
+            TargetRequest::Xa { xid, branch, resource, lineage, .. } => {
+                Entry::AddBranch { xid, branch, resource, lineage, kind: Kind::Xa }
+            }
+        };
+        self.propose_in(FIRST_UPGRADE, entry).await
+    }
+
+    /// Proposes an entry that needs this log format.
+    pub(in crate::leader) async fn propose_in(&self, format: u8, entry: Entry) -> Answer {
+        match self.require_format(format).await {
+            Ok(()) => self.propose(entry).await,
+            Err(why) => Answer::Unavailable(why),
+        }
+    }
+
+    async fn deliver(
+        &self,
+        tenant: &str,
+        Message { id, target, key, payload, traceparent, is_retry }: Message,
+    ) -> Result<(), Failure> {
+        check_payload(payload.len())?;
+        // A client can write to the outbox table directly.
+        if key.len() > MAX_KEY || id.parse::<Xid>().is_err() {
+            return Err("the message was not written by atone_publish".to_owned().into());
+        }
+        let unknown =
+            |why| Failure { why, kind: FailureKind::InProgress, retry_after: Some(UNKNOWN_TARGET_PAUSE) };
+        let target = self.target(tenant, &target).map_err(unknown)?;
+        // The proxy's claim on the message must outlast the wait and the call.
+        let slot =
+            tokio::time::timeout(MAX_QUEUE_WAIT, target.capacity.for_message(is_retry == Some(true))).await;
+        let _slot =
+            slot.map_err(|_| Failure::new(FailureKind::Busy, "the target is at its max_concurrency"))?;
+        let mut headers = Headers::default();
+        headers.add_trace(&traceparent);
+        self.call(&target, Call { path: String::new(), token: id, key, payload: payload.into(), headers })
+            .await
+    }
+
+    async fn call(&self, target: &Target, call: Call) -> Result<(), Failure> {
+        let result = target.call(call).await;
+        self.node.metrics.calls[usize::from(result.is_err())].inc();
+        result
+    }
+
+    /// Runs the steps of all transactions as they become due, forever.
+    pub async fn call_targets(self: &Arc<Self>) {
+        let open = |state: &crate::state::State| {
+            state.active().chain(state.unfinished()).map(|(xid, _)| xid).collect()
+        };
+        let mut changed: BTreeSet<Xid> = self.node.read(open);
+        let (mut running, mut steps) = (BTreeSet::new(), FuturesUnordered::new());
+        loop {
+            changed.append(&mut self.memory().calling);
+            for xid in std::mem::take(&mut changed) {
+                for step in self.steps_of(xid).into_iter().filter(|step| running.insert((xid, *step))) {
+                    steps.push(async move {
+                        self.run_step(xid, step).await;
+                        (xid, step)
+                    });
+                }
+            }
+            tokio::select! {
+                biased;
+                Some((xid, step)) = steps.next() => {
+                    running.remove(&(xid, step));
+                    changed.insert(xid);
+                }
+                () = self.due.notified() => {}
+            }
+        }
+    }
+
+    fn steps_of(&self, xid: Xid) -> Vec<Step> {
+        self.node.read(|state| state.transaction(xid).map(Transaction::steps).unwrap_or_default())
+    }
+
+    async fn run_step(self: &Arc<Self>, xid: Xid, step: Step) {
+        let answer = match step {
+            Step::Commit => self.commit(xid, "").await,
+            Step::Seata(branch) => self.finish_seata_branch(xid, branch).await,
+            Step::Call(branch, operation) => match self.call_until_done(xid, branch, operation).await {
+                Some(entry) => self.propose(entry).await,
+                None => return,
+            },
+        };
+        if !matches!(answer, Answer::Done | Answer::Status(..)) {
+            tokio::time::sleep(PROPOSE_PAUSE).await;
+        }
+    }
+
+    /// The tenant and target of a call, and the call itself, if it is due.
+    fn due_call(&self, xid: Xid, branch: BranchId, operation: Operation) -> Option<(String, String, Call)> {
+        self.read_origins(|state, origins| {
+            let tx =
+                state.transaction(xid).filter(|tx| tx.steps().contains(&Step::Call(branch, operation)))?;
+            let Callback { target, forward, backward, payload } = tx.branch(branch)?.kind.callback()?.clone();
+            let path = if matches!(operation, Operation::Cancel | Operation::Compensate) {
+                backward
+            } else {
+                forward
+            };
+            let mut headers = state.headers(xid, branch).cloned().unwrap_or_default();
+            origins.of(xid).origins(tx).for_each(|origin| headers.add_trace(&origin.traceparent));
+            let call =
+                Call { path, token: operation.token(xid, branch), key: String::new(), payload, headers };
+            Some((tx.tenant.clone(), target, call))
+        })
+    }
+
+    /// Returns the entry that records the outcome, or `None` once the call is no longer due.
+    async fn call_until_done(&self, xid: Xid, branch: BranchId, operation: Operation) -> Option<Entry> {
+        let (mut attempts, mut is_retry) = (0_u32, false);
+        let (tenant, name, _) = self.due_call(xid, branch, operation)?;
+        let failing = self.failing_calls.track((xid, Step::Call(branch, operation)));
+        loop {
+            let capacity = self.target(&tenant, &name).map(|target| Arc::clone(&target.capacity));
+            let slot = match &capacity {
+                Ok(capacity) => Some(capacity.for_callback(is_retry).await),
+                Err(_) => None,
+            };
+            // During the wait, the saga may have timed out and the target may have been changed or removed.
+            let (.., call) = self.due_call(xid, branch, operation)?;
+            let (result, policy) = match self.target(&tenant, &name) {
+                Ok(target) => (self.call(&target, call).await, target.policy),
+                Err(why) => (Err(why.into()), Policy::default()),
+            };
+            drop(slot);
+            let error = result.as_ref().err();
+            if error.is_none_or(Failure::is_attempt) {
+                attempts = attempts.saturating_add(1);
+                self.record_attempt(xid, branch, operation, error.map(|failure| failure.why.as_str()));
+            }
+            let acts = operation == Operation::Action;
+            let ignored =
+                planted(Bug::TccWithoutRetry) && matches!(operation, Operation::Confirm | Operation::Cancel);
+            let Some(failure) = result.err().filter(|_| !ignored) else {
+                return Some(if acts {
+                    Entry::Acted { xid, branch }
+                } else {
+                    Entry::Done { xid, branches: vec![branch] }
+                });
+            };
+            let (why, declined, exhausted) =
+                (&failure.why, failure.kind == FailureKind::Declined, policy.gives_up(&failure, attempts));
+            let forward_only = self.node.read(|state| state.is_forward_only(xid));
+            if acts && (declined || exhausted && !forward_only) {
+                let reason = truncate_reason(format!("step {} on {name} failed: {why}", branch.as_u64()));
+                return Some(if forward_only {
+                    Entry::Declined { xid, branch, reason }
+                } else {
+                    Entry::Rollback { xid, reason }
+                });
+            }
+            if exhausted {
+                let reason = truncate_reason(format!(
+                    "{} on {name} failed {attempts} times: {why}",
+                    operation.as_str()
+                ));
+                tracing::warn!(%xid, %branch, "a branch is blocked and needs an operator: {reason}");
+                return Some(Entry::Blocked { xid, branch, reason });
+            }
+            failing.record(&name, &failure, attempts);
+            is_retry = true;
+            let jitter = self.memory().jobs.jitter();
+            tokio::time::sleep(policy.pause(&failure, attempts, jitter)).await;
+        }
+    }
+}
+
+pub(in crate::leader) fn digest<const N: usize>(value: &impl serde::Serialize) -> [u8; N] {
+    let hash = Sha256::digest(postcard::to_stdvec(value).unwrap_or_default());
+    std::array::from_fn(|at| hash[at])
+}

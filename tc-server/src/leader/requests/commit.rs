@@ -1,0 +1,239 @@
+//! Global commit. It is proposed only when no branch is open, and every registered one is known to be locally
+//! committed, or prepared, on the current primary.
+
+use super::{Watch, plain, unavailable};
+use crate::leader::{Leader, proxies::TaskTarget};
+use crate::state::{Branch, Entry, Kind, Reply, SeataMode};
+use atone_protocol::messages::Answer;
+use atone_protocol::{BranchId, Refusal, TxStatus, Xid, failpoint};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The least wait for phase two after the decision.
+const PHASE_TWO: Duration = Duration::from_secs(3);
+/// How long to wait for open branches before rolling back, and for unreported ones before answering that the outcome is
+/// unknown.
+const RESOLVE: Duration = Duration::from_secs(10);
+
+/// While this guard lives, the transaction's unreported branches get Resolve tasks.
+struct Committing {
+    leader: Arc<Leader>,
+    xid: Xid,
+}
+
+impl Committing {
+    fn new(leader: &Arc<Leader>, xid: Xid) -> Self {
+        leader.with(|state, memory| {
+            *memory.committing.entry(xid).or_default() += 1;
+            memory.refresh(state, xid);
+        });
+        leader.inbox.wake.notify_one();
+        Self { leader: Arc::clone(leader), xid }
+    }
+}
+
+impl Drop for Committing {
+    fn drop(&mut self) {
+        self.leader.with(|state, memory| {
+            let left = memory.committing.get_mut(&self.xid).map(|count| {
+                *count -= 1;
+                *count
+            });
+            if left == Some(0) {
+                memory.committing.remove(&self.xid);
+                memory.refresh(state, self.xid);
+            }
+        });
+    }
+}
+
+/// While this guard lives, the transaction is in `proposed_commits`.
+struct Proposed<'a>(&'a Leader, Xid);
+
+impl<'a> Proposed<'a> {
+    fn new(leader: &'a Leader, xid: Xid) -> Self {
+        leader.memory().proposed_commits.insert(xid);
+        Self(leader, xid)
+    }
+}
+
+impl Drop for Proposed<'_> {
+    fn drop(&mut self) {
+        self.0.memory().proposed_commits.remove(&self.1);
+    }
+}
+
+/// Whether the local outcome of every branch is known.
+enum Known {
+    /// Propose the commit with these branches. The state still validates it.
+    All(Vec<BranchId>),
+    /// The transaction has not begun, or only its outcome is retained.
+    Absent,
+    /// A branch is open, or may be. Holds the reason for a rollback.
+    Open(String),
+    /// The unresolved branches, each with its resource and the reason for the delay.
+    Unknown(Vec<(BranchId, String, String)>),
+}
+
+impl Leader {
+    /// Commits, or returns the actual outcome.
+    pub async fn commit(self: &Arc<Self>, xid: Xid, by: &str) -> Answer {
+        // The guard insert would take a deleted undo record for a failed branch.
+        if self.node.read(|state| state.is_in_doubt(xid)) {
+            return Answer::Refused(Refusal::Invalid(crate::state::IN_DOUBT.to_owned()));
+        }
+        let mut watch = Watch::new(self, xid);
+        let deadline = Instant::now() + RESOLVE;
+        let answer = self.decide_commit(xid, by, &mut watch, deadline).await;
+        let deadline = deadline.max(Instant::now() + PHASE_TWO);
+        // If it was rolled back instead, wait for the undo, so that the caller usually finds the rows
+        // restored.
+        match answer {
+            Answer::Refused(Refusal::Finished { .. }) => match self.undone(xid, &mut watch, deadline).await {
+                Answer::Status(status, reason) => Answer::Refused(Refusal::Finished { status, reason }),
+                _ => answer,
+            },
+            Answer::Refused(Refusal::RollbackOnly { .. }) => {
+                self.undone(xid, &mut watch, deadline).await;
+                answer
+            }
+            Answer::Status(TxStatus::Committed, _) => {
+                // The caller's next read must see the rows of its XA branches. Seata's clients also expect their confirms.
+                while self.has_awaited_branch(xid)
+                    && tokio::time::timeout_at(deadline, watch.changed()).await.is_ok()
+                {}
+                answer
+            }
+            answer => answer,
+        }
+    }
+
+    fn has_awaited_branch(&self, xid: Xid) -> bool {
+        let is_awaited =
+            |b: &Branch| b.kind == Kind::Xa || b.seata().is_some_and(|b| b.mode != SeataMode::At);
+        self.node.read(|state| {
+            state.transaction(xid).is_some_and(|tx| tx.registered().any(|(_, b)| is_awaited(b)))
+        })
+    }
+
+    async fn decide_commit(
+        self: &Arc<Self>,
+        xid: Xid,
+        by: &str,
+        watch: &mut Watch,
+        deadline: Instant,
+    ) -> Answer {
+        let mut asking: Option<Committing> = None;
+        loop {
+            let unknown = match self.known(xid) {
+                Known::All(branches) => {
+                    failpoint::reach("tc.before_decide").await;
+                    let entry = match self.decider(by) {
+                        Some(by) => Entry::CommitBy { xid, branches, by },
+                        None => Entry::Commit { xid, branches },
+                    };
+                    let proposed = Proposed::new(self, xid);
+                    let reply = self.proposer.propose(entry).await;
+                    drop(proposed);
+                    failpoint::reach("tc.after_decide").await;
+                    match reply {
+                        Ok(Reply::BranchesChanged) if Instant::now() < deadline => continue,
+                        Ok(reply) => return plain(reply),
+                        Err(error) => return unavailable(error),
+                    }
+                }
+                Known::Absent => match self.status_of(xid).await {
+                    Answer::Status(TxStatus::Active, _) => continue,
+                    Answer::Status(status, reason) if status != TxStatus::Committed => {
+                        return Answer::Refused(Refusal::Finished { status, reason });
+                    }
+                    answer => return answer,
+                },
+                Known::Open(reason) => {
+                    // A guard insert would stop a branch that is about to commit.
+                    asking = None;
+                    if tokio::time::timeout_at(deadline, watch.changed()).await.is_ok() {
+                        continue;
+                    }
+                    return match self.propose(Entry::Rollback { xid, reason }).await {
+                        Answer::Status(status, reason) => {
+                            Answer::Refused(Refusal::Finished { status, reason })
+                        }
+                        Answer::Refused(Refusal::Finished {
+                            status: status @ TxStatus::Committed,
+                            reason,
+                        }) => Answer::Status(status, reason),
+                        answer => answer,
+                    };
+                }
+                Known::Unknown(unknown) => unknown,
+            };
+            match &asking {
+                None => asking = Some(Committing::new(self, xid)),
+                // A branch may have registered, or the primary may have changed, since resolution began.
+                Some(_) => {
+                    self.with(|state, memory| memory.refresh(state, xid));
+                    self.inbox.wake.notify_one();
+                }
+            }
+            if tokio::time::timeout_at(deadline, watch.changed()).await.is_err() {
+                return Answer::Unavailable(not_known(&unknown));
+            }
+        }
+    }
+
+    fn known(&self, xid: Xid) -> Known {
+        self.with(|state, memory| {
+            let Some(tx) = state.transaction(xid) else {
+                // Its begin may be logged just before the commit.
+                let tenant = self.accepted.tenant_of(xid);
+                return match tenant.map(|tenant| memory.open.request_commit(xid, &tenant)) {
+                    Some(Some(reason)) => Known::Open(reason),
+                    Some(None) => Known::All(Vec::new()),
+                    None => Known::Absent,
+                };
+            };
+            // Already decided or rollback-only: the state replies without looking at the branches.
+            if tx.status() != TxStatus::Active || tx.rollback_only.is_some() {
+                return Known::All(Vec::new());
+            }
+            if let Some(reason) = memory.open.request_commit(xid, &tx.tenant) {
+                return Known::Open(reason);
+            }
+            let is_committed = |id, resource: &str| memory.proxies.is_committed(xid, id, resource);
+            let unknown: Vec<_> = tx
+                .registered()
+                .filter(|(id, branch)| {
+                    matches!(branch.kind, Kind::At | Kind::Xa) && !is_committed(*id, &branch.resource)
+                })
+                .map(|(id, branch)| {
+                    let job = memory.jobs.table.get(&(xid, id));
+                    let unreached = memory.proxies.unreached(&TaskTarget::of(tx, branch));
+                    let why = match job.map(|job| job.why.clone()).filter(|why| !why.is_empty()) {
+                        Some(why) if unreached.is_none() => why,
+                        Some(_) | None => unreached.unwrap_or_else(|| "no proxy has reported yet".to_owned()),
+                    };
+                    (id, branch.resource.clone(), why)
+                })
+                .collect();
+            if unknown.is_empty() {
+                Known::All(tx.registered().map(|(id, _)| id).collect())
+            } else {
+                Known::Unknown(unknown)
+            }
+        })
+    }
+}
+
+fn not_known(unknown: &[(BranchId, String, String)]) -> String {
+    let (branch, resource, why) = match unknown {
+        [first, ..] => first,
+        [] => return "commit timed out before a decision; retry".to_owned(),
+    };
+    format!(
+        "commit not decided: the local outcome of branch {branch} on {resource} ({why}) and of {} other \
+         branches is unknown; the transaction stays active until its timeout; retry the commit",
+        unknown.len() - 1
+    )
+}

@@ -1,0 +1,157 @@
+//! Grants leases on the enlisted tables, and logs when their holders have acknowledged a new table.
+
+use super::{plain, unavailable};
+use crate::leader::Leader;
+use crate::state::{EnlistmentChange, Entry, Reply, State};
+use atone_protocol::Refusal;
+use atone_protocol::enlistment::{EnlistmentRequest, Lease, LeaseRequest};
+use atone_protocol::messages::Answer;
+use std::time::Duration;
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// How long a renewal waits for a change of the set.
+const RENEWAL_WAIT: Duration = Duration::from_millis(400);
+/// How long a request waits for its tables. It outlasts the lease of a dead proxy.
+const ENLIST_WAIT: Duration = Duration::from_millis(2_500);
+/// How often the end of leases is looked for, while there are any.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// How often idle tables are looked for.
+const RETIRE_INTERVAL: Duration = Duration::from_secs(60);
+/// Limits on names that come from statements, whose tables may not exist.
+const MAX_TABLES: usize = 100_000;
+const MAX_NAME: usize = 256;
+
+impl Leader {
+    pub(in crate::leader) async fn answer_enlistment(&self, request: EnlistmentRequest) -> Answer {
+        if let Err(why) = self.upgrade().await {
+            return Answer::Unavailable(why);
+        }
+        match request {
+            EnlistmentRequest::Lease(request) => self.lease(request).await,
+            EnlistmentRequest::Enlist { resource, tables } => self.enlist_tables(resource, tables).await,
+        }
+    }
+
+    async fn enlist_tables(&self, resource: String, tables: Vec<String>) -> Answer {
+        let known =
+            self.node.read(|state| state.enlistments().get(&resource).map_or(0, |set| set.tables.len()));
+        if known + tables.len() > MAX_TABLES || tables.iter().any(|name| name.len() > MAX_NAME) {
+            return Answer::Refused(Refusal::Invalid("too many tables, or a name that is too long".into()));
+        }
+        let change = EnlistmentChange::Enlist(tables.clone());
+        match self.propose(Entry::Enlistment { resource: resource.clone(), change }).await {
+            Answer::Done => match self.await_enlisted(&resource, &tables).await {
+                Ok(()) => Answer::Done,
+                Err(why) => Answer::Refused(Refusal::Invalid(why)),
+            },
+            answer => answer,
+        }
+    }
+
+    /// Proposes a Register, and again once its new tables can be locked.
+    pub(in crate::leader) async fn propose_register(&self, entry: &Entry) -> Answer {
+        loop {
+            match self.proposer.propose(entry.clone()).await {
+                Ok(Reply::Unenlisted(resource, tables)) => {
+                    if let Err(why) = self.await_enlisted(&resource, &tables).await {
+                        return Answer::Unavailable(why);
+                    }
+                }
+                reply => return reply.map_or_else(unavailable, plain),
+            }
+        }
+    }
+
+    async fn await_enlisted(&self, resource: &str, tables: &[String]) -> Result<(), String> {
+        self.leases.announce();
+        let (mut changed, deadline) = (self.leases.changes(), Instant::now() + ENLIST_WAIT);
+        let pending = |state: &State| {
+            let set = state.enlistments().get(resource);
+            tables.iter().find(|name| !set.is_some_and(|set| set.is_ready(name)))
+        };
+        while let Some(name) = self.node.read(pending) {
+            if timeout_at(deadline, changed.changed()).await.is_err() {
+                return Err(format!(
+                    "table {name} gets its first global lock once the local writes that are running on it have \
+                     ended; try again"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn lease(&self, LeaseRequest { resource, holder, seen, busy }: LeaseRequest) -> Answer {
+        let (mut changed, waits) = (self.leases.changes(), busy.is_empty());
+        let current = self.node.read(|state| {
+            if !self.leases.renew((resource.clone(), holder), seen, busy) {
+                return Err("the lease has run out; take a new one");
+            }
+            Ok(state
+                .enlistments()
+                .get(&resource)
+                .filter(|set| set.holders.contains(&holder))
+                .map(|set| set.version))
+        });
+        match current {
+            Err(why) => return Answer::Refused(Refusal::Invalid(why.into())),
+            Ok(None) => {
+                let change = EnlistmentChange::Lease(holder);
+                match self.propose(Entry::Enlistment { resource: resource.clone(), change }).await {
+                    Answer::Done => self.leases.request_sweep(),
+                    answer => return answer,
+                }
+            }
+            Ok(Some(version)) => {
+                if waits && version == seen {
+                    let _ = timeout(RENEWAL_WAIT, changed.changed()).await;
+                }
+                // A deposed leader must not renew a lease that its successor is about to end.
+                if let Err(why) = self.node.linearize().await {
+                    return Answer::Unavailable(why);
+                }
+            }
+        }
+        self.node.read(|state| match state.enlistments().get(&resource) {
+            Some(set) => {
+                let tables =
+                    if set.version == seen { Vec::new() } else { set.tables.keys().cloned().collect() };
+                Answer::Lease(Lease { version: set.version, tables })
+            }
+            None => Answer::Unavailable("the lease is not logged yet".into()),
+        })
+    }
+
+    /// Logs the ends of leases, acknowledgements and the retirement of idle tables, forever.
+    pub async fn maintain_enlistments(&self) {
+        let mut retired = Instant::now();
+        loop {
+            let retires = retired.elapsed() >= RETIRE_INTERVAL;
+            if retires {
+                retired = Instant::now();
+            }
+            let (mut entries, mut leased, now) = (Vec::new(), false, self.now());
+            self.node.read(|state| {
+                // The ends that the last round proposed are logged by now.
+                self.leases.drop_ended(state);
+                for (resource, set) in state.enlistments() {
+                    leased |= !set.holders.is_empty();
+                    let idle = retires && set.tables.values().any(|table| table.is_idle(now));
+                    let changes = self.leases.due(resource, set).into_iter();
+                    let changes = changes.chain(idle.then_some(EnlistmentChange::Retire));
+                    entries.extend(
+                        changes.map(|change| Entry::Enlistment { resource: resource.clone(), change }),
+                    );
+                }
+            });
+            if !entries.is_empty() {
+                if let Err(error) = self.proposer.propose_all(entries).await {
+                    tracing::debug!("cannot log changes to the enlisted tables: {error}");
+                }
+                self.leases.logged();
+            }
+            let _ =
+                timeout(if leased { SWEEP_INTERVAL } else { RETIRE_INTERVAL }, self.leases.sweep_requested())
+                    .await;
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Handles what proxies report of open branches, and logs what a failover must not forget of them.
+
+use crate::api;
+use crate::leader::{Leader, memory::open_branches::LATE_BEGIN, proxies::SessionId};
+use crate::state::{Entry, Reporter, TOPOLOGY_FORMAT, TopologyChange};
+use atone_protocol::messages::Answer;
+use atone_protocol::open_branches::{OpenBranches, OpenKey};
+use atone_protocol::{Refusal, Xid};
+use futures_util::future::join_all;
+use std::time::Duration;
+
+/// How often lost and idle proxies are looked for.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Leader {
+    /// The open branches of a transaction.
+    pub fn open_branches(&self, xid: Xid) -> Vec<api::OpenBranch> {
+        let memory = self.memory();
+        let all = memory.open.of(xid).map(|(open, proxy)| api::OpenBranch {
+            resource: open.branch.resource.clone(),
+            connection: open.branch.session,
+            proxy: proxy.name.clone(),
+            awaited: open.awaited,
+        });
+        all.collect()
+    }
+
+    /// Handles the list that a stream starts with.
+    pub fn report_open_branches(&self, id: SessionId, list: OpenBranches) {
+        let mut memory = self.memory();
+        let Some(session) = memory.proxies.sessions.get(&id) else { return };
+        let reporter = Reporter { name: session.name.clone(), tenant: session.tenant.to_string() };
+        memory.open.replace(id, reporter, list);
+        memory.notify_all();
+    }
+
+    /// Removes an open branch that a commit need not wait for any longer.
+    pub fn report_completed(&self, key: OpenKey) {
+        let mut memory = self.memory();
+        memory.open.remove(key);
+        memory.notify(key.0);
+    }
+
+    /// Answers once every later leader would wait for this branch, which is in the table already.
+    pub(in crate::leader) async fn confirm_open(&self, key: OpenKey) -> Answer {
+        let unlogged = match self.memory().open.reporter_of(key) {
+            None => return Answer::Unavailable("the stream has been replaced".into()),
+            Some((id, reporter, logged)) => {
+                (!*logged).then(|| TopologyChange::AddReporter(id, reporter.clone()))
+            }
+        };
+        if let Some(change) = unlogged {
+            if let Err(why) = self.require_format(TOPOLOGY_FORMAT).await {
+                return Answer::Unavailable(why);
+            }
+            let answer = self.propose(Entry::Topology(change)).await;
+            if let (Answer::Done, Some((.., logged))) = (&answer, self.memory().open.reporter_of(key)) {
+                *logged = true;
+            }
+            return answer;
+        }
+        if self
+            .node
+            .read(|state| state.transaction(key.0).is_some() || self.accepted.tenant_of(key.0).is_some())
+        {
+            return Answer::Done;
+        }
+        // A later leader may have begun it, and would not wait for this proxy's list.
+        self.confirm_leadership().await
+    }
+
+    async fn confirm_leadership(&self) -> Answer {
+        self.node.linearize().await.map_or_else(Answer::Unavailable, |_| Answer::Done)
+    }
+
+    /// Ends a branch whose writes are gone. If that fails its transaction, it stays open until that is logged.
+    pub(in crate::leader) async fn close_branch(&self, key: OpenKey, lost: bool) -> Answer {
+        let xid = key.0;
+        let failure = self.with(|state, memory| {
+            let (open, proxy) = memory.open.get(key)?;
+            let concerned = match state.transaction(xid) {
+                Some(tx) => tx.decision.is_none() && tx.tenant == proxy.tenant,
+                None => self.accepted.tenant_of(xid).is_none_or(|tenant| tenant == proxy.tenant),
+            };
+            let what = if lost {
+                "lost its connection"
+            } else {
+                "rolled back after the commit was requested, or during a failover"
+            };
+            let fails = concerned && !open.registered && (lost || open.awaited);
+            fails.then(|| (open.describe(proxy, what), open.since))
+        });
+        let Some((reason, since)) = failure else {
+            self.report_completed(key);
+            // A commit may be waiting at a later leader, which must then learn of this end.
+            return self.confirm_leadership().await;
+        };
+        if let Err(why) = self.require_format(TOPOLOGY_FORMAT).await {
+            return Answer::Unavailable(why);
+        }
+        let is_known =
+            self.node.read(|state| state.status(xid).is_some() || self.accepted.tenant_of(xid).is_some());
+        if !is_known && since.elapsed() < LATE_BEGIN {
+            return Answer::Unavailable(Refusal::Unknown.to_string());
+        }
+        match self.propose(Entry::RollbackOnly { xid, reason }).await {
+            Answer::Done | Answer::Refused(_) => {
+                self.report_completed(key);
+                Answer::Done
+            }
+            answer => answer,
+        }
+    }
+
+    /// Fails the transactions of lost proxies and retires reporters, forever. What cannot be logged is found again.
+    pub async fn sweep_open_branches(&self) {
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            let (lost, unaccounted) =
+                self.with(|state, memory| (memory.open.lost(), memory.open.unaccounted(state)));
+            join_all(lost.into_iter().map(|key| self.close_branch(key, true))).await;
+            let failures = unaccounted.into_iter().map(|(xid, reason)| async move {
+                if self.proposer.propose(Entry::RollbackOnly { xid, reason }).await.is_ok() {
+                    let mut memory = self.memory();
+                    memory.open.accounted(xid);
+                    memory.notify(xid);
+                }
+            });
+            join_all(failures).await;
+            self.retire_reporters().await;
+        }
+    }
+
+    /// Logs which proxies the next leader need not wait for.
+    pub async fn retire_reporters(&self) {
+        let removals: Vec<_> = self.with(|state, memory| {
+            let remove =
+                |id| self.proposer.propose_later(Entry::Topology(TopologyChange::RemoveReporter(id)));
+            memory.open.retire(state).into_iter().filter_map(remove).collect()
+        });
+        join_all(removals).await;
+    }
+}

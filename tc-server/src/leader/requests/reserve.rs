@@ -1,0 +1,209 @@
+//! Handles the requests that reserve and release keys.
+
+use super::wants;
+use crate::leader::{
+    Leader,
+    locks::{
+        reservations::{Position, Reservation},
+        wait::{Connection, WaitKind},
+    },
+    memory::Memory,
+    observations::Place,
+    proxies::SessionId,
+};
+use crate::state::State;
+use atone_protocol::enlistment::enlisted_name;
+use atone_protocol::messages::Answer;
+use atone_protocol::reservations::{MAX_WAIT, Reserve, Ticket};
+use atone_protocol::{Refusal, TxStatus};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How often a waiter looks for what does not wake it: a blocked rollback, its own decision, or a late cycle.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
+/// Nothing wakes DDL, which waits for whole tables.
+const DDL_REVIEW_INTERVAL: Duration = Duration::from_millis(20);
+/// The least wait of DDL on a table in use. Transactions that have only read it, or are inserting, show themselves meanwhile.
+const DDL_SETTLE: Duration = Duration::from_millis(200);
+/// A table is in use if it got a lock this many milliseconds ago.
+const IN_USE_MS: u64 = 2_000;
+/// After this time, an unfinished undo is assumed to need the waiter's row locks, if any session is blocked by them.
+const UNDO_GRACE: Duration = Duration::from_secs(1);
+
+/// Marks a connection as waiting here until it is dropped.
+struct WaitGuard<'a> {
+    leader: &'a Leader,
+    connection: Connection,
+    since: Instant,
+}
+
+impl Drop for WaitGuard<'_> {
+    fn drop(&mut self) {
+        self.leader.node.metrics.lock_waits.observe(self.since.elapsed());
+        self.leader.memory().waiters.graph.stop_waiting(&self.connection);
+    }
+}
+
+/// One request for a queued reservation.
+struct Attempt {
+    position: Position,
+    deadline: Instant,
+    waited: bool,
+    /// The conflict with a holder that is rolling back, and since when.
+    undo: Option<(Refusal, Instant)>,
+}
+
+impl Attempt {
+    /// Grants or refuses the reservation, unless it must wait on.
+    fn decide(&mut self, state: &State, memory: &mut Memory) -> Option<Answer> {
+        let is_free = memory.waiters.reservations.blockers(self.position, state).next().is_none();
+        if let Some(refusal) = self.refusal(state, memory, is_free) {
+            memory.waiters.reservations.remove(self.position, state);
+            return Some(Answer::Refused(refusal));
+        }
+        if is_free || Instant::now() >= self.deadline {
+            memory.waiters.reservations.grant(self.position);
+            return Some(Answer::Reserved { waited: self.waited });
+        }
+        self.waited = true;
+        None
+    }
+
+    fn refusal(&mut self, state: &State, memory: &Memory, is_free: bool) -> Option<Refusal> {
+        let reservations = &memory.waiters.reservations;
+        let own = reservations.get(self.position)?;
+        if let Some((status, reason)) = own.xid.and_then(|xid| state.status(xid))
+            && !matches!(status, TxStatus::Active | TxStatus::Committed)
+        {
+            return Some(Refusal::Finished { status, reason });
+        }
+        if is_free {
+            return None;
+        }
+        if let Some(reason) = own.xid.and_then(|xid| state.transaction(xid)?.rollback_only.clone()) {
+            return Some(Refusal::RollbackOnly { reason });
+        }
+        let undo = reservations.lock_conflict(self.position, state, |status| status == TxStatus::RollingBack);
+        self.undo = undo.map(|undo| {
+            self.undo.take().filter(|(known, _)| *known == undo).unwrap_or((undo, Instant::now()))
+        });
+        if let Some((conflict, since)) = &self.undo
+            && since.elapsed() >= UNDO_GRACE
+            && memory.waiters.graph.is_awaited(&own.connection)
+        {
+            return Some(conflict.clone());
+        }
+        let is_late = Instant::now() >= self.deadline;
+        reservations.lock_conflict(self.position, state, |status| is_late || status == TxStatus::Blocked)
+    }
+}
+
+impl Leader {
+    /// Queues a reservation. Call it in the order of the stream. `None`: it is not recorded, and need not wait.
+    pub(in crate::leader) fn queue_reservation(
+        &self,
+        stream: SessionId,
+        reserve: &Reserve,
+    ) -> Option<Position> {
+        let connection = Connection::new(&reserve.resource, reserve.session)?;
+        let mut reservation = Reservation::new(
+            reserve.xid,
+            connection,
+            wants(&reserve.resource, &reserve.keys, &reserve.shared).collect(),
+        );
+        self.with(|state, memory| {
+            for parent in wants(&reserve.resource, &[], &reserve.parents) {
+                reservation.add_parent(parent, state);
+            }
+            // The sessions of a copy must not hold up those of the primary.
+            memory
+                .proxies
+                .is_at_primary(stream, &reserve.resource)
+                .then(|| memory.waiters.reservations.join((stream, reserve.ticket), reservation))?
+        })
+    }
+
+    /// Reserves keys whose row locks a session has already.
+    pub fn hold(&self, stream: SessionId, reserve: &Reserve) {
+        if let Some(position) = self.queue_reservation(stream, reserve) {
+            let mut memory = self.memory();
+            memory.waiters.reservations.grant(position);
+            memory.announce_ddl();
+        }
+    }
+
+    /// Ends reservations.
+    pub fn release(&self, stream: SessionId, tickets: &[Ticket]) {
+        self.with(|state, memory| {
+            for ticket in tickets {
+                memory.waiters.reservations.release((stream, *ticket), state);
+            }
+            memory.announce_ddl();
+        });
+    }
+
+    /// `None` if the reservation is not for DDL.
+    fn ddl_tables_in_use(&self, position: Position) -> Option<bool> {
+        self.with(|state, memory| {
+            let own = memory.waiters.reservations.get(position).filter(|own| own.is_ddl())?;
+            let set = state.enlistments().get(&own.connection.resource);
+            let mut tables =
+                own.wants.iter().filter_map(|want| set?.tables.get(&enlisted_name(&want.lock.key.table)));
+            Some(tables.any(|table| table.used_at() + IN_USE_MS > self.now()))
+        })
+    }
+
+    pub(in crate::leader) async fn await_reservation(&self, position: Position, wait: Duration) -> Answer {
+        let since = Instant::now();
+        let mut attempt =
+            Attempt { position, deadline: since + wait.min(MAX_WAIT), waited: false, undo: None };
+        let ddl = self.ddl_tables_in_use(position);
+        if ddl == Some(true) {
+            tokio::time::sleep(DDL_SETTLE.min(wait)).await;
+        }
+        let interval = if ddl.is_some() { DDL_REVIEW_INTERVAL } else { REVIEW_INTERVAL };
+        let (answer, waiting) = self.with(|state, memory| {
+            let answer = attempt.decide(state, memory);
+            let reservations = &memory.waiters.reservations;
+            let waiting = reservations.get(position).zip(reservations.blockers(position, state).next());
+            (
+                answer,
+                waiting.map(|(own, (want, _))| {
+                    (own.xid, own.party(), own.connection.clone(), want.clone(), own.wakeup.clone())
+                }),
+            )
+        });
+        let Some((xid, party, connection, want, wakeup)) = waiting else {
+            return answer.unwrap_or(Answer::Reserved { waited: false });
+        };
+        let kind = if xid.is_some() { WaitKind::Lock } else { WaitKind::Check };
+        let _shown = self.show_wait(kind, (xid, Some(&connection)), want, Some(Place::Reservation(position)));
+        if let Some(xid) = xid {
+            self.memory().waiters.graph.waits(connection.clone(), xid);
+        }
+        let guard = WaitGuard { leader: self, connection, since };
+        loop {
+            self.with(|state, memory| {
+                if memory.waiters.graph.is_awaited(&guard.connection) {
+                    memory.waiters.reservations.overtake_undo_of_parent(position, state);
+                }
+                // Every cycle has a member that holds something. Most waiters for a hot row do not.
+                let has_branches =
+                    xid.and_then(|xid| state.transaction(xid)).is_some_and(|tx| !tx.branches.is_empty());
+                if has_branches
+                    || memory.waiters.graph.is_awaited(&guard.connection)
+                    || memory.waiters.reservations.has_several(&party)
+                {
+                    memory.waiters.break_cycles_of(&party, state);
+                }
+            });
+            let review = attempt.deadline.min(Instant::now() + interval);
+            if let Ok(Some(refusal)) = tokio::time::timeout_at(review, wakeup.woken()).await {
+                return Answer::Refused(refusal);
+            }
+            if let Some(answer) = self.with(|state, memory| attempt.decide(state, memory)) {
+                return answer;
+            }
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Global rollback: the decision, and the wait for its undo.
+
+use super::Watch;
+use crate::leader::Leader;
+use crate::state::Entry;
+use atone_protocol::messages::Answer;
+use atone_protocol::{Refusal, TxStatus, Xid, failpoint};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The maximum wait for a rollback to finish.
+const MAX_ROLLBACK_WAIT: Duration = Duration::from_secs(60);
+
+impl Leader {
+    /// Decides to roll back, retries any blocked branches, and waits for the undo.
+    pub async fn rollback(self: &Arc<Self>, xid: Xid, reason: String, by: &str, wait: Duration) -> Answer {
+        let mut watch = Watch::new(self, xid);
+        let reason = if reason.is_empty() { "rolled back by the application".to_owned() } else { reason };
+        failpoint::reach("tc.before_decide").await;
+        let reason = truncate_reason(reason);
+        let entry = match self.decider(by) {
+            Some(by) => Entry::RollbackBy { xid, reason, by },
+            None => Entry::Rollback { xid, reason },
+        };
+        let mut answer = self.propose(entry).await;
+        failpoint::reach("tc.after_decide").await;
+        if let Answer::Status(TxStatus::Blocked, _) = answer {
+            answer = self.propose(Entry::Retry { xid }).await;
+        }
+        match answer {
+            Answer::Status(TxStatus::RollingBack, _) => {
+                self.undone(xid, &mut watch, Instant::now() + wait.min(MAX_ROLLBACK_WAIT)).await
+            }
+            answer => answer,
+        }
+    }
+
+    /// Waits until a rollback is finished or blocked, or the time is up.
+    pub(in crate::leader) async fn undone(&self, xid: Xid, watch: &mut Watch, deadline: Instant) -> Answer {
+        loop {
+            match self.node.read(|state| state.status(xid)) {
+                Some((TxStatus::RollingBack, reason)) => {
+                    if tokio::time::timeout_at(deadline, watch.changed()).await.is_err() {
+                        return Answer::Status(TxStatus::RollingBack, reason);
+                    }
+                }
+                Some((status, reason)) => return Answer::Status(status, reason),
+                None => return Answer::Refused(Refusal::Unknown),
+            }
+        }
+    }
+}
+
+/// Truncates a reason, which comes from a client and is retained for an hour.
+pub(in crate::leader) fn truncate_reason(mut reason: String) -> String {
+    if reason.len() > 1024 {
+        let end = (0..=1024).rev().find(|end| reason.is_char_boundary(*end)).unwrap_or_default();
+        reason.truncate(end);
+    }
+    reason
+}

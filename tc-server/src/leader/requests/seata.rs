@@ -1,0 +1,163 @@
+//! The leader's part for Seata's clients: their requests, and the retries of their phase two.
+
+use super::{obstacle, rollback::truncate_reason, unavailable};
+use crate::leader::{
+    Leader,
+    locks::wait::conflict,
+    seata_tasks::{SeataOutcome, SeataTask},
+};
+use crate::state::{Decision, Entry, SEATA_FORMAT, SeataMode, SeataRegister, SeataReport, Step};
+use atone_protocol::messages::{Answer, Request};
+use atone_protocol::targets::Operation;
+use atone_protocol::{BranchId, Check, LockKey, Refusal, Xid};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a rollback waits for its branches. The client gives up after 30 s.
+const ROLLBACK_WAIT: Duration = Duration::from_secs(15);
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// AT commits only delete undo records. They are sent at this interval, so that they share packets and log writes.
+const CLEAN_UP_MS: u64 = 100;
+/// The least time past its deadline in which an XA branch that its database does not know may still be prepared.
+const UNKNOWN_XA_MS: u64 = 60_000;
+
+/// A client's request. It is idempotent, because the client's node has chosen the ids.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum SeataCall {
+    Begin { xid: Xid, name: String, timeout: Duration },
+    Commit { xid: Xid, by: String },
+    Rollback { xid: Xid, by: String },
+    Status(Xid),
+    Register(Xid, BranchId, SeataRegister),
+    Report(Xid, BranchId, SeataReport),
+    Check { xid: Option<Xid>, resource: String, keys: Vec<LockKey> },
+}
+
+/// It does not wait, because the client holds row locks that the deadlock detector cannot see.
+fn lock_check(xid: Option<Xid>, resource: String, keys: Vec<LockKey>) -> Check {
+    let (shared, tables, referred) = Default::default();
+    Check {
+        xid,
+        resource,
+        keys,
+        shared,
+        tables,
+        referred,
+        everything: false,
+        wait: Duration::ZERO,
+        session: 0,
+    }
+}
+
+impl Leader {
+    /// Answers a request of a tenant's Seata client.
+    pub(crate) async fn answer_seata(self: &Arc<Self>, tenant: &str, call: SeataCall) -> Answer {
+        let request = match call {
+            SeataCall::Register(xid, ..) | SeataCall::Report(xid, ..)
+                if self.is_foreign(tenant, Some(xid)) =>
+            {
+                return Answer::Refused(Refusal::Unknown);
+            }
+            SeataCall::Register(xid, id, new) => return self.register_seata(xid, id, new).await,
+            SeataCall::Report(xid, id, report) => {
+                return self.propose_in(SEATA_FORMAT, Entry::SeataReport(xid, id, report)).await;
+            }
+            SeataCall::Begin { xid, name, timeout } => Request::PipelinedBegin { xid, name, timeout },
+            SeataCall::Commit { xid, by } => Request::Commit { xid, by },
+            SeataCall::Rollback { xid, by } => {
+                Request::Rollback { xid, by, reason: String::new(), wait: ROLLBACK_WAIT }
+            }
+            SeataCall::Status(xid) => Request::StatusOf { xid },
+            SeataCall::Check { xid, resource, keys } => Request::Check(lock_check(xid, resource, keys)),
+        };
+        // If a failover loses the begin, nothing can be registered under its xid, and its commit is refused.
+        if self.accept_begin(tenant, &request).is_some() {
+            return Answer::Done;
+        }
+        self.answer_for(tenant, request).await
+    }
+
+    async fn register_seata(&self, xid: Xid, id: BranchId, new: SeataRegister) -> Answer {
+        // Clients retry a conflict every 10 ms, so it must not cost a log write. But if the holder's commit is ahead in the
+        // log, the lock is free by the time that this entry is applied.
+        let check = lock_check(Some(xid), new.resource, new.keys);
+        let refusal = self.node.read(|state| {
+            let (want, holder) = obstacle(state, &check)?;
+            if self.memory().proposed_commits.contains(&holder) {
+                return None;
+            }
+            Some(conflict(&want.lock, holder, state.transaction(holder)?.status()))
+        });
+        if let Some(refusal) = refusal {
+            return Answer::Refused(refusal);
+        }
+        let new = SeataRegister { resource: check.resource, keys: check.keys, branch: new.branch };
+        self.propose_in(SEATA_FORMAT, Entry::SeataRegister(xid, id, new)).await
+    }
+
+    /// The task of a branch that is still due, and the time from which an unknown XA branch counts as finished.
+    fn seata_task(&self, xid: Xid, id: BranchId) -> Option<(SeataTask, u64)> {
+        self.node.read(|state| {
+            let tx = state.transaction(xid)?;
+            let open = tx.branch(id).filter(|branch| branch.status.is_open())?;
+            let branch = open.seata()?.clone();
+            let commit = tx.decision == Some(Decision::Commit) && !branch.abandoned;
+            let grace = tx.deadline_at.saturating_sub(tx.begun_at).max(UNKNOWN_XA_MS);
+            let settled_at = if branch.abandoned { 0 } else { tx.deadline_at.saturating_add(grace) };
+            let (tenant, resource) = (tx.tenant.clone(), open.resource.clone());
+            Some((SeataTask { xid, id, tenant, resource, branch, commit }, settled_at))
+        })
+    }
+
+    /// Retries phase two until the branch is done or blocked.
+    pub(in crate::leader) async fn finish_seata_branch(&self, xid: Xid, branch: BranchId) -> Answer {
+        let (failing, mut attempts, mut pause) =
+            (self.failing_calls.track((xid, Step::Seata(branch))), 0_u32, FIRST_PAUSE);
+        let done = Entry::Done { xid, branches: vec![branch] };
+        while let Some((task, settled_at)) = self.seata_task(xid, branch) {
+            let (commit, resource) = (task.commit, task.resource.clone());
+            let is_clean_up = commit && task.branch.mode == SeataMode::At;
+            if is_clean_up {
+                tokio::time::sleep(Duration::from_millis(CLEAN_UP_MS - self.now() % CLEAN_UP_MS)).await;
+            }
+            let Some(transport) = self.inbox.seata.get() else {
+                return Answer::Unavailable("this node serves no Seata clients".to_owned());
+            };
+            let why = match transport(task).await {
+                SeataOutcome::Done if is_clean_up => {
+                    return self
+                        .proposer
+                        .propose_deferred(vec![done])
+                        .await
+                        .map_or_else(unavailable, |_| Answer::Done);
+                }
+                SeataOutcome::Done => return self.propose(done).await,
+                SeataOutcome::UnknownXa if self.now() >= settled_at => {
+                    if commit {
+                        tracing::warn!(%xid, %branch, resource, "an XA branch is not prepared; counting it as committed");
+                    }
+                    return self.propose(done).await;
+                }
+                SeataOutcome::UnknownXa => "the database does not know the XA branch".to_owned(),
+                SeataOutcome::Retry(why) => truncate_reason(why),
+                SeataOutcome::Blocked(reason) => {
+                    tracing::warn!(%xid, %branch, resource, "a branch is blocked and needs an operator: {reason}");
+                    return self.propose(Entry::Blocked { xid, branch, reason }).await;
+                }
+            };
+            attempts = attempts.saturating_add(1);
+            self.record_attempt(
+                xid,
+                branch,
+                if commit { Operation::Confirm } else { Operation::Cancel },
+                Some(&why),
+            );
+            failing.record(&resource, &why.into(), attempts);
+            tokio::time::sleep(pause).await;
+            pause = MAX_PAUSE.min(pause * 2);
+        }
+        Answer::Done
+    }
+}

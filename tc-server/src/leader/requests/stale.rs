@@ -1,0 +1,24 @@
+//! A planted bug (`atone_protocol::planted`): lock checks are answered from a stale copy of the state.
+
+use super::obstacle;
+use crate::state::State;
+use atone_protocol::{
+    Check,
+    planted::{Bug, WINDOW, planted},
+};
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
+
+static COPY: Mutex<Option<(Instant, State)>> = Mutex::new(None);
+
+/// Whether all keys were free when the copy was made.
+pub(in crate::leader) fn was_free(state: &State, check: &Check) -> bool {
+    if !planted(Bug::StaleLockRead) {
+        return false;
+    }
+    let mut copy = COPY.lock().unwrap_or_else(PoisonError::into_inner);
+    if copy.as_ref().is_none_or(|(at, _)| at.elapsed() > 3 * WINDOW) {
+        *copy = Some((Instant::now(), state.clone()));
+    }
+    copy.as_ref().is_some_and(|(_, old)| obstacle(old, check).is_none())
+}

@@ -1,0 +1,103 @@
+//! Tenant isolation. A transaction is visible only to the tenant that began it. For any other tenant, it is
+//! unknown.
+
+use crate::leader::Leader;
+use atone_protocol::messages::{Answer, FromProxy, Request};
+use atone_protocol::{Refusal, TxStatus, Xid};
+use std::sync::Arc;
+
+impl Leader {
+    /// Answers a tenant's request.
+    pub async fn answer_for(self: &Arc<Self>, tenant: &str, request: Request) -> Answer {
+        match request {
+            request if self.is_foreign(tenant, xid_of_request(&request)) => Answer::Refused(Refusal::Unknown),
+            Request::Begin { xid, name, timeout } | Request::PipelinedBegin { xid, name, timeout } => {
+                self.begin(xid, name, timeout, tenant).await
+            }
+            Request::Target(request) => self.answer_target(tenant, request).await,
+            Request::ListUndecided(request) => self.list_undecided(tenant, request).await,
+            request => self.explain_conflict(tenant, self.answer(request).await),
+        }
+    }
+
+    /// Tells a waiter why the holder's rollback is blocked, as far as that concerns the table that it waits for. It may
+    /// have no rights on the others.
+    pub(in crate::leader) fn explain_conflict(&self, tenant: &str, mut answer: Answer) -> Answer {
+        if let Answer::Refused(Refusal::Conflict {
+            key,
+            holder,
+            holder_status: TxStatus::Blocked,
+            blocked,
+            ..
+        }) = &mut answer
+        {
+            *blocked = self.node.read(|state| {
+                let tx = state.transaction(*holder).filter(|tx| tx.tenant == tenant);
+                let branches = tx.into_iter().flat_map(|tx| tx.branches.values());
+                let mut causes = branches.flat_map(|branch| branch.reason.split("; "));
+                let named = |cause: &&str| cause.split([' ', ':']).any(|word| word == key.table);
+                causes.find(named).unwrap_or("one of its branches cannot be undone").into()
+            });
+        }
+        answer
+    }
+
+    /// Whether this message concerns another tenant's transaction.
+    pub fn is_foreign_to(&self, tenant: &str, message: &FromProxy) -> bool {
+        self.is_foreign(tenant, xid_of_message(message))
+    }
+
+    /// A local read is enough: a transaction's tenant never changes, and the leader knows every begun
+    /// transaction.
+    pub(in crate::leader) fn is_foreign(&self, tenant: &str, xid: Option<Xid>) -> bool {
+        let Some(xid) = xid else { return false };
+        self.node.read(|state| match state.transaction(xid) {
+            Some(tx) => tx.tenant != tenant,
+            // Only the outcome is retained, without the tenant.
+            None if state.status(xid).is_some() => !tenant.is_empty(),
+            None => self.accepted.tenant_of(xid).is_some_and(|owner| owner != tenant),
+        })
+    }
+}
+
+fn xid_of_request(request: &Request) -> Option<Xid> {
+    match request {
+        Request::Register(register) => Some(register.xid),
+        Request::Target(request) => request.xid(),
+        Request::Reserve(reserve) => reserve.xid,
+        Request::Check(check) => check.xid,
+        Request::CheckRead(check) => check.xid,
+        Request::ListUndecided(request) => request.xid,
+        Request::Enlistment(_) => None,
+        // An open branch counts only in a transaction of its proxy's tenant.
+        Request::Open(_) | Request::Close { .. } => None,
+        Request::Begin { xid, .. }
+        | Request::PipelinedBegin { xid, .. }
+        | Request::Failed { xid, .. }
+        | Request::Commit { xid, .. }
+        | Request::Rollback { xid, .. }
+        | Request::StatusOf { xid } => Some(*xid),
+    }
+}
+
+/// Task reports need no check: a task goes only to proxies of its tenant (`proxies`), and its id is random.
+fn xid_of_message(message: &FromProxy) -> Option<Xid> {
+    match message {
+        FromProxy::Request(_, request) => xid_of_request(request),
+        FromProxy::BranchReport { xid, .. } => Some(*xid),
+        FromProxy::RowLockWait(stuck) => stuck.xid,
+        FromProxy::Changes(changes) => Some(changes.xid),
+        FromProxy::Hold(reserve) => reserve.xid,
+        FromProxy::Bound(bound) => bound.xid,
+        FromProxy::Details(details) => Some(details.xid),
+        FromProxy::Hello { .. }
+        | FromProxy::Completed(_)
+        | FromProxy::OpenBranches(_)
+        | FromProxy::GiveUp(_)
+        | FromProxy::Release(_)
+        | FromProxy::Sessions(..)
+        | FromProxy::Outbox(_)
+        | FromProxy::Primary(_)
+        | FromProxy::Report { .. } => None,
+    }
+}
