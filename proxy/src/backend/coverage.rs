@@ -1,6 +1,6 @@
 //! Finds the tables that global transactions cannot fully protect, from the catalog alone. It changes nothing.
 
-use super::{BackendError, Entry, MySql, Postgres, Reference, counters::CounterColumns};
+use super::{BackendError, Entry, MySql, Postgres, Reference, catalog::counters::CounterColumns};
 use crate::config::{Account, Dialect, WriteRules};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,5 @@
 //! Errors of the service account's database access.
 
-use super::{mysql, postgres};
 use mysql_async::{DriverError, IoError};
 use std::{error::Error, io};
 
@@ -8,6 +7,21 @@ use std::{error::Error, io};
 const MYSQL_UNAVAILABLE: [u16; 2] = [1040, 1053];
 /// Too many connections, a shutdown, a crash, and a start in progress.
 const POSTGRES_UNAVAILABLE: [&str; 4] = ["53300", "57P01", "57P02", "57P03"];
+/// Server errors that the data causes, so that a retry cannot help.
+const MYSQL_DATA_ERRORS: [u16; 18] = [
+    1022, 1048, 1054, 1062, 1146, 1216, 1217, 1264, 1305, 1364, 1366, 1406, 1451, 1452, 1526, 3643, 3819,
+    4025,
+];
+/// The subset that a different order of steps may avoid: duplicate keys and foreign key violations.
+const MYSQL_ORDER_ERRORS: [u16; 6] = [1022, 1062, 1216, 1217, 1451, 1452];
+/// Unique, exclusion and foreign key violations, which a different order of steps may avoid.
+const POSTGRES_ORDER_ERRORS: [&str; 3] = ["23505", "23P01", "23503"];
+
+/// SQLSTATE classes that a retry cannot fix: conflicting data, a limit, an exception in a user function, or
+/// changed tables, columns, types or operators.
+const POSTGRES_REFUSALS: [&str; 8] = ["22", "23", "38", "39", "42", "44", "54", "P0"];
+/// Exceptions to those classes. For example, a missing privilege can be granted.
+const POSTGRES_RETRYABLE: [&str; 2] = ["42501", "42P05"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackendError {
@@ -64,12 +78,10 @@ impl BackendError {
     pub fn refusal(&self) -> Option<String> {
         match self {
             Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
-                mysql::DATA_ERRORS
-                    .contains(&error.code)
-                    .then(|| format!("{} ({})", error.message, error.code))
+                MYSQL_DATA_ERRORS.contains(&error.code).then(|| format!("{} ({})", error.message, error.code))
             }
             Self::Database { source: Cause::Postgres(error), .. } => {
-                error.as_db_error().and_then(postgres::refusal)
+                error.as_db_error().and_then(postgres_refusal)
             }
             _ => None,
         }
@@ -79,10 +91,10 @@ impl BackendError {
     pub fn is_order_dependent(&self) -> bool {
         match self {
             Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
-                mysql::ORDER_ERRORS.contains(&error.code)
+                MYSQL_ORDER_ERRORS.contains(&error.code)
             }
             Self::Database { source: Cause::Postgres(error), .. } => {
-                error.code().is_some_and(|code| postgres::ORDER_ERRORS.contains(&code.code()))
+                error.code().is_some_and(|code| POSTGRES_ORDER_ERRORS.contains(&code.code()))
             }
             _ => false,
         }
@@ -157,4 +169,13 @@ impl BackendError {
 /// A rejected certificate is an I/O error too, of the kind `InvalidData`.
 fn is_network(error: &io::Error) -> bool {
     !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput)
+}
+
+/// The server's message, if a retry cannot help.
+fn postgres_refusal(error: &tokio_postgres::error::DbError) -> Option<String> {
+    let code = error.code().code();
+    let refused =
+        POSTGRES_REFUSALS.iter().any(|class| code.starts_with(class)) && !POSTGRES_RETRYABLE.contains(&code);
+    let detail = error.detail().map(|d| format!(": {d}")).unwrap_or_default();
+    (refused || code == "55000").then(|| format!("{}{detail} ({code})", error.message()))
 }

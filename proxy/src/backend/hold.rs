@@ -3,7 +3,7 @@
 //! They are only an optimization: the rows that the read returns still go through the global lock check. So a
 //! hold may end at any time. It always ends after a time limit, because an undo of these rows waits for it.
 
-use super::{Backend, BackendError, Entry, MySql, Tx, Visibility};
+use super::{BackendError, Entry, MySql, Tx, Visibility, service::Backend};
 use atone_undo_log::table::Table;
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};

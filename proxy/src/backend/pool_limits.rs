@@ -1,8 +1,14 @@
-//! The sizes of the service account's connection pools.
+//! The sizes and timeouts of the service account's connection pools.
 
 use super::Finding;
 use crate::config::Account;
 use std::time::Duration;
+
+/// How long to wait for a connection to an unresponsive server.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The server drops the embedded coordinator's lock of a proxy that has been idle this long. Its host may have lost power.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Transactions, single queries and holds each have a pool, so that none can starve another.
 const POOLS: usize = 3;

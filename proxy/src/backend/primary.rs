@@ -95,7 +95,7 @@ pub(super) trait Server: Sync {
         let old = Self::disconnect(std::mem::replace(&mut now.1, pools));
         crate::tasks::spawn("connections with old settings", async move {
             // Requests that wait for the old pools still get their connections.
-            tokio::time::sleep(super::CONNECT_TIMEOUT).await;
+            tokio::time::sleep(super::pool_limits::CONNECT_TIMEOUT).await;
             old.await;
         });
     }

@@ -129,8 +129,8 @@ mod tests {
     use super::*;
     use crate::backend;
     use atone_protocol::{BranchId, EXISTENCE, LockKey};
-    use atone_undo_log::table::{Canonical, References};
     use atone_undo_log::table::Row;
+    use atone_undo_log::table::{Canonical, References};
     use std::sync::Arc;
 
     fn key(index: &str, value: &str) -> Canonical {

@@ -4,7 +4,7 @@ use super::{
     tx::{Tx, bytes},
     version,
 };
-use crate::backend::{BackendError, KeyedRows, tx::Found};
+use crate::backend::{BackendError, KeyedRows, catalog::entry::Found};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{mysql::capture, reverse::Step};
 use mysql_async::Row;

@@ -1,12 +1,15 @@
 //! Table descriptions from `information_schema`, cached for a second.
 
 use super::{derived, footprint::Footprint, foreign_keys::of_table, version, writers::Writers};
-use crate::backend::entry::MySqlEntry;
 use crate::backend::{
     Entry, ForeignKeys, Reference,
-    load_turns::LoadTurns,
-    schema_version::{MAX_AGE, SharedVersion, UndoEntries, Version},
-    ttl_cache::TtlCache,
+    catalog::{
+        entry::MySqlEntry,
+        load_turns::LoadTurns,
+        schema_version::{SharedVersion, UndoEntries, Version},
+        table_cache::{TTL, TableCache},
+        ttl_cache::TtlCache,
+    },
 };
 use atone_undo_log::{
     mysql::sql::{hex, identifier, without_escapes},
@@ -15,28 +18,11 @@ use atone_undo_log::{
     },
 };
 use mysql_async::{Conn, prelude::Queryable};
-use quick_cache::sync::Cache;
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
-
-/// A schema change made elsewhere is seen after at most this long. Once a local transaction has used a table,
-/// the server's metadata lock prevents changes to it.
-const TTL: Duration = Duration::from_secs(1);
-/// Maximum number of cached tables.
-const CAPACITY: usize = 10_000;
-
-#[derive(Clone)]
-struct Cached {
-    entry: Arc<Entry>,
-    loaded: Instant,
-    renewed: Instant,
-}
+use std::{sync::Arc, time::Instant};
 
 pub struct Catalog {
     mariadb: bool,
-    tables: Cache<(String, String), Cached>,
+    tables: TableCache<(String, String), Arc<Entry>>,
     pub(super) turns: LoadTurns,
     pub(super) version: SharedVersion,
     pub(super) for_undo: UndoEntries<(String, String)>,
@@ -50,7 +36,7 @@ impl Catalog {
     pub(super) fn new(mariadb: bool) -> Self {
         let (writers, footprint) = (TtlCache::new(TTL), TtlCache::new(TTL));
         let (turns, version, for_undo) = Default::default();
-        Self { mariadb, tables: Cache::new(CAPACITY), turns, version, for_undo, writers, footprint }
+        Self { mariadb, tables: TableCache::new(), turns, version, for_undo, writers, footprint }
     }
 
     /// Whether the entry is still accurate. Call it while the local transaction holds the table's metadata
@@ -71,14 +57,13 @@ impl Catalog {
     }
 
     pub(super) fn recent(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
-        let known = self.tables.get(&(schema.to_owned(), table.to_owned()))?;
-        (known.renewed.elapsed() < TTL).then_some(known.entry)
+        self.tables.recent(&(schema.to_owned(), table.to_owned()))
     }
 
     /// The entry of a refused table is read again, because a grant may be the fix.
     pub(super) fn is_renewable(&self, schema: &str, table: &str) -> bool {
-        let known = self.tables.get(&(schema.to_owned(), table.to_owned()));
-        known.is_some_and(|known| known.loaded.elapsed() < MAX_AGE && known.entry.protectable().is_ok())
+        let known = self.tables.renewable(&(schema.to_owned(), table.to_owned()));
+        known.is_some_and(|(entry, _)| entry.protectable().is_ok())
     }
 
     pub(super) fn renew(
@@ -87,10 +72,8 @@ impl Catalog {
         asked: Instant,
         version: Option<Version>,
     ) -> Option<Arc<Entry>> {
-        let name = (schema.to_owned(), table.to_owned());
-        let known = self.tables.get(&name).filter(|known| known.entry.confirmed.is_at(version))?;
-        self.tables.insert(name, Cached { renewed: asked, ..known.clone() });
-        Some(known.entry)
+        self.tables
+            .renew((schema.to_owned(), table.to_owned()), asked, |entry| entry.confirmed.is_at(version))
     }
 
     /// Clears the cache after a schema change.
@@ -117,10 +100,7 @@ impl Catalog {
         // A missing table is not cached: it may be created and written at any moment.
         if let Some(entry) = &entry {
             entry.confirmed.set(version);
-            self.tables.insert(
-                (schema.to_owned(), table.to_owned()),
-                Cached { entry: entry.clone(), loaded: asked, renewed: asked },
-            );
+            self.tables.insert((schema.to_owned(), table.to_owned()), entry.clone(), asked);
         }
         Ok(entry)
     }

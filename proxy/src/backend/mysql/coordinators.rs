@@ -2,8 +2,8 @@
 
 use super::MySql;
 use crate::backend::{
-    BackendError, UNDO_LOG,
-    coordinators::{EXPIRY, Known, expiry},
+    BackendError,
+    own_tables::{EXPIRY, Known, UNDO_LOG, expiry},
 };
 use atone_protocol::client::LogPosition;
 use mysql_async::prelude::Queryable;

@@ -5,7 +5,7 @@ use super::{
     server,
 };
 use crate::{
-    backend::{Entry, doctor::Finding},
+    backend::{Entry, finding::Finding},
     config::Account,
 };
 use mysql_async::prelude::Queryable;

@@ -1,7 +1,7 @@
 //! Reads and formats a branch for an operator, on MySQL and MariaDB.
 
 use super::tx::Tx;
-use crate::backend::{BackendError, Stored, UNDO_LOG};
+use crate::backend::{BackendError, Stored, own_tables::UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     display::{Formatted, bytes, formatted, text},

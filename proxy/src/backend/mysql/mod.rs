@@ -26,8 +26,8 @@ mod writers;
 mod xa;
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Cause, Entry, PoolLimits, PrimaryInfo, Reach,
-    claim::IDLE_TIMEOUT,
+    BackendError, Cause, Entry, PrimaryInfo, Reach,
+    pool_limits::{CONNECT_TIMEOUT, IDLE_TIMEOUT, PoolLimits},
     primary::{Primary, Server},
     reloadable::Reloadable,
 };
@@ -52,7 +52,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
-pub(super) use tx::{DATA_ERRORS, ORDER_ERRORS, Tx};
+pub(super) use tx::Tx;
 
 /// Timeout for reading the definitions of all routines, triggers and views.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(60);

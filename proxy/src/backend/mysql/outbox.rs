@@ -1,7 +1,7 @@
 //! The outbox and barrier tables on MySQL. Their texts are binary, so that no collation makes two of them equal.
 
 use super::{MySql, connect::close_quietly};
-use crate::backend::{BackendError, portable::Syntax};
+use crate::backend::{BackendError, own_tables::Syntax};
 use mysql_async::{Row, Value, prelude::Queryable};
 use std::sync::Arc;
 

@@ -7,7 +7,7 @@ use super::{
     orphans::{parent_query, same_value_query},
     server::{ASSERT_WRITABLE, OUT_OF_RANGE, read_only},
 };
-use crate::backend::{BackendError, Entry, Reference, UNDO_LOG, primary::Server};
+use crate::backend::{BackendError, Entry, Reference, own_tables::UNDO_LOG, primary::Server};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     mysql::{
@@ -20,13 +20,6 @@ use atone_undo_log::{
 use mysql_async::{Conn, Value, prelude::Queryable};
 use std::{sync::Arc, time::Instant};
 
-/// Server errors that the data causes, so that a retry cannot help.
-pub const DATA_ERRORS: [u16; 18] = [
-    1022, 1048, 1054, 1062, 1146, 1216, 1217, 1264, 1305, 1364, 1366, 1406, 1451, 1452, 1526, 3643, 3819,
-    4025,
-];
-/// The subset that a different order of steps may avoid: duplicate keys and foreign key violations.
-pub const ORDER_ERRORS: [u16; 6] = [1022, 1062, 1216, 1217, 1451, 1452];
 /// The schema or table is missing, or hidden from the service account. The catalog then tells what is there.
 const UNOPENABLE: [u16; 5] = [1044, 1049, 1142, 1146, 1356];
 

@@ -2,7 +2,10 @@
 
 use super::MySql;
 use crate::{
-    backend::{BackendError, UNDO_LOG, tx::FirstPart},
+    backend::{
+        BackendError,
+        own_tables::{FirstPart, UNDO_LOG},
+    },
     metrics::database::UndoTableStats,
 };
 use atone_protocol::{BranchId, Xid};

@@ -5,7 +5,9 @@
 //! which only costs a comparison of the whole definition.
 
 use super::{MySql, batch::batch, connect::connected};
-use crate::backend::{CONNECT_TIMEOUT, Entry, primary::Server, schema_version::Version};
+use crate::backend::{
+    Entry, catalog::schema_version::Version, pool_limits::CONNECT_TIMEOUT, primary::Server,
+};
 use atone_undo_log::mysql::sql::identifier;
 use mysql_async::{Conn, Row, prelude::Queryable};
 use std::{

@@ -7,7 +7,7 @@ use super::{
     tx::{Raw, Tx, bound, mark_undone, parameters, signed},
     version,
 };
-use crate::backend::{KeyedRows, tx::Found};
+use crate::backend::{KeyedRows, catalog::entry::Found};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{postgres::before_images, reverse::Step};
 use std::sync::Arc;

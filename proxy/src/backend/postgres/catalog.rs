@@ -3,9 +3,12 @@
 use super::{footprint::CatalogObject, neighborhoods::Neighborhoods};
 use crate::backend::{
     Entry,
-    load_turns::LoadTurns,
-    schema_version::{MAX_AGE, UndoEntries, Version},
-    ttl_cache::TtlCache,
+    catalog::{
+        load_turns::LoadTurns,
+        schema_version::{UndoEntries, Version},
+        table_cache::{CAPACITY, TTL, TableCache},
+        ttl_cache::TtlCache,
+    },
 };
 use atone_undo_log::postgres::IndexValues;
 use quick_cache::sync::Cache;
@@ -15,28 +18,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A schema change made elsewhere is seen after at most this long. A local transaction's table locks prevent
-/// changes once it has used a table, and it checks again before it commits.
-const TTL: Duration = Duration::from_secs(1);
-/// Maximum number of cached tables.
-const CAPACITY: usize = 10_000;
-
 /// How many tables one query renews.
 const IN_USE: usize = 16;
 
 /// The version of a table, and that of its surroundings.
 type Versions = [Option<Version>; 2];
 
-#[derive(Clone)]
-struct Cached {
-    entry: Option<Arc<Entry>>,
-    versions: Versions,
-    loaded: Instant,
-    renewed: Instant,
-}
-
 pub(super) struct Catalog {
-    tables: Cache<u32, Cached>,
+    tables: TableCache<u32, (Option<Arc<Entry>>, Versions)>,
     /// The OID that each schema and name had last.
     oids: Cache<(String, String), u32>,
     /// The tables that were last found expired.
@@ -52,8 +41,7 @@ pub(super) struct Catalog {
 
 impl Catalog {
     pub fn new() -> Self {
-        let (tables, expressions, deferrable) =
-            (Cache::new(CAPACITY), Cache::new(CAPACITY), Mutex::default());
+        let (tables, expressions, deferrable) = (TableCache::new(), Cache::new(CAPACITY), Mutex::default());
         let (turns, neighborhoods, for_undo) = Default::default();
         Self {
             tables,
@@ -69,8 +57,7 @@ impl Catalog {
     }
 
     pub fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
-        let known = self.tables.get(&oid)?;
-        (known.renewed.elapsed() < TTL).then_some(known.entry)
+        self.tables.recent(&oid).map(|(entry, _)| entry)
     }
 
     pub fn oid_of(&self, schema: &str, table: &str) -> Option<u32> {
@@ -82,28 +69,26 @@ impl Catalog {
         let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
         in_use.retain(|other| *other != oid && self.renewable(*other).is_some());
         in_use.truncate(IN_USE - 1);
-        let expiring =
-            |other: &u32| self.renewable(*other).is_some_and(|known| known.renewed.elapsed() > TTL / 2);
+        let expiring = |other: &u32| self.renewable(*other).is_some_and(|age| age > TTL / 2);
         let oids = in_use.iter().copied().filter(expiring).chain([oid]).collect();
         in_use.push_front(oid);
         oids
     }
 
-    /// Only the entry of a table without code or index expressions follows from its versions.
-    fn renewable(&self, oid: u32) -> Option<Cached> {
+    /// Only the entry of a table without code or index expressions follows from its versions. Returns the time since its renewal.
+    fn renewable(&self, oid: u32) -> Option<Duration> {
         let is_plain = |entry: &Arc<Entry>| {
             entry.postgres.self_contained
                 && entry.postgres.runs_as_service
                 && entry.restorable().is_ok_and(|table| table.derived.is_empty())
         };
-        self.tables
-            .get(&oid)
-            .filter(|known| known.loaded.elapsed() < MAX_AGE && known.entry.as_ref().is_some_and(is_plain))
+        let ((entry, _), age) = self.tables.renewable(&oid)?;
+        entry.as_ref().is_some_and(is_plain).then_some(age)
     }
 
     pub fn renew(&self, oid: u32, asked: Instant, versions: Versions) {
-        if let Some(known) = self.renewable(oid).filter(|known| known.versions == versions) {
-            self.tables.insert(oid, Cached { renewed: asked, ..known });
+        if self.renewable(oid).is_some() {
+            self.tables.renew(oid, asked, |(_, known)| *known == versions);
         }
     }
 
@@ -120,7 +105,7 @@ impl Catalog {
         if let Some(Ok(table)) = entry.as_ref().map(|entry| &entry.table) {
             self.oids.insert((table.schema.clone(), table.name.clone()), oid);
         }
-        self.tables.insert(oid, Cached { entry, versions, loaded: asked, renewed: asked });
+        self.tables.insert(oid, (entry, versions), asked);
     }
 
     pub fn forget(&self) {

@@ -2,8 +2,8 @@
 
 use super::Postgres;
 use crate::backend::{
-    BackendError, UNDO_LOG,
-    coordinators::{EXPIRY, Known, expiry},
+    BackendError,
+    own_tables::{EXPIRY, Known, UNDO_LOG, expiry},
 };
 use atone_protocol::client::LogPosition;
 use tokio_postgres::{Error, Row, types::Type};

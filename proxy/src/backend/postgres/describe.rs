@@ -4,8 +4,7 @@ use super::{
     foreign_keys, forms, keys, owners,
     pool::{Connection, Session},
 };
-use crate::backend::entry::PostgresEntry;
-use crate::backend::{BackendError, Entry};
+use crate::backend::{BackendError, Entry, catalog::entry::PostgresEntry};
 use atone_undo_log::{
     postgres::{Field, Form, Layout, quote},
     table::{Column, ColumnKind, Table},

@@ -5,7 +5,7 @@ use super::{
     schema, surroundings,
 };
 use crate::{
-    backend::{Entry, doctor::Finding},
+    backend::{Entry, finding::Finding},
     config::Account,
 };
 

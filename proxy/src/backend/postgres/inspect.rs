@@ -4,7 +4,7 @@ use super::{
     as_owner::FIRST_USER_OID,
     tx::{Raw, Tx, number, signed, text, type_numbered},
 };
-use crate::backend::{BackendError, Stored, UNDO_LOG};
+use crate::backend::{BackendError, Stored, own_tables::UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     display::{self, Formatted, formatted},

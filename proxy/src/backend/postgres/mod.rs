@@ -42,32 +42,32 @@ pub use footprint::Follow;
 pub use hba::{Attempt, Hba, Verdict};
 pub(super) use outbox::SYNTAX;
 pub use search::{HELD_LIMIT, Places};
+pub(super) use tx::Tx;
 pub use tx::rows_per_query;
-pub(super) use tx::{ORDER_ERRORS, Tx, refusal};
 pub use version::VERSIONED_TARGET;
 pub use xa::{may_finish, unfinishable};
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Cause, Entry, PoolLimits, PrimaryInfo,
-    claim::IDLE_TIMEOUT,
+    BackendError, Cause, Entry, PrimaryInfo,
+    pool_limits::{CONNECT_TIMEOUT, IDLE_TIMEOUT, PoolLimits},
     primary::{Primary, Server},
     reloadable::Reloadable,
 };
 use crate::config::Account;
 use crate::config::OwnerPolicy;
-
-use atone_protocol::Lineage;
-
 use batch::Request;
 use catalog::Catalog;
 use connect::Connector;
 use identity::IdentityQuery;
 use pool::{Pools, Session};
+use surroundings::Publications;
+
+use atone_protocol::Lineage;
+
 use std::{
     sync::{Arc, RwLock},
     time::Duration,
 };
-use surroundings::Publications;
 use tokio_postgres::{Client, types::Type};
 
 /// One database of a PostgreSQL server.

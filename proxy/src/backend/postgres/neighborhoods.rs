@@ -3,7 +3,7 @@
 
 use super::Postgres;
 use crate::{
-    backend::{BackendError, Neighborhood, schema_version::Version},
+    backend::{BackendError, Neighborhood, catalog::schema_version::Version},
     tasks,
 };
 use std::{

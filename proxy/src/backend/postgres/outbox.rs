@@ -1,7 +1,7 @@
 //! The outbox and barrier tables on PostgreSQL.
 
 use super::{Postgres, Publications};
-use crate::backend::{BackendError, portable::Syntax};
+use crate::backend::{BackendError, own_tables::Syntax};
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::SimpleQueryMessage;
 

@@ -5,7 +5,7 @@
 //! evaluates constant calls in index expressions. Such code must not get the service account's privileges.
 
 use super::{BackendError, Entry, Postgres, batch::Request, pool::Session};
-use crate::backend::doctor::Finding;
+use crate::backend::finding::Finding;
 use crate::config::OwnerPolicy;
 use atone_undo_log::postgres::quote;
 use std::sync::LazyLock;

@@ -7,7 +7,7 @@ use super::{
     owners::qualified,
     pool::{Param, Session},
 };
-use crate::backend::{UNDO_LOG, schema_version::UndoEntries};
+use crate::backend::{catalog::schema_version::UndoEntries, own_tables::UNDO_LOG};
 use crate::config::OwnerPolicy;
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
@@ -18,7 +18,6 @@ use atone_undo_log::{
 use std::{collections::HashMap, error::Error, sync::Arc};
 use tokio_postgres::{
     Statement,
-    error::DbError,
     types::{IsNull, Kind, ToSql, Type, private::BytesMut, to_sql_checked},
 };
 
@@ -27,23 +26,6 @@ const ROWS_PER_QUERY: usize = 500;
 const PARAMS_PER_QUERY: usize = 65_535;
 /// Maximum prepared statements per transaction.
 const PREPARED_LIMIT: usize = 256;
-
-/// Unique, exclusion and foreign key violations, which a different order of steps may avoid.
-pub const ORDER_ERRORS: [&str; 3] = ["23505", "23P01", "23503"];
-
-/// SQLSTATE classes that a retry cannot fix: conflicting data, a limit, an exception in a user function, or
-/// changed tables, columns, types or operators.
-const REFUSALS: [&str; 8] = ["22", "23", "38", "39", "42", "44", "54", "P0"];
-/// Exceptions to those classes. For example, a missing privilege can be granted.
-const RETRYABLE: [&str; 2] = ["42501", "42P05"];
-
-/// The server's message, if a retry cannot help.
-pub fn refusal(error: &DbError) -> Option<String> {
-    let code = error.code().code();
-    let refused = REFUSALS.iter().any(|class| code.starts_with(class)) && !RETRYABLE.contains(&code);
-    let detail = error.detail().map(|d| format!(": {d}")).unwrap_or_default();
-    (refused || code == "55000").then(|| format!("{}{detail} ({code})", error.message()))
-}
 
 /// A value in its type's binary form, as an image holds it.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use super::{BackendError, Postgres, tx::signed};
 use crate::{
-    backend::{UNDO_LOG, tx::FirstPart},
+    backend::own_tables::{FirstPart, UNDO_LOG},
     metrics::database::UndoTableStats,
 };
 use atone_protocol::{BranchId, Xid};

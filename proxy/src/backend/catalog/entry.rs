@@ -5,7 +5,7 @@ use atone_protocol::enlistment::enlisted_name;
 use atone_undo_log::{
     postgres::{IndexValues, Layout},
     record::Shape,
-    table::{ColumnKind, Table},
+    table::{Captured, ColumnKind, Table},
 };
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -258,3 +258,15 @@ pub struct Reference {
     /// An UPDATE of the referenced columns cascades to the child.
     pub on_update: bool,
 }
+
+/// Some rows of one table, by key.
+pub struct KeyedRows<'a> {
+    pub entry: &'a Entry,
+    pub table: &'a Table,
+    pub keys: Vec<Vec<Vec<u8>>>,
+    /// See [`Tx::rows`](crate::backend::Tx::rows).
+    pub keeps_keys: bool,
+}
+
+/// The rows that exist, table by table. `None` if a table does not match its entry.
+pub type Found = Option<Vec<Vec<Captured>>>;

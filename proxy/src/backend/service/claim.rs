@@ -4,7 +4,8 @@
 //! see the first one's global locks, and nothing would report that. So each such proxy holds a named lock in
 //! the database server for as long as it runs.
 
-use super::{Backend, BackendError, Side};
+use super::{Backend, Side};
+use crate::backend::BackendError;
 use mysql_async::{Conn, prelude::Queryable};
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::Client;
@@ -13,8 +14,6 @@ use tokio_postgres::Client;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks that the lock is still held.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The server drops the lock of a proxy that has been idle this long, because its host may have lost power.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between attempts while the lock is not held.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Failed attempts that are not logged. After a reload, this proxy's old connection may hold the lock for a

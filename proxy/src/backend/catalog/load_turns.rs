@@ -11,7 +11,7 @@ const LOCKS: usize = 64;
 /// After this wait a session reads the table itself, so that a stuck query delays the others only briefly.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-pub(super) struct LoadTurns {
+pub(in crate::backend) struct LoadTurns {
     locks: [Mutex<()>; LOCKS],
     hasher: RandomState,
 }

@@ -1,7 +1,7 @@
 //! The statements that find, claim and postpone messages. Each reads a bounded range of an index.
 
 use super::Syntax;
-use crate::backend::{Backend, BackendError};
+use crate::backend::{BackendError, service::Backend};
 use atone_protocol::targets::{Failure, FailureKind, Message};
 use std::{
     collections::{HashMap, HashSet},

@@ -1,6 +1,6 @@
 //! Matches the declared counters with the catalog.
 
-use super::Entry;
+use crate::backend::Entry;
 use crate::config::{Counter, Direction, WriteRules};
 use atone_undo_log::{
     counter::Assignment,

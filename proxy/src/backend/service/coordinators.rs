@@ -4,32 +4,20 @@
 //! Without them it would trust a coordinator that was restored from an old backup, was started empty, or
 //! differs from the one that the database's other proxies use.
 
-use super::{Backend, BackendError, Side};
+use super::{Backend, Side};
+use crate::backend::{
+    BackendError,
+    own_tables::{EXPIRY, Known},
+};
 use atone_protocol::client::LogPosition;
 use std::{sync::atomic::Ordering, time::Duration};
 
-/// The record expires after this long without an update. Proxies update it every few seconds.
-pub(super) const EXPIRY: Duration = Duration::from_secs(10);
 /// Short, because clients wait for the new leader meanwhile. A slow database is checked again later.
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout of a background update, which no client waits for.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Attempts to claim the row, when proxies with different coordinators race for it.
 const MAX_ATTEMPTS: usize = 3;
-
-/// The row of `atone.coordinators`.
-pub(super) struct Known {
-    /// The cluster that owns the database.
-    pub cluster: String,
-    /// The leader that reported `entry`.
-    pub run: String,
-    /// The log position that it had reached.
-    pub entry: u64,
-    /// A proxy updated the row recently.
-    pub alive: bool,
-    /// Undo records exist, and the requesting cluster is not the owner.
-    pub open: bool,
-}
 
 impl Backend {
     /// Checks that a cluster with this log may serve the database. An unreachable database does not object.
@@ -109,11 +97,6 @@ impl Backend {
         let noted = noted.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())))?;
         Ok(noted || self.take(now, RECORD_TIMEOUT).await.is_ok())
     }
-}
-
-/// How long the owner must have been silent before this cluster replaces it.
-pub(super) fn expiry(now: &LogPosition, owner: &str) -> Duration {
-    if now.succeeds(owner) { Duration::ZERO } else { EXPIRY }
 }
 
 fn conflict(name: &str, now: &LogPosition, known: &Known) -> Option<String> {

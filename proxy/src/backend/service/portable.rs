@@ -1,38 +1,14 @@
 //! Runs SQL on the proxy's own tables that is nearly the same in both dialects. Results are text.
 
-use super::{Backend, BackendError, Side};
+use super::{Backend, Side};
+use crate::backend::{BackendError, mysql, own_tables::Syntax, postgres};
 use std::{fmt::Write, sync::Arc};
-
-/// The SQL that differs between the dialects.
-pub(super) struct Syntax {
-    /// The server's time in microseconds. All proxies use this one clock.
-    pub now: &'static str,
-    /// What stands before and after a text in hexadecimal.
-    pub hex: (&'static str, &'static str),
-    /// What stands before and after an INSERT that skips an existing key and reports whether it inserted.
-    pub insert: (&'static str, &'static str),
-    /// A DELETE from the barrier table that uses its primary key.
-    pub delete_barriers: &'static str,
-    /// What starts a statement that must use indexes. The planner's statistics lag behind a growing backlog.
-    pub by_index: &'static str,
-    /// The outbox, to be searched by the index with this name.
-    pub outbox_by: fn(&str) -> String,
-    /// What precedes that in a DELETE.
-    pub delete_from: &'static str,
-    /// Repeats a query with `{key}` and `{limit}` for each key and limit.
-    pub for_each_key: fn(&str, &[(String, usize)]) -> String,
-    pub create_outbox: &'static str,
-    pub create_barrier: &'static str,
-    pub create_enlisted: &'static str,
-    /// What follows an INSERT into `atone.enlisted`, so that it updates an existing row.
-    pub renew_enlisted: &'static str,
-}
 
 impl Backend {
     pub(super) fn syntax(&self) -> &'static Syntax {
         match &self.side {
-            Side::MySql(_) => &super::mysql::SYNTAX,
-            Side::Postgres(_) => &super::postgres::SYNTAX,
+            Side::MySql(_) => &mysql::SYNTAX,
+            Side::Postgres(_) => &postgres::SYNTAX,
         }
     }
 

@@ -7,7 +7,8 @@ mod claims;
 
 pub use claims::{Due, Lane, Setback};
 
-use super::{Backend, BackendError, Side, portable::Syntax};
+use super::{Backend, Side};
+use crate::backend::{BackendError, own_tables::Syntax};
 use crate::config::Database;
 use atone_protocol::{
     CallError, Client, Xid,

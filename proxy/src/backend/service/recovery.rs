@@ -1,6 +1,10 @@
 //! Reads and rewrites the schema `atone` for `atone orphans` and `atone adopt`.
 
-use super::{Backend, BackendError, UNDO_LOG, coordinators::EXPIRY};
+use super::Backend;
+use crate::backend::{
+    BackendError,
+    own_tables::{EXPIRY, UNDO_LOG},
+};
 use atone_protocol::{BranchId, Xid};
 use std::time::Duration;
 

@@ -1,7 +1,14 @@
 //! A transaction of the service account, with the operations that phase two needs. The logic is in
 //! `phase_two`.
 
-use super::{Backend, BackendError, Entry, Reference, Side, mysql, postgres};
+use super::{Backend, Side};
+use crate::backend::{
+    BackendError, Entry, Reference,
+    catalog::entry::{Found, KeyedRows},
+    mysql,
+    own_tables::{FirstPart, Stored},
+    postgres,
+};
 use crate::metrics::database::UndoTableStats;
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
@@ -15,24 +22,6 @@ pub struct Tx {
     primary: Arc<str>,
     side: Open,
 }
-
-/// An undo record's status and its parts, each with the expected part count and its bytes.
-pub type Stored = (String, Vec<(u16, Vec<u8>)>);
-
-/// Part 0 of an undo record: xid, branch id, status, part count and bytes.
-pub(super) type FirstPart = (String, u64, String, u16, Vec<u8>);
-
-/// Some rows of one table, by key.
-pub struct KeyedRows<'a> {
-    pub entry: &'a Entry,
-    pub table: &'a Table,
-    pub keys: Vec<Vec<Vec<u8>>>,
-    /// See [`Tx::rows`].
-    pub keeps_keys: bool,
-}
-
-/// The rows that exist, table by table. `None` if a table does not match its entry.
-pub type Found = Option<Vec<Vec<Captured>>>;
 
 enum Open {
     MySql(mysql::Tx),
@@ -142,7 +131,11 @@ impl Tx {
     }
 
     /// Like [`Self::hold`], with locks that conflict only with exclusive ones. Returns whether it certainly has every row.
-    pub(super) async fn share(&mut self, entry: &Entry, keys: &[Vec<Vec<u8>>]) -> Result<bool, BackendError> {
+    pub(in crate::backend) async fn share(
+        &mut self,
+        entry: &Entry,
+        keys: &[Vec<Vec<u8>>],
+    ) -> Result<bool, BackendError> {
         match (&mut self.side, &entry.table) {
             (Open::Postgres(tx), _) => Ok(tx.lock_free_rows(entry, keys, "SHARE").await? == keys.len()),
             (Open::MySql(_), Ok(table)) => self.hold((entry, table), keys, false).await.map(|_| false),
@@ -159,7 +152,7 @@ impl Tx {
     /// lock must conflict with the weakest row lock too: FOR KEY SHARE, or on MySQL FOR SHARE.
     ///
     /// Returns the queries that have taken shared locks on MySQL, each with the number of its rows.
-    pub(super) async fn hold(
+    pub(in crate::backend) async fn hold(
         &mut self,
         (entry, table): (&Entry, &Table),
         keys: &[Vec<Vec<u8>>],
@@ -308,7 +301,7 @@ impl Backend {
     }
 
     /// Begins a transaction for a hold.
-    pub(super) async fn begin_holding(&self) -> Result<Tx, BackendError> {
+    pub(in crate::backend) async fn begin_holding(&self) -> Result<Tx, BackendError> {
         let (side, primary) = match &self.side {
             Side::MySql(mysql) => {
                 let (tx, primary) = mysql.begin_holding().await?;

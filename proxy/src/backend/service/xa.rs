@@ -1,6 +1,7 @@
 //! Prepared transactions, as the service account lists and finishes them.
 
-use super::{Backend, BackendError, Side};
+use super::{Backend, Side};
+use crate::backend::BackendError;
 use atone_protocol::{BranchId, Lineage, Xid};
 use aws_lc_rs::hmac;
 use std::{

@@ -22,7 +22,7 @@ struct Known<T> {
     all: Arc<T>,
 }
 
-pub(super) struct TtlCache<T> {
+pub(in crate::backend) struct TtlCache<T> {
     /// The minimum time to live.
     fresh: Duration,
     known: RwLock<Option<Known<T>>>,

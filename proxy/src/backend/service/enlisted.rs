@@ -3,7 +3,8 @@
 //! A proxy records a table before it registers a branch with keys there. A local writer reads the record while it holds its
 //! row locks. If its table is missing then, none of its rows has a global lock, and none can get one before its commit.
 
-use super::{Backend, BackendError, UNDO_LOG, shared_query::SharedQuery};
+use super::Backend;
+use crate::backend::{BackendError, own_tables::UNDO_LOG, shared_query::SharedQuery};
 use atone_protocol::enlistment::RETIRE_AFTER;
 use quick_cache::sync::Cache;
 use std::{

@@ -3,7 +3,7 @@
 //! Each server has a cheap value that changes with the definition: the schema version. An entry remembers the version
 //! that was read just before its definition was last read or confirmed. While the version is the same, so is the table.
 
-use super::Entry;
+use crate::backend::Entry;
 use quick_cache::sync::Cache;
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -17,7 +17,7 @@ use std::{
 use tokio::sync::Mutex;
 
 /// While its version stays the same, a cached entry is renewed for this long without reading the definition.
-pub(super) const MAX_AGE: Duration = Duration::from_secs(60);
+pub(in crate::backend) const MAX_AGE: Duration = Duration::from_secs(60);
 const UNDO_ENTRIES: usize = 1_000;
 /// A version does not cover privileges and types, so an entry is read again after this long.
 const UNDO_TTL: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ pub struct Confirmed {
     /// MySQL: the server's count of opened tables, which changes at least as often.
     opened: AtomicU64,
     /// PostgreSQL: the query for its table's version.
-    pub(super) query: SharedVersion,
+    pub(in crate::backend) query: SharedVersion,
 }
 
 impl Confirmed {
@@ -59,25 +59,25 @@ impl Confirmed {
         Version(self.version.load(Ordering::Relaxed))
     }
 
-    pub(super) fn is_at_count(&self, opened: Option<NonZeroU64>) -> bool {
+    pub(in crate::backend) fn is_at_count(&self, opened: Option<NonZeroU64>) -> bool {
         opened.is_some_and(|opened| self.opened.load(Ordering::Relaxed) == opened.get())
     }
 
-    pub(super) fn set_count(&self, opened: Option<NonZeroU64>) {
+    pub(in crate::backend) fn set_count(&self, opened: Option<NonZeroU64>) {
         self.opened.store(opened.map_or(0, NonZeroU64::get), Ordering::Relaxed);
     }
 
-    pub(super) fn is_at(&self, version: Option<Version>) -> bool {
+    pub(in crate::backend) fn is_at(&self, version: Option<Version>) -> bool {
         version.is_some_and(|version| self.version.load(Ordering::Relaxed) == version.0)
     }
 
-    pub(super) fn set(&self, version: Option<Version>) {
+    pub(in crate::backend) fn set(&self, version: Option<Version>) {
         self.version.store(version.map_or(0, |version| version.0), Ordering::Relaxed);
     }
 }
 
 /// The entries that undos have read, each with the version that was read just before it.
-pub(super) struct UndoEntries<K>(Cache<K, (Arc<Validity>, Arc<Entry>)>);
+pub(in crate::backend) struct UndoEntries<K>(Cache<K, (Arc<Validity>, Arc<Entry>)>);
 
 /// When and at which version an entry was read.
 struct Validity {
@@ -128,7 +128,7 @@ impl<K: Eq + Hash + Clone> UndoEntries<K> {
 
 /// Lets concurrent branches share one query for a version.
 #[derive(Debug, Default)]
-pub(super) struct SharedVersion(Mutex<Option<(Instant, Version)>>);
+pub(in crate::backend) struct SharedVersion(Mutex<Option<(Instant, Version)>>);
 
 impl SharedVersion {
     /// The result of a query that began after `since`. None if it failed.

@@ -1,0 +1,8 @@
+//! What the proxy knows of a database's tables, and the caches that keep it, for both dialects.
+
+pub mod counters;
+pub mod entry;
+pub mod load_turns;
+pub mod schema_version;
+pub mod table_cache;
+pub mod ttl_cache;

@@ -1,0 +1,57 @@
+//! The cache of table descriptions.
+//!
+//! A description is trusted for a second. After that, an unchanged schema version renews it, which costs far less than
+//! reading it again. Once a local transaction has used a table, the server's locks prevent changes to it.
+
+use super::schema_version::MAX_AGE;
+use quick_cache::sync::Cache;
+use std::{
+    hash::Hash,
+    time::{Duration, Instant},
+};
+
+/// A schema change made elsewhere is seen after at most this long.
+pub const TTL: Duration = Duration::from_secs(1);
+/// Maximum number of cached tables.
+pub const CAPACITY: usize = 10_000;
+
+#[derive(Clone)]
+struct Cached<V> {
+    value: V,
+    loaded: Instant,
+    renewed: Instant,
+}
+
+pub struct TableCache<K, V>(Cache<K, Cached<V>>);
+
+impl<K: Eq + Hash, V: Clone> TableCache<K, V> {
+    pub fn new() -> Self {
+        Self(Cache::new(CAPACITY))
+    }
+
+    /// Stores what a query that began at `asked` has found.
+    pub fn insert(&self, table: K, value: V, asked: Instant) {
+        self.0.insert(table, Cached { value, loaded: asked, renewed: asked });
+    }
+
+    pub fn recent(&self, table: &K) -> Option<V> {
+        self.0.get(table).filter(|known| known.renewed.elapsed() < TTL).map(|known| known.value)
+    }
+
+    /// The description, if it is young enough to be renewed, and the time since it last was.
+    pub fn renewable(&self, table: &K) -> Option<(V, Duration)> {
+        let known = self.0.get(table).filter(|known| known.loaded.elapsed() < MAX_AGE)?;
+        Some((known.value, known.renewed.elapsed()))
+    }
+
+    /// Renews the description if it passes the test, which judges it by versions that were read at `asked`.
+    pub fn renew(&self, table: K, asked: Instant, is_current: impl FnOnce(&V) -> bool) -> Option<V> {
+        let known = self.0.get(&table).filter(|known| is_current(&known.value))?;
+        self.0.insert(table, Cached { renewed: asked, ..known.clone() });
+        Some(known.value)
+    }
+
+    pub fn clear(&self) {
+        self.0.clear();
+    }
+}
