@@ -64,6 +64,16 @@ impl ClientError {
         Self::new(ErrorKind::Shutdown, "the proxy is shutting down; reconnect")
     }
 
+    /// A construct that a global transaction cannot protect.
+    pub fn unprotected(construct: impl Into<String>) -> Self {
+        Self::unsupported(&Unsupported::new(construct.into()))
+    }
+
+    /// A read that `read_committed` cannot check.
+    pub fn unchecked_read(construct: &str) -> Self {
+        Self::uncheckable("atone.isolation", construct)
+    }
+
     /// A local write that cannot be checked for global locks.
     pub fn unchecked_write(construct: &Unsupported) -> Self {
         let message = format!(

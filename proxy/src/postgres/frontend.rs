@@ -1,8 +1,11 @@
 //! The PostgreSQL side of a listener: accepts clients, and holds what their sessions share.
 
 use super::{
-    Request, access, cancel::Cancels, error::too_many_connections, handshake,
-    isolation::name_cache::NameCache, session::Session, startup, startup::Applicant,
+    error::too_many_connections,
+    handshake::{Applicant, Endpoint, Request, authenticate, read_request, refusal},
+    link::Cancels,
+    session::Session,
+    transaction::NameCache,
 };
 use crate::{
     net::{
@@ -38,7 +41,7 @@ impl Frontend {
                 return None;
             }
         };
-        let request = match self.in_time(startup::read(&self.route, client)).await? {
+        let request = match self.in_time(read_request(&self.route, client)).await? {
             Request::Cancel(key) => self.route.allows(origin).then_some(Request::Cancel(key))?,
             Request::Session(applicant) => Request::Session(self.screen(applicant, origin).await?),
         };
@@ -56,9 +59,13 @@ impl Frontend {
             Ok(ticket) => ticket,
             Err(full) => return applicant.refuse(&self.overloaded(origin, full)).await,
         };
-        let connected = self.in_time(handshake::authenticate(self, *applicant, origin, &ticket)).await?;
+        let connected = self.in_time(authenticate(self.endpoint(), *applicant, origin, &ticket)).await?;
         ticket.authenticated();
-        Some((Session::new(self, connected), ticket))
+        Some((Session::new(self.resource.clone(), &self.cancels, self.name_cache.clone(), connected), ticket))
+    }
+
+    fn endpoint(&self) -> Endpoint<'_> {
+        Endpoint { resource: &self.resource, route: &self.route }
     }
 
     /// Logs the refusal, and returns its ErrorResponse.
@@ -76,7 +83,7 @@ impl Frontend {
         } else {
             return Some(applicant);
         };
-        let response = access::refusal(self, origin, &applicant.startup, what, None);
+        let response = refusal(self.endpoint(), origin, &applicant.startup, what, None);
         applicant.refuse(&response).await
     }
 

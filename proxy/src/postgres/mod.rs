@@ -1,56 +1,42 @@
 //! Client sessions in the PostgreSQL protocol.
 //!
-//! Messages are relayed as bytes in both directions ([`relay`]) until one needs the proxy: a control statement, a write, or anything
-//! in a global transaction. Those are handled one by one ([`session`]). In a global transaction every statement is a read, as the
-//! server's row counters prove, is protected ([`capture`]) or is refused.
+//! Messages are relayed as bytes in both directions until one needs the proxy: a control statement, a write, or anything in a global
+//! transaction. Those are intercepted and handled one by one. In a global transaction every statement is a read, as the server's row
+//! counters prove, is protected, or is refused.
 //!
-//! The stages borrow the session's [`Connection`] and [`Transaction`], or the parts of them that they need.
+//! A stage borrows the session's `Link` and `Transaction`, queues messages on the link, and returns what later stages need. The queue
+//! runs in one round trip when the client waits for replies, or earlier if a stage needs a result.
+//!
+//! # Floors
+//!
+//! 1. `frontend`: accepts clients, and holds what their sessions share.
+//! 2. `session`: the loop. It routes each statement and calls the stages in order.
+//! 3. `handshake`, `binding`, `capture`, `execute`, `isolation`, `ddl`: the stages that start a session, or admit and queue a statement.
+//! 4. `reserve`, `commit`: the waits for global locks before a statement, and the commit after the last one.
+//! 5. `round_trip`: sends the queue, and runs the proxy's own queries in the client's transaction.
+//! 6. `results`, `planted`: adds what a round trip has returned to the write set; the bug that the tests plant.
+//! 7. `transaction`: what the local transaction has written, reserved and resolved.
+//! 8. `link`: both sockets and the protocol state, which includes the prepared statements and portals.
+//! 9. `statement`, `catalog`, `error`: classification and routing, which are pure; the service account's catalog; SQLSTATEs.
 
-mod access;
-mod block_start;
-mod cancel;
+mod binding;
 mod capture;
-mod connection;
-mod connector;
-mod control;
-mod copy;
+mod catalog;
+mod commit;
+mod ddl;
 mod error;
 mod execute;
 mod frontend;
 mod handshake;
-mod initial_settings;
 mod isolation;
-mod joining;
-mod missed_rows;
-mod multi_statement;
-mod pending_names;
-mod pipeline;
-mod prepared;
-mod query;
-mod relay;
-mod replay;
-mod reply;
-mod reply_action;
+mod link;
+mod planted;
 mod reserve;
-mod route;
-mod rules;
-mod run_result;
-mod scan;
-mod scram;
-mod server;
+mod results;
+mod round_trip;
 mod session;
-mod settings;
-mod startup;
-mod state;
-mod statements;
-mod syntax;
-mod trailing_tag;
+mod statement;
 mod transaction;
-mod unavailable;
 
-use connection::{Connection, End, invalid};
 pub use frontend::Frontend;
-pub use startup::Request;
-use state::{FAILED, IDLE, OPEN};
-use transaction::Transaction;
-pub use unavailable::refuse;
+pub use handshake::{Request, refuse_unserved as refuse};

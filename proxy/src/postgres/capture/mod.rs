@@ -1,24 +1,84 @@
-//! Row capture on PostgreSQL.
+//! Runs a write or locking read so that it returns the rows that it touches.
 //!
-//! An extended RETURNING clause gives the after images. The service account reads the before images at COMMIT, since it still sees
-//! the old row versions. The server's row counters prove that no change was missed.
+//! The statement gets four extra result columns: the named table, each row's table or partition, the row, and its old version if the
+//! server provides it. The client sees none of them. They give the after images; the service account reads missing before images at
+//! the commit, since it still sees the old row versions. The server's row counters prove that no change was missed.
 
-mod behind_ddl;
-mod cascades;
-pub mod columns;
-pub mod commit;
-pub mod counter_update;
-pub mod counters;
-pub mod counting;
-mod images;
-mod key_changes;
-pub mod planning;
-pub mod portals;
-mod restorable;
-pub mod results;
-mod rows;
-pub mod search;
-pub mod uncounted;
-pub mod write;
-pub mod write_set;
-pub mod xa;
+mod lookup;
+mod plan;
+mod planning;
+mod resume;
+mod skip_locked;
+
+use super::{
+    link::{Link, Stop},
+    reserve::Reserved,
+    results::missed_rows,
+    statement::Execution,
+    transaction::{AFTER_ERROR, Transaction},
+};
+use crate::config::Mode;
+use atone_undo_log::postgres::{Class, Write};
+pub use lookup::{end_prediction, locks_plain_tables, release_prediction};
+use lookup::{is_plain, predict_plain};
+use plan::Plan;
+pub use planning::withhold_bind;
+pub use resume::resume;
+use skip_locked::{run_polling, run_skip_locked};
+use std::collections::VecDeque;
+
+/// How a write's changes can be learned.
+pub enum Method {
+    Returning,
+    /// Only from the row counters.
+    Counters,
+    /// From the counters, and it must be sent as a simple Query because its table has rules.
+    CountersWithRules,
+}
+
+/// Chooses the method by the mode and by what the write's table is.
+pub async fn choose_method(
+    link: &mut Link,
+    txn: &mut Transaction,
+    write: &Write,
+    execution: &Execution,
+) -> Result<Method, Stop> {
+    let (name, is_global) = (&execution.statement.text[write.table.clone()], txn.binding.is_bound());
+    let known = match link.resource.backend.mode() {
+        _ if !is_global => predict_plain(link, txn, name, execution),
+        Mode::At => Some(true),
+        Mode::Xa => Some(false),
+        // Any transaction can be prepared, so a write that cannot be captured makes it an XA branch.
+        Mode::Auto => None,
+    };
+    if known == Some(true) || known.is_none() && is_plain(link, txn, name).await? {
+        return Ok(Method::Returning);
+    }
+    let may_query = !is_global && execution.is_simple() && !link.batch.survives_query();
+    Ok(if may_query && txn.targets.has_rules(name) { Method::CountersWithRules } else { Method::Counters })
+}
+
+/// Rewrites and queues a write or locking read. Its rows are recorded when the queue runs.
+pub async fn capture(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    reserved: Reserved,
+) -> Result<(), Stop> {
+    let statement = &execution.statement;
+    link.proceed()?;
+    link.portals.captured(&execution.bind.portal, Some(VecDeque::new()));
+    txn.show_statement(link, &statement.text);
+    let plan = Plan::new(link, txn, execution).await?;
+    match statement.class() {
+        Class::Locking(Some(locking)) if locking.skips => Box::pin(run_skip_locked(link, txn, &plan)).await?,
+        Class::Locking(Some(locking))
+            if reserved.polls && locking.waits && execution.limit == 0 && !statement.calls() =>
+        {
+            Box::pin(run_polling(link, txn, &plan)).await?;
+        }
+        _ => plan.queue(link, txn, None, Err(AFTER_ERROR)),
+    }
+    missed_rows::note(link, txn, execution, reserved.unreserved).await;
+    Ok(())
+}

@@ -3,16 +3,12 @@
 //! A Bind plans its statement. If the Execute has arrived already, the client's Bind is withheld, and the client gets the
 //! replies to that of the rewritten statement. That stays prepared, by its text without the tag.
 
-use crate::{
-    backend::Entry,
-    postgres::{
-        Connection, Transaction,
-        prepared::Prepared,
-        reply_action::ReplyAction,
-        route::{Route, route},
-    },
-    wire::postgres::Bind,
+use crate::postgres::{
+    link::{Delivery, Link, OwnKey},
+    statement::Statement,
+    transaction::Transaction,
 };
+use crate::{backend::Entry, wire::postgres::Bind};
 use atone_undo_log::{
     postgres::{Class, stream},
     token::Kind,
@@ -20,41 +16,24 @@ use atone_undo_log::{
 
 /// The messages for the unnamed portal. The row limit of an Execute follows.
 const DESCRIBE: &[u8] = b"D\0\0\0\x06P\0";
+
 const EXECUTE: &[u8] = b"E\0\0\0\x09\0";
+
 /// A longer statement is unlikely to be repeated.
 const MAX_REUSED_LENGTH: usize = 4 << 10;
 
-/// The client's Bind of the unnamed portal, which the server has not got.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WithheldBind {
-    /// Nor has it got the Describe that followed.
-    pub described: bool,
-}
-
-impl WithheldBind {
-    /// `None` if it must be sent.
-    pub fn of(conn: &Connection, txn: &Transaction, statement: &Prepared, bind: &Bind) -> Option<Self> {
-        let is_captured = txn.binding.is_bound()
-            && !conn.state.failed()
-            && matches!(route(statement, txn.route_state(conn)), Route::Write(_));
-        if !is_captured || !bind.portal.is_empty() || bind.results.len() > 1 || !conn.replay.queued.is_empty()
-        {
-            return None;
-        }
-        let next = conn.client.arrived();
-        let after_execute = next.strip_prefix(DESCRIBE).unwrap_or(next).strip_prefix(EXECUTE)?.get(4)?;
-        // The server's error for a wrong count names the statement.
-        (b"SBP".contains(after_execute) && statement.parameter_count() == bind.values.len())
-            .then(|| Self { described: next.starts_with(DESCRIBE) })
+/// Whether the Bind that has just arrived is withheld.
+pub fn withhold_bind(link: &Link, txn: &Transaction, statement: &Statement, bind: &Bind) -> Option<Delivery> {
+    let is_captured =
+        txn.binding.is_bound() && !link.block.has_failed() && matches!(statement.class(), Class::Write(_));
+    if !is_captured || !bind.portal.is_empty() || bind.results.len() > 1 || link.replay.is_pending() {
+        return None;
     }
-
-    /// Queues the messages after all, for a write that is not rewritten.
-    pub fn send(self, conn: &mut Connection, bind: &Bind) {
-        conn.pipeline.bind(bind, ReplyAction::Pass);
-        if self.described {
-            conn.pipeline.describe("", ReplyAction::Pass);
-        }
-    }
+    let next = link.client.arrived();
+    let after_execute = next.strip_prefix(DESCRIBE).unwrap_or(next).strip_prefix(EXECUTE)?.get(4)?;
+    // The server's error for a wrong count names the statement.
+    (b"SBP".contains(after_execute) && statement.parameter_count() == bind.values.len())
+        .then(|| Delivery::Withheld { described: next.starts_with(DESCRIBE) })
 }
 
 /// The key under which a rewritten statement stays prepared, and its text without leading comments.
@@ -63,10 +42,10 @@ impl WithheldBind {
 /// Inferred parameter types and result columns stay as they were, although DDL may just have changed the table.
 pub fn reusable<'s>(
     sql: &'s str,
-    statement: &Prepared,
+    statement: &Statement,
     bind: &Bind,
     table: &Entry,
-) -> Option<(Vec<u8>, &'s str)> {
+) -> Option<(OwnKey, &'s str)> {
     let Class::Write(write) = statement.class() else { return None };
     let first = stream(sql.as_bytes(), statement.standard_strings())
         .next()?
@@ -93,6 +72,6 @@ pub fn reusable<'s>(
         && (0..bind.values.len()).all(is_declared)
         && (!write.returning || returns_only_key());
     is_reusable.then(|| {
-        (format!("\0{:?}{:?}{text}", table.confirmed.version(), statement.types).into_bytes(), &sql[first..])
+        (OwnKey::Text(format!("{:?}{:?}{text}", table.confirmed.version(), statement.types)), &sql[first..])
     })
 }

@@ -7,28 +7,21 @@
 //! A branch may commit in between, so the rows that the claim has written are checked before the client gets its reply.
 //! If one is undecided, the claim is rolled back, which frees its row locks, and runs again.
 
-use super::{
-    locking_reads::lock_check,
-    skip_locked::{LockRelease, lock_release, undo_implicit},
+use crate::postgres::{
+    catalog::backend_of,
+    commit::{commit_error_response, search_tables},
+    link::{End, Link, Rewind, Stop},
+    reserve::{renew_snapshot, table_named},
+    round_trip::{check_counters, send},
+    statement::{Execution, Statement},
+    transaction::Transaction,
 };
 use crate::{
     backend::{Entry, Hold, Tables},
     config::Mode,
     isolation::{lock_check::LockRequest, locks::Locks},
-    postgres::{
-        Connection, End, Transaction,
-        capture::{
-            commit::{LocalCommit, commit_error_response},
-            counting::check_counters,
-        },
-        prepared::Prepared,
-        reply_action::ReplyAction,
-        reserve::{fail, keys, reported, side_query::Stop, snapshot},
-        statements::ENCODING,
-    },
     resource::Resource,
     txn::{AfterImages, Branch, CommitError},
-    wire::postgres::Bind,
 };
 use atone_protocol::{
     LockKey, Refusal, TxStatus, Xid,
@@ -37,22 +30,27 @@ use atone_protocol::{
 use atone_undo_log::postgres::{Class, Counted};
 use std::{sync::Arc, time::Duration};
 
-const SAVEPOINT: &str = "\"atone claim\"";
+const SAVEPOINT: &str = "atone claim";
+
 /// The most runs of one claim, and the most that the same key may cause. Then the commit waits for that key.
 const MAX_RUNS: usize = 32;
+
 const MAX_RUNS_PER_KEY: usize = 4;
+
 /// The most rows of a table that are locked before a run.
 const MAX_HELD_ROWS: usize = 1_000;
+
 /// Rows that are being undone are not locked, because the locks of many workers could starve the undo. A claim waits this
 /// often and this long for them. At REPEATABLE READ, an undo after its snapshot would fail it.
 const UNDO_POLLS: usize = 20;
+
 const UNDO_POLL: Duration = Duration::from_millis(10);
 
 /// The runs of one claim.
 pub struct Claim {
     tables: Vec<Arc<Entry>>,
     /// `None`: it runs once. A plain locking read repeats itself.
-    release: Option<LockRelease>,
+    rewind: Option<Rewind>,
     /// The key that has failed each run.
     conflicts: Vec<LockKey>,
 }
@@ -65,7 +63,7 @@ pub struct Checkpoint {
 }
 
 /// The tables that a statement reads with SKIP LOCKED, as written.
-pub fn claimed_tables(resource: &Resource, statement: &Prepared) -> Vec<String> {
+pub fn claimed_tables(resource: &Resource, statement: &Statement) -> Vec<String> {
     let mut names = match statement.class() {
         // Shared locks would not make it skip anything.
         Class::Locking(Some(locking)) if !locking.exclusive => return Vec::new(),
@@ -74,43 +72,34 @@ pub fn claimed_tables(resource: &Resource, statement: &Prepared) -> Vec<String> 
         }
         _ => return Vec::new(),
     };
-    if let Some(backend) = resource.backend.postgres() {
-        names.extend_from_slice(backend.side_effects().claimed_tables(statement.text.as_bytes()));
-    }
+    names.extend_from_slice(backend_of(resource).side_effects().claimed_tables(statement.text.as_bytes()));
     names
 }
 
 impl Claim {
-    /// `None` if the statement is no claim, or the client has an error. It has a `name` unless it came in a simple Query.
+    /// `None` if the statement is no claim.
     pub async fn of(
-        conn: &mut Connection,
+        link: &mut Link,
         txn: &mut Transaction,
-        statement: &Prepared,
-        name: Option<&[u8]>,
-    ) -> Result<Option<Self>, End> {
-        let runs = !(conn.state.skipping || conn.state.failed() || conn.state.ended.is_some());
-        if !runs
-            || !txn.captures(&conn.settings)
-            || conn.resource.backend.mode() == Mode::Xa
-            || !conn.resource.undecided.can_list()
+        execution: &Execution,
+    ) -> Result<Option<Self>, Stop> {
+        let statement = &execution.statement;
+        if !link.can_run()
+            || !txn.captures(link)
+            || link.resource.backend.mode() == Mode::Xa
+            || !link.resource.undecided.can_list()
         {
             return Ok(None);
         }
         // A second run needs the statement that the portal was bound to.
-        let is_current = name.is_none_or(|name| {
-            conn.statements.statement(name).is_some_and(|now| std::ptr::eq(&*now, statement))
-        });
+        let is_current = execution.is_simple() || link.statements.is_current(&execution.bind, statement);
         let repeats = is_current && !matches!(statement.class(), Class::Locking(_));
-        let (release, mut tables) = (lock_release(conn, txn, statement).ok().filter(|_| repeats), Vec::new());
-        for name in claimed_tables(&conn.resource, statement) {
-            let entry = Box::pin(keys::table(conn, txn, &name)).await;
-            tables.extend(reported(conn, txn, entry).await?);
+        let (rewind, mut tables) =
+            (txn.rewind(link, statement, SAVEPOINT).ok().filter(|_| repeats), Vec::new());
+        for name in claimed_tables(&link.resource, statement) {
+            tables.extend(Box::pin(table_named(link, txn, &name)).await?);
         }
-        Ok((!tables.is_empty() && !conn.state.skipping).then(|| Self {
-            tables,
-            release,
-            conflicts: Vec::new(),
-        }))
+        Ok((!tables.is_empty()).then(|| Self { tables, rewind, conflicts: Vec::new() }))
     }
 
     /// Locks the undecided rows of its tables.
@@ -152,64 +141,52 @@ impl Claim {
     }
 
     /// Prepares a run. The client's earlier messages are answered first, so that their replies outlast it.
-    pub async fn checkpoint(&self, conn: &mut Connection, txn: &mut Transaction) -> Result<Checkpoint, End> {
+    pub async fn checkpoint(&self, link: &mut Link, txn: &mut Transaction) -> Result<Checkpoint, Stop> {
         // The snapshot must be younger than the hold, and a Parse may have taken it long before.
-        if snapshot::is_first(conn, txn) {
-            let renewed = snapshot::renew(conn, txn).await;
-            reported(conn, txn, renewed).await?;
+        if txn.is_at_start(link) {
+            renew_snapshot(link, txn).await?;
+            link.proceed()?;
         }
-        if self.release.is_some() && !conn.state.skipping {
-            check_counters(conn, txn).await?;
+        if let Some(rewind) = self.rewind {
+            check_counters(link, txn).await?;
+            link.proceed()?;
+            rewind.mark(&mut link.pipeline);
         }
-        if self.release == Some(LockRelease::ToSavepoint) && !conn.state.skipping {
-            conn.queue_statement(&format!("SAVEPOINT {SAVEPOINT}"));
-        }
-        let reply = (conn.reply.bytes.len(), conn.reply.complete, conn.reply.overflows);
+        let reply = (link.reply.bytes.len(), link.reply.complete, link.reply.overflows);
         Ok(Checkpoint { reply, changes: txn.writes.branch.as_ref().map(|branch| branch.changes.len()) })
     }
 
     /// After a run: whether it has taken an undecided row. It is then rolled back, and must run again.
     pub async fn takes_back(
         &mut self,
-        conn: &mut Connection,
+        link: &mut Link,
         txn: &mut Transaction,
         before: Checkpoint,
-    ) -> Result<bool, End> {
-        let Some(release) = self.release.filter(|_| !conn.state.skipping) else { return Ok(false) };
-        let is_unsent = conn.reply.overflows == before.reply.2;
-        let conflict = match self.conflict(conn, txn, before.changes.unwrap_or(0)).await {
-            Ok(conflict) => conflict.filter(|key| is_unsent && self.may_repeat(key)),
-            Err(Stop::End(end)) => return Err(end),
-            Err(Stop::Error(response)) => {
-                if is_unsent {
-                    conn.reply.bytes.truncate(before.reply.0);
-                }
-                return fail(conn, txn, response).await.map(|()| false);
-            }
+    ) -> Result<bool, Stop> {
+        let Some(rewind) = self.rewind.filter(|_| !link.skips()) else { return Ok(false) };
+        let is_unsent = link.reply.overflows == before.reply.2;
+        let conflict = self.conflict(link, txn, before.changes.unwrap_or(0)).await;
+        if conflict.is_err() && is_unsent {
+            link.reply.bytes.truncate(before.reply.0);
+        }
+        let conflict = conflict?.filter(|key| is_unsent && self.may_repeat(key));
+        let Some(key) = conflict else {
+            rewind.release(&mut link.pipeline);
+            return Ok(false);
         };
-        if conflict.is_some() {
-            conn.reply.bytes.truncate(before.reply.0);
-            conn.reply.complete = before.reply.1;
-            txn.writes.reserved = None;
-            txn.writes.branch = txn.writes.branch.take().zip(before.changes).map(|(mut branch, changes)| {
-                branch.truncate(changes);
-                branch
-            });
-            if release == LockRelease::Whole {
-                undo_implicit(conn, txn).await?;
-            } else {
-                txn.writes.counters.forget_within();
-                conn.queue_statement(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
-            }
-        }
-        if release == LockRelease::ToSavepoint {
-            conn.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
-        }
-        if conflict.is_some() {
-            txn.send(conn).await?;
-        }
-        self.conflicts.extend(conflict.clone());
-        Ok(conflict.is_some() && !conn.state.skipping)
+        self.conflicts.push(key);
+        link.reply.bytes.truncate(before.reply.0);
+        link.reply.complete = before.reply.1;
+        txn.writes.row_locks_freed();
+        txn.writes.branch = txn.writes.branch.take().zip(before.changes).map(|(mut branch, changes)| {
+            branch.truncate(changes);
+            branch
+        });
+        txn.writes.counters.forget_within();
+        txn.take_back(link, rewind).await?;
+        rewind.release(&mut link.pipeline);
+        send(link, txn).await?;
+        Ok(!link.skips())
     }
 
     fn may_repeat(&self, key: &LockKey) -> bool {
@@ -220,7 +197,7 @@ impl Claim {
     /// A key of its tables that it has written and another global transaction holds. Its changes start at `first`.
     async fn conflict(
         &self,
-        conn: &mut Connection,
+        link: &mut Link,
         txn: &mut Transaction,
         first: usize,
     ) -> Result<Option<LockKey>, Stop> {
@@ -239,18 +216,17 @@ impl Claim {
                 .filter(|table| is_claimed(table))
                 .cloned(),
         );
-        let may_search = conn.settings.parameters.get(ENCODING).is_none_or(|encoding| encoding == "UTF8");
-        if may_search
-            && first_held(conn, txn, LockRequest::tables(Tables::only(unknown.postgres.uncaptured.clone())))
+        if link.settings.reports_utf8()
+            && first_held(link, txn, LockRequest::tables(Tables::only(unknown.postgres.uncaptured.clone())))
                 .await
                 .is_some()
         {
             let mut after = AfterImages::new();
-            match (LocalCommit { conn, txn, commit: None }).search(&mut unknown, &mut after).await {
+            match search_tables(link, &mut unknown, &mut after, txn.binding.is_bound()).await {
                 Ok(()) => locks.extend(&Locks::of(&unknown, Some(&after))),
                 Err(CommitError::Lost) => return Err(End::Done.into()),
                 Err(error @ (CommitError::Database(_) | CommitError::Unsupported(..))) => {
-                    return Err(Stop::Error(commit_error_response(txn.binding.xid(), error)));
+                    return Err(Stop::Server(commit_error_response(txn.binding.xid(), error).into()));
                 }
                 // The commit decides.
                 Err(_) => {}
@@ -258,7 +234,7 @@ impl Claim {
         }
         let exclusive = locks.exclusive.into_iter().filter(|key| is_claimed(&key.table)).collect();
         let wanted = LockRequest { locks: Locks { exclusive, ..Locks::default() }, ..LockRequest::default() };
-        Ok(first_held(conn, txn, wanted).await)
+        Ok(first_held(link, txn, wanted).await)
     }
 }
 
@@ -270,20 +246,8 @@ fn locked_keys(entry: &Entry, branches: &[UndecidedBranch]) -> Option<Vec<Vec<Ve
     rows.map(|key| layout.key_values(table, &key.key)).collect()
 }
 
-/// Binds the client's portal anew, for another run.
-pub fn bind_again(conn: &mut Connection, bind: &Bind) {
-    if !bind.portal.is_empty() {
-        conn.pipeline.close(b'P', &String::from_utf8_lossy(&bind.portal));
-    }
-    conn.pipeline.bind(bind, ReplyAction::DropUnlessError);
-    if let Some(portal) = conn.statements.portal(&bind.portal) {
-        portal.done = None;
-    }
-}
-
 /// A key among those wanted that has a global lock. Other failures are left to the commit.
-async fn first_held(conn: &mut Connection, txn: &Transaction, wanted: LockRequest) -> Option<LockKey> {
-    let refusal =
-        lock_check(conn, &txn.binding).await_free(wanted, Duration::ZERO).await.err()?.into_refusal()?;
+async fn first_held(link: &mut Link, txn: &Transaction, wanted: LockRequest) -> Option<LockKey> {
+    let refusal = txn.lock_check(link).await_free(wanted, Duration::ZERO).await.err()?.into_refusal()?;
     if let Refusal::Conflict { key, .. } = *refusal { Some(key) } else { None }
 }

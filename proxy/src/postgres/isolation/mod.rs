@@ -1,16 +1,20 @@
-//! Isolation on PostgreSQL: local writes, DDL, locking reads and `read_committed`.
+//! Keeps statements from seeing or taking rows whose global transaction is undecided.
+//!
+//! `read_committed`, `checked_read` and `write_sources` check what a statement reads, and `claim` what it takes from a queue.
+//! `side_effects` finds the statements that write or lock without saying so, and `unenlisted` those that need no check at all.
 
-pub mod claim;
-pub mod ddl;
-pub mod fenced;
-pub mod local_writes;
-pub mod locking_reads;
-pub mod name_cache;
-pub mod read_committed;
-mod read_kind;
-pub mod side_effects;
-pub mod skip_locked;
-pub mod tables_read;
-pub mod targets;
-pub mod unenlisted;
-pub mod write_sources;
+mod checked_read;
+mod claim;
+mod read_committed;
+mod rows_read;
+mod side_effects;
+mod tables_read;
+mod unenlisted;
+mod write_sources;
+
+pub use checked_read::CheckedRead;
+pub use claim::{Claim, claimed_tables};
+pub use read_committed::Reads;
+pub use side_effects::{may_have_side_effects, resolve_bound_side_effects, resolve_query_side_effects};
+pub use unenlisted::{Passage, pass_unenlisted, passage_of};
+pub use write_sources::await_sources;

@@ -1,18 +1,15 @@
 //! Finds the tables that a statement has read, from the session's table locks. That covers views, functions, partitions and
 //! cursors. If the statement names plain tables only, its conditions say which of their rows it has read.
 
+use crate::postgres::{catalog::entry_of, link::Link, statement::Statement};
 use crate::{
     backend::Reach,
     isolation::read_set::ReadSet,
-    postgres::{
-        Connection,
-        missed_rows::queries::{Row, entry, text},
-        prepared::Prepared,
-    },
+    wire::postgres::{Row, text_at},
 };
 use atone_undo_log::{
     condition::{Conditions, TableUse},
-    postgres::{Class, conditions},
+    postgres::Class,
 };
 
 /// Returns whether the transaction has an id, whether a cursor WITH HOLD exists, and each accessed table or view: its kind,
@@ -43,13 +40,13 @@ pub struct Touched {
 }
 
 /// The conditions of a statement that calls no function which may read other tables.
-pub fn conditions_of(statement: &Prepared) -> Option<Conditions> {
+fn conditions_of(statement: &Statement) -> Option<&Conditions> {
     let calls = match statement.class() {
         Class::Read => false,
         Class::Write(_) | Class::Locking(Some(_)) => statement.calls(),
         _ => true,
     };
-    (statement.is_utf8() && !calls).then(|| conditions(&statement.text, statement.standard_strings()))?
+    (statement.is_utf8() && !calls).then(|| statement.conditions())?
 }
 
 impl Touched {
@@ -61,10 +58,10 @@ impl Touched {
             ..Self::default()
         };
         for row in rows {
-            let (Some(kind), Some(Some(name))) = (text(row, 2), row.get(3)) else { continue };
+            let (Some(kind), Some(Some(name))) = (text_at(row, 2), row.get(3)) else { continue };
             let name = String::from_utf8_lossy(name).into_owned();
-            touched.locked.extend(text(row, 4).filter(|_| kind != "v").map(|_| name.clone()));
-            touched.relations.push((name.clone(), text(row, 5).and_then(|oid| oid.parse().ok())));
+            touched.locked.extend(text_at(row, 4).filter(|_| kind != "v").map(|_| name.clone()));
+            touched.relations.push((name.clone(), text_at(row, 5).and_then(|oid| oid.parse().ok())));
             match kind {
                 "f" => {
                     touched.unclear = Some(format!("foreign table {name}, whose rows are on another server,"))
@@ -84,7 +81,7 @@ impl Touched {
     }
 
     /// What the statement has read. The locks also show the tables of earlier statements, and those that it writes.
-    pub async fn read_set(&self, conn: &Connection, statement: Option<&Prepared>) -> ReadSet {
+    pub async fn read_set(&self, link: &Link, statement: Option<&Statement>) -> ReadSet {
         let whole = || ReadSet::whole(Reach::only(self.tables.iter().cloned().collect()));
         let Some((statement, conditions)) = statement.and_then(|one| Some((one, conditions_of(one)?))) else {
             return whole();
@@ -93,7 +90,7 @@ impl Touched {
         for place in conditions.uses().filter(|place| place.is_only_read()) {
             match self.named_by(&place)[..] {
                 [] if place.may_be_common_table() => {}
-                [oid] => match entry(conn, oid).await {
+                [oid] => match entry_of(&link.resource, oid).await {
                     Ok(Some(entry)) => uses.push((place, entry)),
                     Ok(None) | Err(_) => return whole(),
                 },
@@ -101,7 +98,7 @@ impl Touched {
             }
         }
         // Without another explanation, a further table was read by an operator or a cast.
-        let is_alone = *statement.class() == Class::Read && !conn.state.block;
+        let is_alone = *statement.class() == Class::Read && !link.block.is_explicit();
         let is_named = |table: &String| uses.iter().any(|(_, entry)| entry.name == *table);
         if is_alone && !self.tables.iter().all(is_named) { whole() } else { ReadSet::of(uses) }
     }

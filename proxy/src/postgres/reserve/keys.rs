@@ -1,21 +1,17 @@
 //! Finds the keys that a statement is expected to lock: in its text and parameters, or by a read without locks.
 
-use super::side_query::{self, Place, Stop};
+use crate::postgres::{
+    catalog::{backend_of, entry_of},
+    link::{ADDED_COLUMNS, Link, Stop, unhex},
+    results::{key_parts, keys_of},
+    round_trip::{Place, side_query},
+    statement::{Execution, Param},
+    transaction::{Transaction, may_be_plain},
+};
 use crate::{
     backend::Entry,
     isolation::{locks::Locks, reservations::MAX_KEYS},
-    postgres::{
-        Connection, Transaction,
-        capture::columns::{ADDED_COLUMNS, unhex},
-        isolation::{
-            local_writes::{key_parts, keys_of},
-            name_cache::{cache_guess, guess},
-            targets::may_be_plain,
-        },
-        missed_rows::queries::{self, Param, text},
-        prepared::Prepared,
-    },
-    wire::postgres::Bind,
+    wire::postgres::{Row, text_at},
 };
 use atone_undo_log::postgres::{Argument, ExpectedRows};
 use std::sync::Arc;
@@ -25,12 +21,10 @@ const RESOLVE: &str = "SELECT c.oid FROM pg_catalog.pg_class c WHERE c.oid = pg_
     AND c.relkind IN ('r', 'p', 'i') AND c.relpersistence <> 't' AND pg_catalog.has_table_privilege(c.oid, 'SELECT')";
 
 /// A statement that is about to run.
-pub struct Expected<'a> {
-    pub statement: &'a Prepared,
+#[derive(Clone, Copy)]
+pub struct ExpectedKeys<'a> {
+    pub execution: &'a Execution,
     pub rows: &'a ExpectedRows,
-    pub bind: &'a Bind,
-    /// The row limit of its Execute, or 0.
-    pub most: usize,
 }
 
 /// What the keys in a statement say of its rows.
@@ -47,36 +41,36 @@ pub enum Named {
 type Tables = [Option<Arc<Entry>>];
 
 /// The entry of the table that a name means in the session.
-pub async fn table(
-    conn: &mut Connection,
+pub async fn table_named(
+    link: &mut Link,
     txn: &mut Transaction,
     name: &str,
 ) -> Result<Option<Arc<Entry>>, Stop> {
-    let guessed = guess(&txn.targets, name);
-    if guessed == Some(None) || !may_be_plain(conn, name) {
+    let guessed = txn.targets.guess(name);
+    if guessed == Some(None) || !may_be_plain(link, name) {
         return Ok(None);
     }
-    let entry = queries::entry(conn, guessed.flatten()).await.ok().flatten();
-    let place = Place::of(conn, txn);
-    if entry.is_some() || place == Place::Implicit || txn.targets.defines {
+    let entry = entry_of(&link.resource, guessed.flatten()).await.ok().flatten();
+    let place = Place::before_statement(link);
+    if entry.is_some() || place == Place::Implicit || txn.targets.has_ddl() {
         return Ok(entry);
     }
-    let oid = resolve(conn, txn, place, name).await?;
-    cache_guess(&txn.targets, name, oid);
-    Ok(queries::entry(conn, oid).await.ok().flatten())
+    let oid = resolve_name(link, txn, place, name).await?;
+    txn.targets.guessed(name, oid);
+    Ok(entry_of(&link.resource, oid).await.ok().flatten())
 }
 
-impl Expected<'_> {
+impl ExpectedKeys<'_> {
     pub async fn tables(
         &self,
-        conn: &mut Connection,
+        link: &mut Link,
         txn: &mut Transaction,
     ) -> Result<Vec<Option<Arc<Entry>>>, Stop> {
         let mut tables = Vec::new();
         for name in &self.rows.tables {
-            let entry = table(conn, txn, &self.statement.text[name.clone()]).await?;
+            let entry = table_named(link, txn, &self.execution.statement.text[name.clone()]).await?;
             tables.push(
-                entry.filter(|entry| entry.table.is_ok() && !conn.resource.rules.excludes(&entry.name)),
+                entry.filter(|entry| entry.table.is_ok() && !link.resource.rules.excludes(&entry.name)),
             );
         }
         Ok(tables)
@@ -92,7 +86,7 @@ impl Expected<'_> {
             return (locks, Named::All);
         };
         let argument = |at| {
-            let Param { kind, format, value } = Param::of_client(self.statement, self.bind, at);
+            let Param { kind, format, value } = self.execution.param(at);
             Some(Argument { kind, binary: format == 1, value: value? })
         };
         let (given, complete) = self.rows.given_keys(table, layout, &argument);
@@ -108,11 +102,11 @@ impl Expected<'_> {
     /// For `INSERT … SELECT`: the keys of the rows that its query gives now.
     pub async fn selected(
         &self,
-        conn: &mut Connection,
+        link: &mut Link,
         txn: &mut Transaction,
         tables: &Tables,
     ) -> Result<Locks, Stop> {
-        let (place, statement) = (Place::of(conn, txn), self.statement);
+        let (place, statement) = (Place::before_statement(link), &self.execution.statement);
         let table = tables.first().and_then(|entry| entry.as_ref()?.table.as_ref().ok());
         let table = table.filter(|_| place != Place::Implicit && !statement.has_hidden_effects());
         let Some((sql, params, columns)) =
@@ -120,21 +114,16 @@ impl Expected<'_> {
         else {
             return Ok(Locks::default());
         };
-        let params: Vec<_> =
-            params.into_iter().map(|at| Param::of_client(statement, self.bind, at)).collect();
+        let params = self.execution.params(&params);
         let rows =
-            self.rows.with_source(columns, side_query::run(conn, txn, place, &sql, &params, MAX_KEYS).await?);
-        Ok(Expected { rows: &rows, ..*self }.given(tables).0)
+            self.rows.with_source(columns, side_query(link, txn, place, &sql, &params, MAX_KEYS).await?);
+        Ok(ExpectedKeys { rows: &rows, ..*self }.given(tables).0)
     }
 
     /// The keys of the rows that match now.
-    pub async fn read(
-        &self,
-        conn: &mut Connection,
-        txn: &mut Transaction,
-        tables: &Tables,
-    ) -> Result<Locks, Stop> {
-        let (mut locks, place, statement) = (Locks::default(), Place::of(conn, txn), self.statement);
+    pub async fn read(&self, link: &mut Link, txn: &mut Transaction, tables: &Tables) -> Result<Locks, Stop> {
+        let (mut locks, place, statement) =
+            (Locks::default(), Place::before_statement(link), &self.execution.statement);
         let parts: Vec<_> = tables
             .iter()
             .map(|entry| Some(entry.as_ref().map(|entry| key_parts(entry, false)).unwrap_or_default()))
@@ -142,16 +131,21 @@ impl Expected<'_> {
         let may_run = place != Place::Implicit && !statement.has_hidden_effects();
         let query = may_run.then(|| self.rows.query(&statement.text, &parts)).flatten();
         let Some((sql, params)) = query else { return Ok(locks) };
-        let params: Vec<_> =
-            params.into_iter().map(|at| Param::of_client(statement, self.bind, at)).collect();
-        let most = if self.most > 0 && self.rows.is_read() { self.most.min(MAX_KEYS) } else { MAX_KEYS };
-        let rows = side_query::run(conn, txn, place, &sql, &params, most).await?;
+        let params = self.execution.params(&params);
+        let limit = if self.execution.limit > 0 && self.rows.is_read() {
+            self.execution.limit.min(MAX_KEYS)
+        } else {
+            MAX_KEYS
+        };
+        let rows = side_query(link, txn, place, &sql, &params, limit).await?;
         for (from_end, entry) in tables.iter().rev().enumerate() {
-            let (Some(entry), Some(backend)) = (entry, conn.resource.backend.postgres()) else { continue };
+            let Some(entry) = entry else { continue };
             let record =
-                |row: &queries::Row| unhex(text(row, row.len().checked_sub(from_end * ADDED_COLUMNS + 2)?)?);
+                |row: &Row| unhex(text_at(row, row.len().checked_sub(from_end * ADDED_COLUMNS + 2)?)?);
             let records: Vec<_> = rows.iter().filter_map(record).collect();
-            let Ok(folds) = backend.folds(entry, &Vec::from_iter(records.iter().map(Vec::as_slice))).await
+            let Ok(folds) = backend_of(&link.resource)
+                .folds(entry, &Vec::from_iter(records.iter().map(Vec::as_slice)))
+                .await
             else {
                 continue;
             };
@@ -167,12 +161,12 @@ impl Expected<'_> {
 }
 
 /// The OID that a relation's name has in the session. It takes no lock.
-pub(super) async fn resolve(
-    conn: &mut Connection,
+pub async fn resolve_name(
+    link: &mut Link,
     txn: &mut Transaction,
     place: Place,
     name: &str,
 ) -> Result<Option<u32>, Stop> {
-    let rows = side_query::run(conn, txn, place, RESOLVE, &[Param::text(name)], 1).await?;
-    Ok(rows.first().and_then(|row| text(row, 0)?.parse().ok()))
+    let rows = side_query(link, txn, place, RESOLVE, &[Param::text(name)], 1).await?;
+    Ok(rows.first().and_then(|row| text_at(row, 0)?.parse().ok()))
 }

@@ -5,35 +5,22 @@
 //! trip with the proxy's own queries. A branch commits at the client's COMMIT, or at the Sync that ends an
 //! implicit transaction.
 
-use super::{
-    Session,
-    sync::{abort_for_global_rollback, is_due},
+use super::{Session, sync::abort_for_global_rollback};
+use crate::postgres::{
+    binding::{answer_bind, join_by_tag, placeholder, release_binding, writes_unchecked},
+    capture::withhold_bind,
+    ddl::await_ddl,
+    isolation::resolve_bound_side_effects,
+    link::{Delivery, End, Expected, Link, MALFORMED, ReplyAction, Stop},
+    round_trip::{count_planning, report, send},
+    statement::{Query, Scope, Strings},
+    transaction::Transaction,
 };
 use crate::{
     activity::Phase,
     isolation::interrupt::InterruptGate,
-    postgres::{
-        Connection, End, Transaction,
-        capture::{counting::count_planning, planning::WithheldBind},
-        connection::Admission,
-        control,
-        control::bind_locally,
-        isolation::{
-            fenced::{lift_fences, raise_fences},
-            read_committed::{inspect_settings, uncheckable, wants_committed},
-            side_effects::{refresh_catalog, resolve_bound_side_effects},
-        },
-        joining::{join_by_tag, release_binding},
-        prepared::Prepared,
-        replay::record_for_replay,
-        reply_action::{Expected, ReplyAction},
-        reserve::ddl::await_ddl,
-    },
-    txn::{ClientError, xa::PreparedWait},
-    wire::postgres::{
-        Bind, Parse,
-        message::{LIMIT, Message, Reader},
-    },
+    txn::{ClientError, Retry, xa::PreparedWait},
+    wire::postgres::{Bind, LIMIT, Message, Parse, Reader, subject},
 };
 use atone_protocol::Xid;
 use atone_undo_log::{Unsupported, control::Function, postgres::Class};
@@ -42,118 +29,131 @@ use tokio_util::sync::CancellationToken;
 
 /// The size limit for a message in a global transaction.
 const MESSAGE_LIMIT: usize = 64 << 20;
+
 /// The queue is run at this size even if the client has not asked for replies.
 const QUEUE_LIMIT: usize = 4 << 20;
 
 impl Session {
     /// Intercepts messages until the session is outside a global transaction and nothing needs the proxy.
     pub(super) async fn intercept(&mut self, stop: &CancellationToken) -> Result<(), End> {
-        self.conn.replay.forbid();
+        self.link.replay.forbid();
         loop {
-            let message = match self.conn.replay.queued.pop_front() {
+            let message = match self.link.replay.next_message() {
                 None => self.next_message(stop).await?,
                 replayed => replayed,
             };
             let Some(message) = message else { continue };
-            record_for_replay(&mut self.conn, &mut self.txn.binding, &message);
-            self.txn.binding.show(Phase::Active);
-            let (tag, ends) = (message.tag, matches!(message.tag, b'S' | b'Q' | b'F'));
-            if self.txn.targets.speculative.is_some() && tag != b'S' {
-                self.flush_speculation().await?;
-            }
-            let joined = join_by_tag(
-                &mut self.conn,
-                &mut self.txn,
-                &mut self.joining,
-                &self.relay,
-                &self.reads,
-                &message,
-            )
-            .await?;
-            if self.admit(joined, tag).await? {
-                match self.txn.binding.xid() {
-                    Some(xid) => self.on_global_message(xid, message).await?,
-                    None => self.on_message(message).await?,
+            self.handle(&message).await?;
+            let Self { link, txn, fences, .. } = self;
+            if matches!(message.tag, b'S' | b'Q' | b'F') {
+                fences.lift(link).await;
+                txn.targets.refresh_catalog(&link.resource).await;
+                // The relay would execute the client's portals instead of the proxy's.
+                let has_portals =
+                    link.block.is_explicit() && txn.captures(link) && link.portals.need_interception();
+                let is_pending = !link.pipeline.is_empty()
+                    || link.skips()
+                    || link.recovery.has_deferred()
+                    || link.replay.is_pending();
+                if !(txn.binding.is_bound()
+                    || txn.writes.may_have_written()
+                    || is_pending
+                    || has_portals
+                    || fences.any())
+                {
+                    return Ok(());
                 }
-            }
-            release_binding(&self.conn.state, &mut self.txn.binding, &mut self.joining, tag);
-            self.conn.state.begun = !ends || self.conn.state.awaits_sync();
-            if ends {
-                lift_fences(&self.conn.state, &mut self.fences).await;
-                refresh_catalog(&self.conn.resource, &mut self.txn.targets).await;
-            }
-            // The relay would execute the client's portals instead of the proxy's.
-            let portals = self.conn.state.block
-                && self.txn.captures(&self.conn.settings)
-                && (self.conn.statements.has_open_portal() || self.conn.statements.cursor_locks);
-            let between = self.conn.pipeline.is_empty()
-                && !self.txn.writes.may_have_written()
-                && !self.conn.state.skipping
-                && self.conn.state.due.is_none()
-                && self.fences.standing.is_empty()
-                && self.conn.replay.queued.is_empty()
-                && !portals;
-            if ends && between && !self.txn.binding.is_bound() {
-                return Ok(());
             }
         }
     }
 
     /// The client's next message. `None`: another event was handled instead.
     async fn next_message(&mut self, stop: &CancellationToken) -> Result<Option<Message>, End> {
-        let Self { conn, txn, .. } = self;
-        if !conn.reply.bytes.is_empty() && conn.client.arrived().is_empty() {
-            conn.flush_reply().await?;
+        let Self { link, txn, .. } = self;
+        if !link.reply.bytes.is_empty() && link.client.arrived().is_empty() {
+            link.flush_reply().await?;
         }
-        let open = conn.state.block || txn.writes.branch.is_some();
-        let quiet = !open && conn.pipeline.is_empty() && !conn.state.skipping;
-        if conn.pipeline.is_empty() && !conn.state.awaits_sync() {
+        let open = link.block.is_explicit() || txn.writes.branch.is_some();
+        let quiet = !open && link.pipeline.is_empty() && !link.skips();
+        if link.pipeline.is_empty() && !link.batch.awaits_sync() {
             txn.binding.show(Phase::idle(open));
         }
         let limit = if txn.binding.is_bound() { MESSAGE_LIMIT } else { LIMIT };
         tokio::select! {
             biased;
-            message = conn.client.message(limit) => match message {
+            message = link.client.message(limit) => match message {
                 Ok(message) => Ok(Some(message)),
                 Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(End::Done),
-                Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-                    let failure = ClientError::protocol(&error.to_string());
-                    conn.reply.bytes.extend(failure.fatal_response());
-                    Err(End::Done)
-                }
+                Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(link.violated(&error.to_string())),
                 Err(error) => Err(error.into()),
             },
-            more = conn.server.packets.fill() => {
+            more = link.server.packets.fill() => {
                 if !more? {
-                    let length = conn.server.packets.arrived().len();
-                    conn.server.packets.pass_on(length, &mut conn.client).await?;
+                    let length = link.server.packets.arrived().len();
+                    link.server.packets.pass_on(length, &mut link.client).await?;
                     return Err(End::Done);
                 }
-                conn.forward_async_messages().await?;
+                link.forward_async_messages().await?;
                 Ok(None)
             }
             () = txn.binding.may_close(stop), if quiet => Err(End::Stopping),
-            () = txn.binding.rolled_back(), if open && conn.state.ended.is_none() => {
-                abort_for_global_rollback(conn, txn).await?;
-                Ok(None)
+            () = txn.binding.rolled_back(), if open && link.block.abort_reason().is_none() => {
+                abort_for_global_rollback(link, txn).await.map(|()| None)
             }
         }
     }
 
+    /// Handles a message within the binding that its tag calls for.
+    async fn handle(&mut self, message: &Message) -> Result<(), End> {
+        let (tag, body) = (message.tag, message.body());
+        if !self.link.batch.has_begun() && !self.link.replay.batch_begun(self.link.block.is_explicit()) {
+            self.txn.binding.retry = Retry::new(true);
+        }
+        self.link.replay.message_received(message);
+        self.txn.binding.show(Phase::Active);
+        if self.txn.targets.prediction().is_some() && tag != b'S' {
+            self.confirm_prediction().await?;
+        }
+        let Self { link, txn, relay, reads, .. } = self;
+        let strings = if link.settings.standard_strings() { Strings::Standard } else { Strings::Escaped };
+        let query = (tag == b'Q').then(|| Query::read(body, link.settings.wide(), strings));
+        let mut joined = Ok(false);
+        if !link.skips() && !link.recovery.has_deferred() {
+            joined = join_by_tag(link, txn, message, query.as_ref(), reads.is_enabled()).await;
+            if joined.is_ok() && writes_unchecked(link, txn, relay, tag, body) {
+                txn.unchecked.sent(None, 0);
+            }
+        }
+        let ends = matches!(joined, Ok(true));
+        match (joined, txn.binding.xid()) {
+            (Err(stop), _) => self.refuse_message(tag, stop).await?,
+            (Ok(_), Some(xid)) => self.on_global_message(xid, message, query).await?,
+            (Ok(_), None) => self.on_message(message, query).await?,
+        }
+        release_binding(&self.link, &mut self.txn, tag, ends);
+        self.link.batch.message_handled(tag);
+        Ok(())
+    }
+
     /// Handles a message in a global transaction, under the deadlock monitor.
-    async fn on_global_message(&mut self, xid: Xid, message: Message) -> Result<(), End> {
-        let gate = Arc::new(InterruptGate::new(self.conn.server.cancellable.interrupt()));
-        let resource = self.conn.resource.clone();
-        let running = resource.monitor.begin(self.conn.server.id, xid, gate.clone());
+    async fn on_global_message(
+        &mut self,
+        xid: Xid,
+        message: &Message,
+        query: Option<Query>,
+    ) -> Result<(), End> {
+        let gate = Arc::new(InterruptGate::new(self.link.server.cancellable.interrupt()));
+        let resource = self.link.resource.clone();
+        let running = resource.monitor.begin(self.link.server.id, xid, gate.clone());
         let wait = PreparedWait::new(&resource.backend, &gate);
-        (self.conn.pipeline.gate, self.conn.pipeline.prepared_wait) = (Some(gate), wait.clone());
+        self.link.pipeline.open_gate(gate, wait.clone());
         let watch =
-            PreparedWait::watch(wait, &resource.backend, (self.conn.server.id, xid), self.conn.lock_wait());
+            PreparedWait::watch(wait, &resource.backend, (self.link.server.id, xid), self.link.lock_wait());
         tokio::select! {
             biased;
             done = async {
-                self.on_message(message).await?;
-                self.conn.close_gate().await;
+                self.on_message(message, query).await?;
+                self.link.pipeline.close_gate().await;
                 Ok::<_, End>(())
             } => done?,
             () = watch => {}
@@ -162,163 +162,147 @@ impl Session {
         Ok(())
     }
 
-    async fn on_message(&mut self, message: Message) -> Result<(), End> {
-        if self.conn.pipeline.size() > QUEUE_LIMIT {
-            self.flush_speculation().await?;
+    /// `query` is given for a simple Query.
+    async fn on_message(&mut self, message: &Message, query: Option<Query>) -> Result<(), End> {
+        let (tag, body) = (message.tag, message.body());
+        if self.link.pipeline.size() > QUEUE_LIMIT {
+            self.confirm_prediction().await?;
         }
-        if self.conn.state.skipping && !matches!(message.tag, b'S' | b'X') {
+        let Self { link, txn, .. } = self;
+        if link.skips() && !matches!(tag, b'S' | b'X') {
             return Ok(());
         }
-        if is_due(&mut self.conn, &message) {
-            return self.on_due(message.tag).await;
+        let is_known =
+            || link.statements.is_incomplete() || link.statements.get(subject(tag, body)).is_some();
+        if let Some(response) = link.recovery.message_received(tag, is_known) {
+            send(link, txn).await?;
+            if !link.skips() {
+                link.fail(&response);
+            }
+            return if matches!(tag, b'Q' | b'F' | b'S') { self.on_sync().await } else { Ok(()) };
+        } else if let Err(stop) = self.admit(message).await {
+            return self.refuse_message(tag, stop).await;
         }
-        if std::mem::take(&mut self.conn.statements.lost) {
-            self.txn.writes.counters.forget_statement();
-            self.conn.statements.forget_own();
-        }
-        let queued = await_ddl(&mut self.conn, &mut self.txn, &message).await?;
-        if !self.admit(queued, message.tag).await? {
-            return Ok(());
-        }
-        let fenced =
-            raise_fences(&mut self.conn, &mut self.txn, &mut self.fences, &self.reads, &message).await?;
-        if !self.admit(fenced, message.tag).await? {
-            return Ok(());
-        }
-        let inspected = inspect_settings(&mut self.conn, &self.txn, &mut self.reads, &message).await?;
-        if !self.admit(inspected, message.tag).await? {
-            return Ok(());
-        }
-
-        let Self { conn, txn, .. } = self;
-        conn.state.queried &= !matches!(message.tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F');
-        if message.tag == b'Q' {
+        let Self { link, txn, .. } = self;
+        link.batch.message_received(tag);
+        if tag == b'Q' {
             // A simple Query destroys the unnamed portal.
-            conn.statements.close(b'P', b"");
+            link.portals.closed(b"");
         }
-        for portal in conn.statements.stale_portals() {
-            conn.pipeline.close(b'P', &portal);
-        }
-        match message.tag {
-            b'P' => on_parse(conn, txn, &message).await,
-            b'B' => {
-                let Some(bind) = Bind::read(message.body()) else { return conn.malformed().await };
-                resolve_bound_side_effects(conn, txn, &bind.statement);
-                let statement = conn.statements.statement(&bind.statement);
-                count_planning(conn, txn, statement.as_deref());
-                let withheld = statement.and_then(|statement| WithheldBind::of(conn, txn, &statement, &bind));
-                if withheld.is_some() {
-                    conn.pipeline.confirm_statement(&String::from_utf8_lossy(&bind.statement));
-                } else if !bind_locally(conn, &txn.writes, &bind) {
-                    conn.pipeline.pass(&message.frame, Expected::Bind);
-                }
-                conn.statements.bind(bind, conn.resource.marks.known(), withheld);
-                Ok(())
+        link.portals.take_stale().iter().for_each(|portal| link.pipeline.close(b'P', portal));
+        match (tag, query) {
+            (_, Some(query)) => self.on_query(message, query).await?,
+            (b'P', _) => on_parse(link, txn, message).await?,
+            (b'B', _) => on_bind(link, txn, message)?,
+            (b'D', _) if body == b"P\0" && link.portals.is_withheld(b"") => {}
+            (b'D', _) if body.starts_with(b"S") => {
+                link.pipeline.pass(&message.frame, Expected::DescribeStatement)
             }
-            b'D' if message.body() == b"P\0"
-                && conn.statements.portal(b"").is_some_and(|portal| portal.withheld.is_some()) =>
-            {
-                Ok(())
-            }
-            b'D' => {
-                let expected = if message.body().first() == Some(&b'S') {
-                    Expected::DescribeStatement
-                } else {
-                    Expected::DescribePortal
-                };
-                conn.pipeline.pass(&message.frame, expected);
-                Ok(())
-            }
-            b'C' => {
-                let mut reader = Reader(message.body());
-                let (Some(kind), Some(name)) = (reader.byte(), reader.text()) else {
-                    return conn.malformed().await;
-                };
-                if kind == b'P' {
-                    conn.statements.close(kind, name);
-                }
-                conn.statements.close_sent((kind == b'S').then_some(name));
-                conn.pipeline.pass(&message.frame, Expected::Close);
-                Ok(())
-            }
-            b'E' => {
-                let mut reader = Reader(message.body());
-                let (Some(portal), Some(most)) = (reader.text(), reader.int()) else {
-                    return conn.malformed().await;
-                };
-                let portal = portal.to_vec();
-                self.on_execute(&portal, most, &message).await
-            }
-            b'H' => {
+            (b'D', _) => link.pipeline.pass(&message.frame, Expected::DescribePortal),
+            (b'C', _) => on_close(link, message)?,
+            (b'E', _) => self.on_execute(message).await?,
+            (b'H', _) => {
                 // The client gets results before the Sync that commits them.
-                txn.announce_branch(&mut conn.client, false);
-                txn.send(conn).await?;
-                conn.flush_reply().await
+                txn.announce_branch(&mut link.client, false);
+                send(link, txn).await?;
+                link.flush_reply().await?;
             }
-            b'S' => self.on_sync().await,
-            b'Q' => self.on_query(&message).await,
-            b'X' => {
-                conn.server.packets.write(&message.frame).await?;
-                Err(End::Done)
+            (b'S', _) => self.on_sync().await?,
+            (b'F', _) => self.on_function_call(message).await?,
+            (b'X', _) => {
+                link.server.packets.write(&message.frame).await?;
+                return Err(End::Done);
             }
             // Data for a failed COPY. The server ignores it too.
-            b'd' | b'c' | b'f' => Ok(()),
-            // A FunctionCall after a write in a pipeline would commit it.
-            b'F' if wants_committed(conn, txn, &self.reads).await? => {
-                txn.refuse(conn, &uncheckable("a fast-path function call")).await?;
-                self.on_sync().await
-            }
-            b'F' if !txn.captures(&conn.settings)
-                || txn.checks_local_writes(&conn.settings)
-                    && (conn.state.block || !txn.writes.may_have_written()) =>
-            {
-                self.relay(&message).await
-            }
-            tag => {
-                let what = Unsupported::new(format!("protocol message '{}'", tag.escape_ascii()));
-                txn.refuse(conn, &ClientError::unsupported(&what)).await?;
-                if tag == b'F' { self.on_sync().await } else { Ok(()) }
-            }
+            (b'd' | b'c' | b'f', _) => {}
+            _ => report(link, txn, unsupported_message(tag).into()).await?,
         }
+        Ok(())
     }
 
-    /// Whether the message runs. A refused Query or FunctionCall also gets its ReadyForQuery.
-    async fn admit(&mut self, admission: Admission, tag: u8) -> Result<bool, End> {
-        match admission {
-            Admission::Run => Ok(true),
-            Admission::Skip if tag == b'Q' && !self.conn.state.begun => self.on_sync().await.map(|()| false),
-            Admission::Skip => Ok(false),
-            Admission::Refuse(failure) => {
-                self.txn.refuse(&mut self.conn, &failure).await?;
-                if matches!(tag, b'Q' | b'F') {
-                    self.on_sync().await?;
-                }
-                Ok(false)
+    /// Runs the waits and checks that precede a message.
+    async fn admit(&mut self, message: &Message) -> Result<(), Stop> {
+        let Self { link, txn, fences, reads, .. } = self;
+        let proceed = |link: &Link| if matches!(message.tag, b'S' | b'X') { Ok(()) } else { link.proceed() };
+        await_ddl(link, txn, message).await?;
+        proceed(link)?;
+        fences.raise(link, txn, message, reads.is_between_batches()).await?;
+        proceed(link)?;
+        Ok(reads.inspect(link, txn, message).await?)
+    }
+
+    /// Sends an error. A Query or FunctionCall also gets its ReadyForQuery, unless it is skipped after an earlier message's error.
+    pub(super) async fn refuse_message(&mut self, tag: u8, stop: Stop) -> Result<(), End> {
+        let is_skipped = matches!(stop, Stop::Skipped) && (tag != b'Q' || self.link.batch.has_begun());
+        report(&mut self.link, &mut self.txn, stop).await?;
+        if matches!(tag, b'Q' | b'F') && !is_skipped { self.on_sync().await } else { Ok(()) }
+    }
+
+    async fn on_function_call(&mut self, message: &Message) -> Result<(), End> {
+        let Self { link, txn, reads, .. } = self;
+        let failure = match txn.scope(link) {
+            _ if reads.are_isolated(link, txn).await? => {
+                ClientError::unchecked_read("a fast-path function call")
             }
-        }
+            Scope::Unchecked => return self.relay(message).await,
+            // After a write in a pipeline it would commit that.
+            Scope::Local if link.block.is_explicit() || !txn.writes.may_have_written() => {
+                return self.relay(message).await;
+            }
+            Scope::Local | Scope::Global => unsupported_message(message.tag),
+        };
+        self.refuse_message(message.tag, failure.into()).await
     }
 }
 
-async fn on_parse(conn: &mut Connection, txn: &mut Transaction, message: &Message) -> Result<(), End> {
-    let Some(parse) = Parse::read(message.body()) else { return conn.malformed().await };
-    let name = String::from_utf8_lossy(&parse.name).into_owned();
-    let strings = conn.string_syntax();
-    if conn.state.unsynced {
-        conn.statements.behind.push(name.clone());
-    }
-    let prepared = conn.statements.prepare(parse, strings);
-    conn.statements.parse_sent();
-    let given = prepared.as_deref().map_or(&[][..], |p| &p.types);
-    match prepared.as_deref().map(Prepared::class) {
-        Some(Class::Control(control)) if control.function != Function::SetXid => {
-            let (text, types) = control::placeholder(control, given);
-            conn.pipeline.parse(&name, &text, &types, ReplyAction::Pass);
+fn unsupported_message(tag: u8) -> ClientError {
+    ClientError::unprotected(format!("protocol message '{}'", tag.escape_ascii()))
+}
+
+async fn on_parse(link: &mut Link, txn: &mut Transaction, message: &Message) -> Result<(), End> {
+    let parse = Parse::read(message.body()).ok_or_else(|| link.violated(MALFORMED))?;
+    let (name, strings) = (String::from_utf8_lossy(&parse.name).into_owned(), link.string_syntax());
+    let statement = link.statements.parse_sent(parse, strings, link.batch.has_executed());
+    match statement.as_deref().map(|statement| (statement.class(), &statement.types)) {
+        Some((Class::Control(control), types)) if control.function != Function::SetXid => {
+            let (text, types) = placeholder(control, types);
+            link.pipeline.parse(&name, text.as_bytes(), &types, ReplyAction::Pass);
         }
-        Some(Class::Unsupported(what @ Unsupported::Control(_))) => {
-            let failure = ClientError::unsupported(&what.clone());
-            return txn.refuse(conn, &failure).await;
+        Some((Class::Unsupported(what @ Unsupported::Control(_)), _)) => {
+            report(link, txn, ClientError::unsupported(what).into()).await?
         }
-        _ => conn.pipeline.pass(&message.frame, Expected::Parse),
+        _ => link.pipeline.pass(&message.frame, Expected::Parse),
     }
+    Ok(())
+}
+
+fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message) -> Result<(), End> {
+    let bind = Bind::read(message.body()).ok_or_else(|| link.violated(MALFORMED))?;
+    resolve_bound_side_effects(link, txn, &bind.statement);
+    let statement = link.statements.get(&bind.statement);
+    let delivery = statement.as_ref().and_then(|statement| {
+        count_planning(link, txn, statement);
+        withhold_bind(link, txn, statement, &bind).or_else(|| answer_bind(link, txn, statement, &bind))
+    });
+    let delivery = delivery.unwrap_or(Delivery::Sent);
+    match delivery {
+        Delivery::Sent => link.pipeline.pass(&message.frame, Expected::Bind),
+        Delivery::Withheld { .. } => {
+            link.pipeline.confirm_statement(&String::from_utf8_lossy(&bind.statement))
+        }
+        Delivery::Answered => {}
+    }
+    link.portals.bound(bind, statement, delivery, link.resource.marks.known());
+    Ok(())
+}
+
+fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
+    let mut reader = Reader(message.body());
+    let (kind, name) = reader.byte().zip(reader.text()).ok_or_else(|| link.violated(MALFORMED))?;
+    if kind == b'P' {
+        link.portals.closed(name);
+    }
+    link.statements.close_sent((kind == b'S').then_some(name));
+    link.pipeline.pass(&message.frame, Expected::Close);
     Ok(())
 }

@@ -1,35 +1,27 @@
-//! The session loop: alternates between relaying bytes and intercepting messages. Only this module knows all stages.
+//! The session loop. Only this module knows all stages.
+//!
+//! It alternates between two modes. `relaying` forwards bytes, and looks at a message only to see whether it needs the proxy.
+//! `intercept` then handles messages one by one, until the session is outside a global transaction and has nothing pending. There
+//! `dispatch` routes each statement, whether from an Execute or a simple `query`, and `sync` ends the batch.
 
 mod dispatch;
 mod intercept;
 mod query;
 mod relaying;
+mod rerun;
 mod sync;
 
 use super::{
-    Connection, End, Frontend, IDLE, Transaction,
-    capture::write_set::WriteSet,
+    ddl::Fences,
     handshake::Connected,
-    isolation::{
-        fenced::{Fences, leave_database},
-        read_committed::Reads,
-        skip_locked::SkipLocked,
-        targets::Targets,
-        unenlisted::UncheckedWrites,
-    },
-    joining::Joining,
-    pipeline::Pipeline,
-    relay::Relay,
-    replay::Replay,
-    reply::Reply,
-    server::ServerConnection,
-    settings::{SessionSettings, fit},
-    state::ProtocolState,
-    statements::Statements,
+    isolation::Reads,
+    link::{Cancels, End, Link, Relay, ServerConnection, SessionSettings, fit},
+    transaction::{NameCache, Targets, Transaction, UncheckedWrites, WriteSet},
 };
 use crate::{
     activity::{Activity, Phase},
     net::duplex,
+    resource::Resource,
     txn::{Binding, ClientError},
 };
 use std::{sync::Arc, time::Duration};
@@ -40,55 +32,39 @@ const FAREWELL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// One client connection and its connection to the database.
 pub struct Session {
-    conn: Connection,
+    link: Link,
     txn: Transaction,
-    joining: Joining,
     relay: Relay,
-    unchecked: UncheckedWrites,
     fences: Fences,
     reads: Reads,
 }
 
 impl Session {
-    pub fn new(frontend: &Frontend, connected: Connected) -> Self {
+    pub fn new(
+        resource: Arc<Resource>,
+        cancels: &Arc<Cancels>,
+        names: Arc<NameCache>,
+        connected: Connected,
+    ) -> Self {
         let Connected { client, database, startup, parameters, key, status, given } = connected;
-        let resource = frontend.resource.clone();
-        let id = key.first_chunk::<4>().map_or(0, |id| u32::from_be_bytes(*id).into());
-        let fit = fit(resource.backend.database(), &startup);
+        let server = ServerConnection::new(database, key, cancels, given.identity);
         let account = startup.get("user").unwrap_or_default().to_owned();
-        let requires_xid = resource.rules.requires_xid(&account);
         let txn = Transaction {
-            binding: Binding::new(resource.clone(), id),
+            binding: Binding::new(resource.clone(), server.id),
             writes: WriteSet::default(),
-            reservations: resource.reservations(id),
-            targets: Targets::new(&startup, frontend.name_cache.clone()),
-            skip_locked: SkipLocked::default(),
-        };
-        let mut conn = Connection {
-            client,
-            server: ServerConnection::new(database, id, frontend.cancels.enter(key), given.identity),
-            state: ProtocolState::new(status),
-            settings: SessionSettings::new(fit, resource.checks_writes || requires_xid, given.lock_wait),
-            statements: Statements::default(),
-
-            pipeline: Pipeline::of_client(),
-            reply: Reply::default(),
-            replay: Replay::default(),
-
-            resource,
+            reservations: resource.reservations(server.id),
+            targets: Targets::new(&startup, names),
+            unchecked: UncheckedWrites::default(),
         };
         txn.binding.activity().set_account(account.as_bytes());
-        (conn.settings.account, conn.settings.requires_xid) = (account, requires_xid);
-        conn.record_parameters(parameters);
-        Self {
-            conn,
-            txn,
-            joining: Joining::default(),
-            relay: Relay::default(),
-            unchecked: UncheckedWrites::default(),
-            fences: Fences::default(),
-            reads: Reads::new(&startup, given.isolated),
-        }
+        let (fit, requires_xid) =
+            (fit(resource.backend.database(), &startup), resource.rules.requires_xid(&account));
+        let mut settings = SessionSettings::new(fit, resource.checks_writes || requires_xid, parameters);
+        (settings.account, settings.requires_xid, settings.lock_wait) =
+            (account, requires_xid, given.lock_wait);
+        let (link, reads) =
+            (Link::new(resource, client, server, settings, status), Reads::new(&startup, given.isolated));
+        Self { link, txn, relay: Relay::default(), fences: Fences::default(), reads }
     }
 
     /// What operators see of it.
@@ -111,15 +87,19 @@ impl Session {
         };
         match end {
             End::Done => {}
-            End::Stopping => self.conn.reply.bytes.extend(ClientError::stopping().fatal_response()),
+            End::Stopping => self.link.reply.bytes.extend(ClientError::stopping().fatal_response()),
             End::Broken(error) => {
-                tracing::debug!(resource = %self.conn.resource.backend.name(), %error, "session ended with an I/O error");
+                tracing::debug!(resource = %self.link.resource.backend.name(), %error, "session ended with an I/O error");
             }
         }
         // The server rolls back an uncommitted branch when its connection closes.
-        let _ = self.conn.client.write(&self.conn.reply.bytes).await;
-        self.conn.client.close().await;
-        leave_database(&mut self.conn.server, &self.fences).await;
+        let _ = self.link.client.write(&self.link.reply.bytes).await;
+        self.link.client.close().await;
+        // A fenced statement keeps running without its client, so the fences must stand until the server has ended it.
+        match self.fences.any() {
+            true => self.link.server.packets.close_and_wait().await,
+            false => self.link.server.packets.close().await,
+        }
     }
 
     /// A running statement is cancelled, because the server would notice the closed connection only after it. Its
@@ -127,28 +107,28 @@ impl Session {
     async fn end_killed(mut self) {
         if self.txn.binding.activity().phase() != Phase::Active {
             let farewell = ClientError::killed().fatal_response();
-            let _ = tokio::time::timeout(FAREWELL_TIMEOUT, self.conn.client.write(&farewell)).await;
-        } else if let Err(error) = self.conn.server.cancellable.interrupt()().await {
+            let _ = tokio::time::timeout(FAREWELL_TIMEOUT, self.link.client.write(&farewell)).await;
+        } else if let Err(error) = self.link.server.cancellable.interrupt()().await {
             tracing::warn!(error, "cannot cancel the statement of a killed session");
         }
     }
 
     async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {
-        if self.scan_client()? && self.relay.free == (0, 0) {
+        if self.scan_client()? && self.relay.free() == (0, 0) {
             self.drain_relay().await?;
             Box::pin(self.intercept(stop)).await?;
             // Relayed statements are not counted.
             self.txn.writes.counters.forget();
             return Ok(());
         }
-        let waits = self.relay.pending.is_empty() && self.relay.free == (0, 0);
-        let idle = waits && self.conn.state.status == IDLE;
+        let waits = self.relay.pending.is_empty() && self.relay.free() == (0, 0);
+        let idle = waits && self.link.block.is_idle();
         if idle {
             self.txn.reservations.leave_tables();
         }
         self.txn.binding.show(if waits { Phase::idle(!idle) } else { Phase::Active });
         tokio::select! {
-            event = duplex(&mut self.conn.client, &mut self.conn.server.packets, self.relay.free) => self.on_event(event?),
+            event = duplex(&mut self.link.client, &mut self.link.server.packets, self.relay.free()) => self.on_event(event?),
             () = self.txn.binding.may_close(stop), if idle => Err(End::Stopping),
         }
     }

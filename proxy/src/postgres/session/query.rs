@@ -2,198 +2,202 @@
 //! and the replies are those of the simple protocol.
 
 use super::Session;
-use crate::{
-    postgres::{
-        End, OPEN,
-        isolation::{
-            local_writes::needs_interception,
-            read_committed::{is_checked, uncheckable, wants_committed},
-            side_effects::resolve_query_side_effects,
-            skip_locked::note_first,
-        },
-        multi_statement::{Step, ends_block, finish_prepare, next_step},
-        prepared::Prepared,
-        query::{QUERY, SplitError, characters, check_split, parts},
-        reply_action::ReplyAction,
-        scan::{may_write, prepares_transaction},
-        syntax::check_syntax,
+use crate::postgres::{
+    execute::{MultiStatement, Step, check_syntax, finish_prepare},
+    isolation::resolve_query_side_effects,
+    link::{End, OPEN, Stop},
+    round_trip::send,
+    statement::{
+        Execution, Query, Scope, SplitError, Statement, adds_reference, is_counted, may_write, takes_tables,
     },
-    txn::ClientError,
-    wire::postgres::{build, message::Message},
 };
-use atone_undo_log::{Unsupported, postgres::Class};
-use std::{ops::Range, sync::Arc};
+use crate::{
+    txn::ClientError,
+    wire::postgres::{Message, build},
+};
+use atone_undo_log::{
+    Unsupported,
+    postgres::{Class, Counted},
+};
+use std::sync::Arc;
 
 /// A query whose statements the server would lex differently if they ran one by one.
 const UNCLEAR: &str = "a query with ambiguous string literals, because it or an earlier statement may change \
      standard_conforming_strings or client_encoding,";
 
-/// The most padding that is sent to keep error positions right in a multi-statement query.
-const PADDING_LIMIT: usize = 1 << 20;
-
 /// The statements of a multi-statement query run in batches of this size.
 const QUEUE_LIMIT: usize = 1 << 20;
 
 impl Session {
-    pub(super) async fn on_query(&mut self, message: &Message) -> Result<(), End> {
-        let Self { conn, txn, .. } = self;
+    pub(super) async fn on_query(&mut self, message: &Message, mut query: Query) -> Result<(), End> {
         // A Query after an error in a pipeline is skipped.
-        txn.send(conn).await?;
-        if conn.state.skipping {
+        send(&mut self.link, &mut self.txn).await?;
+        if self.link.skips() {
             return Ok(());
         }
-        let body = message.body();
-        let raw = body.strip_suffix(&[0]).unwrap_or(body);
-        let masked = conn.settings.wide().map(|wide| wide.masked(raw));
-        let text = masked.as_deref().unwrap_or(raw);
-        let outside = !txn.binding.is_bound();
-        if !txn.checks_local_writes(&conn.settings) && std::str::from_utf8(raw).is_err() {
-            let what = "a statement that is not UTF-8";
-            let failure = match outside {
-                true if !wants_committed(conn, txn, &self.reads).await? => return self.relay(message).await,
-                true => uncheckable(what),
-                false => ClientError::unsupported(&Unsupported::new(what)),
-            };
-            txn.refuse(conn, &failure).await?;
-            return self.on_sync().await;
+        match self.intercepts(&mut query).await {
+            Ok(true) => {}
+            Ok(false) => return self.relay(message).await,
+            Err(stop) => return self.refuse_message(message.tag, stop).await,
         }
-        conn.statements.observe_text(text);
-        let strings = conn.string_syntax();
-        let parts = match parts(text, strings).and_then(|parts| check_split(&conn.settings, text, parts)) {
-            Ok(parts) => parts,
-            Err(error)
-                if outside
-                    && !(txn.checks_local_writes(&conn.settings)
-                        && error == SplitError::Ambiguous
-                        && may_write(text))
-                    && !wants_committed(conn, txn, &self.reads).await? =>
-            {
-                return self.relay(message).await;
-            }
-            Err(error) => {
-                let what = match error {
-                    SplitError::Ambiguous => Unsupported::new(UNCLEAR),
-                    SplitError::Syntax(what) => {
-                        // Let the server report its own syntax error first.
-                        conn.pipeline.close(b'S', QUERY);
-                        conn.pipeline.parse(QUERY, raw, &[], ReplyAction::DropExceptDiagnostics);
-                        what
-                    }
-                };
-                let failure = if outside {
-                    ClientError::unchecked_write(&what)
-                } else {
-                    ClientError::unsupported(&what)
-                };
-                txn.refuse(conn, &failure).await?;
-                return self.on_sync().await;
-            }
-        };
-        let prepared = |blanks: usize, part: &Range<usize>| {
-            let of = |all: &[u8]| [&vec![b' '; blanks], &all[part.clone()]].concat();
-            Arc::new(Prepared::read(&of(text), of(raw), strings))
-        };
-        let statements: Vec<Arc<Prepared>> = match parts.as_slice() {
-            // Error positions count from the start of the query.
-            [] | [_] => vec![Arc::new(Prepared::read(text, raw.to_vec(), strings))],
-            many if many.len() * text.len() > PADDING_LIMIT => {
-                many.iter().map(|part| prepared(0, part)).collect()
-            }
-            many => many.iter().map(|part| prepared(characters(&text[..part.start]), part)).collect(),
-        };
-        resolve_query_side_effects(conn, txn, &statements);
-        let ours = |p: &Arc<Prepared>| matches!(p.class(), Class::Control(_));
-        let misnamed = |p: &Arc<Prepared>| matches!(p.class(), Class::Unsupported(Unsupported::Control(_)));
-        let relayed = match txn.checks_local_writes(&conn.settings) {
-            true => !needs_interception(conn, txn, &self.fences, &statements),
-            false => !txn.binding.is_bound(),
-        };
-        let checked = statements.iter().any(|p| is_checked(&conn.state, &txn.binding, &self.reads, p));
-        if checked
-            && statements.len() > 1
-            && !txn.captures(&conn.settings)
-            && wants_committed(conn, txn, &self.reads).await?
+        if query.statements.len() == 1
+            || Box::pin(check_syntax(&mut self.link, &query.raw, &query.parts)).await?
         {
-            txn.refuse(conn, &uncheckable("a multi-statement query (local_writes = \"pass\")")).await?;
-            return self.on_sync().await;
-        }
-        let relayed = relayed && (!checked || statements.len() > 1 && !txn.captures(&conn.settings));
-        if relayed && !statements.iter().any(|p| ours(p) || misnamed(p)) {
-            return self.relay(message).await;
-        }
-        if statements.len() > 1 && statements.iter().any(ours) {
-            let what = "an atone function or SET of the xid in a multi-statement query";
-            txn.refuse(conn, &ClientError::misuse(what)).await?;
-            return self.on_sync().await;
-        }
-        let ends = |p: &Arc<Prepared>| match p.class() {
-            Class::Rollback { .. } | Class::RollbackTo(_) | Class::Commit { .. } | Class::Control(_) => true,
-            Class::Unsupported(_) => prepares_transaction(&p.text),
-            _ => false,
-        };
-        if conn.state.failed() && conn.state.ended.is_none() && !statements.iter().any(ends) {
-            // Let the server return its own error.
-            return self.relay(message).await;
-        }
-        if statements.len() > 1 && !Box::pin(check_syntax(conn, raw, &parts)).await? {
-            return self.on_sync().await;
-        }
-        conn.state.querying = true;
-        // A simple Query destroys the unnamed statement.
-        conn.statements.close(b'S', b"");
-        if !statements.iter().all(ours) {
-            conn.pipeline.close(b'S', "");
-        }
-        conn.state.last = statements.len() == 1;
-        if statements.len() > 1 {
-            conn.replay.forbid();
-        }
-        for (at, statement) in statements.iter().enumerate() {
-            if at == 0 {
-                note_first(&self.conn.state, &mut self.txn.skip_locked);
-            } else {
-                self.txn.skip_locked.is_first = false;
-            }
-            let continues = at > 0 && !ends_block(&statements[at - 1]) && !ends_block(statement);
-            let step = if statements.len() == 1 || continues {
-                Step::Run
-            } else {
-                next_step(&mut self.conn, &mut self.txn, &statements[at..]).await?
-            };
-            match step {
-                Step::Run => self.run_simple(statement).await?,
-                Step::Prepare => {
-                    self.run_simple(statement).await?;
-                    finish_prepare(&mut self.conn, &mut self.txn).await?;
+            let ran = self.run_statements(&query.statements).await;
+            self.conclude(ran).await?;
+            let Self { link, txn, .. } = self;
+            let is_plain =
+                matches!(&query.statements[..], [one] if !is_control(one) && !one.controls_block());
+            if is_plain && link.batch.survives_query() && !link.block.is_explicit() {
+                send(link, txn).await?;
+                if !link.skips() {
+                    // The implicit transaction stays open, and the client is told so.
+                    link.block.reported(Some(OPEN));
+                    link.batch.query_continued();
+                    build::ready(&mut link.reply.bytes, OPEN);
+                    return link.flush_reply().await;
                 }
-                Step::Done => {}
             }
-            if self.conn.pipeline.size() > QUEUE_LIMIT && at + 1 < statements.len() {
-                self.txn.send(&mut self.conn).await?;
-            }
-            if self.conn.state.skipping {
-                break;
-            }
-        }
-        if let ([one], true, false) =
-            (statements.as_slice(), self.conn.query_continues_pipeline(), self.conn.state.block)
-            && !ours(one)
-            && !ends_block(one)
-        {
-            return self.stay_in_pipeline().await;
         }
         self.on_sync().await
     }
 
-    /// Finishes such a Query. The client is told that a transaction is still open.
-    async fn stay_in_pipeline(&mut self) -> Result<(), End> {
-        self.txn.send(&mut self.conn).await?;
-        if self.conn.state.skipping {
-            return self.on_sync().await;
+    /// Whether the proxy runs the query's statements itself. Otherwise the query is relayed as a whole.
+    async fn intercepts(&mut self, query: &mut Query) -> Result<bool, Stop> {
+        let (Self { link, txn, reads, .. }, what) = (&mut *self, "a statement that is not UTF-8");
+        let scope = txn.scope(link);
+        match scope {
+            _ if scope == Scope::Local || std::str::from_utf8(&query.raw).is_ok() => {}
+            Scope::Unchecked if reads.are_isolated(link, txn).await? => {
+                return Err(ClientError::unchecked_read(what).into());
+            }
+            Scope::Unchecked | Scope::Local => return Ok(false),
+            Scope::Global => return Err(ClientError::unprotected(what).into()),
         }
-        (self.conn.state.status, self.conn.state.querying, self.conn.state.queried) = (OPEN, false, true);
-        self.conn.state.has_queried = true;
-        build::ready(&mut self.conn.reply.bytes, OPEN);
-        self.conn.flush_reply().await
+        link.statements.observe_text(query.text());
+        if query.strings != link.string_syntax() {
+            *query = Query::read(&query.raw, link.settings.wide(), link.string_syntax());
+        }
+        if let Some(error) = query.split_error(|name| link.settings.get(name).unwrap_or_default()) {
+            let may_hide_write =
+                scope == Scope::Local && *error == SplitError::Ambiguous && may_write(query.text());
+            if scope != Scope::Global && !may_hide_write && !reads.are_isolated(link, txn).await? {
+                return Ok(false);
+            }
+            let what = match error {
+                SplitError::Ambiguous => &Unsupported::new(UNCLEAR),
+                SplitError::Syntax(what) => {
+                    // Let the server report its own syntax error first.
+                    link.pipeline.parse_query(&query.raw);
+                    what
+                }
+            };
+            return Err(if scope == Scope::Global {
+                ClientError::unsupported(what)
+            } else {
+                ClientError::unchecked_write(what)
+            }
+            .into());
+        }
+        let (statements, is_multi) = (&query.statements, query.statements.len() > 1);
+        resolve_query_side_effects(link, txn, statements);
+        let is_isolated =
+            self.reads.is_enabled() && statements.iter().any(|one| self.situation(one).isolates(one));
+        let is_needed = match scope {
+            Scope::Global => true,
+            Scope::Local => is_isolated || self.needs_lock_check(statements),
+            Scope::Unchecked
+                if is_isolated
+                    && is_multi
+                    && self.reads.are_isolated(&mut self.link, &mut self.txn).await? =>
+            {
+                return Err(
+                    ClientError::unchecked_read("a multi-statement query (local_writes = \"pass\")").into()
+                );
+            }
+            Scope::Unchecked => is_isolated && !is_multi,
+        };
+        let names_function = |one: &Arc<Statement>| {
+            is_control(one) || matches!(one.class(), Class::Unsupported(Unsupported::Control(_)))
+        };
+        if is_multi && statements.iter().any(is_control) {
+            return Err(ClientError::misuse(
+                "an atone function or SET of the xid in a multi-statement query",
+            )
+            .into());
+        }
+        // In a failed block the server returns its own error, unless a statement ends the failure.
+        let recovers = |one: &Arc<Statement>| {
+            one.ends_transaction()
+                || one.prepares_transaction()
+                || matches!(one.class(), Class::RollbackTo(_) | Class::Control(_))
+        };
+        let fails = self.link.block.has_failed()
+            && self.link.block.abort_reason().is_none()
+            && !statements.iter().any(recovers);
+        Ok((is_needed || statements.iter().any(names_function)) && !fails)
     }
+
+    /// Whether relaying these local statements could write or commit something unchecked.
+    fn needs_lock_check(&self, statements: &[Arc<Statement>]) -> bool {
+        let (link, written) = (&self.link, self.txn.writes.may_have_written());
+        if written && !link.block.is_explicit() {
+            // A Query commits the implicit transaction of its pipeline, except for a read that continues it.
+            return !(matches!(statements, [one] if *one.class() == Class::Read)
+                && link.batch.survives_query());
+        }
+        let needs_it = |one: &Arc<Statement>| match one.class() {
+            Class::Counted(Counted::Execute(name)) => !link.statements.reads(name),
+            Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
+            Class::Read => self.situation(one).locks_opaquely(one),
+            Class::Unsupported(_) => {
+                is_counted(&one.text)
+                    || takes_tables(&one.text)
+                    || link.block.is_explicit() && adds_reference(&one.text)
+                    || written && one.starts_with("PREPARE SAVEPOINT")
+            }
+            Class::Empty | Class::Session | Class::Begin | Class::Control(_) => false,
+            Class::ResetAll | Class::DiscardAll | Class::Commit { .. } | Class::Rollback { .. } => written,
+            Class::Savepoint(_) | Class::RollbackTo(_) | Class::Release(_) => written,
+        };
+        written && statements.len() > 1 || statements.iter().any(needs_it)
+    }
+
+    async fn run_statements(&mut self, statements: &[Arc<Statement>]) -> Result<(), Stop> {
+        let (link, mut blocks) = (&mut self.link, MultiStatement::default());
+        link.batch.query_received(&link.block, statements.len());
+        // A simple Query destroys the unnamed statement.
+        link.statements.remove(b"");
+        if !statements.iter().all(is_control) {
+            link.pipeline.close(b'S', "");
+        }
+        if statements.len() > 1 {
+            link.replay.forbid();
+        }
+        for (at, statement) in statements.iter().enumerate() {
+            if at > 0 {
+                self.link.batch.statement_queued();
+                if self.link.pipeline.size() > QUEUE_LIMIT {
+                    send(&mut self.link, &mut self.txn).await?;
+                }
+            }
+            self.link.proceed()?;
+            let continues = at > 0 && !statements[at - 1].controls_block() && !statement.controls_block();
+            let step = match statements.len() == 1 || continues {
+                true => Step::Run,
+                false => blocks.next_step(&mut self.link, &mut self.txn, &statements[at..]).await?,
+            };
+            if step != Step::Done {
+                self.run_statement(&Execution::simple(statement.clone())).await?;
+            }
+            if step == Step::Prepare {
+                finish_prepare(&mut self.link, &mut self.txn).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_control(statement: &Arc<Statement>) -> bool {
+    matches!(statement.class(), Class::Control(_))
 }

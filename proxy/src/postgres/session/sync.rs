@@ -1,292 +1,210 @@
-//! Sync, which ends an implicit transaction, and rollbacks that the client did not request.
+//! The end of a batch: a Sync, or the end of a simple Query. An implicit transaction commits here, and the client gets its buffered
+//! replies only afterwards, so that a failed commit can still replace them.
 
 use super::Session;
+use crate::postgres::{
+    capture::release_prediction,
+    commit::{Committed, FailedCommit, commit_writes, fire_deferred, queue_proof},
+    link::{End, IDLE, Link, ReplyAction, Stop},
+    reserve::await_keys,
+    results::record_results,
+    round_trip::{
+        Place, abandon, check_counters, count_what_is_deferred, expects_counts, lacks_baseline, queue_counts,
+    },
+    transaction::Transaction,
+};
 use crate::{
     config::Mode,
-    postgres::{
-        Connection, End, FAILED, IDLE, Transaction,
-        capture::{
-            commit::{FailedCommit, commit_branch},
-            counters::InternalQuery,
-            counting::{
-                check_counters, count_what_is_deferred, expects_counts, fire_deferred, queue_counters,
-                unaccounted,
-            },
-            results::process_results,
-            uncounted::defers_uncounted,
-        },
-        isolation::{
-            ddl::note_ddl_end, local_writes::may_defer, name_cache::queue_release,
-            unenlisted::UncheckedWrites,
-        },
-        multi_statement::queue_block_commit,
-        replay::queue_replay,
-        reply_action::ReplyAction,
-        reserve::keep_locked,
-        state::Due,
-    },
-    wire::postgres::{Bind, build, header, message::Message},
+    txn::Branch,
+    wire::postgres::{build, messages},
 };
 
-/// The offset of the first statement result in these messages.
-fn before_results(messages: &[u8]) -> usize {
-    let mut at = 0;
-    while let Some(Ok((tag, length))) = header(&messages[at..]) {
-        if !b"123tTnNSA".contains(&tag) {
-            break;
-        }
-        at += length;
-    }
-    at
-}
-
-/// The number of ParseComplete messages.
-fn parsed(mut messages: &[u8]) -> usize {
-    let mut parsed = 0;
-    while let Some(Ok((tag, length))) = header(messages) {
-        parsed += usize::from(tag == b'1');
-        messages = messages.get(length..).unwrap_or_default();
-    }
-    parsed
-}
-
-/// Whether this message must get the pending error.
-pub fn is_due(conn: &mut Connection, message: &Message) -> bool {
-    let Some(due) = &conn.state.due else { return false };
-    match message.tag {
-        b'P' | b'D' | b'E' | b'Q' | b'F' => true,
-        b'S' => due.at_sync,
-        b'B' if !due.at_sync => {
-            // A Bind of an unknown statement gets the server's own error, which also ends the
-            // transaction.
-            let known = |bind: Bind| conn.statements.statement(&bind.statement).is_some();
-            let met = conn.statements.incomplete || Bind::read(message.body()).is_some_and(known);
-            conn.state.due = conn.state.due.take().filter(|_| met);
-            met
-        }
-        b'B' => true,
-        _ => false,
-    }
-}
-
 impl Session {
-    /// Sends the pending error.
-    pub(super) async fn on_due(&mut self, tag: u8) -> Result<(), End> {
-        self.txn.send(&mut self.conn).await?;
-        if let Some(due) = self.conn.state.due.take().filter(|_| !self.conn.state.skipping) {
-            self.conn.reply.bytes.extend(due.frame);
-            self.conn.state.skipping = true;
-        }
-        match tag {
-            b'Q' | b'F' | b'S' => self.on_sync().await,
-            _ => Ok(()),
-        }
-    }
-
-    /// Handles a Sync, or the end of a simple Query. An implicit transaction commits here.
     pub(super) async fn on_sync(&mut self) -> Result<(), End> {
-        let Self { conn, txn, .. } = self;
-        if let Some(ready) = conn.state.synced.take().filter(|_| !conn.state.poisoned) {
-            // The Sync was already sent with the statement that ended the transaction.
-            after_sync(conn, txn, &mut self.unchecked, Some(ready));
-            build::ready(&mut conn.reply.bytes, conn.state.status);
-            conn.state.querying = false;
-            return conn.flush_reply().await;
+        let Self { link, txn, .. } = self;
+        if let Some(status) = link.batch.sync_received().filter(|_| !link.recovery.is_poisoned()) {
+            return self.ready(Some(status)).await;
         }
-        if conn.state.block && !conn.state.text_block && !conn.state.skipping && !conn.state.pipelined() {
+        if link.block.is_explicit() && !link.skips() && !link.batch.is_implicit() {
             // In a block it commits nothing, so it goes with the queued messages.
-            queue_release(conn, &txn.targets);
+            release_prediction(link, txn);
             return self.sync().await;
         }
-        if !conn.state.skipping && !conn.state.block && unaccounted(&conn.state, &txn.writes) {
-            check_counters(conn, txn).await?;
+        let commits = |link: &Link| !link.skips() && !link.block.is_explicit();
+        if commits(link) && lacks_baseline(link, txn) {
+            check_counters(link, txn).await?;
         }
-        if !conn.state.skipping && !conn.state.block {
-            count_what_is_deferred(conn, txn).await;
-        }
-        if !conn.state.skipping && !conn.state.block && expects_counts(&conn.state, &txn.writes) {
-            if !txn.writes.may_have_written() && !txn.checks_local_writes(&conn.settings) {
-                // Prove that nothing was written, and commit, in one round trip.
-                queue_counters(conn, &mut txn.writes, InternalQuery::Proof);
+        if commits(link) {
+            count_what_is_deferred(link, txn).await;
+            if queue_proof(link, txn) {
                 return self.sync().await;
             }
             // Outside a block, some server versions log a warning for SET CONSTRAINTS.
-            let captured =
-                !txn.checks_local_writes(&conn.settings) && conn.resource.backend.mode() != Mode::Xa;
-            if captured || may_defer(&conn.resource).await {
-                fire_deferred(conn);
+            fire_deferred(
+                link,
+                txn,
+                !txn.checks_local_writes(link) && link.resource.backend.mode() != Mode::Xa,
+            )
+            .await;
+            if expects_counts(link, txn) {
+                queue_counts(link, txn);
             }
-            queue_counters(conn, &mut txn.writes, InternalQuery::Counts);
-        } else if !conn.state.skipping && !conn.state.block && defers_uncounted(conn, txn).await {
-            fire_deferred(conn);
         }
-        if self.flush_speculation().await? {
+        if self.confirm_prediction().await? {
             return Box::pin(self.on_sync()).await;
         }
-        let written = self.txn.writes.has_changes();
-        if !self.conn.state.skipping && !self.conn.state.block && written {
-            return self.commit_at_sync().await;
+        match self.txn.writes.branch.take_if(|branch| commits(&self.link) && !branch.is_empty()) {
+            Some(branch) => self.commit_at_sync(branch).await,
+            None => self.sync().await,
         }
-        self.sync().await
     }
 
     /// Commits an implicit transaction that has written.
-    async fn commit_at_sync(&mut self) -> Result<(), End> {
-        let Self { conn, txn, .. } = self;
-
-        let Some(branch) = txn.writes.branch.take() else { return self.sync().await };
-        // The client gets the last statement's result only after the commit.
-        let mut held = std::mem::take(&mut conn.reply.bytes);
-        let complete = conn.reply.complete.take();
-        match commit_branch(conn, txn, branch, None).await? {
-            Ok(messages) => {
-                conn.reply.bytes = held;
-                conn.reply.bytes.extend(&messages);
-                after_sync(conn, txn, &mut self.unchecked, Some(IDLE));
-            }
-            Err(_) if conn.state.due.is_some() => {
-                held.append(&mut conn.reply.bytes);
-                conn.reply.bytes = held;
-                after_sync(conn, txn, &mut self.unchecked, Some(IDLE));
-            }
-            Err(FailedCommit { response, lost, by_database }) => {
-                if !lost && queue_replay(conn, txn).await? {
-                    after_sync(conn, txn, &mut self.unchecked, Some(IDLE));
-                    conn.state.querying = false;
-                    return Ok(());
-                }
-                let mut internal = 0;
-                if by_database && !txn.binding.is_bound() {
+    async fn commit_at_sync(&mut self, branch: Branch) -> Result<(), End> {
+        let Self { link, txn, .. } = self;
+        let (complete, results) = (link.reply.complete, link.reply.take());
+        let committed = commit_writes(link, txn, branch, None).await?;
+        let may_retry = matches!(committed, Committed::No(FailedCommit { lost: false, .. }))
+            && !link.recovery.has_deferred();
+        if may_retry && self.replay(Some(IDLE)).await? {
+            return Ok(());
+        }
+        let link = &mut self.link;
+        // Notifications and settings may have arrived meanwhile.
+        let during = std::mem::replace(&mut link.reply.bytes, results);
+        match committed {
+            Committed::Yes { reply, .. } => link.reply.bytes.extend([during, reply].concat()),
+            Committed::No(_) if link.recovery.has_deferred() => link.reply.bytes.extend(during),
+            Committed::No(FailedCommit { response, lost, by_database }) => {
+                let error = [during, response].concat();
+                if by_database && !self.txn.binding.is_bound() {
                     // The server's own error takes its usual place.
-                    held.truncate(complete.filter(|_| conn.state.querying).unwrap_or(held.len()));
+                    link.reply
+                        .bytes
+                        .truncate(complete.filter(|_| link.batch.is_query()).unwrap_or(usize::MAX));
                 } else {
-                    // Keep the ParseComplete messages, which stay true and which clients remember. Drop the
-                    // results.
-                    let kept = if conn.state.querying { 0 } else { before_results(&held) };
-                    internal = parsed(&held[kept..]);
-                    held.truncate(kept);
+                    retract_results(link, &error);
                 }
-                let reported_last = parsed(&conn.reply.bytes) + parsed(&response);
-                held.append(&mut conn.reply.bytes);
-                conn.reply.bytes = held;
-                conn.reply.bytes.extend(response);
+                link.reply.bytes.extend(error);
                 if lost {
                     return Err(End::Done);
                 }
-                let behind = std::mem::take(&mut conn.statements.behind);
-                for name in
-                    behind.iter().rev().skip(reported_last).take(internal).filter(|name| !name.is_empty())
-                {
-                    // The client does not learn that these were prepared, and will prepare them again.
-                    conn.pipeline.close(b'S', name);
-                    conn.statements.close(b'S', name.as_bytes());
-                }
-                conn.run_internal().await?;
-                after_sync(conn, txn, &mut self.unchecked, Some(IDLE));
+                link.run_internal().await?;
             }
         }
-        build::ready(&mut conn.reply.bytes, conn.state.status);
-        conn.state.querying = false;
-        let reply = std::mem::take(&mut conn.reply.bytes);
-        Ok(conn.client.write(&reply).await?)
+        self.ready(Some(IDLE)).await
     }
 
-    /// Sends the Sync, and then ReadyForQuery to the client.
+    /// Sends the Sync, with the COMMIT of an internal block before it.
     async fn sync(&mut self) -> Result<(), End> {
-        queue_block_commit(&mut self.conn);
-        if self.conn.state.queried && !self.conn.state.skipping {
-            self.conn.pipeline.query_nothing();
+        let Self { link, txn, .. } = self;
+        if link.block.is_internal() && !link.skips() {
+            link.pipeline.command("COMMIT", ReplyAction::Commits);
         }
-        self.conn.pipeline.sync(ReplyAction::Drop);
-        self.conn.state.poisoned = false;
-        let mut ran = self.txn.run_pipeline(&mut self.conn).await?;
-        let mut ready = ran.ready.take();
-        match self.conn.state.skipping {
-            true => self.conn.observe(&mut ran),
-            false => process_results(&mut self.conn, &mut self.txn, ran).await?,
+        if link.batch.ends_in_query() && !link.skips() {
+            link.pipeline.query_nothing();
         }
-        if self.conn.state.block && self.retry_if_mispredicted(true).await? {
+        link.pipeline.sync();
+        link.recovery.sync_sent();
+        let mut ran = txn.run_pipeline(link).await?;
+        let mut status = ran.ready;
+        match link.skips() {
+            true => link.observe(&mut ran),
+            false => drop(record_results(link, txn, ran).await?),
+        }
+        if link.block.is_explicit() && self.retry_if_mispredicted(true).await? {
             return Box::pin(self.on_sync()).await;
         }
-        if std::mem::take(&mut self.conn.state.poisoned) {
-            self.conn.pipeline.sync(ReplyAction::Drop);
-            let ran = self.conn.run_internal().await?;
-            ready = ran.ready;
+        let link = &mut self.link;
+        if link.recovery.is_poisoned() {
+            link.pipeline.sync();
+            status = link.run_internal().await?.ready;
         }
-        if self.conn.state.text_block && ready.is_some_and(|status| status != IDLE) {
+        if link.block.is_internal() && status.is_some_and(|status| status != IDLE) {
             // A failed multi-statement query leaves no transaction open.
-            ready = self.conn.query_with_sync("ROLLBACK").await?.ready;
+            status = link.query_with_sync("ROLLBACK").await?.ready;
         }
-        if self.conn.state.skipping
-            && ready == Some(IDLE)
-            && queue_replay(&mut self.conn, &mut self.txn).await?
-        {
-            self.conn.reply.bytes.clear();
-            self.conn.reply.complete = None;
-            after_sync(&mut self.conn, &mut self.txn, &mut self.unchecked, ready);
-            self.conn.state.querying = false;
+        if link.skips() && status == Some(IDLE) && self.replay(status).await? {
+            self.link.reply.take();
             return Ok(());
         }
-        after_sync(&mut self.conn, &mut self.txn, &mut self.unchecked, ready);
-        build::ready(&mut self.conn.reply.bytes, self.conn.state.status);
-        self.conn.state.querying = false;
-        self.conn.flush_reply().await
+        self.ready(status).await
+    }
+
+    /// Ends the batch, and sends the client its replies and ReadyForQuery.
+    async fn ready(&mut self, status: Option<u8>) -> Result<(), End> {
+        let Self { link, txn, .. } = self;
+        link.synchronized(status);
+        txn.synchronized(link);
+        build::ready(&mut link.reply.bytes, link.block.status());
+        link.flush_reply().await
+    }
+
+    /// After a lock conflict in autocommit, waits for the key and queues the batch again. Returns false if it is not to be retried.
+    async fn replay(&mut self, status: Option<u8>) -> Result<bool, End> {
+        let Self { link, txn, .. } = self;
+        let Some((messages, (locks, begun))) =
+            link.replay.batch_failed().zip(txn.binding.retry.due(link.lock_wait()))
+        else {
+            return Ok(false);
+        };
+        txn.reservations.release();
+        link.pipeline.synchronized();
+        match Box::pin(await_keys(
+            link,
+            txn,
+            txn.binding.xid(),
+            locks,
+            (begun, |timeout| timeout),
+            Place::Idle,
+        ))
+        .await
+        {
+            Ok(_) => link.replay.repeat(messages),
+            Err(Stop::Skipped | Stop::Refused(_) | Stop::Server(_)) => return Ok(false),
+            Err(Stop::End(end)) => return Err(end),
+        }
+        link.synchronized(status);
+        txn.synchronized(link);
+        Ok(true)
     }
 }
 
-fn after_sync(
-    conn: &mut Connection,
-    txn: &mut Transaction,
-    unchecked: &mut UncheckedWrites,
-    ready: Option<u8>,
-) {
-    conn.state.synchronized(ready);
-    unchecked.clear();
-    conn.pipeline.unsynced = false;
-    if conn.replay.queued.is_empty() {
-        keep_locked(conn, txn);
-    }
-    note_ddl_end(conn, &mut txn.targets);
-    conn.statements.behind.clear();
-    conn.statements.pending_names.clear();
-    conn.statements.recoded = false;
-    txn.skip_locked.bound_unseen = false;
-    if txn.targets.speculative.take().is_some() {
-        txn.targets.clear();
-    }
-    txn.writes.running.clear();
-    txn.writes.to_check.clear();
-    let writes = txn.writes.may_have_changed_rows();
-    txn.binding.open_branch.after_statement(conn.state.block, writes, &mut conn.client);
-    if !conn.state.block {
-        txn.targets.ended();
-        txn.writes.branch = None;
-        txn.writes.marks = Default::default();
-        txn.writes.counters.forget();
-        conn.statements.end_of_transaction();
+/// Drops the results from the reply, before the `error` of a failed commit. The messages before the first result stay, because clients
+/// remember a ParseComplete.
+fn retract_results(link: &mut Link, error: &[u8]) {
+    let before = messages(&link.reply.bytes)
+        .take_while(|(tag, _)| !link.batch.is_query() && b"123tTnNSA".contains(tag));
+    let kept = before.map(|(_, frame)| frame.len()).sum();
+    let parses = |bytes: &[u8]| messages(bytes).filter(|(tag, _)| *tag == b'1').count();
+    let dropped = parses(&link.reply.bytes.split_off(kept));
+    // The client does not learn that these were prepared, and will prepare them again.
+    for name in
+        link.statements.take_parsed_late().skip(parses(error)).take(dropped).filter(|name| !name.is_empty())
+    {
+        link.pipeline.close(b'S', &name);
+        link.statements.remove(name.as_bytes());
     }
 }
 
 /// Rolls the local transaction back, because its global transaction is rolling back.
-pub async fn abort_for_global_rollback(conn: &mut Connection, txn: &mut Transaction) -> Result<(), End> {
+pub async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     let Some(error) = txn.binding.acknowledge_rollback() else { return Ok(()) };
     // After a Query the client has had ReadyForQuery, and may send anything.
-    let queried = conn.state.queried;
-    txn.abandon(conn).await?;
-    if !conn.state.block && queried {
-        conn.state.due = Some(Due { frame: error.response(), at_sync: true });
-    } else if !conn.state.block {
-        // The client's coming Sync must not look like a success.
-        conn.reply.error(&error);
-        conn.state.skipping = true;
-    } else {
+    let is_between = link.batch.ends_in_query();
+    abandon(link, txn).await?;
+    if link.block.is_explicit() {
         // Leave a failed block, as after any error. The client ends it.
-        conn.query_with_sync("BEGIN").await?;
-        conn.pipeline.poison();
-        conn.pipeline.sync(ReplyAction::Drop);
-        let ran = conn.run_internal().await?;
-        conn.state.status = ran.ready.unwrap_or(FAILED);
-        conn.state.ended = Some(error);
+        link.query_with_sync("BEGIN").await?;
+        link.pipeline.poison();
+        link.pipeline.sync();
+        let status = link.run_internal().await?.ready;
+        link.block.aborted(status, error);
+    } else if is_between {
+        link.recovery.deferred(error.response(), true);
+    } else {
+        // The client's coming Sync must not look like a success.
+        link.fail(&error.response());
     }
     Ok(())
 }

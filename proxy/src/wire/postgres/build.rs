@@ -1,87 +1,61 @@
-//! Encoders for the messages that the proxy sends.
+//! Encoders for the messages that `postgres_protocol` cannot build.
+//!
+//! That crate has no backend messages. Its Parse and Bind take names and SQL as UTF-8, and a client's may be in any encoding.
 
 use super::message::Bind;
+use bytes::BufMut;
+use std::ops::DerefMut;
 
 /// Appends a message.
-fn message(out: &mut Vec<u8>, tag: u8, body: impl FnOnce(&mut Vec<u8>)) {
-    out.push(tag);
+fn message<B: BufMut + DerefMut<Target = [u8]>>(out: &mut B, tag: u8, body: impl FnOnce(&mut B)) {
+    out.put_u8(tag);
     let at = out.len();
-    out.extend([0; 4]);
+    out.put_u32(0);
     body(out);
     let length = (out.len() - at) as u32;
     out[at..at + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-fn text(out: &mut Vec<u8>, text: &[u8]) {
-    out.extend(text);
-    out.push(0);
+fn text(out: &mut impl BufMut, text: &[u8]) {
+    out.put_slice(text);
+    out.put_u8(0);
 }
 
-fn shorts(out: &mut Vec<u8>, numbers: &[u16]) {
-    out.extend((numbers.len() as u16).to_be_bytes());
-    numbers.iter().for_each(|n| out.extend(n.to_be_bytes()));
+fn shorts(out: &mut impl BufMut, numbers: &[u16]) {
+    out.put_u16(numbers.len() as u16);
+    numbers.iter().for_each(|n| out.put_u16(*n));
 }
 
-fn value(out: &mut Vec<u8>, value: Option<&[u8]>) {
-    match value {
-        None => out.extend((-1_i32).to_be_bytes()),
-        Some(bytes) => {
-            out.extend((bytes.len() as u32).to_be_bytes());
-            out.extend(bytes);
-        }
-    }
+fn value(out: &mut impl BufMut, value: Option<&[u8]>) {
+    out.put_i32(value.map_or(-1, |bytes| bytes.len() as i32));
+    out.put_slice(value.unwrap_or_default());
 }
 
-pub fn parse(out: &mut Vec<u8>, name: &str, sql: &[u8], types: &[u32]) {
+/// A message with this body.
+pub fn framed(tag: u8, body: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    message(&mut out, tag, |out| out.extend(body));
+    out
+}
+
+pub fn parse(out: &mut (impl BufMut + DerefMut<Target = [u8]>), name: &str, sql: &[u8], types: &[u32]) {
     message(out, b'P', |out| {
         text(out, name.as_bytes());
         text(out, sql);
-        out.extend((types.len() as u16).to_be_bytes());
-        types.iter().for_each(|t| out.extend(t.to_be_bytes()));
+        out.put_u16(types.len() as u16);
+        types.iter().for_each(|t| out.put_u32(*t));
     });
 }
 
-pub fn bind(out: &mut Vec<u8>, bind: &Bind) {
+pub fn bind(out: &mut (impl BufMut + DerefMut<Target = [u8]>), bind: &Bind) {
     message(out, b'B', |out| {
         text(out, &bind.portal);
         text(out, &bind.statement);
         shorts(out, &bind.formats);
-        out.extend((bind.values.len() as u16).to_be_bytes());
+        out.put_u16(bind.values.len() as u16);
         bind.values.iter().for_each(|v| value(out, v.as_deref()));
         shorts(out, &bind.results);
     });
-}
-
-/// Describe; `kind` is S or P.
-pub fn describe(out: &mut Vec<u8>, kind: u8, name: &str) {
-    message(out, b'D', |out| {
-        out.push(kind);
-        text(out, name.as_bytes());
-    });
-}
-
-/// Execute, with a row limit. 0 means no limit.
-pub fn execute(out: &mut Vec<u8>, portal: &str, most: u32) {
-    message(out, b'E', |out| {
-        text(out, portal.as_bytes());
-        out.extend(most.to_be_bytes());
-    });
-}
-
-/// Close; `kind` is S or P.
-pub fn close(out: &mut Vec<u8>, kind: u8, name: &str) {
-    message(out, b'C', |out| {
-        out.push(kind);
-        text(out, name.as_bytes());
-    });
-}
-
-pub fn flush(out: &mut Vec<u8>) {
-    message(out, b'H', |_| {});
-}
-
-pub fn sync(out: &mut Vec<u8>) {
-    message(out, b'S', |_| {});
 }
 
 /// ErrorResponse.

@@ -1,5 +1,6 @@
 //! Message framing, and decoders for the few messages that the proxy needs. Every length is checked.
 
+use crate::wire::text::fields;
 use bytes::Bytes;
 
 /// Tag and length before each body.
@@ -31,6 +32,19 @@ pub fn header(bytes: &[u8]) -> Option<Result<(u8, usize), &'static str>> {
     } else {
         Some(Err("invalid message length"))
     }
+}
+
+/// The tag and the frame of each complete message in these bytes.
+pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    std::iter::from_fn(move || {
+        let (tag, length) = header(bytes)?.ok()?;
+        Some((tag, bytes.split_off(..length)?))
+    })
+}
+
+/// The SQL of a Query or Parse, or the statement name of a Bind.
+pub fn subject(tag: u8, body: &[u8]) -> &[u8] {
+    fields(body).nth(usize::from(tag != b'Q')).unwrap_or_default()
 }
 
 /// A bounds-checked body reader. None means that the body is too short.
@@ -95,7 +109,7 @@ impl Parse {
 }
 
 /// A Bind message.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Bind {
     /// The portal's name.
     pub portal: Vec<u8>,
@@ -197,6 +211,15 @@ pub fn row(body: &[u8]) -> Option<Vec<Option<&[u8]>>> {
     let count = reader.short()?;
     let values = (0..count).map(|_| reader.value()).collect::<Option<Vec<_>>>()?;
     reader.0.is_empty().then_some(values)
+}
+
+/// Those values, owned.
+pub type Row = Vec<Option<Vec<u8>>>;
+pub type Rows = Vec<Row>;
+
+/// One value as text. `None` if it is NULL, missing or not UTF-8.
+pub fn text_at(row: &Row, column: usize) -> Option<&str> {
+    std::str::from_utf8(row.get(column)?.as_deref()?).ok()
 }
 
 /// Name and value of a ParameterStatus.

@@ -9,5 +9,5 @@ pub mod startup;
 #[cfg(test)]
 mod tests;
 
-pub use message::{Bind, Fault, Parse, header};
+pub use message::*;
 pub use pending::Pending;

@@ -1,0 +1,156 @@
+//! Control statements, such as `SELECT atone_begin()`. The proxy executes them itself.
+//!
+//! The result is one `text` column, which is the same in text and binary format. In the extended protocol the server prepares a
+//! placeholder instead, so that it answers Describe and keeps the name.
+
+use super::control_call::ControlCall;
+use crate::postgres::{
+    link::{Delivery, IDLE, Link, Stop},
+    round_trip::{check_counters, send},
+    statement::{Execution, Statement},
+    transaction::Transaction,
+};
+use crate::{
+    txn::{
+        ClientError,
+        control::{self, WRITTEN},
+        messaging::NOT_UTF8,
+    },
+    wire::postgres::{Bind, build},
+};
+use atone_undo_log::{
+    carrier,
+    control::{Argument, Control, Function},
+    postgres::{Class, quote},
+};
+
+/// The OID of `text`.
+const TEXT: u32 = 25;
+
+/// The OIDs with which a client leaves a parameter's type open.
+const UNDECLARED: [u32; 2] = [0, 705];
+
+/// Execute of all rows of the unnamed portal, and Sync.
+const EXECUTE_AND_SYNC: &[u8] = b"E\0\0\0\x09\0\0\0\0\0S\0\0\0\x04";
+
+const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
+
+/// The placeholder that is prepared on the server instead: the same parameters and one `text` column.
+/// Parameters are `text` unless the client declared a type.
+pub fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
+    let count = parameter_count(control);
+    let list: String = (1..=count).map(|n| format!(", ${n}::pg_catalog.text")).collect();
+    let text =
+        format!("SELECT pg_catalog.concat(''::pg_catalog.text{list}) AS {}", quote(control.column_name()));
+    (text, (0..count).map(|at| parameter_type(types, at)).collect())
+}
+
+fn parameter_count(control: &Control) -> usize {
+    let params = control.arguments.iter().filter_map(|a| match a {
+        Argument::Param(at) => Some(at + 1),
+        Argument::Text(_) | Argument::Null => None,
+    });
+    params.max().unwrap_or(0)
+}
+
+fn parameter_type(types: &[u32], at: usize) -> u32 {
+    types.get(at).copied().filter(|oid| !UNDECLARED.contains(oid)).unwrap_or(TEXT)
+}
+
+/// The arguments as text.
+fn read_arguments(control: &Control, types: &[u32], bind: &Bind) -> Result<Vec<Option<String>>, ClientError> {
+    let read = |argument: &Argument| match argument {
+        Argument::Text(text) => Ok(Some(text.clone())),
+        Argument::Null => Ok(None),
+        Argument::Param(at) => match bind.text(*at, parameter_type(types, *at)) {
+            Ok(Some(bytes)) if control.function.carries_data() => {
+                String::from_utf8(bytes).map(Some).map_err(|_| ClientError::misuse(NOT_UTF8))
+            }
+            Ok(bytes) => Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())),
+            Err(_) => Err(ClientError::misuse(format!(
+                "cannot read the binary parameter ${}; pass it as text",
+                at + 1
+            ))),
+        },
+    };
+    control.arguments.iter().map(read).collect()
+}
+
+/// Whether the server need not hear of this control statement, because no transaction is open there.
+fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
+    control.function != Function::SetXid
+        && !control.function.carries_data()
+        && link.block.is_idle()
+        && !link.block.is_explicit()
+        && !link.batch.has_begun()
+        && !txn.writes.counters.known()
+        && link.pipeline.is_empty()
+}
+
+/// Answers the Bind of a control statement in the proxy, if only its Execute and a Sync follow.
+pub fn answer_bind(
+    link: &mut Link,
+    txn: &Transaction,
+    statement: &Statement,
+    bind: &Bind,
+) -> Option<Delivery> {
+    let Class::Control(control) = statement.class() else { return None };
+    let is_local = needs_no_server(link, txn, control)
+        && bind.portal.is_empty()
+        && link.client.arrived().starts_with(EXECUTE_AND_SYNC)
+        && bind.values.len() == parameter_count(control);
+    is_local.then(|| {
+        link.reply.bytes.extend(BIND_COMPLETE);
+        Delivery::Answered
+    })
+}
+
+/// Executes a control statement.
+pub async fn run_control(
+    link: &mut Link,
+    txn: &mut Transaction,
+    control: &Control,
+    execution: &Execution,
+) -> Result<(), Stop> {
+    let (statement, function) = (&execution.statement, control.function);
+    let is_local = match execution.is_simple() {
+        true => needs_no_server(link, txn, control),
+        false => link.portals.take_delivery(&execution.bind.portal) == Delivery::Answered,
+    };
+    // A function called by a read may have written. That must be known before leaving or deciding.
+    if function == Function::Xid {
+        send(link, txn).await?
+    } else {
+        check_counters(link, txn).await?
+    }
+    link.proceed()?;
+    if function == Function::SetXid && !link.block.is_explicit() && txn.writes.has_changes() {
+        // The SET runs on the server with its own Sync, which would commit the writes.
+        return Err(ClientError::misuse(WRITTEN).into());
+    }
+    let arguments = read_arguments(control, &statement.types, &execution.bind)?;
+    carrier::traceparent(statement.text.as_bytes())
+        .into_iter()
+        .for_each(|value| txn.binding.activity().note_trace(value));
+    let answer = control::execute(&mut ControlCall { link, txn }, function, &arguments).await?;
+    if function == Function::SetXid {
+        // Set it on the server too, so that the client can read it back.
+        match link.query_with_sync(&statement.text).await?.error {
+            Some((error, _)) => link.fail(&error.frame),
+            None => build::complete(
+                &mut link.reply.bytes,
+                if statement.starts_with("RESET") { "RESET" } else { "SET" },
+            ),
+        }
+        return Ok(());
+    }
+    if execution.is_simple() {
+        build::one_column(&mut link.reply.bytes, control.column_name());
+    }
+    build::data_row(&mut link.reply.bytes, &[answer.as_deref().map(str::as_bytes)]);
+    build::complete(&mut link.reply.bytes, "SELECT 1");
+    if is_local && link.pipeline.is_empty() {
+        link.batch.sync_answered(Some(IDLE));
+    }
+    Ok(())
+}

@@ -1,0 +1,15 @@
+//! Binds the session, or one of its local transactions, to a global transaction.
+//!
+//! A client does that with a control statement such as `SELECT atone_join('…')`, or with an xid tag in a comment. The rules are in
+//! `crate::txn`, and are the same for MySQL. A tagged plain read stays in the relay, which only records its xid. Any other statement
+//! of that transaction is intercepted, and enters the global transaction before its Query or Bind.
+
+mod control;
+mod control_call;
+mod relayed;
+mod tags;
+pub mod trailing_tag;
+
+pub use control::{answer_bind, placeholder, run_control};
+pub use relayed::{Relaying, relaying, writes_unchecked};
+pub use tags::{join_by_tag, release_binding};

@@ -1,0 +1,137 @@
+//! Finds out whether a name is a plain table, whose rows RETURNING can capture.
+//!
+//! A lookup costs a round trip. A local write therefore takes the table from the cache that sessions share, and has it confirmed in
+//! its own round trip. If the confirmation fails, the write has not run. It is retried after a real lookup.
+
+use crate::postgres::{
+    link::{End, Link, ReplyAction, Rewind, Stop},
+    results::record_results,
+    round_trip::send_statements,
+    statement::{Execution, Param, Statement},
+    transaction::{Prediction, Target, Transaction, may_be_plain, plain},
+};
+use crate::wire::postgres::text_at;
+
+const SAVEPOINT: Rewind = Rewind::Savepoint("atone cached names");
+
+/// The OIDs of `text`, `oid` and `bool`.
+const TYPES: [u32; 3] = [25, 26, 16];
+
+const IS_PLAIN: &str = concat!(
+    "SELECT CASE WHEN ",
+    plain!(),
+    " THEN c.oid END::pg_catalog.text, pg_catalog.current_setting('atone.lock_wait', true), \
+     EXISTS (SELECT FROM pg_catalog.pg_rewrite r WHERE r.ev_class = c.oid AND r.ev_type <> '1') \
+     FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1)"
+);
+
+/// Fails unless the name resolves to the predicted plain table, and `atone.lock_wait` is unset or already
+/// known (`$3`).
+const CONFIRMED: &str = concat!(
+    "SELECT CASE WHEN ",
+    plain!(),
+    " AND c.oid = $2 AND ($3 OR coalesce(pg_catalog.current_setting('atone.lock_wait', true), '') = '') THEN 0 \
+     ELSE ('moved [' || coalesce(n.oid::pg_catalog.text, '') || ']')::pg_catalog.int4 END \
+     FROM (SELECT pg_catalog.to_regclass($1) AS oid) n LEFT JOIN pg_catalog.pg_class c ON c.oid = n.oid"
+);
+
+/// Whether a name is a plain table, looked up on the server unless the session has done so lately.
+pub async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
+    if link.block.has_failed() || !may_be_plain(link, name) {
+        return Ok(false);
+    }
+    if let Some(plain) = txn.targets.get(name) {
+        return Ok(plain);
+    }
+    send_statements(link, txn).await?;
+    link.proceed()?;
+    link.pipeline.query(IS_PLAIN, &[Param::of_type_text(name)], 0, ReplyAction::Keep);
+    let mut ran = txn.run_pipeline(link).await?;
+    match ran.error.clone() {
+        None => link.observe(&mut ran),
+        Some((error, false)) => {
+            link.observe(&mut ran);
+            link.fail(&error.frame);
+        }
+        Some((_, true)) => drop(record_results(link, txn, std::mem::take(&mut ran)).await?),
+    }
+    link.proceed()?;
+    let row = ran.kept.into_iter().flatten().next();
+    let text = |at| text_at(row.as_ref()?, at);
+    link.settings.lock_wait_read(text(1))?;
+    let number = text(0).and_then(|number| number.parse().ok());
+    let target =
+        number.map_or(if text(2) == Some("t") { Target::WithRules } else { Target::Other }, Target::Plain);
+    txn.targets.resolved(name, row.as_ref().map(|_| target), text(1).is_some_and(|wait| !wait.is_empty()));
+    Ok(number.is_some())
+}
+
+/// Whether all tables of a locking read are plain.
+pub async fn locks_plain_tables(
+    link: &mut Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+) -> Result<bool, Stop> {
+    for name in statement.tables() {
+        if !is_plain(link, txn, name).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Predicts [`is_plain`] for a local write, and queues the confirmation. `None` if nothing is cached or the write could not be retried.
+pub fn predict_plain(
+    link: &mut Link,
+    txn: &mut Transaction,
+    name: &str,
+    execution: &Execution,
+) -> Option<bool> {
+    let rewind = if link.block.is_explicit() {
+        (!link.block.has_failed() && txn.writes.running.is_empty()).then_some(SAVEPOINT)
+    } else {
+        (link.pipeline.only_prepares() && txn.may_restart(link)).then_some(Rewind::Transaction)
+    };
+    let is_last = link.batch.sync_follows() || !link.batch.is_query();
+    let rewind = rewind.filter(|_| is_last && may_be_plain(link, name))?;
+    let Some(number) = txn.targets.predict(name, execution, rewind)? else { return Some(false) };
+    let waits = txn.targets.sets_lock_wait();
+    if !waits {
+        // The confirmation checks this too.
+        link.settings.lock_wait = None;
+    }
+    let values = [name.to_owned(), number.to_string(), waits.to_string()];
+    let params: Vec<_> =
+        TYPES.into_iter().zip(values).map(|(kind, value)| Param { kind, ..Param::text(&value) }).collect();
+    rewind.mark(&mut link.pipeline);
+    link.pipeline.query(CONFIRMED, &params, 0, ReplyAction::Drop);
+    Some(true)
+}
+
+/// Queues the release of the prediction's savepoint.
+pub fn release_prediction(link: &mut Link, txn: &Transaction) {
+    if let Some(prediction) = txn.targets.prediction().filter(|_| !link.skips()) {
+        prediction.rewind.release(&mut link.pipeline);
+    }
+}
+
+/// Recovers from a misprediction once the queue has run, and returns the write to run again. `synced`: a Sync followed it.
+pub async fn end_prediction(
+    link: &mut Link,
+    txn: &mut Transaction,
+    synced: bool,
+) -> Result<Option<Execution>, End> {
+    let Some(Prediction { execution, rewind, is_wrong: true }) = txn.targets.take_prediction(link.skips())
+    else {
+        return Ok(None);
+    };
+    link.recovery.resumed();
+    if rewind == SAVEPOINT && !synced {
+        // The server skips everything until a Sync, which does not end the block.
+        link.pipeline.sync();
+    }
+    txn.take_back(link, rewind).await?;
+    rewind.release(&mut link.pipeline);
+    link.portals.captured(&execution.bind.portal, None);
+    Ok(Some(execution))
+}

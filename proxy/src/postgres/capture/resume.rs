@@ -1,0 +1,51 @@
+//! Further Executes of a captured portal. A write has run completely at its first Execute, and its rows are handed out as requested.
+//! A locking read goes on in the proxy's portal, so that it locks only the rows that it returns.
+
+use crate::postgres::{
+    link::{Link, OwnPortal, ReplyAction, Stop},
+    round_trip::send,
+    statement::Execution,
+    transaction::{AFTER_ERROR, Running, Transaction},
+};
+use crate::wire::postgres::{HEADER, build, command_tag};
+use std::collections::VecDeque;
+
+/// Gives the client the next rows.
+pub async fn resume(link: &mut Link, txn: &mut Transaction, execution: &Execution) -> Result<(), Stop> {
+    // The previous Execute may exhaust the portal.
+    send(link, txn).await?;
+    link.proceed()?;
+    let (name, limit) = (&execution.bind.portal, execution.limit);
+    if let Some(OwnPortal { name, entries }) = link.portals.own(name) {
+        let capture = ReplyAction::Capture {
+            write: txn.writes.running.len(),
+            limit,
+            reads: execution.statement.tables().len(),
+        };
+        link.pipeline.execute(&name, limit, capture);
+        txn.writes.running.push(Running {
+            execution: execution.clone(),
+            entries,
+            uncounted: false,
+            rerun: Err(AFTER_ERROR),
+        });
+    } else if let Some(unfetched) = link.portals.unfetched(name) {
+        hand_out(unfetched, limit, &mut link.reply.bytes);
+    }
+    Ok(())
+}
+
+/// Moves up to `limit` buffered rows to the reply. The last buffered message is the CommandComplete.
+fn hand_out(unfetched: &mut VecDeque<Vec<u8>>, limit: usize, reply: &mut Vec<u8>) {
+    let now = if limit == 0 { unfetched.len() } else { limit.min(unfetched.len()) };
+    for (given, frame) in unfetched.drain(..now).enumerate() {
+        if frame.first() == Some(&b'C') {
+            // The tag counts only the rows of this Execute.
+            let tag = command_tag(frame.get(HEADER..).unwrap_or_default());
+            let verb = tag.rsplit_once(' ').map_or(tag, |(verb, _)| verb);
+            return build::complete(reply, &format!("{verb} {given}"));
+        }
+        reply.extend(frame);
+    }
+    build::suspended(reply);
+}

@@ -1,0 +1,41 @@
+//! What the service account's cached catalog says about tables and statements.
+
+use crate::{
+    backend::{Entry, Postgres},
+    resource::Resource,
+    txn::ClientError,
+};
+use atone_undo_log::postgres::{Ddl, Hidden};
+use std::sync::Arc;
+
+/// Built-in objects have smaller OIDs.
+pub const FIRST_USER_OID: u32 = 16_384;
+
+/// The service account's side of a session's database.
+pub fn backend_of(resource: &Resource) -> &Arc<Postgres> {
+    resource.backend.postgres().expect("a PostgreSQL listener serves a PostgreSQL database")
+}
+
+/// A table's entry. `None` if the table is temporary, or new in the client's transaction.
+pub async fn entry_of(resource: &Resource, oid: Option<u32>) -> Result<Option<Arc<Entry>>, ClientError> {
+    let Some(oid) = oid else { return Ok(None) };
+    backend_of(resource).entry(oid).await.map_err(|error| ClientError::backend(&error))
+}
+
+/// What the views and functions in `text` may do.
+pub fn side_effects_of(resource: &Resource, text: &[u8]) -> Hidden {
+    backend_of(resource).side_effects().within(text, false)
+}
+
+/// Whether the database has deferrable triggers.
+pub async fn may_defer(resource: &Resource) -> bool {
+    backend_of(resource).defers().await.unwrap_or(true)
+}
+
+/// Whether undo records from before this DDL still apply after it.
+pub async fn is_additive(resource: &Resource, text: &str) -> bool {
+    let Some(Ddl { altered: Some(table), redefined: Some(redefined), .. }) = Ddl::read(text) else {
+        return false;
+    };
+    backend_of(resource).may_extend(&table, &redefined).await.unwrap_or(false)
+}

@@ -1,0 +1,190 @@
+//! The PostgreSQL steps of phase one. `crate::txn::PhaseOne` calls them in the order that the protocol requires.
+
+use super::{
+    finish::{
+        Committed, FailedCommit, commit_error_response, finish, prepare_transaction, probe_commit, roll_back,
+    },
+    images::read_images,
+    queries::query_one,
+};
+use crate::postgres::{
+    link::{End, Link, ReplyAction},
+    transaction::{MARK, Marks, Transaction},
+};
+use crate::{
+    backend::{Entry, may_finish, unfinishable},
+    txn::{AfterImages, Branch, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, UndoRows},
+    wire::postgres::build,
+};
+use atone_protocol::Xid;
+use std::{io, sync::Arc};
+
+/// The maximum size of one part of an undo record.
+const PART_LIMIT: usize = 4 << 20;
+
+/// The largest row that an undo can send back in one message.
+const ROW_LIMIT: usize = 256 << 20;
+
+/// Turns `synchronous_commit` on. A crash must not lose a commit that other branches rely on.
+const DURABLE: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'on', true) \
+    WHERE pg_catalog.current_setting('synchronous_commit') = 'off'";
+
+/// Inserts one part of an undo record.
+const INSERT_UNDO: &str = "INSERT INTO atone.undo_log (xid, branch_id, part, parts, status, record) VALUES ($1::pg_catalog.text, \
+    $2::pg_catalog.int8, $3::pg_catalog.int2, $4::pg_catalog.int2, 'NORMAL', $5::pg_catalog.bytea)";
+
+/// A local transaction that is about to commit as a branch.
+struct LocalCommit<'a> {
+    link: &'a mut Link,
+    marks: Marks,
+    /// The Execute message of the client's COMMIT. `None`: a Sync commits.
+    commit: Option<&'a [u8]>,
+    /// Its isolation level, once it is about to be prepared.
+    prepared_at: Option<String>,
+}
+
+/// Runs phase one.
+pub async fn commit_branch(
+    link: &mut Link,
+    txn: &mut Transaction,
+    (xid, branch): (Xid, Branch),
+    commit: Option<&[u8]>,
+) -> Result<Committed, End> {
+    txn.binding.set_paused(true);
+    let (resource, primary) = (link.resource.clone(), link.server.identity.clone());
+    let (session, lock_wait) = (link.server.id, link.lock_wait());
+    let mut local =
+        LocalCommit { link, marks: std::mem::take(&mut txn.writes.marks), commit, prepared_at: None };
+    let mut phase_one = PhaseOne {
+        local: &mut local,
+        backend: &resource.backend,
+        coordinator: &resource.coordinator,
+        rules: &resource.rules,
+        primary: &primary,
+        xid,
+        lock_wait,
+        session,
+        inherited: txn.binding.inherited,
+        activity: txn.binding.activity(),
+    };
+    let outcome = Box::pin(phase_one.commit_branch(branch)).await;
+    let (prepared_at, mut reply) = (local.prepared_at, Vec::new());
+    txn.binding.open_branch.after_phase_one(&outcome, &mut link.client);
+    txn.binding.set_paused(false);
+    match outcome {
+        Ok(CommitOutcome::Committed(messages)) => reply.extend(messages),
+        // Only an explicit COMMIT has a command tag.
+        Ok(CommitOutcome::CommittedWithoutReply) if commit.is_some() => build::complete(&mut reply, "COMMIT"),
+        Ok(CommitOutcome::CommittedWithoutReply) => {}
+        Err(error) => {
+            txn.binding.retry.note(&error);
+            let (lost, by_database) = (error.ends_session(), matches!(error, CommitError::Database(_)));
+            // The COMMIT's Parse and Bind get their replies before the error.
+            let mut queued = link.pipeline.split();
+            if !lost {
+                link.run_into(&mut queued, &mut reply).await?;
+            }
+            reply.extend(commit_error_response(Some(xid), error));
+            return Ok(Committed::No(FailedCommit { response: reply, lost, by_database }));
+        }
+    }
+    Ok(Committed::Yes { reply, prepared_at })
+}
+
+impl Local for LocalCommit<'_> {
+    /// Without other unique keys and without triggers that may assign keys, a row's before image has the same
+    /// lock keys.
+    fn keys_are_known(&self, branch: &Branch) -> bool {
+        let plain = |entry: &Arc<Entry>| {
+            !entry.postgres.fires && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique())
+        };
+        let all_captured =
+            branch.postgres.uncaptured.is_empty() && branch.postgres.moved.is_empty() && !branch.relinked;
+        // A refusal after Register would doom the global transaction.
+        let may_be_refused =
+            |entry: &Arc<Entry>| entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated);
+        all_captured
+            && branch.postgres.unexplained.is_empty()
+            && branch.tables.iter().all(|entry| plain(entry) && !may_be_refused(entry))
+    }
+
+    async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
+        Box::pin(read_images(self.link, branch)).await
+    }
+
+    async fn client_gone(&mut self) {
+        self.link.client.gone().await;
+    }
+
+    fn part_limit(&self) -> usize {
+        PART_LIMIT
+    }
+
+    fn row_limit(&self) -> usize {
+        ROW_LIMIT
+    }
+
+    fn can_prepare(&self) -> bool {
+        self.link.resource.backend.mode().may_prepare()
+    }
+
+    /// The prepared transaction will belong to the current role.
+    async fn check_finishable(&mut self) -> Result<(), CommitError> {
+        let service = self.link.resource.backend.account().user.clone();
+        let sql = format!(
+            "SELECT {}, current_user, pg_catalog.current_setting('transaction_isolation')",
+            may_finish("$1::pg_catalog.name", "current_user")
+        );
+        let row = query_one(self.link, &sql, &[&service], &[]).await?.pop().unwrap_or_default();
+        let text =
+            |at: usize| String::from_utf8_lossy(row.get(at).and_then(Option::as_deref).unwrap_or_default());
+        if text(0) != "t" {
+            return Err(CommitError::Unfinishable(unfinishable(&service, &text(1))));
+        }
+        self.prepared_at = Some(text(2).into_owned());
+        Ok(())
+    }
+
+    async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
+        // The Parse and Bind of the client's COMMIT wait behind the undo record.
+        let (queued, link) = (self.link.pipeline.split(), &mut *self.link);
+        link.queue_prepared(DURABLE, Vec::new(), ReplyAction::Drop);
+        if undo.prepare.is_some() {
+            link.queue_prepared(
+                MARK,
+                std::mem::take(&mut self.marks).into_params(undo.xid),
+                ReplyAction::Drop,
+            );
+        }
+        for (at, part) in undo.parts.iter().enumerate().rev() {
+            let values = vec![
+                Some(undo.xid.to_string().into_bytes()),
+                Some(undo.branch.as_u64().to_be_bytes().to_vec()),
+                Some((at as u16).to_be_bytes().to_vec()),
+                Some((undo.parts.len() as u16).to_be_bytes().to_vec()),
+                Some(part.to_vec()),
+            ];
+            link.queue_prepared(INSERT_UNDO, values, ReplyAction::Drop);
+        }
+        let mut pipeline = link.pipeline.split();
+        pipeline.append(queued);
+        let mut attempt = match &undo.prepare {
+            Some(name) => prepare_transaction(link, pipeline, name, self.commit.is_some()).await?,
+            None => finish(link, pipeline, self.commit).await?,
+        };
+        let may_be_undone = undo.prepare.is_none() && self.commit.is_none() && link.batch.ends_in_query();
+        if may_be_undone && matches!(attempt, CommitAttempt::Done(_) | CommitAttempt::Unconfirmed(_)) {
+            attempt = probe_commit(link).await?.unwrap_or(attempt);
+        }
+        link.statements.own.answered(false);
+        if matches!(attempt, CommitAttempt::Refused(_)) {
+            // The error may mean that one of them is missing.
+            link.statements.own.forget_all();
+        }
+        Ok(attempt)
+    }
+
+    async fn roll_back_local_transaction(&mut self) {
+        roll_back(self.link).await;
+    }
+}

@@ -1,0 +1,122 @@
+//! The commit of a local transaction outside any global one: it waits until none of its rows has a global lock.
+//!
+//! Where only a table is known to be written, the table is checked. If some of its rows are locked, it is searched for the rows that
+//! were really written. DDL is checked by the table locks that it holds.
+
+use super::{
+    finish::{Committed, FailedCommit, commit_error_response, finish, roll_back},
+    queries::query_one,
+    search::search_tables,
+};
+use crate::postgres::{
+    catalog::backend_of,
+    link::{End, Link},
+    planted,
+    transaction::Transaction,
+};
+use crate::{
+    backend::{BackendError, Tables},
+    isolation::{lock_check::LockRequest, locks::Locks},
+    txn::{AfterImages, Branch, Change, CommitAttempt, CommitError},
+    wire::postgres::text_at,
+};
+use std::time::Duration;
+
+/// The tables that this transaction's DDL affects:
+///
+/// `exclusive`: locked exclusively for any reason, including cascades and partitions. `named`: given triggers,
+/// unique indexes or foreign keys. `referred`: referenced by a new foreign key.
+///
+/// Names are matched without their schema, which the session may no longer be allowed to see. Objects created
+/// by a routine are recognized by the age of their catalog rows.
+const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'AccessExclusiveLock' THEN 'exclusive' \
+    WHEN n.named THEN 'named' ELSE 'referred' END \
+    FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation \
+    CROSS JOIN LATERAL (SELECT coalesce(c.relname::pg_catalog.text = ANY (pg_catalog.string_to_array($1, E'\\n')), false) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_trigger g WHERE g.tgrelid = l.relation AND NOT g.tgisinternal AND pg_catalog.age(g.xmin) <= 0) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = l.relation AND i.indisunique AND pg_catalog.age(i.xmin) <= 0) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_constraint k WHERE k.conrelid = l.relation AND pg_catalog.age(k.xmin) <= 0) AS named) n \
+    WHERE l.locktype = 'relation' AND l.pid = pg_catalog.pg_backend_pid() \
+    AND (l.mode IN ('AccessExclusiveLock', 'ShareRowExclusiveLock') OR l.mode = 'ShareLock' AND n.named) AND l.granted AND l.relation >= 16384";
+
+/// Checks the transaction, and commits it together with the queued messages.
+pub async fn commit_checked(
+    link: &mut Link,
+    txn: &mut Transaction,
+    mut branch: Branch,
+    commit: Option<&[u8]>,
+) -> Result<Committed, End> {
+    let checked = if planted::skips_commit_check() { Ok(()) } else { check(link, txn, &mut branch).await };
+    let failed = |response, lost, by_database| Committed::No(FailedCommit { response, lost, by_database });
+    let mut queued = link.pipeline.split();
+    if let Err(error) = checked {
+        txn.binding.retry.note(&error);
+        // The COMMIT's Parse and Bind get their replies before the error.
+        let mut response = Vec::new();
+        let lost =
+            link.run_into(&mut queued, &mut response).await.is_err() || matches!(error, CommitError::Lost);
+        roll_back(link).await;
+        response.extend(commit_error_response(None, error));
+        return Ok(failed(response, lost, false));
+    }
+    Ok(match finish(link, queued, commit).await? {
+        CommitAttempt::Done(reply) | CommitAttempt::Unconfirmed(reply) => {
+            Committed::Yes { reply: reply.into(), prepared_at: None }
+        }
+        CommitAttempt::Refused(error) => failed(error.payload.into(), false, true),
+        CommitAttempt::LostBefore | CommitAttempt::InDoubt => failed(Vec::new(), true, false),
+    })
+}
+
+/// Waits until no global transaction holds a key of the written rows.
+async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Result<(), CommitError> {
+    branch.find_counter_rows();
+    if branch.postgres.takes_tables {
+        check_tables(link, txn, &branch.postgres.named).await?;
+    }
+    let tables =
+        Tables { written: branch.postgres.uncaptured.clone(), referred: branch.postgres.referred.clone() };
+    let (tables, wait, mut after) = (LockRequest::tables(tables), link.lock_wait(), None);
+    if let Err(error) = txn.lock_check(link).await_free(tables.clone(), Duration::ZERO).await {
+        if !error.is_refusal() {
+            return Err(error.into());
+        }
+        // Some keys of these tables are locked. Find out whether they belong to the written rows.
+        let mut found = AfterImages::new();
+        match search_tables(link, branch, &mut found, false).await {
+            Ok(()) => {
+                // The search result replaces the returned rows of these tables.
+                let is_searched =
+                    |table: &usize| branch.postgres.uncaptured.contains(&branch.tables[*table].name);
+                branch
+                    .changes
+                    .retain(|change| !matches!(change, Change::Left { table, .. } if is_searched(table)));
+                after = Some(found);
+            }
+            Err(
+                CommitError::Unsearchable(..)
+                | CommitError::TooLarge
+                | CommitError::Backend(BackendError::Uncomputed(..) | BackendError::OwnerCode(..)),
+            ) => txn.lock_check(link).await_free(tables, wait).await?,
+            Err(error) => return Err(error),
+        }
+    }
+    let wanted = LockRequest { locks: Locks::of(branch, after.as_ref()), ..LockRequest::default() };
+    Ok(txn.lock_check(link).await_free(wanted, wait).await?)
+}
+
+/// Waits until no global transaction holds a row of the tables that DDL has affected, or a row that a new foreign key may reference.
+async fn check_tables(link: &mut Link, txn: &Transaction, named: &[String]) -> Result<(), CommitError> {
+    let rows = query_one(link, TAKEN, &[&named.join("\n")], &[]).await?;
+    let (resource, wait) = (link.resource.clone(), link.lock_wait());
+    // These are the old names: the service account does not see uncommitted DDL.
+    let names = async |kind: &str| {
+        let of_kind = rows.iter().filter(|row| text_at(row, 1) == Some(kind));
+        let oids: Vec<u32> = of_kind.filter_map(|row| text_at(row, 0)?.parse().ok()).collect();
+        backend_of(&resource).locked_as(&oids).await.map_err(CommitError::Backend)
+    };
+    txn.await_holders(link, names("named").await?, wait).await?;
+    let written = names("exclusive").await?.into_iter().collect();
+    let tables = Tables { written, referred: names("referred").await?.into_iter().collect() };
+    Ok(txn.lock_check(link).await_free(LockRequest::tables(tables), wait).await?)
+}

@@ -1,0 +1,70 @@
+//! The commit of a local transaction that has written. It runs at the client's COMMIT, or at the Sync that ends an implicit
+//! transaction.
+//!
+//! In a global transaction this is phase one (`branch`): complete the images, register the branch with its lock keys, then insert the
+//! undo record and commit in one round trip. Outside one it is only a check that no written row has a global lock (`local`). The
+//! session holds its row locks throughout, so no global transaction can take the rows in between.
+
+mod behind_ddl;
+mod branch;
+mod cascades;
+mod finish;
+mod images;
+mod key_changes;
+mod local;
+mod queries;
+mod restorable;
+mod search;
+
+use super::{
+    catalog::may_defer,
+    link::{End, Link, ReplyAction},
+    round_trip::expects_counts,
+    transaction::{PROOF, Transaction},
+};
+use crate::txn::Branch;
+use branch::commit_branch;
+pub use finish::{Committed, FailedCommit, commit_action, commit_error_response};
+use local::commit_checked;
+pub use search::search_tables;
+
+/// Commits the transaction whose writes are in `branch`. `commit` is the Execute message of the client's COMMIT, unless a Sync commits.
+pub async fn commit_writes(
+    link: &mut Link,
+    txn: &mut Transaction,
+    branch: Branch,
+    commit: Option<&[u8]>,
+) -> Result<Committed, End> {
+    link.pipeline.close_gate().await;
+    // From here on a cancel request would hit the proxy's own statements.
+    let _suspended = link.server.cancellable.suspend().await;
+    let committed = match txn.binding.xid() {
+        Some(xid) => commit_branch(link, txn, (xid, branch), commit).await?,
+        None => commit_checked(link, txn, branch, commit).await?,
+    };
+    txn.reservations.release();
+    txn.writes.counters.forget();
+    Ok(committed)
+}
+
+/// Queues the query that fails if the transaction has written, if that is all which its commit needs. It then commits in the same
+/// round trip.
+pub fn queue_proof(link: &mut Link, txn: &mut Transaction) -> bool {
+    let suffices =
+        expects_counts(link, txn) && !txn.writes.may_have_written() && !txn.checks_local_writes(link);
+    if suffices {
+        link.queue_prepared(PROOF, Vec::new(), ReplyAction::Drop);
+        txn.writes.counters.requested(0);
+    }
+    suffices
+}
+
+/// Fires deferred triggers and constraints before the last count. Their writes belong to the branch, and their errors come before
+/// Register. `always`: do so even if the catalog shows none, provided that the transaction is counted.
+pub async fn fire_deferred(link: &mut Link, txn: &Transaction, always: bool) {
+    let is_counted = expects_counts(link, txn);
+    let is_branch = txn.binding.is_bound() && txn.writes.may_have_written() && !link.block.has_failed();
+    if is_counted && always || (is_counted || is_branch) && may_defer(&link.resource).await {
+        link.pipeline.command("SET CONSTRAINTS ALL IMMEDIATE", ReplyAction::Commits);
+    }
+}

@@ -1,0 +1,167 @@
+//! Local statements that cannot be checked at commit, and so run behind a fence (`crate::isolation::fence`)
+//! until their transaction ends: procedures that commit, FunctionCall messages, cursors WITH HOLD, and DDL
+//! that changes tables without locking them.
+//!
+//! CONCURRENTLY only waits for the current lock holders, because its purpose is to let others keep writing.
+
+use super::{
+    needs::{Need, fences_needed, naming},
+    queue::queue_ddl,
+};
+use crate::postgres::{
+    catalog::{FIRST_USER_OID, backend_of},
+    link::{End, FAILED, IDLE, Link, ReplyAction, Stop},
+    round_trip::{check_counters, query_after_queue},
+    statement::may_define,
+    transaction::Transaction,
+};
+use crate::{
+    backend::{Follow, Reach},
+    isolation::fence::Fence,
+    txn::ClientError,
+    wire::{
+        postgres::{Message, Rows, subject, text_at},
+        text::mentions,
+    },
+};
+
+const PATH: &str = "SHOW search_path";
+
+/// A session's fences.
+#[derive(Default)]
+pub struct Fences {
+    standing: Vec<(Reach, Fence)>,
+    /// How many belong to statements that have succeeded.
+    succeeded: usize,
+    /// The search path, if nothing has run since it was queried.
+    path: Option<String>,
+}
+
+impl Fences {
+    pub fn any(&self) -> bool {
+        !self.standing.is_empty()
+    }
+
+    /// Raises the fences for a Query, Bind or FunctionCall. `begins_batch`: it is the first message after a ReadyForQuery.
+    pub async fn raise(
+        &mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        message: &Message,
+        begins_batch: bool,
+    ) -> Result<(), Stop> {
+        let (tag, body) = (message.tag, message.body());
+        if matches!(tag, b'E' | b'S' | b'Q') {
+            self.path = None;
+        }
+        if !matches!(tag, b'Q' | b'P' | b'B' | b'F')
+            || !txn.checks_local_writes(link)
+            || link.block.has_failed()
+        {
+            return Ok(());
+        } else if tag == b'F' {
+            // Most calls are to built-in large-object functions.
+            let Some(oid) =
+                body.first_chunk().map(|oid| u32::from_be_bytes(*oid)).filter(|oid| *oid >= FIRST_USER_OID)
+            else {
+                return Ok(());
+            };
+            let text = backend_of(&link.resource).call_of(oid).await?;
+            return Box::pin(self.raise_one(link, txn, (Need::Call, &text), (true, begins_batch))).await;
+        }
+        let bound = if tag == b'B' { link.statements.get(subject(tag, body)) } else { None };
+        let text = bound.as_ref().map_or(subject(tag, body), |statement| statement.text.as_bytes());
+        for need in fences_needed(text) {
+            Box::pin(self.raise_one(link, txn, (need, &naming(text)), (tag != b'P', begins_batch))).await?;
+        }
+        if tag != b'P' && (may_define(text) || mentions(text, b"TRUNCATE")) {
+            Box::pin(queue_ddl(link, txn, &mut self.standing, text)).await?;
+        }
+        Ok(())
+    }
+
+    /// Raises one fence. For a statement that is only being parsed and does not `run` yet, it just queries the search path.
+    async fn raise_one(
+        &mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        (need, text): (Need, &str),
+        (runs, begins_batch): (bool, bool),
+    ) -> Result<(), Stop> {
+        let resource = link.resource.clone();
+        let backend = backend_of(&resource);
+        let how = match need {
+            Need::Fence(how) => how,
+            Need::Cursor if !backend.side_effects().lead_to_a_write(text.as_bytes()) => return Ok(()),
+            Need::Call | Need::Cursor => Follow::Writes,
+            Need::Wait => Follow::Parts,
+        };
+        let procedure = need == Need::Fence(Follow::Writes);
+        if procedure && (link.block.is_explicit() || !backend.commits(text).await.unwrap_or(true)) {
+            return Ok(());
+        }
+        // These statements must be first in their pipeline, so the query gets its own Sync. It runs only where that ends nothing.
+        if begins_batch
+            && !link.batch.awaits_sync()
+            && !link.batch.has_unknown_portals()
+            && link.pipeline.is_empty()
+        {
+            self.path = first_value(&link.query_with_sync(PATH).await?.kept);
+        }
+        if !runs {
+            return Ok(());
+        }
+        let path = match self.path.take() {
+            None if need != Need::Wait => path_within(link, txn).await?,
+            path => path,
+        };
+        let mut reach = backend.reach(text, path.as_deref(), how).await?;
+        if procedure && txn.writes.may_have_written() {
+            // The procedure also commits the earlier writes of its pipeline.
+            check_counters(link, txn).await?;
+            if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &txn.writes.branch) {
+                branch.tables.iter().for_each(|entry| tables.whole(entry));
+                tables.written.extend(branch.postgres.uncaptured.iter().cloned());
+                tables.referred.extend(branch.postgres.referred.iter().cloned());
+            }
+        }
+        if link.skips() || reach.is_nothing() || self.standing.iter().any(|(around, _)| *around == reach) {
+            return Ok(());
+        }
+        let site = resource.fence_site(reach.clone(), link.server.id);
+        let free = match need {
+            Need::Wait => site.await_free(link.lock_wait()).await,
+            Need::Fence(_) | Need::Call | Need::Cursor => {
+                let fence = site.fence(link.lock_wait(), link.server.cancellable.interrupt()).await;
+                fence.map(|fence| self.standing.push((reach, fence)))
+            }
+        };
+        Ok(free.map_err(|error| ClientError::local_write_check(&error))?)
+    }
+
+    /// Lifts fences after ReadyForQuery: all if the transaction is over, and those of its last statements if it has failed.
+    pub async fn lift(&mut self, link: &Link) {
+        self.succeeded = match link.block.status() {
+            _ if link.skips() => return,
+            IDLE => 0,
+            FAILED => self.succeeded,
+            _ => self.standing.len(),
+        };
+        for (_, fence) in self.standing.split_off(self.succeeded) {
+            fence.lift().await;
+        }
+    }
+}
+
+fn first_value(results: &[Rows]) -> Option<String> {
+    text_at(results.first()?.first()?, 0).map(str::to_owned)
+}
+
+/// The search path within a pipeline. From PostgreSQL 18 on, a query would prevent the commit, but the server reports the value at
+/// each Sync.
+async fn path_within(link: &mut Link, txn: &mut Transaction) -> Result<Option<String>, End> {
+    if link.settings.major() >= 18 {
+        return Ok(link.settings.get("search_path").filter(|_| !txn.targets.have_moved()).map(str::to_owned));
+    }
+    Ok(first_value(&query_after_queue(link, txn, PATH, ReplyAction::KeepWithHeld).await?.query_results))
+}

@@ -1,0 +1,105 @@
+//! Runs the statements that change the state of the session or of its transaction, and follows their effects.
+
+use super::{
+    block::{begin_block, roll_back_to, run_commit, run_rollback, run_savepoint},
+    unchanged::admit_statement,
+};
+use crate::postgres::{
+    link::{Expected, Link, Stop},
+    round_trip::{check_counters, count_what_is_deferred, rely_on_counts, send},
+    statement::{Command, Execution, Statement},
+    transaction::Transaction,
+};
+
+pub async fn run_command(
+    link: &mut Link,
+    txn: &mut Transaction,
+    command: Command<'_>,
+    execution: &Execution,
+) -> Result<(), Stop> {
+    let (statement, frame) = (&execution.statement, execution.frame());
+    link.open(execution);
+    admit_statement(link, statement)?;
+    match command {
+        Command::Setting => set(link, txn, statement, frame).await,
+        Command::ResetAll => reset_all(link, txn, statement, frame).await,
+        Command::DiscardAll => discard_all(link, txn, statement, frame).await,
+        Command::TemporaryFunction => define_temporary(link, txn, frame).await,
+        Command::Begin => begin_block(link, frame),
+        Command::Commit { chain } => run_commit(link, txn, frame, chain).await,
+        Command::Rollback { chain } => run_rollback(link, txn, frame, chain).await,
+        Command::End { chain } => {
+            link.pipeline.pass(frame, Expected::Execute);
+            link.block.ended(chain);
+            Ok(())
+        }
+        Command::Savepoint(name) => {
+            run_savepoint(link, txn, frame, |branch| branch.savepoint_nested(name.to_owned())).await
+        }
+        Command::Release(name) => run_savepoint(link, txn, frame, |branch| branch.release_nested(name)).await,
+        Command::RollbackTo(name) => roll_back_to(link, txn, frame, name).await,
+    }
+}
+
+async fn set(
+    link: &mut Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+    frame: &[u8],
+) -> Result<(), Stop> {
+    // SET CONSTRAINTS fires deferred triggers.
+    count_what_is_deferred(link, txn).await;
+    txn.targets.forget(statement.text.as_bytes());
+    link.pipeline.pass(frame, Expected::Execute);
+    if statement.mentions("DEALLOCATE") {
+        send(link, txn).await?;
+        link.statements.own.forget_all();
+    }
+    Ok(())
+}
+
+async fn reset_all(
+    link: &mut Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+    frame: &[u8],
+) -> Result<(), Stop> {
+    txn.targets.forget(statement.text.as_bytes());
+    // It also clears the baseline that is stored in a setting.
+    check_counters(link, txn).await?;
+    link.proceed()?;
+    link.pipeline.pass(frame, Expected::Execute);
+    send(link, txn).await?;
+    txn.writes.counters.forget_within();
+    // A pool's reset ends the binding. The global transaction continues.
+    if !link.skips() && !link.block.is_explicit() && txn.writes.branch.is_none() {
+        txn.binding.unbind();
+    }
+    Ok(())
+}
+
+async fn discard_all(
+    link: &mut Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+    frame: &[u8],
+) -> Result<(), Stop> {
+    txn.targets.forget(statement.text.as_bytes());
+    link.pipeline.pass(frame, Expected::Execute);
+    send(link, txn).await?;
+    link.proceed()?;
+    link.statements.discarded();
+    link.portals.transaction_ended();
+    txn.binding.unbind();
+    Ok(())
+}
+
+/// Creates or drops a temporary function. Its catalog rows end with the session, and need no undo.
+async fn define_temporary(link: &mut Link, txn: &mut Transaction, frame: &[u8]) -> Result<(), Stop> {
+    rely_on_counts(link, txn, false);
+    check_counters(link, txn).await?;
+    link.proceed()?;
+    link.pipeline.pass(frame, Expected::Execute);
+    txn.writes.counters.expect_catalog_changes();
+    Ok(check_counters(link, txn).await?)
+}

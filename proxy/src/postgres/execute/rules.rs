@@ -1,0 +1,23 @@
+//! Local writes to a table or view with rules, in a simple Query.
+//!
+//! A rule may turn a write into a SELECT. The server returns those rows only in the simple protocol, so the statement
+//! is sent as a Query. A block keeps it from committing before its lock check.
+
+use crate::postgres::{
+    link::{Link, Stop},
+    round_trip::{rely_on_counts, send},
+    statement::Statement,
+    transaction::Transaction,
+};
+
+pub async fn write_with_rules(
+    link: &mut Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), Stop> {
+    link.ensure_block();
+    rely_on_counts(link, txn, false);
+    send(link, txn).await?;
+    link.proceed()?;
+    Ok(link.simple_query(&statement.text, |_| true).await?)
+}

@@ -1,0 +1,63 @@
+//! The syntax check of a multi-statement Query.
+//!
+//! The server parses the whole text before it runs any of it. The proxy runs the statements one by one, so it has the
+//! server check them first. As the body of a CREATE FUNCTION that is never executed, they are parsed without looking up
+//! a name, taking a snapshot or needing a privilege.
+
+use crate::postgres::{
+    link::{End, Link, ReplyAction, own_name},
+    statement::starts_with,
+};
+use crate::wire::postgres::Fault;
+use std::ops::Range;
+
+/// First words that mean something else in a function body. Parsing such a statement by itself looks nothing up.
+const NOT_IN_A_BODY: &str = "BEGIN END RETURN";
+
+/// The server function that rejects a Parse of several statements, once their syntax is known to be right.
+const AFTER_PARSING: &str = "exec_parse_message";
+
+/// Whether the server can parse these `parts` of a query. If not, the client has been sent the server's error.
+pub async fn check_syntax(link: &mut Link, query: &[u8], parts: &[Range<usize>]) -> Result<bool, End> {
+    let (name, mut first_error) = (own_name(), None);
+    // In a failed block every Parse fails, so only the kind of error tells.
+    if !link.block.has_failed() {
+        queue_syntax_check(link, &name, query, parts);
+        let Some((error, _)) = link.run_internal().await?.error else { return Ok(true) };
+        first_error = Some(error.frame.to_vec());
+        link.pipeline.sync();
+    }
+    // The original text gives the error with the right position. It never runs.
+    link.pipeline.parse(&name, query, &[], ReplyAction::DropExceptDiagnostics);
+    link.pipeline.close(b'S', &name);
+    link.pipeline.sync();
+    let mut messages = Vec::new();
+    let mut ran = link.pipeline.run(&mut link.server.packets, &mut link.client, &mut messages).await?;
+    link.observe(&mut ran);
+    if ran.error.is_none_or(|(error, _)| Fault::read(error.body()).routine == AFTER_PARSING) {
+        link.reply.keep_async(&messages);
+        // A cancel request may have hit the first check.
+        let Some(error) = first_error else { return Ok(true) };
+        messages = error;
+    }
+    link.fail(&messages);
+    Ok(false)
+}
+
+fn queue_syntax_check(link: &mut Link, name: &str, query: &[u8], parts: &[Range<usize>]) {
+    let mut parse = |sql: &[u8]| {
+        link.pipeline.parse(name, sql, &[], ReplyAction::Drop);
+        link.pipeline.close(b'S', name);
+    };
+    let mut function = b"CREATE FUNCTION f() BEGIN ATOMIC ".to_vec();
+    for statement in parts.iter().map(|part| &query[part.clone()]) {
+        if starts_with(statement, NOT_IN_A_BODY) {
+            parse(statement);
+        } else {
+            function.extend(statement);
+            function.push(b';');
+        }
+    }
+    function.extend(b" END");
+    parse(&function);
+}

@@ -1,0 +1,177 @@
+//! Reads whose reply is buffered until a check has passed.
+//!
+//! Under `read_committed` the coordinator must confirm that none of the rows' writers is undecided, and the read is repeated if one
+//! was undone meanwhile. Local locking reads whose rows cannot be identified (subqueries, views, cursors, EXECUTE, COPY) are buffered
+//! under any setting, until the current lock holders of their tables are decided.
+//!
+//! One round trip carries a query for the settings, the read, and a query for the tables that it has accessed.
+
+use super::{
+    read_committed::{READING, Reads, has_snapshot_per_statement},
+    rows_read::RowsRead,
+    tables_read::{TOUCHED, Touched},
+};
+use crate::postgres::{
+    link::{Expected, Held, Link, ReplyAction, Stop},
+    round_trip::{Place, exchange},
+    statement::{Execution, ISOLATION, ReadCheckKind},
+    transaction::Transaction,
+};
+use crate::{
+    isolation::read_committed::{self, MAX_READS},
+    txn::ClientError,
+    wire::postgres::text_at,
+};
+use atone_protocol::UndoMark;
+use std::{sync::Arc, time::Duration};
+
+/// Like [`READING`], but its first column always makes the pipeline buffer the reply.
+pub const LOCKING: &str = "SELECT 'read_committed', \
+    pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation'), \
+    pg_catalog.current_setting('atone.isolation', true)";
+
+pub struct CheckedRead {
+    /// `None`: a portal that only the server knows, such as an SQL cursor.
+    execution: Option<Execution>,
+    kind: ReadCheckKind,
+    /// The undo mark from before its snapshot.
+    since: Option<UndoMark>,
+    /// It can be bound again.
+    may_repeat: bool,
+}
+
+/// A read whose rows may have been undone.
+struct Undone {
+    mark: UndoMark,
+    /// It may be repeated in the same transaction.
+    repeats: bool,
+}
+
+impl CheckedRead {
+    /// Queues what precedes the Execute of a read.
+    pub fn begin(link: &mut Link, kind: ReadCheckKind, execution: &Execution) -> Self {
+        let mut execution = execution.clone();
+        let (since, may_repeat) = match link.portals.read(&execution.bind.portal) {
+            Some((since, is_first)) => {
+                (since, is_first && link.statements.is_current(&execution.bind, &execution.statement))
+            }
+            None => (link.resource.marks.known(), true),
+        };
+        if execution.is_simple() && link.portals.fetches_binary(&execution.statement) {
+            Arc::make_mut(&mut execution.bind).results = vec![1];
+        }
+        link.open(&execution);
+        Self { execution: Some(execution), since, may_repeat, ..Self::of_cursor(link, kind) }
+    }
+
+    /// Like [`Self::begin`], for a portal that only the server knows.
+    pub fn of_cursor(link: &mut Link, kind: ReadCheckKind) -> Self {
+        let read = Self { execution: None, kind, since: None, may_repeat: false };
+        read.queue_gate(link);
+        read
+    }
+
+    fn queue_gate(&self, link: &mut Link) {
+        link.queue_prepared(
+            if self.kind == ReadCheckKind::Holders { LOCKING } else { READING },
+            Vec::new(),
+            ReplyAction::Gate,
+        );
+    }
+
+    /// Runs the queue, which ends with the read's Execute. The client gets its rows or an error.
+    pub async fn finish(mut self, link: &mut Link, txn: &mut Transaction, reads: &Reads) -> Result<(), Stop> {
+        if link.skips() || !link.pipeline.hold_last() {
+            return Ok(());
+        }
+        for round in 1.. {
+            link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
+            let held = exchange(link, txn).await?.held;
+            if link.skips() || held.passed {
+                break;
+            }
+            let Some(undone) = Box::pin(self.examine(link, txn, reads, &held)).await? else {
+                link.reply.complete =
+                    held.complete.map(|at| link.reply.bytes.len() + at).or(link.reply.complete);
+                link.reply.bytes.extend(held.frames);
+                break;
+            };
+            let Some(execution) =
+                self.execution.as_ref().filter(|_| self.may_repeat && round < MAX_READS && undone.repeats)
+            else {
+                return Err(ClientError::undone(ISOLATION, undone.repeats).into());
+            };
+            self.since = Some(undone.mark);
+            link.portals.reread(&execution.bind.portal, undone.mark);
+            link.pipeline.rebind(&execution.bind);
+            if execution.is_simple() && execution.statement.runs_before_describing() {
+                link.pipeline.describe("", ReplyAction::Withhold);
+            }
+            self.queue_gate(link);
+            link.pipeline.pass_with(execution.frame(), Expected::Execute, ReplyAction::Hold);
+        }
+        Ok(())
+    }
+
+    /// Checks the buffered reply. `None`: it may be sent.
+    async fn examine(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        reads: &Reads,
+        held: &Held,
+    ) -> Result<Option<Undone>, Stop> {
+        let results = held
+            .query_results
+            .first_chunk()
+            .and_then(|[before, after]| before.first().zip(Touched::read(after)));
+        let (settings, touched) = results
+            .ok_or_else(|| ClientError::internal("an internal query of the proxy returned no result"))?;
+        // In `LOCKING` the real setting is the last column.
+        let isolation = text_at(settings, if self.kind == ReadCheckKind::Holders { 3 } else { 0 });
+        let is_isolated =
+            read_committed::read(ISOLATION, isolation).map_err(|why| ClientError::invalid_value(&why))?;
+        link.settings.fit.as_ref().map_err(|why| ClientError::unchecked_read(why))?;
+        link.settings.lock_wait_read(text_at(settings, 1))?;
+        if held.overflow {
+            return Err(ClientError::result_too_large(is_isolated.then_some(ISOLATION)).into());
+        }
+        let mentions =
+            |words| self.execution.as_ref().is_some_and(|execution| execution.statement.mentions(words));
+        if !is_isolated {
+            let wait = if mentions("NOWAIT") { Duration::ZERO } else { link.lock_wait() };
+            txn.await_holders(link, touched.locked, wait)
+                .await
+                .map_err(|error| txn.retryable_lock_error(&error))?;
+            return Ok(None);
+        }
+        // A cursor's snapshot is older than the statement that fetches from it.
+        let execution = self.execution.as_ref().filter(|execution| !execution.statement.starts_with("FETCH"));
+        let is_cursor = execution.is_none();
+        if let Some(what) = &touched.unclear {
+            return Err(ClientError::unchecked_read(what).into());
+        } else if is_cursor && touched.has_holdable_cursor {
+            return Err(ClientError::unchecked_read("a cursor while a cursor WITH HOLD exists").into());
+        }
+        let rows = touched.read_set(link, execution.map(|execution| &*execution.statement)).await;
+        if rows.reach().is_nothing() && !is_cursor {
+            return Ok(None);
+        }
+        let is_fresh = text_at(settings, 2).is_some_and(has_snapshot_per_statement);
+        let since = match is_cursor {
+            true => reads.since().filter(|_| link.block.is_explicit()),
+            false => reads.mark_of_snapshot(self.since, is_fresh),
+        };
+        let check = RowsRead {
+            rows: &rows,
+            execution,
+            place: Place::after_statement(link),
+            since,
+            holds_rows: touched.has_written,
+        };
+        // These functions have effects although they write no rows.
+        let repeats =
+            is_fresh && !touched.has_written && !is_cursor && !mentions("advisory nextval setval set_config");
+        Ok(check.await_writers(link, txn).await?.map(|mark| Undone { mark, repeats }))
+    }
+}

@@ -1,0 +1,63 @@
+//! Waits until the writers of the rows that a statement reads are decided.
+
+use crate::postgres::{
+    link::{End, Link, Stop},
+    round_trip::{InSession, Place},
+    statement::{Execution, ISOLATION},
+    transaction::Transaction,
+};
+use crate::{
+    isolation::{
+        lock_check::{CheckError, ReadCheck},
+        read_set::{ReadSet, Writers},
+    },
+    txn::ClientError,
+};
+use atone_protocol::UndoMark;
+
+/// The check of the rows that a statement reads.
+pub struct RowsRead<'a> {
+    pub rows: &'a ReadSet,
+    /// The statement, if its conditions may be evaluated.
+    pub execution: Option<&'a Execution>,
+    pub place: Place,
+    /// The undo mark from before its snapshot.
+    pub since: Option<UndoMark>,
+    /// The session holds row locks, so it must not wait for an undo.
+    pub holds_rows: bool,
+}
+
+impl RowsRead<'_> {
+    /// Waits until their writers are decided. `Some`: one was undone, and the next read needs this mark.
+    pub async fn await_writers(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+    ) -> Result<Option<UndoMark>, Stop> {
+        let Self { rows, execution, place, since, holds_rows } = *self;
+        let (resource, xid, wait) = (link.resource.clone(), txn.binding.xid(), link.lock_wait());
+        let writers = match execution {
+            Some(execution) => {
+                rows.writers(
+                    &resource.undecided,
+                    (xid, since),
+                    &mut InSession { link, txn, execution, place },
+                )
+                .await?
+            }
+            None => Writers::ANY,
+        };
+        match txn
+            .lock_check(link)
+            .read(ReadCheck { reach: rows.reach(), since, holds_rows, writers }, wait)
+            .await
+        {
+            Ok(undone) => Ok(undone),
+            Err(CheckError::Call(error) | CheckError::Unskippable(error)) => {
+                txn.binding.retry.note_call(&error);
+                Err(ClientError::read(ISOLATION, xid, &error).into())
+            }
+            Err(CheckError::ClientGone) => Err(End::Done.into()),
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The transaction block: whether one is open, who opened it, and whether it has failed.
+//!
+//! A client opens an *explicit* block with BEGIN. The proxy opens an *internal* one where the server would treat several statements
+//! as a block, or where a statement must not commit before its check. Without a block, the statements up to a Sync form an
+//! *implicit* transaction, which `batch` follows.
+
+use crate::postgres::statement::starts_with;
+use crate::{txn::ClientError, wire::text::mentions};
+
+/// ReadyForQuery status: no transaction is open.
+pub const IDLE: u8 = b'I';
+
+/// ReadyForQuery status: a transaction is open.
+pub const OPEN: u8 = b'T';
+
+/// ReadyForQuery status: the open transaction has failed.
+pub const FAILED: u8 = b'E';
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    None,
+    Explicit,
+    Internal,
+}
+
+/// Where the latest statement stands in its block. Only before the first can the block begin anew unnoticed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Position {
+    /// It has begun the block, or set its characteristics.
+    Opening,
+    First,
+    Other,
+}
+
+pub struct Block {
+    /// The status of the last ReadyForQuery, updated when a later statement ends the transaction or its failure.
+    status: u8,
+    kind: Kind,
+    position: Position,
+    /// Why the proxy has rolled the client's block back. Its statements get this error until it ends the block.
+    aborted: Option<ClientError>,
+}
+
+impl Block {
+    pub fn new(status: u8) -> Self {
+        Self { status, kind: Kind::None, position: Position::Other, aborted: None }
+    }
+
+    pub fn status(&self) -> u8 {
+        self.status
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.status == IDLE
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.kind != Kind::None
+    }
+
+    pub fn is_explicit(&self) -> bool {
+        self.kind == Kind::Explicit
+    }
+
+    pub fn is_internal(&self) -> bool {
+        self.kind == Kind::Internal
+    }
+
+    /// Whether the server accepts only statements that end the block.
+    pub fn has_failed(&self) -> bool {
+        self.is_explicit() && self.status == FAILED
+    }
+
+    /// Whether the current statement is the first of the client's block.
+    pub fn is_at_start(&self) -> bool {
+        self.is_explicit() && self.position == Position::First
+    }
+
+    pub fn abort_reason(&self) -> Option<&ClientError> {
+        self.aborted.as_ref()
+    }
+
+    /// The client runs a statement or Query with this text.
+    pub fn statement_received(&mut self, text: &[u8]) {
+        let is_single = || !text.trim_ascii_end().split_last().is_some_and(|(_, rest)| rest.contains(&b';'));
+        let sets_level =
+            || starts_with(text, "SET") && text.len() < 256 && mentions(text, b"SET TRANSACTION ISOLATION");
+        self.position = match self.position {
+            Position::Opening if !is_single() => Position::Other,
+            Position::Opening if sets_level() => Position::Opening,
+            Position::Opening => Position::First,
+            _ if self.is_idle() && starts_with(text, "BEGIN START") && is_single() => Position::Opening,
+            Position::First | Position::Other => Position::Other,
+        };
+    }
+
+    /// A ReadyForQuery has arrived that does not end the client's batch, or that the relay has passed on.
+    pub fn reported(&mut self, status: Option<u8>) {
+        self.status = status.unwrap_or(self.status);
+    }
+
+    /// The client's Sync has been answered. An internal block never outlasts it.
+    pub fn synchronized(&mut self, status: Option<u8>) {
+        self.reported(status);
+        self.relay_drained(false);
+    }
+
+    /// All relayed messages have been answered. `implicit`: the status may show an implicit transaction as open.
+    pub fn relay_drained(&mut self, implicit: bool) {
+        self.kind = if self.is_idle() || implicit { Kind::None } else { Kind::Explicit };
+    }
+
+    pub fn begun_by_client(&mut self) {
+        self.kind = Kind::Explicit;
+    }
+
+    pub fn begun_internally(&mut self) {
+        self.kind = Kind::Internal;
+    }
+
+    /// The client is about to end the transaction, so an internal block counts as its own.
+    pub fn adopted(&mut self) {
+        if self.is_internal() {
+            self.kind = Kind::Explicit;
+        }
+    }
+
+    /// A COMMIT or ROLLBACK has ended the transaction. `chain`: it has begun the next block.
+    pub fn ended(&mut self, chain: bool) {
+        (self.status, self.kind) = if chain { (OPEN, Kind::Explicit) } else { (IDLE, Kind::None) };
+    }
+
+    /// A ROLLBACK TO has succeeded, which clears a failure before any ReadyForQuery reports that.
+    pub fn recovered(&mut self) {
+        self.status = OPEN;
+        if !self.is_open() {
+            self.kind = Kind::Explicit;
+        }
+    }
+
+    /// The proxy has rolled the transaction back. The client still believes in an explicit block.
+    pub fn abandoned(&mut self) {
+        if self.is_internal() {
+            self.kind = Kind::None;
+        }
+    }
+
+    /// The proxy has replaced the client's block by a failed one, whose status the server has reported.
+    pub fn aborted(&mut self, status: Option<u8>, why: ClientError) {
+        (self.status, self.aborted) = (status.unwrap_or(FAILED), Some(why));
+    }
+
+    /// The client ends its block. Returns why the proxy had aborted it, if so.
+    pub fn abort_acknowledged(&mut self) -> Option<ClientError> {
+        self.aborted.take()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_event_leads_to_its_state() {
+        let events: [(fn(&mut Block), _); 12] = [
+            (Block::begun_internally, (Kind::Internal, IDLE)),
+            (Block::abandoned, (Kind::None, IDLE)),
+            (Block::adopted, (Kind::None, IDLE)),
+            (Block::begun_internally, (Kind::Internal, IDLE)),
+            (Block::adopted, (Kind::Explicit, IDLE)),
+            (|block| block.synchronized(Some(FAILED)), (Kind::Explicit, FAILED)),
+            (Block::recovered, (Kind::Explicit, OPEN)),
+            (Block::abandoned, (Kind::Explicit, OPEN)),
+            (|block| block.aborted(None, ClientError::stopping()), (Kind::Explicit, FAILED)),
+            (|block| block.ended(true), (Kind::Explicit, OPEN)),
+            (|block| block.relay_drained(true), (Kind::None, OPEN)),
+            (|block| block.synchronized(Some(IDLE)), (Kind::None, IDLE)),
+        ];
+        let mut block = Block::new(IDLE);
+        for (step, (event, expected)) in events.into_iter().enumerate() {
+            event(&mut block);
+            assert_eq!((block.kind, block.status), expected, "step {step}");
+            assert_eq!(block.has_failed(), block.status == FAILED);
+        }
+    }
+
+    #[test]
+    fn only_the_statement_after_begin_is_the_first() {
+        for (texts, expected) in [
+            (&["BEGIN", "SELECT 1"][..], Position::First),
+            (
+                &["START TRANSACTION;", "set transaction isolation level repeatable read", "SELECT 1;"],
+                Position::First,
+            ),
+            (&["BEGIN", "SELECT 1", "SELECT 2"], Position::Other),
+            (&["BEGIN", "SET LOCAL a.b = 1", "SELECT 2"], Position::Other),
+            (&["BEGIN", "SET TRANSACTION SNAPSHOT '1'", "SELECT 2"], Position::Other),
+            (&["BEGIN; SELECT 1", "SELECT 2"], Position::Other),
+            (&["BEGIN", "SELECT 1; SELECT 2"], Position::Other),
+            (&["BEGIN", "SELECT 1", "BEGIN", "SELECT 2"], Position::Other),
+        ] {
+            let mut block = Block::new(IDLE);
+            for text in texts {
+                block.statement_received(text.as_bytes());
+                block.reported(Some(OPEN));
+            }
+            assert_eq!(block.position, expected, "{texts:?}");
+        }
+    }
+}

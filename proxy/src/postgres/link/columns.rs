@@ -1,0 +1,75 @@
+//! Separates the columns that the proxy added to a write or locking read from the client's own.
+
+use super::{end::invalid, run_result::CapturedRow};
+use crate::wire::postgres::{
+    Message,
+    build::{self, framed},
+    row,
+};
+use std::io;
+
+/// The number of columns added per table, after the client's.
+pub const ADDED_COLUMNS: usize = 4;
+
+/// Extracts the captured rows from a DataRow, and appends the client's part to `reply`. `reads`: the number
+/// of tables of a locking read, or 0 for a write.
+pub fn split_row(
+    message: &Message,
+    write: usize,
+    reads: usize,
+    reply: &mut Vec<u8>,
+) -> io::Result<Vec<CapturedRow>> {
+    let malformed = || invalid("a malformed row of a write");
+    let values = row(message.body()).ok_or_else(malformed)?;
+    let at = values.len().checked_sub(ADDED_COLUMNS * reads.max(1)).ok_or_else(malformed)?;
+    let mut seen = Vec::new();
+    for ours in values[at..].chunks(ADDED_COLUMNS) {
+        let text = |n: usize| ours[n].and_then(|v| std::str::from_utf8(v).ok());
+        let oid = |n: usize| text(n).and_then(|t| t.parse::<u32>().ok());
+        if reads > 0 && ours[1].is_none() {
+            // An outer join found no row in this table.
+            continue;
+        }
+        let (Some(target), Some(found), Some(row)) = (oid(0), oid(1), text(2).and_then(unhex)) else {
+            return Err(malformed());
+        };
+        let old = match (ours[3], text(3)) {
+            (None, _) => Some(None),
+            (Some(_), Some("")) => None,
+            (Some(_), hex) => Some(Some(hex.and_then(unhex).ok_or_else(malformed)?)),
+        };
+        seen.push(CapturedRow { write, target, found, row, old });
+    }
+    if at > 0 || reads > 0 {
+        build::data_row(reply, &values[..at]);
+    }
+    Ok(seen)
+}
+
+/// Appends the RowDescription of the client's own columns, if it has any.
+pub fn split_description(message: &Message, reads: usize, reply: &mut Vec<u8>) -> io::Result<()> {
+    let body = message.body();
+    let malformed = || invalid("a malformed RowDescription");
+    let count = body.get(..2).map(|c| usize::from(u16::from_be_bytes([c[0], c[1]]))).ok_or_else(malformed)?;
+    let own = count.checked_sub(ADDED_COLUMNS * reads.max(1)).ok_or_else(malformed)?;
+    if own == 0 && reads == 0 {
+        return Ok(());
+    }
+    let mut end = 2;
+    for _ in 0..own {
+        let name = body[end..].iter().position(|b| *b == 0).ok_or_else(malformed)?;
+        end += name + 1 + 18;
+        if end > body.len() {
+            return Err(malformed());
+        }
+    }
+    reply.extend(framed(b'T', &[&(own as u16).to_be_bytes(), &body[2..end]].concat()));
+    Ok(())
+}
+
+/// Decodes hexadecimal digits.
+pub fn unhex(text: &str) -> Option<Vec<u8>> {
+    let digit = |b: u8| (b as char).to_digit(16);
+    let pairs = text.as_bytes().chunks(2);
+    pairs.map(|p| Some((digit(p[0])? << 4 | digit(*p.get(1)?)?) as u8)).collect()
+}

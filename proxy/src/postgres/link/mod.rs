@@ -1,0 +1,342 @@
+//! A session at the level of the protocol: both sockets, the messages queued for each, and a model of the server's state. It knows
+//! nothing of global transactions.
+//!
+//! The server reports its state only in ReadyForQuery, which may be many messages away. The proxy must know it earlier, so it follows
+//! three things itself: the transaction [`Block`], the [`Batch`] of messages up to the next Sync, and the [`Recovery`] from an error.
+//! Their fields are private. A stage reports what has happened, and their methods make the transition.
+
+mod batch;
+mod block;
+mod cancel;
+mod columns;
+mod connector;
+mod copy;
+mod end;
+mod own_statements;
+mod pipeline;
+mod portals;
+mod recovery;
+mod relay;
+mod replay;
+mod replies;
+mod reply;
+mod reply_action;
+mod rewind;
+mod run_result;
+mod server;
+mod settings;
+mod statements;
+
+use super::statement::{Execution, STRINGS, Statement, Strings};
+use crate::{
+    net::Packets,
+    resource::Resource,
+    txn::ClientError,
+    wire::postgres::{Bind, HEADER, LIMIT, header, parameter},
+};
+use batch::Batch;
+pub use block::{Block, FAILED, IDLE, OPEN};
+use bytes::BytesMut;
+pub use cancel::Cancels;
+pub use columns::{ADDED_COLUMNS, unhex};
+pub use connector::connect;
+pub use end::{End, MALFORMED, Stop, invalid};
+pub use own_statements::OwnKey;
+pub use pipeline::{Pipeline, own_name};
+use portals::Portals;
+pub use portals::{Delivery, OwnPortal};
+use postgres_protocol::message::frontend;
+use recovery::Recovery;
+pub use relay::Relay;
+use replay::Replay;
+use reply::Reply;
+pub use reply_action::{Expected, ReplyAction};
+pub use rewind::Rewind;
+pub use run_result::{CapturedRow, Completion, Held, RunResult};
+pub use server::ServerConnection;
+pub use settings::{SessionSettings, fit};
+pub use statements::Statements;
+use std::{io, sync::Arc, time::Duration};
+
+/// The rows of a simple Query are forwarded when this much is buffered.
+const BUFFER_LIMIT: usize = 1 << 20;
+
+/// The portal of the queries that stay prepared.
+const PORTAL: &str = "atone counts";
+
+pub struct Link {
+    pub resource: Arc<Resource>,
+    pub client: Packets,
+    pub server: ServerConnection,
+    pub settings: SessionSettings,
+    pub block: Block,
+    pub batch: Batch,
+    pub recovery: Recovery,
+    pub statements: Statements,
+    pub portals: Portals,
+    pub pipeline: Pipeline,
+    pub reply: Reply,
+    pub replay: Replay,
+}
+
+impl Link {
+    /// `status` comes from the first ReadyForQuery.
+    pub fn new(
+        resource: Arc<Resource>,
+        client: Packets,
+        server: ServerConnection,
+        settings: SessionSettings,
+        status: u8,
+    ) -> Self {
+        let mut statements = Statements::default();
+        statements.reported(STRINGS, settings.get(STRINGS).unwrap_or("on"));
+        Self {
+            block: Block::new(status),
+            batch: Batch::new(settings.major()),
+            recovery: Recovery::default(),
+            portals: Portals::default(),
+            pipeline: Pipeline::of_client(),
+            reply: Reply::default(),
+            replay: Replay::default(),
+            resource,
+            client,
+            server,
+            settings,
+            statements,
+        }
+    }
+
+    /// Whether an error has occurred, so that the client's messages are skipped until its Sync.
+    pub fn skips(&self) -> bool {
+        self.recovery.is_skipping()
+    }
+
+    /// Stops a stage once a message has failed.
+    pub fn proceed(&self) -> Result<(), Stop> {
+        if self.skips() { Err(Stop::Skipped) } else { Ok(()) }
+    }
+
+    /// Whether the next statement will reach the server's executor.
+    pub fn can_run(&self) -> bool {
+        !self.skips() && !self.block.has_failed() && self.block.abort_reason().is_none()
+    }
+
+    /// Whether the client's Sync comes next and commits nothing, so that it can be sent with the current statement.
+    pub fn may_sync_early(&self) -> bool {
+        self.batch.sync_follows() && !self.block.is_internal() && !self.batch.is_implicit()
+    }
+
+    /// Whether a table's keys would arrive in UTF-8.
+    pub fn uses_utf8(&self) -> bool {
+        self.settings.reports_utf8() && !self.settings.may_be_recoded()
+    }
+
+    /// How the server will lex the next text's strings. It reports the setting only with a ReadyForQuery.
+    pub fn string_syntax(&self) -> Strings {
+        let is_current = !self.batch.awaits_sync() && self.pipeline.is_empty();
+        match self.settings.get(STRINGS).filter(|_| is_current) {
+            _ if self.statements.has_standard_strings() => Strings::Standard,
+            Some("on") => Strings::Standard,
+            Some("off") => Strings::Escaped,
+            _ => Strings::Unknown,
+        }
+    }
+
+    /// How long the session waits for global locks.
+    pub fn lock_wait(&self) -> Duration {
+        self.settings.lock_wait.unwrap_or(self.resource.lock_wait)
+    }
+
+    /// The Binds that recreate all portals after a rollback. `None` if a portal's statement is gone.
+    pub fn binds(&self) -> Option<Vec<Arc<Bind>>> {
+        let bind = |(statement, bind): (&Statement, &Arc<Bind>)| {
+            self.statements.is_current(bind, statement).then(|| bind.clone())
+        };
+        self.portals.all().map(bind).collect()
+    }
+
+    /// Records ParameterStatus values.
+    pub fn record_parameters(&mut self, settings: impl IntoIterator<Item = (String, String)>) {
+        for (name, value) in settings {
+            self.statements.reported(&name, &value);
+            self.settings.reported(name, value);
+        }
+    }
+
+    /// Records the session state in a result: settings, and which Parse and Close messages succeeded.
+    pub fn observe(&mut self, ran: &mut RunResult) {
+        self.record_parameters(std::mem::take(&mut ran.parameters));
+        self.statements.names_answered(std::mem::take(&mut ran.named), ran.error.is_some());
+    }
+
+    /// An Execute is about to run. `reaches_server` is false for a control statement.
+    pub fn execute_received(&mut self, reaches_server: bool) {
+        self.batch.execute_received(&self.block, self.client.arrived().starts_with(b"S"), reaches_server);
+    }
+
+    /// A Sync has ended the batch, with this status if the server sent one.
+    pub fn synchronized(&mut self, status: Option<u8>) {
+        self.block.synchronized(status);
+        self.batch.synchronized();
+        self.recovery.resumed();
+        self.pipeline.synchronized();
+        self.statements.synchronized();
+        self.settings.synchronized();
+        if !self.block.is_open() {
+            self.portals.transaction_ended();
+        }
+    }
+
+    /// Replies with an error that the server has raised or will never see. The rest of the batch is skipped.
+    pub fn fail(&mut self, response: &[u8]) {
+        self.reply.bytes.extend(response);
+        self.recovery.failed();
+    }
+
+    /// Replies to a message that cannot be decoded. The session ends with the returned value.
+    pub fn violated(&mut self, what: &str) -> End {
+        self.reply.bytes.extend(ClientError::protocol(what).fatal_response());
+        End::Done
+    }
+
+    /// Sends the buffered reply to the client.
+    pub async fn flush_reply(&mut self) -> Result<(), End> {
+        let bytes = self.reply.take();
+        if !bytes.is_empty() {
+            self.replay.forbid();
+            self.client.write(&bytes).await?;
+        }
+        Ok(())
+    }
+
+    /// Forwards the messages that the server has sent unasked: notices, notifications, settings and closing errors.
+    pub async fn forward_async_messages(&mut self) -> Result<(), End> {
+        while let Some(head) = header(self.server.packets.arrived()) {
+            let (tag, length) = head.map_err(invalid)?;
+            if self.server.packets.arrived().len() < length {
+                break;
+            }
+            let frame = self.server.packets.take(length);
+            if tag == b'S' {
+                self.record_parameters(parameter(&frame[HEADER..]));
+            }
+            self.client.write(&frame).await?;
+        }
+        Ok(())
+    }
+
+    /// Queues what the server has not got yet of an execution, up to its Execute.
+    pub fn open(&mut self, execution: &Execution) {
+        let Execution { statement, bind, .. } = execution;
+        if execution.is_simple() {
+            self.pipeline.parse_query(statement.sent());
+            self.pipeline.bind(bind, ReplyAction::DropExceptDiagnostics);
+            let action = if statement.runs_before_describing() {
+                ReplyAction::Withhold
+            } else {
+                ReplyAction::DropNoData
+            };
+            self.pipeline.describe("", action);
+        } else if let Delivery::Withheld { described } = self.portals.take_delivery(&bind.portal) {
+            self.pipeline.bind(bind, ReplyAction::Pass);
+            if described {
+                self.pipeline.describe("", ReplyAction::Pass);
+            }
+        }
+    }
+
+    /// Opens an internal block, unless one of either kind is open.
+    pub fn ensure_block(&mut self) {
+        if !self.block.is_open() {
+            self.pipeline.command("BEGIN", ReplyAction::Drop);
+            self.block.begun_internally();
+        }
+    }
+
+    /// Queues one of the proxy's frequent queries, which stay prepared. `values` are in binary format.
+    pub fn queue_prepared(&mut self, sql: &'static str, values: Vec<Option<Vec<u8>>>, action: ReplyAction) {
+        let (name, is_new) = self.statements.own.prepare(OwnKey::Query(sql), sql);
+        self.close_stale_statements();
+        if is_new {
+            self.pipeline.parse(&name, sql.as_bytes(), &[], ReplyAction::Drop);
+        }
+        let formats = vec![1; values.len().min(1)];
+        let bind =
+            Bind { portal: PORTAL.into(), statement: name.into(), formats, values, results: Vec::new() };
+        self.pipeline.bind(&bind, ReplyAction::Drop);
+        self.pipeline.execute(PORTAL, 0, action);
+        self.pipeline.close(b'P', PORTAL);
+    }
+
+    /// Queues a Close for each of the proxy's statements that is no longer used.
+    pub fn close_stale_statements(&mut self) {
+        self.statements.own.take_stale().iter().for_each(|name| self.pipeline.close(b'S', name));
+    }
+
+    /// Runs another pipeline than the session's. What the client would get of it is appended to `reply`.
+    pub async fn run_into(&mut self, pipeline: &mut Pipeline, reply: &mut Vec<u8>) -> io::Result<RunResult> {
+        let mut ran = pipeline.run(&mut self.server.packets, &mut self.client, reply).await?;
+        self.observe(&mut ran);
+        Ok(ran)
+    }
+
+    /// Runs a pipeline of the proxy's own statements. The client gets only asynchronous messages.
+    pub async fn run_own(&mut self, pipeline: &mut Pipeline) -> io::Result<RunResult> {
+        let mut replies = Vec::new();
+        let ran = self.run_into(pipeline, &mut replies).await?;
+        self.reply.keep_async(&replies);
+        Ok(ran)
+    }
+
+    /// Like [`Self::run_own`], for the session's queue.
+    pub async fn run_internal(&mut self) -> io::Result<RunResult> {
+        let mut pipeline = std::mem::take(&mut self.pipeline);
+        let ran = self.run_own(&mut pipeline).await;
+        self.pipeline = pipeline;
+        ran
+    }
+
+    /// Runs one of the proxy's own statements, with a Sync.
+    pub async fn query_with_sync(&mut self, sql: &str) -> io::Result<RunResult> {
+        self.pipeline.command(sql, ReplyAction::Keep);
+        self.pipeline.sync();
+        let ran = self.run_internal().await?;
+        self.block.reported(ran.ready);
+        Ok(ran)
+    }
+
+    /// Sends a Sync after an error, and rolls back the block that may remain.
+    pub async fn roll_back_failed(&mut self) -> io::Result<()> {
+        self.pipeline.sync();
+        self.recovery.sync_sent();
+        if self.run_internal().await?.ready.is_some_and(|status| status != IDLE) {
+            self.query_with_sync("ROLLBACK").await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a text in the simple protocol. The client gets its diagnostics, and the results whose tag `forwards` accepts.
+    pub async fn simple_query(
+        &mut self,
+        text: &str,
+        mut forwards: impl FnMut(u8) -> bool,
+    ) -> Result<(), End> {
+        let mut out = BytesMut::new();
+        frontend::query(text, &mut out)?;
+        self.server.packets.write(&out).await?;
+        loop {
+            let message = self.server.packets.message(LIMIT).await?;
+            match message.tag {
+                b'Z' => return Ok(()),
+                b'S' => self.record_parameters(parameter(message.body())),
+                b'E' => self.recovery.failed(),
+                b'N' | b'A' => {}
+                tag if !forwards(tag) => continue,
+                b'C' => self.reply.complete = Some(self.reply.bytes.len()),
+                b'D' if self.reply.bytes.len() > BUFFER_LIMIT => self.flush_reply().await?,
+                _ => {}
+            }
+            self.reply.bytes.extend(&message.frame);
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The client's portals and cursors. They end with the local transaction.
+//!
+//! The portal of a captured statement is bound but never executed. The proxy runs its own, with extra columns, and keeps here what
+//! the client has not fetched yet.
+
+use crate::postgres::statement::{Execution, Statement, cursor_of};
+use crate::{backend::Entry, wire::postgres::Bind};
+use atone_protocol::UndoMark;
+use atone_undo_log::postgres::Class;
+use bytes::Bytes;
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
+
+/// What became of the client's Bind.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Delivery {
+    #[default]
+    Sent,
+    /// The server has not got it, nor the Describe that followed if `described`.
+    Withheld { described: bool },
+    /// The proxy has answered it. The server hears nothing of this control statement.
+    Answered,
+}
+
+/// The proxy's portal for a locking read that has more rows.
+#[derive(Clone)]
+pub struct OwnPortal {
+    pub name: String,
+    /// The tables for which it returns only keys.
+    pub entries: Vec<Option<Arc<Entry>>>,
+}
+
+struct Portal {
+    statement: Arc<Statement>,
+    bind: Arc<Bind>,
+    delivery: Delivery,
+    /// The undo mark from before the Bind, which takes the snapshot.
+    since: Option<UndoMark>,
+    /// It has been executed as a checked read.
+    is_read: bool,
+    /// Set once it has run with capture: the messages that the client has not fetched yet.
+    unfetched: Option<VecDeque<Vec<u8>>>,
+    own: Option<OwnPortal>,
+}
+
+#[derive(Default)]
+pub struct Portals {
+    portals: BTreeMap<Vec<u8>, Portal>,
+    /// The proxy's portals to close.
+    stale: Vec<String>,
+    /// The transaction has declared a cursor that locks rows.
+    locking_cursor: bool,
+    binary_cursors: BTreeSet<String>,
+}
+
+impl Portals {
+    /// Records a Bind. A portal whose statement is unknown stays unknown too.
+    pub fn bound(
+        &mut self,
+        bind: Bind,
+        statement: Option<Arc<Statement>>,
+        delivery: Delivery,
+        since: Option<UndoMark>,
+    ) {
+        self.closed(&bind.portal);
+        if let Some(statement) = statement {
+            let portal = Portal {
+                statement,
+                bind: Arc::new(bind),
+                delivery,
+                since,
+                is_read: false,
+                unfetched: None,
+                own: None,
+            };
+            self.portals.insert(portal.bind.portal.clone(), portal);
+        }
+    }
+
+    pub fn closed(&mut self, name: &[u8]) {
+        self.exhausted(name);
+        self.portals.remove(name);
+    }
+
+    pub fn transaction_ended(&mut self) {
+        *self = Self::default();
+    }
+
+    /// The statement and the Bind of each portal.
+    pub fn all(&self) -> impl Iterator<Item = (&Statement, &Arc<Bind>)> {
+        self.portals.values().map(|portal| (&*portal.statement, &portal.bind))
+    }
+
+    pub fn statement(&self, name: &[u8]) -> Option<&Statement> {
+        self.portals.get(name).map(|portal| &*portal.statement)
+    }
+
+    /// What an Execute of this portal runs.
+    pub fn execution(&self, name: &[u8], limit: usize, message: &Bytes) -> Option<Execution> {
+        let Portal { statement, bind, .. } = self.portals.get(name)?;
+        Some(Execution {
+            statement: statement.clone(),
+            bind: bind.clone(),
+            limit,
+            message: Some(message.clone()),
+        })
+    }
+
+    /// Whether a portal or cursor may still write or lock, or has buffered rows. Its next Execute must be intercepted.
+    pub fn need_interception(&self) -> bool {
+        let is_open = |portal: &Portal| match &portal.unfetched {
+            Some(rest) => !rest.is_empty(),
+            None => {
+                matches!(portal.statement.class(), Class::Write(_) | Class::Locking(_) | Class::Counted(_))
+            }
+        };
+        self.locking_cursor || self.portals.values().any(|portal| portal.own.is_some() || is_open(portal))
+    }
+
+    pub fn is_withheld(&self, name: &[u8]) -> bool {
+        self.portals.get(name).is_some_and(|portal| matches!(portal.delivery, Delivery::Withheld { .. }))
+    }
+
+    /// What became of the portal's Bind. The caller makes up for it.
+    pub fn take_delivery(&mut self, name: &[u8]) -> Delivery {
+        self.portals.get_mut(name).map(|portal| std::mem::take(&mut portal.delivery)).unwrap_or_default()
+    }
+
+    /// The portal has run with capture, and these messages are left for the next Execute. `None`: that run was taken back.
+    pub fn captured(&mut self, name: &[u8], unfetched: Option<VecDeque<Vec<u8>>>) {
+        if let Some(portal) = self.portals.get_mut(name) {
+            portal.unfetched = unfetched;
+        }
+    }
+
+    /// Those messages. `None`: the portal has not run with capture.
+    pub fn unfetched(&mut self, name: &[u8]) -> Option<&mut VecDeque<Vec<u8>>> {
+        self.portals.get_mut(name)?.unfetched.as_mut()
+    }
+
+    /// A locking read runs with a row limit, so the proxy's portal stays open.
+    pub fn suspended(&mut self, name: &[u8], own: OwnPortal) {
+        if let Some(portal) = self.portals.get_mut(name) {
+            portal.own = Some(own);
+        }
+    }
+
+    pub fn own(&self, name: &[u8]) -> Option<OwnPortal> {
+        self.portals.get(name)?.own.clone()
+    }
+
+    /// The proxy's portal has returned all its rows.
+    pub fn exhausted(&mut self, name: &[u8]) {
+        self.stale
+            .extend(self.portals.get_mut(name).and_then(|portal| portal.own.take()).map(|own| own.name));
+    }
+
+    pub fn take_stale(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.stale)
+    }
+
+    /// The portal runs as a checked read. Returns the undo mark from before its snapshot, and whether this is its first Execute.
+    pub fn read(&mut self, name: &[u8]) -> Option<(Option<UndoMark>, bool)> {
+        self.portals.get_mut(name).map(|portal| (portal.since, !std::mem::replace(&mut portal.is_read, true)))
+    }
+
+    /// That read is repeated with a snapshot from after this mark.
+    pub fn reread(&mut self, name: &[u8], since: UndoMark) {
+        if let Some(portal) = self.portals.get_mut(name) {
+            portal.since = Some(since);
+        }
+    }
+
+    /// A DECLARE has been queued.
+    pub fn declared(&mut self, statement: &Statement, locks: bool) {
+        self.locking_cursor |= locks;
+        self.binary_cursors
+            .extend(cursor_of(statement.text.as_bytes()).filter(|(_, binary)| *binary).map(|(name, _)| name));
+    }
+
+    pub fn has_locking_cursor(&self) -> bool {
+        self.locking_cursor
+    }
+
+    /// Whether this is a FETCH from a cursor that was declared BINARY.
+    pub fn fetches_binary(&self, statement: &Statement) -> bool {
+        statement.starts_with("FETCH")
+            && cursor_of(statement.text.as_bytes())
+                .is_some_and(|(name, _)| self.binary_cursors.contains(&name))
+    }
+}

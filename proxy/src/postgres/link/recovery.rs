@@ -1,0 +1,131 @@
+//! Recovery from an error. As on the server, the client's messages are skipped from the error to the next Sync.
+//!
+//! An error may also arise while no statement runs that could report it. It is then *deferred* to the client's next message.
+
+/// What remains to be done about the error.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Skipping {
+    /// It has kept a COMMIT from running. Unlike a skipped statement, that must still end the transaction.
+    refuses_commit: bool,
+    /// The proxy has made the server's transaction fail, and has sent no Sync since.
+    poisoned: bool,
+}
+
+struct Deferred {
+    /// The ErrorResponse.
+    response: Vec<u8>,
+    /// A lone Sync gets it too.
+    at_sync: bool,
+}
+
+#[derive(Default)]
+pub struct Recovery {
+    skipping: Option<Skipping>,
+    deferred: Option<Deferred>,
+}
+
+impl Recovery {
+    pub fn is_skipping(&self) -> bool {
+        self.skipping.is_some()
+    }
+
+    /// Whether the server waits for a Sync because the proxy has made its transaction fail.
+    pub fn is_poisoned(&self) -> bool {
+        self.skipping.is_some_and(|skipping| skipping.poisoned)
+    }
+
+    pub fn has_deferred(&self) -> bool {
+        self.deferred.is_some()
+    }
+
+    /// A message has failed.
+    pub fn failed(&mut self) {
+        self.skipping.get_or_insert_default();
+    }
+
+    /// A check that precedes the commit has failed.
+    pub fn commit_refused(&mut self) {
+        self.skipping.get_or_insert_default().refuses_commit = true;
+    }
+
+    /// The proxy has made the server's transaction fail.
+    pub fn poisoned(&mut self) {
+        self.skipping.get_or_insert_default().poisoned = true;
+    }
+
+    /// The proxy has queued a Sync. The client's messages are still skipped until its own.
+    pub fn sync_sent(&mut self) {
+        self.skipping.iter_mut().for_each(|skipping| skipping.poisoned = false);
+    }
+
+    /// The client's COMMIT was skipped. Returns whether the transaction must end anyway.
+    pub fn commit_skipped(&mut self) -> bool {
+        self.skipping.as_mut().is_some_and(|skipping| std::mem::take(&mut skipping.refuses_commit))
+    }
+
+    /// The client's Sync has been answered, or the proxy has undone an error of its own.
+    pub fn resumed(&mut self) {
+        self.skipping = None;
+    }
+
+    /// The implicit transaction has failed after the client got its last ReadyForQuery.
+    pub fn deferred(&mut self, response: Vec<u8>, at_sync: bool) {
+        self.deferred = Some(Deferred { response, at_sync });
+    }
+
+    /// A message has arrived. Returns the deferred error if this message gets it. `is_known`: whether the statement of a Bind exists.
+    pub fn message_received(&mut self, tag: u8, is_known: impl FnOnce() -> bool) -> Option<Vec<u8>> {
+        let gets_it = |deferred: &mut Deferred| {
+            matches!(tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F') || tag == b'S' && deferred.at_sync
+        };
+        let Deferred { response, at_sync } = self.deferred.take_if(gets_it)?;
+        // A Bind of an unknown statement gets the server's own error, which also ends the transaction.
+        (tag != b'B' || at_sync || is_known()).then_some(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_event_leads_to_its_state() {
+        let skipping = |refuses_commit, poisoned| Some(Skipping { refuses_commit, poisoned });
+        let events: [(fn(&mut Recovery), _); 7] = [
+            (Recovery::sync_sent, None),
+            (Recovery::failed, skipping(false, false)),
+            (Recovery::commit_refused, skipping(true, false)),
+            (Recovery::poisoned, skipping(true, true)),
+            (Recovery::sync_sent, skipping(true, false)),
+            (|recovery| assert!(recovery.commit_skipped()), skipping(false, false)),
+            (Recovery::resumed, None),
+        ];
+        let mut recovery = Recovery::default();
+        for (step, (event, expected)) in events.into_iter().enumerate() {
+            event(&mut recovery);
+            assert_eq!(recovery.skipping, expected, "step {step}");
+        }
+    }
+
+    #[test]
+    fn a_deferred_error_goes_to_the_next_statement() {
+        for (tag, at_sync, is_reported, stays) in [
+            (b'Q', false, true, false),
+            (b'S', false, false, true),
+            (b'S', true, true, false),
+            (b'C', true, false, true),
+            (b'B', false, false, false),
+            (b'B', true, true, false),
+        ] {
+            let mut recovery = Recovery::default();
+            recovery.deferred(Vec::new(), at_sync);
+            let reported = recovery.message_received(tag, || false);
+            assert_eq!(
+                (reported.is_some(), recovery.has_deferred()),
+                (is_reported, stays),
+                "{}",
+                tag as char
+            );
+        }
+    }
+}

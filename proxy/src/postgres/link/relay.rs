@@ -1,0 +1,90 @@
+//! Tracks message boundaries and outstanding replies while bytes are relayed.
+//!
+//! Only a message's header is needed to release it. Its body is forwarded as it arrives, so a large row is never buffered.
+
+use crate::wire::postgres::Pending;
+
+/// The progress of one direction.
+#[derive(Default)]
+pub struct Flow {
+    /// Bytes of the current message that have not arrived yet.
+    missing: usize,
+    /// Bytes that have arrived and may be forwarded.
+    free: usize,
+}
+
+impl Flow {
+    pub fn free(&self) -> usize {
+        self.free
+    }
+
+    /// Releases the current message as far as it is among the `buffered` bytes. Returns true at a message boundary.
+    pub fn advance(&mut self, buffered: usize) -> bool {
+        let arrived = self.missing.min(buffered - self.free);
+        self.missing -= arrived;
+        self.free += arrived;
+        self.missing == 0
+    }
+
+    pub fn forwarded(&mut self, bytes: usize) {
+        self.free -= bytes;
+    }
+}
+
+#[derive(Default)]
+pub struct Relay {
+    /// Relayed messages that await a reply.
+    pub pending: Pending,
+    pub client: Flow,
+    pub server: Flow,
+    /// A simple Query that starts with BEGIN awaits its reply.
+    opening: bool,
+}
+
+impl Relay {
+    /// The bytes that may be forwarded to the server and to the client.
+    pub fn free(&self) -> (usize, usize) {
+        (self.client.free, self.server.free)
+    }
+
+    /// Whether replies are outstanding or not yet forwarded.
+    pub fn awaits_server(&self) -> bool {
+        !self.pending.is_empty() || self.server.missing > 0 || self.server.free > 0
+    }
+
+    /// Whether a block is being opened that the server has not reported yet.
+    pub fn is_opening_block(&self) -> bool {
+        self.opening
+    }
+
+    /// The client's next message is forwarded.
+    pub fn client_sent(&mut self, tag: u8, length: usize, opens_block: bool) {
+        self.pending.sent(tag);
+        self.opening |= opens_block;
+        self.client.missing = length;
+    }
+
+    /// The server's next message is forwarded.
+    pub fn server_sent(&mut self, tag: u8, length: usize) {
+        self.pending.answered(tag);
+        self.opening &= !self.pending.is_empty();
+        self.server.missing = length;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_is_released_as_it_arrives_and_no_further() {
+        let mut relay = Relay::default();
+        relay.server_sent(b'D', 10);
+        for (buffered, is_complete, free) in [(4, false, (0, 4)), (25, true, (0, 10))] {
+            assert_eq!((relay.server.advance(buffered), relay.free()), (is_complete, free));
+        }
+        assert!(relay.awaits_server());
+        relay.server.forwarded(10);
+        assert!(!relay.awaits_server());
+    }
+}

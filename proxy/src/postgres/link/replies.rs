@@ -1,0 +1,247 @@
+//! Sorts the server's replies to a pipeline: into the client's reply, into the proxy's [`RunResult`], or away.
+
+use super::{
+    columns::{split_description, split_row},
+    end::invalid,
+    reply_action::{Expected, ReplyAction},
+    run_result::{Completion, RunResult},
+};
+use crate::{
+    isolation::read_committed,
+    wire::postgres::{Fault, Message, Rows, build, command_tag, parameter, row, rows_of, text_at},
+};
+use std::{collections::BTreeMap, io};
+
+const NO_DATA: &[u8] = b"n\0\0\0\x04";
+
+/// no_active_sql_transaction
+const NO_ACTIVE_TRANSACTION: &str = "25P01";
+
+/// The replies of one round trip so far.
+pub struct Replies<'a> {
+    reply: &'a mut Vec<u8>,
+    ran: RunResult,
+    max_captured: Option<usize>,
+    /// The rows of the proxy's running query.
+    rows: Rows,
+    /// A RowDescription that waits for the first row or the end.
+    withheld: Vec<u8>,
+    /// The offset at which each captured result starts.
+    starts: BTreeMap<usize, usize>,
+}
+
+impl<'a> Replies<'a> {
+    pub fn new(reply: &'a mut Vec<u8>, max_captured: Option<usize>) -> Self {
+        Self {
+            reply,
+            ran: RunResult::default(),
+            max_captured,
+            rows: Vec::new(),
+            withheld: Vec::new(),
+            starts: BTreeMap::new(),
+        }
+    }
+
+    /// The client's part.
+    pub fn buffered(&self) -> &[u8] {
+        self.reply
+    }
+
+    /// That part has been sent early.
+    pub fn flushed(&mut self) {
+        self.reply.clear();
+        (self.ran.last_complete, self.ran.flushed) = (None, true);
+        self.ran.completions.iter_mut().rev().take_while(|one| one.offset > 0).for_each(|one| one.offset = 0);
+    }
+
+    pub fn finish(self) -> RunResult {
+        self.ran
+    }
+
+    /// The action that applies, given the result of the last [`ReplyAction::Gate`].
+    pub fn gated(&self, action: ReplyAction) -> ReplyAction {
+        if action == ReplyAction::Hold && self.ran.held.passed { ReplyAction::Pass } else { action }
+    }
+
+    /// Returns whether the notice comes from the client's running statement and was added to its reply.
+    pub fn notice(&mut self, message: &Message, expected: Expected, action: ReplyAction) -> bool {
+        let notice = Fault::read(message.body());
+        // The warning's text depends on the server's language, but its routine does not.
+        self.ran.doubtful |= notice.routine == "SyncRepWaitForLSN";
+        if action.runs_deferred_triggers(expected) {
+            // The proxy's own statement may also warn that there is no block.
+            if notice.state != NO_ACTIVE_TRANSACTION {
+                let notices = if action == ReplyAction::Commits {
+                    &mut self.ran.commit_notices
+                } else {
+                    &mut *self.reply
+                };
+                notices.extend(&message.frame);
+            }
+        } else if action == ReplyAction::Hold {
+            self.ran.held.extend(&message.frame);
+        } else if action.forwards_notices() || expected == Expected::Sync {
+            self.reply.extend(&message.frame);
+            return true;
+        }
+        false
+    }
+
+    pub fn error(&mut self, message: Message, expected: Expected, action: ReplyAction) {
+        // An error at the Sync comes from the client's deferred constraints.
+        let is_forwarded = expected == Expected::Sync || !action.is_ours();
+        if is_forwarded {
+            self.reply.extend(&message.frame);
+        }
+        self.ran.refused = action == ReplyAction::Commits;
+        self.ran.error = Some((message, is_forwarded));
+        self.rows.clear();
+    }
+
+    /// Any other message that does not end the expected reply.
+    pub fn part(&mut self, message: &Message, expected: Expected, action: ReplyAction) -> io::Result<()> {
+        match (message.tag, expected) {
+            (b'D', Expected::Execute) => return self.row(message, action),
+            (b'I', Expected::Nothing) => {}
+            (b't', Expected::DescribeStatement) if action != ReplyAction::Pass => {}
+            // COPY TO: the response, the data, and its end.
+            (b'H' | b'd' | b'c', Expected::Execute) if action == ReplyAction::Hold => {
+                self.ran.held.extend(&message.frame)
+            }
+            (b'S', _) => {
+                self.ran.parameters.extend(parameter(message.body()));
+                self.reply.extend(&message.frame);
+            }
+            (b'A', _)
+            | (b't', Expected::DescribeStatement)
+            | (b'T' | b'G' | b'H' | b'd' | b'c', Expected::Execute) => {
+                self.reply.extend(&message.frame);
+            }
+            _ => return Err(invalid("the server's reply does not match the request")),
+        }
+        Ok(())
+    }
+
+    fn row(&mut self, message: &Message, action: ReplyAction) -> io::Result<()> {
+        match action {
+            ReplyAction::Pass | ReplyAction::PassWithoutNotices => {
+                self.reply.append(&mut self.withheld);
+                self.reply.extend(&message.frame);
+            }
+            ReplyAction::Keep | ReplyAction::Gate | ReplyAction::KeepWithHeld => {
+                let values = row(message.body()).ok_or_else(|| invalid("a malformed row"))?;
+                self.rows.push(values.into_iter().map(|value| value.map(<[u8]>::to_vec)).collect());
+            }
+            ReplyAction::Hold => self.hold(message),
+            ReplyAction::Capture { write, limit, reads } => {
+                self.start(write);
+                let (ran, mut own) = (&mut self.ran, Vec::new());
+                for row in split_row(message, write, reads, &mut own)? {
+                    if self.max_captured.is_some_and(|max| ran.captured.len() >= max) {
+                        *ran.overflow.entry(write).or_default().entry(row.found).or_default() += 1;
+                    } else {
+                        ran.captured.push(row);
+                    }
+                }
+                let rest = ran.unfetched.entry(write).or_default();
+                if limit > 0 && rest.given >= limit {
+                    rest.frames.push_back(own);
+                } else {
+                    rest.given += usize::from(!own.is_empty());
+                    self.reply.extend(own);
+                }
+            }
+            ReplyAction::Drop
+            | ReplyAction::DropUnlessError
+            | ReplyAction::DropExceptDiagnostics
+            | ReplyAction::Commits
+            | ReplyAction::DropNoData
+            | ReplyAction::DescribeWrite
+            | ReplyAction::Withhold => {}
+        }
+        Ok(())
+    }
+
+    /// The message that ends the expected reply.
+    pub fn end(&mut self, message: &Message, expected: Expected, action: ReplyAction) -> io::Result<()> {
+        self.ran.named += usize::from(matches!(message.tag, b'1' | b'3') && action == ReplyAction::Pass);
+        match (message.tag, action) {
+            _ if expected == Expected::Execute => self.completion(message, action),
+            (b'Z', _) => self.ran.ready = message.body().first().copied(),
+            (b'T', ReplyAction::Capture { reads: 0, .. }) => {
+                split_description(message, 0, &mut self.withheld)?
+            }
+            (b'T', ReplyAction::Capture { write, reads, .. }) => {
+                self.starts.entry(write).or_insert(self.reply.len());
+                split_description(message, reads, self.reply)?;
+            }
+            (b'T', ReplyAction::DescribeWrite) => {
+                let mut own = Vec::new();
+                split_description(message, 0, &mut own)?;
+                self.reply.extend(if own.is_empty() { NO_DATA } else { &own });
+            }
+            (b'T', ReplyAction::Withhold) => self.withheld.extend(&message.frame),
+            (b'T', ReplyAction::DropNoData) | (_, ReplyAction::Pass) => self.reply.extend(&message.frame),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// CommandComplete, EmptyQueryResponse or PortalSuspended.
+    fn completion(&mut self, message: &Message, action: ReplyAction) {
+        let (is_complete, tag) = (message.tag == b'C', command_tag(message.body()));
+        let passes = matches!(action, ReplyAction::Pass | ReplyAction::PassWithoutNotices);
+        if let ReplyAction::Capture { write, .. } = action {
+            self.start(write);
+        } else if passes && message.tag != b'I' {
+            self.reply.append(&mut self.withheld);
+        }
+        if !action.is_ours() {
+            self.ran.completions.push(Completion { offset: self.reply.len(), rows: rows_of(tag) });
+            self.ran.tags.extend((is_complete && action != ReplyAction::Commits).then(|| tag.to_owned()));
+        }
+        match action {
+            ReplyAction::Capture { write, limit, .. } => {
+                self.ran.writes.push((write, self.starts[&write], rows_of(tag).unwrap_or(0)));
+                self.ran.last_complete = Some(self.reply.len());
+                self.ran.suspended.extend((!is_complete).then_some(write));
+                match self.ran.unfetched.get_mut(&write) {
+                    // The server would suspend here, not knowing yet that no rows remain.
+                    Some(rest) if is_complete && limit > 0 && rest.given >= limit => {
+                        rest.frames.push_back(message.frame.to_vec());
+                        build::suspended(self.reply);
+                    }
+                    _ => self.reply.extend(&message.frame),
+                }
+            }
+            ReplyAction::Keep => self.ran.kept.push(std::mem::take(&mut self.rows)),
+            ReplyAction::Gate | ReplyAction::KeepWithHeld => {
+                if action == ReplyAction::Gate {
+                    let setting = self.rows.first().and_then(|row| text_at(row, 0));
+                    self.ran.held.passed = read_committed::read("", setting) == Ok(false);
+                }
+                self.ran.held.query_results.push(std::mem::take(&mut self.rows));
+            }
+            ReplyAction::Hold => {
+                self.ran.held.complete = Some(self.ran.held.frames.len() + self.withheld.len());
+                self.hold(message);
+            }
+            _ if passes => {
+                self.ran.last_complete = is_complete.then_some(self.reply.len()).or(self.ran.last_complete);
+                self.reply.extend(&message.frame);
+            }
+            _ => {}
+        }
+    }
+
+    /// The result of a captured statement starts here, unless it has started before.
+    fn start(&mut self, write: usize) {
+        self.starts.entry(write).or_insert(self.reply.len());
+        self.reply.append(&mut self.withheld);
+    }
+
+    fn hold(&mut self, message: &Message) {
+        self.ran.held.extend(&std::mem::take(&mut self.withheld));
+        self.ran.held.extend(&message.frame);
+    }
+}

@@ -1,0 +1,49 @@
+//! The buffer of messages for the client. A reply waits here while the proxy may still replace it with an error.
+
+use super::run_result::RunResult;
+use crate::wire::postgres::messages;
+use bytes::Bytes;
+
+/// Messages not yet sent to the client.
+#[derive(Default)]
+pub struct Reply {
+    pub bytes: Vec<u8>,
+    /// The offset of the last statement's CommandComplete.
+    pub complete: Option<usize>,
+    /// How often a large result had to be sent before its end.
+    pub overflows: u64,
+}
+
+impl Reply {
+    /// Appends the ParameterStatus and NotificationResponse messages among these.
+    pub fn keep_async(&mut self, replies: &[u8]) {
+        messages(replies)
+            .filter(|(tag, _)| matches!(tag, b'S' | b'A'))
+            .for_each(|(_, frame)| self.bytes.extend(frame));
+    }
+
+    /// Follows a round trip that has appended to the buffer. In a simple Query outside a block, the server would have committed
+    /// before the last CommandComplete, so the messages of deferred triggers go there.
+    pub fn appended(&mut self, ran: &mut RunResult, is_query: bool, in_block: bool) {
+        self.overflows += u64::from(ran.flushed);
+        self.complete = ran.last_complete.or(self.complete.filter(|_| !ran.flushed));
+        let error = ran.error.as_ref().filter(|(_, forwarded)| *forwarded).map(|(error, _)| &error.frame);
+        if !ran.commit_notices.is_empty() {
+            let complete = self.complete.filter(|_| is_query && !in_block);
+            let at = complete.unwrap_or(self.bytes.len().saturating_sub(error.map_or(0, Bytes::len)));
+            ran.last_complete = complete.map(|at| at + ran.commit_notices.len()).or(ran.last_complete);
+            self.complete = ran.last_complete.or(self.complete);
+            self.bytes.splice(at..at, ran.commit_notices.drain(..));
+        }
+        if let Some((error, at)) = error.zip(self.complete).filter(|_| is_query && ran.refused) {
+            self.bytes.truncate(at);
+            self.bytes.extend(error);
+        }
+    }
+
+    /// Empties the buffer, for sending.
+    pub fn take(&mut self) -> Vec<u8> {
+        self.complete = None;
+        std::mem::take(&mut self.bytes)
+    }
+}

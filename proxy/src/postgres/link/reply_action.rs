@@ -1,0 +1,99 @@
+//! The reply that each message to the server expects, and what the proxy does with it.
+
+/// The expected reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expected {
+    /// ParseComplete.
+    Parse,
+    /// BindComplete.
+    Bind,
+    /// CloseComplete.
+    Close,
+    /// ParameterDescription, then as for a portal.
+    DescribeStatement,
+    /// RowDescription or NoData.
+    DescribePortal,
+    /// Rows, then CommandComplete, EmptyQueryResponse or PortalSuspended.
+    Execute,
+    /// For the proxy's empty Query: EmptyQueryResponse and ReadyForQuery.
+    Nothing,
+    /// ReadyForQuery.
+    Sync,
+}
+
+impl Expected {
+    /// Whether the reply ends with ReadyForQuery.
+    pub fn awaits_ready(self) -> bool {
+        matches!(self, Self::Nothing | Self::Sync)
+    }
+
+    /// Whether a message with this tag ends the reply.
+    pub fn ends(self, tag: u8) -> bool {
+        match self {
+            Self::Parse => tag == b'1',
+            Self::Bind => tag == b'2',
+            Self::Close => tag == b'3',
+            Self::DescribeStatement => false,
+            Self::DescribePortal => matches!(tag, b'T' | b'n'),
+            Self::Execute => matches!(tag, b'C' | b'I' | b's'),
+            Self::Nothing | Self::Sync => tag == b'Z',
+        }
+    }
+}
+
+/// What to do with a reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplyAction {
+    /// Forward it.
+    Pass,
+    /// Forward it without notices.
+    PassWithoutNotices,
+    /// Drop it.
+    Drop,
+    /// Drop it, but forward an error.
+    DropUnlessError,
+    /// Drop it, but forward errors and notices. The client's own text is being parsed or planned.
+    DropExceptDiagnostics,
+    /// Drop it, but forward an error as the reply to the client's COMMIT.
+    Commits,
+    /// Forward a RowDescription, but not NoData.
+    DropNoData,
+    /// Like `DropNoData`, but only once the statement has produced a result.
+    Withhold,
+    /// Forward the RowDescription of a write without the extra columns, or NoData if it has no others.
+    DescribeWrite,
+    /// Keep its rows for the proxy.
+    Keep,
+    /// Keep its rows. The first value decides whether the next reply is buffered or forwarded.
+    Gate,
+    /// Buffer it until the read is checked.
+    Hold,
+    /// Keep its rows with the buffered reply.
+    KeepWithHeld,
+    /// Keep the extra columns, and forward the client's own.
+    Capture {
+        /// The index of the write.
+        write: usize,
+        /// The row limit of this Execute, or 0 for all rows.
+        limit: usize,
+        /// The number of tables of a locking read, or 0 for a write.
+        reads: usize,
+    },
+}
+
+impl ReplyAction {
+    /// Whether the client gets the notices that come with it.
+    pub fn forwards_notices(self) -> bool {
+        matches!(self, Self::Pass | Self::DropExceptDiagnostics | Self::Capture { .. })
+    }
+
+    /// Whether this is the Execute of a COMMIT or SET CONSTRAINTS that the proxy runs for the client.
+    pub fn runs_deferred_triggers(self, expected: Expected) -> bool {
+        expected == Expected::Execute && matches!(self, Self::Commits | Self::DropUnlessError)
+    }
+
+    /// Whether the client sees nothing of it, not even an error.
+    pub fn is_ours(self) -> bool {
+        matches!(self, Self::Drop | Self::Keep | Self::Gate | Self::KeepWithHeld)
+    }
+}

@@ -1,0 +1,38 @@
+//! The two ways to take a statement back, which frees its row locks, so that it can run again unnoticed.
+
+use super::{pipeline::Pipeline, reply_action::ReplyAction};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rewind {
+    /// In a block: roll back to the proxy's savepoint of this name.
+    Savepoint(&'static str),
+    /// The statement is the first of an implicit transaction: roll all of that back, and bind its portals again.
+    Transaction,
+}
+
+impl Rewind {
+    /// Queues what must precede the statement.
+    pub fn mark(self, pipeline: &mut Pipeline) {
+        self.queue("SAVEPOINT", pipeline);
+    }
+
+    /// Queues the rollback. An implicit transaction must be made to fail, since a Sync would commit it.
+    pub fn roll_back(self, pipeline: &mut Pipeline) {
+        self.queue("ROLLBACK TO SAVEPOINT", pipeline);
+        if self == Self::Transaction {
+            pipeline.poison();
+            pipeline.sync();
+        }
+    }
+
+    /// Queues what must follow the statement's last run.
+    pub fn release(self, pipeline: &mut Pipeline) {
+        self.queue("RELEASE SAVEPOINT", pipeline);
+    }
+
+    fn queue(self, verb: &str, pipeline: &mut Pipeline) {
+        if let Self::Savepoint(name) = self {
+            pipeline.command(&format!("{verb} \"{name}\""), ReplyAction::Drop);
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! What the server's replies to a pipeline contained.
+
+use crate::{
+    isolation::read_committed::BUFFER_LIMIT,
+    wire::postgres::{Message, Rows},
+};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// A reply that the client may get later.
+#[derive(Debug, Default)]
+pub struct Held {
+    pub frames: Vec<u8>,
+    /// The offset of its CommandComplete.
+    pub complete: Option<usize>,
+    /// It exceeded the buffer limit, and was discarded.
+    pub overflow: bool,
+    /// The results of the proxy's queries before and after the read.
+    pub query_results: Vec<Rows>,
+    /// It was not buffered, because the session does not use `read_committed`.
+    pub passed: bool,
+}
+
+impl Held {
+    /// Appends messages.
+    pub fn extend(&mut self, frames: &[u8]) {
+        self.overflow |= self.frames.len() + frames.len() > BUFFER_LIMIT;
+        if self.overflow {
+            self.frames = Vec::new();
+        } else {
+            self.frames.extend(frames);
+        }
+    }
+}
+
+/// A row returned by a write or locking read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CapturedRow {
+    /// The index of the write.
+    pub write: usize,
+    /// The OID of the table that the statement named.
+    pub target: u32,
+    /// The OID of the row's table or partition.
+    pub found: u32,
+    /// The row in binary format.
+    pub row: Vec<u8>,
+    /// The row before the statement; `Some(None)` if it is new. `None` if the server does not provide it.
+    pub old: Option<Option<Vec<u8>>>,
+}
+
+impl CapturedRow {
+    /// The row, and its old version if there is one.
+    pub fn records(&self) -> impl Iterator<Item = &[u8]> {
+        std::iter::once(&*self.row).chain(self.old.iter().flatten().map(Vec::as_slice))
+    }
+}
+
+/// The part of a write's reply that waits for another Execute.
+#[derive(Debug, Default, Clone)]
+pub struct Unfetched {
+    /// The number of rows already sent.
+    pub given: usize,
+    /// The remaining messages. The last is the CommandComplete.
+    pub frames: VecDeque<Vec<u8>>,
+}
+
+/// The result of running the queue.
+#[derive(Debug, Default)]
+pub struct RunResult {
+    /// The rows of each of the proxy's queries.
+    pub kept: Vec<Rows>,
+    /// The captured rows.
+    pub captured: Vec<CapturedRow>,
+    /// Per write and table: the number of rows beyond the limit.
+    pub overflow: BTreeMap<usize, BTreeMap<u32, u64>>,
+    /// Per write: its index, the offset of its result in the reply, and the row count in its tag.
+    pub writes: Vec<(usize, usize, u64)>,
+    /// Per write: the rows that the client has not requested yet.
+    pub unfetched: BTreeMap<usize, Unfetched>,
+    /// Locking reads with more rows to fetch.
+    pub suspended: BTreeSet<usize>,
+    /// The first error, and whether the client got it. The server skipped everything after it.
+    pub error: Option<(Message, bool)>,
+    /// The status of ReadyForQuery, if one arrived.
+    pub ready: Option<u8>,
+    /// The offset of the client's last CommandComplete in the reply.
+    pub last_complete: Option<usize>,
+    /// The command tags of the client's statements.
+    pub tags: Vec<String>,
+    /// The end of each of the client's statements.
+    pub completions: Vec<Completion>,
+    /// How many of the client's Parse and Close messages succeeded.
+    pub named: usize,
+    /// ParameterStatus values.
+    pub parameters: Vec<(String, String)>,
+    /// The server warned that the commit may not be replicated.
+    pub doubtful: bool,
+    /// The error is the reply to the client's COMMIT.
+    pub refused: bool,
+    /// The notices of deferred triggers, which are not in the reply yet.
+    pub commit_notices: Vec<u8>,
+    /// Part of the reply was already sent to the client.
+    pub flushed: bool,
+    /// The buffered reply of a checked read.
+    pub held: Held,
+}
+
+/// The end of one Execute.
+#[derive(Debug)]
+pub struct Completion {
+    /// Its offset in the reply, or 0 if the client has it already.
+    pub offset: usize,
+    /// The row count in its command tag.
+    pub rows: Option<u64>,
+}

@@ -1,0 +1,25 @@
+//! A session's connection to the PostgreSQL server.
+
+use super::cancel::{Cancellable, Cancels};
+use crate::net::Packets;
+use std::sync::Arc;
+
+/// The connection, and what identifies it.
+pub struct ServerConnection {
+    pub packets: Packets,
+    /// The backend's process id.
+    pub id: u64,
+    /// The server's identity. It is empty until the session first enters a global transaction.
+    pub identity: Arc<str>,
+    /// The result of the identity query, from the start of the session.
+    pub reported_identity: String,
+    pub cancellable: Cancellable,
+}
+
+impl ServerConnection {
+    /// Registers the session for cancel requests under its `key`.
+    pub fn new(packets: Packets, key: Vec<u8>, cancels: &Arc<Cancels>, reported_identity: String) -> Self {
+        let id = key.first_chunk::<4>().map_or(0, |id| u32::from_be_bytes(*id).into());
+        Self { packets, id, identity: "".into(), reported_identity, cancellable: cancels.enter(key) }
+    }
+}

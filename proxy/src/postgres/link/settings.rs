@@ -1,0 +1,136 @@
+//! What the proxy knows of a session's settings. The server reports some with each ReadyForQuery; the proxy's own are queried.
+
+use crate::postgres::statement::{ENCODING, LOCK_WAIT, STRINGS, carried_by, changes_encoding};
+use crate::{
+    isolation::lock_wait,
+    txn::ClientError,
+    wire::postgres::{Rows, startup::Startup, text_at},
+};
+use atone_undo_log::{carrier::Carried, postgres::Multibyte};
+use std::{collections::BTreeMap, time::Duration};
+
+/// One session's settings.
+pub struct SessionSettings {
+    /// The role that the client authenticated as.
+    pub account: String,
+    /// The values of the server's ParameterStatus messages.
+    parameters: BTreeMap<String, String>,
+    /// A statement may have changed the client encoding, which the server reports only at the next Sync.
+    recoded: bool,
+    /// Whether the session may enter global transactions, or why not.
+    pub fit: Result<(), String>,
+    /// Its local writes are checked for global locks.
+    pub checks_writes: bool,
+    /// They are refused instead.
+    pub requires_xid: bool,
+    /// The last value seen of `atone.lock_wait`.
+    pub lock_wait: Option<Duration>,
+}
+
+impl SessionSettings {
+    /// `checks_writes`: the database or the account is configured to check local writes.
+    pub fn new(fit: Result<(), String>, checks_writes: bool, parameters: BTreeMap<String, String>) -> Self {
+        let (account, checks_writes) = (String::new(), checks_writes && fit.is_ok());
+        Self { account, parameters, fit, checks_writes, requires_xid: false, lock_wait: None, recoded: false }
+    }
+
+    /// The last reported value of a setting.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.parameters.get(name).map(String::as_str)
+    }
+
+    /// The server's major version, or 0 if it is unknown.
+    pub fn major(&self) -> u32 {
+        let version = self.get("server_version").unwrap_or_default();
+        let major = version.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+        major.parse().unwrap_or(0)
+    }
+
+    /// The client encoding, if its multibyte characters may contain ASCII bytes.
+    pub fn wide(&self) -> Option<Multibyte> {
+        Multibyte::named(self.parameters.get(ENCODING)?)
+    }
+
+    pub fn standard_strings(&self) -> bool {
+        self.get(STRINGS) != Some("off")
+    }
+
+    pub fn reports_utf8(&self) -> bool {
+        self.get(ENCODING).is_none_or(|encoding| encoding == "UTF8")
+    }
+
+    pub fn may_be_recoded(&self) -> bool {
+        self.recoded
+    }
+
+    /// The xid tags and settings in the text of a Query or Parse.
+    pub fn carried_by(&self, text: &[u8]) -> Carried {
+        let masked = self.wide().map(|wide| wide.masked(text));
+        carried_by(masked.as_deref().unwrap_or(text), self.standard_strings())
+    }
+
+    /// A ParameterStatus has arrived.
+    pub fn reported(&mut self, name: String, value: String) {
+        self.parameters.insert(name, value);
+    }
+
+    /// A statement with this text has been queued.
+    pub fn statement_queued(&mut self, text: &[u8]) {
+        self.recoded |= changes_encoding(text, self.get(ENCODING).unwrap_or_default());
+    }
+
+    pub fn synchronized(&mut self) {
+        self.recoded = false;
+    }
+
+    /// A query has returned `atone.lock_wait`. Fails if the value is invalid.
+    pub fn lock_wait_read(&mut self, value: Option<&str>) -> Result<(), ClientError> {
+        self.lock_wait = lock_wait::read(LOCK_WAIT, value).map_err(ClientError::misuse)?;
+        Ok(())
+    }
+
+    /// Like [`Self::lock_wait_read`], for a query that returns it in its last column, if it has rows.
+    pub fn lock_wait_returned(&mut self, rows: &Rows) -> Result<(), ClientError> {
+        rows.first().map_or(Ok(()), |row| self.lock_wait_read(text_at(row, row.len().saturating_sub(1))))
+    }
+}
+
+/// Checks that a session with this startup packet may enter global transactions on the database `ours`.
+pub fn fit(ours: &str, startup: &Startup) -> Result<(), String> {
+    if startup.get("replication").is_some_and(|r| !matches!(r, "false" | "off" | "no" | "0")) {
+        return Err("a replication connection".into());
+    }
+    if startup.database() != ours {
+        return Err(format!(
+            "a session in database '{}'; this listener protects '{ours}' (add a [[database]] whose url names the other)",
+            startup.database()
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_normal_sessions_of_the_protected_database_are_checked() {
+        let checked = |parameters: &[(&str, &str)]| {
+            let parameters =
+                parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            SessionSettings::new(fit("ledger", &Startup { parameters }), true, BTreeMap::new()).checks_writes
+        };
+        assert!(checked(&[("database", "ledger"), ("replication", "off")]));
+        assert!(!checked(&[("database", "other")]));
+        assert!(!checked(&[("database", "ledger"), ("replication", "database")]));
+    }
+
+    #[test]
+    fn the_major_version_is_read_from_any_suffix() {
+        let mut settings = SessionSettings::new(Ok(()), true, BTreeMap::new());
+        for (version, major) in [("15.8 (Debian 15.8-1)", 15), ("18beta1", 18), ("", 0)] {
+            settings.parameters.insert("server_version".into(), version.into());
+            assert_eq!(settings.major(), major);
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! The wait in the coordinator's lock queue. It honours the session's timeouts and cancel requests, as a wait for a row lock would.
+
+use crate::postgres::{
+    link::{End, Link, Stop},
+    round_trip::{Place, side_query},
+    transaction::Transaction,
+};
+use crate::{
+    isolation::{lock_wait, locks::Locks, reservations::Progress},
+    txn::ClientError,
+    wire::postgres::text_at,
+};
+use atone_protocol::Xid;
+use std::time::{Duration, Instant};
+
+const TIMEOUTS: &str = "SELECT pg_catalog.current_setting('atone.lock_wait', true), \
+    pg_catalog.current_setting('lock_timeout'), pg_catalog.current_setting('statement_timeout')";
+
+/// How long the session waits for a global lock, and its statement timeout.
+pub async fn timeouts(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+) -> Result<(Duration, Duration), Stop> {
+    let rows = side_query(link, txn, place, TIMEOUTS, &[], 1).await?;
+    let setting = |at| lock_wait::read("", text_at(rows.first()?, at)).ok().flatten();
+    let timeout = |at| setting(at).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
+    Ok((setting(0).unwrap_or(link.resource.lock_wait).min(timeout(1)), timeout(2)))
+}
+
+/// Reserves keys, and returns whether others had the keys first. `limit` turns the session's timeout into that of this wait.
+pub async fn await_keys(
+    link: &mut Link,
+    txn: &mut Transaction,
+    xid: Option<Xid>,
+    locks: Locks,
+    (begun, limit): (Instant, impl FnOnce(Duration) -> Duration),
+    place: Place,
+) -> Result<bool, Stop> {
+    let cancelled = link.server.cancellable.cancelled();
+    let queued = match txn.reservations.reserve(xid, locks, &[]).await {
+        Progress::Granted { waited } => return Ok(waited),
+        Progress::Refused(refusal) => return Err(ClientError::reservation(xid, &refusal).into()),
+        Progress::Queued(queued) => queued,
+    };
+    let (timeout, statement_timeout) = timeouts(link, txn, place).await?;
+    if link.skips() && place != Place::Idle {
+        return Ok(false);
+    }
+    tokio::select! {
+        granted = queued.wait(begun, limit(timeout)) => granted.map_err(|refusal| ClientError::reservation(xid, &refusal).into()),
+        () = tokio::time::sleep(statement_timeout.saturating_sub(begun.elapsed())) => Err(ClientError::cancelled().into()),
+        () = cancelled => Err(ClientError::cancelled().into()),
+        () = link.client.gone() => Err(End::Done.into()),
+    }
+}

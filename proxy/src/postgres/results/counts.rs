@@ -1,0 +1,103 @@
+//! Compares the server's row counters with the captured rows. A table with further changes is searched at commit, or makes the
+//! branch an XA branch.
+
+use super::{errors::UNCOUNTED, keys::record_uncaptured};
+use crate::postgres::{
+    catalog::entry_of,
+    link::Link,
+    transaction::{Counters, Counts, Transaction, UncapturedChange, WriteSet},
+};
+use crate::{backend::Entry, config::Mode, resource::Resource, txn::ClientError, wire::postgres::Rows};
+
+/// Why the service account may not see a table.
+pub const NOT_KEPT: &str = "it is a temporary table, or was created in this transaction";
+
+/// Records the result of the baseline query.
+pub fn set_baseline(link: &mut Link, txn: &mut Transaction, rows: &Rows) -> Result<(), ClientError> {
+    let is_valid = link.settings.lock_wait_returned(rows);
+    let counted = match Counters::read_baseline(rows) {
+        Some(counts) => {
+            txn.writes.counters.begin(counts);
+            Ok(())
+        }
+        None => without_counts(link, txn),
+    };
+    is_valid.and(counted)
+}
+
+/// `track_counts` is off. Local writes are never refused, so only their returned rows are checked.
+fn without_counts(link: &Link, txn: &mut Transaction) -> Result<(), ClientError> {
+    if !txn.checks_local_writes(link) {
+        return Err(ClientError::unprotected(UNCOUNTED));
+    }
+    txn.writes.counters.begin(Counts::new());
+    Ok(())
+}
+
+/// Handles each table with uncaptured changes. An error comes with the offset in the reply at which it belongs, which is that of the
+/// `last` CommandComplete if it concerns that statement.
+pub async fn compare_counts(
+    link: &mut Link,
+    txn: &mut Transaction,
+    rows: &Rows,
+    last: usize,
+) -> Result<(), (usize, ClientError)> {
+    link.settings.lock_wait_returned(rows).map_err(|failure| (last, failure))?;
+    let Some(counts) = Counters::read(rows) else {
+        return without_counts(link, txn).map_err(|failure| (usize::MAX, failure));
+    };
+    for uncaptured in txn.writes.counters.check(counts, Counters::has_written(rows)) {
+        if let Err(failure) = note_uncaptured(link, txn, &uncaptured).await {
+            link.recovery.commit_refused();
+            return Err((last, failure));
+        }
+    }
+    Ok(())
+}
+
+/// Marks a table with uncaptured changes, which is searched at commit.
+pub async fn note_uncaptured(
+    link: &Link,
+    txn: &mut Transaction,
+    uncaptured: &UncapturedChange,
+) -> Result<(), ClientError> {
+    if txn.checks_local_writes(link) {
+        return record_uncaptured(link, &mut txn.writes, uncaptured).await;
+    }
+    let refused = |why: &str| ClientError::uncaptured(&uncaptured.table, why);
+    if uncaptured.counted < uncaptured.captured {
+        let why = format!(
+            "{} rows were captured but only {} were counted",
+            uncaptured.captured, uncaptured.counted
+        );
+        return Err(refused(&why));
+    }
+    let resource = &link.resource;
+    let entry = entry_of(resource, Some(uncaptured.oid)).await?.ok_or_else(|| refused(NOT_KEPT))?;
+    let counted = usize::try_from(uncaptured.counted).unwrap_or(usize::MAX);
+    if resource.rules.excludes(&entry.name) || leaves_to_xa(resource, &mut txn.writes, &entry, counted) {
+        return Ok(());
+    }
+    entry.restorable().map_err(|why| refused(&why))?;
+    let branch = txn.writes.open_branch();
+    branch.postgres.referred.extend(entry.parents.iter().cloned());
+    branch.postgres.written.insert(uncaptured.oid, entry.name.clone());
+    *branch.postgres.unexplained.entry(entry.name.clone()).or_default() +=
+        uncaptured.counted - uncaptured.captured;
+    branch.postgres.counted += counted;
+    txn.writes.check_row_limit(resource, 0)
+}
+
+/// Makes the branch an XA branch, if the mode calls for it after `rows` rows of this table were changed.
+pub fn leaves_to_xa(resource: &Resource, writes: &mut WriteSet, entry: &Entry, rows: usize) -> bool {
+    let needed = match resource.backend.mode() {
+        Mode::At => false,
+        Mode::Xa => true,
+        Mode::Auto => entry.restorable().is_err() || writes.check_row_limit(resource, rows).is_err(),
+    };
+    let leaves = needed && !entry.non_transactional;
+    if leaves {
+        writes.open_branch().xa.get_or_insert_default().tables.whole(entry);
+    }
+    leaves
+}

@@ -1,0 +1,94 @@
+//! Checks for the rows that a write did not change, which neither RETURNING nor the row counters show.
+//!
+//! A statement is noted when it is queued. It is checked after it has run, before the client has its result.
+
+mod hidden_rows;
+mod indirect_reads;
+mod prepared_rows;
+mod queries;
+mod skipped_inserts;
+
+use crate::isolation::unreserved::Unreserved;
+use crate::postgres::{
+    link::{Completion, End, Link, Stop},
+    statement::Execution,
+    transaction::{MissedRows, PendingCheck, Transaction},
+};
+use atone_undo_log::postgres::{Class, Verb};
+
+/// Notes the statement that was queued last. `unreserved`: its hidden rows, if it has no reservations.
+pub async fn note(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    unreserved: Option<Box<Unreserved>>,
+) {
+    let statement = &execution.statement;
+    let (matches_rows, may_insert) = match statement.class() {
+        Class::Write(write) => (write.verb != Verb::Insert, write.verb == Verb::Insert),
+        Class::Counted(_) => (may_change_existing_rows(&statement.text), true),
+        _ => (false, false),
+    };
+    let mut checks = Vec::from_iter(unreserved.map(MissedRows::Hidden));
+    if link.skips() {
+        return;
+    } else if (matches_rows || may_insert) && !link.block.has_failed() && txn.captures(link) {
+        if txn.binding.is_bound() && link.resource.backend.mode().may_prepare() {
+            txn.writes.marks.note_statement(statement.class());
+            checks.extend(matches_rows.then_some(MissedRows::Prepared));
+            checks.push(MissedRows::IndirectReads);
+        }
+        if may_insert && !statement.skipping_inserts().is_empty() {
+            checks.push(MissedRows::SkippedInserts(
+                Box::pin(skipped_inserts::mark(link, txn, statement)).await,
+            ));
+        }
+    }
+    for rows in checks {
+        let pending = |position| PendingCheck { execution: execution.clone(), position, rows };
+        txn.writes.to_check.extend(link.pipeline.last_statement().map(pending));
+    }
+}
+
+/// A test by keywords, with false positives, for a statement whose tables are not known.
+fn may_change_existing_rows(sql: &str) -> bool {
+    // BEGIN opens the body of a DO.
+    const VERBS: [&str; 6] = ["UPDATE", "DELETE", "MERGE", "CALL", "EXECUTE", "BEGIN"];
+    sql.split(|c: char| !c.is_alphanumeric() && c != '_')
+        .any(|word| VERBS.iter().any(|verb| word.eq_ignore_ascii_case(verb)))
+}
+
+/// Checks statements that have run. An error replaces the first failing statement's completion, and all that follows.
+pub async fn check(
+    link: &mut Link,
+    txn: &mut Transaction,
+    pending: Vec<PendingCheck>,
+    completions: &[Completion],
+) -> Result<(), End> {
+    for PendingCheck { execution, position, rows } in pending {
+        let Some(completion) = completions.get(position) else { continue };
+        let checked = match rows {
+            MissedRows::SkippedInserts(mark) => {
+                skipped_inserts::check(link, txn, &execution, completion.rows, mark).await
+            }
+            MissedRows::Hidden(unreserved) => hidden_rows::check(link, txn, &execution, &unreserved).await,
+            MissedRows::IndirectReads => indirect_reads::check(link, txn, &execution.statement).await,
+            MissedRows::Prepared => prepared_rows::check(link, txn, &execution, completion.rows).await,
+        };
+        match checked {
+            Ok(()) => continue,
+            Err(Stop::Skipped) => {}
+            Err(Stop::End(end)) => return Err(end),
+            Err(Stop::Refused(error)) => txn.fail_at(link, completion.offset, &error.response()).await?,
+            Err(Stop::Server(error)) if queries::syncs(link) => {
+                txn.fail_at(link, completion.offset, &error).await?
+            }
+            Err(Stop::Server(error)) => {
+                link.reply.bytes.truncate(completion.offset);
+                link.fail(&error);
+            }
+        }
+        break;
+    }
+    Ok(())
+}

@@ -1,0 +1,24 @@
+//! The queries of these checks. They run in the client's transaction, with its rights and settings.
+
+use crate::postgres::{
+    link::{Link, Pipeline, ReplyAction, Stop},
+    statement::Param,
+};
+use crate::wire::postgres::Rows;
+
+/// Whether a query gets a Sync. In a block the client's own may have been sent already. Outside one, a Sync would commit.
+pub fn syncs(link: &Link) -> bool {
+    link.block.is_explicit() && !link.batch.is_implicit()
+}
+
+/// An error, such as from a cancel request, fails the client's transaction.
+pub async fn run(link: &mut Link, sql: &str, params: &[Param]) -> Result<Rows, Stop> {
+    let mut pipeline = Pipeline::default();
+    pipeline.query(sql, params, 0, ReplyAction::Keep);
+    if syncs(link) {
+        pipeline.sync();
+    }
+    let mut ran = link.run_own(&mut pipeline).await?;
+    ran.error
+        .map_or_else(|| Ok(ran.kept.pop().unwrap_or_default()), |(error, _)| Err(Stop::Server(error.frame)))
+}

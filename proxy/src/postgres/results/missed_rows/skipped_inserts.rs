@@ -1,0 +1,217 @@
+//! An insert that `ON CONFLICT` skipped relies on the existing row, so it waits for that row's holder.
+//!
+//! `DO NOTHING` takes no row lock, so the row may also be undone before the check. Undo marks reveal that. The check
+//! tries three things in turn:
+//! 1. The table has no holder, and no undo since the statement began.
+//! 2. Each proposed row has a conflicting row, and those have no holder.
+//! 3. The holders of the table commit. `DO UPDATE` locks the rows that it skips, so only the holders of locked rows count.
+
+use super::queries;
+use crate::postgres::{
+    catalog::{backend_of, entry_of},
+    link::{Link, Stop, unhex},
+    statement::{Execution, Param, Statement},
+    transaction::{Transaction, may_be_plain, plain},
+};
+use crate::{
+    backend::{Entry, Hold, Reach},
+    isolation::{
+        lock_check::{CheckError, LockRequest, ReadCheck},
+        locks::lock_key,
+        read_committed::MAX_READS,
+        read_set::Writers,
+    },
+    txn::{ClientError, ErrorKind},
+    wire::postgres::{Row, text_at},
+};
+use atone_protocol::{CallError, Refusal, UndoMark, undecided::Scope};
+use atone_undo_log::postgres::SkippingInsert;
+use std::{collections::BTreeSet, time::Duration};
+
+const RESOLVE: &str = concat!(
+    "SELECT c.oid, ",
+    plain!(),
+    ", pg_catalog.current_setting('atone.lock_wait', true) FROM pg_catalog.pg_class c \
+     WHERE c.oid = pg_catalog.to_regclass($1)"
+);
+
+/// The current undo mark. With an older one, an undo from before the statement could fail it.
+pub async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Option<UndoMark> {
+    if let [insert] = statement.skipping_inserts()
+        && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
+        && link.resource.rules.excludes(&entry.name)
+    {
+        return None;
+    }
+    let nothing = ReadCheck {
+        reach: &Reach::only(BTreeSet::new()),
+        since: None,
+        holds_rows: false,
+        writers: Writers::ANY,
+    };
+    // A failure surfaces at the check.
+    txn.lock_check(link).read(nothing, Duration::ZERO).await.ok().flatten()
+}
+
+/// Checks a statement that reported `count` rows.
+pub async fn check(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    count: Option<u64>,
+    mark: Option<UndoMark>,
+) -> Result<(), Stop> {
+    let statement = &execution.statement;
+    for insert in
+        statement.skipping_inserts().iter().filter(|insert| count.is_none() || insert.full_count != count)
+    {
+        let (oid, readable) = resolve(link, txn, &insert.table).await?;
+        let entry = entry_of(&link.resource, oid).await?;
+        let Some(entry) = entry.filter(|entry| !link.resource.rules.excludes(&entry.name)) else {
+            continue;
+        };
+        let reach = Reach::only([entry.name.clone()].into());
+        let mut check = Check { link, txn, insert, entry: &entry, reach };
+        let state = check.table_state(mark).await?;
+        if state == TableState::Free {
+            continue;
+        }
+        let table = entry.table.as_ref().ok().filter(|_| readable && statement.is_utf8());
+        if let Some(query) = table.and_then(|table| insert.conflict_query(&statement.text, table))
+            && check.by_row(&query.sql, &execution.params(&query.params), mark).await?
+        {
+            continue;
+        }
+        check.by_table(mark).await?;
+    }
+    Ok(())
+}
+
+/// The table's OID, and whether the client can read its rows in UTF-8.
+async fn resolve(link: &mut Link, txn: &Transaction, name: &str) -> Result<(Option<u32>, bool), Stop> {
+    if txn.targets.get(name) == Some(true) && !txn.targets.sets_lock_wait() {
+        return Ok((txn.targets.number(name), may_be_plain(link, name)));
+    }
+    let rows = queries::run(link, RESOLVE, &[Param::text(name)]).await?;
+    link.settings.lock_wait_returned(&rows)?;
+    let column = |at| text_at(rows.first()?, at);
+    Ok((column(0).and_then(|oid| oid.parse().ok()), column(1) == Some("t") && may_be_plain(link, name)))
+}
+
+#[derive(PartialEq)]
+enum TableState {
+    Free,
+    /// It has holders, but nothing was undone.
+    Held,
+    /// Rows may have been undone. With the current mark.
+    Undone(UndoMark),
+}
+
+/// The check of one insert.
+struct Check<'a> {
+    link: &'a mut Link,
+    txn: &'a mut Transaction,
+    insert: &'a SkippingInsert,
+    entry: &'a Entry,
+    reach: Reach,
+}
+
+impl Check<'_> {
+    async fn table_state(&mut self, since: Option<UndoMark>) -> Result<TableState, Stop> {
+        let read = ReadCheck { reach: &self.reach, since, holds_rows: true, writers: Writers::ANY };
+        match self.txn.lock_check(self.link).read(read, Duration::ZERO).await {
+            Ok(again) => Ok(again.map_or(TableState::Free, TableState::Undone)),
+            Err(CheckError::Call(error))
+                if matches!(*error, CallError::Refused(Refusal::Conflict { .. })) =>
+            {
+                Ok(TableState::Held)
+            }
+            Err(error) => Err(self.txn.retryable_lock_error(&error).into()),
+        }
+    }
+
+    /// Returns false if the conflicting rows cannot be found, or cannot be shown to have outlasted an undo.
+    async fn by_row(
+        &mut self,
+        sql: &str,
+        params: &[Param],
+        mut mark: Option<UndoMark>,
+    ) -> Result<bool, Stop> {
+        let mut checked = None;
+        for _ in 0..MAX_READS {
+            let rows: BTreeSet<Row> = queries::run(self.link, sql, params).await?.into_iter().collect();
+            match checked {
+                Some(_) if rows.iter().any(|row| text_at(row, 1).is_none()) => break,
+                // These versions existed before and after a moment in which they had no holder.
+                Some(checked) if checked == rows => return Ok(true),
+                Some(_) | None => {}
+            }
+            let Some(wanted) = self.keys(&rows).await? else { break };
+            let wait = self.link.lock_wait();
+            let free = self.txn.lock_check(self.link).await_free(wanted, wait).await;
+            free.map_err(|error| self.txn.retryable_lock_error(&error))?;
+            if self.insert.locks {
+                return Ok(true);
+            }
+            let TableState::Undone(now) = self.table_state(mark).await? else { return Ok(true) };
+            (mark, checked) = (Some(now), Some(rows));
+        }
+        Ok(false)
+    }
+
+    /// The lock keys of the conflicting rows. `None` if a proposed row has none.
+    async fn keys(&self, rows: &BTreeSet<Row>) -> Result<Option<LockRequest>, Stop> {
+        let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| unhex(text_at(row, 0)?)).collect();
+        let (Some(records), Ok(table), Some(layout)) =
+            (records, &self.entry.table, &self.entry.postgres.layout)
+        else {
+            return Ok(None);
+        };
+        let folds = backend_of(&self.link.resource)
+            .folds(self.entry, &Vec::from_iter(records.iter().map(Vec::as_slice)))
+            .await?;
+        let mut wanted = LockRequest::default();
+        for record in &records {
+            let Some(row) = layout.decode(table, record, &folds) else { return Ok(None) };
+            wanted.locks.shared.insert(lock_key(&self.entry.name, &row.key));
+        }
+        Ok(Some(wanted))
+    }
+
+    /// The transactions with an undecided row in the table that another session cannot lock.
+    async fn holders_of_locked_rows(&mut self) -> Writers {
+        let (resource, scope) = (&self.link.resource, Scope::Tables(vec![self.entry.name.clone()]));
+        let Ok(listed) = resource.undecided.list(self.txn.binding.xid(), scope, None, 1).await else {
+            return Writers::ANY;
+        };
+        let images = resource.undecided.images(&listed.branches).await;
+        let Ok(mut hold) = Hold::begin(&resource.backend).await else { return Writers::ANY };
+        let mut holders = BTreeSet::new();
+        for (branch, images) in listed.branches.iter().zip(images) {
+            match images.present_keys(self.entry) {
+                Some(keys) if keys.is_empty() || hold.share(self.entry, &keys).await => {}
+                Some(_) | None => drop(holders.insert(branch.xid)),
+            }
+        }
+        hold.end().await;
+        if holders.is_empty() { Writers::Nobody } else { Writers::Undecided(holders.into_iter().collect()) }
+    }
+
+    async fn by_table(&mut self, since: Option<UndoMark>) -> Result<(), Stop> {
+        let writers = if self.insert.locks { self.holders_of_locked_rows().await } else { Writers::ANY };
+        let (wait, reach) = (self.link.lock_wait(), &self.reach);
+        let mut locks = self.txn.lock_check(self.link);
+        let undone = match self.insert.locks {
+            true => locks.await_holders(reach, writers, since, wait).await.map(|()| None),
+            false => locks.read(ReadCheck { reach, since, holds_rows: true, writers }, wait).await,
+        };
+        if undone.map_err(|error| self.txn.retryable_lock_error(&error))?.is_none() {
+            return Ok(());
+        }
+        let message = format!(
+            "the insert into {} may have been skipped because of a row that was undone meanwhile; retry the transaction",
+            self.entry.name
+        );
+        Err(Stop::Refused(ClientError::new(ErrorKind::Retry, message)))
+    }
+}

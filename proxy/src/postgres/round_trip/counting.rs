@@ -1,0 +1,112 @@
+//! When the server's row counters are queried.
+//!
+//! A baseline precedes the first statement that may write unseen, and the counts are read again before anything that would commit
+//! its writes or separate them from later ones. Both queries travel with the client's statements.
+
+use super::sending::{report, send, send_statements};
+use crate::postgres::{
+    catalog::{may_defer, side_effects_of},
+    link::{End, Link, ReplyAction},
+    statement::Statement,
+    transaction::{BASELINE, COUNTS, MARK_BASELINE, Transaction},
+};
+use crate::txn::{Branch, ClientError};
+use atone_undo_log::postgres::{Class, Counted};
+
+/// Queues the baseline query before the first statement that may change rows.
+pub fn begin_counting(link: &mut Link, txn: &mut Transaction) {
+    if !txn.writes.counters.are_expected() && !link.block.has_failed() {
+        link.queue_prepared(BASELINE, Vec::new(), ReplyAction::Keep);
+        txn.writes.counters.requested(txn.writes.running.len());
+        if link.resource.backend.mode().may_prepare() {
+            link.queue_prepared(MARK_BASELINE, Vec::new(), ReplyAction::Drop);
+        }
+    }
+}
+
+/// Queues the query for the current counts.
+pub fn queue_counts(link: &mut Link, txn: &mut Transaction) {
+    link.queue_prepared(COUNTS, Vec::new(), ReplyAction::Keep);
+    txn.writes.counters.requested(0);
+}
+
+/// Takes the baseline before a Bind. The planner runs IMMUTABLE and STABLE functions, whatever they call.
+pub fn count_planning(link: &mut Link, txn: &mut Transaction, statement: &Statement) {
+    if txn.captures(link)
+        && (*statement.class() == Class::Counted(Counted::Plain) || proves_read(link, txn, statement))
+    {
+        begin_counting(link, txn);
+    }
+}
+
+/// Whether the counters must prove that this read writes nothing. SHOW is exempt: it takes no snapshot,
+/// so SET TRANSACTION may follow it. In a transaction that joined by a tag, so is a SELECT that the catalog shows to be
+/// harmless, as before its first write.
+pub fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+    let text = statement.text.as_bytes();
+    let is_harmless = || {
+        txn.binding.is_local()
+            && statement.starts_with("SELECT")
+            && !side_effects_of(&link.resource, text).writes
+    };
+    !txn.checks_local_writes(link)
+        && *statement.class() == Class::Read
+        && !statement.starts_with("SHOW")
+        && !is_harmless()
+}
+
+/// Prepares for a statement whose writes only the counters can reveal.
+pub fn rely_on_counts(link: &mut Link, txn: &mut Transaction, procedure: bool) {
+    let is_first =
+        !link.block.is_open() && !txn.writes.may_have_written() && !txn.writes.counters.are_expected();
+    if procedure && is_first && txn.checks_local_writes(link) {
+        // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
+        txn.writes.counters.begin_without_baseline();
+    }
+    begin_counting(link, txn);
+    txn.writes.counters.rely();
+}
+
+/// Whether there will be a baseline once the queue has run.
+pub fn expects_counts(link: &Link, txn: &Transaction) -> bool {
+    !link.block.has_failed() && txn.writes.counters.are_expected()
+}
+
+/// Whether a statement relies on the counters although there is no baseline. That is an internal error.
+pub fn lacks_baseline(link: &Link, txn: &Transaction) -> bool {
+    txn.writes.counters.relied_on() && !txn.writes.counters.are_expected() && !link.block.has_failed()
+}
+
+/// Runs the queue and compares the counters with the captured rows.
+pub async fn check_counters(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    if lacks_baseline(link, txn) {
+        let failure = ClientError::internal("the row counters have no baseline for this write");
+        return report(link, txn, failure.into()).await;
+    }
+    if expects_counts(link, txn) {
+        queue_counts(link, txn);
+    }
+    send(link, txn).await
+}
+
+/// Like [`check_counters`], before a transaction control statement. Its Parse and Bind stay queued
+/// if there is nothing to compare.
+pub async fn check_before(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    match expects_counts(link, txn) || lacks_baseline(link, txn) {
+        true => check_counters(link, txn).await,
+        false => send_statements(link, txn).await,
+    }
+}
+
+/// Deferred triggers fire at COMMIT, and must be counted even if the baseline was dropped.
+pub async fn count_what_is_deferred(link: &mut Link, txn: &mut Transaction) {
+    let fires = |branch: &Branch| {
+        !branch.postgres.uncaptured.is_empty()
+            || !branch.postgres.unexplained.is_empty()
+            || branch.tables.iter().any(|entry| !entry.postgres.self_contained)
+    };
+    let missing = txn.writes.counters.are_missing() && txn.writes.branch.as_ref().is_some_and(fires);
+    if missing && (!txn.checks_local_writes(link) || may_defer(&link.resource).await) {
+        begin_counting(link, txn);
+    }
+}

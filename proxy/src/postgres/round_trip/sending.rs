@@ -1,0 +1,77 @@
+//! Runs the queue, and fails or rolls back the local transaction in order with it.
+
+use crate::postgres::{
+    link::{End, Held, Link, ReplyAction, Stop},
+    results::{Outcome, record_results},
+    transaction::Transaction,
+};
+
+/// Runs the queue and records the results.
+pub async fn send(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    if link.pipeline.is_empty() { Ok(()) } else { exchange(link, txn).await.map(drop) }
+}
+
+/// Like [`send`], for a stage that has queued a checked or repeatable read.
+pub async fn exchange(link: &mut Link, txn: &mut Transaction) -> Result<Outcome, End> {
+    let ran = txn.run_pipeline(link).await?;
+    record_results(link, txn, ran).await
+}
+
+/// Like [`send`], unless the queue holds only messages that may wait behind one of the proxy's queries.
+pub async fn send_statements(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    if link.pipeline.only_prepares() { Ok(()) } else { send(link, txn).await }
+}
+
+/// Runs the queue, together with the client's Sync if that comes next.
+pub async fn send_last(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    if !link.may_sync_early() {
+        return send(link, txn).await;
+    }
+    link.pipeline.sync();
+    let ran = txn.run_pipeline(link).await?;
+    link.batch.sync_answered(ran.ready);
+    record_results(link, txn, ran).await.map(drop)
+}
+
+/// Runs one of the proxy's prepared queries after the queue. It has no results if anything fails.
+pub async fn query_after_queue(
+    link: &mut Link,
+    txn: &mut Transaction,
+    sql: &'static str,
+    action: ReplyAction,
+) -> Result<Held, End> {
+    send(link, txn).await?;
+    if link.skips() {
+        return Ok(Held::default());
+    }
+    link.queue_prepared(sql, Vec::new(), action);
+    Ok(exchange(link, txn).await?.held)
+}
+
+/// Sends the error with which a stage has stopped, and makes the local transaction fail as a server error would. An error of an
+/// earlier message takes precedence.
+pub async fn report(link: &mut Link, txn: &mut Transaction, stop: Stop) -> Result<(), End> {
+    let response = match stop {
+        Stop::Skipped => return Ok(()),
+        Stop::End(end) => return Err(end),
+        Stop::Server(response) => response,
+        Stop::Refused(failure) => {
+            let xid = txn.binding.xid().map(tracing::field::display);
+            tracing::debug!(xid, resource = %link.resource.backend.name(), %failure, "refused");
+            failure.response().into()
+        }
+    };
+    send(link, txn).await?;
+    if link.skips() { Ok(()) } else { txn.fail_at(link, usize::MAX, &response).await }
+}
+
+/// Rolls the local transaction back. An implicit one must be made to fail, since a Sync would commit it.
+pub async fn abandon(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    send(link, txn).await?;
+    txn.discard(link);
+    link.block.abandoned();
+    link.batch.implicit_ended();
+    link.portals.transaction_ended();
+    link.pipeline.poison();
+    Ok(link.roll_back_failed().await?)
+}

@@ -1,0 +1,120 @@
+//! Runs a query with the client's rights and settings, ahead of the client's next statement. It leaves no locks, and
+//! its error does not fail the client's transaction.
+
+use super::sending::send_statements;
+use crate::postgres::{
+    link::{Link, Pipeline, ReplyAction, Rewind, Stop},
+    statement::{Execution, Param, matched_images, matching_query},
+    transaction::Transaction,
+};
+use crate::{
+    isolation::matching::{Evaluator, Restricted},
+    wire::postgres::{Fault, Rows},
+};
+use atone_undo_log::table::Row;
+
+const SAVEPOINT: Rewind = Rewind::Savepoint("atone reserve");
+/// Cancellation, shutdown, deadlock, lock timeout and internal errors. The statement itself would have met them.
+const CLIENT_ERRORS: [&str; 4] = ["57", "40P01", "55P03", "XX"];
+
+/// The server's transaction state before the statement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Place {
+    Idle,
+    Block,
+    /// In an implicit transaction, which has no savepoints. Only a query that cannot fail may run.
+    Implicit,
+}
+
+impl Place {
+    /// Before a client's message is handled.
+    pub fn before_message(link: &Link) -> Self {
+        if link.block.is_open() {
+            Self::Block
+        } else if link.batch.has_begun() || link.batch.awaits_sync() {
+            Self::Implicit
+        } else {
+            Self::Idle
+        }
+    }
+
+    /// After a statement was executed.
+    pub fn after_statement(link: &Link) -> Self {
+        if link.block.is_open() { Self::Block } else { Self::Implicit }
+    }
+
+    /// Before a statement is executed.
+    pub fn before_statement(link: &Link) -> Self {
+        if link.block.is_open() {
+            Self::Block
+        } else if link.batch.allows_own_sync() && !link.pipeline.is_unsynced() {
+            Self::Idle
+        } else {
+            Self::Implicit
+        }
+    }
+}
+
+/// Up to `limit` rows of the query, or none if it fails.
+pub async fn side_query(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    sql: &str,
+    params: &[Param],
+    limit: usize,
+) -> Result<Rows, Stop> {
+    if place != Place::Idle {
+        send_statements(link, txn).await?;
+        if link.skips() {
+            return Ok(Vec::new());
+        }
+    }
+    let mut pipeline = link.pipeline.beside();
+    let leave_no_trace = |pipeline: &mut Pipeline| {
+        SAVEPOINT.roll_back(pipeline);
+        SAVEPOINT.release(pipeline);
+    };
+    if place == Place::Block {
+        SAVEPOINT.mark(&mut pipeline);
+    }
+    pipeline.query(sql, params, limit, ReplyAction::Keep);
+    match place {
+        Place::Idle => pipeline.sync(),
+        Place::Block => leave_no_trace(&mut pipeline),
+        Place::Implicit => {}
+    }
+    let ran = link.run_own(&mut pipeline).await?;
+    let Some((error, _)) = ran.error else { return Ok(ran.kept.concat()) };
+    let mut recovered = place == Place::Idle;
+    if !recovered {
+        pipeline.sync();
+        if place == Place::Block {
+            leave_no_trace(&mut pipeline);
+            pipeline.sync();
+        }
+        recovered = link.run_own(&mut pipeline).await?.error.is_none() && place == Place::Block;
+    }
+    let state = Fault::read(error.body()).state;
+    if recovered && !CLIENT_ERRORS.iter().any(|class| state.starts_with(class)) {
+        return Ok(Vec::new());
+    }
+    Err(Stop::Server(error.frame))
+}
+
+/// Evaluates a statement's condition on row images, by side queries.
+pub struct InSession<'a> {
+    pub link: &'a mut Link,
+    pub txn: &'a mut Transaction,
+    pub execution: &'a Execution,
+    pub place: Place,
+}
+
+impl Evaluator for InSession<'_> {
+    type Stop = Stop;
+
+    async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
+        let Some((sql, params)) = matching_query(table, images, self.execution) else { return Ok(None) };
+        Ok(matched_images(&side_query(self.link, self.txn, self.place, &sql, &params, 0).await?))
+    }
+}

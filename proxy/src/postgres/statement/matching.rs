@@ -1,0 +1,35 @@
+//! The query that evaluates a statement's condition on row images instead of on its table.
+
+use super::execution::{Execution, Param};
+use crate::{
+    isolation::matching::Restricted,
+    wire::postgres::{Rows, text_at},
+};
+use atone_undo_log::{
+    postgres::{EVALUATED, matching_images},
+    table::Row,
+};
+
+/// The most parameters in a Bind message.
+const MAX_PARAMETERS: usize = i16::MAX as usize;
+
+/// The query for the images that a statement would choose, and its parameters.
+pub fn matching_query(
+    table: &Restricted,
+    images: &[Row],
+    execution: &Execution,
+) -> Option<(String, Vec<Param>)> {
+    let standard = execution.statement.standard_strings();
+    let (sql, own) = matching_images(table.table()?, &table.by, images.len(), standard)?;
+    let mut params = execution.params(&own);
+    params.extend(images.iter().flat_map(|image| &image.0).map(|value| Param::binary(0, value.clone())));
+    (params.len() <= MAX_PARAMETERS).then_some((sql, params))
+}
+
+/// The indexes in the result of that query. `None` if it has not evaluated the condition.
+pub fn matched_images(rows: &Rows) -> Option<Vec<usize>> {
+    let numbers = || rows.iter().filter_map(|row| text_at(row, 0));
+    numbers()
+        .any(|number| number == EVALUATED)
+        .then(|| numbers().filter_map(|number| number.parse().ok()).collect())
+}

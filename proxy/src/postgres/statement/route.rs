@@ -1,0 +1,262 @@
+//! Decides how a statement runs, for simple and extended queries and in every scope.
+//!
+//! In a global transaction a statement is a read, is protected, or is refused. A local statement is checked for global locks where
+//! that is possible, and otherwise runs as it is.
+
+use super::facts::Statement;
+use atone_undo_log::{
+    Unsupported,
+    control::Control,
+    postgres::{Class, Counted, Write, defines_temporary_function},
+};
+
+/// A locking read whose rows cannot be identified.
+const UNCLEAR: &str = "FOR UPDATE or FOR SHARE on anything but plain tables in the top-level FROM, in several clauses, or \
+     within a cursor, COPY, view, routine or write,";
+
+/// What the proxy does about the session's writes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Scope {
+    /// They belong to a global transaction.
+    #[default]
+    Global,
+    /// They are checked for global locks before they commit.
+    Local,
+    /// They are neither captured nor checked.
+    Unchecked,
+}
+
+/// What the route depends on, besides the statement.
+#[derive(Clone, Copy, Default)]
+pub struct Situation {
+    pub scope: Scope,
+    /// The client has a block open.
+    pub in_block: bool,
+    /// That block has failed.
+    pub failed: bool,
+    /// The local transaction may have written.
+    pub written: bool,
+    /// The session may use `read_committed`.
+    pub isolated: bool,
+    /// A fence protects the statement.
+    pub fenced: bool,
+    /// The statement is a FETCH or EXECUTE of a read that locks rows.
+    pub source_locks: bool,
+    /// Its portal has run with capture before, and the client asks for more rows.
+    pub resumed: bool,
+}
+
+/// How a statement is run.
+#[derive(Debug)]
+pub enum Route<'a> {
+    /// The proxy executes it.
+    Control(&'a Control),
+    /// It returns the rows that it writes, if its table allows that.
+    Write(&'a Write),
+    /// It returns the rows that it locks. A local one runs unchanged if its tables do not allow that.
+    LockingRead(Unchanged<'a>),
+    /// The next rows of one of those two.
+    Resume,
+    Unchanged(Unchanged<'a>),
+    Command(Command<'a>),
+    Refuse(Unsupported),
+}
+
+/// How a statement runs that gets no extra result columns.
+#[derive(Debug, Clone, Copy)]
+pub struct Unchanged<'a> {
+    pub watch: Watch<'a>,
+    /// Its reply is buffered until this check has passed.
+    pub check: Option<ReadCheckKind>,
+}
+
+impl Unchanged<'_> {
+    /// A write whose rows cannot be returned.
+    pub const WRITE: Self = Self { watch: Watch::Counted(&Counted::Plain), check: None };
+}
+
+/// How the proxy learns what such a statement writes.
+#[derive(Debug, Clone, Copy)]
+pub enum Watch<'a> {
+    /// It does not.
+    Nothing,
+    /// In a global transaction the counters prove that it writes nothing.
+    Read,
+    /// It is a local read whose locked rows cannot be identified. It is counted if it calls functions.
+    LockingRead,
+    /// Only the counters reveal its writes.
+    Counted(&'a Counted),
+    /// It is a local statement that is not analysed, such as DDL.
+    Unparsed,
+}
+
+/// What a buffered reply waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadCheckKind {
+    /// The writers of its rows, if the session turns out to use `read_committed`.
+    Writers,
+    /// The same, and under any setting the lock holders of the tables in which it has locked rows.
+    Holders,
+}
+
+/// A statement that changes the state of the session or of its transaction.
+#[derive(Debug, Clone, Copy)]
+pub enum Command<'a> {
+    Setting,
+    ResetAll,
+    DiscardAll,
+    TemporaryFunction,
+    Begin,
+    /// COMMIT, or a local PREPARE TRANSACTION.
+    Commit {
+        chain: bool,
+    },
+    Rollback {
+        chain: bool,
+    },
+    /// COMMIT or ROLLBACK where writes are not checked.
+    End {
+        chain: bool,
+    },
+    Savepoint(&'a str),
+    RollbackTo(&'a str),
+    Release(&'a str),
+}
+
+pub fn route(statement: &Statement, now: Situation) -> Route<'_> {
+    let unchanged = |watch| Unchanged { watch, check: now.check_of(statement) };
+    let is_local = now.scope == Scope::Local;
+    match statement.class() {
+        _ if now.resumed => Route::Resume,
+        Class::Control(control) => Route::Control(control),
+        Class::Begin => Route::Command(Command::Begin),
+        class if now.scope == Scope::Unchecked => match class {
+            Class::Commit { chain } | Class::Rollback { chain } => {
+                Route::Command(Command::End { chain: *chain })
+            }
+            Class::Unsupported(what @ Unsupported::Control(_)) if now.check_of(statement).is_none() => {
+                Route::Refuse(what.clone())
+            }
+            _ => Route::Unchanged(unchanged(Watch::Nothing)),
+        },
+        Class::Empty | Class::Read => Route::Unchanged(unchanged(Watch::Read)),
+        // Only UTF-8 can be rewritten.
+        Class::Write(_) if is_local && !statement.is_utf8() => Route::Unchanged(Unchanged::WRITE),
+        Class::Write(write) => Route::Write(write),
+        Class::Locking(Some(_)) if !is_local || statement.is_utf8() => {
+            Route::LockingRead(unchanged(Watch::LockingRead))
+        }
+        Class::Locking(_) if is_local => Route::Unchanged(unchanged(Watch::LockingRead)),
+        Class::Counted(how) if is_local || !statement.locks_within() => {
+            Route::Unchanged(unchanged(Watch::Counted(how)))
+        }
+        Class::Locking(_) | Class::Counted(_) => Route::Refuse(Unsupported::new(UNCLEAR)),
+        Class::Session => Route::Command(Command::Setting),
+        Class::ResetAll => Route::Command(Command::ResetAll),
+        Class::DiscardAll => Route::Command(Command::DiscardAll),
+        Class::Commit { chain } => Route::Command(Command::Commit { chain: *chain }),
+        Class::Rollback { chain } => Route::Command(Command::Rollback { chain: *chain }),
+        Class::Savepoint(name) => Route::Command(Command::Savepoint(name)),
+        Class::RollbackTo(name) => Route::Command(Command::RollbackTo(name)),
+        Class::Release(name) => Route::Command(Command::Release(name)),
+        // The server would accept it, and nothing would be joined.
+        Class::Unsupported(what @ Unsupported::Control(_)) if statement.starts_with("SET") => {
+            Route::Refuse(what.clone())
+        }
+        // A prepared transaction keeps its row locks, so it is checked like a commit.
+        Class::Unsupported(_)
+            if is_local && (now.in_block || now.written) && statement.prepares_transaction() =>
+        {
+            Route::Command(Command::Commit { chain: false })
+        }
+        Class::Unsupported(_) if is_local => Route::Unchanged(unchanged(Watch::Unparsed)),
+        Class::Unsupported(_) if defines_temporary_function(statement.text.as_bytes()) => {
+            Route::Command(Command::TemporaryFunction)
+        }
+        Class::Unsupported(what) => Route::Refuse(what.clone()),
+    }
+}
+
+impl Situation {
+    /// Whether this is a read that `read_committed` would check.
+    pub fn isolates(self, statement: &Statement) -> bool {
+        let is_refused = || self.scope == Scope::Global && matches!(statement.class(), Class::Unsupported(_));
+        self.isolated && !self.failed && statement.gives_rows() && !is_refused()
+    }
+
+    /// Whether a local statement may return locked rows that cannot be identified.
+    pub fn locks_opaquely(self, statement: &Statement) -> bool {
+        let locks = self.source_locks || matches!(statement.class(), Class::Locking(_));
+        // A procedure that commits has a fence instead, and could not commit after the proxy's query.
+        let is_fenced =
+            self.fenced && !self.in_block && *statement.class() == Class::Counted(Counted::Procedure);
+        self.scope == Scope::Local
+            && !self.failed
+            && (statement.locks_within() && !is_fenced || locks && statement.gives_rows())
+    }
+
+    fn check_of(self, statement: &Statement) -> Option<ReadCheckKind> {
+        match self.locks_opaquely(statement) {
+            true => Some(ReadCheckKind::Holders),
+            false => self.isolates(statement).then_some(ReadCheckKind::Writers),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::statement::Strings;
+
+    #[test]
+    fn the_route_follows_from_the_statement_and_the_situation() {
+        let global = Situation::default();
+        let [local, unchecked] = [Scope::Local, Scope::Unchecked].map(|scope| Situation { scope, ..global });
+        for (sql, now, expected) in [
+            ("", global, "Read"),
+            ("SELECT v FROM t", global, "Read"),
+            ("SELECT v FROM t", Situation { isolated: true, ..global }, "Read Writers"),
+            ("SELECT v FROM t", Situation { isolated: true, failed: true, ..global }, "Read"),
+            ("SELECT v FROM t", Situation { isolated: true, ..unchecked }, "Nothing Writers"),
+            ("FETCH c", Situation { source_locks: true, ..local }, "Read Holders"),
+            ("UPDATE t SET v = 1", global, "Write"),
+            ("UPDATE t SET v = 1", local, "Write"),
+            ("UPDATE t SET v = 1", unchecked, "Nothing"),
+            ("UPDATE t SET v = 1", Situation { resumed: true, ..global }, "Resume"),
+            ("SELECT v FROM t FOR UPDATE", global, "LockingRead"),
+            ("DECLARE c CURSOR FOR SELECT v FROM t FOR UPDATE", global, "Refuse"),
+            ("DECLARE c CURSOR FOR SELECT v FROM t FOR UPDATE", local, "LockingRead"),
+            ("INSERT INTO t SELECT v FROM u FOR UPDATE", global, "Refuse"),
+            ("INSERT INTO t SELECT v FROM u FOR UPDATE", local, "Counted Holders"),
+            ("CALL p()", global, "Counted"),
+            ("SET search_path = a", global, "Setting"),
+            ("RESET ALL", global, "ResetAll"),
+            ("DISCARD ALL", global, "DiscardAll"),
+            ("BEGIN", global, "Begin"),
+            ("END", global, "Commit"),
+            ("END", unchecked, "End"),
+            ("ROLLBACK", global, "Rollback"),
+            ("SAVEPOINT s", global, "Savepoint"),
+            ("ROLLBACK TO s", global, "RollbackTo"),
+            ("RELEASE s", global, "Release"),
+            ("SELECT atone_begin()", local, "Control"),
+            ("DROP TABLE t", global, "Refuse"),
+            ("DROP TABLE t", local, "Unparsed"),
+            ("DROP FUNCTION pg_temp.f()", global, "TemporaryFunction"),
+            ("PREPARE TRANSACTION 'a'", local, "Unparsed"),
+            ("PREPARE TRANSACTION 'a'", Situation { written: true, ..local }, "Commit"),
+            ("PREPARE TRANSACTION 'a'", Situation { in_block: true, ..global }, "Refuse"),
+        ] {
+            let statement = Statement::new(sql.into(), Vec::new(), Strings::Standard);
+            let (found, check) = match route(&statement, now) {
+                Route::Unchanged(how) => {
+                    (format!("{:?}", how.watch), how.check.map(|check| format!(" {check:?}")))
+                }
+                Route::Command(command) => (format!("{command:?}"), None),
+                other => (format!("{other:?}"), None),
+            };
+            let name = found.split(['(', ' ']).next().unwrap();
+            assert_eq!(format!("{name}{}", check.unwrap_or_default()), expected, "{sql}");
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! The server's per-table counts of rows changed in the current transaction. No trigger, cascade, rule or
+//! function can change a row without being counted.
+//!
+//! The counts carry over between transactions until the server flushes them, which it does only between
+//! transactions. So only differences within one transaction are meaningful.
+
+use crate::postgres::catalog::FIRST_USER_OID;
+use crate::wire::postgres::{Row, text_at};
+use std::collections::BTreeMap;
+
+/// The counts of all tables. System catalogs are included, so DDL shows too.
+macro_rules! tables {
+    () => {
+        "SELECT c.oid, pg_catalog.format('%I.%I', n.nspname, c.relname) AS name, \
+          pg_catalog.pg_stat_get_xact_tuples_inserted(c.oid) + pg_catalog.pg_stat_get_xact_tuples_updated(c.oid) \
+          + pg_catalog.pg_stat_get_xact_tuples_deleted(c.oid) AS rows \
+          FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+          WHERE c.relkind IN ('r', 'm', 'p')"
+    };
+}
+
+/// The tables with changed rows. A foreign table has no counts, so it counts as one row if the session holds
+/// a writer's lock on it. Planning a function body may take that lock too.
+macro_rules! changed {
+    () => {
+        concat!(
+            "(SELECT f.ftrelid AS oid, pg_catalog.format('%I.%I', n.nspname, c.relname) AS name, 1::pg_catalog.int8 AS rows \
+              FROM pg_catalog.pg_foreign_table f JOIN pg_catalog.pg_class c ON c.oid = f.ftrelid \
+              JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+              WHERE EXISTS (SELECT FROM pg_catalog.pg_locks l WHERE l.relation = f.ftrelid \
+              AND l.pid = pg_catalog.pg_backend_pid() AND l.mode = 'RowExclusiveLock') UNION ALL ",
+            tables!(),
+            ") counted WHERE rows > 0"
+        )
+    };
+}
+
+/// The counts before the first statement. It also stores them in a transaction-local setting.
+pub const BASELINE: &str = concat!(
+    "SELECT pg_catalog.set_config('atone.counts', ',' || coalesce((SELECT \
+     pg_catalog.string_agg(oid || ':' || rows, ',') || ',' FROM (",
+    tables!(),
+    ") counted WHERE rows > 0), ''), true), pg_catalog.current_setting('track_counts'), \
+     pg_catalog.current_setting('atone.lock_wait', true)"
+);
+
+/// The current counts.
+pub const COUNTS: &str = concat!(
+    "SELECT oid::pg_catalog.text, name, rows::pg_catalog.text, pg_catalog.current_setting('track_counts'), \
+     pg_catalog.pg_current_xact_id_if_assigned()::pg_catalog.text, \
+     pg_catalog.current_setting('atone.lock_wait', true) FROM ",
+    changed!()
+);
+
+/// Fails with an error that names a table, if anything changed since the baseline.
+pub const PROOF: &str = concat!(
+    "SELECT (SELECT CASE WHEN pg_catalog.current_setting('track_counts') <> 'on' THEN 'uncounted' \
+     WHEN pg_catalog.count(*) = 0 THEN '0' ELSE 'changed [' || pg_catalog.min(name) || ']' END FROM ",
+    changed!(),
+    " AND pg_catalog.strpos(pg_catalog.current_setting('atone.counts'), ',' || oid || ':' || rows || ',') = 0)\
+     ::pg_catalog.int4"
+);
+
+/// The table named by the error of a failed proof.
+pub fn disproved(message: &str) -> Option<&str> {
+    // The rest of the message, including its quotes, depends on the server's language.
+    Some(message.split_once("changed [")?.1.rsplit_once(']')?.0)
+}
+
+/// Whether a proof failed because `track_counts` is off.
+pub fn says_uncounted(message: &str) -> bool {
+    message.contains("uncounted")
+}
+
+/// Table name and count, by OID.
+pub type Counts = BTreeMap<u32, (String, u64)>;
+
+/// The counters of the current local transaction.
+#[derive(Debug, Default)]
+pub struct Counters {
+    /// Set while one of the queries is in the pipeline: how many queued writes precede the baseline, and are included in it.
+    requested: Option<usize>,
+    /// The counts up to which everything is accounted for. `None`: not queried in this transaction.
+    baseline: Option<Counts>,
+    /// The baseline was not queried, so the counts may include earlier transactions.
+    old: bool,
+    /// Rows captured since the baseline, by table.
+    captured: BTreeMap<u32, u64>,
+    /// Changes to system catalogs are expected in the next comparison.
+    ignores_catalogs: bool,
+    /// A statement has run whose writes only the counters can reveal.
+    relied_on: bool,
+    /// The baseline was dropped within a transaction, whose deferred triggers may still fire.
+    within: bool,
+}
+
+/// A table whose count differs from the number of captured rows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UncapturedChange {
+    pub oid: u32,
+    /// `schema.table`
+    pub table: String,
+    pub captured: u64,
+    pub counted: u64,
+    /// There was no baseline, so the count may include earlier transactions.
+    pub cumulative: bool,
+}
+
+impl Counters {
+    /// Whether this transaction has a baseline.
+    pub fn known(&self) -> bool {
+        self.baseline.is_some()
+    }
+
+    /// Whether it will have one once the queue has run.
+    pub fn are_expected(&self) -> bool {
+        self.known() || self.requested.is_some()
+    }
+
+    /// One of the queries has been queued. If it is the baseline, it comes after `writes` queued writes.
+    pub fn requested(&mut self, writes: usize) {
+        self.requested.get_or_insert(writes);
+    }
+
+    /// The queue has run. Returns the number of its writes that the baseline includes.
+    pub fn answered(&mut self) -> usize {
+        self.requested.take().unwrap_or(0)
+    }
+
+    /// Resets for the next transaction.
+    pub fn forget(&mut self) {
+        *self = Self { requested: self.requested, ..Self::default() };
+    }
+
+    /// Drops the baseline within a transaction.
+    pub fn forget_within(&mut self) {
+        self.forget();
+        self.within = true;
+    }
+
+    /// Whether a new baseline is needed before the commit.
+    pub fn are_missing(&self) -> bool {
+        self.within && self.baseline.is_none()
+    }
+
+    /// Records a statement whose writes only the counters can reveal.
+    pub fn rely(&mut self) {
+        self.relied_on = true;
+    }
+
+    /// Whether such a statement has run.
+    pub fn relied_on(&self) -> bool {
+        self.relied_on
+    }
+
+    /// A statement has been queued whose changes to system catalogs need no undo.
+    pub fn expect_catalog_changes(&mut self) {
+        self.ignores_catalogs = true;
+    }
+
+    /// Counts captured rows.
+    pub fn captured(&mut self, table: u32, rows: u64) {
+        *self.captured.entry(table).or_default() += rows;
+    }
+
+    /// The rows captured so far were written before the baseline was taken.
+    pub fn captured_before_baseline(&mut self) {
+        self.captured.clear();
+    }
+
+    /// Parses the result of [`COUNTS`]. `None` if `track_counts` is off.
+    pub fn read(rows: &[Row]) -> Option<Counts> {
+        let mut counts = Counts::new();
+        for row in rows {
+            let text = |at| text_at(row, at);
+            if text(3)? != "on" {
+                return None;
+            }
+            counts.insert(text(0)?.parse().ok()?, (text(1)?.to_owned(), text(2)?.parse().ok()?));
+        }
+        Some(counts)
+    }
+
+    /// Parses the result of [`BASELINE`].
+    pub fn read_baseline(rows: &[Row]) -> Option<Counts> {
+        let text = |at| text_at(rows.first()?, at);
+        if text(1)? != "on" {
+            return None;
+        }
+        let count = |pair: &str| {
+            let (table, rows) = pair.split_once(':')?;
+            Some((table.parse().ok()?, (String::new(), rows.parse().ok()?)))
+        };
+        text(0)?.split(',').filter(|pair| !pair.is_empty()).map(count).collect()
+    }
+
+    /// Whether the transaction has written, which is when the result of [`COUNTS`] has a
+    /// transaction id.
+    pub fn has_written(rows: &[Row]) -> bool {
+        rows.iter().any(|row| row.get(4).is_some_and(Option::is_some))
+    }
+
+    /// Sets the baseline.
+    pub fn begin(&mut self, counts: Counts) {
+        self.baseline = Some(counts);
+        self.old = false;
+        self.captured.clear();
+    }
+
+    /// Starts without a baseline, so every counted row is assumed to be new.
+    pub fn begin_without_baseline(&mut self) {
+        self.begin(Counts::new());
+        self.old = true;
+    }
+
+    /// Returns the tables with uncaptured changes, and makes `counts` the new baseline. `written`: the transaction has an id.
+    pub fn check(&mut self, counts: Counts, written: bool) -> Vec<UncapturedChange> {
+        let mut uncaptured = Vec::new();
+        if let Some(before) = self.baseline.as_ref().filter(|_| written || !self.old) {
+            let mut compare = |oid: u32, table: &str, counted, cumulative| {
+                let captured = self.captured.get(&oid).copied().unwrap_or_default();
+                if counted != captured && (oid >= FIRST_USER_OID || !self.ignores_catalogs) {
+                    uncaptured.push(UncapturedChange {
+                        oid,
+                        table: table.to_owned(),
+                        captured,
+                        counted,
+                        cumulative,
+                    });
+                }
+            };
+            for (oid, (table, now)) in &counts {
+                compare(*oid, table, now.saturating_sub(before.get(oid).map_or(0, |b| b.1)), self.old);
+            }
+            // A table with captured rows but no count was dropped, or never existed.
+            for oid in self.captured.keys().filter(|oid| !counts.contains_key(oid)) {
+                compare(*oid, &format!("number {oid}"), 0, false);
+            }
+        }
+        self.ignores_catalogs = false;
+        self.begin(counts);
+        uncaptured
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counts(list: &[(u32, u64)]) -> Counts {
+        list.iter().map(|(t, n)| (*t, (format!("s.t{t}"), *n))).collect()
+    }
+
+    #[test]
+    fn only_what_was_captured_may_be_counted() {
+        let mut counters = Counters::default();
+        counters.begin(counts(&[(1, 5), (2, 7)]));
+        counters.captured(1, 2);
+        let more = counters.check(counts(&[(1, 7), (2, 8)]), true);
+        assert_eq!(more.len(), 1);
+        assert_eq!((more[0].table.as_str(), more[0].captured, more[0].counted), ("s.t2", 0, 1));
+        // Only later changes count from here on.
+        assert!(counters.check(counts(&[(1, 7), (2, 8)]), true).is_empty());
+        counters.captured(3, 1);
+        assert_eq!(counters.check(counts(&[(1, 7), (2, 8)]), true)[0].counted, 0);
+        counters.captured(3, 1);
+        assert!(counters.check(counts(&[(1, 7), (2, 8), (3, 1)]), true).is_empty());
+    }
+
+    #[test]
+    fn old_counts_are_ignored_if_nothing_was_written() {
+        let mut counters = Counters::default();
+        counters.begin_without_baseline();
+        assert!(counters.check(counts(&[(1, 5)]), false).is_empty());
+        assert_eq!(counters.check(counts(&[(1, 6)]), true)[0].counted, 1);
+        counters.begin_without_baseline();
+        assert_eq!(counters.check(counts(&[(1, 5)]), true)[0].counted, 5);
+    }
+
+    #[test]
+    fn counts_that_are_off_prove_nothing() {
+        let row = |words: &[&str]| words.iter().map(|t| Some(t.as_bytes().to_vec())).collect::<Vec<_>>();
+        assert!(Counters::read(&[row(&["1259", "pg_catalog.pg_class", "0", "on"])]).is_some());
+        assert!(Counters::read(&[row(&["1259", "pg_catalog.pg_class", "0", "off"])]).is_none());
+        assert_eq!(Counters::read_baseline(&[row(&[",", "on"])]), Some(Counts::new()));
+        assert_eq!(Counters::read_baseline(&[row(&[",7:1,9:22,", "on"])]).map(|c| c[&9].1), Some(22));
+        assert_eq!(Counters::read_baseline(&[row(&[",", "off"])]), None);
+        assert_eq!(Counters::read_baseline(&[row(&[",7,", "on"])]), None);
+    }
+
+    #[test]
+    fn a_failed_proof_names_a_table() {
+        let message = "invalid input syntax for type integer: \"changed [s.\"T t\"]\"";
+        assert_eq!(disproved(message), Some("s.\"T t\""));
+        let german = "ungültige Eingabesyntax für Typ integer: »changed [s.\"T]\"]«";
+        assert_eq!(disproved(german), Some("s.\"T]\""));
+        assert_eq!(disproved("something else"), None);
+        assert!(
+            says_uncounted("invalid input syntax for type integer: \"uncounted\"")
+                && !says_uncounted(message)
+        );
+    }
+}

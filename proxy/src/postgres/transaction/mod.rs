@@ -1,0 +1,245 @@
+//! The session's local transaction: which global transaction it belongs to, and what it has written and reserved.
+//!
+//! Three sources make up the [`WriteSet`]: the rows that rewritten statements return, the server's row counters, and the statements
+//! that are still queued. In a global transaction it becomes a branch. Outside one only its keys are kept, for the lock check.
+
+mod counters;
+mod marks;
+mod name_cache;
+mod targets;
+mod unchecked;
+mod write_set;
+
+use super::{
+    link::{End, FAILED, Link, ReplyAction, Rewind, RunResult},
+    statement::{Scope, Statement},
+};
+use crate::{
+    backend::Reach,
+    isolation::{
+        lock_check::{CheckError, LockCheck},
+        read_set::Writers,
+        reservations::Reservations,
+    },
+    net::Packets,
+    txn::{Binding, ClientError},
+};
+pub use counters::{BASELINE, COUNTS, Counters, Counts, PROOF, UncapturedChange, disproved, says_uncounted};
+pub use marks::{MARK, MARK_BASELINE, Marks, mark_class};
+pub use name_cache::NameCache;
+use std::time::Duration;
+pub use targets::{Prediction, Target, Targets, may_be_plain};
+pub use unchecked::UncheckedWrites;
+pub use write_set::{MissedRows, PendingCheck, Running, WriteSet};
+
+/// Why a statement cannot be taken back. Only SKIP LOCKED shows these to the client.
+pub const AFTER_ERROR: &str = "SKIP LOCKED cannot skip it after an error";
+const BEHIND_OTHERS: &str = "SKIP LOCKED cannot skip it after other statements of a pipeline or multi-statement query: put them \
+     between BEGIN and COMMIT, or run the read first";
+
+/// A second run would take the advisory locks again.
+const ADVISORY: &str =
+    "SKIP LOCKED cannot skip it in a read that takes advisory locks: take them in another statement";
+
+pub(super) use targets::plain;
+
+pub struct Transaction {
+    pub binding: Binding,
+    pub writes: WriteSet,
+    pub reservations: Reservations,
+    /// What the table names in writes resolve to.
+    pub targets: Targets,
+    pub unchecked: UncheckedWrites,
+}
+
+impl Transaction {
+    pub fn scope(&self, link: &Link) -> Scope {
+        match (self.binding.is_bound(), link.settings.checks_writes) {
+            (true, _) => Scope::Global,
+            (false, true) => Scope::Local,
+            (false, false) => Scope::Unchecked,
+        }
+    }
+
+    /// Whether the session is outside a global transaction and its writes are checked.
+    pub fn checks_local_writes(&self, link: &Link) -> bool {
+        self.scope(link) == Scope::Local
+    }
+
+    /// Whether writes are captured, for a branch or for the lock check.
+    pub fn captures(&self, link: &Link) -> bool {
+        self.scope(link) != Scope::Unchecked
+    }
+
+    /// Whether the next statement is the first of the client's block, which could then begin anew unnoticed.
+    pub fn is_at_start(&self, link: &Link) -> bool {
+        link.block.is_at_start() && !self.writes.may_have_written()
+    }
+
+    /// Records a write or locking read for operators, if the session is in a global transaction.
+    pub fn show_statement(&self, link: &Link, text: &str) {
+        if let Some(xid) = self.binding.xid() {
+            let tokens = atone_undo_log::postgres::stream(text.as_bytes(), link.settings.standard_strings());
+            self.binding.activity().note_statement(xid, text.as_bytes(), tokens);
+        }
+    }
+
+    /// Makes a global commit wait for the local transaction, if that `writes` next or has queued a write.
+    pub fn announce_branch(&mut self, client: &mut Packets, writes: bool) {
+        if let Some(xid) = self.binding.xid()
+            && (writes || self.binding.open_branch.has_written || self.writes.may_have_changed_rows())
+        {
+            self.binding.open_branch.open(xid, client, ClientError::fatal_response);
+        }
+    }
+
+    /// Global lock checks for this session.
+    pub fn lock_check<'a>(&self, link: &'a mut Link) -> LockCheck<'a> {
+        link.resource.lock_check(self.binding.xid(), link.server.id, &mut link.client)
+    }
+
+    /// The client's error for a failed lock check.
+    pub fn lock_error(&self, error: &CheckError) -> ClientError {
+        ClientError::lock_check(self.binding.xid(), error)
+    }
+
+    /// Like [`Self::lock_error`]. An autocommit write may run again instead, if the holder is rolling back.
+    pub fn retryable_lock_error(&mut self, error: &CheckError) -> ClientError {
+        if let CheckError::Call(call) = error {
+            self.binding.retry.note_call(call);
+        }
+        self.lock_error(error)
+    }
+
+    /// Waits until the transactions that now hold rows of `tables` are decided.
+    ///
+    /// Waiting for the tables to be free could starve: FOR UPDATE and foreign keys do not conflict with the table locks of CREATE
+    /// TRIGGER and CREATE INDEX. Rows that this session has locked cannot gain a new holder.
+    pub async fn await_holders(
+        &self,
+        link: &mut Link,
+        tables: Vec<String>,
+        wait: Duration,
+    ) -> Result<(), CheckError> {
+        let (reach, since) = (Reach::only(tables.into_iter().collect()), link.resource.marks.known());
+        self.lock_check(link).await_holders(&reach, Writers::ANY, since, wait).await
+    }
+
+    /// Sends the queued messages and reads their replies, without recording them.
+    pub async fn run_pipeline(&mut self, link: &mut Link) -> std::io::Result<RunResult> {
+        if link.block.is_explicit() {
+            self.announce_branch(&mut link.client, false);
+        }
+        link.pipeline.run(&mut link.server.packets, &mut link.client, &mut link.reply.bytes).await
+    }
+
+    /// Replaces the reply from offset `at` on with an error, and makes the server's transaction fail as a server error would.
+    /// An offset beyond the end appends the error.
+    pub async fn fail_at(&mut self, link: &mut Link, at: usize, response: &[u8]) -> Result<(), End> {
+        link.reply.bytes.truncate(at);
+        link.reply.bytes.extend(response);
+        link.pipeline.poison();
+        let ran = link.run_internal().await?;
+        debug_assert!(ran.error.is_some());
+        link.recovery.poisoned();
+        self.writes.running.clear();
+        Ok(())
+    }
+
+    /// How a statement that has not run yet could be taken back, or why it could not.
+    pub fn rewind(
+        &self,
+        link: &Link,
+        statement: &Statement,
+        savepoint: &'static str,
+    ) -> Result<Rewind, &'static str> {
+        if link.block.has_failed() {
+            Err(AFTER_ERROR)
+        } else if statement.mentions("advisory") {
+            Err(ADVISORY)
+        } else if link.block.is_open() {
+            Ok(Rewind::Savepoint(savepoint))
+        } else {
+            self.may_restart(link).then_some(Rewind::Transaction).ok_or(BEHIND_OTHERS)
+        }
+    }
+
+    /// Whether the implicit transaction will hold only the next statement, and all portals can be bound again after its rollback.
+    pub fn may_restart(&self, link: &Link) -> bool {
+        link.batch.is_first() && !self.writes.may_have_written() && link.binds().is_some()
+    }
+
+    /// Takes the last statement back. A part of that is only queued.
+    pub async fn take_back(&mut self, link: &mut Link, rewind: Rewind) -> Result<(), End> {
+        rewind.roll_back(&mut link.pipeline);
+        if rewind == Rewind::Transaction {
+            let binds = link.binds().unwrap_or_default();
+            let mut ran = self.run_pipeline(link).await?;
+            link.observe(&mut ran);
+            // The baseline belonged to that transaction.
+            self.writes.counters.forget();
+            binds.iter().for_each(|bind| link.pipeline.bind(bind, ReplyAction::Drop));
+        }
+        Ok(())
+    }
+
+    /// The local transaction is being rolled back.
+    pub fn discard(&mut self, link: &mut Link) {
+        self.binding.open_branch.roll_back(&mut link.client);
+        self.reservations.release();
+        self.writes.discard();
+    }
+
+    /// The relay has passed a ReadyForQuery on.
+    pub fn relayed_ready(&mut self, link: &Link) {
+        self.unchecked.ready(link.block.is_idle());
+        if link.block.status() == FAILED {
+            // The error has freed row locks.
+            self.writes.row_locks_freed();
+            self.reservations.release();
+        } else if link.block.is_idle() {
+            self.binding.forget_tag();
+            self.targets.ended(&link.resource);
+        }
+    }
+
+    /// The client's Sync has been answered.
+    pub fn synchronized(&mut self, link: &mut Link) {
+        self.unchecked.synchronized();
+        if !link.replay.is_pending() {
+            self.keep_locked(link);
+        }
+        self.targets.take_prediction(true);
+        self.writes.running.clear();
+        self.writes.to_check.clear();
+        let is_open = link.block.is_open();
+        self.binding.open_branch.after_statement(
+            is_open,
+            self.writes.may_have_changed_rows(),
+            &mut link.client,
+        );
+        if !is_open {
+            self.targets.ended(&link.resource);
+            self.writes.marks = Marks::default();
+            self.writes.discard();
+        }
+    }
+
+    /// Keeps the reservations of the rows that the local transaction has locked, and no others.
+    fn keep_locked(&mut self, link: &Link) {
+        let (xid, reservations) = (self.binding.xid(), &mut self.reservations);
+        if !link.block.is_open() {
+            reservations.leave_tables();
+        }
+        // An error frees the row locks since the last savepoint. ROLLBACK TO reserves the earlier ones again.
+        if !link.block.is_open() || link.block.has_failed() {
+            self.writes.row_locks_freed();
+            return reservations.release();
+        }
+        match self.writes.newly_locked() {
+            Some((locks, true)) => reservations.keep(xid, locks),
+            Some((locks, false)) => reservations.keep_only(xid, locks),
+            None => reservations.release(),
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! What the table names in a session's writes resolve to. Only a *plain* table's rows can be captured with RETURNING.
+
+use super::name_cache::{NameCache, NameContext, Resolution};
+use crate::postgres::{
+    catalog::backend_of,
+    link::{Link, Rewind},
+    statement::{Execution, may_define},
+};
+use crate::{
+    resource::Resource,
+    wire::{postgres::startup::Startup, text::mentions},
+};
+use quick_cache::unsync::Cache;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// How long a session trusts a resolution.
+const FRESH: Duration = Duration::from_secs(5);
+
+/// The most names that a session caches.
+const NAMES: usize = 1000;
+/// After a misprediction, a session does this many real lookups.
+const LOOKUPS_AFTER_MISS: u8 = 8;
+
+/// How long "not a plain table" is cached. A stale entry is harmless, because the counters reveal the writes.
+const NON_PLAIN_TTL: Duration = Duration::from_secs(600);
+
+/// How long a name without a table gets no reservations.
+const NO_TABLE_TTL: Duration = Duration::from_secs(5);
+
+/// SQL condition: the client may read the table's rows through RETURNING, and no rule or policy intervenes.
+macro_rules! plain {
+    () => {
+        "c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND NOT c.relhasrules \
+         AND NOT pg_catalog.row_security_active(c.oid) AND pg_catalog.has_table_privilege(c.oid, 'SELECT') \
+         AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
+         WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND t.typsend = 0)"
+    };
+}
+pub(in crate::postgres) use plain;
+
+/// What a name resolves to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// A plain table, with its OID.
+    Plain(u32),
+    /// A table or view with rules.
+    WithRules,
+    Other,
+}
+
+/// A queued write whose table is only predicted.
+pub struct Prediction {
+    pub execution: Execution,
+    pub rewind: Rewind,
+    /// The query that confirms it has failed, so the write has not run.
+    pub is_wrong: bool,
+}
+
+/// One session's resolved names.
+pub struct Targets {
+    /// Shared with the other sessions of the database.
+    shared: Arc<NameCache>,
+    /// The key for the shared cache.
+    context: NameContext,
+    known: Cache<String, (Target, Instant)>,
+    /// The table that each name meant when the session last wrote it in a global transaction.
+    pub written: Cache<String, u32>,
+    /// That may be true only until the transaction ends.
+    written_expires: bool,
+    /// The session has set `atone.lock_wait` at some time.
+    sets_lock_wait: bool,
+    /// Name resolution was changed, perhaps only until the transaction ends.
+    moved: bool,
+    prediction: Option<Prediction>,
+    /// Real lookups still due after a misprediction.
+    forced_lookups: u8,
+    /// The open local transaction may have run DDL.
+    ddl: bool,
+    /// A local transaction with DDL has ended, and the side effects have not been read from the catalog since.
+    stale_catalog: bool,
+}
+
+impl Targets {
+    pub fn new(startup: &Startup, shared: Arc<NameCache>) -> Self {
+        Self {
+            shared,
+            context: NameContext::from(startup),
+            known: Cache::new(NAMES),
+            written: Cache::new(NAMES),
+            written_expires: false,
+            sets_lock_wait: false,
+            moved: false,
+            prediction: None,
+            forced_lookups: 0,
+            ddl: false,
+            stale_catalog: false,
+        }
+    }
+
+    /// Whether the name is a plain table, if that is known.
+    pub fn get(&self, name: &str) -> Option<bool> {
+        self.known
+            .get(name)
+            .filter(|(_, at)| at.elapsed() < FRESH)
+            .map(|(target, _)| matches!(target, Target::Plain(_)))
+    }
+
+    /// The OID of a plain table.
+    pub fn number(&self, name: &str) -> Option<u32> {
+        match self.known.get(name)?.0 {
+            Target::Plain(oid) => Some(oid),
+            Target::WithRules | Target::Other => None,
+        }
+    }
+
+    pub fn has_rules(&self, name: &str) -> bool {
+        self.known.get(name).is_some_and(|(target, _)| *target == Target::WithRules)
+    }
+
+    /// The table that a name probably means; `Some(None)` if it recently meant none.
+    pub fn guess(&self, name: &str) -> Option<Option<u32>> {
+        if let Some(oid) = self.written.peek(name).copied().or(self.number(name)) {
+            return Some(Some(oid));
+        }
+        let (oid, at) = self.shared.guesses.get(&self.key(name))?;
+        (oid.is_some() || at.elapsed() < NO_TABLE_TTL).then_some(oid)
+    }
+
+    pub fn sets_lock_wait(&self) -> bool {
+        self.sets_lock_wait
+    }
+
+    /// Whether the open transaction may have changed name resolution.
+    pub fn have_moved(&self) -> bool {
+        self.moved
+    }
+
+    /// Whether the open transaction may have run DDL, which the service account cannot see yet.
+    pub fn has_ddl(&self) -> bool {
+        self.ddl
+    }
+
+    /// A lookup has found the table whose keys to reserve for this name, or none.
+    pub fn guessed(&self, name: &str, oid: Option<u32>) {
+        self.shared.guesses.insert(self.key(name), (oid, Instant::now()));
+    }
+
+    /// A real lookup has returned. `None`: there is no such relation. `waits`: `atone.lock_wait` is set.
+    pub fn resolved(&mut self, name: &str, target: Option<Target>, waits: bool) {
+        self.learn(name, target.unwrap_or(Target::Other), waits);
+        // A missing table, or one with rules, is not cached for other sessions.
+        if target.is_some_and(|target| target != Target::WithRules) {
+            let number = self.number(name);
+            self.forced_lookups = self.forced_lookups.saturating_sub(1);
+            if number.is_some() {
+                self.guessed(name, number);
+            }
+            self.shared
+                .resolutions
+                .insert(self.key(name), Resolution { number, waits, resolved_at: Instant::now() });
+        }
+    }
+
+    /// Predicts the plain table of a write from the shared cache; `Some(None)` if it has none. The caller must have the server confirm
+    /// a table before the write runs.
+    pub fn predict(&mut self, name: &str, execution: &Execution, rewind: Rewind) -> Option<Option<u32>> {
+        if self.forced_lookups > 0 || self.get(name).is_some() {
+            return None;
+        }
+        let resolution = self.shared.resolutions.get(&self.key(name))?;
+        let Some(number) = resolution.number else {
+            // This is not stored in the session: a locking read that relied on it would go unchecked.
+            return (resolution.resolved_at.elapsed() < NON_PLAIN_TTL).then_some(None);
+        };
+        self.learn(name, Target::Plain(number), resolution.waits);
+        self.prediction = Some(Prediction { execution: execution.clone(), rewind, is_wrong: false });
+        Some(Some(number))
+    }
+
+    pub fn prediction(&self) -> Option<&Prediction> {
+        self.prediction.as_ref()
+    }
+
+    /// One of the proxy's queries has failed before any write. Returns whether a wrong prediction explains that.
+    pub fn confirmation_failed(&mut self) -> bool {
+        let Some(prediction) = &mut self.prediction else { return false };
+        (prediction.is_wrong, self.forced_lookups) = (true, LOOKUPS_AFTER_MISS);
+        true
+    }
+
+    /// Ends the prediction. After an `error` it may be unconfirmed, so the names are forgotten.
+    pub fn take_prediction(&mut self, error: bool) -> Option<Prediction> {
+        self.prediction.take().inspect(|_| {
+            if error {
+                self.known.clear();
+            }
+        })
+    }
+
+    /// A Query, Parse or statement that may be DDL has been sent.
+    pub fn note_ddl(&mut self, text: &[u8]) {
+        self.ddl |= may_define(text);
+    }
+
+    /// Clears the names after a statement that may change resolution or privileges.
+    pub fn forget(&mut self, text: &[u8]) {
+        self.known.clear();
+        self.moved = true;
+        self.context.record(text);
+        if !mentions(text, b"atone.xid") || mentions(text, b"search_path") || mentions(text, b"role") {
+            self.written.clear();
+            self.written_expires = true;
+        }
+    }
+
+    /// Like [`Self::forget`], if the names probably mean what they did. The guesses stay.
+    pub fn expire(&mut self) {
+        self.known.clear();
+        self.written.clear();
+        (self.moved, self.written_expires) = (true, true);
+    }
+
+    /// A ROLLBACK has been queued, which reverts the transaction's local settings.
+    pub fn reverted(&mut self) {
+        if std::mem::take(&mut self.written_expires) {
+            self.written.clear();
+        }
+        if std::mem::take(&mut self.moved) {
+            self.known.clear();
+            self.context.ended();
+        }
+    }
+
+    /// The server has reported the end of the transaction. After DDL the catalog cache is cleared, so that other sessions need not
+    /// wait for it to expire.
+    pub fn ended(&mut self, resource: &Resource) {
+        self.reverted();
+        if std::mem::take(&mut self.ddl) {
+            backend_of(resource).forget_tables();
+            self.stale_catalog = true;
+        }
+    }
+
+    /// Reloads the side effects after this session's DDL, so that its next statement sees them.
+    pub async fn refresh_catalog(&mut self, resource: &Resource) {
+        if std::mem::take(&mut self.stale_catalog) {
+            Box::pin(resource.backend.refresh_side_effects()).await;
+        }
+    }
+
+    fn key(&self, name: &str) -> (u64, String) {
+        (self.context.key(), name.to_owned())
+    }
+
+    fn learn(&mut self, name: &str, target: Target, waits: bool) {
+        self.known.insert(name.to_owned(), (target, Instant::now()));
+        self.sets_lock_wait |= waits;
+    }
+}
+
+/// Keys must arrive in UTF-8, and a name with a database prefix cannot be resolved.
+pub fn may_be_plain(link: &Link, name: &str) -> bool {
+    link.uses_utf8() && name.matches('.').count() < 2
+}

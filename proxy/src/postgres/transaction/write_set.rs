@@ -1,0 +1,132 @@
+//! What the open local transaction has written, as far as the proxy knows.
+
+use super::{counters::Counters, marks::Marks};
+use crate::postgres::statement::Execution;
+use crate::{
+    backend::Entry,
+    ids,
+    isolation::{locks::Locks, unreserved::Unreserved},
+    resource::Resource,
+    txn::{Branch, ClientError},
+};
+use atone_protocol::{BranchId, UndoMark};
+use atone_undo_log::postgres::Class;
+use std::sync::Arc;
+
+/// A queued write or locking read whose rows have not been captured yet.
+pub struct Running {
+    pub execution: Execution,
+    /// The tables for which only keys are returned.
+    pub entries: Vec<Option<Arc<Entry>>>,
+    /// It runs without the row counters.
+    pub uncounted: bool,
+    /// Whether this locking read will run again if it meets a global lock, or why it cannot.
+    pub rerun: Result<(), &'static str>,
+}
+
+/// A queued statement that is checked for missed rows once it has run.
+pub struct PendingCheck {
+    pub execution: Execution,
+    /// Its position among the client's statements in the pipeline.
+    pub position: usize,
+    pub rows: MissedRows,
+}
+
+/// The rows that it may have missed.
+pub enum MissedRows {
+    /// With the undo mark from before it ran.
+    SkippedInserts(Option<UndoMark>),
+    Prepared,
+    IndirectReads,
+    Hidden(Box<Unreserved>),
+}
+
+#[derive(Default)]
+pub struct WriteSet {
+    pub running: Vec<Running>,
+    pub to_check: Vec<PendingCheck>,
+    /// What the branch marks if it is prepared.
+    pub marks: Marks,
+    /// The captured rows. Outside a global transaction only their keys are kept.
+    pub branch: Option<Branch>,
+    /// The server's row counters, which reveal uncaptured changes.
+    pub counters: Counters,
+    /// The branch whose keys are reserved, and the number of its changes that they cover.
+    reserved: Option<(BranchId, usize)>,
+}
+
+impl WriteSet {
+    /// The branch, created on first use.
+    pub fn open_branch(&mut self) -> &mut Branch {
+        self.branch.get_or_insert_with(|| Branch::new(ids::branch()))
+    }
+
+    /// Whether changes have been captured.
+    pub fn has_changes(&self) -> bool {
+        self.branch.as_ref().is_some_and(|branch| !branch.is_empty())
+    }
+
+    /// Like [`Self::may_have_written`], but locking reads do not count.
+    pub fn may_have_changed_rows(&self) -> bool {
+        self.counters.relied_on()
+            || self
+                .running
+                .iter()
+                .any(|running| matches!(running.execution.statement.class(), Class::Write(_)))
+            || self.branch.as_ref().is_some_and(Branch::has_writes)
+    }
+
+    /// Whether any statement so far has written or may have.
+    pub fn may_have_written(&self) -> bool {
+        self.branch.is_some() || self.counters.relied_on() || !self.running.is_empty()
+    }
+
+    /// Fails if `more` rows would exceed `max_rows`.
+    pub fn check_row_limit(&self, resource: &Resource, more: usize) -> Result<(), ClientError> {
+        let (rows, limit) = (
+            self.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.postgres.counted)),
+            resource.max_rows,
+        );
+        if rows.saturating_add(more) <= limit {
+            return Ok(());
+        }
+        Err(ClientError::too_large(&format!(
+            "the local transaction would change over {limit} rows (max_rows)"
+        )))
+    }
+
+    /// The keys that the branch has locked since the last call, and whether those before them are still reserved.
+    pub fn newly_locked(&mut self) -> Option<(Locks, bool)> {
+        let (known, branch) = (self.reserved.take(), self.branch.as_ref()?);
+        let covered = known.filter(|(id, _)| *id == branch.id).map(|(_, changes)| changes);
+        self.reserved = Some((branch.id, branch.changes.len()));
+        Some((Locks::since(branch, covered.unwrap_or(0)), covered.is_some()))
+    }
+
+    /// An error or a partial rollback has freed row locks, so the reserved keys are no longer those of the branch.
+    pub fn row_locks_freed(&mut self) {
+        self.reserved = None;
+    }
+
+    /// Forgets the writes of a transaction that has ended.
+    pub fn discard(&mut self) {
+        self.branch = None;
+        self.running.clear();
+        self.counters.forget();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_counted_statement_may_have_written_without_captured_changes() {
+        let mut writes = WriteSet::default();
+        assert!(!writes.may_have_written());
+        writes.counters.rely();
+        assert!(writes.may_have_written() && !writes.has_changes());
+        writes.open_branch().postgres.uncaptured.insert("s.t".into());
+        assert!(writes.has_changes());
+    }
+}
