@@ -5,7 +5,28 @@ use crate::{
     txn::{ClientError, ErrorKind},
     wire::mysql::packet,
 };
-use std::net::IpAddr;
+use std::{io, net::IpAddr};
+
+/// ER_LOCK_DEADLOCK.
+pub const DEADLOCK: u16 = 1213;
+/// ER_DUP_ENTRY.
+pub const DUPLICATE_KEY: u16 = 1062;
+/// ER_QUERY_INTERRUPTED.
+pub const INTERRUPTED: u16 = 1317;
+/// ER_PARSE_ERROR.
+pub const SYNTAX: u16 = 1064;
+/// Errors of a statement that was killed or timed out.
+pub const STOPPED: [u16; 3] = [1317, 1969, 3024];
+/// The packet exceeds `max_allowed_packet`.
+pub const TOO_LARGE: u16 = 1153;
+/// Errors of a locking read that the write would hit as well: lock waits, deadlocks, kills and time limits.
+/// The last two, a row changed since the snapshot and a full lock table, roll back the whole transaction.
+pub const LOCKED: [u16; 9] = [1205, 1213, 1317, 1969, 3024, 1792, 3572, 1020, 1206];
+/// Errors that roll back only the statement: a column, key or trigger rejected a value.
+pub const UNDOES_ITSELF: [u16; 18] = [
+    1048, 1062, 1136, 1216, 1217, 1264, 1265, 1292, 1364, 1365, 1366, 1406, 1451, 1452, 1644, 1690, 3819,
+    4025,
+];
 
 /// The error number and SQLSTATE. These are released and must not change.
 fn codes(kind: ErrorKind) -> (u16, &'static str) {
@@ -128,6 +149,11 @@ impl ClientError {
             format!("the local transaction was rolled back ({cause}); send ROLLBACK and retry it"),
         )
     }
+}
+
+/// The peer has broken the protocol.
+pub fn malformed(what: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
 #[cfg(test)]

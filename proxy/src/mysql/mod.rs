@@ -1,53 +1,39 @@
 //! Client sessions in the MySQL protocol, for MySQL and MariaDB.
 //!
-//! [`session`] takes each statement through the stages, which borrow its [`Connection`] and the state that they need.
-//! Outside a global transaction, commands and replies are relayed as bytes, and writes are checked for global locks ([`isolation`]).
-//! In one ([`global`]), every statement is a read, is protected ([`capture`]) or is refused.
+//! Each client has its own connection to the server. Outside a global transaction, commands and replies are relayed as
+//! bytes, and writes are checked for global locks. In one, every statement is a read, is protected, or is refused.
+//!
+//! # Floors
+//!
+//! A module imports only from the floors below its own.
+//!
+//! 1. `frontend`: accepts a client, and starts its session.
+//! 2. `session`: the loop, which classifies a command, routes it and calls one stage.
+//! 3. `write`, `handshake`: the path of a write in either scope; authentication.
+//! 4. `global`, `local`: the stages in a global transaction, and outside one.
+//! 5. `isolation`: what both need for locking reads, SKIP LOCKED and second runs.
+//! 6. `reserve`, `capture`: the wait for a statement's keys; its run, and the rows that it has changed.
+//! 7. `transaction`: what the open local transaction has written, read and reserved.
+//! 8. `plan`: what a statement will write, by its text and the catalog.
+//! 9. `statement`: classification and the route. It is pure.
+//! 10. `link`: both sockets and the protocol state.
+//! 11. `shared`, `error`: what the sessions of a database share; error codes.
 
-mod access;
-mod auth;
-mod autocommit;
 mod capture;
-mod connection;
-mod control;
-mod control_result;
-mod diagnostics;
 mod error;
 mod frontend;
 mod global;
 mod handshake;
-mod interrupt;
 mod isolation;
-mod isolation_level;
-mod multi_statement;
-mod opened_tables;
-mod prepared;
-mod relay;
+mod link;
+mod local;
+mod plan;
 mod reserve;
-mod reset;
-mod result_set;
-mod rows_read;
-mod server;
-mod server_errors;
-mod service_reads;
 mod session;
-mod session_settings;
-mod settings;
-mod settings_cache;
-mod sql_prepare;
-mod state;
+mod shared;
 mod statement;
-mod tags;
-mod tracking;
-mod transaction_start;
-mod unavailable;
+mod transaction;
 mod write;
-mod xa;
 
-use connection::{Command, Connection, End, Next, STATEMENT_LIMIT};
-use diagnostics::Diagnostics;
-pub use frontend::Frontend;
-use server::{QueryResult, ServerConnection, TextRow};
-use settings::Settings;
-use statement::Statement;
-pub use unavailable::refuse;
+pub use frontend::refuse;
+pub use shared::Frontend;

@@ -2,10 +2,10 @@
 //!
 //! The branch holds the row locks and has not committed, so the service account still sees the new columns' old values.
 
-use super::images::after_images;
+use super::images::read_after_images;
 use crate::{
     backend::{Entry, MySql},
-    mysql::ServerConnection,
+    mysql::link::ServerConnection,
     txn::{AfterImages, Branch, Change, CommitError},
 };
 use atone_undo_log::table::{Captured, Row, Table};
@@ -36,7 +36,7 @@ pub async fn recapture(
         }
         branch.tables[at] = new;
     }
-    after_images(server, branch).await.map(Some)
+    read_after_images(server, branch, false).await.map(Some)
 }
 
 fn extends(new: &Entry, old: &Entry) -> bool {

@@ -1,22 +1,16 @@
-//! Runs a write in one round trip with the queries that lock and read its rows.
+//! Joins a write and the queries that lock and read its rows into one multi-statement, to save round trips.
 
-use super::{
-    pipelined::{error, run_pipelined},
-    plan::Plan,
-    trailing::{Trailing, keys_after, trailing_queries, trailing_results},
-    write::Job,
-};
+use super::{job::Job, trailing::Trailing};
 use crate::{
     mysql::{
-        Connection, End, QueryResult,
-        autocommit::BEGIN,
-        diagnostics::DiagnosticsReplies,
-        server::FOUND_ROWS,
-        server_errors::{LOCKED, TOO_LARGE},
-        settings_cache::{settings_query, store_settings},
+        link::{
+            BEGIN, DiagnosticsReplies, End, FOUND_ROWS_QUERY, Link, QueryResult, settings_query,
+            store_settings,
+        },
+        plan::Plan,
     },
     txn::ServerError,
-    wire::mysql::{command, reply::OkPacket},
+    wire::mysql::reply::OkPacket,
 };
 use bytes::Bytes;
 
@@ -43,34 +37,33 @@ pub struct Batch {
 
 impl Batch {
     /// `None`: the write is prepared, needs no query, or does not fit into one packet with its queries.
-    pub fn new(conn: &Connection, job: Job<'_>) -> Option<Self> {
-        let command = Some(job.command).filter(|command| command.code() == command::QUERY)?;
-        let (head, text) = command.payload.split_at(conn.text_at(command)?);
-        let (begins, reads_settings) = (job.autocommit, conn.settings.current.is_none());
+    pub fn new(link: &Link, job: Job<'_>) -> Option<Self> {
+        let command = Some(&job.statement.command).filter(|command| command.is_query())?;
+        let (head, text) = command.payload.split_at(link.text_at(command)?);
+        let (begins, reads_settings) = (job.autocommit, link.settings.current().is_none());
         let mut queries =
-            leading_queries(job, reads_settings.then(|| settings_query(conn, Some(job.settings))));
+            leading_queries(job, reads_settings.then(|| settings_query(link, Some(job.settings))));
         let length = command.payload.len() + queries.iter().map(|query| query.len() + 2).sum::<usize>();
         if queries.is_empty() || length + 1024 > job.settings.max_allowed_packet {
             return None;
         }
-        let reads_found_rows = queries.len() > usize::from(begins) && conn.server.found.is_none();
+        let reads_found_rows = queries.len() > usize::from(begins) && link.server.found.saved().is_none();
         if reads_found_rows {
-            queries.insert(usize::from(begins), FOUND_ROWS.to_owned());
+            queries.insert(usize::from(begins), FOUND_ROWS_QUERY.to_owned());
         }
         let payload = [head, queries.join("; ").as_bytes(), b"; ", text].concat();
         Some(Self { payload, leading: queries.len(), begins, reads_found_rows, reads_settings })
     }
 
     /// Returns the results from the write's own onward. Those of BEGIN and of the plan's queries stay in `results`.
-    pub fn split(&self, conn: &mut Connection, results: &mut Vec<QueryResult>) -> Vec<QueryResult> {
+    pub fn split(&self, link: &mut Link, results: &mut Vec<QueryResult>) -> Vec<QueryResult> {
         let (rest, at) = (results.split_off(self.leading.min(results.len())), usize::from(self.begins));
         if self.reads_found_rows && matches!(results.get(at), Some(QueryResult::Rows(_))) {
             // A trailing FOUND_ROWS() query has counted the rows of the proxy's own queries.
-            conn.server.found = None;
-            conn.server.note_found(results.remove(at));
+            link.server.found.queried_first(&results.remove(at));
         }
         if self.reads_settings && matches!(results.get(at), Some(QueryResult::Rows(_))) {
-            store_settings(conn, results.remove(at));
+            store_settings(link, &results.remove(at));
         }
         rest
     }
@@ -87,7 +80,7 @@ pub struct Seen {
 }
 
 /// The result of a write of which only the keys are captured.
-pub enum Outcome {
+pub enum KeyedOutcome {
     Done {
         ok: OkPacket,
         payload: Bytes,
@@ -101,7 +94,7 @@ pub enum Outcome {
     Unreadable,
 }
 
-impl Outcome {
+impl KeyedOutcome {
     pub fn of(
         plan: &Plan,
         mut before: Vec<QueryResult>,
@@ -116,30 +109,5 @@ impl Outcome {
             QueryResult::Error(error) => Ok(Self::Failed(error, behind.and_then(|behind| behind.reply))),
             QueryResult::Rows(_) | QueryResult::TooMany => Err(End::Done),
         }
-    }
-}
-
-/// Runs a write, and reads the keys of its rows.
-pub async fn capture_keys(conn: &mut Connection, job: Job<'_>) -> Result<Outcome, End> {
-    let Some(batch) = Batch::new(conn, job) else { return run_pipelined(conn, job).await };
-    let after = keys_after(conn, job);
-    let trailing = after.as_ref().map(|after| trailing_queries(&conn.server, after)).unwrap_or_default();
-    let mut results = conn.server.run_payload(&batch.payload, &trailing).await?;
-    let code = results.last().and_then(error).map(|error| error.code);
-    // After a packet that is too large, the server closes the connection.
-    let behind = match after.filter(|_| code != Some(TOO_LARGE)) {
-        Some(after) => Some(trailing_results(&mut conn.server, after.len()).await?),
-        None => None,
-    };
-    let mut own = batch.split(conn, &mut results).pop();
-    if job.autocommit {
-        match results.remove(0) {
-            QueryResult::Ok(ok, _) => conn.state.status = ok.status,
-            failed => own = Some(failed),
-        }
-    }
-    match own.or_else(|| results.pop_if(|_| code.is_some_and(|code| LOCKED.contains(&code)))) {
-        Some(own) => Outcome::of(job.plan, results, own, behind),
-        None => Ok(Outcome::Unreadable),
     }
 }

@@ -5,14 +5,17 @@
 
 use super::{
     batch::Batch,
-    direct::{before_images, rows_matched},
-    write::{Job, Ran},
-    write_error::{StatementError, WriteError, altered},
+    job::{Job, Ran},
+    steps::{before_images, verify_count},
+    write_error::{WriteError, aborted, table_of},
 };
 use crate::{
-    mysql::{Connection, QueryResult, ServerConnection, multi_statement::SYNTAX, server_errors::LOCKED},
-    txn::{AfterImages, BRANCH_BYTES, Branch, ClientError},
-    wire::mysql::{capability::MORE_RESULTS, changes, command, reply::OkPacket},
+    mysql::{
+        error::{LOCKED, SYNTAX},
+        link::{Link, QueryResult, ServerConnection},
+    },
+    txn::{AfterImages, BRANCH_BYTES, Branch},
+    wire::mysql::{capability::MORE_RESULTS, changes, reply::OkPacket},
 };
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
@@ -24,69 +27,64 @@ use std::time::Instant;
 const MAX_LENGTH: usize = 16 << 10;
 
 /// Whether nothing in the before image can be a reason to refuse the write.
-pub fn captures_by_key(conn: &Connection, branch: &Branch, table: &Table, job: Job<'_>) -> bool {
+pub fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: Job<'_>) -> bool {
     let (plan, write) = (job.plan, &job.plan.write);
-    let length = job.command.payload.len() + 2 * plan.image.as_ref().map_or(0, String::len);
-    job.command.code() == command::QUERY
+    let length = job.statement.command.payload.len() + 2 * plan.image.as_ref().map_or(0, String::len);
+    job.statement.command.is_query()
         && plan.named.is_some()
         && plan.key_change.is_none()
         && write.stable
         && !write.returning
         && length < MAX_LENGTH.min(job.settings.max_allowed_packet / 2)
-        && !conn.state.tracked
-        && conn.settings.real_tables.contains(&plan.entry.name)
+        && !link.state.is_tracked()
+        && link.settings.is_real_table(&plan.entry.name)
         && table.columns.iter().all(|column| column.kind != ColumnKind::Json)
-        && branch.rows() < conn.resource.max_rows
+        && branch.rows() < link.resource.max_rows
         && branch.bytes < BRANCH_BYTES / 2
 }
 
 /// Runs the write, and adds its row to `branch`. `None`: nothing has happened, and it must be captured step by step.
 pub async fn capture_by_key(
-    conn: &mut Connection,
+    link: &mut Link,
     branch: &mut Branch,
     job: Job<'_>,
 ) -> Result<Option<Ran>, WriteError> {
     let (plan, write) = (job.plan, &job.plan.write);
-    let (table, description) = (branch.table(&plan.entry), plan.entry.table.as_ref().map_err(|_| altered())?);
+    let (table, description) = (branch.table(&plan.entry), table_of(&plan.entry)?);
     // The after image clears the statement's warnings. To get them it must be run again.
     let key =
         plan.named.as_ref().filter(|_| job.autocommit && write.verb == Verb::Update && job.is_repeatable());
     let after = key.and_then(|key| capture::image_of_inserts(description, std::slice::from_ref(key)).pop());
-    let Some(mut batch) = Batch::new(conn, job) else { return Ok(None) };
+    let Some(mut batch) = Batch::new(link, job) else { return Ok(None) };
     batch.payload.extend(after.iter().flat_map(|after| "\n; ".bytes().chain(after.bytes())));
 
-    let (mut results, opened) = conn.server.run_counting_opens(&batch.payload, job.autocommit).await?;
-    let mut rest = batch.split(conn, &mut results).into_iter();
+    let (mut results, opened) = link.server.run_counting_opens(&batch.payload, job.autocommit).await?;
+    let mut rest = batch.split(link, &mut results).into_iter();
     let (rows, ok, payload) = match (results.pop(), rest.next()) {
         (Some(QueryResult::Rows(rows)), Some(QueryResult::Ok(ok, payload))) => (rows, ok, payload),
         // Its message would quote the proxy's query.
         (_, Some(QueryResult::Error(error))) if error.code == SYNTAX => {
-            return start_over(&mut conn.server, job).await;
+            return start_over(&mut link.server, job).await;
         }
-        (_, Some(QueryResult::Error(error))) => return Err(StatementError::Failed(error).into()),
+        (_, Some(QueryResult::Error(error))) => return Err(WriteError::Failed(error)),
         (Some(QueryResult::Error(error)), None) if LOCKED.contains(&error.code) => {
-            return Err(StatementError::Server(error).into());
+            return Err(WriteError::Server(error));
         }
-        (Some(QueryResult::Error(_)), None) => return start_over(&mut conn.server, job).await,
+        (Some(QueryResult::Error(_)), None) => return start_over(&mut link.server, job).await,
         _ => {
-            return Err(StatementError::Aborted(ClientError::rolled_back("its row cannot be read")).into());
+            return Err(aborted("its row cannot be read"));
         }
     };
     if after.is_some() && ok.warnings > 0 {
-        return start_over(&mut conn.server, job).await;
+        return start_over(&mut link.server, job).await;
     }
     let captured = before_images(plan, description, rows)?.0;
-    let (expected, written) = (captured.len() as u64, rows_matched(&conn.server, write.verb, &ok));
-    if written != expected {
-        return Err(
-            StatementError::Aborted(ClientError::rows_changed(&plan.entry.name, expected, written)).into()
-        );
-    }
+    verify_count(&link.server, plan, captured.len(), &ok)?;
     let now = match rest.next() {
         Some(QueryResult::Rows(rows)) => {
             rows.into_iter().map(|row| capture::decode(description, row)).collect()
         }
-        Some(QueryResult::Error(error)) => return Err(StatementError::Server(error).into()),
+        Some(QueryResult::Error(error)) => return Err(WriteError::Server(error)),
         _ => None,
     };
     let same_rows = |now: &Vec<_>| now.iter().map(key_of).eq(captured.iter().map(key_of));
@@ -99,15 +97,15 @@ pub async fn capture_by_key(
     (branch.mysql.locked, branch.mysql.opened) = (Some(Instant::now()), opened);
     branch.relinked |= write.verb == Verb::Update && description.assigns_references(&write.assigned);
     branch.captured(table, captured, write.verb == Verb::Delete);
-    conn.note_matched(write.verb, &ok);
-    conn.server.tracked.wrote();
+    link.note_matched(write.verb, &ok);
+    link.server.tracked.wrote();
     let last = OkPacket { status: ok.status & !MORE_RESULTS, ..ok.clone() };
     let payload = if after.is_some() {
         changes::replaced(&payload, &last, &changes::of(&payload, &ok)).into()
     } else {
         payload
     };
-    Ok(Some(Ran { payload, ok: last, given: None, diagnostics: None }))
+    Ok(Some(Ran { payload, ok: last, returned: None, diagnostics: None }))
 }
 
 async fn start_over(server: &mut ServerConnection, job: Job<'_>) -> Result<Option<Ran>, WriteError> {

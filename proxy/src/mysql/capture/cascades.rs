@@ -6,14 +6,17 @@
 use super::{
     compare::add_late_rows,
     images,
-    watch::{Effect, Watch},
-    write::{first_queries, refuse_too_large},
-    write_error::{StatementError, WriteError, altered, write_error},
+    steps::{first_queries, refuse_too_large},
+    watch::Watch,
+    write_error::{WriteError, altered, refused, table_of},
 };
 use crate::{
     backend::{Entry, Reference},
-    mysql::{Connection, ServerConnection},
-    txn::{Branch, ClientError},
+    mysql::{
+        link::{Link, ServerConnection},
+        plan::RowEffect,
+    },
+    txn::Branch,
 };
 use atone_undo_log::{
     mysql::capture::probe,
@@ -30,7 +33,7 @@ const PARENTS_PER_QUERY: usize = 500;
 pub struct Written {
     pub entry: Arc<Entry>,
     pub rows: Vec<Captured>,
-    pub effect: Effect,
+    pub effect: RowEffect,
 }
 
 /// The values that these rows have for a foreign key to them, as literals. One with a NULL has no children.
@@ -43,7 +46,7 @@ fn referenced_values(table: &Table, key: &Reference, rows: &[Captured]) -> Optio
 
 /// Watches these rows and, to any depth, the children that their change would reach.
 pub async fn watch_with_children(
-    conn: &mut Connection,
+    link: &mut Link,
     branch: &Branch,
     watch: &mut Watch,
     written: Vec<Written>,
@@ -57,8 +60,8 @@ pub async fn watch_with_children(
     let mut open = VecDeque::from(written);
     while let Some(Written { entry, rows, effect }) = open.pop_front() {
         let (count, bytes) = watch.size();
-        refuse_too_large(&conn.resource, branch, count, bytes)?;
-        let table = entry.table.as_ref().map_err(|_| altered())?;
+        refuse_too_large(&link.resource, branch, count, bytes)?;
+        let table = table_of(&entry)?;
         for (key, passed_on) in effect.cascades(&entry) {
             let id = (entry.name.clone(), key.child.clone(), key.columns.clone(), effect.clone());
             let known = followed.entry(id).or_default();
@@ -67,13 +70,13 @@ pub async fn watch_with_children(
             if values.is_empty() {
                 continue;
             }
-            let child = conn.frontend.mysql.table(&key.child.0, &key.child.1).await?;
+            let child = link.mysql.table(&key.child.0, &key.child.1).await?;
             if let Some(why) = key.unfollowable(table, child.as_deref()) {
-                return Err(StatementError::Refused(ClientError::table(&entry.name, &why)).into());
+                return Err(refused(&entry.name, &why));
             }
             let child = child.ok_or_else(altered)?;
-            first_queries(conn, &[&child], false, &[]).await?;
-            let rows = lock_children(&mut conn.server, &child, key, &values).await?;
+            first_queries(link, &[&child], false, &[]).await?;
+            let rows = lock_children(&mut link.server, &child, key, &values).await?;
             let at = watch.table(&child);
             watch.0[at].add(&rows, &passed_on, effect.columns.is_empty());
             watch.0[at].cascaded.extend(rows.iter().map(|row| row.key.bytes.clone()));
@@ -89,24 +92,24 @@ async fn lock_children(
     key: &Reference,
     values: &[Vec<String>],
 ) -> Result<Vec<Captured>, WriteError> {
-    let table = child.table.as_ref().map_err(|_| altered())?;
+    let table = table_of(child)?;
     let columns: Vec<&str> = key.columns.iter().map(|(column, _)| column.as_str()).collect();
     let index = probe::index_on(&child.mysql.created, &columns);
     let query = |values| probe::children(table, index, &columns, values);
     let queries: Vec<String> = values.chunks(PARENTS_PER_QUERY).map(query).collect();
-    images::read(server, table, &queries).await.map_err(write_error)
+    Ok(images::read(server, table, &queries).await?)
 }
 
 /// After the statement: finds the children whose own key a cascade has changed, under their parents' new values.
 pub async fn find_moved_children(
-    conn: &mut Connection,
+    link: &mut Link,
     branch: &Branch,
     watch: &mut Watch,
 ) -> Result<(), WriteError> {
     let mut open: VecDeque<usize> = (0..watch.0.len()).collect();
     while let Some(parent) = open.pop_front() {
         let (entry, effect) = (watch.0[parent].entry.clone(), watch.0[parent].effect.clone());
-        let table = entry.table.as_ref().map_err(|_| altered())?;
+        let table = table_of(&entry)?;
         for (key, passed_on) in effect.cascades(&entry).filter(|_| !effect.columns.is_empty()) {
             let moves = |child: &Table| {
                 (&child.schema, &child.name) == (&key.child.0, &key.child.1)
@@ -121,8 +124,8 @@ pub async fn find_moved_children(
                 continue;
             }
             let (child_entry, known) = (watch.0[child].entry.clone(), watch.0[child].after.len());
-            let rows = lock_children(&mut conn.server, &child_entry, key, &Vec::from_iter(after)).await?;
-            add_late_rows(conn, branch, &mut watch.0[child], rows).await?;
+            let rows = lock_children(&mut link.server, &child_entry, key, &Vec::from_iter(after)).await?;
+            add_late_rows(link, branch, &mut watch.0[child], rows).await?;
             if watch.0[child].after.len() > known {
                 open.push_back(child);
             }

@@ -2,13 +2,13 @@
 
 use super::{
     images,
-    watch::{Difference, Effect, Watch, Watched},
-    write::{refuse_inexact, refuse_too_large},
-    write_error::{StatementError, WriteError, aborted, altered, too_many, write_error},
+    steps::{refuse_inexact, refuse_too_large},
+    watch::{Difference, Watch, Watched},
+    write_error::{WriteError, aborted, altered, table_of, too_many},
 };
 use crate::{
     backend::Visibility,
-    mysql::Connection,
+    mysql::{link::Link, plan::RowEffect},
     resource::Resource,
     txn::{Branch, ClientError, ErrorKind},
 };
@@ -24,70 +24,63 @@ pub fn unverified(table: &str, hint: &str) -> WriteError {
         "the rows of {table} that the statement wrote could not all be identified: another session changed such rows \
          at the same time, or {hint}. The local transaction was rolled back; retry it"
     );
-    StatementError::Aborted(ClientError::new(ErrorKind::Retry, message)).into()
-}
-
-impl Watched {
-    pub fn table(&self) -> Result<&Table, WriteError> {
-        self.entry.table.as_ref().map_err(|_| altered())
-    }
+    WriteError::Aborted(ClientError::new(ErrorKind::Retry, message))
 }
 
 /// Reads images through the service account.
 async fn read_as_service(
-    conn: &Connection,
+    link: &Link,
     table: &Table,
     visibility: Visibility,
     queries: &[String],
 ) -> Result<Vec<Captured>, WriteError> {
-    let most = conn.resource.max_rows;
-    let queries: Vec<String> = queries.iter().map(|query| format!("{query} LIMIT {}", most + 1)).collect();
-    let rows: Vec<_> =
-        conn.frontend.mysql.read_rows(visibility, &queries).await?.into_iter().flatten().collect();
-    if rows.len() > most {
+    let max_rows = link.resource.max_rows;
+    let queries: Vec<String> =
+        queries.iter().map(|query| format!("{query} LIMIT {}", max_rows + 1)).collect();
+    let rows: Vec<_> = link.mysql.read_rows(visibility, &queries).await?.into_iter().flatten().collect();
+    if rows.len() > max_rows {
         return Err(too_many());
     }
     rows.into_iter().map(|row| capture::decode(table, row).ok_or_else(altered)).collect()
 }
 
 /// The last step before the statement: refuses what could not be undone, and counts the rows without a key.
-pub async fn read_before(conn: &mut Connection, watch: &mut Watch) -> Result<(), WriteError> {
+pub async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
     for watched in watch.0.iter_mut().filter(|watched| !watched.before.is_empty()) {
-        let (table, effect) = (watched.table()?, &watched.effect);
+        let (table, effect) = (table_of(&watched.entry)?, &watched.effect);
         let reinserted = effect.deletes || table.is_keyless() || effect.assigns(table, &table.key);
-        refuse_inexact(&mut conn.server, table, &watched.before, |column| {
+        refuse_inexact(&mut link.server, table, &watched.before, |column| {
             reinserted || effect.changes(table, column)
         })
         .await?;
         if table.is_keyless() {
             let query = watched.scope_of_rows(table).ok_or_else(altered)?.query(table);
-            count_copies(conn, watched, query).await?;
+            count_copies(link, watched, query).await?;
         }
     }
     Ok(())
 }
 
 /// Watches a part of a table without a key.
-pub async fn count_copies(conn: &Connection, watched: &mut Watched, query: String) -> Result<(), WriteError> {
+pub async fn count_copies(link: &Link, watched: &mut Watched, query: String) -> Result<(), WriteError> {
     let copies =
-        read_as_service(conn, watched.table()?, Visibility::Latest, std::slice::from_ref(&query)).await?;
+        read_as_service(link, table_of(&watched.entry)?, Visibility::Latest, std::slice::from_ref(&query))
+            .await?;
     watched.scope = Some((query, copies));
     Ok(())
 }
 
 /// Reads the watched rows again after the statement.
-pub async fn read_after(conn: &mut Connection, watch: &mut Watch) -> Result<(), WriteError> {
+pub async fn read_after(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
     for watched in &mut watch.0 {
-        let table = watched.table()?;
+        let table = table_of(&watched.entry)?;
         watched.after = match &watched.scope {
             Some((query, _)) => {
-                read_as_service(conn, table, Visibility::Latest, std::slice::from_ref(query)).await?
+                read_as_service(link, table, Visibility::Latest, std::slice::from_ref(query)).await?
             }
             None => {
                 let queries = capture::image_of_rows(table, &capture::keys_of(table, &watched.before));
-                images::read_own(&mut conn.server, table, &queries.ok_or_else(altered)?)
-                    .await
-                    .map_err(write_error)?
+                images::read_own(&mut link.server, table, &queries.ok_or_else(altered)?).await?
             }
         };
     }
@@ -97,13 +90,13 @@ pub async fn read_after(conn: &mut Connection, watch: &mut Watch) -> Result<(), 
 /// Adds rows that were found and locked only after the statement. Such a row is new unless it existed before:
 /// by an earlier change of this branch, or else in the committed data, which the lock keeps as it was.
 pub async fn add_late_rows(
-    conn: &Connection,
+    link: &Link,
     branch: &Branch,
     watched: &mut Watched,
     mut rows: Vec<Captured>,
 ) -> Result<(), WriteError> {
     let entry = watched.entry.clone();
-    let table = entry.table.as_ref().map_err(|_| altered())?;
+    let table = table_of(&entry)?;
     let mut known: HashSet<Vec<u8>> = watched.after.iter().map(|row| row.key.bytes.clone()).collect();
     rows.retain(|row| known.insert(row.key.bytes.clone()));
     let existed = branch.existence(&entry.name);
@@ -115,7 +108,7 @@ pub async fn add_late_rows(
     let own: Vec<Captured> = unwatched(Some(&true)).cloned().collect();
     let queries = capture::image_without_lock(table, &capture::keys_of(table, unwatched(None)));
     let committed =
-        read_as_service(conn, table, Visibility::Committed, &queries.ok_or_else(altered)?).await?;
+        read_as_service(link, table, Visibility::Committed, &queries.ok_or_else(altered)?).await?;
     // Another session wrote it just before the statement. Its children and its JSON were not examined.
     let same: HashSet<_> = rows.iter().map(|row| &row.row).collect();
     let inexact = |row: &Captured| {
@@ -136,7 +129,7 @@ pub async fn add_late_rows(
             entry.name
         )));
     }
-    watched.add(&[own, committed].concat(), &Effect::default(), false);
+    watched.add(&[own, committed].concat(), &RowEffect::default(), false);
     watched.after.extend(rows);
     Ok(())
 }

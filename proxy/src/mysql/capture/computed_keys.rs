@@ -3,23 +3,20 @@
 //! transaction back.
 
 use super::{
-    auto_increment,
-    auto_increment::Key,
     images,
-    plan::Plan,
-    write::Ran,
-    write_error::{StatementError, WriteError, write_error},
+    job::Ran,
+    write_error::{WriteError, aborted, refused},
 };
 use crate::{
-    mysql::{Diagnostics, QueryResult, ServerConnection, diagnostics::NO_ROWS},
+    mysql::{
+        link::{Diagnostics, NO_ROWS, QueryResult, ServerConnection},
+        plan::{Key, Plan, auto_increment},
+    },
     txn::ClientError,
     wire::mysql::reply::OkPacket,
 };
 use atone_undo_log::{
-    mysql::{
-        capture,
-        capture::{Computed, KeyChange},
-    },
+    mysql::capture::{self, Computed, KeyChange},
     table::{Captured, Table},
 };
 use std::{collections::BTreeSet, io};
@@ -52,13 +49,13 @@ pub async fn plan_move<'p>(
     });
     let Some(wanted) = wanted.map(distinct) else {
         let why = "the statement assigns its key a NULL or a value that is not of the column's type";
-        return Err(StatementError::Refused(ClientError::table(&plan.entry.name, why)).into());
+        return Err(refused(&plan.entry.name, why));
     };
     let mut occupied = false;
     if !change.plain {
         let there = images::read_keys(server, table, &wanted).await;
         let ours: BTreeSet<&[u8]> = captured.iter().map(|c| c.key.bytes.as_slice()).collect();
-        occupied = there.map_err(write_error)?.iter().any(|row| !ours.contains(row.key.bytes.as_slice()));
+        occupied = there?.iter().any(|row| !ours.contains(row.key.bytes.as_slice()));
     }
     Ok(Some(Moving { change, wanted, occupied }))
 }
@@ -75,7 +72,7 @@ pub async fn keys_are_taken(
     }
     let known: Vec<Vec<String>> = keys.iter().filter_map(|key| key.iter().cloned().collect()).collect();
     let there = images::read_keys(server, table, &distinct(known)).await;
-    Ok(!there.map_err(write_error)?.is_empty())
+    Ok(!there?.is_empty())
 }
 
 /// Reads the rows at their new keys and pairs them with their before images. Any mismatch aborts the
@@ -93,10 +90,10 @@ pub async fn read_moved(
     let unverified_error =
         ClientError::moved_rows_not_found(&name, expected, if moving.occupied { 0 } else { found.len() });
     if moving.occupied || found.len() != expected {
-        return Err(StatementError::Aborted(unverified_error).into());
+        return Err(WriteError::Aborted(unverified_error));
     }
     let pairs = moving.change.pair(table, captured, computed, found);
-    pairs.ok_or_else(|| StatementError::Aborted(unverified_error).into())
+    pairs.ok_or(WriteError::Aborted(unverified_error))
 }
 
 /// Reads the distinct rows at these keys, after the statement that wrote them.
@@ -106,7 +103,7 @@ async fn read_at_keys(
     keys: &[Vec<String>],
 ) -> Result<Vec<Captured>, WriteError> {
     let found =
-        images::read_keys(server, table, keys).await.map_err(write_error).map_err(abort_after_write)?;
+        images::read_keys(server, table, keys).await.map_err(|error| abort_after_write(error.into()))?;
     let mut seen = BTreeSet::new();
     Ok(found.into_iter().filter(|row| seen.insert(row.key.bytes.clone())).collect())
 }
@@ -123,7 +120,7 @@ pub async fn read_inserted(
     if occupied || found.len() != keys.len() {
         let found = if occupied { 0 } else { found.len() };
         let failure = ClientError::inserted_rows_not_found(&table.full_name(), keys.len(), found);
-        return Err(StatementError::Aborted(failure).into());
+        return Err(WriteError::Aborted(failure));
     }
     Ok(found)
 }
@@ -137,11 +134,10 @@ pub async fn with_generated_keys(
     step: u64,
 ) -> Result<Vec<Vec<String>>, WriteError> {
     let (first, count) = (ok.last_insert_id, auto_increment::generated(&keys));
-    let unverified_error =
-        || StatementError::Aborted(ClientError::ambiguous_generated_keys(&table.full_name()));
+    let unverified_error = || WriteError::Aborted(ClientError::ambiguous_generated_keys(&table.full_name()));
     if !auto_increment::mixes(&keys) {
         let number = |at: u64| first.saturating_add(step.saturating_mul(at)).to_string();
-        return auto_increment::numbered(keys, (0..).map(number)).ok_or_else(|| unverified_error().into());
+        return auto_increment::numbered(keys, (0..).map(number)).ok_or_else(unverified_error);
     }
     // Generated numbers ascend from the first. They are identified if exactly that many other keys follow
     // it.
@@ -155,12 +151,12 @@ pub async fn with_generated_keys(
         QueryResult::Rows(_) | QueryResult::Ok(..) | QueryResult::Error(_) | QueryResult::TooMany => None,
     };
     let keys = auto_increment::numbered(keys, numbers.ok_or_else(unverified_error)?.into_iter());
-    keys.ok_or_else(|| unverified_error().into())
+    keys.ok_or_else(unverified_error)
 }
 
 /// Saves a statement's diagnostics before the proxy's next query clears them.
 pub async fn save_diagnostics(server: &mut ServerConnection, ran: &Ran) -> io::Result<Diagnostics> {
-    let rows = if ran.given.is_some() { NO_ROWS } else { ran.ok.affected.cast_signed() };
+    let rows = if ran.returned.is_some() { NO_ROWS } else { ran.ok.affected.cast_signed() };
     Diagnostics::keep(server, rows, ran.ok.warnings > 0).await
 }
 
@@ -170,7 +166,7 @@ fn distinct(keys: Vec<Vec<String>>) -> Vec<Vec<String>> {
 
 /// The keys of an INSERT's rows, given the results of its key queries.
 pub fn resolved_keys(plan: &Plan, table: &Table, reply: Vec<QueryResult>) -> Result<Vec<Key>, WriteError> {
-    let refused = |why: &str| StatementError::Refused(ClientError::table(&plan.entry.name, why));
+    let refuse = |why: &str| refused(&plan.entry.name, why);
     let mut values = Vec::new();
     for result in reply {
         match result {
@@ -181,25 +177,21 @@ pub fn resolved_keys(plan: &Plan, table: &Table, reply: Vec<QueryResult>) -> Res
                          advance ({}); give a plain value",
                     error.message()
                 );
-                return Err(refused(&why).into());
+                return Err(refuse(&why));
             }
             QueryResult::Ok(..) | QueryResult::TooMany => {
-                return Err(refused("its key's value is too large").into());
+                return Err(refuse("its key's value is too large"));
             }
         }
     }
-    Ok(auto_increment::resolve(plan, table, &values).map_err(|why| refused(&why))?)
+    auto_increment::resolve(plan, table, &values).map_err(|why| refuse(&why))
 }
 
 /// The statement has run, so an error must abort the transaction. Its rows would otherwise stay uncaptured.
 pub fn abort_after_write(error: WriteError) -> WriteError {
     match error {
-        WriteError::StatementError(StatementError::Server(error)) => {
-            StatementError::Aborted(ClientError::rolled_back(&error.message())).into()
-        }
-        WriteError::StatementError(StatementError::Refused(failure)) => {
-            StatementError::Aborted(failure).into()
-        }
+        WriteError::Server(error) => aborted(&error.message()),
+        WriteError::Refused(failure) => WriteError::Aborted(failure),
         other => other,
     }
 }

@@ -1,7 +1,7 @@
 //! Reads row images on the session's own connection.
 
 use crate::{
-    mysql::{QueryResult, ServerConnection, opened_tables::OpenedTables},
+    mysql::link::{QueryResult, ServerConnection},
     txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError},
 };
 use atone_undo_log::{
@@ -20,7 +20,7 @@ pub async fn read_inserts(
     table: Option<usize>,
 ) -> Result<AfterImages, CommitError> {
     let lookups = inserted_rows(branch, table)?;
-    read_and_resolve(server, branch, lookups).await
+    read_and_resolve(server, branch, lookups, false).await
 }
 
 /// The queries for some rows of one table.
@@ -51,13 +51,16 @@ async fn read_and_resolve(
     server: &mut ServerConnection,
     branch: &mut Branch,
     lookups: Vec<Lookup>,
+    mut counts_opens: bool,
 ) -> Result<AfterImages, CommitError> {
     let (mut after, mut bytes) = (AfterImages::new(), 0);
     for lookups in lookups.chunks(LOOKUPS_AT_ONCE) {
-        let mut results = server
-            .query(&Vec::from_iter(lookups.iter().flat_map(|lookup| &lookup.queries)))
-            .await?
-            .into_iter();
+        let queries = Vec::from_iter(lookups.iter().flat_map(|lookup| &lookup.queries));
+        let (results, opened) = server.query_counting_opens(&queries, counts_opens).await?;
+        if opened.is_some() {
+            (branch.mysql.opened, counts_opens) = (opened, false);
+        }
+        let mut results = results.into_iter();
         for Lookup { table, queries, insert } in lookups {
             let description = description(branch, *table)?;
             let rows = match decode(description, results.by_ref().take(queries.len()).collect()) {
@@ -90,23 +93,11 @@ pub async fn read_keys(
     read(server, table, &capture::image_of_inserts(table, keys)).await
 }
 
-/// Reads the after image of every written row, and with the first query the server's count of opened tables.
+/// Reads the after image of every written row. With `counts_opens`, the branch also gets the server's count of opened tables.
 pub async fn read_after_images(
     server: &mut ServerConnection,
     branch: &mut Branch,
-) -> Result<AfterImages, CommitError> {
-    server.opened = OpenedTables::Wanted;
-    let after = after_images(server, branch).await;
-    if let OpenedTables::Counted(opened) = std::mem::take(&mut server.opened) {
-        branch.mysql.opened = opened;
-    }
-    after
-}
-
-/// Reads the after image of every written row.
-pub async fn after_images(
-    server: &mut ServerConnection,
-    branch: &mut Branch,
+    counts_opens: bool,
 ) -> Result<AfterImages, CommitError> {
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
     let mut want = |table: usize, row| {
@@ -132,7 +123,7 @@ pub async fn after_images(
             .ok_or(damaged)?;
         lookups.push(Lookup { table, queries, insert: None });
     }
-    read_and_resolve(server, branch, lookups).await
+    read_and_resolve(server, branch, lookups, counts_opens).await
 }
 
 fn size(rows: &[Captured]) -> usize {

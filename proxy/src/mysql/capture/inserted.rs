@@ -8,20 +8,22 @@ use super::{
     cascades::{Written, find_moved_children, watch_with_children},
     compare::{add_late_rows, count_copies, read_after, read_before, record_differences, unverified},
     computed_keys::save_diagnostics,
-    given::GivenValues,
     images,
+    job::{Compared, Job, Ran},
     probes::{Hit, Probes, Reader, find_by_values},
-    reads::Prediction,
+    steps::{first_queries, refuse_too_large, send_write},
     tally::{Tally, writes_despite_ignore},
-    watch::{Difference, Effect, Watch, Watched},
-    write::{Compared, Job, Ran, first_queries, refuse_too_large, run_write},
-    write_error::{StatementError, WriteError, altered, rows_of, write_error},
+    watch::{Difference, Watch, Watched},
+    write_error::{WriteError, refused, rows_of, table_of},
 };
 use crate::{
     backend::Visibility,
-    mysql::{Connection, QueryResult, server_errors::LOCKED},
-    txn::{Branch, ClientError},
-    wire::mysql::capability::FOUND_ROWS,
+    mysql::{
+        error::LOCKED,
+        link::{Link, QueryResult, TextRow},
+        plan::{GivenValues, Prediction, RowEffect},
+    },
+    txn::Branch,
 };
 use atone_undo_log::mysql::{
     analyze::{Conflict, Selection, assigned_on_conflict},
@@ -34,40 +36,40 @@ const HINT: &str =
 
 /// Runs the write, and adds its rows to `branch`.
 pub async fn capture_inserted(
-    conn: &mut Connection,
+    link: &mut Link,
     branch: &mut Branch,
     job: Job<'_>,
     given: &GivenValues,
 ) -> Result<Compared, WriteError> {
     let (plan, write) = (job.plan, &job.plan.write);
-    let table = plan.entry.table.as_ref().map_err(|_| altered())?;
-    images::read_inserts(&mut conn.server, branch, None).await.map_err(write_error)?;
-    let probes = Probes { table, given, rows: given.values(plan, table, evaluate(conn, job, given).await?) };
-    refuse_too_large(&conn.resource, branch, probes.rows.len(), 0)?;
+    let table = table_of(&plan.entry)?;
+    images::read_inserts(&mut link.server, branch, None).await?;
+    let probes = Probes { table, given, rows: given.values(plan, table, evaluate(link, job, given).await?) };
+    refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
     let (mut watch, mut hits) = (Watch::default(), Vec::new());
     watch.table(&plan.entry);
     if table.is_keyless() {
         // A query without rows leaves nothing to look for.
         if !probes.rows.is_empty() || given.columns.is_empty() {
-            count_copies(conn, &mut watch.0[0], given.scope(&probes.rows).query(table)).await?;
+            count_copies(link, &mut watch.0[0], given.scope(&probes.rows).query(table)).await?;
         }
     } else if write.conflict != Conflict::Keep {
         // Only values that exist are locked, because the lock for a missing one would cover a gap.
         let existing =
-            find_by_values(conn, &probes, &probes.all(), Reader::Service(Visibility::Latest)).await?;
+            find_by_values(link, &probes, &probes.all(), Reader::Service(Visibility::Latest)).await?;
         let existing: BTreeSet<_> = existing.into_iter().flat_map(|hit| hit.lookups).collect();
         hits =
-            find_by_values(conn, &probes, &Vec::from_iter(existing), Reader::Session("FOR UPDATE")).await?;
+            find_by_values(link, &probes, &Vec::from_iter(existing), Reader::Session("FOR UPDATE")).await?;
         let columns =
             assigned_on_conflict(job.sql, job.settings.mode, write).into_iter().map(|a| a.0).collect();
-        let effect = Effect { deletes: write.conflict == Conflict::Replace, columns };
+        let effect = RowEffect { deletes: write.conflict == Conflict::Replace, columns };
         let written = Written {
             entry: plan.entry.clone(),
             rows: hits.iter().map(|hit| hit.row.clone()).collect(),
             effect,
         };
-        watch_with_children(conn, branch, &mut watch, vec![written]).await?;
-        read_before(conn, &mut watch).await?;
+        watch_with_children(link, branch, &mut watch, vec![written]).await?;
+        read_before(link, &mut watch).await?;
     }
     let mut rewritten = given.rewritten(plan, job.sql, &probes.rows);
     if given.prediction == Prediction::Current
@@ -76,21 +78,17 @@ pub async fn capture_inserted(
     {
         // At READ COMMITTED the query would lock nothing, and could not be checked afterwards.
         let sql = probe::text_of(job.sql, 0..job.sql.len(), write, &plan.params);
-        rewritten = Some(Selection::of(&sql, job.settings.mode).locked(!conn.frontend.mysql.is_mariadb()));
+        rewritten = Some(Selection::of(&sql, job.settings.mode).locked(!link.mysql.is_mariadb()));
     }
-    let mut ran = run_write(conn, job, rewritten, table.auto_increment.is_some()).await?;
-    ran.diagnostics = Some(save_diagnostics(&mut conn.server, &ran).await?);
-    let compared = compare_inserted(conn, branch, job, &probes, (watch, hits), &ran).await;
+    let mut ran = send_write(link, job, rewritten, table.auto_increment.is_some()).await?;
+    ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
+    let compared = compare_inserted(link, branch, job, &probes, (watch, hits), &ran).await;
     Ok((ran, compared))
 }
 
-async fn evaluate(
-    conn: &mut Connection,
-    job: Job<'_>,
-    given: &GivenValues,
-) -> Result<Vec<crate::mysql::TextRow>, WriteError> {
+async fn evaluate(link: &mut Link, job: Job<'_>, given: &GivenValues) -> Result<Vec<TextRow>, WriteError> {
     let mut rows = Vec::new();
-    for result in first_queries(conn, &[&job.plan.entry], job.autocommit, &given.queries).await? {
+    for result in first_queries(link, &[&job.plan.entry], job.autocommit, &given.queries).await? {
         match result {
             // The INSERT itself would fail in the same way, unless a value refers to another column.
             QueryResult::Error(error)
@@ -100,7 +98,7 @@ async fn evaluate(
                     "the INSERT has a key value that cannot be evaluated in advance ({}); give a plain value",
                     error.message()
                 );
-                return Err(StatementError::Refused(ClientError::table(&job.plan.entry.name, &why)).into());
+                return Err(refused(&job.plan.entry.name, &why));
             }
             result => rows.extend(rows_of(result)?),
         }
@@ -109,7 +107,7 @@ async fn evaluate(
 }
 
 async fn compare_inserted(
-    conn: &mut Connection,
+    link: &mut Link,
     branch: &mut Branch,
     job: Job<'_>,
     probes: &Probes<'_>,
@@ -117,20 +115,20 @@ async fn compare_inserted(
     ran: &Ran,
 ) -> Result<(), WriteError> {
     let (write, ok, name) = (&job.plan.write, &ran.ok, &job.plan.entry.name);
-    let unverified = || unverified(name, HINT);
-    read_after(conn, &mut watch).await?;
+    let not_found = || unverified(name, HINT);
+    read_after(link, &mut watch).await?;
     // A stronger lock than INSERT IGNORE has taken would deadlock with another one.
-    let found = find_by_values(conn, probes, &probes.all(), Reader::Session("LOCK IN SHARE MODE")).await?;
+    let found = find_by_values(link, probes, &probes.all(), Reader::Session("LOCK IN SHARE MODE")).await?;
     let mut in_order: Vec<&Hit> = found.iter().collect();
     in_order.sort_by_key(|hit| hit.lookups.first().map(|(_, row)| *row));
-    add_late_rows(conn, branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
+    add_late_rows(link, branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
         .await?;
     hits.extend(found);
     let moved: BTreeSet<_> =
         watch.0[0].gone().filter_map(|row| probes.given.new_key(probes.table, row)).collect();
     if !moved.is_empty() {
-        let moved = images::read_keys(&mut conn.server, probes.table, &Vec::from_iter(moved)).await;
-        add_late_rows(conn, branch, &mut watch.0[0], moved.map_err(write_error)?).await?;
+        let moved = images::read_keys(&mut link.server, probes.table, &Vec::from_iter(moved)).await;
+        add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
     }
     // IGNORE may skip any row, but then the reply has the exact number of writes.
     let writes = writes_despite_ignore(ok).filter(|_| write.ignore && !write.returning);
@@ -141,68 +139,61 @@ async fn compare_inserted(
         let new = watch.0[0].after.iter().filter(|row| !watch.0[0].has(row)).count() as u64;
         let missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new) };
         let missing = writes.map_or(missing, |writes| missing.min(writes.saturating_sub(new)));
-        find_numbered(conn, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
+        find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
     }
-    find_moved_children(conn, branch, &mut watch).await?;
+    find_moved_children(link, branch, &mut watch).await?;
     let watched: HashSet<Vec<u8>> = watch.0[0].before.iter().map(|row| row.key.bytes.clone()).collect();
     let differences = watch.0.into_iter().enumerate().map(|(at, table)| table.difference(at == 0));
-    let differences: Vec<Difference> = differences.collect::<Option<_>>().ok_or_else(unverified)?;
+    let differences: Vec<Difference> = differences.collect::<Option<_>>().ok_or_else(not_found)?;
     let own = &differences[0];
     if !overwrites {
         let complete = own.new.len() as u64 == ok.affected && own.len() == own.new.len();
         return if complete {
-            record_differences(&conn.resource, branch, differences, write.ignore)
+            record_differences(&link.resource, branch, differences, write.ignore)
         } else {
-            Err(unverified())
+            Err(not_found())
         };
     }
     let seen = (own.new.len() + own.changed.len()) as u64;
     if writes == Some(seen) {
-        return record_differences(&conn.resource, branch, differences, true);
+        return record_differences(&link.resource, branch, differences, true);
     }
-    let affected = ran.given.is_none().then_some(ok.affected);
+    let affected = ran.returned.is_none().then_some(ok.affected);
     // The first number of the info is the number of rows, if there are several.
     let count = if write.returning { Some(ok.affected) } else { ok.matched() };
     let same_rows = write.rows.query.is_none() || count.is_none_or(|count| count == tally.rows);
-    let found_rows = conn.server.capabilities & FOUND_ROWS != 0;
+    let found_rows = link.server.counts_matched();
     let unexplained = tally.unexplained(write.conflict, affected, found_rows, own).filter(|_| same_rows);
-    let unexplained = unexplained.ok_or_else(unverified)?;
+    let unexplained = unexplained.ok_or_else(not_found)?;
     // The count cannot tell a row that was written unchanged from one that was written elsewhere.
     let counts_unchanged = found_rows || write.conflict == Conflict::Replace;
     let all_seen = unexplained == 0 && (seen == tally.rows || !counts_unchanged);
-    if !all_seen && !gave_predicted_rows(conn, job, probes).await? {
-        return Err(super::compare::unverified(
-            name,
-            "its query gives other keys each time (select them first)",
-        ));
+    if !all_seen && !gave_predicted_rows(link, job, probes).await? {
+        return Err(unverified(name, "its query gives other keys each time (select them first)"));
     }
     if unexplained > 0 {
         // They may be repeated writes. But they may also hide a row that another session inserted at the last moment.
         let committed =
-            find_by_values(conn, probes, &probes.all(), Reader::Service(Visibility::Committed)).await?;
+            find_by_values(link, probes, &probes.all(), Reader::Service(Visibility::Committed)).await?;
         let written = branch.existence(name);
         if committed
             .iter()
             .map(|hit| &hit.row.key.bytes)
             .any(|key| !watched.contains(key) && !written.contains_key(&**key))
         {
-            return Err(unverified());
+            return Err(not_found());
         }
     }
-    record_differences(&conn.resource, branch, differences, true)
+    record_differences(&link.resource, branch, differences, true)
 }
 
 /// Whether the statement's queries gave the values that were evaluated before it.
-async fn gave_predicted_rows(
-    conn: &mut Connection,
-    job: Job<'_>,
-    probes: &Probes<'_>,
-) -> Result<bool, WriteError> {
+async fn gave_predicted_rows(link: &mut Link, job: Job<'_>, probes: &Probes<'_>) -> Result<bool, WriteError> {
     let given = probes.given;
     match given.prediction {
         Prediction::Locked => Ok(true),
         Prediction::Current => {
-            let again = evaluate(conn, Job { autocommit: false, ..job }, given).await?;
+            let again = evaluate(link, Job { autocommit: false, ..job }, given).await?;
             Ok(given.agree(probes.rows.clone(), given.values(job.plan, probes.table, again)))
         }
         Prediction::Random | Prediction::Stale => Ok(false),
@@ -212,27 +203,27 @@ async fn gave_predicted_rows(
 /// Finds `missing` new rows by their generated numbers, which ascend from `first`. Other sessions' numbers may lie
 /// between them.
 async fn find_numbered(
-    conn: &mut Connection,
+    link: &mut Link,
     branch: &Branch,
     watched: &mut Watched,
     first: u64,
     mut missing: usize,
 ) -> Result<(), WriteError> {
     let entry = watched.entry.clone();
-    let table = entry.table.as_ref().map_err(|_| altered())?;
+    let table = table_of(&entry)?;
     let Some(column) = table.auto_increment.filter(|_| first > 0) else { return Ok(()) };
     let (index, mut next) =
         (probe::index_on(&entry.mysql.created, &[&table.columns[column].name]), u128::from(first));
     let new = |watched: &Watched| watched.after.iter().filter(|row| !watched.has(row)).count();
     while missing > 0 {
         let query = probe::numbered_from(table, column, index, next, missing);
-        let rows = images::read_own(&mut conn.server, table, &[query]).await.map_err(write_error)?;
+        let rows = images::read_own(&mut link.server, table, &[query]).await?;
         let last = rows
             .last()
             .and_then(|row| std::str::from_utf8(row.row.0[column].as_deref()?).ok()?.parse::<u128>().ok());
         let Some(last) = last else { break };
         let (known, before) = (new(watched), watched.before.len());
-        add_late_rows(conn, branch, watched, rows).await?;
+        add_late_rows(link, branch, watched, rows).await?;
         watched.forget_since(before);
         (missing, next) = (missing - (new(watched) - known), last + 1);
     }

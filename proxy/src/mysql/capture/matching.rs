@@ -7,17 +7,19 @@ use super::{
     cascades::{Written, find_moved_children, watch_with_children},
     compare::{add_late_rows, read_after, read_before, record_differences, unverified},
     computed_keys::save_diagnostics,
-    direct::{before_images, rows_matched},
     images,
-    plan::Target,
-    reads::Prediction,
+    job::{Compared, Job},
+    steps::{before_images, first_queries, rows_matched, send_write},
     watch::{Difference, Watch},
-    write::{Compared, Job, first_queries, run_write},
-    write_error::{StatementError, WriteError, altered, rows_of, write_error},
+    write_error::{WriteError, altered, refused, rows_of, table_of},
 };
 use crate::{
-    mysql::{Connection, QueryResult, ServerConnection, TextRow, statement::read_kind::has_skip_locked},
-    txn::{Branch, ClientError},
+    mysql::{
+        link::{Link, QueryResult, ServerConnection, TextRow},
+        plan::{Prediction, Target},
+        statement::has_skip_locked,
+    },
+    txn::Branch,
     wire::mysql::reply::OkPacket,
 };
 use atone_undo_log::{
@@ -40,56 +42,52 @@ struct Matched {
 
 /// Runs the write, and adds its rows to `branch`.
 pub async fn capture_matching(
-    conn: &mut Connection,
+    link: &mut Link,
     branch: &mut Branch,
     job: Job<'_>,
     targets: &[Target],
 ) -> Result<Compared, WriteError> {
-    images::read_inserts(&mut conn.server, branch, None).await.map_err(write_error)?;
-    let mut matched = lock_matching(conn, job, targets).await?;
+    images::read_inserts(&mut link.server, branch, None).await?;
+    let mut matched = lock_matching(link, job, targets).await?;
     let written = targets.iter().zip(&matched.rows).map(|(target, rows)| Written {
         entry: target.entry.clone(),
         rows: rows.clone(),
         effect: target.effect.clone(),
     });
     let mut watch = Watch::default();
-    watch_with_children(conn, branch, &mut watch, written.collect()).await?;
-    read_before(conn, &mut watch).await?;
+    watch_with_children(link, branch, &mut watch, written.collect()).await?;
+    read_before(link, &mut watch).await?;
     let rewritten = restricted(job, targets, &matched.rows, &mut watch);
     matched.restricted = rewritten.is_some();
     if matched.restricted && job.plan.prediction == Prediction::Stale {
         let why = "the statement chooses its rows through a view, and cascades to some of them (select their keys first)";
-        return Err(StatementError::Refused(ClientError::table(&job.plan.entry.name, why)).into());
+        return Err(refused(&job.plan.entry.name, why));
     }
-    let mut ran = run_write(conn, job, rewritten, false).await?;
-    ran.diagnostics = Some(save_diagnostics(&mut conn.server, &ran).await?);
-    let compared = compare_matching(conn, branch, job, targets, (watch, matched), &ran.ok).await;
+    let mut ran = send_write(link, job, rewritten, false).await?;
+    ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
+    let compared = compare_matching(link, branch, job, targets, (watch, matched), &ran.ok).await;
     Ok((ran, compared))
 }
 
-async fn lock_matching(
-    conn: &mut Connection,
-    job: Job<'_>,
-    targets: &[Target],
-) -> Result<Matched, WriteError> {
+async fn lock_matching(link: &mut Link, job: Job<'_>, targets: &[Target]) -> Result<Matched, WriteError> {
     let plan = job.plan;
     let entries: Vec<_> = targets.iter().map(|target| &*target.entry).collect();
     let mut queries = Vec::from_iter(plan.keep_variables.iter().flatten().cloned());
     queries.insert(queries.len() / 2, plan.image.clone().ok_or_else(altered)?);
     let mut found = Vec::new();
-    for result in first_queries(conn, &entries, job.autocommit, &queries).await? {
+    for result in first_queries(link, &entries, job.autocommit, &queries).await? {
         if !matches!(result, QueryResult::Ok(..)) {
             found = rows_of(result)?;
         }
     }
     if plan.write.join.is_some() {
         return Ok(Matched {
-            rows: rows_of_join(&mut conn.server, targets, found).await?,
+            rows: rows_of_join(&mut link.server, targets, found).await?,
             new_keys: Vec::new(),
             restricted: false,
         });
     }
-    let table = plan.entry.table.as_ref().map_err(|_| altered())?;
+    let table = table_of(&plan.entry)?;
     let (rows, computed) = before_images(plan, table, found)?;
     // The server rejects a key that is NULL or of another type, or else the count shows a missing row.
     let wanted =
@@ -106,7 +104,7 @@ async fn rows_of_join(
 ) -> Result<Vec<Vec<Captured>>, WriteError> {
     let (mut all, mut from) = (Vec::new(), 0);
     for target in targets {
-        let table = target.entry.table.as_ref().map_err(|_| altered())?;
+        let table = table_of(&target.entry)?;
         let columns = from..from + capture::identifying(table).len();
         from = columns.end;
         let values: BTreeSet<&[Option<Vec<u8>>]> =
@@ -124,28 +122,28 @@ async fn rows_of_join(
             let keys: Vec<Vec<Vec<u8>>> =
                 values.into_iter().filter_map(|key| key.iter().cloned().collect()).collect();
             let queries = capture::image_of_rows(table, &keys).ok_or_else(altered)?;
-            images::read(server, table, &queries).await.map_err(write_error)?
+            images::read(server, table, &queries).await?
         });
     }
     Ok(all)
 }
 
 async fn compare_matching(
-    conn: &mut Connection,
+    link: &mut Link,
     branch: &mut Branch,
     job: Job<'_>,
     targets: &[Target],
     (mut watch, matched): (Watch, Matched),
     ok: &OkPacket,
 ) -> Result<(), WriteError> {
-    let (write, unverified) = (&job.plan.write, || unverified(&job.plan.entry.name, HINT));
-    read_after(conn, &mut watch).await?;
-    let moved = images::read_keys(&mut conn.server, watch.0[0].table()?, &matched.new_keys).await;
-    add_late_rows(conn, branch, &mut watch.0[0], moved.map_err(write_error)?).await?;
-    find_moved_children(conn, branch, &mut watch).await?;
+    let (write, not_found) = (&job.plan.write, || unverified(&job.plan.entry.name, HINT));
+    read_after(link, &mut watch).await?;
+    let moved = images::read_keys(&mut link.server, table_of(&watch.0[0].entry)?, &matched.new_keys).await;
+    add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
+    find_moved_children(link, branch, &mut watch).await?;
     let differences: Option<Vec<Difference>> =
         watch.0.into_iter().map(|table| table.difference(false)).collect();
-    let differences = differences.ok_or_else(unverified)?;
+    let differences = differences.ok_or_else(not_found)?;
     let mut own = HashSet::new();
     for (target, rows) in targets.iter().zip(&matched.rows) {
         own.extend(rows.iter().map(|row| (&target.entry.name, &row.key.bytes)));
@@ -163,12 +161,12 @@ async fn compare_matching(
             let captured = if write.join.is_some() { own.len() } else { matched.rows[0].len() };
             let all_matched = (write.stable && job.plan.prediction == Prediction::Locked
                 || matched.restricted)
-                && rows_matched(&conn.server, write.verb, ok) == captured as u64;
+                && rows_matched(&link.server, write.verb, ok) == captured as u64;
             let changed = ok.info_number(1).unwrap_or(ok.affected);
             changed == differing || changed > differing && all_matched
         }
     };
-    if complete { record_differences(&conn.resource, branch, differences, false) } else { Err(unverified()) }
+    if complete { record_differences(&link.resource, branch, differences, false) } else { Err(not_found()) }
 }
 
 /// The statement restricted to the matched rows, where its count could not prove that it wrote no others.
@@ -188,6 +186,6 @@ fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &
         .into_iter()
         .map(|(target, table, rows)| Some((target.source.as_ref()?, table, rows.as_slice())));
     // SKIP LOCKED may skip other rows the second time.
-    (overlaps || has_skip_locked(job.text, job.settings.mode))
+    (overlaps || has_skip_locked(&job.statement.text, job.settings.mode))
         .then(|| capture::join_on_rows(job.sql, write, params, &joined.collect::<Option<Vec<_>>>()?))?
 }

@@ -1,31 +1,58 @@
-//! Row capture on MySQL and MariaDB.
+//! Row capture: runs a planned write, and finds the rows that it has changed.
 //!
-//! A write to one table whose rows are known in advance is captured [`direct`]ly: a locking read takes the before
-//! images, and the after images are read once, at COMMIT. For any other write, the rows that it may change are put
-//! under [`watch`], and are compared before and after it. A local write needs only its keys, which a [`batch`] reads.
+//! A write to one table whose rows are known in advance is captured directly: a locking read takes the before images, and the
+//! after images are read once, at COMMIT. For any other write, the rows that it may change are watched, and are compared before
+//! and after it. A local write needs only its keys, which [`capture_keys`] reads in the round trip that runs it.
 
-pub mod altered;
-pub mod analysis_cache;
-pub mod auto_increment;
-pub mod batch;
+mod altered;
+mod batch;
 mod by_key;
 mod cascades;
 mod compare;
-pub mod computed_keys;
-pub mod counter_update;
+mod computed_keys;
 mod direct;
-mod given;
-pub mod images;
+mod images;
 mod inserted;
-mod keys;
+mod job;
+mod local_keys;
 mod matching;
 mod pipelined;
-pub mod plan;
 mod probes;
-mod reads;
-pub mod returning;
+mod returning;
+mod steps;
 mod tally;
-pub mod trailing;
+mod trailing;
 mod watch;
-pub mod write;
-pub mod write_error;
+mod write_error;
+
+use crate::{
+    mysql::{link::Link, plan::Method},
+    txn::Branch,
+};
+pub use altered::recapture;
+pub use batch::{KeyedOutcome, Seen};
+use computed_keys::abort_after_write;
+pub use computed_keys::{resolved_keys, save_diagnostics};
+use direct::capture_directly;
+pub use images::{read_after_images, read_inserts};
+use inserted::capture_inserted;
+pub use job::{Attempt, Job, Ran};
+pub use local_keys::capture_keys;
+use matching::capture_matching;
+pub use returning::{send_autocommit_reply, send_write_reply};
+pub use trailing::Trailing;
+pub use write_error::{WriteError, aborted, rows_of};
+
+/// Runs the write, and adds its rows to `branch`.
+pub async fn capture_and_run(link: &mut Link, branch: &mut Branch, job: Job<'_>) -> Result<Ran, WriteError> {
+    let first = branch.changes.len();
+    let (ran, compared) = match &job.plan.method {
+        Method::Direct => (capture_directly(link, branch, job).await?, Ok(())),
+        Method::Matching(targets) => Box::pin(capture_matching(link, branch, job, targets)).await?,
+        Method::Given(given) => Box::pin(capture_inserted(link, branch, job, given)).await?,
+    };
+    if job.plan.is_counter_update {
+        branch.note_counter_update(first);
+    }
+    compared.map(|()| ran).map_err(abort_after_write)
+}

@@ -1,15 +1,15 @@
 //! Looks up the unique values that the rows of an INSERT give.
 
-use super::{
-    given::{GivenValues, Values},
-    write_error::{WriteError, altered, rows_of},
-};
+use super::write_error::{WriteError, altered, rows_of};
 use crate::{
     backend::Visibility,
-    mysql::{Connection, TextRow},
+    mysql::{
+        link::{Link, TextRow},
+        plan::{GivenValues, Values},
+    },
 };
 use atone_undo_log::{
-    mysql::{capture, capture::probe},
+    mysql::capture::{self, probe},
     table::{Captured, Table},
 };
 use std::collections::HashSet;
@@ -18,12 +18,12 @@ use std::collections::HashSet;
 const VALUES_PER_PROBE: usize = 100;
 
 /// One unique value of one row of the INSERT: indexes into its keys and its rows.
-pub type Lookup = (usize, usize);
+pub type UniqueValue = (usize, usize);
 
 /// An existing row, and the values that it has.
 pub struct Hit {
     pub row: Captured,
-    pub lookups: Vec<Lookup>,
+    pub lookups: Vec<UniqueValue>,
 }
 
 /// Who reads the rows.
@@ -44,7 +44,7 @@ pub struct Probes<'a> {
 
 impl Probes<'_> {
     /// Every value that can conflict, ordered by key.
-    pub fn all(&self) -> Vec<Lookup> {
+    pub fn all(&self) -> Vec<UniqueValue> {
         let all = (0..self.given.keys.len()).flat_map(|key| (0..self.rows.len()).map(move |row| (key, row)));
         all.filter(|lookup| self.value(*lookup).is_some()).collect()
     }
@@ -60,32 +60,30 @@ impl Probes<'_> {
             .collect()
     }
 
-    fn value(&self, (key, row): Lookup) -> Option<Vec<String>> {
+    fn value(&self, (key, row): UniqueValue) -> Option<Vec<String>> {
         self.given.of_key(&self.given.keys[key], &self.rows[row])
     }
 }
 
 /// Finds the rows that have these values, which must be ordered by key.
 pub async fn find_by_values(
-    conn: &mut Connection,
+    link: &mut Link,
     probes: &Probes<'_>,
-    lookups: &[Lookup],
+    lookups: &[UniqueValue],
     reader: Reader,
 ) -> Result<Vec<Hit>, WriteError> {
     let by_key = lookups.chunk_by(|a, b| a.0 == b.0);
-    let batches: Vec<&[Lookup]> = by_key.flat_map(|lookups| lookups.chunks(VALUES_PER_PROBE)).collect();
-    let query = |batch: &&[Lookup]| {
+    let batches: Vec<&[UniqueValue]> = by_key.flat_map(|lookups| lookups.chunks(VALUES_PER_PROBE)).collect();
+    let query = |batch: &&[UniqueValue]| {
         let values: Vec<_> = batch.iter().filter_map(|lookup| probes.value(*lookup)).collect();
         probe::probe(probes.table, &probes.given.keys[batch[0].0], &values)
     };
     let queries = batches.iter().map(query);
     let results: Vec<Vec<TextRow>> = match reader {
-        Reader::Service(visibility) => {
-            conn.frontend.mysql.read_rows(visibility, &Vec::from_iter(queries)).await?
-        }
+        Reader::Service(visibility) => link.mysql.read_rows(visibility, &Vec::from_iter(queries)).await?,
         Reader::Session(lock) => {
             let queries: Vec<String> = queries.map(|query| format!("{query} {lock}")).collect();
-            conn.server.query(&queries).await?.into_iter().map(rows_of).collect::<Result<_, _>>()?
+            link.server.query(&queries).await?.into_iter().map(rows_of).collect::<Result<_, _>>()?
         }
     };
     let mut hits = Vec::new();

@@ -72,7 +72,7 @@ impl Tally {
             .filter(|new| *new >= self.fresh + self.missing)?;
         let changed_back =
             found.kept.iter().filter(|row| self.revisited.contains(&row.key.bytes)).count() as u64;
-        let most = self.repeated + if replaces { kept } else { changed_back };
+        let explicable = self.repeated + if replaces { kept } else { changed_back };
         // RETURNING hides the count.
         let Some(affected) = affected else { return Some(1) };
         let written = match replaces || found_rows {
@@ -80,7 +80,7 @@ impl Tally {
             // MariaDB may count 1 for a row that it writes again unchanged.
             false => affected.checked_sub(inserted + 2 * (gone + changed))?.div_ceil(2) + gone + changed,
         };
-        written.checked_sub(gone + changed).filter(|more| *more <= most)
+        written.checked_sub(gone + changed).filter(|more| *more <= explicable)
     }
 }
 

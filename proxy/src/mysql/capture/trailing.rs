@@ -1,7 +1,10 @@
 //! Queries pipelined after a local write: its diagnostics, and the keys that it gave to rows.
 
-use super::{auto_increment, computed_keys::resolved_keys, write::Job};
-use crate::mysql::{Connection, Diagnostics, QueryResult, ServerConnection, diagnostics::DiagnosticsReplies};
+use super::{computed_keys::resolved_keys, job::Job};
+use crate::mysql::{
+    link::{Diagnostics, DiagnosticsReplies, Link, QueryResult, ServerConnection},
+    plan::auto_increment,
+};
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
     table::Table,
@@ -16,28 +19,26 @@ pub struct Trailing {
     pub results: Vec<QueryResult>,
 }
 
-/// The frames to send after the write.
-pub fn trailing_queries(server: &ServerConnection, more: &[String]) -> Vec<u8> {
-    let mut all = Diagnostics::queries(server);
-    all.extend(server.frames_of(more));
-    all
+/// The frames to send after the write, if it has key queries.
+pub fn trailing_queries(server: &ServerConnection, after: Option<&[String]>) -> Vec<u8> {
+    after.map(|after| [Diagnostics::queries(server), server.frames_of(after)].concat()).unwrap_or_default()
 }
 
 /// Reads their results.
-pub async fn trailing_results(server: &mut ServerConnection, more: usize) -> io::Result<Trailing> {
+pub async fn trailing_results(
+    server: &mut ServerConnection,
+    after: Option<Vec<String>>,
+) -> io::Result<Option<Trailing>> {
+    let Some(after) = after else { return Ok(None) };
     let reply = Some(Diagnostics::results(server).await?);
-    let mut results = Vec::with_capacity(more);
-    for _ in 0..more {
-        results.push(server.single_result().await?);
-    }
-    Ok(Trailing { reply, results })
+    Ok(Some(Trailing { reply, results: server.results(after.len()).await? }))
 }
 
 /// Queries for the keys after a write, if they must be read and the rows are known in advance. They take no
 /// locks, because after a failed write the rows belong to others.
-pub fn keys_after(conn: &Connection, job: Job<'_>) -> Option<Vec<String>> {
+pub fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
     let (plan, step) = (job.plan, job.settings.auto_increment_increment);
-    let table = plan.table().filter(|_| job.autocommit && !conn.state.tracked)?;
+    let table = plan.table().filter(|_| job.autocommit && !link.state.is_tracked())?;
     let keys = match (plan.write.verb, &plan.named) {
         (Verb::Insert, _) if plan.key_expressions.is_empty() => {
             let keys =

@@ -1,50 +1,18 @@
 //! The rows that a statement may change, and how they differ after it. The undo follows from that difference.
 
 use crate::{
-    backend::{Entry, Reference},
+    backend::Entry,
+    mysql::plan::RowEffect,
     txn::{Branch, Change},
 };
 use atone_undo_log::{
     mysql::capture::Scope,
-    table::{Captured, Key, Table},
+    table::{Captured, Table},
 };
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
     sync::Arc,
 };
-
-/// What may happen to a row.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Effect {
-    /// It may be deleted.
-    pub deletes: bool,
-    /// These columns may change. Their names are in lower case.
-    pub columns: BTreeSet<String>,
-}
-
-impl Effect {
-    /// Whether this stored column may change.
-    pub fn changes(&self, table: &Table, column: usize) -> bool {
-        self.columns.contains(&table.columns[column].name.to_lowercase())
-    }
-
-    /// Whether a value of this key may change.
-    pub fn assigns(&self, table: &Table, key: &Key) -> bool {
-        key.parts.iter().any(|part| self.changes(table, part.column))
-    }
-
-    /// The foreign keys that would pass it on, each with the effect on its children.
-    pub fn cascades<'e>(&'e self, entry: &'e Entry) -> impl Iterator<Item = (&'e Reference, Self)> {
-        entry.cascades.iter().filter_map(|key| {
-            let deleted = self.deletes && key.on_delete;
-            let updated = key.on_update
-                && key.columns.iter().any(|(_, own)| self.columns.contains(&own.to_lowercase()));
-            let changed = key.columns.iter().filter(|_| updated || deleted && key.sets_null);
-            let columns = changed.map(|(child, _)| child.to_lowercase()).collect();
-            (deleted || updated).then_some((key, Self { deletes: deleted && !key.sets_null, columns }))
-        })
-    }
-}
 
 /// The watched rows of one table.
 pub struct Watched {
@@ -53,7 +21,7 @@ pub struct Watched {
     pub before: Vec<Captured>,
     keys: HashSet<Vec<u8>>,
     /// Everything that may happen to any of them.
-    pub effect: Effect,
+    pub effect: RowEffect,
     /// Columns that may get another value than NULL.
     open: BTreeSet<String>,
     /// The keys of the rows that a cascade reaches.
@@ -86,7 +54,7 @@ impl Watch {
                 entry: entry.clone(),
                 before: Vec::new(),
                 keys: HashSet::new(),
-                effect: Effect::default(),
+                effect: RowEffect::default(),
                 open: BTreeSet::new(),
                 cascaded: HashSet::new(),
                 scope: None,
@@ -115,7 +83,7 @@ impl Watched {
     }
 
     /// Adds rows. `only_null`: the columns that change can only become NULL.
-    pub fn add(&mut self, rows: &[Captured], effect: &Effect, only_null: bool) {
+    pub fn add(&mut self, rows: &[Captured], effect: &RowEffect, only_null: bool) {
         self.before.extend(rows.iter().filter(|row| self.keys.insert(row.key.bytes.clone())).cloned());
         self.effect.deletes |= effect.deletes;
         self.effect.columns.extend(effect.columns.iter().cloned());

@@ -1,15 +1,14 @@
 //! The ways in which a captured write fails, and what each means for the local transaction.
 
-use super::plan::NoPlan;
 use crate::{
-    backend::BackendError,
-    mysql::{End, QueryResult, TextRow},
-    txn,
-    txn::{ClientError, ServerError},
+    backend::{BackendError, Entry},
+    mysql::link::{End, QueryResult, TextRow},
+    txn::{ClientError, CommitError, ServerError},
 };
+use atone_undo_log::table::Table;
 
 /// Why a write did not complete.
-pub enum StatementError {
+pub enum WriteError {
     /// The proxy refused it, and it had no effect.
     Refused(ClientError),
     /// The server returned an error for one of the proxy's queries.
@@ -18,12 +17,8 @@ pub enum StatementError {
     Failed(ServerError),
     /// The whole local transaction must be rolled back.
     Aborted(ClientError),
-}
-
-/// An error that ends either the session or the statement.
-pub enum WriteError {
+    /// The session ends.
     End(End),
-    StatementError(StatementError),
 }
 
 impl From<std::io::Error> for WriteError {
@@ -32,15 +27,15 @@ impl From<std::io::Error> for WriteError {
     }
 }
 
-impl From<StatementError> for WriteError {
-    fn from(stopped: StatementError) -> Self {
-        Self::StatementError(stopped)
+impl From<End> for WriteError {
+    fn from(end: End) -> Self {
+        Self::End(end)
     }
 }
 
 impl From<BackendError> for WriteError {
     fn from(error: BackendError) -> Self {
-        StatementError::Refused(ClientError::backend(&error)).into()
+        WriteError::Refused(ClientError::backend(&error))
     }
 }
 
@@ -48,7 +43,7 @@ impl From<BackendError> for WriteError {
 pub fn rows_of(result: QueryResult) -> Result<Vec<TextRow>, WriteError> {
     match result {
         QueryResult::Rows(rows) => Ok(rows),
-        QueryResult::Error(error) => Err(StatementError::Server(error).into()),
+        QueryResult::Error(error) => Err(WriteError::Server(error)),
         QueryResult::TooMany => Err(too_many()),
         QueryResult::Ok(..) => Err(aborted("an image query returned no result set")),
     }
@@ -56,12 +51,12 @@ pub fn rows_of(result: QueryResult) -> Result<Vec<TextRow>, WriteError> {
 
 pub fn too_many() -> WriteError {
     let what = "the statement matches too many rows (max_rows) or too many bytes";
-    StatementError::Refused(ClientError::too_large(what)).into()
+    WriteError::Refused(ClientError::too_large(what))
 }
 
 /// Rolls the local transaction back. A retry may succeed.
 pub fn aborted(cause: &str) -> WriteError {
-    StatementError::Aborted(ClientError::rolled_back(cause)).into()
+    WriteError::Aborted(ClientError::rolled_back(cause))
 }
 
 /// An image does not fit the table's description.
@@ -69,44 +64,38 @@ pub fn altered() -> WriteError {
     aborted("a row image does not match its table, which was altered")
 }
 
-/// The client's error for a write that cannot be planned.
-pub fn failure(no: NoPlan) -> ClientError {
-    match no {
-        NoPlan::Unsupported(what) => ClientError::unsupported(&what),
-        NoPlan::Table(table, why) | NoPlan::NonTransactional(table, why) => ClientError::table(&table, &why),
-        NoPlan::NoTable(table) => ClientError::no_table(&table.to_string()),
-        NoPlan::TooManyRows(most) => {
-            ClientError::too_large(&format!("the local transaction would change over {most} rows (max_rows)"))
-        }
-        NoPlan::Backend(error) => ClientError::backend(&error),
-    }
+/// Refuses a write to this table.
+pub fn refused(table: &str, why: &str) -> WriteError {
+    WriteError::Refused(ClientError::table(table, why))
 }
 
-pub fn write_error(error: txn::CommitError) -> WriteError {
-    use txn::CommitError;
-    match error {
-        CommitError::Database(error) => StatementError::Server(error).into(),
-        CommitError::NotFound(table, inserted, found) => {
-            StatementError::Aborted(ClientError::inserted_rows_not_found(&table, inserted, found)).into()
-        }
-        CommitError::TooLarge => {
-            StatementError::Refused(ClientError::too_large("the local transaction changed too many rows"))
-                .into()
-        }
-        CommitError::Malformed(what) => StatementError::Aborted(ClientError::rolled_back(what)).into(),
-        CommitError::Unfinishable(why) => aborted(&why),
-        CommitError::NotPrimary => StatementError::Aborted(ClientError::not_primary()).into(),
-        CommitError::Backend(error) => StatementError::Aborted(ClientError::backend(&error)).into(),
-        CommitError::Unsupported(table, why)
-        | CommitError::Unsearchable(table, why)
-        | CommitError::Unrestorable(table, why) => {
-            StatementError::Aborted(ClientError::table(&table, &why)).into()
-        }
-        CommitError::Changed(_) => {
-            StatementError::Aborted(ClientError::rolled_back("its table changed")).into()
-        }
-        CommitError::Call(_) | CommitError::Lost | CommitError::LostUncommitted | CommitError::InDoubt => {
-            WriteError::End(End::Broken(std::io::ErrorKind::UnexpectedEof.into()))
+/// The table's definition. A plan names only tables that had one.
+pub fn table_of(entry: &Entry) -> Result<&Table, WriteError> {
+    entry.table.as_ref().map_err(|_| altered())
+}
+
+impl From<CommitError> for WriteError {
+    fn from(error: CommitError) -> Self {
+        match error {
+            CommitError::Database(error) => Self::Server(error),
+            CommitError::NotFound(table, inserted, found) => {
+                Self::Aborted(ClientError::inserted_rows_not_found(&table, inserted, found))
+            }
+            CommitError::TooLarge => {
+                Self::Refused(ClientError::too_large("the local transaction changed too many rows"))
+            }
+            CommitError::Malformed(what) => aborted(what),
+            CommitError::Unfinishable(why) => aborted(&why),
+            CommitError::NotPrimary => Self::Aborted(ClientError::not_primary()),
+            CommitError::Backend(error) => Self::Aborted(ClientError::backend(&error)),
+            CommitError::Unsupported(table, why)
+            | CommitError::Unsearchable(table, why)
+            | CommitError::Unrestorable(table, why) => Self::Aborted(ClientError::table(&table, &why)),
+            CommitError::Changed(_) => aborted("its table changed"),
+            CommitError::Call(_)
+            | CommitError::Lost
+            | CommitError::LostUncommitted
+            | CommitError::InDoubt => Self::End(End::Broken(std::io::ErrorKind::UnexpectedEof.into())),
         }
     }
 }

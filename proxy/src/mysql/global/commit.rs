@@ -1,224 +1,113 @@
-//! Commits a branch: the MySQL steps of phase one.
+//! Commits a branch through phase one, for the client's COMMIT or for a statement that autocommits.
 
-use super::GlobalState;
+use super::phase_one::LocalTransaction;
 use crate::{
-    backend::{MySql, UNDO_LOG},
     mysql::{
-        Command, Connection, End, QueryResult, ServerConnection,
-        capture::{altered::recapture, images::read_after_images},
+        link::{COMMIT, Diagnostics, End, Link, Relayed, ended_outside},
+        statement::{Statement, sole_statement},
+        transaction::Transaction,
     },
-    net::Packets,
-    txn::{
-        AfterImages, Binding, Branch, Change, ClientError, CommitAttempt, CommitError, CommitOutcome, Local,
-        PhaseOne, UndoRows,
-    },
-    wire::mysql::{capability, packet},
+    net::Packet,
+    txn::{Binding, Branch, ClientError, CommitOutcome, PhaseOne},
+    wire::mysql::{capability, packet, reply::OkPacket},
 };
-use atone_undo_log::{Unsupported, mysql::sql::hex};
 use bytes::Bytes;
-use std::{collections::BTreeSet, io};
 
-/// An upper bound for the size of a reverse statement without its values.
-const UNDO_OVERHEAD: usize = 256 << 10;
-
-/// An open local transaction and the statement that commits it.
-pub struct LocalTransaction<'a> {
-    pub server: &'a mut ServerConnection,
-    pub mysql: &'a MySql,
-    pub client: &'a mut Packets,
-    /// The statement that commits.
-    pub commit: &'a str,
-    pub max_allowed_packet: usize,
-    /// The session has had foreign key checks off.
-    pub skipped_foreign_keys: bool,
+/// How phase one has ended.
+pub struct Committed {
+    /// The server's reply to COMMIT, unless it was lost.
+    pub reply: Result<Option<Bytes>, ClientError>,
+    is_connection_lost: bool,
 }
 
-impl Local for LocalTransaction<'_> {
-    fn keys_are_known(&self, branch: &Branch) -> bool {
-        branch.unread(None).is_empty()
-            && !branch.relinked
-            && (0..branch.tables.len())
-                .all(|t| branch.description(t).is_some_and(|t| t.has_no_other_unique()))
-    }
-
-    async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
-        let after = match branch.mysql.after.take() {
-            Some(after) => after,
-            None => read_after_images(self.server, branch).await?,
-        };
-        let relinked = branch.relinked_rows(&after);
-        let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
-        let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;
-        branch.orphans =
-            orphans.into_iter().map(|at| (relinked[at].0, relinked[at].1.key.bytes.clone())).collect();
-        if self.skipped_foreign_keys {
-            branch.tables.iter().for_each(|entry| self.mysql.note_unchecked_write(entry));
-        }
-        let adopters = adopters(self.mysql, branch, &after).await?;
-        branch.orphans.extend(adopters);
-        Ok(after)
-    }
-
-    async fn recapture(&mut self, branch: &mut Branch) -> Result<Option<AfterImages>, CommitError> {
-        recapture(self.server, self.mysql, branch).await
-    }
-
-    /// A reverse statement carries a whole row in hexadecimal.
-    fn row_limit(&self) -> usize {
-        self.max_allowed_packet.saturating_sub(UNDO_OVERHEAD) / 2
-    }
-
-    fn part_limit(&self) -> usize {
-        self.max_allowed_packet.saturating_sub(4096) / 2
-    }
-
-    fn can_prepare(&self) -> bool {
-        self.server.xa.is_some()
-    }
-
-    async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
-        let insert = |(at, part): (usize, &&[u8])| {
-            format!(
-                "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ('{}', {}, {at}, {}, 'NORMAL', {})",
-                undo.xid,
-                undo.branch.as_u64(),
-                undo.parts.len(),
-                hex(part)
-            )
-        };
-        let mut inserts: Vec<String> = undo.parts.iter().enumerate().map(insert).collect();
-        // A late write has no record.
-        let first = if inserts.is_empty() { "DO 0".to_owned() } else { inserts.remove(0) };
-        for rest in inserts {
-            match self.server.query_one(&rest).await {
-                Ok(QueryResult::Ok(..)) => {}
-                Ok(QueryResult::Error(error)) => return Ok(CommitAttempt::Refused(error)),
-                Ok(QueryResult::Rows(_) | QueryResult::TooMany) | Err(_) => {
-                    return Ok(CommitAttempt::LostBefore);
-                }
-            }
-        }
-        let end_xa =
-            self.server.xa.as_ref().map(|xa| xa.end(undo.prepare.is_some(), self.mysql.is_mariadb()));
-        let results = self
-            .server
-            .run_together(&format!("{first}; {}{}", end_xa.unwrap_or_default(), self.commit))
-            .await?;
-        Ok(match results.as_slice() {
-            // The insert failed, so COMMIT did not run.
-            [QueryResult::Error(error)] => CommitAttempt::Refused(error.clone()),
-            [QueryResult::Ok(..), .., QueryResult::Ok(_, payload)] => {
-                self.server.xa = None;
-                CommitAttempt::Done(payload.clone())
-            }
-            // It may be prepared, and then only the coordinator may roll it back.
-            _ if undo.prepare.is_some() => {
-                self.server.packets.close().await;
-                CommitAttempt::InDoubt
-            }
-            // An error from COMMIT does not prove the outcome, so the guard insert resolves it.
-            [QueryResult::Ok(..), .., QueryResult::Error(_)] => {
-                self.roll_back_local_transaction().await;
-                CommitAttempt::InDoubt
-            }
-            _ => CommitAttempt::InDoubt,
-        })
-    }
-
-    async fn client_gone(&mut self) {
-        self.client.gone().await;
-    }
-
-    async fn roll_back_local_transaction(&mut self) {
-        // If the connection is lost, the server rolls back by itself.
-        let _ = self.server.roll_back().await;
+impl Committed {
+    /// Ends the session if its connection is lost. The client must have its reply first.
+    pub fn check_connection(&self) -> Result<(), End> {
+        if self.is_connection_lost { Err(End::Done) } else { Ok(()) }
     }
 }
 
-/// The branch's new rows whose children existed before them, by table index and canonical key.
-async fn adopters(
-    mysql: &MySql,
-    branch: &Branch,
-    after: &AfterImages,
-) -> Result<Vec<(usize, Vec<u8>)>, CommitError> {
-    let wanted: Vec<bool> = branch.tables.iter().map(|entry| mysql.may_adopt(entry)).collect();
-    let (mut seen, mut new) = (BTreeSet::new(), Vec::new());
-    for change in branch.changes.iter().filter(|change| wanted[change.table()]) {
-        let (old, added) = match change {
-            Change::Updated(_, row) | Change::Deleted(_, row) => (Some(row), &[][..]),
-            Change::Moved(_, from, to) => (Some(from), std::slice::from_ref(to)),
-            Change::Resolved(_, rows) => (None, &rows[..]),
-            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => continue,
-        };
-        seen.extend(old.map(|row| (change.table(), &row.key.bytes)));
-        let added = added.iter().filter(|row| seen.insert((change.table(), &row.key.bytes)));
-        new.extend(added.filter_map(|row| after.get_key_value(&(change.table(), row.key.bytes.clone()))));
-    }
-    let rows: Vec<_> = new.iter().map(|((table, _), row)| (&*branch.tables[*table], &row.row)).collect();
-    let found = mysql.adopters(&rows).await.map_err(CommitError::Backend)?;
-    Ok(found.into_iter().map(|at| new[at].0.clone()).collect())
-}
-
-/// Runs a statement that commits the open transaction, through phase one.
-pub async fn commit_local(
-    conn: &mut Connection,
-    global: &mut GlobalState,
-    text: &[u8],
-    command: Command,
-) -> Result<(), End> {
-    let Some(branch) = global.branch.take().filter(|b| !b.is_empty()) else {
-        if global.relay(conn, command).await?.outcome.error.is_none() {
-            global.binding.open_branch.complete();
+/// Runs a statement that commits the open transaction.
+pub async fn run_commit(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+    let Statement { text, command, .. } = statement;
+    let Some(branch) = tx.branch.take().filter(|branch| !branch.is_empty()) else {
+        if tx.relay(link, command).await? {
+            tx.binding.open_branch.complete();
         }
         return Ok(());
     };
-    let Ok(commit) = std::str::from_utf8(text) else {
-        return conn.fail(&ClientError::unsupported(&Unsupported::new("a COMMIT that is not UTF-8"))).await;
+    let text = sole_statement(text, link.settings.mode());
+    let Ok(commit) = std::str::from_utf8(&text) else {
+        return link.unsupported("a COMMIT that is not UTF-8").await;
     };
-    match commit_branch(conn, &mut global.binding, branch, commit).await? {
+    let committed = commit_branch(link, &mut tx.binding, branch, commit).await?;
+    match &committed.reply {
         Ok(Some(payload)) => {
-            if let Some(ok) = crate::wire::mysql::reply::OkPacket::read(&payload) {
-                conn.state.status = ok.status;
-            }
-            conn.send_reply(&payload).await
+            OkPacket::read(payload).into_iter().for_each(|ok| link.state.server_replied(ok.status));
+            link.send_reply(payload).await?;
         }
-        // Committed, but the connection is lost. Report the success before closing.
-        Ok(None) => {
-            conn.send_reply(&packet::ok(0, 0, capability::AUTOCOMMIT)).await?;
-            Err(End::Done)
-        }
-        Err((failure, lost)) => {
-            conn.state.status &= !(capability::IN_TRANS | capability::IN_TRANS_READONLY);
-            conn.fail(&failure).await?;
-            if lost { Err(End::Done) } else { Ok(()) }
+        Ok(None) => link.send_reply(&packet::ok(0, 0, capability::AUTOCOMMIT)).await?,
+        Err(failure) => {
+            link.state.transaction_ended();
+            link.fail(failure).await?;
         }
     }
+    committed.check_connection()
 }
 
-/// Runs phase one. `Ok`: the reply to COMMIT, or `None` if it was lost. `Err`: the client's error, and
-/// whether the connection is lost.
+/// Commits an autocommit statement whose reply was relayed or `held` except for its `end`, and completes that reply.
+/// Without a branch, it rolls back.
+pub async fn commit_relayed(
+    link: &mut Link,
+    tx: &mut Transaction,
+    branch: Option<Branch>,
+    diagnostics: Diagnostics,
+    (relayed, held, end): (&Relayed, Option<Vec<u8>>, Packet),
+) -> Result<(), End> {
+    link.state.transaction_ended();
+    let committed = match branch.filter(|_| !relayed.failed()) {
+        Some(branch) => commit_branch(link, &mut tx.binding, branch, COMMIT).await?,
+        None => {
+            tx.roll_back(link).await.map(|()| Committed { reply: Ok(None), is_connection_lost: false })?
+        }
+    };
+    match (&committed.reply, held) {
+        (Ok(_), held) => {
+            link.autocommit_left(diagnostics);
+            link.client.write(&held.unwrap_or_default()).await?;
+            let reply = ended_outside(&end.payload, relayed.failed(), link.server.deprecates_eof());
+            link.send_last_packet(&reply, end.sequence).await?;
+        }
+        // The error either replaces the buffered reply or ends the rows already sent.
+        (Err(failure), Some(_)) => link.fail(failure).await?,
+        (Err(failure), None) => link.send_last_packet(&failure.payload(), end.sequence).await?,
+    }
+    committed.check_connection()
+}
+
+/// Runs phase one, which ends with the statement `commit`.
 pub async fn commit_branch(
-    conn: &mut Connection,
+    link: &mut Link,
     binding: &mut Binding,
     mut branch: Branch,
     commit: &str,
-) -> Result<Result<Option<Bytes>, (ClientError, bool)>, End> {
+) -> Result<Committed, End> {
     let Some(xid) = binding.xid() else { return Err(End::Done) };
     // The name of the XA transaction holds the branch's id.
-    branch.id = conn.server.xa.as_ref().map_or(branch.id, |xa| xa.branch);
+    branch.id = link.server.xa().map_or(branch.id, |xa| xa.branch);
     binding.set_paused(true);
-    conn.server.close_gate().await?;
-    let settings = conn.settings().await?;
+    link.server.close_gate().await?;
+    let settings = link.settings().await?;
     let max_allowed_packet = settings.max_allowed_packet;
-    let primary = conn.server.identity.clone().unwrap_or_default();
-    let (resource, lock_wait, session) = (conn.resource.clone(), conn.lock_wait(), conn.server.id);
+    let primary = link.server.identity().cloned().unwrap_or_default();
+    let (resource, lock_wait, session) = (link.resource.clone(), link.lock_wait(), link.server.id());
     let mut local = LocalTransaction {
-        server: &mut conn.server,
-        mysql: &conn.frontend.mysql,
-        client: &mut conn.client,
+        server: &mut link.server,
+        mysql: &link.mysql,
+        client: &mut link.client,
         commit,
         max_allowed_packet,
-        skipped_foreign_keys: conn.settings.skipped_foreign_keys,
+        skipped_foreign_keys: link.settings.skipped_foreign_keys(),
     };
     let mut phase_one = PhaseOne {
         activity: binding.activity(),
@@ -233,12 +122,13 @@ pub async fn commit_branch(
         session,
     };
     let settled = Box::pin(phase_one.commit_branch(branch)).await;
-    binding.open_branch.after_phase_one(&settled, &mut conn.client);
+    binding.open_branch.after_phase_one(&settled, &mut link.client);
     binding.set_paused(false);
     settled.as_ref().err().into_iter().for_each(|error| binding.retry.note(error));
-    Ok(match settled {
-        Ok(CommitOutcome::Committed(payload)) => Ok(Some(payload)),
-        Ok(CommitOutcome::CommittedWithoutReply) => Ok(None),
-        Err(error) => Err((ClientError::commit_failed(Some(xid), &error), error.ends_session())),
-    })
+    let (reply, is_connection_lost) = match settled {
+        Ok(CommitOutcome::Committed(payload)) => (Ok(Some(payload)), false),
+        Ok(CommitOutcome::CommittedWithoutReply) => (Ok(None), true),
+        Err(error) => (Err(ClientError::commit_failed(Some(xid), &error)), error.ends_session()),
+    };
+    Ok(Committed { reply, is_connection_lost })
 }

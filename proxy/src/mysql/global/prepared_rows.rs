@@ -6,22 +6,18 @@
 use crate::{
     backend::BackendError,
     mysql::{
-        Command, Connection, Settings,
-        capture::{
-            plan::Planner,
-            write_error::{StatementError, WriteError, rows_of},
-        },
-        isolation_level::IsolationLevel,
+        capture::{WriteError, rows_of},
+        link::{IsolationLevel, Link},
+        plan::Planner,
+        shared::Settings,
+        statement::Statement,
     },
     txn::ClientError,
-    wire::{
-        mysql::{capability::QUERY_ATTRIBUTES, command::STMT_EXECUTE, params},
-        text::mentions,
-    },
+    wire::{mysql::params, text::mentions},
 };
 use atone_protocol::Xid;
 use atone_undo_log::mysql::{
-    analyze::{Selection, Verb, Write, analyze_write, names_in},
+    analyze::{Selection, Verb, Write, names_in},
     capture::lock_matching,
 };
 use bytes::Bytes;
@@ -29,62 +25,50 @@ use std::sync::Arc;
 
 /// Refuses a write with a join, subquery, trigger or routine that could miss such rows. They cannot be locked ahead.
 pub async fn refuse_indirect_reads(
-    conn: &mut Connection,
+    link: &mut Link,
     xid: Option<Xid>,
     text: &Bytes,
     settings: &Arc<Settings>,
 ) -> Result<(), WriteError> {
-    let (mysql, text) = (conn.frontend.mysql.clone(), settings.in_utf8(text));
-    if !conn.settings.isolation.may_be_read_committed(&mut conn.server, settings, mysql.is_mariadb()).await? {
+    let (mysql, text) = (link.mysql.clone(), settings.in_utf8(text));
+    if !link.may_be_read_committed(settings).await? {
         return Ok(());
     }
-    let write = conn
-        .frontend
-        .analyses
-        .get(&text, settings.mode, || analyze_write(&text, settings.mode).map(Arc::new));
+    let write = link.frontend.analyses.get(&text, settings.mode);
     let has_query =
         write.map_or(true, |write| write.has_query || write.join.is_some() || write.rows.query.is_some());
-    let schema = settings.schema.as_ref().map(|schema| schema.to_lowercase());
+    let schema = settings.lowercase_schema();
     let reads = match names_in(&text, settings.mode) {
         Some(names) if !has_query => mysql.runs_queries(&names, schema.as_deref()).await?,
         _ => true,
     };
-    if reads && has_prepared_branch(conn, xid).await? {
-        return Err(StatementError::Refused(ClientError::behind_prepared_branch()).into());
+    if reads && has_prepared_branch(link, xid).await? {
+        return Err(WriteError::Refused(ClientError::behind_prepared_branch()));
     }
     Ok(())
 }
 
 /// Locks the rows that an uncaptured statement will change, if it could otherwise miss such a row.
 pub async fn lock_ahead(
-    conn: &mut Connection,
+    link: &mut Link,
     xid: Option<Xid>,
-    text: &Bytes,
-    command: &Command,
+    statement: &Statement,
     settings: &Arc<Settings>,
 ) -> Result<(), WriteError> {
-    let mysql = conn.frontend.mysql.clone();
-    refuse_indirect_reads(conn, xid, text, settings).await?;
-    if !mentions(text, b"UPDATE")
-        || conn.settings.isolation.level(&mut conn.server, settings, mysql.is_mariadb()).await?
-            == IsolationLevel::RepeatableRead
-    {
+    let Statement { text, command, .. } = statement;
+    let mysql = link.mysql.clone();
+    refuse_indirect_reads(link, xid, text, settings).await?;
+    if !mentions(text, b"UPDATE") || link.isolation_level(settings).await? == IsolationLevel::RepeatableRead {
         return Ok(());
     }
     let text = settings.in_utf8(text);
-    let write = conn
-        .frontend
-        .analyses
-        .get(&text, settings.mode, || analyze_write(&text, settings.mode).map(Arc::new));
+    let write = link.frontend.analyses.get(&text, settings.mode);
     let (Ok(write), Ok(sql)) = (write, std::str::from_utf8(&text)) else { return Ok(()) };
-    let needed = may_skip_own_rows(conn, xid, &write, settings).await;
-    if !needed.map_err(|error| StatementError::Refused(ClientError::backend(&error)))? {
+    let needed = may_skip_own_rows(link, xid, &write, settings).await;
+    if !needed.map_err(|error| WriteError::Refused(ClientError::backend(&error)))? {
         return Ok(());
     }
-    let attributes = conn.server.capabilities & QUERY_ATTRIBUTES != 0;
-    let values =
-        (command.code() == STMT_EXECUTE).then(|| conn.statements.params(&command.payload, attributes));
-    let values = values.flatten().unwrap_or_default();
+    let values = link.params_of(command).unwrap_or_default();
     let tail = write.tail.clone().map_or("", |tail| &sql[tail]);
     let planner = Planner::new(&mysql, settings);
     let repeatable = values.len() == write.params.len()
@@ -93,13 +77,13 @@ pub async fn lock_ahead(
         && planner.refuse_writers(tail.as_bytes()).await.is_ok();
     let literals =
         repeatable.then(|| params::literals(&values, &write.params, write.limit, &settings.charset));
-    rows_of(conn.server.query_one(&lock_matching(sql, &write, literals.as_deref())).await?)?;
+    rows_of(link.server.query_one(&lock_matching(sql, &write, literals.as_deref())).await?)?;
     Ok(())
 }
 
 /// A join and a lookup by primary key always wait.
 async fn may_skip_own_rows(
-    conn: &Connection,
+    link: &Link,
     xid: Option<Xid>,
     write: &Write,
     settings: &Settings,
@@ -108,7 +92,7 @@ async fn may_skip_own_rows(
         return Ok(false);
     }
     if let Some(schema) = write.table.schema.as_ref().or(settings.schema.as_ref())
-        && let Some(entry) = conn.frontend.mysql.table(schema, &write.table.name).await?
+        && let Some(entry) = link.mysql.table(schema, &write.table.name).await?
         && let Ok(table) = &entry.table
         && !table.is_keyless()
         && table
@@ -119,10 +103,10 @@ async fn may_skip_own_rows(
     {
         return Ok(false);
     }
-    has_prepared_branch(conn, xid).await
+    has_prepared_branch(link, xid).await
 }
 
-async fn has_prepared_branch(conn: &Connection, xid: Option<Xid>) -> Result<bool, BackendError> {
-    let (prepared, _) = conn.resource.backend.prepared().await?;
+async fn has_prepared_branch(link: &Link, xid: Option<Xid>) -> Result<bool, BackendError> {
+    let (prepared, _) = link.resource.backend.prepared().await?;
     Ok(prepared.iter().any(|(owner, _)| Some(*owner) == xid))
 }

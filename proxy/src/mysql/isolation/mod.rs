@@ -1,35 +1,21 @@
-//! Isolation on MySQL and MariaDB: local writes, locking reads and `read_committed`.
+//! Statements that meet rows which a global transaction holds, in either scope.
+//!
+//! The database knows nothing of global locks: it hands such a row to a locking read, and SKIP LOCKED does not skip it. These
+//! modules find the rows, wait for them or skip them, and run a statement again that has taken its row locks too early.
 
-pub mod local_writes;
-pub mod locked_rows;
-pub mod locking_reads;
-pub mod reach;
-pub mod read_committed;
-pub mod rerun;
-pub mod row_locks;
+mod behavior;
+mod locked_rows;
+mod locking_reads;
+mod lookups;
+mod rerun;
+mod row_locks;
 mod skip_locked;
-pub mod skipping;
+mod skipping;
 
-use super::Connection;
-use crate::{
-    isolation::lock_check::{LockCheck, LockRequest},
-    txn::ClientError,
-};
-use atone_protocol::Xid;
-use std::time::Duration;
-
-/// Global lock checks, for this global transaction or for a local one.
-pub fn lock_check(conn: &mut Connection, xid: Option<Xid>) -> LockCheck<'_> {
-    conn.resource.lock_check(xid, conn.server.id, &mut conn.client)
-}
-
-/// Waits up to `wait` until no other global transaction holds anything in `wanted`.
-pub async fn await_free(
-    conn: &mut Connection,
-    xid: Option<Xid>,
-    wanted: LockRequest,
-    wait: Duration,
-) -> Result<(), ClientError> {
-    let checked = lock_check(conn, xid).await_free(wanted, wait).await;
-    checked.map_err(|error| ClientError::lock_check(xid, &error))
-}
+pub use behavior::{Behavior, trace_of_update};
+pub use locked_rows::{found_others, lock_and_wait, reserve_read, send_locked_rows};
+pub use locking_reads::{analyze_read, only_locks};
+pub use lookups::{Lookup, Lookups, RowKey};
+pub use rerun::{Rerun, Restart};
+pub use row_locks::LockFailure;
+pub use skipping::{Skipped, literals_of};

@@ -6,14 +6,15 @@
 
 use crate::{
     isolation::lock_check::CheckError,
-    mysql::{Command, Connection, End, QueryResult, reserve::await_keys},
-    txn::Retry,
-    wire::mysql::{
-        capability::{AUTOCOMMIT, IN_TRANS},
-        command, packet,
+    mysql::{
+        link::{End, Link, QueryResult, ROLLBACK},
+        reserve::await_keys,
+        transaction::Transaction,
     },
+    txn::Retry,
+    wire::mysql::capability::{AUTOCOMMIT, IN_TRANS},
 };
-use atone_protocol::{CallError, Refusal, Xid};
+use atone_protocol::{CallError, Refusal};
 use std::time::{Duration, Instant};
 
 /// For how long after its start, and how often, a statement with SKIP LOCKED runs again at once. Then it waits, as others do.
@@ -35,23 +36,25 @@ pub struct Restart(Vec<String>);
 
 impl Restart {
     /// Call it before the statement. `None`: the transaction has done more, or cannot be begun identically.
-    pub async fn of(conn: &mut Connection, has_written: bool) -> Result<Option<Self>, End> {
-        let Some(opening) = conn.transaction_start.opening(conn.state.in_transaction()) else {
+    pub async fn of(link: &mut Link, has_written: bool) -> Result<Option<Self>, End> {
+        let Some(opening) = link.transaction_start.opening(link.state.in_transaction()) else {
             return Ok(None);
         };
-        let mut is_first =
-            !has_written && conn.state.aborted.is_none() && !conn.state.tracked && conn.server.xa.is_none();
-        if is_first && !conn.state.autocommit() && !conn.state.in_transaction() {
+        let mut is_first = !has_written
+            && link.state.aborted().is_none()
+            && !link.state.is_tracked()
+            && link.server.xa().is_none();
+        if is_first && !link.state.autocommit() && !link.state.in_transaction() {
             // An earlier error would have hidden an open transaction.
-            let ping = packet::frames(&[command::PING], 0).0;
-            let QueryResult::Ok(ok, _) = conn.server.run_raw(&ping).await? else { return Err(End::Done) };
-            is_first = ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !conn.transaction_start.saved;
+            let QueryResult::Ok(ok, _) = link.server.ping().await? else { return Err(End::Done) };
+            is_first =
+                ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !link.transaction_start.may_have_savepoint();
         }
         Ok(is_first.then(|| Self(opening.into_iter().map(str::to_owned).collect())))
     }
 
     /// Saves these user variables, or `LAST_INSERT_ID()`, so that the restart restores them.
-    pub async fn keeping(mut self, conn: &mut Connection, values: &[String]) -> Result<Option<Self>, End> {
+    pub async fn keeping(mut self, link: &mut Link, values: &[String]) -> Result<Option<Self>, End> {
         let (mut save, mut restore) = (Vec::new(), Vec::new());
         for (at, value) in values.iter().enumerate() {
             let copy = format!("@`atone kept {at}`");
@@ -65,20 +68,18 @@ impl Restart {
             return Ok(Some(self));
         }
         self.0.insert(0, format!("SET {}", restore.join(", ")));
-        let saved = conn.server.query_one(&format!("SET {}", save.join(", "))).await?;
+        let saved = link.server.query_one(&format!("SET {}", save.join(", "))).await?;
         Ok(matches!(saved, QueryResult::Ok(..)).then_some(self))
     }
 
     /// Rolls back and begins again. False if that has failed, or if a table without transactions keeps its changes.
-    pub async fn run(&self, conn: &mut Connection) -> Result<bool, End> {
-        let statements: Vec<&str> = ["ROLLBACK AND NO CHAIN NO RELEASE"]
-            .into_iter()
-            .chain(self.0.iter().map(String::as_str))
-            .collect();
-        for result in conn.server.query(&statements).await? {
+    pub async fn run(&self, link: &mut Link) -> Result<bool, End> {
+        let statements: Vec<&str> = [ROLLBACK].into_iter().chain(self.0.iter().map(String::as_str)).collect();
+        for result in link.server.query(&statements).await? {
             match result {
                 QueryResult::Ok(ok, _) if ok.warnings == 0 => {
-                    (conn.state.status, conn.state.unverified_error) = (ok.status, None)
+                    link.state.server_replied(ok.status);
+                    link.state.error_handled();
                 }
                 QueryResult::Ok(..) | QueryResult::Error(_) => return Ok(false),
                 QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
@@ -86,11 +87,6 @@ impl Restart {
         }
         Ok(true)
     }
-}
-
-/// Whether a parameter was sent as long data, which the server discards with the first execution.
-pub fn sends_data_ahead(conn: &Connection, command: &Command) -> bool {
-    command.code() != command::QUERY && conn.statements.sent_ahead(&command.payload)
 }
 
 /// The runs of one statement.
@@ -132,39 +128,39 @@ impl Rerun {
     }
 
     /// How long a run's lock check waits with its row locks.
-    pub fn lock_wait(&self, conn: &Connection) -> Duration {
-        if self.skips().is_some() && self.restart.is_some() { Duration::ZERO } else { conn.lock_wait() }
+    pub fn lock_wait(&self, link: &Link) -> Duration {
+        if self.skips().is_some() && self.restart.is_some() { Duration::ZERO } else { link.lock_wait() }
     }
 
     /// After a check that has `waited` at most that long and failed: whether the statement runs again. If not, the caller
     /// must roll back.
     pub async fn is_due(
         &mut self,
-        conn: &mut Connection,
-        xid: Option<Xid>,
+        link: &mut Link,
+        tx: &mut Transaction,
         error: &CheckError,
         waited: Duration,
     ) -> Result<bool, End> {
         let (Some(restart), CheckError::Call(error)) = (&self.restart, error) else { return Ok(false) };
         self.retry.note_call(error);
-        let due = self.retry.due(conn.lock_wait());
+        let due = self.retry.due(link.lock_wait());
         let is_conflict = matches!(**error, CallError::Refused(Refusal::Conflict { .. }));
-        if is_conflict && (self.skips().is_some() || waited < conn.lock_wait()) {
+        if is_conflict && (self.skips().is_some() || waited < link.lock_wait()) {
             self.skipped += 1;
-            return restart.run(conn).await;
+            return restart.run(link).await;
         }
         let Some((key, begun)) = due else { return Ok(false) };
-        Ok(restart.run(conn).await? && Box::pin(await_keys(conn, xid, key, begun)).await?)
+        Ok(restart.run(link).await? && Box::pin(await_keys(link, tx, key, begun)).await?)
     }
 
     /// Takes back a statement that has missed rows through no fault of its own: they were hidden, it was the victim of a
     /// deadlock, perhaps with an undo, or it has lost its hold. Returns whether it runs again.
-    pub async fn after_miss(&mut self, conn: &mut Connection) -> Result<bool, End> {
+    pub async fn after_miss(&mut self, link: &mut Link) -> Result<bool, End> {
         let Some(restart) = self.restart.as_ref().filter(|_| self.misses < MAX_MISSES) else {
             return Ok(false);
         };
         self.misses += 1;
         // The caller could not report the first run any more.
-        if restart.run(conn).await? { Ok(true) } else { Err(End::Done) }
+        if restart.run(link).await? { Ok(true) } else { Err(End::Done) }
     }
 }

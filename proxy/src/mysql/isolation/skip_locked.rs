@@ -8,15 +8,18 @@
 //! locked and are excluded by key. Their holder's undo must then wait for this transaction to end.
 
 use super::{
-    lock_check,
-    locking_reads::Read,
+    locking_reads::{LockedRows, Read},
     rerun::Restart,
-    row_locks::{LockFailure, Taken, lock_bounded, wanted},
+    row_locks::{LockFailure, lock_rows, wanted},
 };
 use crate::{
     backend::{Entry, Hold},
-    isolation::{lock_check::HELD_ROWS_PER_ATTEMPT, locks::lock_key, skip_locked::SkipAttempts},
-    mysql::{Connection, End},
+    isolation::{
+        lock_check::{CheckError, HELD_ROWS_PER_ATTEMPT},
+        locks::lock_key,
+        skip_locked::SkipAttempts,
+    },
+    mysql::link::Link,
     resource::Resource,
     txn::ClientError,
 };
@@ -30,16 +33,15 @@ struct HeldLocks {
     failure: ClientError,
 }
 
-/// Locks the read's rows that have neither a row lock nor a global lock.
+/// Locks the read's rows that have neither a row lock nor a global lock. `bounds` are those of [`lock_rows`].
 pub async fn skip_locked(
-    conn: &mut Connection,
+    link: &mut Link,
     read: &Read<'_>,
-    autocommit: bool,
-    most: usize,
-) -> Result<Result<Taken, LockFailure>, End> {
-    let how = Restart::of(conn, read.reader.has_written).await?;
+    bounds: (bool, Option<usize>),
+    restart: Option<Restart>,
+) -> Result<LockedRows, LockFailure> {
     let mut hold = None;
-    let taken = lock_free_rows(conn, read, (autocommit, most), how, &mut hold).await;
+    let taken = lock_free_rows(link, read, bounds, restart, &mut hold).await;
     if let Some(hold) = hold {
         hold.end().await;
     }
@@ -47,71 +49,50 @@ pub async fn skip_locked(
 }
 
 async fn lock_free_rows(
-    conn: &mut Connection,
+    link: &mut Link,
     read: &Read<'_>,
-    (autocommit, most): (bool, usize),
+    (autocommit, max_rows): (bool, Option<usize>),
     mut how: Option<Restart>,
     hold: &mut Option<Hold>,
-) -> Result<Result<Taken, LockFailure>, End> {
+) -> Result<LockedRows, LockFailure> {
     let (mut attempts, mut passed, mut begins) = (SkipAttempts::default(), Vec::new(), autocommit);
     loop {
-        let (taken, met) = match Hold::during(hold, lock_and_check(conn, read, begins, most, &passed)).await?
-        {
-            Ok((taken, None)) => return Ok(Ok(taken)),
-            Ok((taken, Some(met))) => (taken, met),
-            Err(not) => return Ok(Err(not)),
-        };
+        let (taken, met) =
+            Hold::during(hold, lock_and_check(link, read, (begins, max_rows), &passed)).await?;
+        let Some(met) = met else { return Ok(taken) };
         let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
         if let Some(way) = how.as_ref().filter(|_| attempts.with(met.rows.iter().map(key)).is_ok()) {
-            if !Hold::during(hold, way.run(conn)).await? {
-                return Ok(Err(LockFailure::Refused(
-                    met.failure.because("Its row lock could not be released"),
-                )));
+            if !Hold::during(hold, way.run(link)).await? {
+                return Err(LockFailure::Refused(met.failure.because("Its row lock could not be released")));
             }
-            if !hold_rows(&conn.resource, read, &taken, &met, hold).await {
+            if !hold_rows(&link.resource, read, &taken, &met, hold).await {
                 how = None;
             }
             continue;
         }
         (how, begins) = (None, false);
         passed.extend(met.rows.iter().map(|at| taken.rows[*at].clone()));
-        if passed.len() > conn.resource.max_rows {
+        if passed.len() > link.resource.max_rows {
             let why =
-                format!("SKIP LOCKED found over {} globally locked rows (max_rows)", conn.resource.max_rows);
-            return Ok(Err(LockFailure::Refused(met.failure.because(&why))));
+                format!("SKIP LOCKED found over {} globally locked rows (max_rows)", link.resource.max_rows);
+            return Err(LockFailure::Refused(met.failure.because(&why)));
         }
     }
 }
 
+/// Locks the rows, and finds those that global transactions hold.
 async fn lock_and_check(
-    conn: &mut Connection,
+    link: &mut Link,
     read: &Read<'_>,
-    autocommit: bool,
-    most: usize,
+    bounds: (bool, Option<usize>),
     passed: &[(Arc<Entry>, Captured)],
-) -> Result<Result<(Taken, Option<HeldLocks>), LockFailure>, End> {
-    let taken = match lock_bounded(conn, read, autocommit, most, passed).await? {
-        Ok(taken) => taken,
-        Err(not) => return Ok(Err(not)),
-    };
-    let met = find_held(conn, read, &taken).await;
-    Ok(met.map(|met| (taken, met)).map_err(LockFailure::Refused))
-}
-
-/// Finds the rows that global transactions hold. `None`: all are free.
-async fn find_held(
-    conn: &mut Connection,
-    read: &Read<'_>,
-    taken: &Taken,
-) -> Result<Option<HeldLocks>, ClientError> {
+) -> Result<(LockedRows, Option<HeldLocks>), LockFailure> {
+    let taken = lock_rows(link, read, bounds, passed).await?;
     let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
-    let held =
-        lock_check(conn, read.reader.xid).held_rows(wanted(read, taken), keys, HELD_ROWS_PER_ATTEMPT).await;
-    let held = held.map_err(|error| ClientError::lock_check(read.reader.xid, &error))?;
-    Ok(held.map(|held| HeldLocks {
-        rows: held.rows,
-        failure: ClientError::lock_check(read.reader.xid, &held.conflict),
-    }))
+    let held = link.lock_check(read.xid).held_rows(wanted(read, &taken), keys, HELD_ROWS_PER_ATTEMPT).await;
+    let failure = |error: &CheckError| ClientError::lock_check(read.xid, error);
+    let held = held.map_err(|error| LockFailure::Refused(failure(&error)))?;
+    Ok((taken, held.map(|held| HeldLocks { failure: failure(&held.conflict), rows: held.rows })))
 }
 
 /// Has the service account lock those of the rows that are unlocked. Returns false if it cannot, or has
@@ -119,7 +100,7 @@ async fn find_held(
 async fn hold_rows(
     resource: &Resource,
     read: &Read<'_>,
-    taken: &Taken,
+    taken: &LockedRows,
     met: &HeldLocks,
     hold: &mut Option<Hold>,
 ) -> bool {

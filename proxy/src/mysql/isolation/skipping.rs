@@ -4,22 +4,23 @@
 //! its table before it runs its subquery, and would wait for that hold. So its text excludes the rows by key as well.
 
 use super::{
-    local_writes::lookups::{Lookup, Lookups},
-    lock_check,
-    rerun::{Rerun, Skips, sends_data_ahead},
+    lookups::{Lookup, Lookups},
+    rerun::{Rerun, Skips},
 };
 use crate::{
     backend::{Hold, Reach},
     isolation::lock_check::LockRequest,
-    mysql::{Command, Connection, End},
-    wire::mysql::{command, params::Param},
+    mysql::{
+        link::{Command, End, Link},
+        statement::Statement,
+    },
+    wire::mysql::params::Param,
 };
 use atone_protocol::Xid;
 use atone_undo_log::mysql::{
     analyze::{Write, analyze_write},
     capture::touched::excluding,
 };
-use bytes::Bytes;
 
 /// The most keys that are written into a statement.
 const MAX_EXCLUDED: usize = 5_000;
@@ -32,21 +33,20 @@ pub struct Skipped {
 }
 
 impl Skipped {
-    pub async fn of(conn: &mut Connection, xid: Option<Xid>, reach: &Reach, rerun: &Rerun) -> Self {
+    pub async fn of(link: &mut Link, xid: Option<Xid>, reach: &Reach, rerun: &Rerun) -> Self {
         let Some(skips) = rerun.skips() else { return Self::default() };
-        let (resource, mut scope) = (conn.resource.clone(), LockRequest::default());
+        let (resource, mut scope) = (link.resource.clone(), LockRequest::default());
         scope.reach(reach);
-        let branches = lock_check(conn, xid).undecided(&resource.undecided, &scope).await.unwrap_or_default();
+        let branches = link.lock_check(xid).undecided(&resource.undecided, &scope).await.unwrap_or_default();
         let lookups =
-            Lookups::of(&conn.frontend.mysql, &resource.undecided, &branches, &|table| reach.writes(table))
-                .await;
+            Lookups::of(&link.mysql, &resource.undecided, &branches, &|table| reach.writes(table)).await;
         let tables = lookups.tables.into_values().filter(|lookup| !lookup.rows.is_empty()).collect();
         Self { tables, shares: skips == Skips::Sharing }
     }
 
-    pub async fn hold(&self, conn: &Connection) -> Option<Hold> {
+    pub async fn hold(&self, link: &Link) -> Option<Hold> {
         self.tables.first()?;
-        let mut hold = Hold::begin(&conn.resource.backend).await.ok()?;
+        let mut hold = Hold::begin(&link.resource.backend).await.ok()?;
         for Lookup { entry, rows, .. } in &self.tables {
             let keys = Vec::from_iter(rows.iter().cloned());
             hold.take((entry, entry.table.as_ref().ok()?), &keys, self.shares).await.ok()?;
@@ -54,22 +54,22 @@ impl Skipped {
         Some(hold)
     }
 
-    /// The write with the rows excluded, as text and as a query. `None` if there are none, or it must stay as it is.
+    /// The write with the rows excluded, as a query. `None` if there are none, or it must stay as it is.
     pub async fn exclude(
         &self,
-        conn: &mut Connection,
-        (text, command): (&Bytes, &Command),
+        link: &mut Link,
+        Statement { text, command, .. }: &Statement,
         literals: impl FnOnce(&Write, &str) -> Option<Vec<String>>,
-    ) -> Result<Option<(Bytes, Command)>, End> {
-        if self.tables.is_empty() || conn.state.tracked || sends_data_ahead(conn, command) {
+    ) -> Result<Option<Statement>, End> {
+        if self.tables.is_empty() || link.state.is_tracked() || link.has_long_data(command) {
             return Ok(None);
         }
-        let settings = conn.settings().await?;
+        let settings = link.settings().await?;
         let rewritten = || {
             let is_plain = settings.unreadable.is_none() && settings.is_utf8() && !settings.converts();
             let write = analyze_write(text, settings.mode).ok().filter(|_| is_plain)?;
             // A query would not return binary rows.
-            (command.code() == command::QUERY || !write.returning).then_some(())?;
+            (command.is_query() || !write.returning).then_some(())?;
             let (sql, literals) = (std::str::from_utf8(text).ok()?, literals(&write, &settings.charset)?);
             self.tables.iter().filter(|lookup| lookup.rows.len() <= MAX_EXCLUDED).find_map(|lookup| {
                 let rows =
@@ -78,7 +78,7 @@ impl Skipped {
             })
         };
         let sql = rewritten().filter(|sql| sql.len() + 1024 <= settings.max_allowed_packet);
-        Ok(sql.map(|sql| (Bytes::from(sql.clone()), Command::new(conn.server.query_payload(&sql)))))
+        Ok(sql.map(|sql| Statement::with_text(Command::new(link.server.query_payload(&sql)), sql.into())))
     }
 }
 

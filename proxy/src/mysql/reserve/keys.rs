@@ -3,7 +3,11 @@
 use crate::{
     backend::{Entry, Visibility},
     isolation::locks::{Locks, lock_key},
-    mysql::{Connection, End, Frontend, Settings, TextRow, service_reads},
+    mysql::{
+        link::{End, Link, TextRow},
+        plan::service_reads,
+        shared::{Frontend, Settings},
+    },
 };
 use atone_protocol::LockKey;
 use atone_undo_log::{
@@ -45,14 +49,14 @@ impl Expected<'_> {
     }
 
     /// The keys whose values the statement gives and, `with_parents`, those of the rows that they reference.
-    pub async fn given(&self, conn: &Connection, with_parents: bool) -> Given {
+    pub async fn given(&self, link: &Link, with_parents: bool) -> Given {
         let (mut given, (entry, table), rows) = (Given::default(), &self.tables[0], &self.rows);
         let computed = rows.given.iter().filter_map(|row| Some((row, rows.image_query(table, row)?)));
         let (computed, queries): (Vec<_>, Vec<_>) = computed.take(MAX_IMAGES).unzip();
         let images = if queries.is_empty() {
             Vec::new()
         } else {
-            self.query(&conn.frontend, &queries.join(" UNION ALL "), &[Visibility::Latest]).await
+            self.query(&link.frontend, &queries.join(" UNION ALL "), &[Visibility::Latest]).await
         };
         let computed = computed.into_iter().zip(images.into_iter().map(Some));
         for (row, image) in rows.given.iter().map(|row| (row, None)).chain(computed) {
@@ -61,7 +65,7 @@ impl Expected<'_> {
             given.names_rows |= keys.names_rows;
             if with_parents {
                 for (parent, value) in keys.parent_rows {
-                    given.parents.extend(row_key(&conn.frontend, &parent, value).await);
+                    given.parents.extend(row_key(&link.frontend, &parent, value).await);
                 }
             }
         }
@@ -70,15 +74,15 @@ impl Expected<'_> {
 
     /// The keys of the rows that match now. Unless the statement `names_rows`, it reads both versions of uncommitted changes:
     /// the statement would wait for their row locks, and either version may be the one that lasts.
-    pub async fn read(&self, conn: &mut Connection, names_rows: bool) -> Result<Locks, End> {
+    pub async fn read(&self, link: &mut Link, names_rows: bool) -> Result<Locks, End> {
         let mut locks = Locks::default();
         let Some(query) = self.rows.query() else { return Ok(locks) };
-        if !service_reads::is_allowed(conn, self.settings, &query).await? {
+        if !service_reads::is_allowed(link, self.settings, &query).await? {
             return Ok(locks);
         }
         let versions: &[_] =
             if names_rows { &[Visibility::Latest] } else { &[Visibility::Committed, Visibility::Latest] };
-        for row in self.query(&conn.frontend, &query, versions).await {
+        for row in self.query(&link.frontend, &query, versions).await {
             if let Some(selected) = &self.rows.selected {
                 let (entry, table) = &self.tables[0];
                 locks.given(&entry.name, &self.rows.keys(table, selected, Some(row)), self.rows.intent);

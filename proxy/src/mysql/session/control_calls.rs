@@ -2,68 +2,36 @@
 
 use super::Session;
 use crate::{
-    mysql::{
-        Command, End, QueryResult, control::Reply, control_result::send_control_result,
-        isolation::local_writes::commit::forget_if_ended,
-    },
+    mysql::link::{Command, End, QueryResult, Stop, send_control_result},
     txn::{
         Binding, ClientError, ErrorKind,
-        control::{ALREADY_WRITTEN, ControlError, ControlSession},
+        control::{ALREADY_WRITTEN, ControlSession},
         messaging::NOT_UTF8,
     },
     wire::mysql::params::Param,
 };
-use atone_undo_log::{
-    Unsupported,
-    control::{Argument, Control, Function},
-};
+use atone_undo_log::control::{Argument, Control, Function};
 
 impl Session {
-    /// Executes a prepared control statement.
-    pub(super) async fn execute_control(&mut self, control: Control, command: Command) -> Result<(), End> {
-        let attributes = self.conn.server.has_attributes();
-        let Some(params) = self.conn.statements.params(&command.payload, attributes) else {
-            return self.conn.fail(&ClientError::misuse("the statement's parameters cannot be read")).await;
-        };
-        self.run_control(Ok(control), &params, Reply::Binary(&command)).await
-    }
-
     /// Executes a control statement and replies.
-    pub(super) async fn run_control(
-        &mut self,
-        control: Result<Control, Unsupported>,
-        params: &[Param],
-        reply: Reply<'_>,
-    ) -> Result<(), End> {
-        let control = match control {
-            Ok(control) => control,
-            Err(what) => return self.conn.fail(&ClientError::misuse(what.to_string())).await,
+    pub(super) async fn run_control(&mut self, control: Control, command: &Command) -> Result<(), End> {
+        let Some(params) = self.link.params_of(command) else {
+            return self.link.fail(&ClientError::misuse("the statement's parameters cannot be read")).await;
         };
         let garbled = |param: &Param| matches!(param, Param::Text(bytes) | Param::Blob(bytes) if str::from_utf8(bytes).is_err());
         if control.function.carries_data() && params.iter().any(garbled) {
-            return self.conn.fail(&ClientError::misuse(NOT_UTF8)).await;
+            return self.link.fail(&ClientError::misuse(NOT_UTF8)).await;
         }
-        let arguments: Vec<Option<String>> = control.arguments.iter().map(|a| value(a, params)).collect();
-        let done = crate::txn::control::execute(self, control.function, &arguments).await;
-        match (done, reply) {
-            (Err(ControlError::End(end)), _) => Err(end),
-            (Err(ControlError::Refused(failure)), _) => self.conn.fail(&failure).await,
+        let arguments: Vec<Option<String>> = control.arguments.iter().map(|a| value(a, &params)).collect();
+        match crate::txn::control::execute(self, control.function, &arguments).await {
+            Err(stop) => self.link.stop(stop).await,
             // Set the variable on the server too, so that the client can read it back.
-            (Ok(_), Reply::Text(command) | Reply::Binary(command))
-                if control.function == Function::SetXid =>
-            {
-                self.global.relay(&mut self.conn, command.clone()).await.map(drop)
+            Ok(_) if control.function == Function::SetXid => {
+                self.tx.relay(&mut self.link, command).await.map(drop)
             }
-            (Ok(result), reply) => {
-                let binary = matches!(reply, Reply::Binary(_));
-                send_control_result(
-                    &mut self.conn,
-                    &mut self.control_results,
-                    result.as_deref(),
-                    control.column_name(),
-                    binary,
-                )
-                .await
+            Ok(result) => {
+                let (value, column, binary) = (result.as_deref(), control.column_name(), !command.is_query());
+                send_control_result(&mut self.link, &mut self.control_results, value, column, binary).await
             }
         }
     }
@@ -73,73 +41,59 @@ impl ControlSession for Session {
     type End = End;
 
     fn binding(&mut self) -> &mut Binding {
-        &mut self.global.binding
+        &mut self.tx.binding
     }
 
     async fn account(&mut self) -> Result<String, End> {
-        Ok(self.conn.settings().await?.account.clone())
+        Ok(self.link.settings().await?.account.clone())
     }
 
     fn has_written(&self) -> bool {
-        self.global.branch.is_some()
+        self.tx.branch.is_some()
     }
 
     fn in_local_transaction(&self) -> bool {
-        !self.conn.state.autocommits()
+        !self.link.state.autocommits()
     }
 
-    async fn check_unwritten(&mut self) -> Result<(), ControlError<End>> {
+    async fn check_unwritten(&mut self) -> Result<(), Stop> {
         // An ERR packet has no status flags, and the error may have ended the transaction.
-        if let Some(code) = self.conn.state.unverified_error.take() {
-            forget_if_ended(&mut self.conn, &mut self.writes, code).await.map_err(ControlError::End)?;
+        if let Some(code) = self.link.state.error_handled() {
+            self.tx.forget_if_ended(&mut self.link, code).await?;
         }
-        if self.in_local_transaction() && (self.joining.written || !self.writes.entries().is_empty()) {
+        if self.in_local_transaction() && (self.may_have_written || !self.tx.writes.entries().is_empty()) {
             return Err(ClientError::misuse(ALREADY_WRITTEN).into());
         }
         Ok(())
     }
 
-    async fn prepare_to_enter(&mut self) -> Result<(), ControlError<End>> {
+    async fn prepare_to_enter(&mut self) -> Result<(), Stop> {
         self.check_unwritten().await?;
-        if self.conn.state.tables_locked {
+        if self.link.state.tables_locked() {
             let message = "cannot begin or join under LOCK TABLES, which the proxy's BEGIN would release; UNLOCK TABLES first";
             return Err(ClientError::misuse(message).into());
         }
-        self.writes.clear();
-        let account = self.conn.settings().await.map_err(ControlError::End)?.account.clone();
-        crate::txn::control::confirm_primary(
-            &self.conn.resource,
-            self.conn.server.identity.as_deref().unwrap_or_default(),
-        )
-        .await?;
-        Ok(self
-            .conn
-            .frontend
-            .mysql
-            .allow_undo(&account)
-            .await
-            .map_err(|error| ClientError::backend(&error))?)
+        self.tx.writes.clear();
+        let account = self.link.settings().await?.account.clone();
+        let identity = self.link.server.identity().cloned().unwrap_or_default();
+        crate::txn::control::confirm_primary(&self.link.resource, &identity).await?;
+        Ok(self.link.mysql.allow_undo(&account).await.map_err(|error| ClientError::backend(&error))?)
     }
 
-    async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, ControlError<End>> {
-        let account = self.account().await.map_err(ControlError::End)?;
-        self.conn
-            .frontend
-            .mysql
-            .allow_insert(&account, table)
-            .await
-            .map_err(|error| ClientError::backend(&error))?;
-        self.conn.transaction_start.forget();
-        self.global.open_branch(&mut self.conn);
-        match self.conn.server.query_one(sql).await.map_err(|error| ControlError::End(error.into()))? {
+    async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, Stop> {
+        let account = self.account().await?;
+        self.link.mysql.allow_insert(&account, table).await.map_err(|error| ClientError::backend(&error))?;
+        self.link.transaction_start.forget();
+        self.tx.open_branch(&mut self.link);
+        match self.link.server.query_one(sql).await.map_err(End::Broken)? {
             QueryResult::Ok(ok, _) => {
-                self.conn.state.status = ok.status;
-                self.joining.written |=
-                    self.global.binding.joined().is_none() && self.conn.state.in_transaction();
+                self.link.state.server_replied(ok.status);
+                self.may_have_written |=
+                    self.tx.binding.joined().is_none() && self.link.state.in_transaction();
                 Ok(ok.affected == 1)
             }
             QueryResult::Error(error) => {
-                self.global.check_after_error(&mut self.conn, error.code).await.map_err(ControlError::End)?;
+                self.tx.check_after_error(&mut self.link, error.code).await?;
                 let kind = match error.code {
                     1205 => ErrorKind::LockTimeout,
                     1213 => ErrorKind::Deadlock,
@@ -147,12 +101,12 @@ impl ControlSession for Session {
                 };
                 Err(ClientError::new(kind, format!("cannot insert into {table}: {}", error.message())).into())
             }
-            QueryResult::Rows(_) | QueryResult::TooMany => Err(ControlError::End(End::Done)),
+            QueryResult::Rows(_) | QueryResult::TooMany => Err(Stop::End(End::Done)),
         }
     }
 
     async fn discard_writes(&mut self) -> Result<(), End> {
-        self.global.roll_back(&mut self.conn).await
+        self.tx.roll_back(&mut self.link).await
     }
 }
 

@@ -1,284 +1,176 @@
-//! Tests on a statement's text. Those on its first word spare most reads the lexer.
+//! What a statement does to rows and transactions.
+//!
+//! [`Class`] answers that for a global transaction, which refuses whatever it does not know. Outside one nothing is refused,
+//! so [`Kind`] also sorts those statements: DDL, LOCK TABLES, XA, procedures.
 
-use super::{
-    local_route::{LocalRoute, route_class},
-    parts::{ROUTINES, may_be_multi_statement},
-};
-use crate::wire::{
-    mysql::scan::{first_word, skip_comments},
-    text::mentions,
-};
+use super::words::DEFINER;
 use atone_undo_log::{
     mysql::{
-        analyze::{classify, names_in, split},
-        sql::{SqlMode, content, tokens},
+        analyze::{Class, Completion, Taken, taken},
+        sql::SqlMode,
     },
     token::{Kind as TokenKind, Token},
 };
-use std::ops::Range;
 
-/// First words of statements that write only through what they call.
-const READS: [&[u8]; 11] = [
-    b"SELECT",
-    b"SHOW",
-    b"DESC",
-    b"DESCRIBE",
-    b"HELP",
-    b"KILL",
-    b"VALUES",
-    b"TABLE",
-    b"DO",
-    b"PREPARE",
-    b"DEALLOCATE",
+/// First words of statements that may write without capture.
+const UNPARSED: [&str; 19] = [
+    "INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "CALL", "EXECUTE", "WITH", "BINLOG", "EXPLAIN", "DESC",
+    "DESCRIBE", "BEGIN", "IF", "CASE", "LOOP", "WHILE", "FOR", "DECLARE",
 ];
 
-/// First words of statements that matter only if the transaction has written.
-const QUIET: [&[u8]; 15] = [
-    b"COMMIT",
-    b"ROLLBACK",
-    b"START",
-    b"RELEASE",
-    b"USE",
-    b"CREATE",
-    b"GRANT",
-    b"REVOKE",
-    b"OPTIMIZE",
-    b"REPAIR",
-    b"INSTALL",
-    b"UNINSTALL",
-    b"CHECK",
-    b"CACHE",
-    b"HANDLER",
-];
-
-/// The most words between CREATE and TRIGGER, with a DEFINER clause.
-pub const DEFINER: usize = 9;
-
-/// How closely a statement must be inspected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Inspection {
-    /// Not at all: it only reads.
-    None,
-    /// For the functions that it calls.
-    Calls,
-    /// Completely.
-    Full,
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Kind {
+    /// It touches no row.
+    Inert,
+    /// A read, which may call a function that writes.
+    Read,
+    /// An INSERT, UPDATE or DELETE whose keys may be captured.
+    Write,
+    /// It may write in ways that the proxy does not analyse.
+    Unparsed,
+    /// It truncates, drops or alters tables, and commits implicitly.
+    Ddl(Taken),
+    Commits(Commits),
+    Rollback,
+    Savepoint(Savepoint),
+    /// XA END. No query can run after it.
+    XaEnd,
 }
 
-/// Whether it starts like a read.
-pub fn is_read(text: &[u8]) -> bool {
-    READS.iter().any(|word| first_word(text).eq_ignore_ascii_case(word))
+/// How a statement commits the open transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Commits {
+    /// The status flags show whether it has.
+    Perhaps,
+    /// COMMIT AND CHAIN, which opens the next one.
+    AndChain,
+    /// LOCK TABLES.
+    AndLock,
+    /// BEGIN or UNLOCK TABLES.
+    AndUnlock,
+    /// XA PREPARE or XA COMMIT … ONE PHASE, with the XA transaction id.
+    Xa(String),
 }
 
-/// Whether it starts like a write.
-pub fn writes(text: &[u8]) -> bool {
-    ["INSERT", "UPDATE", "DELETE", "REPLACE"]
-        .iter()
-        .any(|w| first_word(text).eq_ignore_ascii_case(w.as_bytes()))
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Savepoint {
+    Set(String),
+    /// A SAVEPOINT whose name cannot be compared reliably.
+    SetUnknown,
+    RollbackTo(String),
+    Release(String),
 }
 
-/// Whether it is a CREATE that contains a query.
-fn creates_by_read(text: &[u8]) -> bool {
-    first_word(text).eq_ignore_ascii_case(b"CREATE") && has_read(text)
-}
-
-fn has_read(text: &[u8]) -> bool {
-    mentions(text, b"SELECT") || mentions(text, b"VALUES")
-}
-
-/// Whether a statement evaluates the queries and calls in it. DDL does so only to fill a table.
-pub fn computes(text: &[u8], mode: SqlMode) -> bool {
-    if !has_read(text) && !text.contains(&b'(') {
-        return false;
-    }
-    let all = tokens(text, mode).unwrap_or_default();
-    let begins = |word: &str| all.first().is_some_and(|t| t.is_word(text, word));
-    match begins("CREATE") {
-        true => has_read(text) && all.iter().take(5).any(|t| t.is_word(text, "TABLE")),
-        false => !["ALTER", "DROP", "GRANT", "REVOKE"].into_iter().any(begins),
+/// `all` are the tokens of `text`.
+pub fn kind_of(text: &[u8], all: &[Token], class: &Class, mode: SqlMode) -> Kind {
+    match class {
+        Class::Empty | Class::Use | Class::Control(_) | Class::Autocommit(false) => Kind::Inert,
+        Class::Read | Class::Set => Kind::Read,
+        Class::Write => Kind::Write,
+        Class::Begin => Kind::Commits(Commits::AndUnlock),
+        Class::Commit(Completion::Chain) => Kind::Commits(Commits::AndChain),
+        Class::Commit(_) | Class::Autocommit(true) => Kind::Commits(Commits::Perhaps),
+        Class::Rollback(_) => Kind::Rollback,
+        Class::Savepoint(name) => Kind::Savepoint(Savepoint::Set(name.clone())),
+        Class::RollbackTo(name) => Kind::Savepoint(Savepoint::RollbackTo(name.clone())),
+        Class::Release(name) => Kind::Savepoint(Savepoint::Release(name.clone())),
+        Class::Unsupported(_) => unsupported(text, all, mode),
     }
 }
 
-/// A quick first pass. `open`: the session has writes, savepoints or table locks.
-pub fn inspection(text: &[u8], open: bool) -> Inspection {
-    let word = first_word(text);
-    let is = |words: &[&[u8]]| words.iter().any(|w| word.eq_ignore_ascii_case(w));
-    if may_be_multi_statement(text) || creates_by_read(text) {
-        return Inspection::Full;
-    }
-    if is_read(text) {
-        return if text.contains(&b'(') { Inspection::Calls } else { Inspection::None };
-    }
-    let begins = word.eq_ignore_ascii_case(b"BEGIN") && text.len() < 12;
-    // Most CREATE statements touch no existing table.
-    let replaces =
-        |w: &[u8]| [&b"OR"[..], b"UNIQUE", b"TRIGGER"].iter().any(|word| w.eq_ignore_ascii_case(word));
-    let may_replace = word.eq_ignore_ascii_case(b"CREATE")
-        && skip_comments(text)
-            .split(u8::is_ascii_whitespace)
-            .filter(|w| !w.is_empty())
-            .take(DEFINER)
-            .any(replaces);
-    if (is(&QUIET) || begins || text.trim_ascii().is_empty()) && !open && !may_replace {
-        Inspection::None
-    } else {
-        Inspection::Full
-    }
-}
-
-/// Whether it defines a routine, whose body may contain semicolons.
-pub fn defines_routine(text: &[u8], mode: SqlMode) -> bool {
-    let first = split(text, mode).unwrap_or_default().first().cloned().unwrap_or_default();
-    let text = &text[first];
-    let all = tokens(text, mode).unwrap_or_default();
-    let begins = all.first().is_some_and(|t| t.is_word(text, "CREATE") || t.is_word(text, "ALTER"));
-    begins && ROUTINES.iter().any(|word| all.iter().any(|t| t.is_word(text, word)))
-}
-
-/// Whether more statements follow a routine definition.
-pub fn goes_on(text: &[u8], mode: SqlMode) -> bool {
-    let parts = split(text, mode).unwrap_or_default();
-    let [_, later @ ..] = parts.as_slice() else { return false };
-    let ends = |part: &Range<usize>| first_word(&text[part.clone()]).eq_ignore_ascii_case(b"END");
-    !later.last().is_none_or(ends) || later.iter().any(|part| defines_routine(&text[part.clone()], mode))
-}
-
-/// Whether it is one statement, followed at most by comments and then a semicolon.
-pub fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
-    let parts = split(text, mode).unwrap_or_default();
-    let [one] = parts.as_slice() else { return false };
-    let end = text[one.end..].trim_ascii_end();
-    let end = end.strip_suffix(b";").unwrap_or(end);
-    !end.contains(&b';') && tokens(end, mode).is_ok_and(|rest| rest.is_empty())
-}
-
-/// A prepared statement's name, if the proxy compares it as the server does.
-fn prepared_name(text: &[u8], token: &Token) -> Option<String> {
-    let name = std::str::from_utf8(token.text(text)).ok().filter(|name| name.is_ascii())?.to_lowercase();
-    match token.kind {
-        TokenKind::Word => Some(name),
-        TokenKind::Quoted => {
-            let quote = &name[..1];
-            Some(name[1..name.len() - 1].replace(&quote.repeat(2), quote))
+fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
+    let word = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(text)).to_ascii_uppercase());
+    let trimmed = text.trim_ascii_end().len();
+    let (first, second) = (word(0).unwrap_or_default(), word(1).unwrap_or_default());
+    match first.as_str() {
+        "XA" => xa(text, all, &second),
+        "LOCK" if second.starts_with("TABLE") => Kind::Commits(Commits::AndLock),
+        "FLUSH" if all.iter().any(|t| t.is_word(text, "LOCK") || t.is_word(text, "EXPORT")) => {
+            Kind::Commits(Commits::AndLock)
         }
-        _ => None,
-    }
-}
-
-/// Whether the SQL definitely prepares no statement.
-pub fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
-    const PREPARE: &[u8] = b"PREPARE";
-    if !mentions(text, PREPARE) {
-        return true;
-    }
-    let Ok(all) = tokens(text, mode) else { return false };
-    let ends =
-        ["DEALLOCATE", "DROP", "XA"].iter().any(|word| all.first().is_some_and(|t| t.is_word(text, word)));
-    let one = !all.iter().rev().skip_while(|t| t.is_punct(text, b';')).any(|t| t.is_punct(text, b';'));
-    ends && one || !all.iter().any(|t| t.is_word(text, "PREPARE"))
-}
-
-/// The name in a PREPARE, and the statement if it is one string literal. `None`: even the name is unknown.
-pub fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Vec<u8>>)> {
-    let mut all = tokens(text, mode).ok()?;
-    while all.last().is_some_and(|t| t.is_punct(text, b';')) {
-        all.pop();
-    }
-    let one = !all.iter().any(|t| t.is_punct(text, b';') || t.conditional);
-    if !one || !all.first()?.is_word(text, "PREPARE") {
-        return None;
-    }
-    let name = prepared_name(text, all.get(1)?)?;
-    // MariaDB accepts any expression, which may start with a string.
-    let what = match &all[2..] {
-        [from, what] if from.is_word(text, "FROM") && what.kind == TokenKind::String => {
-            content(what.text(text), mode)
+        "UNLOCK" => Kind::Commits(Commits::AndUnlock),
+        "SET" if second == "STATEMENT" => Kind::Unparsed,
+        "ANALYZE" if !["TABLE", "LOCAL", "NO_WRITE_TO_BINLOG"].contains(&second.as_str()) => Kind::Unparsed,
+        "CREATE" | "ALTER" | "DROP" | "RENAME" | "TRUNCATE"
+            if !all.iter().any(|t| t.is_punct(text, b';') && t.end < trimmed) =>
+        {
+            taken(text, mode).map_or(Kind::Commits(Commits::Perhaps), Kind::Ddl)
         }
-        _ => None,
+        // A trigger with a compound body and nothing after it.
+        "CREATE"
+            if ends_with_end(text, all) && all.iter().take(DEFINER).any(|t| t.is_word(text, "TRIGGER")) =>
+        {
+            taken(text, mode).map_or(Kind::Commits(Commits::Perhaps), Kind::Ddl)
+        }
+        "CREATE" | "ALTER" | "DROP" => Kind::Commits(Commits::Perhaps),
+        // Several statements, or one that does not start with a word.
+        _ if all.iter().any(|t| t.is_punct(text, b';')) => Kind::Unparsed,
+        "SELECT" | "SHOW" | "TABLE" | "VALUES" => Kind::Read,
+        "SAVEPOINT" => Kind::Savepoint(Savepoint::SetUnknown),
+        "ROLLBACK" | "RELEASE" => Kind::Inert,
+        _ if all.first().is_some_and(|t| t.kind != TokenKind::Word) => Kind::Unparsed,
+        // It may contain whitespace of another character set.
+        other if UNPARSED.contains(&other) || !other.is_ascii() => Kind::Unparsed,
+        _ => Kind::Commits(Commits::Perhaps),
+    }
+}
+
+fn ends_with_end(text: &[u8], all: &[Token]) -> bool {
+    all.iter().rev().find(|t| !t.is_punct(text, b';')).is_some_and(|t| t.is_word(text, "END"))
+}
+
+fn xa(text: &[u8], all: &[Token], second: &str) -> Kind {
+    let mut end = all.len();
+    while end > 0 && all[end - 1].is_punct(text, b';') {
+        end -= 1;
+    }
+    let one_phase = end > 4 && all[end - 2].is_word(text, "ONE") && all[end - 1].is_word(text, "PHASE");
+    let until = if one_phase { end - 2 } else { end };
+    let name = || {
+        let span = all.get(2)?.start..all.get(until.checked_sub(1)?)?.end;
+        Some(String::from_utf8_lossy(text.get(span)?).into_owned())
     };
-    Some((name, what))
-}
-
-/// The name in an EXECUTE.
-pub fn executes(text: &[u8], mode: SqlMode) -> Option<String> {
-    prepared_name(text, tokens(text, mode).ok()?.get(1)?)
-}
-
-/// Whether it is one read without function calls.
-pub fn only_reads(text: &[u8], mode: SqlMode) -> bool {
-    route_class(&classify(text, mode), text, mode) == LocalRoute::Read && !calls(text, mode)
-}
-
-/// Whether it calls anything that may not be a built-in function.
-pub fn calls(text: &[u8], mode: SqlMode) -> bool {
-    names_in(text, mode).is_none_or(|names| !names.called.is_empty())
+    match second {
+        "PREPARE" => Kind::Commits(Commits::Xa(name().unwrap_or_default())),
+        "COMMIT" if one_phase => Kind::Commits(Commits::Xa(name().unwrap_or_default())),
+        "ROLLBACK" => Kind::Rollback,
+        "END" => Kind::XaEnd,
+        _ => Kind::Inert,
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::facts::Facts, *};
 
     #[test]
-    fn only_plain_reads_skip_inspection() {
-        for sql in [
-            "SELECT 1",
-            " /* x */ select a from t;",
-            "SHOW TABLES",
-            "BEGIN",
-            "commit;",
-            "",
-            "CREATE TABLE t (id INT)",
+    fn each_statement_has_one_kind() {
+        let name = |name: &str| name.to_owned();
+        for (sql, kind) in [
+            ("UPDATE t SET v = 1", Kind::Write),
+            ("REPLACE INTO t VALUES (1)", Kind::Write),
+            ("CALL p()", Kind::Unparsed),
+            ("/*!50000 UPDATE t SET v = 1 */", Kind::Unparsed),
+            ("/*!40000 ALTER TABLE t DISABLE KEYS */", Kind::Commits(Commits::Perhaps)),
+            ("SET STATEMENT max_statement_time = 1 FOR UPDATE t SET v = 1", Kind::Unparsed),
+            ("ANALYZE UPDATE t SET v = 1", Kind::Unparsed),
+            ("ANALYZE TABLE t", Kind::Commits(Commits::Perhaps)),
+            ("COMMIT AND CHAIN", Kind::Commits(Commits::AndChain)),
+            ("START TRANSACTION", Kind::Commits(Commits::AndUnlock)),
+            ("DROP VIEW t", Kind::Commits(Commits::Perhaps)),
+            ("DROP TABLE t;", Kind::Ddl(taken(b"DROP TABLE t", SqlMode::default()).unwrap())),
+            ("LOCK TABLES t WRITE", Kind::Commits(Commits::AndLock)),
+            ("FLUSH TABLES t FOR EXPORT", Kind::Commits(Commits::AndLock)),
+            ("FLUSH STATUS", Kind::Commits(Commits::Perhaps)),
+            ("XA PREPARE 'a','b'", Kind::Commits(Commits::Xa(name("'a','b'")))),
+            ("XA COMMIT 'a' ONE PHASE;", Kind::Commits(Commits::Xa(name("'a'")))),
+            ("XA COMMIT 'a'", Kind::Inert),
+            ("XA ROLLBACK 'a'", Kind::Rollback),
+            ("XA END 'a'", Kind::XaEnd),
+            ("SELECT 1", Kind::Read),
+            ("UPDATE t SET v = 'open", Kind::Unparsed),
         ] {
-            assert_eq!(inspection(sql.as_bytes(), false), Inspection::None, "{sql}");
+            assert_eq!(Facts::of(sql.as_bytes(), SqlMode::default()).kind, kind, "{sql}");
         }
-        assert_eq!(inspection(b"SELECT f(1)", false), Inspection::Calls);
-        for sql in [
-            "UPDATE t SET v = 1",
-            "SELECT 1; DELETE FROM t",
-            "/*! UPDATE t SET v = 1 */",
-            "WITH a AS (SELECT 1) DELETE FROM t",
-            "(SELECT 1)",
-            "BEGIN NOT ATOMIC UPDATE t SET v = 1",
-            "SET @x = 1",
-            "ALTER TABLE t ADD a INT",
-            "CREATE OR REPLACE TABLE t (id INT)",
-            "EXPLAIN ANALYZE UPDATE t SET v = 1",
-        ] {
-            assert_eq!(inspection(sql.as_bytes(), false), Inspection::Full, "{sql}");
-        }
-        assert_eq!(inspection(b"COMMIT", true), Inspection::Full);
-    }
-
-    #[test]
-    fn names_of_prepared_statements_are_the_servers() {
-        let of = |sql: &str| {
-            prepares(sql.as_bytes(), SqlMode::default()).map(|(name, what)| (name, what.is_some()))
-        };
-        assert_eq!(of("PREPARE `S` FROM 'SELECT 1'"), Some(("s".into(), true)));
-        assert_eq!(of("-- c\nPREPARE s FROM 'SELECT 1';"), Some(("s".into(), true)));
-        for sql in
-            ["prepare s from @a", "PREPARE s FROM 'DO ' 'f()'", "PREPARE s FROM 'DO ' || @a", "PREPARE s"]
-        {
-            assert_eq!(of(sql), Some(("s".into(), false)), "{sql}");
-        }
-        for sql in [
-            "SELECT 1; PREPARE s FROM 'SELECT 1'",
-            "PREPARE é FROM 'SELECT 1'",
-            "PREPARE s FROM 'SELECT 1'; SELECT 2",
-        ] {
-            assert_eq!(of(sql), None, "{sql}");
-            assert!(!prepares_nothing(sql.as_bytes(), SqlMode::default()), "{sql}");
-        }
-        for sql in ["SELECT 'PREPARE'", "DEALLOCATE PREPARE s", "XA PREPARE 'a'"] {
-            assert!(prepares_nothing(sql.as_bytes(), SqlMode::default()), "{sql}");
-        }
-        assert_eq!(executes(b"EXECUTE `S` USING @a", SqlMode::default()).as_deref(), Some("s"));
-    }
-
-    #[test]
-    fn routine_definitions_are_recognized() {
-        let defines = |sql: &str| defines_routine(sql.as_bytes(), SqlMode::default());
-        assert!(defines("CREATE TRIGGER a BEFORE INSERT ON t FOR EACH ROW BEGIN SET NEW.v = 1; END"));
-        assert!(!defines("CREATE TABLE a (b INT); UPDATE t SET v = 1; -- end"));
     }
 }

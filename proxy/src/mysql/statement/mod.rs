@@ -1,36 +1,27 @@
-//! A client's statement and its classification. All of it is pure.
+//! What a statement is, and what is to be done with it. All of this is pure.
 //!
-//! [`Statement::class`] is computed once. The routes, the [`role`] and the [`read_kind`] build on it.
+//! A [`Statement`] is lexed at most once, and only when someone needs its facts. Tests on its first word spare most reads even
+//! that. [`route`] then takes the statement and the session's state, and returns the one [`Route`] that the session follows.
 
-pub mod kind;
-pub mod local_route;
-pub mod parts;
-pub mod read_kind;
-pub mod role;
-pub mod route;
+mod control;
+mod facts;
+mod kind;
+mod parts;
+mod prepare;
+mod read_kind;
+mod role;
+mod route;
+mod words;
 
-use atone_undo_log::mysql::{
-    analyze::{Class, classify},
-    sql::SqlMode,
+pub use control::{Mentions, names_setting};
+pub use facts::{Body, Facts, Statement, is_plain_read};
+pub use kind::{Commits, Kind, Savepoint};
+pub use parts::{Parts, parts, sole_statement};
+pub use prepare::{executes, prepares, prepares_nothing};
+pub use read_kind::{ReadKind, reads_more, reads_nothing};
+pub use role::{Role, role_of};
+pub use route::{PREPARED_BEFORE, Route, RouteState, Scope, is_never_captured, route};
+pub use words::{
+    Inspection, defines_routine, ends_plainly, has_skip_locked, inspection, is_read, is_write, may_lock,
+    surely_free,
 };
-use bytes::Bytes;
-use std::{borrow::Cow, sync::OnceLock};
-
-/// The SQL that a command runs. It is lexed when a stage first needs its class, so a relayed read never is.
-pub struct Statement {
-    /// Empty if the command has none, or the proxy has not seen it.
-    pub text: Bytes,
-    class: OnceLock<(SqlMode, Class)>,
-}
-
-impl Statement {
-    pub fn new(text: Bytes) -> Self {
-        Self { text, class: OnceLock::new() }
-    }
-
-    /// A stage that runs before the session's settings are known may have assumed another mode.
-    pub fn class(&self, mode: SqlMode) -> Cow<'_, Class> {
-        let (assumed, class) = self.class.get_or_init(|| (mode, classify(&self.text, mode)));
-        if *assumed == mode { Cow::Borrowed(class) } else { Cow::Owned(classify(&self.text, mode)) }
-    }
-}

@@ -2,7 +2,6 @@
 
 use atone_undo_log::{
     mysql::{
-        analyze,
         analyze::split,
         sql::{SqlMode, is_unconditional, tokens},
     },
@@ -24,11 +23,6 @@ pub struct Parts {
     pub ranges: Vec<Range<usize>>,
     /// A semicolon and a comment follow the last one. The server treats that as an empty statement.
     pub empty: bool,
-}
-
-/// Whether there is a semicolon before the end.
-pub fn may_be_multi_statement(text: &[u8]) -> bool {
-    text.strip_suffix(b";").unwrap_or(text).contains(&b';')
 }
 
 /// Splits a query, if the server definitely splits it at the same places.
@@ -61,17 +55,9 @@ pub fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
 
 /// The text without the semicolon and comments around it, if it is one statement.
 pub fn sole_statement(text: &Bytes, mode: SqlMode) -> Bytes {
-    match analyze::split(text, mode).as_deref() {
+    match split(text, mode).as_deref() {
         Ok([one]) => text.slice(one.clone()),
         _ => text.clone(),
-    }
-}
-
-/// One statement without the comments before and after it.
-pub fn without_outer_comments(text: Bytes, mode: SqlMode) -> Bytes {
-    match split(&text, mode).as_deref() {
-        Ok([one]) if is_unconditional(&text, mode) => text.slice(one.clone()),
-        _ => text,
     }
 }
 

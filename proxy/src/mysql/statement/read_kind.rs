@@ -1,30 +1,17 @@
-//! Classifies statements for `read_committed`, and validates the `atone` settings.
+//! Whether and how a statement returns table rows, which decides how `read_committed` checks it.
 
-use super::{Statement, kind};
-use crate::{
-    isolation::{lock_wait, read_committed},
-    wire::{
-        mysql::scan::first_word,
-        text::{mentions, places},
-    },
-};
+use super::prepare::prepared_name;
+use crate::wire::{mysql::scan::starts_with, text::mentions};
 use atone_undo_log::{
     mysql::{
-        analyze::{Class, Locks, locks, names_in},
+        analyze::{Class, names_in},
         sql::{SqlMode, tokens},
     },
     token::{Kind as TokenKind, Token},
 };
 
-/// The variable for the session's lock wait.
-pub const WAIT: &str = "@atone_lock_wait_ms";
-
-/// First words of statements that lock nothing, whatever they quote.
-const NO_LOCKS: [&[u8]; 7] = [b"PREPARE", b"DEALLOCATE", b"SHOW", b"DESC", b"DESCRIBE", b"HELP", b"KILL"];
-
-pub const SETTING: &str = "@atone_isolation";
-
 /// Whether and how a statement returns table rows.
+#[derive(Clone, Copy)]
 pub enum ReadKind {
     Other,
     Read,
@@ -35,11 +22,8 @@ pub enum ReadKind {
     Uncheckable(&'static str),
 }
 
-pub fn read_kind_of(statement: &Statement, mode: SqlMode) -> ReadKind {
-    let text = &statement.text[..];
-    let Ok(all) = tokens(text, mode) else {
-        return ReadKind::Uncheckable("a statement that the proxy cannot parse");
-    };
+/// `all` are the tokens of `text`.
+pub fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows: bool) -> ReadKind {
     let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
     let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return ReadKind::Other };
     let gives = ["SELECT", "TABLE", "VALUES"];
@@ -53,13 +37,12 @@ pub fn read_kind_of(statement: &Statement, mode: SqlMode) -> ReadKind {
     let writes = || says(&["INSERT", "UPDATE", "DELETE", "REPLACE"]);
     match first.text(text).to_ascii_uppercase().as_slice() {
         b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" => {
-            let locking = may_lock(text) && locks(text, mode) != Locks::None;
             let with = first.is_word(text, "WITH") && says(&["UPDATE", "DELETE"]);
-            match *statement.class(mode) {
+            match class {
                 Class::Write | Class::Control(_) => ReadKind::Other,
                 _ if with => ReadKind::Other,
-                _ if locking => ReadKind::Locks,
-                _ if keeps(text, &all) => {
+                _ if locks_rows => ReadKind::Locks,
+                _ if keeps(text, all) => {
                     ReadKind::Uncheckable("a read that stores its result in a variable or file")
                 }
                 _ => ReadKind::Read,
@@ -67,7 +50,7 @@ pub fn read_kind_of(statement: &Statement, mode: SqlMode) -> ReadKind {
         }
         b"EXPLAIN" | b"DESC" | b"DESCRIBE" if says(&["ANALYZE"]) && !writes() => ReadKind::Read,
         b"ANALYZE" if says(&gives[..1]) && !writes() => ReadKind::Read,
-        b"EXECUTE" => match kind::executes(text, mode) {
+        b"EXECUTE" => match all.get(1).and_then(|name| prepared_name(text, name)) {
             Some(_) => ReadKind::Executes,
             None => ReadKind::Uncheckable("EXECUTE without a statement name"),
         },
@@ -87,12 +70,6 @@ pub fn reads_more(text: &[u8], mode: SqlMode) -> bool {
     count("SELECT") != 1 || count("OF") > 0
 }
 
-/// Whether it definitely locks nothing, although `may_lock` matched.
-pub fn surely_free(text: &[u8]) -> bool {
-    let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
-    plain && locks(text, SqlMode::default()) == Locks::None
-}
-
 /// Whether a read stores its result in variables or files, which discarding the reply would not undo.
 fn keeps(text: &[u8], all: &[Token]) -> bool {
     let assigns = |two: &[Token]| {
@@ -103,66 +80,21 @@ fn keeps(text: &[u8], all: &[Token]) -> bool {
         || all.iter().any(|t| t.text(text) == b":=")
 }
 
-/// Whether it mentions the isolation setting.
-pub fn names_setting(text: &[u8]) -> bool {
-    mentions(text, b"atone_isolation")
-}
-
 /// A quick test that it definitely reads no table.
 pub fn reads_nothing(text: &[u8]) -> bool {
     let says = |word: &[u8]| mentions(text, word);
     let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\' | b';'));
     let names = || names_in(text, SqlMode::default()).is_some_and(|names| names.called.is_empty());
-    first_word(text).eq_ignore_ascii_case(b"SELECT") && plain && !says(b"FROM") && !says(b"TABLE") && names()
-}
-
-/// The error for an invalid literal in `SET @atone_isolation` or `SET @atone_lock_wait_ms`.
-pub fn invalid_value(text: &[u8]) -> Option<String> {
-    if !first_word(text).eq_ignore_ascii_case(b"SET") {
-        return None;
-    }
-    let all = tokens(text, SqlMode::default()).ok()?;
-    let variable = all.get(1)?.text(text);
-    let value = all[2..].iter().find(|t| !t.is_punct(text, b'=') && !t.is_punct(text, b':'))?;
-    if !matches!(value.kind, TokenKind::String | TokenKind::Number) {
-        return None;
-    }
-    let value = Some(std::str::from_utf8(value.text(text)).ok()?.trim_matches(['\'', '"']));
-    if variable.eq_ignore_ascii_case(SETTING.as_bytes()) {
-        return read_committed::read(SETTING, value).err();
-    }
-    let waits = variable.eq_ignore_ascii_case(WAIT.as_bytes());
-    waits.then(|| lock_wait::read(WAIT, value).err()).flatten()
-}
-
-/// A quick test for a locking clause, with false positives.
-pub fn may_lock(text: &[u8]) -> bool {
-    if NO_LOCKS.iter().any(|word| first_word(text).eq_ignore_ascii_case(word)) {
-        return false;
-    }
-    let follows = |rest: &[u8], words: &[&[u8]]| {
-        let rest = rest.trim_ascii_start();
-        // This may be whitespace in another character set.
-        rest.first().is_some_and(|b| !b.is_ascii())
-            || words.iter().any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
-    };
-    places(text, b"FOR").any(|at| follows(&text[at + 3..], &[b"UPDATE", b"SHARE", b"/*", b"--", b"#"]))
-        || places(text, b"LOCK").any(|at| follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"]))
-}
-
-/// Whether the text itself has SKIP LOCKED.
-pub fn has_skip_locked(text: &[u8], mode: SqlMode) -> bool {
-    let skips = |pair: &[Token]| pair[0].is_word(text, "SKIP") && pair[1].is_word(text, "LOCKED");
-    mentions(text, b"SKIP") && tokens(text, mode).is_ok_and(|all| all.windows(2).any(skips))
+    starts_with(text, &["SELECT"]) && plain && !says(b"FROM") && !says(b"TABLE") && names()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::facts::Facts, *};
 
     #[test]
     fn reads_are_classified() {
-        let of = |sql: &'static str| match read_kind_of(&Statement::new(sql.into()), SqlMode::default()) {
+        let of = |sql: &'static str| match Facts::of(sql.as_bytes(), SqlMode::default()).returns {
             ReadKind::Other => "other",
             ReadKind::Read => "read",
             ReadKind::Locks => "locks",
@@ -209,28 +141,6 @@ mod tests {
         }
         for sql in ["SELECT f(1)", "SELECT v FROM t", "TABLE t", "SELECT (SELECT 1 FROM t)"] {
             assert!(!reads_nothing(sql.as_bytes()), "{sql}");
-        }
-    }
-
-    #[test]
-    fn an_invalid_setting_value_is_detected() {
-        for sql in [
-            "SET @atone_isolation = 'x'",
-            "set @Atone_Isolation := \"serializable\"",
-            "SET @atone_lock_wait_ms = 600001",
-        ] {
-            assert!(invalid_value(sql.as_bytes()).is_some(), "{sql}");
-        }
-        for sql in [
-            "SET @atone_isolation = 'read_committed'",
-            "SET @atone_isolation = NULL",
-            "SET @atone_isolation = ?",
-            "SELECT @atone_isolation",
-            "SET @atone_lock_wait_ms = 0",
-            "SET @atone_lock_wait_ms = '2s'",
-            "SET @atone_lock_wait_ms = @other",
-        ] {
-            assert_eq!(invalid_value(sql.as_bytes()), None, "{sql}");
         }
     }
 }

@@ -1,21 +1,24 @@
 //! What a statement means for the binding of its local transaction.
 
 use super::{
-    kind,
-    local_route::{LocalRoute, route_class},
-    parts::may_be_multi_statement,
+    facts::{Facts, Statement},
+    kind::Kind,
+    words::{defines_routine, has_more_statements, is_read, is_write},
 };
-use crate::mysql::Statement;
+use crate::wire::mysql::scan::may_be_multi_statement;
 use atone_undo_log::mysql::{
     analyze::{Class, split},
     sql::SqlMode,
 };
+use std::borrow::Cow;
 
 /// What a statement means for the binding. A multi-statement has the greatest of its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// It touches no protected row.
     Neutral,
+    /// It writes only a table in `exclude_tables`, and is relayed.
+    Excluded,
     /// A read or SET. It may lock, or call a function that writes.
     Read,
     Begin,
@@ -27,31 +30,37 @@ pub enum Role {
 }
 
 pub fn role_of(statement: &Statement, mode: SqlMode) -> Role {
-    let text = &statement.text;
-    if kind::writes(text) {
+    role_in(&statement.text, mode, &|| statement.facts(mode))
+}
+
+fn role_in<'a>(text: &[u8], mode: SqlMode, facts: &dyn Fn() -> Cow<'a, Facts>) -> Role {
+    if is_write(text) {
         return Role::Write;
     }
     if may_be_multi_statement(text) {
         let Ok(parts) = split(text, mode) else { return Role::Write };
-        if parts.len() > 1 && !kind::defines_routine(text, mode) {
-            let most = parts.into_iter().map(|part| role_of(&Statement::new(text.slice(part)), mode)).max();
-            return most.filter(|most| *most <= Role::Read || *most == Role::Write).unwrap_or(Role::Other);
+        if parts.len() > 1 && !defines_routine(text, mode) {
+            let role = |part: &[u8]| role_in(part, mode, &|| Cow::Owned(Facts::of(part, mode)));
+            let strongest = parts.into_iter().map(|part| role(&text[part])).max();
+            return strongest
+                .filter(|strongest| *strongest <= Role::Read || *strongest == Role::Write)
+                .unwrap_or(Role::Other);
         }
         if parts.len() > 1 {
-            return if kind::goes_on(text, mode) { Role::Write } else { Role::Other };
+            return if has_more_statements(text, mode) { Role::Write } else { Role::Other };
         }
     }
-    if kind::is_read(text) {
+    if is_read(text) {
         return Role::Read;
     }
-    let class = statement.class(mode);
-    match *class {
+    let facts = facts();
+    match facts.class {
         Class::Read | Class::Set => Role::Read,
         Class::Begin => Role::Begin,
         Class::Commit(_) => Role::Commit,
         Class::Rollback(_) => Role::Rollback,
         Class::Write => Role::Write,
-        Class::Unsupported(_) if route_class(&class, text, mode) == LocalRoute::Unparsed => Role::Write,
+        Class::Unsupported(_) if facts.kind == Kind::Unparsed => Role::Write,
         Class::Unsupported(_) => Role::Other,
         Class::Empty
         | Class::Savepoint(_)
@@ -80,7 +89,7 @@ mod tests {
             ("CREATE PROCEDURE p() BEGIN DELETE FROM t; DELETE FROM u; END", Role::Other),
             ("SAVEPOINT a", Role::Neutral),
         ] {
-            assert_eq!(role_of(&Statement::new(sql.into()), SqlMode::default()), expected, "{sql}");
+            assert_eq!(role_of(&Statement::query(sql.into()), SqlMode::default()), expected, "{sql}");
         }
     }
 }

@@ -1,125 +1,241 @@
-//! Decides what happens to a statement in a global transaction: it is a read, is protected, or is refused.
+//! The one decision: which stage runs a statement.
+//!
+//! In a global transaction a statement is a read, is protected, or is refused. Outside one nothing is refused: what cannot
+//! be analysed is checked by table, or runs behind a fence.
 
 use super::{
-    kind,
-    parts::{Parts, may_be_multi_statement, parts},
-    read_kind::may_lock,
+    control::Mentions,
+    facts::{Body, Facts, Statement},
+    kind::{Commits, Kind, Savepoint},
+    parts::{Parts, parts},
+    words::{
+        Inspection, computes, defines_routine, ends_plainly, has_more_statements, inspection, is_read,
+        is_write, may_lock, surely_free,
+    },
 };
 use crate::{
     config::Mode,
-    mysql::Statement,
+    txn::ClientError,
     wire::mysql::{
-        scan,
-        scan::{Effect, first_word},
+        command,
+        scan::{Effect, effect, may_be_multi_statement, same_in_any_mode, starts_with},
     },
 };
 use atone_undo_log::{
     Unsupported,
     control::{Control, Function},
     mysql::{
-        analyze::{Class, Locks, classify, locks, split},
+        analyze::{Class, Taken, classify, split},
         sql::{SqlMode, is_unconditional},
     },
 };
+use std::ops::Range;
 
 /// Such a statement may no longer mean what the proxy would read in its text.
 pub const PREPARED_BEFORE: &str =
     "a statement prepared before the session's schema or sql_mode may have changed (prepare it again)";
 
-/// What the route depends on, besides the statement.
-#[derive(Clone, Copy)]
-pub struct RouteState {
-    pub sql_mode: SqlMode,
-    pub mode: Mode,
-    /// The variable `autocommit` is on.
-    pub autocommit: bool,
-    /// The statement came as text, from a client that has enabled multi-statements.
-    pub splits: bool,
-    /// It was prepared under settings that may have changed since.
-    pub stale: bool,
+/// The kind of transaction that a statement runs in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Its writes are captured as row images, for a branch.
+    Global,
+    /// Of its writes only the keys are needed, for the lock check.
+    Local,
 }
 
-/// How a statement is run.
+/// What the route depends on, besides the statement.
+#[derive(Clone, Copy)]
+pub struct RouteState<'a> {
+    pub scope: Scope,
+    pub sql_mode: SqlMode,
+    /// The database's `mode`.
+    pub mode: Mode,
+    pub is_mariadb: bool,
+    /// The database has local writes checked for global locks.
+    pub checks_writes: bool,
+    /// Some view may call a stored function.
+    pub views_call: bool,
+    /// The variable `autocommit` is on.
+    pub autocommit: bool,
+    pub multi_statements: bool,
+    pub tables_locked: bool,
+    /// The local transaction has writes or savepoints.
+    pub has_writes: bool,
+    /// The error of an aborted transaction.
+    pub aborted: Option<&'a ClientError>,
+    /// The session's character set, if that may hide quotes in this text from the lexer.
+    pub unreadable: Option<&'a str>,
+    /// The statement was prepared under settings that may have changed since.
+    pub stale: bool,
+    /// Its parameters cannot be decoded.
+    pub lacks_params: bool,
+    /// It writes only a table in `exclude_tables`.
+    pub is_excluded: bool,
+}
+
+/// How a statement is run. An [`Effect`] is what it may do to the settings of a session in a global transaction.
 #[derive(Debug)]
 pub enum Route {
-    /// It touches no row, and has this effect on the settings.
+    /// It touches no protected row.
     Relay(Effect),
-    /// It is relayed unless it calls a function that writes.
+    /// It is relayed unless it calls a function that writes or locks.
     Read(Effect),
     LockingRead,
-    /// Its rows are captured.
     Write,
-    /// It runs in an XA branch, without capture.
-    Uncaptured,
-    /// It commits the open local transaction, through phase one.
-    Commit(Effect),
     Rollback,
-    Savepoint(String),
-    RollbackTo(String),
-    Release(String),
+    Savepoint(Savepoint),
     Control(Control),
     /// Each of its statements is routed separately.
     Split(Parts),
-    Refuse(Unsupported),
+    Refuse(ClientError),
+
+    // Only in a global transaction:
+    /// It commits the open local transaction, through phase one.
+    Commit(Effect),
+    /// It runs in an XA branch, without capture.
+    Uncaptured,
+    /// MariaDB's COM_STMT_BULK_EXECUTE.
+    Bulk,
+    /// It ends an aborted transaction, and then takes this route.
+    EndsAborted(Box<Self>),
     /// It is refused, with the server's own error if its syntax is wrong.
     Unknown(Unsupported),
+
+    // Only outside one:
+    /// It may commit the open transaction, which is checked first.
+    CheckAndCommit(Commits),
+    /// It may write in ways that the proxy does not analyse.
+    Unparsed,
+    /// It executes a statement that was too large to keep, and so may write any table.
+    Oversized,
+    /// It may write and commit, so it runs behind a fence.
+    Fenced,
+    Ddl(Taken),
+    /// No query can run after XA END, so keys are read before it.
+    XaEnd,
+    /// The first route if the catalog shows no function or view in it that writes or locks, else the second.
+    BySideEffect(Box<[Self; 2]>),
 }
 
-pub fn route(statement: &Statement, state: RouteState) -> Route {
-    let (text, class) = (&statement.text, statement.class(state.sql_mode));
-    if state.splits
+const RELAY: Route = Route::Relay(Effect::None);
+
+pub fn route(statement: &Statement, state: RouteState<'_>) -> Route {
+    let (text, code) = (&statement.text, statement.command.code());
+    let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
+    match (state.scope, code, &statement.body) {
+        _ if state.is_excluded => RELAY,
+        (Scope::Global, command::QUERY, Body::Missing | Body::Oversized) => {
+            refuse("a query with unreadable attributes")
+        }
+        (Scope::Global, command::STMT_EXECUTE, Body::Control(control)) => match state.aborted {
+            Some(why) => when_aborted(&Class::Control(control.clone()), why),
+            None => Route::Control(control.clone()),
+        },
+        (Scope::Global, command::STMT_EXECUTE, _) if state.lacks_params => {
+            refuse("a prepared statement whose text or parameters the proxy has not seen")
+        }
+        (Scope::Global, command::QUERY | command::STMT_EXECUTE, _) => in_global(statement, state),
+        (Scope::Global, command::STMT_BULK_EXECUTE, _) if state.is_mariadb => Route::Bulk,
+        (Scope::Global, ..) if code == command::INIT_DB || command::harmless(code) => RELAY,
+        (Scope::Global, ..) => refuse(&format!("command 0x{code:02x}")),
+
+        (Scope::Local, _, Body::Control(control)) if executes => Route::Control(control.clone()),
+        (Scope::Local, _, Body::Text) if statement.is_for_proxy(state.sql_mode) => {
+            match statement.facts(state.sql_mode).into_owned().mentions {
+                Mentions { invalid_value: Some(why), .. } => Route::Refuse(ClientError::invalid_value(&why)),
+                Mentions { control: Some(Ok(control)), .. } => Route::Control(control),
+                Mentions { control: Some(Err(what)), .. } => {
+                    Route::Refuse(ClientError::misuse(what.to_string()))
+                }
+                Mentions { .. } => Route::Refuse(ClientError::reserved_schema()),
+            }
+        }
+        (Scope::Local, ..) if !state.checks_writes => RELAY,
+        (Scope::Local, _, Body::Oversized) if executes => Route::Oversized,
+        (Scope::Local, _, Body::Text) if executes || code == command::QUERY => {
+            match inspection(text, state.has_writes || state.tables_locked) {
+                Inspection::None if state.views_call && is_read(text) => Route::Read(Effect::None),
+                Inspection::None if may_lock(text) => Route::LockingRead,
+                Inspection::None => RELAY,
+                Inspection::Calls => Route::Read(Effect::None),
+                Inspection::Full if executes || !may_be_multi_statement(text) => {
+                    in_local(statement, state, false)
+                }
+                Inspection::Full if state.unreadable.is_some() => Route::Unparsed,
+                Inspection::Full if is_quiet(text, state) => {
+                    Route::BySideEffect(Box::new([RELAY, in_local(statement, state, true)]))
+                }
+                Inspection::Full => in_local(statement, state, true),
+            }
+        }
+        (Scope::Local, ..) => RELAY,
+    }
+}
+
+fn refuse(what: &str) -> Route {
+    Route::Refuse(ClientError::unsupported(&Unsupported::new(what)))
+}
+
+/// The route of SQL in a global transaction.
+fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
+    if let Some(charset) = state.unreadable {
+        return refuse(&format!("a non-ASCII name or malformed text in {charset} (use utf8mb4)"));
+    }
+    let (text, mode) = (&statement.text, state.sql_mode);
+    let Facts { class, locks_rows, mentions, .. } = statement.facts(mode).into_owned();
+    if let Some(why) = state.aborted {
+        return when_aborted(&class, why);
+    } else if let Some(why) = mentions.invalid_value {
+        return Route::Refuse(ClientError::invalid_value(&why));
+    } else if mentions.names_schema {
+        return Route::Refuse(ClientError::reserved_schema());
+    } else if statement.command.is_query()
+        && state.multi_statements
         && may_be_multi_statement(text)
-        && !only_reads(text, state.sql_mode)
-        && let Some(parts) = parts(text, state.sql_mode)
+        && !only_reads(text, mode)
+        && let Some(parts) = parts(text, mode)
     {
         return Route::Split(parts);
     }
-    if is_never_captured(state.mode, &class, text, state.sql_mode) {
-        return Route::Uncaptured;
-    }
-    let locks_rows = || may_lock(text) && locks(text, state.sql_mode) != Locks::None;
-    let depends_on_mode = || text.iter().any(|byte| matches!(byte, b'"' | b'\\'));
-    match class.into_owned() {
-        Class::Write if state.stale => Route::Refuse(Unsupported::new(PREPARED_BEFORE)),
-        Class::Read | Class::Set | Class::Autocommit(_) if state.stale && depends_on_mode() => {
-            Route::Refuse(Unsupported::new(PREPARED_BEFORE))
+    match class {
+        _ if is_never_captured(state.mode, &class, text, mode) => Route::Uncaptured,
+        Class::Write if state.stale => refuse(PREPARED_BEFORE),
+        Class::Read | Class::Set | Class::Autocommit(_) if state.stale && !same_in_any_mode(text) => {
+            refuse(PREPARED_BEFORE)
         }
         Class::Write => Route::Write,
-        Class::Read if locks_rows() => Route::LockingRead,
+        Class::Read if locks_rows => Route::LockingRead,
         Class::Read => Route::Read(Effect::None),
-        Class::Set if locks_rows() => {
-            Route::Refuse(Unsupported::new("a SET with a locking read (FOR UPDATE, FOR SHARE)"))
-        }
-        Class::Set => Route::Read(scan::effect(text)),
-        Class::Empty => Route::Relay(Effect::None),
+        Class::Set if locks_rows => refuse("a SET with a locking read (FOR UPDATE, FOR SHARE)"),
+        Class::Set => Route::Read(effect(text)),
+        Class::Empty => RELAY,
         Class::Use => Route::Relay(Effect::Reading),
         Class::Autocommit(on) => {
-            let effect = if text.contains(&b',') { scan::effect(text) } else { Effect::None };
-            if on && !state.autocommit { Route::Commit(effect) } else { Route::Relay(effect) }
+            let others = if text.contains(&b',') { effect(text) } else { Effect::None };
+            if on && !state.autocommit { Route::Commit(others) } else { Route::Relay(others) }
         }
         Class::Begin | Class::Commit(_) => Route::Commit(Effect::None),
         Class::Rollback(_) => Route::Rollback,
-        Class::Savepoint(name) => Route::Savepoint(name),
-        Class::RollbackTo(name) => Route::RollbackTo(name),
-        Class::Release(name) => Route::Release(name),
+        Class::Savepoint(name) => Route::Savepoint(Savepoint::Set(name)),
+        Class::RollbackTo(name) => Route::Savepoint(Savepoint::RollbackTo(name)),
+        Class::Release(name) => Route::Savepoint(Savepoint::Release(name)),
         Class::Control(control) => Route::Control(control),
-        Class::Unsupported(_) if only_reads(text, state.sql_mode) => Route::Read(Effect::None),
+        Class::Unsupported(_) if only_reads(text, mode) => Route::Read(Effect::None),
         Class::Unsupported(what) => Route::Unknown(what),
     }
 }
 
-/// After a rollback that the client did not request, every statement fails until the client ends the transaction.
-/// Returns the route of one that may run, and whether the statement ends the transaction.
-pub fn route_when_aborted(class: Class) -> (Option<Route>, bool) {
+/// After a rollback that the client did not request, every statement fails with `why` until the client ends the transaction.
+fn when_aborted(class: &Class, why: &ClientError) -> Route {
+    let ends = |route| Route::EndsAborted(Box::new(route));
     match class {
-        Class::Rollback(_) | Class::Begin => (Some(Route::Relay(Effect::None)), true),
-        Class::Commit(_) => (None, true),
+        Class::Rollback(_) | Class::Begin => ends(RELAY),
+        Class::Commit(_) => ends(Route::Refuse(why.clone())),
         Class::Control(control) if matches!(control.function, Function::Rollback | Function::Leave) => {
-            (Some(Route::Control(control)), true)
+            ends(Route::Control(control.clone()))
         }
-        Class::Control(control) if control.function == Function::Xid => {
-            (Some(Route::Control(control)), false)
-        }
+        Class::Control(control) if control.function == Function::Xid => Route::Control(control.clone()),
         Class::Control(_)
         | Class::Empty
         | Class::Read
@@ -130,17 +246,69 @@ pub fn route_when_aborted(class: Class) -> (Option<Route>, bool) {
         | Class::Savepoint(_)
         | Class::RollbackTo(_)
         | Class::Release(_)
-        | Class::Unsupported(_) => (None, false),
+        | Class::Unsupported(_) => Route::Refuse(why.clone()),
     }
+}
+
+/// The route of SQL outside a global transaction, if its first word does not decide. `may_split`: it came as text, and has a
+/// semicolon before its end.
+fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Route {
+    let (text, mode) = (&statement.text, state.sql_mode);
+    if may_split && let Some(parts) = parts(text, mode) {
+        return Route::Split(parts);
+    }
+    let defines = may_split && defines_routine(text, mode);
+    if defines && state.multi_statements && !state.tables_locked && has_more_statements(text, mode) {
+        return Route::Fenced;
+    } else if may_split && !defines && !ends_plainly(text, mode) {
+        return Route::Unparsed;
+    }
+    let committing = match statement.facts(mode).kind.clone() {
+        Kind::Ddl(taken) => Route::Ddl(taken),
+        // Of the routines, only a trigger's definition concerns a table.
+        _ if defines => Route::CheckAndCommit(Commits::Perhaps),
+        Kind::Commits(how @ (Commits::Perhaps | Commits::AndChain)) => Route::CheckAndCommit(how),
+        Kind::Commits(how) => return Route::CheckAndCommit(how),
+        Kind::Inert => return RELAY,
+        Kind::Read => return Route::Read(Effect::None),
+        Kind::Write if !state.tables_locked => return Route::Write,
+        Kind::Write | Kind::Unparsed => return Route::Unparsed,
+        Kind::Rollback => return Route::Rollback,
+        Kind::Savepoint(savepoint) => return Route::Savepoint(savepoint),
+        Kind::XaEnd => return Route::XaEnd,
+    };
+    // It commits whatever a query in it locks or writes.
+    let guarded = if state.tables_locked { Route::Unparsed } else { Route::Fenced };
+    match computes(text, mode) {
+        false => committing,
+        true if may_lock(text) && !surely_free(text) => guarded,
+        true => Route::BySideEffect(Box::new([committing, guarded])),
+    }
+}
+
+/// Whether no part of a multi-statement writes or ends a transaction, except through what it calls.
+fn is_quiet(text: &[u8], state: RouteState<'_>) -> bool {
+    let mode = state.sql_mode;
+    let parts = split(text, mode).unwrap_or_default();
+    let Some((_, before)) = parts.split_last() else { return false };
+    let quiet = |part: &Range<usize>| {
+        let part = &text[part.clone()];
+        !may_lock(part)
+            && (matches!(Facts::of(part, mode).kind, Kind::Inert | Kind::Read)
+                || !state.tables_locked && inspection(part, state.has_writes) == Inspection::None)
+    };
+    // A SET may change how the rest is lexed. A piece of a version comment means something else on its own.
+    before.iter().all(|part| effect(&text[part.clone()]) == Effect::None)
+        && is_unconditional(text, mode)
+        && parts.iter().all(quiet)
 }
 
 /// Whether the database's mode has this statement run in an XA branch, without an attempt to capture it.
 pub fn is_never_captured(mode: Mode, class: &Class, text: &[u8], sql_mode: SqlMode) -> bool {
-    let is = |word: &[u8]| first_word(text).eq_ignore_ascii_case(word);
     match (mode, class) {
         (Mode::Xa, Class::Write) => true,
         (Mode::Xa | Mode::Auto, Class::Unsupported(_)) => {
-            (is(b"CALL") || is(b"LOAD") || kind::writes(text)) && kind::ends_plainly(text, sql_mode)
+            (starts_with(text, &["CALL", "LOAD"]) || is_write(text)) && ends_plainly(text, sql_mode)
         }
         (Mode::At | Mode::Xa | Mode::Auto, _) => false,
     }
@@ -158,18 +326,38 @@ fn only_reads(text: &[u8], mode: SqlMode) -> bool {
 mod tests {
     use super::*;
 
-    #[test]
-    fn each_statement_has_one_route() {
-        let at = RouteState {
+    fn idle(scope: Scope) -> RouteState<'static> {
+        RouteState {
+            scope,
             sql_mode: SqlMode::default(),
             mode: Mode::At,
+            is_mariadb: true,
+            checks_writes: true,
+            views_call: false,
             autocommit: true,
-            splits: true,
+            multi_statements: true,
+            tables_locked: false,
+            has_writes: false,
+            aborted: None,
+            unreadable: None,
             stale: false,
-        };
+            lacks_params: false,
+            is_excluded: false,
+        }
+    }
+
+    fn route_of(sql: &'static str, state: RouteState<'_>) -> String {
+        format!("{:?}", route(&Statement::query(sql.into()), state))
+    }
+
+    #[test]
+    fn each_statement_has_one_route_in_a_global_transaction() {
+        let at = idle(Scope::Global);
         let [auto, xa] = [Mode::Auto, Mode::Xa].map(|mode| RouteState { mode, ..at });
-        let (stale, manual) =
-            (RouteState { splits: false, stale: true, ..at }, RouteState { autocommit: false, ..at });
+        let (stale, manual) = (
+            RouteState { multi_statements: false, stale: true, ..at },
+            RouteState { autocommit: false, ..at },
+        );
         for (sql, state, expected) in [
             ("UPDATE t SET a = 1 /*atone_xid='X'*/", at, "Write"),
             ("UPDATE t SET a = 1", auto, "Write"),
@@ -188,9 +376,9 @@ mod tests {
             ("SET autocommit = 1", manual, "Commit(None)"),
             ("BEGIN", at, "Commit(None)"),
             ("ROLLBACK", at, "Rollback"),
-            ("SAVEPOINT a", at, "Savepoint"),
-            ("ROLLBACK TO a", at, "RollbackTo"),
-            ("RELEASE SAVEPOINT a", at, "Release"),
+            ("SAVEPOINT a", at, "Savepoint(Set"),
+            ("ROLLBACK TO a", at, "Savepoint(RollbackTo"),
+            ("RELEASE SAVEPOINT a", at, "Savepoint(Release"),
             ("SELECT atone_xid()", at, "Control"),
             ("CALL p()", at, "Unknown"),
             ("CALL p()", auto, "Uncaptured"),
@@ -199,8 +387,34 @@ mod tests {
             ("CALL p() /*!; COMMIT */", xa, "Unknown"),
             ("DROP TABLE t", xa, "Unknown"),
         ] {
-            let found = format!("{:?}", route(&Statement::new(sql.into()), state));
+            let found = route_of(sql, state);
             assert!(found == expected || found.starts_with(&format!("{expected}(")), "{sql}: {found}");
+        }
+    }
+
+    #[test]
+    fn a_local_route_follows_the_sessions_state() {
+        let idle = idle(Scope::Local);
+        let locked = RouteState { tables_locked: true, ..idle };
+        for (sql, state, expected) in [
+            ("SELECT 1", idle, "Relay"),
+            ("SELECT f(1)", idle, "Read"),
+            ("SELECT a FROM t FOR UPDATE", idle, "LockingRead"),
+            ("UPDATE t SET a = ';' /* note */", idle, "Write"),
+            ("UPDATE t SET a = 1", locked, "Unparsed"),
+            ("UPDATE t SET a = 1", RouteState { checks_writes: false, ..idle }, "Relay"),
+            ("COMMIT", idle, "Relay"),
+            ("COMMIT", RouteState { has_writes: true, ..idle }, "CheckAndCommit(Perhaps)"),
+            ("SELECT 1; SELECT f(2)", idle, "BySideEffect([Relay(None), Split"),
+            ("SELECT 1; DELETE FROM t", idle, "Split"),
+            ("SELECT 1; DELETE FROM t", RouteState { unreadable: Some("gbk"), ..idle }, "Unparsed"),
+            ("CREATE PROCEDURE p() BEGIN DELETE FROM t; END", idle, "CheckAndCommit(Perhaps)"),
+            ("CREATE PROCEDURE p() BEGIN DELETE FROM t; END; CALL p()", idle, "Fenced"),
+            ("CREATE TABLE u SELECT a FROM t FOR UPDATE", idle, "Fenced"),
+            ("CREATE TABLE u SELECT a FROM t FOR UPDATE", locked, "Unparsed"),
+        ] {
+            let found = route_of(sql, state);
+            assert!(found.starts_with(expected), "{sql}: {found}");
         }
     }
 
@@ -214,8 +428,9 @@ mod tests {
             ("SELECT atone_commit()", (false, false)),
             ("SELECT 1", (false, false)),
         ] {
-            let (route, ends) = route_when_aborted(classify(sql.as_bytes(), SqlMode::default()));
-            assert_eq!((route.is_some(), ends), expected, "{sql}");
+            let why = ClientError::rolled_back("x");
+            let found = route_of(sql, RouteState { aborted: Some(&why), ..idle(Scope::Global) });
+            assert_eq!((!found.contains("Refuse"), found.starts_with("EndsAborted")), expected, "{sql}");
         }
     }
 }

@@ -9,8 +9,7 @@ pub fn names_schema(text: &[u8]) -> bool {
         mysql::sql::{SqlMode, stream},
         token::Kind,
     };
-    let prepares = [&b"PREPARE"[..], b"EXECUTE"].iter().any(|w| first_word(text).eq_ignore_ascii_case(w));
-    if prepares || mentions(text, b"undo_log") {
+    if starts_with(text, &["PREPARE", "EXECUTE"]) || mentions(text, b"undo_log") {
         return true;
     }
     stream(text, SqlMode::default()).any(|token| {
@@ -135,24 +134,33 @@ pub fn first_word(text: &[u8]) -> &[u8] {
     &text[..text.iter().take_while(|b| b.is_ascii_alphabetic()).count()]
 }
 
+/// Whether the first keyword is one of these.
+pub fn starts_with(text: &[u8], words: &[&str]) -> bool {
+    let first = first_word(text);
+    words.iter().any(|word| first.eq_ignore_ascii_case(word.as_bytes()))
+}
+
+/// Whether there is a semicolon before the end.
+pub fn may_be_multi_statement(text: &[u8]) -> bool {
+    text.strip_suffix(b";").unwrap_or(text).contains(&b';')
+}
+
+/// Whether it has the same tokens under every `sql_mode`.
+pub fn same_in_any_mode(text: &[u8]) -> bool {
+    !text.iter().any(|b| matches!(b, b'\\' | b'"'))
+}
+
 /// Whether this statement preserves FOUND_ROWS() when it succeeds. On MySQL an UPDATE changes it.
 pub fn keeps_found(text: &[u8], mariadb: bool) -> bool {
-    const ENDS: [&[u8]; 8] =
-        [b"BEGIN", b"START", b"COMMIT", b"ROLLBACK", b"SAVEPOINT", b"RELEASE", b"SET", b"USE"];
-    const WRITES: [&[u8]; 4] = [b"INSERT", b"REPLACE", b"DELETE", b"UPDATE"];
-    let word = first_word(text);
-    let is = |other: &&[u8]| word.eq_ignore_ascii_case(other);
-    if text.strip_suffix(b";").unwrap_or(text).contains(&b';') {
-        return false;
-    }
-    let reads = || mentions(text, b"SELECT");
-    let writes = WRITES.iter().any(is) && (mariadb || !is(&&b"UPDATE"[..]));
-    ENDS.iter().any(is) || writes && !reads() || is(&&b"SHOW"[..]) && is_diagnostics_query(text)
+    const ENDS: [&str; 8] = ["BEGIN", "START", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "SET", "USE"];
+    let is = |words: &[&str]| starts_with(text, words);
+    let writes = is(&["INSERT", "REPLACE", "DELETE"]) || mariadb && is(&["UPDATE"]);
+    !may_be_multi_statement(text)
+        && (is(&ENDS) || writes && !mentions(text, b"SELECT") || is(&["SHOW"]) && is_diagnostics_query(text))
 }
 
 /// SHOW WARNINGS, SHOW ERRORS, or their COUNT(*) forms.
 fn is_diagnostics_query(text: &[u8]) -> bool {
     let at = places(text, b"SHOW").next().unwrap_or_default();
-    let second = first_word(&text[at + 4..]);
-    [&b"WARNINGS"[..], b"ERRORS", b"COUNT"].iter().any(|word| second.eq_ignore_ascii_case(word))
+    starts_with(&text[at + 4..], &["WARNINGS", "ERRORS", "COUNT"])
 }

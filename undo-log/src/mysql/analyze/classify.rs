@@ -85,7 +85,8 @@ fn unsupported(what: impl Into<String>) -> Class {
     Class::Unsupported(Unsupported::new(what))
 }
 
-fn classify_tokens(sql: &[u8], mode: SqlMode, all: &[Token]) -> Class {
+/// Like [`classify`], for the tokens of `sql`.
+pub fn classify_tokens(sql: &[u8], mode: SqlMode, all: &[Token]) -> Class {
     let end = all.iter().rposition(|t| !t.is_punct(sql, b';')).map_or(0, |p| p + 1);
     let tokens = &all[..end];
     if tokens.iter().any(|t| t.is_punct(sql, b';')) {

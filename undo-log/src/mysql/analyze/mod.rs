@@ -29,7 +29,7 @@ mod syntax;
 mod upsert;
 mod write;
 
-pub use classify::{Class, Completion, classify, split};
+pub use classify::{Class, Completion, classify, classify_tokens, split};
 pub use commits::may_commit;
 pub use computed::{Evaluation, assigns_itself, check_insert_key, check_update_key, evaluation};
 

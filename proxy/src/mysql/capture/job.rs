@@ -1,0 +1,69 @@
+//! A planned write that is about to run, and the result of its run.
+
+use super::write_error::WriteError;
+use crate::{
+    mysql::{error::DUPLICATE_KEY, link::Diagnostics, plan::Plan, shared::Settings, statement::Statement},
+    wire::{mysql::reply::OkPacket, text::mentions},
+};
+use bytes::Bytes;
+
+/// A planned write, and how the client sent it.
+#[derive(Clone, Copy)]
+pub struct Job<'a> {
+    pub plan: &'a Plan,
+    pub statement: &'a Statement,
+    /// Its text in UTF-8.
+    pub sql: &'a str,
+
+    pub settings: &'a Settings,
+    /// It is a local transaction of its own.
+    pub autocommit: bool,
+}
+
+impl Job<'_> {
+    /// Whether it can run again after a rollback, without the client noticing the first run.
+    pub fn is_repeatable(&self) -> bool {
+        const STATEFUL: [&[u8]; 6] =
+            [b"NEXT", b"SETVAL", b"_LOCK", b"LAST_INSERT_ID", b"ROW_COUNT", b"FOUND_ROWS"];
+        !self.plan.write.assigns_variable && !STATEFUL.iter().any(|word| mentions(self.sql.as_bytes(), word))
+    }
+}
+
+/// The result of a write.
+pub struct Ran {
+    /// Its OK packet, or the packet that ends its rows.
+    pub payload: Bytes,
+    pub ok: OkPacket,
+    /// The rows of RETURNING.
+    pub returned: Option<ReturnedRows>,
+    /// Its saved diagnostics, if the proxy has run queries since.
+    pub diagnostics: Option<Diagnostics>,
+}
+
+/// A write that has run, and whether all its rows were found.
+pub type Compared = (Ran, Result<(), WriteError>);
+
+/// How one run of a write ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Attempt {
+    /// The client has its reply.
+    Answered,
+    /// The client has the server's error for a duplicate key.
+    Duplicate,
+    /// It was rolled back, and must run again.
+    Repeat,
+}
+
+impl Attempt {
+    /// The client has this error of the server.
+    pub fn failed_with(code: u16) -> Self {
+        if code == DUPLICATE_KEY { Self::Duplicate } else { Self::Answered }
+    }
+}
+
+/// Buffered result frames, without the final packet.
+pub struct ReturnedRows {
+    pub frames: Vec<u8>,
+    /// The sequence id of the final packet.
+    pub end: u8,
+}

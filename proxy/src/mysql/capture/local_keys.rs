@@ -1,0 +1,34 @@
+//! Runs a local write, and reads the keys of its rows in the same round trip.
+
+use super::{
+    batch::{Batch, KeyedOutcome},
+    job::Job,
+    pipelined::run_pipelined,
+    trailing::{keys_after, trailing_queries, trailing_results},
+};
+use crate::mysql::{
+    error::{LOCKED, TOO_LARGE},
+    link::{End, Link, QueryResult},
+};
+
+/// Runs a write, and reads the keys of its rows.
+pub async fn capture_keys(link: &mut Link, job: Job<'_>) -> Result<KeyedOutcome, End> {
+    let Some(batch) = Batch::new(link, job) else { return run_pipelined(link, job).await };
+    let after = keys_after(link, job);
+    let trailing = trailing_queries(&link.server, after.as_deref());
+    let mut results = link.server.run_payload(&batch.payload, &trailing).await?;
+    let code = results.last().and_then(QueryResult::error).map(|error| error.code);
+    // After a packet that is too large, the server closes the connection.
+    let behind = trailing_results(&mut link.server, after.filter(|_| code != Some(TOO_LARGE))).await?;
+    let mut own = batch.split(link, &mut results).pop();
+    if job.autocommit {
+        match results.remove(0) {
+            QueryResult::Ok(ok, _) => link.state.server_replied(ok.status),
+            failed => own = Some(failed),
+        }
+    }
+    match own.or_else(|| results.pop_if(|_| code.is_some_and(|code| LOCKED.contains(&code)))) {
+        Some(own) => KeyedOutcome::of(job.plan, results, own, behind),
+        None => Ok(KeyedOutcome::Unreadable),
+    }
+}

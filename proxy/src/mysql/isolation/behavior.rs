@@ -1,0 +1,152 @@
+//! What a statement with unknown keys may do, judged by its words and those of the views, routines and triggers that it reaches.
+
+use super::rerun::{Rerun, Restart, Skips};
+use crate::{
+    mysql::{
+        link::{Command, End, Link},
+        plan::executed_in,
+        shared::Settings,
+        statement::{has_skip_locked, may_lock},
+        transaction::Trace,
+    },
+    wire::mysql::{
+        params::Param,
+        reply::OkPacket,
+        scan::{may_be_multi_statement, starts_with},
+    },
+};
+use atone_undo_log::{
+    condition::Search,
+    mysql::{
+        analyze::{names_in, objects_in, variables_in},
+        capture::calls,
+        sql::SqlMode,
+    },
+};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+
+/// A rollback does not take these back.
+const LASTING: &str =
+    "nextval setval get_lock release_lock release_all_locks outfile dumpfile load temporary";
+/// In the statement itself, these would see the proxy's queries.
+const DIAGNOSTICS: &str = "row_count found_rows";
+
+/// The default is that of an unknown statement.
+#[derive(Default)]
+pub struct Behavior {
+    trace: Trace,
+    /// It is an UPDATE whose reply shows whether it has left a row as it was.
+    pub counts_changes: bool,
+    /// It has SKIP LOCKED, in this mode.
+    pub skips: Option<Skips>,
+    /// Locks that it takes with a subquery are on rows that it then changes.
+    pub writes_what_it_locks: bool,
+    /// It takes some of the rows that match, as a worker takes a job: by SKIP LOCKED, or by a write with LIMIT.
+    pub is_claim: bool,
+    /// How its routines and triggers choose rows.
+    pub searches: BTreeSet<Search>,
+    /// The user variables and calls whose values a first run may change. `None` if it cannot run again.
+    session_state: Option<Vec<String>>,
+}
+
+impl Behavior {
+    pub async fn of(link: &Link, settings: Option<&Settings>, text: &Bytes, params: &[Param]) -> Self {
+        let known = async {
+            let (Settings { mode, schema, charset, .. }, mysql) = (settings?, &link.mysql);
+            let (text, schema) = executed_in(link, text, settings?).unwrap_or((text, schema));
+            let (objects, schema) = (objects_in(text, *mode)?, schema.as_ref().map(|s| s.to_lowercase()));
+            let inner = mysql.words_reached(&objects, schema.as_deref()).await?;
+            let mut behavior = Self::of_text(text, *mode, &inner)?;
+            if !inner.is_empty() {
+                let literals: Vec<_> = params.iter().map(|param| param.literal(charset)).collect();
+                let calls = calls(&String::from_utf8_lossy(&settings?.in_utf8(text)), *mode, &literals);
+                behavior.searches = mysql.searches_reached(&objects, schema.as_deref(), &calls).await;
+            }
+            // MySQL ignores SKIP LOCKED in a function.
+            let is_call = starts_with(text, &["CALL"]);
+            if !(mysql.is_mariadb() || is_call || objects.called.is_empty() || has_skip_locked(text, *mode)) {
+                behavior.skips = None;
+            }
+            Some(behavior)
+        };
+        known.await.unwrap_or_default()
+    }
+
+    /// `inner`: the words of what it reaches. None if the text cannot be read.
+    pub fn of_text(text: &[u8], mode: SqlMode, inner: &BTreeSet<String>) -> Option<Self> {
+        let own: BTreeSet<String> =
+            names_in(text, mode)?.all.into_iter().chain(variables_in(text, mode)).collect();
+        let says = |words: &BTreeSet<String>, any: &str| any.split(' ').any(|word| words.contains(word));
+        let has = |any: &str| says(&own, any) || says(inner, any);
+        let is_single = !may_be_multi_statement(text);
+        let is = |verb| is_single && starts_with(text, &[verb]);
+        // An UPDATE or DELETE that reads only its own table writes the rows that it selects with a lock.
+        let has_one_table = || {
+            objects_in(text, mode).is_some_and(|names| {
+                names
+                    .all
+                    .iter()
+                    .filter(|name| !names.qualifiers.contains(name))
+                    .collect::<BTreeSet<_>>()
+                    .len()
+                    == 1
+            })
+        };
+        let only_locks = may_lock(text) && !((is("UPDATE") || is("DELETE")) && has_one_table());
+        let leaves_rows = only_locks || says(inner, "update") || has("replace duplicate");
+        let trace = match () {
+            // LOAD DATA LOCAL skips duplicates, and so may a routine's error handler.
+            () if has("share ignore local handler") => Trace::AnyLocks,
+            () if leaves_rows || has("update") && !is("DELETE") => Trace::ExclusiveLocks,
+            () => Trace::Changes,
+        };
+        let skips = (has("skip") && has("locked"))
+            .then(|| if has("share") { Skips::Sharing } else { Skips::Exclusively });
+        let variables: Vec<String> = own.union(inner).filter(|word| word.starts_with('@')).cloned().collect();
+        // A routine's text may have been read in another mode than the session would read it.
+        let are_plain = variables
+            .iter()
+            .all(|name| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"@_$.".contains(&b)));
+        let lasts = has(LASTING) || has("next") && has("value") || says(&own, DIAGNOSTICS);
+        let state = variables.into_iter().chain(has("last_insert_id").then(|| "LAST_INSERT_ID()".into()));
+        Some(Self {
+            trace,
+            counts_changes: is("UPDATE") && trace == Trace::ExclusiveLocks && !leaves_rows,
+            skips,
+            writes_what_it_locks: !leaves_rows && trace < Trace::AnyLocks,
+            is_claim: skips.is_some() || has("limit") && has("update delete"),
+            searches: BTreeSet::new(),
+            session_state: (is_single && are_plain && !lasts).then(|| state.collect()),
+        })
+    }
+
+    /// Prepares for a second run. Only a claim is worth the round trip that saves session state, and in a transaction only a
+    /// claim is checked in time.
+    pub async fn rerun(&self, link: &mut Link, command: &Command, has_written: bool) -> Result<Rerun, End> {
+        let mut restart = None;
+        if let Some(state) = self.session_state.as_ref().filter(|_| !link.has_long_data(command))
+            && (self.is_claim || state.is_empty() && link.state.autocommits())
+            && let Some(plain) = Restart::of(link, has_written).await?
+        {
+            restart = plain.keeping(link, state).await?;
+        }
+        Ok(Rerun::new(restart, self.skips))
+    }
+
+    /// Its trace, given the packet that has ended its reply.
+    pub fn trace(&self, end: &[u8]) -> Trace {
+        match OkPacket::read(end).filter(|_| self.counts_changes && end.first() == Some(&0)) {
+            Some(ok) => trace_of_update(&ok),
+            None => self.trace,
+        }
+    }
+}
+
+/// The trace of an UPDATE, from "Rows matched: 2  Changed: 1".
+pub fn trace_of_update(ok: &OkPacket) -> Trace {
+    match (ok.matched(), ok.info_number(1)) {
+        (Some(matched), Some(changed)) if matched == changed => Trace::Changes,
+        _ => Trace::ExclusiveLocks,
+    }
+}

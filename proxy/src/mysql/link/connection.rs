@@ -1,0 +1,429 @@
+//! [`Link`]: both sockets of a session, and the steps that involve more than one part of its protocol state.
+
+use super::{
+    command::{Command, End, Stop},
+    diagnostics::{Diagnostics, DiagnosticsArea},
+    isolation_level::IsolationLevel,
+    prepared::Statements,
+    relay::{Relayed, await_whole, relay_reply, reply_but_end, stream_command},
+    result_set::QueryResult,
+    server::{ServerConnection, one_row},
+    session_settings::SessionSettings,
+    state::ProtocolState,
+    transaction_start::TransactionStart,
+};
+use crate::{
+    backend::MySql,
+    isolation::{
+        interrupt::Interrupt,
+        lock_check::{LockCheck, LockRequest},
+    },
+    mysql::{
+        error::DEADLOCK,
+        shared::{Frontend, SETTINGS_QUERY, Settings},
+    },
+    net::{Packet, Packets},
+    resource::Resource,
+    txn::ClientError,
+    wire::mysql::{
+        capability, changes, command,
+        greeting::Answer,
+        packet,
+        params::{self, Param},
+        reply::{Expect, OkPacket},
+        scan::{self, may_be_multi_statement, same_in_any_mode, starts_with},
+    },
+};
+use atone_protocol::Xid;
+use atone_undo_log::{
+    Unsupported,
+    mysql::{
+        analyze::Verb,
+        sql::{SqlMode, stream},
+    },
+};
+use bytes::Bytes;
+use std::{io, sync::Arc, time::Duration};
+
+/// How often a killed settings query is retried.
+const MAX_ATTEMPTS: usize = 50;
+
+/// Both sockets of a session, and what the proxy knows of the server's side of it.
+pub struct Link {
+    pub resource: Arc<Resource>,
+    pub mysql: Arc<MySql>,
+    pub frontend: Arc<Frontend>,
+    pub client: Packets,
+    pub server: ServerConnection,
+    pub state: ProtocolState,
+    pub settings: SessionSettings,
+    pub statements: Statements,
+    pub diagnostics: DiagnosticsArea,
+    pub transaction_start: TransactionStart,
+}
+
+/// A COM_STMT_EXECUTE that may or may not reach the server.
+pub struct Execution {
+    executions_before: u64,
+    has_long_data: bool,
+}
+
+impl Link {
+    /// `answer` is the client's handshake response, and `status` that of the server's OK.
+    pub fn new(
+        frontend: Arc<Frontend>,
+        client: Packets,
+        server: ServerConnection,
+        answer: Answer,
+        status: u16,
+    ) -> Self {
+        let schema = answer.schema.map(|schema| String::from_utf8_lossy(&schema).into_owned());
+        Self {
+            resource: frontend.resource.clone(),
+            mysql: frontend.mysql.clone(),
+            frontend,
+            client,
+            server,
+            state: ProtocolState::new(status),
+            settings: SessionSettings::new(schema, answer.account),
+            statements: Statements::default(),
+            diagnostics: DiagnosticsArea::default(),
+            transaction_start: TransactionStart::default(),
+        }
+    }
+
+    /// Reads a command of at most `limit` bytes, whose first frame has this `length`.
+    pub async fn read_command(&mut self, length: usize, limit: usize) -> Result<Command, End> {
+        let (frames, payload, sequence) = if length >= packet::MAX_PAYLOAD {
+            let payload = self.client.packet(limit).await?.payload;
+            let (frames, sequence) = packet::frames(&payload, 0);
+            (frames.into(), payload, sequence)
+        } else {
+            self.client.fill_to(packet::HEADER + length).await?;
+            let frames = self.client.take(packet::HEADER + length);
+            (frames.clone(), frames.slice(packet::HEADER..), 1)
+        };
+        self.state.command_received(sequence);
+        let command = Command { frames, payload, is_substitute: false };
+        Ok(if self.mysql.is_mariadb() { self.statements.numbered(command) } else { command })
+    }
+
+    /// Consumes a large command that has not been read yet, and answers it with an error.
+    pub async fn refuse_large(&mut self, failure: &ClientError) -> Result<(), End> {
+        let (size, sequence) = await_whole(&mut self.client).await?;
+        self.client.take(size);
+        self.state.command_received(sequence.wrapping_add(1));
+        self.fail(failure).await
+    }
+
+    /// Follows a command before it is routed.
+    pub fn command_received(&mut self, command: &Command) {
+        self.settings.take_effect();
+        self.statements.note(&command.payload);
+        // These commands do nothing in the transaction.
+        let idle = [command::PING, command::STMT_PREPARE, command::STMT_CLOSE, command::STMT_RESET];
+        if !idle.contains(&command.code()) && command.code() != command::STMT_SEND_LONG_DATA {
+            let (text, in_transaction) = (self.text_of(command), self.state.in_transaction());
+            text.iter().for_each(|text| self.settings.isolation.note(text, in_transaction));
+            self.transaction_start.command_received(text.as_ref(), in_transaction);
+        }
+    }
+
+    /// The client has its reply.
+    pub fn command_answered(&mut self) {
+        self.server.found.saved().into_iter().for_each(|found| self.diagnostics.save_found_rows(found));
+    }
+
+    /// A command is streamed without inspection, so it may change anything.
+    pub fn uninspected_command_sent(&mut self) {
+        self.settings.note_effect(scan::Effect::Everything, None);
+        self.statements.forget_names();
+        self.statements.forget_types();
+        self.server.found.replaced_by_client();
+    }
+
+    /// The server has reset the session.
+    pub fn session_reset(&mut self) {
+        self.state.session_reset();
+        self.server.session_reset();
+        self.statements = Statements::default();
+        self.diagnostics.statement_discarded();
+    }
+
+    /// Begins a command if it is an execution. Clients send its parameter types only once, so they are added if the
+    /// proxy has kept an earlier execution from the server.
+    pub fn begin_execution(&mut self, command: &mut Command) -> Option<Execution> {
+        (command.code() == command::STMT_EXECUTE).then_some(())?;
+        if let Some(payload) =
+            self.statements.with_unseen_types(&command.payload, self.server.has_attributes())
+        {
+            *command = Command::new(payload);
+        }
+        self.statements.note_types(&command.payload, self.server.has_attributes());
+        Some(Execution {
+            executions_before: self.server.executions(),
+            has_long_data: self.has_long_data(command),
+        })
+    }
+
+    /// Ends an execution. The server drops its long data even if it has not seen the execution.
+    pub async fn end_execution(&mut self, execution: Execution, command: &Command) -> Result<(), End> {
+        let was_sent = self.server.executions() != execution.executions_before;
+        self.statements.forget_long_data(&command.payload);
+        self.statements.executed(&command.payload, was_sent);
+        if !was_sent && execution.has_long_data {
+            self.server.run(&Command::new([&[command::STMT_RESET], &command.payload[1..5]].concat())).await?;
+        }
+        Ok(())
+    }
+
+    /// The offset of the SQL text in a COM_QUERY.
+    pub fn text_at(&self, command: &Command) -> Option<usize> {
+        params::query_text(&command.payload, self.server.has_attributes())
+    }
+
+    /// The SQL text that a command runs.
+    pub fn text_of(&self, command: &Command) -> Option<Bytes> {
+        match command.is_query() {
+            true => self.text_at(command).map(|at| command.payload.slice(at..)),
+            false => self.statements.text(&command.payload),
+        }
+    }
+
+    /// The values of a command's parameters. `None`: they cannot be decoded, or it is a bulk execution.
+    pub fn params_of(&mut self, command: &Command) -> Option<Vec<Param>> {
+        match command.code() {
+            command::QUERY => Some(Vec::new()),
+            command::STMT_EXECUTE => self.statements.params(&command.payload, self.server.has_attributes()),
+            _ => None,
+        }
+    }
+
+    /// Whether a parameter was sent as long data. The server discards that with the first run, so there is no second.
+    pub fn has_long_data(&self, command: &Command) -> bool {
+        !command.is_query() && self.statements.sent_ahead(&command.payload)
+    }
+
+    /// Whether the command's text means what it would under `now`. A prepared statement keeps its earlier settings.
+    pub fn reads_as(&self, command: &Command, now: &Settings) -> bool {
+        let prepared =
+            || self.statements.text(&command.payload).zip(self.statements.reading(&command.payload));
+        command.is_query()
+            || prepared().is_some_and(|(sql, then)| self.settings.means_the_same(&sql, then, now))
+    }
+
+    /// The settings, queried from the server if they may have changed. The first query also identifies the server.
+    pub async fn settings(&mut self) -> Result<Arc<Settings>, End> {
+        if let Some(known) = self.settings.current() {
+            return Ok(known.clone());
+        }
+        let identity = self.server.identity().is_none().then(|| self.resource.backend.identity());
+        let queries = Vec::from_iter([SETTINGS_QUERY].into_iter().chain(identity).map(one_row));
+        let mut results = self.server.query(&queries).await?;
+        // A client's KILL QUERY may hit these queries by accident.
+        for _ in 0..MAX_ATTEMPTS {
+            if !results.iter().any(QueryResult::was_stopped) {
+                break;
+            }
+            results = self.server.query(&queries).await?;
+        }
+        let settings = Settings::parse(results[0].first_row())?;
+        if let Some(identity) = results.get(1) {
+            // It is empty if the query fails on this kind of server.
+            self.server.identified(&identity.text(0).unwrap_or_default());
+        }
+        Ok(self.settings.confirm(settings, &self.frontend.settings_cache))
+    }
+
+    /// The predicted settings. `None` if they are known, or must be queried first.
+    pub fn predicted_settings(&self) -> Option<Arc<Settings>> {
+        if self.state.is_tracked() || self.state.tables_locked() {
+            return None;
+        }
+        self.settings.predicted(&self.frontend.settings_cache)
+    }
+
+    /// The known or else the predicted settings.
+    pub fn likely_settings(&self) -> Option<Arc<Settings>> {
+        self.settings.current().cloned().or_else(|| self.predicted_settings())
+    }
+
+    /// The lexer mode for this text. The settings are queried only if they matter.
+    pub async fn mode_of(&mut self, text: &[u8]) -> Result<SqlMode, End> {
+        // A statement that starts like a write is checked in any mode, and that confirms the predicted settings.
+        let writes =
+            starts_with(text, &["INSERT", "UPDATE", "DELETE", "REPLACE"]) && !may_be_multi_statement(text);
+        let predicted = if writes { self.predicted_settings() } else { None };
+        let predicted = predicted.filter(|predicted| stream(text, predicted.mode).all(|token| token.is_ok()));
+        Ok(match (self.settings.current(), predicted) {
+            (Some(known), _) => known.mode,
+            _ if text.is_ascii() && same_in_any_mode(text) => SqlMode::default(),
+            (None, Some(predicted)) => predicted.mode,
+            (None, None) => self.settings().await?.mode,
+        })
+    }
+
+    /// The isolation level of the next statement.
+    pub async fn isolation_level(&mut self, settings: &Arc<Settings>) -> io::Result<IsolationLevel> {
+        match self.settings.isolation.is_overridden() {
+            true => Ok(IsolationLevel::Unknown),
+            false => {
+                self.settings
+                    .isolation
+                    .session_default(&mut self.server, settings, self.mysql.is_mariadb())
+                    .await
+            }
+        }
+    }
+
+    /// Whether the session or its transaction may have been set to a level at which a write's queries take no locks.
+    pub async fn may_be_read_committed(&mut self, settings: &Arc<Settings>) -> io::Result<bool> {
+        let (levels, mariadb) = (&mut self.settings.isolation, self.mysql.is_mariadb());
+        Ok(levels.is_lowered()
+            || levels.session_default(&mut self.server, settings, mariadb).await?
+                != IsolationLevel::RepeatableRead)
+    }
+
+    /// How long the session waits for global locks.
+    pub fn lock_wait(&self) -> Duration {
+        self.settings.lock_wait.unwrap_or(self.resource.lock_wait)
+    }
+
+    /// Checks for global locks that end when the client disconnects. Those of `xid` do not count.
+    pub fn lock_check(&mut self, xid: Option<Xid>) -> LockCheck<'_> {
+        self.resource.lock_check(xid, self.server.id(), &mut self.client)
+    }
+
+    /// Waits until no other global transaction holds anything in `wanted`.
+    pub async fn await_free(&mut self, xid: Option<Xid>, wanted: LockRequest) -> Result<(), ClientError> {
+        let wait = self.lock_wait();
+        let checked = self.lock_check(xid).await_free(wanted, wait).await;
+        checked.map_err(|error| ClientError::lock_check(xid, &error))
+    }
+
+    /// Sends KILL QUERY for this session, through the service account.
+    pub fn interrupter(&self) -> Interrupt {
+        let identity = self.server.identity().cloned().unwrap_or_default();
+        let (mysql, id) = (self.mysql.clone(), self.server.id());
+        Box::new(move || {
+            let (mysql, identity) = (mysql.clone(), identity.clone());
+            Box::pin(async move { mysql.interrupt(id, &identity).await })
+        })
+    }
+
+    /// Relays a command and its reply.
+    pub async fn relay(&mut self, command: &Command) -> Result<Relayed, End> {
+        self.server.send(command).await?;
+        self.relay_reply(command).await
+    }
+
+    /// Relays the reply to a command that was already sent.
+    pub async fn relay_reply(&mut self, command: &Command) -> Result<Relayed, End> {
+        let relayed = relay_reply(&mut self.client, &mut self.server, command).await?;
+        self.note_counts(command, relayed.failed());
+        self.state.reply_relayed(&relayed.outcome);
+        if !relayed.failed() && command.is_query() && self.state.in_transaction() {
+            self.text_of(command).iter().for_each(|text| self.transaction_start.query_succeeded(text));
+        }
+        Ok(relayed)
+    }
+
+    /// Streams a command whose first frame has this `length` and has not been read yet, and relays its reply.
+    pub async fn relay_large(&mut self, length: usize) -> Result<(), End> {
+        let relayed = stream_command(&mut self.client, &mut self.server, length).await?;
+        self.state.reply_relayed(&relayed.outcome);
+        Ok(())
+    }
+
+    /// Relays a command and its reply, but returns the final packet instead of sending it. With `ours`, the status
+    /// flags hide the proxy's transaction.
+    pub async fn relay_but_end(&mut self, command: &Command, ours: bool) -> Result<(Relayed, Packet), End> {
+        self.server.send(command).await?;
+        reply_but_end(&mut self.client, &mut self.server, Expect::Results, ours).await
+    }
+
+    /// Drops the saved FOUND_ROWS() unless the client's command leaves it unchanged.
+    pub fn note_counts(&mut self, command: &Command, failed: bool) {
+        if self.server.found.saved().is_none() || failed {
+            return;
+        }
+        let keeps = match command.code() {
+            command::QUERY | command::STMT_EXECUTE => {
+                self.text_of(command).is_some_and(|text| scan::keeps_found(&text, self.mysql.is_mariadb()))
+            }
+            code => matches!(code, command::PING | command::INIT_DB | command::STMT_RESET),
+        };
+        if !keeps {
+            self.server.found.replaced_by_client();
+        }
+    }
+
+    /// On MySQL an UPDATE sets FOUND_ROWS().
+    pub fn note_matched(&mut self, verb: Verb, ok: &OkPacket) {
+        if verb == Verb::Update && !self.mysql.is_mariadb() {
+            let matched = self.server.updated_rows(ok);
+            self.server.found.client_found(matched);
+        }
+    }
+
+    /// Saves the diagnostics of an autocommit statement that has run in a transaction of the proxy.
+    pub fn autocommit_left(&mut self, diagnostics: Diagnostics) {
+        self.diagnostics.statement_left(Some(diagnostics.outside(self.server.capabilities())));
+    }
+
+    /// Pings the server to learn whether the local transaction is still open after this error.
+    pub async fn is_open_after(&mut self, code: u16) -> Result<bool, End> {
+        let QueryResult::Ok(mut ok, payload) = self.server.ping().await? else { return Err(End::Done) };
+        if changes::transaction(&payload, &ok).is_some() {
+            self.server.tracked.report_swallowed();
+        }
+        // After a deadlock an XA transaction stays, and can only be rolled back.
+        if self.server.xa().is_some()
+            && (ok.status & capability::IN_TRANS == 0 || code == DEADLOCK)
+            && let QueryResult::Ok(ended, _) = self.server.roll_back().await?
+        {
+            ok = ended;
+        }
+        self.state.server_replied(ok.status);
+        Ok(self.state.in_transaction())
+    }
+
+    /// Rolls the transaction back without a request from the client.
+    pub async fn roll_back(&mut self) -> Result<(), End> {
+        if let QueryResult::Ok(ok, _) = self.server.roll_back().await? {
+            self.state.server_replied(ok.status);
+        }
+        Ok(())
+    }
+
+    /// Sends one of the proxy's own errors.
+    pub async fn fail(&mut self, failure: &ClientError) -> Result<(), End> {
+        tracing::debug!(connection = self.server.id(), resource = self.resource.backend.name(), %failure, "refused");
+        self.diagnostics.command_refused();
+        self.send_reply(&failure.payload()).await
+    }
+
+    /// Sends the error of a failed step, or ends the session.
+    pub async fn stop(&mut self, stop: Stop) -> Result<(), End> {
+        match stop {
+            Stop::Refused(failure) => self.fail(&failure).await,
+            Stop::End(end) => Err(end),
+        }
+    }
+
+    /// Refuses something that a global transaction does not support.
+    pub async fn unsupported(&mut self, what: &str) -> Result<(), End> {
+        self.fail(&ClientError::unsupported(&Unsupported::new(what))).await
+    }
+
+    /// Sends a reply of one OK or ERR packet.
+    pub async fn send_reply(&mut self, payload: &[u8]) -> Result<(), End> {
+        self.send_last_packet(payload, self.state.reply_sequence()).await
+    }
+
+    /// Sends a reply's final packet with this sequence id.
+    pub async fn send_last_packet(&mut self, payload: &[u8], sequence: u8) -> Result<(), End> {
+        let payload = self.server.tracked.send_reply(payload);
+        Ok(self.client.send(&payload, sequence).await?)
+    }
+}

@@ -1,0 +1,74 @@
+//! Keeps the client's FOUND_ROWS() across the proxy's own queries.
+//!
+//! Every SELECT overwrites the value on the server. So the proxy reads it before its own first SELECT, and keeps it until a
+//! statement of the client sets it anew.
+
+use super::result_set::QueryResult;
+
+pub const FOUND_ROWS_QUERY: &str = "SELECT FOUND_ROWS() LIMIT 1";
+
+/// The value that the client must see. `None`: the server still has it.
+pub struct FoundRows(Option<i64>);
+
+impl FoundRows {
+    pub(super) fn new(saved: Option<i64>) -> Self {
+        Self(saved)
+    }
+
+    pub fn saved(&self) -> Option<i64> {
+        self.0
+    }
+
+    /// A statement of the client sets the value on the server.
+    pub fn replaced_by_client(&mut self) {
+        self.0 = None;
+    }
+
+    /// The client's statement has found this many rows, and queries of the proxy follow it.
+    pub fn client_found(&mut self, rows: u64) {
+        self.0 = Some(rows.cast_signed());
+    }
+
+    /// The server has answered [`FOUND_ROWS_QUERY`]. After the first time, it counts the proxy's own rows.
+    pub(super) fn queried(&mut self, result: &QueryResult) {
+        self.0 = self.0.or_else(|| result.number());
+    }
+
+    /// Like [`Self::queried`], for the first query of a pipeline whose later results were read already.
+    pub fn queried_first(&mut self, result: &QueryResult) {
+        self.0 = result.number();
+    }
+
+    /// Inserts [`FOUND_ROWS_QUERY`] before the first SELECT, unless the value is saved. Returns its position.
+    pub fn add_query(&self, queries: &mut Vec<&str>) -> Option<usize> {
+        let counts = |query: &&str| {
+            query.starts_with("SELECT") || query.get(..4).is_some_and(|w| w.eq_ignore_ascii_case("WITH"))
+        };
+        let at = queries.iter().position(counts).filter(|_| self.0.is_none())?;
+        queries.insert(at, FOUND_ROWS_QUERY);
+        Some(at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_value_is_kept_until_the_client_replaces_it() {
+        type Event = fn(&mut FoundRows, &QueryResult);
+        let events: [(Event, _, _); 5] = [
+            (FoundRows::queried, b"3", Some(3)),
+            (FoundRows::queried, b"1", Some(3)),
+            (FoundRows::queried_first, b"4", Some(4)),
+            (|found, _| found.client_found(7), b"0", Some(7)),
+            (|found, _| found.replaced_by_client(), b"0", None),
+        ];
+        let mut found = FoundRows::new(None);
+        for (event, value, saved) in events {
+            event(&mut found, &QueryResult::Rows(vec![vec![Some(value.to_vec())]]));
+            let position = found.add_query(&mut vec!["BEGIN", "SELECT 1"]);
+            assert_eq!((found.saved(), position), (saved, saved.is_none().then_some(1)));
+        }
+    }
+}

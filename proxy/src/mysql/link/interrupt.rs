@@ -1,0 +1,61 @@
+//! Interrupts of a statement that waits for a row lock in a global transaction.
+//!
+//! The database cannot see a deadlock that runs through a global lock. The proxy's monitor can, and ends it with KILL QUERY.
+//! The victim's client must then get a deadlock error, and a late KILL QUERY must not hit its next statement.
+
+use crate::{
+    isolation::interrupt::InterruptGate,
+    mysql::error::INTERRUPTED,
+    txn::{ClientError, ServerError, xa::PreparedWait},
+};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// The period in which the running statement may be interrupted.
+#[derive(Default)]
+pub struct Interrupts {
+    gate: Option<Arc<InterruptGate>>,
+    /// Watches the running statement for a wait on a prepared branch.
+    prepared_wait: Option<Arc<PreparedWait>>,
+    /// The client's error, if the statement was interrupted as a deadlock victim.
+    deadlock: Option<ClientError>,
+}
+
+impl Interrupts {
+    /// A statement begins that the monitor may interrupt through this gate.
+    pub fn gate_opened(&mut self, gate: Arc<InterruptGate>, prepared_wait: Option<Arc<PreparedWait>>) {
+        (self.gate, self.prepared_wait) = (Some(gate), prepared_wait);
+    }
+
+    pub(super) fn are_possible(&self) -> bool {
+        self.gate.is_some()
+    }
+
+    pub fn is_victim(&self) -> bool {
+        self.deadlock.is_some()
+    }
+
+    /// The caller rolls back if the statement was a deadlock victim. Returns the client's error in that case.
+    pub fn deadlock_handled(&mut self) -> Option<ClientError> {
+        self.deadlock.take()
+    }
+
+    /// Replaces the error of an interrupted deadlock victim with a deadlock error.
+    pub(super) async fn translate_error(&mut self, code: u16, payload: Bytes) -> ServerError {
+        if code == INTERRUPTED
+            && let Some(gate) = &self.gate
+            && let Some(cycle) = gate.cycle().await
+        {
+            let failure = self.deadlock.insert(PreparedWait::error(self.prepared_wait.as_ref(), &cycle));
+            return ServerError { code: failure.code(), payload: failure.payload().into() };
+        }
+        ServerError { code, payload }
+    }
+
+    /// Ends the period. Returns whether an interrupt may have missed the statement.
+    pub(super) async fn close_gate(&mut self) -> bool {
+        let Some(gate) = self.gate.take() else { return false };
+        let has_hit = self.deadlock.take().is_some();
+        gate.close().await && !has_hit
+    }
+}

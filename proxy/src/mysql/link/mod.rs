@@ -1,0 +1,59 @@
+//! The link between a client and the server: both sockets, and the state of the MySQL protocol on them.
+//!
+//! The client must not notice the proxy, although the proxy runs its own queries on the client's connection. Those overwrite
+//! warnings, FOUND_ROWS() and status flags, and a refused statement leaves the server behind the client. The link keeps track
+//! of all that. It knows nothing of branches or write sets.
+//!
+//! Each part of the state is a type with private fields. A stage reports what has happened, and the type decides what follows.
+//!
+//! | Part | Follows |
+//! |---|---|
+//! | `ProtocolState` | Status flags, table locks, and errors that have or may have ended the transaction |
+//! | `SessionSettings` | Whether `sql_mode`, character sets and the like may have changed |
+//! | `Statements` | Prepared statements |
+//! | `DiagnosticsArea`, `FoundRows`, `StateTracker` | What the client must see of its own last statement |
+//! | `TransactionStart` | How the open transaction began |
+//! | `MultiOption`, `Interrupts` | The multi-statement option; KILL QUERY for a deadlock victim |
+
+mod autocommit;
+mod command;
+mod connection;
+mod control_result;
+mod diagnostics;
+mod diagnostics_reply;
+mod found_rows;
+mod interrupt;
+mod isolation_level;
+mod multi_option;
+mod opened_tables;
+mod prepared;
+mod relay;
+mod result_set;
+mod server;
+mod server_errors;
+mod session_settings;
+mod settings_query;
+mod state;
+mod substitute;
+mod tracking;
+mod transaction_start;
+mod xa;
+
+pub use autocommit::{
+    BEGIN, COMMIT, combined, ended_outside, log_unchecked_commit, run_in_transaction,
+    run_large_in_transaction,
+};
+pub use command::{Command, End, STATEMENT_LIMIT, Stop, without_outer_comments};
+pub use connection::Link;
+pub use control_result::{ControlResults, send_control_result};
+pub use diagnostics::{Diagnostics, DiagnosticsReplies, NO_ROWS, PendingDiagnostics};
+pub use diagnostics_reply::reply_from_diagnostics;
+pub use found_rows::FOUND_ROWS_QUERY;
+pub use isolation_level::IsolationLevel;
+pub use relay::{Relayed, await_whole, reply_but_end};
+pub use result_set::{QueryResult, TextRow, edit_statuses, end_packet};
+pub use server::{ROLLBACK, ServerConnection, show_create};
+pub use server_errors::{raise_again, report_failure};
+pub use settings_query::{send_between, settings_query, store_settings};
+pub use substitute::{code_of, prepare_once, syntax_error};
+pub use xa::OpenXa;

@@ -1,0 +1,278 @@
+//! The session's prepared statements: their text, parameter types and long data.
+//!
+//! An execution names its statement only by an id, may omit the types that an earlier one sent, and may have had parameters
+//! sent ahead as long data. The proxy keeps all three, because it needs the values to capture a write.
+
+use super::{command::Command, session_settings::Epochs};
+use crate::wire::mysql::{
+    command,
+    params::{self, Param, ParamType},
+};
+use atone_undo_log::{carrier::Carried, control::Control};
+use bytes::Bytes;
+use std::collections::{BTreeMap, HashMap};
+
+/// The long data kept per session. A statement that exceeds it is refused in a global transaction.
+const LONG_DATA_LIMIT: usize = 64 << 20;
+
+/// The most statements that are remembered by name.
+const MAX_NAMES: usize = 1000;
+
+/// An id that no statement has.
+const NO_STATEMENT: u32 = u32::MAX - 1;
+
+#[derive(Default)]
+pub struct Statements {
+    known: HashMap<u32, Prepared>,
+    long_data: usize,
+    /// The last statement prepared, unless that failed.
+    last: Option<u32>,
+    /// A statement was prepared whose text was too large to keep.
+    has_oversized: bool,
+    /// Statements prepared with the SQL command PREPARE, by name: the context epoch at that time, and the text.
+    by_name: BTreeMap<String, (u64, Bytes)>,
+}
+
+#[derive(Default)]
+struct Prepared {
+    text: Bytes,
+    params: u16,
+    control: Option<Control>,
+    carried: Carried,
+    types: Vec<ParamType>,
+    /// The server has not seen `types`, because the execution that sent them was refused.
+    types_unsent: bool,
+    long: Vec<Option<Vec<u8>>>,
+    too_long: bool,
+    reading: Epochs,
+}
+
+impl Statements {
+    /// Records a prepared statement, with the settings epochs that decide its meaning.
+    pub fn prepared(
+        &mut self,
+        (id, params): (u32, u16),
+        text: &[u8],
+        meaning: (Option<Control>, Carried, Epochs),
+    ) {
+        // Copy the text: a slice would keep the whole read buffer alive.
+        let (text, long) = (Bytes::copy_from_slice(text), vec![None; usize::from(params)]);
+        let (control, carried, reading) = meaning;
+        self.last = Some(id);
+        self.known
+            .insert(id, Prepared { text, params, control, carried, long, reading, ..Prepared::default() });
+    }
+
+    /// The client has prepared a statement whose text is too large to keep.
+    pub fn prepared_oversized(&mut self) {
+        self.has_oversized = true;
+    }
+
+    pub fn has_oversized(&self) -> bool {
+        self.has_oversized
+    }
+
+    /// The SQL command PREPARE has defined this name, with the context epoch and text if they are known.
+    pub fn name_defined(&mut self, name: String, statement: Option<(u64, Bytes)>) {
+        match statement.filter(|_| self.by_name.len() < MAX_NAMES) {
+            Some(statement) => self.by_name.insert(name, statement),
+            None => self.by_name.remove(&name),
+        };
+    }
+
+    /// A statement may have redefined any name.
+    pub fn forget_names(&mut self) {
+        self.by_name.clear();
+    }
+
+    pub fn named(&self, name: &str) -> Option<&(u64, Bytes)> {
+        self.by_name.get(name)
+    }
+
+    fn get(&self, payload: &[u8]) -> Option<&Prepared> {
+        self.known.get(&params::statement_id(payload)?)
+    }
+
+    fn get_mut(&mut self, payload: &[u8]) -> Option<&mut Prepared> {
+        self.known.get_mut(&params::statement_id(payload)?)
+    }
+
+    /// What the text of an executed statement carries.
+    pub fn carried(&self, payload: &[u8]) -> Carried {
+        self.get(payload).map(|prepared| prepared.carried.clone()).unwrap_or_default()
+    }
+
+    /// For each parameter of an execution, whether it was sent as long data.
+    pub fn long_parameters(&self, payload: &[u8]) -> Option<Vec<bool>> {
+        Some(self.get(payload)?.long.iter().map(Option::is_some).collect())
+    }
+
+    /// The proxy refused a COM_STMT_PREPARE, so there is no last statement.
+    pub fn refused(&mut self) {
+        self.last = Some(NO_STATEMENT);
+    }
+
+    /// Resolves the id -1, which on MariaDB means the last prepared statement.
+    pub fn numbered(&self, command: Command) -> Command {
+        let names = [
+            command::STMT_EXECUTE,
+            command::STMT_BULK_EXECUTE,
+            command::STMT_SEND_LONG_DATA,
+            command::STMT_RESET,
+            command::STMT_FETCH,
+            command::STMT_CLOSE,
+        ];
+        match (params::statement_id(&command.payload), self.last) {
+            (Some(u32::MAX), Some(last)) if names.contains(&command.code()) => {
+                let payload = [&command.payload[..1], &last.to_le_bytes(), &command.payload[5..]].concat();
+                Command::new(payload)
+            }
+            _ => command,
+        }
+    }
+
+    /// Follows the commands that affect prepared statements.
+    pub fn note(&mut self, payload: &[u8]) {
+        match payload.first() {
+            Some(&command::STMT_PREPARE) => self.last = None,
+            Some(&command::STMT_CLOSE) => {
+                self.last = self.last.filter(|last| Some(*last) != params::statement_id(payload));
+                if let Some(gone) = params::statement_id(payload).and_then(|id| self.known.remove(&id)) {
+                    self.long_data -= gone.long.iter().flatten().map(Vec::len).sum::<usize>();
+                }
+            }
+            Some(&command::STMT_RESET) => self.forget_long_data(payload),
+            Some(&command::STMT_SEND_LONG_DATA) => self.long_data(payload),
+            _ => {}
+        }
+    }
+
+    /// Records long data that was too large to keep.
+    pub fn too_long(&mut self, payload: &[u8]) {
+        let id = params::statement_id(payload);
+        let id = if id == Some(u32::MAX) { self.last } else { id };
+        if let Some(prepared) = id.and_then(|id| self.known.get_mut(&id)) {
+            prepared.too_long = true;
+            let at = payload.get(5..7).map(|at| usize::from(u16::from_le_bytes([at[0], at[1]])));
+            if let Some(slot) = at.and_then(|at| prepared.long.get_mut(at)) {
+                slot.get_or_insert_default();
+            }
+        }
+    }
+
+    fn long_data(&mut self, payload: &[u8]) {
+        let total = self.long_data;
+        let Some(prepared) = self.get_mut(payload) else {
+            return;
+        };
+        let (Some(at), Some(data)) = (payload.get(5..7), payload.get(7..)) else { return };
+        let Some(slot) = prepared.long.get_mut(usize::from(u16::from_le_bytes([at[0], at[1]]))) else {
+            return;
+        };
+        let kept = slot.get_or_insert_default();
+        if total + data.len() > LONG_DATA_LIMIT {
+            prepared.too_long = true;
+        } else {
+            kept.extend_from_slice(data);
+            self.long_data += data.len();
+        }
+    }
+
+    /// The server discards long data after an execution or a reset.
+    pub fn forget_long_data(&mut self, payload: &[u8]) {
+        let Some(prepared) = self.get_mut(payload) else {
+            return;
+        };
+        prepared.too_long = false;
+        self.long_data -= prepared.long.iter_mut().filter_map(Option::take).map(|d| d.len()).sum::<usize>();
+    }
+
+    /// Whether the next execution has long data. Such an execution cannot be repeated.
+    pub fn sent_ahead(&self, payload: &[u8]) -> bool {
+        self.get(payload).is_some_and(|p| p.too_long || p.long.iter().any(Option::is_some))
+    }
+
+    pub fn text(&self, payload: &[u8]) -> Option<Bytes> {
+        self.get(payload).map(|p| p.text.clone())
+    }
+
+    pub fn control(&self, payload: &[u8]) -> Option<Control> {
+        self.get(payload)?.control.clone()
+    }
+
+    /// The settings epochs at which it was prepared.
+    pub fn reading(&self, payload: &[u8]) -> Option<Epochs> {
+        self.get(payload).map(|p| p.reading)
+    }
+
+    /// Records the parameter types of a relayed execution. Later ones may omit them.
+    pub fn note_types(&mut self, payload: &[u8], attributes: bool) {
+        let Some(prepared) = self.get_mut(payload) else {
+            return;
+        };
+        if params::note_types(payload, usize::from(prepared.params), attributes, &mut prepared.types)
+            .is_none()
+        {
+            prepared.types.clear();
+        }
+    }
+
+    /// Records whether an execution reached the server. If not, the next one must carry its types.
+    pub fn executed(&mut self, payload: &[u8], sent: bool) {
+        if let Some(prepared) = self.get_mut(payload) {
+            prepared.types_unsent = !sent;
+        }
+    }
+
+    /// The execution with the types added, if the server has not seen them.
+    pub fn with_unseen_types(&self, payload: &[u8], attributes: bool) -> Option<Vec<u8>> {
+        let prepared = self.get(payload).filter(|prepared| prepared.types_unsent)?;
+        params::with_types(payload, usize::from(prepared.params), attributes, &prepared.types)
+    }
+
+    /// An execution was too large to inspect, so any types may have changed.
+    pub(super) fn forget_types(&mut self) {
+        self.known.values_mut().for_each(|p| p.types.clear());
+    }
+
+    /// The executions that a bulk execution stands for. `None`: it cannot be split.
+    pub fn bulk_rows(&mut self, payload: &[u8]) -> Option<Vec<Vec<u8>>> {
+        let ahead = self.sent_ahead(payload);
+        let prepared = self.get_mut(payload).filter(|_| !ahead)?;
+        params::bulk_rows(payload, usize::from(prepared.params), &mut prepared.types)
+    }
+
+    /// Decodes an execution's parameters, and remembers their types. `None`: they cannot be decoded.
+    pub fn params(&mut self, payload: &[u8], attributes: bool) -> Option<Vec<Param>> {
+        let prepared = self.get_mut(payload)?;
+        if prepared.too_long {
+            return None;
+        }
+        let count = usize::from(prepared.params);
+        params::execute(payload, count, attributes, &mut prepared.types, &prepared.long)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn command(code: u8, id: u32, rest: &[u8]) -> Vec<u8> {
+        [&[code][..], &id.to_le_bytes(), rest].concat()
+    }
+
+    #[test]
+    fn long_data_lasts_for_one_execution_and_close_frees_it() {
+        let mut statements = Statements::default();
+        statements.prepared((7, 1), b"SELECT ?", Default::default());
+        let (execute, data) =
+            (command(command::STMT_EXECUTE, 7, b""), command(command::STMT_SEND_LONG_DATA, 7, b"\0\0abc"));
+        statements.note(&data);
+        assert!(statements.sent_ahead(&execute));
+        statements.forget_long_data(&execute);
+        assert!(!statements.sent_ahead(&execute));
+        statements.note(&data);
+        statements.note(&command(command::STMT_CLOSE, 7, b""));
+        assert_eq!((statements.long_data, statements.text(&execute)), (0, None));
+    }
+}

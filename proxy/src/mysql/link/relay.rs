@@ -1,0 +1,292 @@
+//! Relays commands and replies byte for byte.
+//!
+//! A reply streams through as it arrives, and is only scanned for its end. A caller that may still have to change the outcome
+//! holds the final packet back: the client cannot act on a result before it has seen that packet.
+
+use super::{
+    command::{Command, End},
+    server::ServerConnection,
+    state::outside,
+};
+use crate::{
+    mysql::error::{INTERRUPTED, malformed},
+    net::{Packet, Packets},
+    wire::mysql::{
+        command::{self, expect},
+        packet::{HEADER, MAX_PAYLOAD, header},
+        reply::{Expect, OkPacket, Outcome, Progress, Tracker},
+    },
+};
+use std::io;
+
+/// The maximum of `max_allowed_packet`.
+const MAX_LENGTH: usize = 1 << 30;
+
+/// The size limit for a reply's final frame.
+const END_LIMIT: usize = 1 << 20;
+/// Stands in for an uninspected command, which may be a multi-statement.
+pub const LARGE: &[u8] = b"\x03;;";
+
+/// Commands whose replies carry transaction state tracking.
+const TRACKED_COMMANDS: [u8; 5] =
+    [command::QUERY, command::STMT_EXECUTE, command::PING, command::INIT_DB, command::STMT_RESET];
+
+/// A summary of a relayed reply.
+pub struct Relayed {
+    pub outcome: Outcome,
+    /// The number of rows.
+    pub rows: u64,
+}
+
+impl Relayed {
+    pub fn failed(&self) -> bool {
+        self.outcome.error.is_some()
+    }
+}
+
+/// Relays the reply to a buffered command.
+pub async fn relay_reply(
+    client: &mut Packets,
+    server: &mut ServerConnection,
+    command: &Command,
+) -> Result<Relayed, End> {
+    let code = command.code();
+    let Some(expect) = expect(code) else { return reply_to_unknown(client, server).await };
+    if TRACKED_COMMANDS.contains(&code) && !server.tracked.is_quiet() {
+        let (relayed, end) = reply_but_end(client, server, expect, false).await?;
+        if end.payload.first() == Some(&0xfe) {
+            server.tracked.read();
+        }
+        let reply = server.tracked.send_reply(&end.payload);
+        client.send(&reply, end.sequence).await?;
+        return Ok(relayed);
+    }
+    let relayed = reply(client, server, expect).await?;
+    if let Some(state) = relayed.outcome.transaction {
+        server.tracked.relayed(state);
+    }
+    if code == command::SET_OPTION && relayed.outcome.error.is_none() {
+        server.option_set(&command.payload);
+    }
+    Ok(relayed)
+}
+
+/// Relays a reply, but returns the final packet instead of sending it. With `ours`, the status flags hide the proxy's
+/// transaction.
+pub async fn reply_but_end(
+    client: &mut Packets,
+    server: &mut ServerConnection,
+    expect: Expect,
+    ours: bool,
+) -> Result<(Relayed, Packet), End> {
+    let mut tracker = Tracker::new(expect, server.capabilities());
+    loop {
+        let progress = tracker.advance(server.packets.arrived());
+        let count = match progress {
+            Progress::End(_) => tracker.last,
+            Progress::More(count) | Progress::File(count) => count,
+            Progress::Malformed(_) => 0,
+        };
+        let mut bytes = server.packets.take(count).to_vec();
+        for at in tracker.statuses.iter().filter(|at| ours && **at + 2 <= count) {
+            let status = outside(u16::from_le_bytes([bytes[*at], bytes[*at + 1]]));
+            bytes[*at..*at + 2].copy_from_slice(&status.to_le_bytes());
+        }
+        client.write(&bytes).await?;
+        match progress {
+            Progress::End(_) => {
+                let end = end(server, &mut tracker).await?;
+                if let Some(ok) = OkPacket::read(&end.payload).filter(|_| end.payload.first() != Some(&0xff))
+                {
+                    server.tracked.observe_reply(&end.payload, &ok, false);
+                }
+                return Ok((Relayed { rows: tracker.rows, outcome: tracker.outcome }, end));
+            }
+            Progress::File(_) => progressed(Progress::File(0), &mut tracker, client, server).await?,
+            Progress::More(_) => progressed(Progress::More(0), &mut tracker, client, server).await?,
+            wrong @ Progress::Malformed(_) => progressed(wrong, &mut tracker, client, server).await?,
+        }
+    }
+}
+
+/// Reads a reply's final packet.
+async fn end(server: &mut ServerConnection, tracker: &mut Tracker) -> io::Result<Packet> {
+    let mut end = server.packets.packet(END_LIMIT).await?;
+    if let Some(code) = tracker.outcome.error {
+        let error = server.interrupts.translate_error(code, end.payload).await;
+        (tracker.outcome.error, end.payload) = (Some(error.code), error.payload);
+    }
+    Ok(end)
+}
+
+/// Streams a command whose first frame has not been read yet, and relays its reply.
+pub async fn stream_command(
+    client: &mut Packets,
+    server: &mut ServerConnection,
+    first: usize,
+) -> Result<Relayed, End> {
+    client.fill_to(HEADER + 1).await?;
+    let expect = expect(client.arrived()[HEADER]);
+    pass_frames(client, server, first).await?;
+    match expect {
+        Some(expect) => reply(client, server, expect).await,
+        None => reply_to_unknown(client, server).await,
+    }
+}
+
+/// Streams a large command to the server.
+pub async fn pass_frames(
+    client: &mut Packets,
+    server: &mut ServerConnection,
+    first: usize,
+) -> io::Result<()> {
+    server.restore_multi_statements(LARGE).await?;
+    let mut length = first;
+    loop {
+        pass_frame(client, &mut server.packets, length).await?;
+        if length < MAX_PAYLOAD {
+            return Ok(());
+        }
+        client.fill_to(HEADER).await?;
+        length = header(client.arrived()).map_or(0, |h| h.0);
+    }
+}
+
+/// Streams one frame.
+async fn pass_frame(from: &mut Packets, to: &mut Packets, length: usize) -> io::Result<()> {
+    let mut left = HEADER + length;
+    while left > 0 {
+        if from.arrived().is_empty() && !from.fill().await? {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let now = from.arrived().len().min(left);
+        from.pass_on(now, to).await?;
+        left -= now;
+    }
+    Ok(())
+}
+
+async fn reply(client: &mut Packets, server: &mut ServerConnection, expect: Expect) -> Result<Relayed, End> {
+    let mut tracker = Tracker::new(expect, server.capabilities());
+    loop {
+        match tracker.advance(server.packets.arrived()) {
+            Progress::End(count) => {
+                if tracker.outcome.error == Some(INTERRUPTED) && server.interrupts.are_possible() {
+                    server.packets.pass_on(tracker.last, client).await?;
+                    let end = end(server, &mut tracker).await?;
+                    client.send(&end.payload, end.sequence).await?;
+                } else {
+                    server.packets.pass_on(count, client).await?;
+                }
+                return Ok(Relayed { rows: tracker.rows, outcome: tracker.outcome });
+            }
+            progress => progressed(progress, &mut tracker, client, server).await?,
+        }
+    }
+}
+
+/// Forwards a part of a reply that is not its end.
+async fn progressed(
+    progress: Progress,
+    tracker: &mut Tracker,
+    client: &mut Packets,
+    server: &mut ServerConnection,
+) -> Result<(), End> {
+    match progress {
+        Progress::More(count) | Progress::End(count) => {
+            server.packets.pass_on(count, client).await?;
+            if !server.packets.fill().await? {
+                let rest = server.packets.arrived().len();
+                server.packets.pass_on(rest, client).await?;
+                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+            }
+        }
+        Progress::File(count) => {
+            server.packets.pass_on(count, client).await?;
+            send_file(client, server).await?;
+            tracker.file_sent();
+        }
+        Progress::Malformed(what) => return Err(malformed(what).into()),
+    }
+    Ok(())
+}
+
+/// LOCAL INFILE: streams the client's frames up to an empty one.
+async fn send_file(client: &mut Packets, server: &mut ServerConnection) -> io::Result<()> {
+    loop {
+        client.fill_to(HEADER).await?;
+        let length = header(client.arrived()).map_or(0, |h| h.0);
+        pass_frame(client, &mut server.packets, length).await?;
+        if length == 0 {
+            return Ok(());
+        }
+    }
+}
+
+/// Relays the reply to an unknown command. Only one that the server accepts, such as replication or clone, ends the
+/// session's inspection. Otherwise any account could escape the proxy's checks by sending an invalid command.
+async fn reply_to_unknown(client: &mut Packets, server: &mut ServerConnection) -> Result<Relayed, End> {
+    server.packets.fill_to(HEADER + 1).await?;
+    match server.packets.arrived()[HEADER] {
+        0xff => reply(client, server, Expect::One).await,
+        _ => Err(copy_both_ways(client, server).await),
+    }
+}
+
+/// Copies both directions until one side closes.
+async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> End {
+    loop {
+        let (from_client, from_server) = (client.arrived().len(), server.packets.arrived().len());
+        let passed = async {
+            client.pass_on(from_client, &mut server.packets).await?;
+            server.packets.pass_on(from_server, client).await?;
+            tokio::select! {
+                more = client.fill() => more,
+                more = server.packets.fill() => more,
+            }
+        };
+        match passed.await {
+            Ok(true) => {}
+            Ok(false) => return End::Done,
+            Err(error) => return End::Broken(error),
+        }
+    }
+}
+
+/// Buffers the whole command, so that a slow client cannot prolong a fence. Returns its size and last
+/// sequence id.
+pub async fn await_whole(client: &mut Packets) -> Result<(usize, u8), End> {
+    let mut bytes = 0;
+    while bytes <= MAX_LENGTH {
+        client.fill_to(bytes + HEADER).await?;
+        let (length, sequence) = header(&client.arrived()[bytes..]).unwrap_or_default();
+        bytes += HEADER + length;
+        client.fill_to(bytes).await?;
+        if length < MAX_PAYLOAD {
+            return Ok((bytes, sequence));
+        }
+    }
+    Err(malformed("the query exceeds 1 GiB").into())
+}
+
+/// Reads one whole reply as raw frames.
+pub async fn buffer_reply(server: &mut ServerConnection, expect: Expect) -> io::Result<Vec<u8>> {
+    let mut tracker = Tracker::new(expect, server.capabilities());
+    let mut result = Vec::new();
+    loop {
+        let progress = tracker.advance(server.packets.arrived());
+        let (count, ended) = match progress {
+            Progress::End(count) => (count, true),
+            Progress::More(count) => (count, false),
+            Progress::File(_) => return Err(malformed("unexpected LOCAL INFILE request")),
+            Progress::Malformed(what) => return Err(malformed(what)),
+        };
+        result.extend(server.packets.take(count));
+        if ended {
+            return Ok(result);
+        }
+        if !server.packets.fill().await? {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+}

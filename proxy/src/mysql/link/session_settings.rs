@@ -1,0 +1,261 @@
+//! Tracks when a session's [`Settings`] may have changed, so that they are queried only then.
+//!
+//! Each statement has an [`Effect`], judged by its first word. It is noted before the statement runs, and invalidates the
+//! settings when the next command arrives.
+
+use super::isolation_level::LevelTracker;
+use crate::{
+    mysql::shared::{ChangeLog, Settings, SettingsCache, joined},
+    wire::{
+        mysql::scan::{Effect, starts_with},
+        text::mentions,
+    },
+};
+use atone_undo_log::mysql::{analyze::names_in, sql::SqlMode};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+/// How many past parse contexts are kept.
+const CONTEXT_HISTORY: usize = 64;
+
+/// The settings that decide what a statement's text means.
+#[derive(PartialEq)]
+pub struct ParseContext {
+    pub schema: Option<String>,
+    sql_mode: String,
+}
+
+/// Counters of possible setting changes. A prepared statement keeps the meaning it had at its epochs.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Epochs {
+    /// Incremented when the default schema or `sql_mode` may have changed.
+    pub context: u64,
+    /// Incremented when the client character set may have changed.
+    charset: u64,
+}
+
+/// What the proxy knows of one session's settings.
+pub struct SessionSettings {
+    current: Option<Arc<Settings>>,
+    /// The last value seen of `@atone_lock_wait_ms`.
+    pub(super) lock_wait: Option<Duration>,
+    real_tables: BTreeSet<String>,
+    pub(super) isolation: LevelTracker,
+    skipped_foreign_keys: bool,
+    /// What the running statement may change. It applies from the next statement on.
+    pending: Effect,
+    /// The text of that statement, if it is known.
+    pending_sql: Option<Vec<u8>>,
+    since: ChangeLog,
+    epochs: Epochs,
+    /// The parse context of each context epoch at which the settings were queried.
+    contexts: BTreeMap<u64, ParseContext>,
+}
+
+impl SessionSettings {
+    /// The settings of a new session. `account` holds the handshake fields that decide its defaults.
+    pub(super) fn new(schema: Option<String>, account: Vec<u8>) -> Self {
+        // The initial `sql_mode` is unknown, so it gets a value that equals no real one.
+        let context =
+            ParseContext { schema: schema.filter(|schema| !schema.is_empty()), sql_mode: "?".to_owned() };
+        Self {
+            current: None,
+            lock_wait: None,
+            real_tables: BTreeSet::new(),
+            isolation: LevelTracker::default(),
+            skipped_foreign_keys: false,
+            pending: Effect::None,
+            pending_sql: Some(Vec::new()),
+            since: ChangeLog::for_account(account),
+            epochs: Epochs::default(),
+            contexts: [(0, context)].into(),
+        }
+    }
+
+    /// The settings, unless they may have changed since they were last queried.
+    pub fn current(&self) -> Option<&Arc<Settings>> {
+        self.current.as_ref()
+    }
+
+    /// A statement may have set one of Atone's variables, which is then queried again with the settings.
+    pub fn own_variable_set(&mut self) {
+        self.current = None;
+    }
+
+    /// Whether `foreign_key_checks` has been off at some time.
+    pub fn skipped_foreign_keys(&self) -> bool {
+        self.skipped_foreign_keys
+    }
+
+    /// Whether it is known that no temporary table shadows this table.
+    pub fn is_real_table(&self, name: &str) -> bool {
+        self.real_tables.contains(name)
+    }
+
+    /// The server has shown that no temporary table shadows this table.
+    pub fn table_confirmed(&mut self, name: String) {
+        self.real_tables.insert(name);
+    }
+
+    /// Whether the running statement may be DDL.
+    pub fn may_change_tables(&self) -> bool {
+        matches!(self.pending, Effect::TemporaryTables | Effect::Everything)
+    }
+
+    /// The lexer mode of the current settings, or the default if they are unknown.
+    pub fn mode(&self) -> SqlMode {
+        self.current.as_ref().map_or_else(SqlMode::default, |settings| settings.mode)
+    }
+
+    pub fn epochs(&self) -> Epochs {
+        self.epochs
+    }
+
+    /// The parse context of an epoch, if it is known.
+    pub fn context(&self, epoch: u64) -> Option<&ParseContext> {
+        self.contexts.get(&epoch)
+    }
+
+    /// Whether the parse context of `epoch` is known to equal the current one.
+    pub fn is_current(&self, epoch: u64) -> bool {
+        epoch == self.epochs.context
+            || self.context(epoch).is_some_and(|then| self.context(self.epochs.context) == Some(then))
+    }
+
+    /// Whether the running statement may change the settings.
+    pub fn may_have_changed(&self) -> bool {
+        self.pending != Effect::None
+    }
+
+    /// Records what the running statement may change. `sql` is its text, if that is known.
+    pub fn note_effect(&mut self, effect: Effect, sql: Option<&[u8]>) {
+        let contains = |word: &[u8]| sql.is_none_or(|sql| mentions(sql, word));
+        if effect != Effect::None {
+            // In a USE statement these words would be part of a schema name.
+            let may_set = effect == Effect::Everything || sql.is_none_or(|sql| starts_with(sql, &["SET"]));
+            self.epochs.charset += u64::from(may_set && (contains(b"names") || contains(b"char")));
+            self.pending_sql = joined(self.pending_sql.take(), sql);
+        }
+        self.pending = match (self.pending, effect) {
+            (one, Effect::None) | (Effect::None, one) => one,
+            (one, other) if one == other => one,
+            _ => Effect::Everything,
+        };
+        if matches!(effect, Effect::TemporaryTables | Effect::Everything) {
+            self.real_tables.clear();
+        }
+    }
+
+    /// Records a statement outside a global transaction. There, a stored function or trigger may create a temporary table.
+    /// `views_call`: some view may call a stored function.
+    pub fn note_unchecked(&mut self, sql: Option<&[u8]>, views_call: impl FnOnce() -> bool) {
+        let calls_nothing = |sql: &[u8]| {
+            let plain = !sql.contains(&b'(');
+            let names_none = |now: &Arc<Settings>| {
+                plain || names_in(sql, now.mode).is_some_and(|names| names.called.is_empty())
+            };
+            match starts_with(sql, &["SELECT"]) {
+                true => !views_call() && self.current.as_ref().is_some_and(names_none),
+                false => plain && starts_with(sql, &["BEGIN", "START", "COMMIT", "ROLLBACK", "SET"]),
+            }
+        };
+        if !self.real_tables.is_empty() && !sql.is_some_and(calls_nothing) {
+            self.real_tables.clear();
+        }
+    }
+
+    /// Applies the recorded effect, once its statement has run.
+    pub fn take_effect(&mut self) {
+        let effect = std::mem::replace(&mut self.pending, Effect::None);
+        if effect != Effect::None {
+            if let Some(known) = self.current.take() {
+                self.since = ChangeLog::known(known);
+            }
+            let sql = self.pending_sql.replace(Vec::new());
+            self.since.record(sql.as_deref());
+        }
+        if matches!(effect, Effect::Reading | Effect::Everything) {
+            self.epochs.context += 1;
+        }
+    }
+
+    /// Stores the settings that the server reported.
+    pub(super) fn confirm(&mut self, settings: Settings, cache: &SettingsCache) -> Arc<Settings> {
+        let settings = Arc::new(settings);
+        self.skipped_foreign_keys |= !settings.foreign_key_checks;
+        (self.lock_wait, self.current) = (settings.lock_wait, Some(settings.clone()));
+        self.since.end(&settings, cache);
+        self.contexts.insert(
+            self.epochs.context,
+            ParseContext { schema: settings.schema.clone(), sql_mode: settings.sql_mode.clone() },
+        );
+        if self.contexts.len() > CONTEXT_HISTORY {
+            self.contexts.pop_first();
+        }
+        settings
+    }
+
+    /// The cache's prediction, while the settings are unknown.
+    pub(super) fn predicted(&self, cache: &SettingsCache) -> Option<Arc<Settings>> {
+        if self.current.is_some() {
+            return None;
+        }
+        self.since.predicted(cache).filter(|predicted| predicted.unreadable.is_none())
+    }
+
+    /// Discards the settings and the basis of predictions, after COM_CHANGE_USER.
+    pub fn forget(&mut self) {
+        (self.current, self.since) = (None, ChangeLog::default());
+    }
+
+    /// Whether `sql`, prepared at `then`, would mean the same if it were prepared under `now`.
+    pub(super) fn means_the_same(&self, sql: &[u8], then: Epochs, now: &Settings) -> bool {
+        // Non-ASCII bytes may be other characters now, and may hide quotes.
+        if then.charset != self.epochs.charset && !sql.is_ascii() {
+            return false;
+        }
+        let same =
+            |context: &ParseContext| (&context.schema, &context.sql_mode) == (&now.schema, &now.sql_mode);
+        then.context == self.epochs.context || self.context(then.context).is_some_and(same)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{mysql::shared::sample, wire::mysql::scan::effect};
+
+    fn run(session: &mut SessionSettings, sql: &str) {
+        session.note_effect(effect(sql.as_bytes()), Some(sql.as_bytes()));
+        session.take_effect();
+    }
+
+    #[test]
+    fn a_set_invalidates_the_settings_only_after_it_has_run() {
+        let mut session = SessionSettings::new(None, Vec::new());
+        session.confirm(sample("ANSI_QUOTES"), &SettingsCache::default());
+        run(&mut session, "SELECT 1");
+        session.note_effect(Effect::Reading, Some(b"SET sql_mode = ''"));
+        assert!(session.mode().ansi_quotes && session.may_have_changed());
+        session.take_effect();
+        assert!(session.current.is_none() && !session.may_have_changed());
+    }
+
+    #[test]
+    fn a_prepared_statement_is_trusted_while_its_context_is_the_same() {
+        let (mut session, cache) = (SessionSettings::new(None, Vec::new()), SettingsCache::default());
+        session.confirm(sample(""), &cache);
+        let then = session.epochs();
+        run(&mut session, "SET sql_mode = 'ANSI_QUOTES'");
+        let ansi = session.confirm(sample("ANSI_QUOTES"), &cache);
+        assert!(!session.means_the_same(b"SELECT 1", then, &ansi));
+        run(&mut session, "SET sql_mode = ''");
+        run(&mut session, "SET NAMES latin1");
+        let plain = session.confirm(sample(""), &cache);
+        assert!(session.means_the_same(b"SELECT 1", then, &plain));
+        assert!(!session.means_the_same("SELECT 'é'".as_bytes(), then, &plain));
+    }
+}

@@ -1,0 +1,160 @@
+//! Hides the proxy's own queries from clients that use `session_track_transaction_info`.
+//!
+//! The server reports each state change once, possibly in reply to one of the proxy's queries. The client
+//! must get the changes that it caused, and no others.
+
+use crate::wire::mysql::{
+    changes::{self, TRANSACTION},
+    reply::OkPacket,
+};
+use std::borrow::Cow;
+
+/// Eight flag characters, as described under "Server Tracking of Client Session State" in the MySQL manual.
+pub type TrackedState = [u8; 8];
+
+/// No transaction is open.
+pub const NO_TRANSACTION: TrackedState = *b"________";
+/// The flags for a statement that is unsafe for replication, such as FOUND_ROWS(), and for a result set.
+const UNSAFE: u8 = 1 << 5;
+const SENT: u8 = 1 << 6;
+
+/// The real state and the client's view of it.
+pub struct StateTracker {
+    /// The state that the server last reported.
+    real: TrackedState,
+    /// The state last reported to the client.
+    reported: TrackedState,
+    /// Flags that only the proxy's queries have set.
+    ours: u8,
+    /// The server would report the state next, even if it is unchanged.
+    must_report: bool,
+}
+
+impl Default for StateTracker {
+    fn default() -> Self {
+        Self { real: NO_TRANSACTION, reported: NO_TRANSACTION, ours: 0, must_report: false }
+    }
+}
+
+impl StateTracker {
+    /// Follows an OK packet that is not relayed as is. `ours`: it answers one of the proxy's queries.
+    pub(super) fn observe_reply(&mut self, payload: &[u8], ok: &OkPacket, ours: bool) {
+        let Some(state) = changes::transaction(payload, ok) else { return };
+        for (at, (now, before)) in state.iter().zip(self.real).enumerate() {
+            if ours && before == b'_' && *now != b'_' {
+                self.ours |= 1 << at;
+            }
+        }
+        self.real = state;
+        if state == NO_TRANSACTION {
+            self.ours = 0;
+        }
+    }
+
+    /// The reply to the proxy's ping has carried a state change that the client's next reply would have.
+    pub(super) fn report_swallowed(&mut self) {
+        self.must_report = true;
+    }
+
+    /// Follows a state that was relayed unchanged.
+    pub(super) fn relayed(&mut self, state: TrackedState) {
+        (self.real, self.reported, self.must_report) = (state, state, false);
+    }
+
+    /// The client's write has caused every flag that the proxy's queries set, except those for results.
+    pub fn wrote(&mut self) {
+        self.ours &= UNSAFE | SENT;
+    }
+
+    /// The client has read a result set.
+    pub fn read(&mut self) {
+        self.ours &= UNSAFE;
+    }
+
+    /// Whether replies can be relayed unchanged.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.ours == 0 && !self.must_report && self.real == self.reported
+    }
+
+    /// Rewrites an OK packet with the state that the client must see.
+    pub(super) fn send_reply<'a>(&mut self, payload: &'a [u8]) -> Cow<'a, [u8]> {
+        let Some(ok) = OkPacket::read(payload).filter(|_| payload[0] != 0xff) else {
+            return Cow::Borrowed(payload);
+        };
+        let own = changes::transaction(payload, &ok);
+        let mut state = self.real;
+        for (at, letter) in state.iter_mut().enumerate() {
+            if self.ours & (1 << at) != 0 {
+                *letter = b'_';
+            }
+        }
+        let reported = (state != self.reported || self.must_report).then_some(state);
+        (self.reported, self.must_report) = (state, false);
+        if own == reported {
+            return Cow::Borrowed(payload);
+        }
+        let mut all = changes::of(payload, &ok);
+        all.retain(|(kind, _)| *kind != TRANSACTION);
+        all.extend(reported.map(|state| (TRANSACTION, [&[8], &state[..]].concat())));
+        Cow::Owned(changes::replaced(payload, &ok, &all))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NO_TRANSACTION, StateTracker};
+    use crate::wire::mysql::{
+        changes::{TRANSACTION, replaced, transaction},
+        reply::OkPacket,
+    };
+
+    const OK: &[u8] = b"\x00\x01\x00\x02\x00\x00\x00";
+
+    fn saying(state: &[u8; 8]) -> Vec<u8> {
+        replaced(OK, &OkPacket::read(OK).unwrap(), &[(TRANSACTION, [&[8], &state[..]].concat())])
+    }
+
+    fn observe_reply(tracked: &mut StateTracker, state: &[u8; 8]) {
+        let payload = saying(state);
+        tracked.observe_reply(&payload, &OkPacket::read(&payload).unwrap(), true);
+    }
+
+    fn reported(tracked: &mut StateTracker, payload: &[u8]) -> Option<[u8; 8]> {
+        let reported = tracked.send_reply(payload).into_owned();
+        transaction(&reported, &OkPacket::read(&reported).unwrap())
+    }
+
+    #[test]
+    fn internal_result_sets_are_not_reported() {
+        let mut tracked = StateTracker::default();
+        observe_reply(&mut tracked, b"I___W_S_");
+        tracked.wrote();
+        assert_eq!(reported(&mut tracked, OK), Some(*b"I___W___"));
+        assert_eq!(reported(&mut tracked, OK), None);
+        assert!(!tracked.is_quiet());
+        tracked.read();
+        assert_eq!(reported(&mut tracked, OK), Some(*b"I___W_S_"));
+        assert!(tracked.is_quiet());
+        observe_reply(&mut tracked, &NO_TRANSACTION);
+        assert_eq!(reported(&mut tracked, &saying(&NO_TRANSACTION)), Some(NO_TRANSACTION));
+    }
+
+    #[test]
+    fn an_internal_transaction_is_not_reported() {
+        let mut tracked = StateTracker::default();
+        observe_reply(&mut tracked, b"T_______");
+        observe_reply(&mut tracked, b"T___W_S_");
+        observe_reply(&mut tracked, &NO_TRANSACTION);
+        assert_eq!(reported(&mut tracked, &saying(b"T___W_S_")), None);
+        assert!(tracked.is_quiet());
+    }
+
+    #[test]
+    fn a_due_report_is_sent_even_if_unchanged() {
+        let mut tracked = StateTracker::default();
+        observe_reply(&mut tracked, &NO_TRANSACTION);
+        tracked.report_swallowed();
+        assert_eq!(reported(&mut tracked, OK), Some(NO_TRANSACTION));
+        assert_eq!(reported(&mut tracked, OK), None);
+    }
+}

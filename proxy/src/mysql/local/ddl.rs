@@ -1,0 +1,131 @@
+//! DDL that truncates, drops or alters tables, after which an undo would not find its rows.
+//!
+//! DDL commits implicitly, so it cannot be checked afterwards. It waits in the lock queue and runs behind a fence
+//! (`crate::isolation::ddl_queue`). Additive DDL is relayed.
+
+use super::{check::check_so_far, fenced::lift_fence};
+use crate::{
+    backend::{Reach, Tables},
+    isolation::{
+        ddl_queue::{OPTIONAL_WAIT, QueuedDdl},
+        lock_check::LockRequest,
+    },
+    mysql::{
+        link::{Command, End, Link, QueryResult, ServerConnection},
+        transaction::Transaction,
+    },
+    txn::ClientError,
+};
+use atone_undo_log::{
+    alter::Redefinition,
+    mysql::{
+        analyze::{TableName, Taken, widens_column, write_locked},
+        sql::quoted,
+    },
+};
+use std::collections::BTreeSet;
+
+/// Tables that exist, and those that reference them, as lock keys name them.
+#[derive(Default)]
+struct Affected {
+    tables: BTreeSet<String>,
+    children: BTreeSet<String>,
+}
+
+impl Affected {
+    async fn of(link: &mut Link, names: Vec<TableName>) -> Result<Self, End> {
+        let mut affected = Self::default();
+        for TableName { schema, name } in names {
+            let Some(schema) = schema.or(link.settings().await?.schema.clone()) else { continue };
+            match link.mysql.table(&schema, &name).await {
+                Ok(Some(entry)) => {
+                    affected.tables.insert(entry.name.clone());
+                    affected.children.extend(entry.children());
+                }
+                Ok(None) => {}
+                // The catalog is unreachable. The name as written is usually the canonical one.
+                Err(_) => drop(affected.tables.insert(format!("{schema}.{name}"))),
+            }
+        }
+        Ok(affected)
+    }
+
+    fn queue(self, link: &Link) -> QueuedDdl {
+        QueuedDdl::new(link.resource.fence_site(Reach::only(self.tables), link.server.id()), &self.children)
+    }
+}
+
+/// Runs a DDL statement that affects `taken`.
+pub async fn run_ddl(
+    link: &mut Link,
+    tx: &mut Transaction,
+    command: &Command,
+    taken: Taken,
+) -> Result<(), End> {
+    // DDL commits the open transaction.
+    if let Err(failure) = check_so_far(link, tx).await? {
+        return link.fail(&failure).await;
+    }
+    let names = match taken {
+        Taken::Extended(table, redefined) if is_additive(link, &table, &redefined).await? => Vec::new(),
+        Taken::Extended(table, _) => vec![table],
+        Taken::Tables(names) => names,
+        Taken::Schema(schema) => tables_of(&mut link.server, &schema).await?,
+    };
+    let (affected, wait) = (Affected::of(link, names).await?, link.lock_wait());
+    // Under LOCK TABLES no other transaction can write them.
+    if affected.tables.is_empty() || link.state.tables_locked() {
+        return match link.await_free(None, LockRequest::tables(Tables::only(affected.tables))).await {
+            Ok(()) => tx.relay(link, command).await.map(drop),
+            Err(failure) => link.fail(&failure).await,
+        };
+    }
+    let (queued, interrupt) = (affected.queue(link), link.interrupter());
+    match queued.fence(wait, interrupt, link.client.gone()).await {
+        Ok(Some(fence)) => {
+            let relayed = tx.relay(link, command).await.map(drop);
+            lift_fence(&mut link.server, Some(fence), relayed).await
+        }
+        Ok(None) => Err(End::Done),
+        Err(error) => link.fail(&ClientError::ddl(&error)).await,
+    }
+}
+
+/// Gives the holders of the tables of a LOCK TABLES … WRITE time to finish. No undo can run under that lock, and gh-ost's
+/// RENAME in another session would wait for one.
+pub async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, text: &[u8]) -> Result<(), End> {
+    let affected = Affected::of(link, write_locked(text, link.settings.mode())).await?;
+    tx.table_lock = (!affected.tables.is_empty()).then(|| Box::new(affected.queue(link)));
+    if let Some(queued) = &tx.table_lock
+        && let Err(error) = queued.drain(link.lock_wait().min(OPTIONAL_WAIT)).await
+    {
+        tracing::debug!(%error, "LOCK TABLES runs while rows have global locks");
+    }
+    Ok(())
+}
+
+/// Lock keys must stay the same, and without a key those are whole rows.
+async fn is_additive(link: &mut Link, name: &TableName, redefined: &[Redefinition]) -> Result<bool, End> {
+    let Some(schema) = name.schema.clone().or(link.settings().await?.schema.clone()) else {
+        return Ok(false);
+    };
+    let Ok(Some(entry)) = link.mysql.read_table(&schema, &name.name).await else { return Ok(false) };
+    Ok(entry.table.as_ref().is_ok_and(|table| {
+        !table.is_keyless()
+            && redefined
+                .iter()
+                .all(|new| !table.is_in_a_key(&new.column) && widens_column(&entry.mysql.created, new))
+    }))
+}
+
+async fn tables_of(server: &mut ServerConnection, schema: &str) -> Result<Vec<TableName>, End> {
+    let Some(literal) = quoted(schema) else { return Ok(Vec::new()) };
+    // The LIMIT overrides the session's `sql_select_limit`.
+    let query = format!(
+        "SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = {literal} LIMIT {}",
+        u32::MAX
+    );
+    let QueryResult::Rows(rows) = server.query_one(&query).await? else { return Ok(Vec::new()) };
+    let names = rows.into_iter().filter_map(|row| String::from_utf8(row.into_iter().next()??).ok());
+    Ok(names.map(|name| TableName { schema: Some(schema.to_owned()), name }).collect())
+}

@@ -1,0 +1,101 @@
+//! Large commands outside global transactions, which are buffered only if necessary.
+
+use super::{
+    commit::finish_relayed,
+    fenced::{check_and_fence, lift_fence},
+};
+use crate::{
+    backend::Reach,
+    mysql::{
+        link::{End, Link, STATEMENT_LIMIT, await_whole, run_large_in_transaction},
+        transaction::{Transaction, WriteEntry},
+    },
+    wire::mysql::{
+        command,
+        packet::{HEADER, MAX_PAYLOAD},
+    },
+};
+
+/// The offset of the data in COM_STMT_SEND_LONG_DATA.
+const LONG_DATA: usize = 7;
+
+/// How a large command is handled.
+pub enum Large {
+    /// Streamed.
+    Passed,
+    /// Buffered and analysed like a small one.
+    Held,
+    /// Streamed, and assumed to write any table.
+    Guarded,
+    /// Buffered but not analysed, and assumed to write and commit anything.
+    Fenced,
+}
+
+/// Classifies a large command by its code and length.
+pub async fn classify_large(link: &mut Link, length: usize) -> Result<Large, End> {
+    if !link.resource.checks_writes {
+        return Ok(Large::Passed);
+    }
+    link.client.fill_to(HEADER + 1).await?;
+    let code = link.client.arrived()[HEADER];
+    Ok(match code {
+        command::QUERY | command::STMT_PREPARE | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE
+            if length < MAX_PAYLOAD =>
+        {
+            Large::Held
+        }
+        command::QUERY if await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT => Large::Held,
+        command::QUERY => Large::Fenced,
+        command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => Large::Guarded,
+        command::STMT_PREPARE => {
+            link.statements.prepared_oversized();
+            Large::Passed
+        }
+
+        _ => Large::Passed,
+    })
+}
+
+/// Runs an unanalysed query behind a fence around the whole database.
+pub async fn fence_large(link: &mut Link, tx: &mut Transaction, length: usize) -> Result<(), End> {
+    match check_and_fence(link, tx, Reach::Everything).await? {
+        Ok(fence) => {
+            link.state.tables_unlocked();
+            let relayed = relay_large(link, length).await;
+            lift_fence(&mut link.server, fence, relayed).await?;
+            // It may have failed and left a transaction open.
+            tx.forget_if_ended(link, 0).await
+        }
+        Err(failure) => link.refuse_large(&failure).await,
+    }
+}
+
+/// Streams a command that may write anything.
+pub async fn run_large_checked(link: &mut Link, tx: &mut Transaction, length: usize) -> Result<(), End> {
+    // A check before the statement would have to buffer it in order to refuse it.
+    link.state.tables_unlocked();
+    if !link.state.autocommits() {
+        tx.writes.add(vec![WriteEntry::anything(Reach::Everything)]);
+        return relay_large(link, length).await;
+    }
+    link.uninspected_command_sent();
+    let (relayed, end, passed) = run_large_in_transaction(link, length).await?;
+    let written = (!passed).then_some(WriteEntry::anything(Reach::Everything));
+    let failed = relayed.failed();
+    finish_relayed(link, tx, written.as_slice(), Vec::new(), &end, failed).await
+}
+
+/// Streams a large command outside a global transaction.
+pub async fn relay_large(link: &mut Link, length: usize) -> Result<(), End> {
+    let beginning = HEADER + LONG_DATA;
+    link.client.fill_to(beginning).await?;
+    let payload = &link.client.arrived()[HEADER..beginning];
+    if payload[0] == command::STMT_SEND_LONG_DATA {
+        link.statements.too_long(payload);
+    } else {
+        // For a large COM_STMT_PREPARE, only the server knows the statement id.
+        link.statements.note(payload);
+        link.uninspected_command_sent();
+    }
+    link.relay_large(length).await
+}

@@ -1,0 +1,156 @@
+//! Local reads whose rows cannot be identified, and that lock or write. The reply is buffered, and is sent once the
+//! tables that they may reach have no undecided writer.
+
+use super::{
+    check::check_writes,
+    commit::finish_relayed,
+    unparsed::{is_locking_read, run_unparsed, skips_locked},
+};
+use crate::{
+    isolation::{
+        lock_check::CheckError,
+        read_committed::{BUFFER_LIMIT, MAX_READS},
+        read_set::Writers,
+    },
+    mysql::{
+        link::{BEGIN, Command, End, Link, QueryResult, Relayed},
+        plan::reach_of,
+        shared::SETTING,
+        statement::Statement,
+        transaction::{Reading, RowsRead, Transaction, WriteEntry, check_read, is_being_undone},
+    },
+    net::Packet,
+    txn::ClientError,
+    wire::text::mentions,
+};
+
+/// Runs a local locking read whose rows cannot be identified. It waits for every current lock holder in
+/// the tables that it may reach.
+pub async fn lock_by_table(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+    let Statement { text, command, .. } = statement;
+    if link.state.tables_locked() {
+        return run_unparsed(link, tx, statement, None).await;
+    }
+    let reach = reach_of(link, statement).await?;
+    if reach.is_nothing() {
+        return link.relay(command).await.map(drop);
+    } else if skips_locked(link, text).await {
+        return run_unparsed(link, tx, statement, None).await;
+    }
+    let plain = Reading::new(None, RowsRead::whole(reach), false, !link.has_long_data(command));
+    let reading = Reading { locks: true, nowait: mentions(text, b"NOWAIT"), ..plain };
+    if link.state.autocommits() {
+        return checked_autocommit_read(link, tx, &reading, command).await;
+    }
+    let since = link.resource.marks.known();
+    let Some((relayed, held, end)) = relay_buffered(link, tx, command, false).await? else { return Ok(()) };
+    if !relayed.failed() {
+        let (reach, wait) = (reading.rows.reach(), reading.lock_wait(link));
+        match link.lock_check(None).await_holders(reach, Writers::ANY, since, wait).await {
+            Ok(()) => {}
+            Err(CheckError::ClientGone) => return Err(End::Done),
+            Err(error) => return stop_checked(link, tx, ClientError::lock_check(None, &error), false).await,
+        }
+    }
+    link.client.write(&held).await?;
+    end_read(link, tx, &relayed, &[], &end).await
+}
+
+/// Runs an autocommit read that may write or lock, in a transaction that can be rolled back. If a writer
+/// is being undone, the read releases its row locks first and runs again afterwards.
+pub async fn checked_autocommit_read(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reading: &Reading,
+    command: &Command,
+) -> Result<(), End> {
+    for round in 1.. {
+        let since = link.resource.marks.known();
+        if let QueryResult::Error(error) = link.server.query_one(BEGIN).await? {
+            return link.send_reply(&error.payload).await;
+        }
+        let Some((relayed, held, end)) = relay_buffered(link, tx, command, true).await? else {
+            return Ok(());
+        };
+        let failed = relayed.failed();
+        let mut checked =
+            if failed && reading.locks { Ok(None) } else { check_read(link, reading, since, true).await? };
+        if let Ok(None) = checked {
+            let calls = link.resource.checks_writes && reading.calls;
+            let written = calls.then(|| WriteEntry::anything(reading.rows.reach().clone()));
+            return finish_relayed(link, tx, written.as_slice(), held, &end, failed).await;
+        }
+        link.roll_back().await?;
+        if checked.as_ref().is_err_and(is_being_undone) {
+            checked = check_read(link, reading, since, false).await?;
+        }
+        match checked {
+            Ok(_) if reading.repeats && round < MAX_READS => {}
+            Ok(_) => return stop_checked(link, tx, ClientError::undone(SETTING, true), true).await,
+            Err(error) => return stop_checked(link, tx, reading.failure(&error), true).await,
+        }
+    }
+    Ok(())
+}
+
+/// Runs a read, and buffers its reply up to the final packet. `None`: that is too large, and the client has its error.
+async fn relay_buffered(
+    link: &mut Link,
+    tx: &mut Transaction,
+    command: &Command,
+    ours: bool,
+) -> Result<Option<(Relayed, Vec<u8>, Packet)>, End> {
+    link.client.hold_up_to(BUFFER_LIMIT);
+    let run = link.relay_but_end(command, ours).await;
+    let (held, (relayed, end)) = (link.client.release_whole(), run?);
+    link.note_counts(command, relayed.failed());
+    if held.is_none() {
+        stop_checked(link, tx, ClientError::result_too_large(Some(SETTING)), false).await?;
+    }
+    Ok(held.map(|held| (relayed, held, end)))
+}
+
+/// Fails a statement whose buffered reply is dropped. Unless it was an `autocommit` one, its transaction is rolled back.
+pub async fn stop_checked(
+    link: &mut Link,
+    tx: &mut Transaction,
+    failure: ClientError,
+    autocommit: bool,
+) -> Result<(), End> {
+    link.diagnostics.statement_discarded();
+    if autocommit {
+        link.fail(&failure).await
+    } else {
+        tx.fail_local(link, &failure.for_whole_transaction()).await
+    }
+}
+
+/// Finishes a read in a transaction that stays open.
+pub async fn end_read(
+    link: &mut Link,
+    tx: &mut Transaction,
+    relayed: &Relayed,
+    more: &[WriteEntry],
+    end: &Packet,
+) -> Result<(), End> {
+    if let Some(status) = relayed.outcome.status {
+        link.state.server_replied(status);
+    }
+    if let Err(failure) = check_writes(link, more).await? {
+        link.roll_back().await?;
+        tx.writes.clear();
+        return Ok(link.client.send(&failure.for_whole_transaction().payload(), end.sequence).await?);
+    }
+    relayed.outcome.error.into_iter().for_each(|code| link.state.statement_failed(code));
+    link.server.tracked.read();
+    link.send_last_packet(&end.payload, end.sequence).await
+}
+
+/// Runs a statement that the proxy does not analyse. It may still be a locking read.
+pub async fn run_unanalysed(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+    let text = &statement.text;
+    match is_locking_read(link, text).await? {
+        true => lock_by_table(link, tx, statement).await,
+        false => run_unparsed(link, tx, statement, None).await,
+    }
+}

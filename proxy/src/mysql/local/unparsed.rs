@@ -1,0 +1,308 @@
+//! Local statements of which only the names are known. They are relayed, and checked against the undecided rows of the
+//! tables that they may reach, or of the whole database if even those are unknown.
+//!
+//! In a transaction the check comes before the commit. A statement whose reply makes the client act on rows is checked at
+//! once: a claim, or a routine that returns the rows of a locking read.
+
+use super::{
+    check::{check_so_far, check_statement},
+    commit::{fail_all, finish_or_repeat},
+    fenced::{commits_by_itself, run_fenced},
+};
+use crate::{
+    backend::{Hold, Reach},
+    isolation::{lock_check::LockRequest, locks::Locks, read_committed::BUFFER_LIMIT},
+    mysql::{
+        capture::Attempt,
+        error::DEADLOCK,
+        isolation::{Behavior, Rerun, Skipped, literals_of},
+        link::{Command, End, Link, NO_ROWS, PendingDiagnostics, run_in_transaction},
+        plan::{
+            SideEffect, executed_text, invalidate_prepared, named_by, reach_by, reach_of, reach_unless,
+            side_effect, stays_within,
+        },
+        reserve::{Reserved, reserve_for_routines, reserve_write},
+        shared::{SETTING, Settings},
+        statement::{Statement, is_plain_read, is_write, may_lock, surely_free},
+        transaction::{Transaction, WriteEntry},
+    },
+    txn::ClientError,
+    wire::{
+        mysql::{
+            packet::HEADER,
+            params::Param,
+            reply::OkPacket,
+            scan::{may_be_multi_statement, starts_with},
+        },
+        text::{mentions, places},
+    },
+};
+use atone_undo_log::mysql::analyze::names_in;
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Errors that reveal no data: lock wait timeout, deadlock, KILL QUERY and NOWAIT.
+const REVEALS_NOTHING: [u16; 4] = [1205, 1213, 1317, 3572];
+
+/// Runs a statement, and checks the tables that it may reach. With `params`, it is a write that has reserved its rows.
+pub async fn run_unparsed(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    params: Option<&[Param]>,
+) -> Result<(), End> {
+    let text = &statement.text;
+    if !link.state.tables_locked() && commits_by_itself(link, text).await {
+        return Box::pin(run_fenced(link, tx, statement)).await;
+    }
+    let predicted = link.predicted_settings();
+    let mut reach = match &predicted {
+        Some(predicted) => reach_by(link, predicted, statement).await,
+        None => reach_of(link, statement).await?,
+    };
+    if predicted.is_some() && reach.is_nothing() {
+        // With the session's real default schema it may reach some tables.
+        reach = reach_of(link, statement).await?;
+    }
+    run_reaching(link, tx, reach, predicted.as_deref(), statement, params).await
+}
+
+/// Executes a prepared statement that was too large to keep.
+pub async fn run_oversized(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+    run_reaching(link, tx, Reach::Everything, None, statement, None).await?;
+    // It may have been DDL.
+    link.mysql.catalog.forget();
+    Ok(())
+}
+
+/// Whether it is a read that returns rows which it locks.
+pub async fn is_locking_read(link: &mut Link, text: &Bytes) -> Result<bool, End> {
+    let mode = link.settings.mode();
+    let text = &executed_text(link, text).unwrap_or(text).clone();
+    let reads = !may_be_multi_statement(text) && is_plain_read(text, mode);
+    Ok(reads && (may_lock(text) && !surely_free(text) || side_effect(link, text).await? == SideEffect::Locks))
+}
+
+/// Whether a statement has SKIP LOCKED, itself or in what it reaches.
+pub async fn skips_locked(link: &Link, text: &Bytes) -> bool {
+    Box::pin(Behavior::of(link, link.settings.current().map(Arc::as_ref), text, &[])).await.skips.is_some()
+}
+
+/// Runs a statement whose `reach` was computed from settings that may be only `predicted`.
+async fn run_reaching(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reach: Reach,
+    predicted: Option<&Settings>,
+    statement: &Statement,
+    params: Option<&[Param]>,
+) -> Result<(), End> {
+    let Statement { text, command, .. } = statement;
+    let executes = starts_with(text, &["EXECUTE"]);
+    let unclear = may_be_multi_statement(text) || !stays_within(link, text);
+    if unclear {
+        tx.writes.forget_savepoints();
+        invalidate_prepared(link, text, &reach);
+    }
+    if link.state.tables_locked() {
+        // A multi-statement may release the table locks.
+        let says = |word: &[u8]| mentions(text, word);
+        if may_be_multi_statement(text) && (says(b"UNLOCK") || says(b"BEGIN") || says(b"START")) {
+            link.state.tables_unlocked();
+        }
+        return run_under_table_locks(link, tx, &reach, command).await;
+    }
+    // It may commit the earlier writes with a statement that the proxy does not see.
+    if (may_be_multi_statement(text) || executes && unclear)
+        && let Err(failure) = check_so_far(link, tx).await?
+    {
+        return link.fail(&failure).await;
+    }
+    if reach.is_nothing() {
+        return tx.relay(link, command).await.map(drop);
+    }
+    let current = link.settings.current().cloned();
+    let settings = predicted.or(current.as_deref()).filter(|_| reach != Reach::Everything);
+    let arguments = link.params_of(command);
+    let behavior = Box::pin(Behavior::of(link, settings, text, &arguments.unwrap_or_default())).await;
+    // LOAD DATA requests a file midway, so its reply cannot be buffered.
+    let is_checked_at_once =
+        (behavior.is_claim || Box::pin(returns_locked_rows(link, text)).await) && !may_load(text);
+    let mut rerun = behavior.rerun(link, command, !tx.writes.is_clear()).await?;
+    let mut run = Run { statement, reach, predicted, behavior, is_checked_at_once, searched: Vec::new() };
+    loop {
+        if let Some(settings) = settings.filter(|_| !run.behavior.searches.is_empty()) {
+            let reserved = reserve_for_routines(link, tx, (&run.behavior.searches, settings), &run.reach);
+            let Some(searched) = Box::pin(reserved).await? else { return Ok(()) };
+            run.searched = searched;
+        }
+        let skipped = Box::pin(Skipped::of(link, None, &run.reach, &rerun)).await;
+        let literals = |write: &_, charset: &_| {
+            literals_of(params.filter(|_| run.behavior.writes_what_it_locks)?, write, charset)
+        };
+        let rewritten = Box::pin(skipped.exclude(link, statement, literals)).await?;
+        // The locks of an autocommit statement delay no undo for long.
+        let hold = if rewritten.is_some() && link.state.autocommits() {
+            None
+        } else {
+            Box::pin(skipped.hold(link)).await
+        };
+        let sent = (rewritten.as_ref().map_or(command, |query| &query.command), hold);
+        let attempt = match link.state.autocommits() {
+            true => run.in_autocommit(link, tx, sent, &mut rerun).await?,
+            false => run.in_transaction(link, tx, sent, &mut rerun).await?,
+        };
+        if attempt != Attempt::Repeat
+            || Box::pin(reserve_write(link, tx, statement, params)).await? == Reserved::Refused
+        {
+            return Ok(());
+        }
+    }
+}
+
+/// Whether it may return the result of a locking read, directly or from a routine.
+async fn returns_locked_rows(link: &Link, text: &Bytes) -> bool {
+    let text = named_by(link, text).map_or(text, |(_, prepared)| prepared);
+    if is_write(text) {
+        return false;
+    }
+    let mode = link.settings.mode();
+    match names_in(text, mode) {
+        Some(names) => link.mysql.calls_lock(&names).await,
+        None => true,
+    }
+}
+
+/// A statement that writes at most the tables of `reach`, provided the settings are as `predicted`.
+struct Run<'a> {
+    statement: &'a Statement,
+    reach: Reach,
+    predicted: Option<&'a Settings>,
+    behavior: Behavior,
+    is_checked_at_once: bool,
+    /// The entries for the searches of its routines.
+    searched: Vec<WriteEntry>,
+}
+
+impl Run<'_> {
+    fn reads_settings(&self, link: &Link) -> bool {
+        self.predicted.is_some() && link.settings.current().is_none()
+    }
+
+    /// What it has written, given the last packet of its reply.
+    async fn entries(&self, link: &Link, end: &[u8]) -> Vec<WriteEntry> {
+        if let Some(predicted) = self.predicted
+            && let Some(other) = reach_unless(link, predicted, self.statement).await
+        {
+            return vec![WriteEntry::anything(other)];
+        }
+        [&[WriteEntry::Unknown(self.reach.clone(), self.behavior.trace(end))], &self.searched[..]].concat()
+    }
+
+    async fn in_transaction(
+        &self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        (sent, hold): (&Command, Option<Hold>),
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let (buffers, reads_settings) =
+            (self.is_checked_at_once || self.behavior.counts_changes, self.reads_settings(link));
+        if buffers {
+            link.client.hold_up_to(BUFFER_LIMIT);
+        }
+        let (run, _) = Hold::around(hold, tx.relay_reading_settings(link, sent, reads_settings)).await;
+        let held = if buffers { link.client.release_whole() } else { Some(Vec::new()) };
+        run?;
+        let first = held.as_ref().and_then(|held| held.get(HEADER..)).unwrap_or_default();
+        // It counts even if it has failed: a procedure may have written before the error.
+        let mut entries = self.entries(link, first).await;
+        let error = if let [0xff, low, high, ..] = first { u16::from_le_bytes([*low, *high]) } else { 0 };
+        if error == DEADLOCK && self.behavior.is_claim && rerun.after_miss(link).await? {
+            return Ok(Attempt::Repeat);
+        }
+        let mut failure = held.is_none().then(|| ClientError::result_too_large(Some(SETTING)));
+        if self.is_checked_at_once && !REVEALS_NOTHING.contains(&error) && failure.is_none() {
+            let ok = OkPacket::read(first).filter(|_| first.first() == Some(&0));
+            let mut left = PendingDiagnostics::Unfetched(ok.map_or(NO_ROWS, |ok| ok.affected.cast_signed()));
+            match check_statement(link, tx, &entries, &mut left, rerun).await? {
+                Ok(true) => {
+                    link.diagnostics.statement_left(left.known());
+                    let has_written = !is_locking_read(link, &self.statement.text).await?;
+                    entries = Vec::from_iter(has_written.then(|| WriteEntry::Keys(Locks::default())));
+                }
+                Ok(false) => return Ok(Attempt::Repeat),
+                Err(refusal) => failure = Some(refusal),
+            }
+        }
+        tx.writes.add(entries);
+        match failure {
+            Some(failure) => fail_all(link, tx, failure).await?,
+            None => link.client.write(&held.unwrap_or_default()).await?,
+        }
+        Ok(Attempt::Answered)
+    }
+
+    async fn in_autocommit(
+        &self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        (sent, hold): (&Command, Option<Hold>),
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let (Statement { text, command, .. }, reads_settings) = (self.statement, self.reads_settings(link));
+        // A multi-statement that fails midway has still written.
+        let one = is_write(text) || starts_with(text, &["LOAD", "WITH"]);
+        let more = link.server.multi_statements() && may_be_multi_statement(text);
+        // No result is sent before all statements are committed. LOAD DATA requests a file midway, so the results before it
+        // cannot be buffered.
+        let buffers = (more || self.is_checked_at_once) && !may_load(text);
+        if buffers {
+            link.client.hold_up_to(if more { usize::MAX } else { BUFFER_LIMIT });
+        }
+        let (run, _) = Hold::around(hold, run_in_transaction(link, sent, reads_settings)).await;
+        let held = if buffers { link.client.release_whole() } else { Some(Vec::new()) };
+        let (relayed, end, passed) = run?;
+        let Some(held) = held else {
+            let failure = ClientError::result_too_large(Some(SETTING));
+            return fail_all(link, tx, failure).await.map(|()| Attempt::Answered);
+        };
+        if !buffers && (relayed.rows > 0 || end.sequence != link.state.reply_sequence()) {
+            rerun.stop();
+        }
+        if relayed.outcome.error == Some(DEADLOCK) && self.behavior.is_claim && rerun.after_miss(link).await?
+        {
+            return Ok(Attempt::Repeat);
+        }
+        let failed = relayed.failed();
+        link.note_counts(command, failed);
+        let written = if passed || failed && one && !more {
+            Vec::new()
+        } else {
+            self.entries(link, &end.payload).await
+        };
+        finish_or_repeat(link, tx, &written, held, &end, failed, rerun).await
+    }
+}
+
+/// Runs a statement under LOCK TABLES, which a BEGIN would release. No other session can write these
+/// tables, so a check before the statement is as good as one after it.
+async fn run_under_table_locks(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reach: &Reach,
+    command: &Command,
+) -> Result<(), End> {
+    let mut wanted = LockRequest::default();
+    wanted.reach(reach);
+    if let Err(failure) = link.await_free(None, wanted).await {
+        return tx.fail_local(link, &failure).await;
+    }
+    tx.relay(link, command).await.map(drop)
+}
+
+/// Whether it may be a LOAD statement. A version comment's number may directly precede the word.
+fn may_load(text: &[u8]) -> bool {
+    let within = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphabetic() || *b == b'_');
+    places(text, b"LOAD").any(|at| !within(text[..at].last()) && !within(text.get(at + 4)))
+}

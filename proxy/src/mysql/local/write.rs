@@ -1,0 +1,163 @@
+//! The local side of a write's path: chooses the scope of its plan, records its keys and, in autocommit, commits.
+
+use super::{
+    check::check_statement,
+    commit::{Checked, check_and_commit},
+    entries::{entry_by_key, write_entries},
+    planted::passes_early_check,
+    unparsed::run_unparsed,
+};
+use crate::{
+    backend::Reach,
+    isolation::locks::Locks,
+    mysql::{
+        capture::{Attempt, Job, KeyedOutcome, Ran, capture_keys},
+        isolation::Rerun,
+        link::{End, Link, PendingDiagnostics, report_failure},
+        plan::{NoPlan, Planned, calls_writers, plan_write, reach_of, reach_unless},
+        statement::{Scope, Statement, has_skip_locked},
+        transaction::{Transaction, WriteEntry},
+    },
+    wire::mysql::params::Param,
+};
+
+/// Plans a write, perhaps with predicted settings that the server must confirm. One whose keys cannot be read in advance has
+/// no plan: it is run here, and the client has its reply.
+pub async fn plan_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    params: Option<&[Param]>,
+) -> Result<Option<Planned>, End> {
+    let Statement { text, command, .. } = statement;
+    let needs_no_check = loop {
+        if link.state.is_tracked() && !link.state.autocommits() {
+            break false;
+        }
+        let predicted = link.predicted_settings();
+        let settings = match &predicted {
+            Some(predicted) => predicted.clone(),
+            None => link.settings().await?,
+        };
+        let readable = settings.readable(text) && link.reads_as(command, &settings);
+        let is_plain = readable && !has_skip_locked(text, settings.mode) && !link.state.read_only();
+        let Some(params) = params.filter(|_| is_plain) else { break false };
+        let fits = |query: &String| query.len() + 1024 <= settings.max_allowed_packet;
+        match plan_write(link, &settings.in_utf8(text), params, &settings, Scope::Local).await {
+            Ok(mut plan)
+                if !plan.write.returning && plan.key_queries().iter().chain(&plan.image).all(fits) =>
+            {
+                if entry_by_key(&plan).is_some() {
+                    plan.image = None;
+                }
+                return Ok(Some((plan, settings)));
+            }
+            // The table may exist in the session's real default schema.
+            Err(NoPlan::NoTable(_)) if predicted.is_some() => drop(link.settings().await?),
+            // A temporary or missing table, and no function that writes.
+            Err(NoPlan::NoTable(_)) => break !calls_writers(link, text).await?,
+            // Such a table never has global locks, but its triggers may reach other tables.
+            Err(NoPlan::NonTransactional(table, _)) => {
+                let reach = reach_of(link, statement).await?;
+                break matches!(reach, Reach::Tables(tables) if tables.written.iter().all(|name| *name == table));
+            }
+            Ok(_) | Err(_) => break false,
+        }
+    };
+    match needs_no_check {
+        true => tx.relay(link, command).await.map(|_| None),
+        false => Box::pin(run_unparsed(link, tx, statement, params)).await.map(|()| None),
+    }
+}
+
+/// Runs a planned write. After [`Attempt::Repeat`] it must be planned again.
+pub async fn execute_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    job: Job<'_>,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let Job { plan, statement, settings, autocommit, .. } = job;
+    if !passes_early_check(link, tx, &plan.entry.name).await? {
+        return Ok(Attempt::Answered);
+    }
+    match capture_keys(link, job).await? {
+        KeyedOutcome::Committed(payload) => link.send_reply(&payload).await?,
+        KeyedOutcome::Failed(error, reply) => {
+            let attempt = Attempt::failed_with(error.code);
+            return report_failure(link, error, reply, autocommit).await.map(|()| attempt);
+        }
+        KeyedOutcome::Unreadable => {
+            if autocommit {
+                link.roll_back().await?;
+            }
+            if link.settings.current().is_none() {
+                // The predicted settings were wrong.
+                return link.settings().await.map(|_| Attempt::Repeat);
+            }
+            run_unparsed(link, tx, statement, None).await?;
+        }
+        KeyedOutcome::Done { ok, payload, mut seen } => {
+            link.note_matched(plan.write.verb, &ok);
+            let reply = seen.behind.as_mut().and_then(|behind| behind.reply.take());
+            let diagnostics = reply.map(|reply| reply.left(ok.affected.cast_signed(), ok.warnings > 0));
+            let entries = match reach_unless(link, settings, statement).await {
+                Some(reach) => vec![WriteEntry::anything(reach)],
+                None => write_entries(&link.server, plan, settings, &ok, seen),
+            };
+            let ran = Ran { payload, ok, returned: None, diagnostics };
+            return finish_local(link, tx, job, ran, entries, rerun).await;
+        }
+    }
+    Ok(Attempt::Answered)
+}
+
+/// Keeps a write's entries or, in autocommit, checks them and commits. Then it replies.
+async fn finish_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    job: Job<'_>,
+    ran: Ran,
+    mut entries: Vec<WriteEntry>,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    if job.plan.is_counter_update {
+        entries.iter_mut().for_each(WriteEntry::share_counters);
+    }
+    let Ran { ok, payload, diagnostics, .. } = ran;
+    if !job.is_repeatable() {
+        rerun.stop();
+    }
+    if !job.autocommit && !rerun.is_possible() {
+        link.state.server_replied(ok.status);
+        link.diagnostics.statement_left(diagnostics);
+        tx.writes.add(entries);
+        return link.send_reply(&payload).await.map(|()| Attempt::Answered);
+    }
+    let mut pending = match diagnostics {
+        Some(diagnostics) => PendingDiagnostics::Known(diagnostics),
+        None => PendingDiagnostics::of(ok.affected.cast_signed(), ok.warnings > 0),
+    };
+    if !job.autocommit {
+        link.state.server_replied(ok.status);
+        match Box::pin(check_statement(link, tx, &entries, &mut pending, rerun)).await? {
+            Ok(true) => {
+                link.diagnostics.statement_left(pending.known());
+                tx.writes.add(vec![WriteEntry::Keys(Locks::default())]);
+                link.send_reply(&payload).await?;
+            }
+            Ok(false) => return Ok(Attempt::Repeat),
+            Err(failure) => {
+                link.roll_back().await?;
+                link.fail(&failure.for_whole_transaction()).await?;
+            }
+        }
+        return Ok(Attempt::Answered);
+    }
+    match check_and_commit(link, tx, &entries, Some((&ok, &payload)), pending, rerun).await? {
+        Checked::Passed(reply) | Checked::Failed(reply) => {
+            link.send_reply(&reply).await.map(|()| Attempt::Answered)
+        }
+        Checked::Repeat => Ok(Attempt::Repeat),
+    }
+}

@@ -1,0 +1,312 @@
+//! Plans how to find the rows of an INSERT from the values that it gives to unique keys. The server evaluates these
+//! values first. One that would differ the second time, such as `UUID()`, is then written into the statement.
+
+use super::{
+    keys::{Text, VALUES_PER_QUERY, check_width, is_zero},
+    method::Plan,
+    planner::{NoPlan, Planner},
+    reads::{Prediction, refuse_unrepeatable},
+};
+use crate::mysql::link::{IsolationLevel, TextRow};
+use atone_undo_log::{
+    mysql::{
+        analyze::{Conflict, Evaluation, Row, Selection, ValueKind, assigned_on_conflict, evaluation},
+        capture::{
+            Scope, key_literal,
+            probe::{self, Place},
+        },
+    },
+    table::{Captured, ColumnDefault, Key, Table},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How to learn what an INSERT gives to some columns.
+#[derive(Debug, Default)]
+pub struct GivenValues {
+    /// The unique keys by which its rows are found.
+    pub keys: Vec<Key>,
+    /// The columns that are evaluated.
+    pub columns: Vec<usize>,
+    /// Their results are the values of those columns, row after row.
+    pub queries: Vec<String>,
+    /// How reliably the INSERT will store those values.
+    pub prediction: Prediction,
+    /// The literals that ON DUPLICATE KEY UPDATE assigns to key columns.
+    assigned_key: BTreeMap<usize, String>,
+    /// The values that are written into the statement: the row, the index into `columns`, and the place.
+    pinned: Vec<(usize, usize, Place)>,
+    /// The columns that this adds to the column list.
+    added: Vec<String>,
+}
+
+/// The literals of one row, in the order of [`GivenValues::columns`]. None is NULL or a number yet to be generated.
+pub type Values = Vec<Option<String>>;
+
+/// What the statement gives to one column.
+struct Column {
+    /// For each row, the expression for the stored value.
+    expressions: Vec<String>,
+    /// The rows whose value must be written into the statement.
+    pinned: Vec<(usize, Place)>,
+    /// The column list does not have it.
+    omitted: bool,
+}
+
+impl Planner<'_> {
+    /// Plans an INSERT whose keys are not all plain, or that may conflict.
+    pub async fn given(
+        &self,
+        table: &Table,
+        text: &Text<'_>,
+        level: IsolationLevel,
+    ) -> Result<GivenValues, NoPlan> {
+        let (write, mode) = (text.write, self.settings.mode);
+        let mut given = self.unique_values(table, text)?;
+        let source =
+            write.rows.query.clone().map(|span| probe::text_of(text.sql, span, write, text.literals));
+        for query in given.queries.iter_mut().filter(|_| write.has_query) {
+            let selection = Selection::of(source.as_ref().unwrap_or(query), mode);
+            if source.is_some() {
+                refuse_unrepeatable(&selection)?;
+            }
+            given.prediction = given.prediction.max(self.prediction(&selection, level).await?);
+            *query = Selection::of(query, mode).locked(!self.mysql.is_mariadb());
+        }
+        let overwrites = write.conflict != Conflict::Keep && !given.keys.is_empty();
+        if given.prediction == Prediction::Stale && (overwrites || given.pins()) {
+            let why = "the statement takes its keys from a view, whose rows cannot be locked (select from the view's tables)";
+            return Err(NoPlan::Table(table.full_name(), why.into()));
+        }
+        Ok(given)
+    }
+
+    /// The literals that ON DUPLICATE KEY UPDATE assigns to key columns. `Err`: it computes one.
+    fn assigned_key(&self, table: &Table, text: &Text<'_>) -> Result<BTreeMap<usize, String>, String> {
+        let mut literals = BTreeMap::new();
+        for (name, given) in assigned_on_conflict(text.sql, self.settings.mode, text.write) {
+            let in_key = |column: &usize| table.key.parts.iter().any(|part| part.column == *column);
+            let Some(column) = table.column(&name).filter(|column| !given && in_key(column)) else {
+                continue;
+            };
+            let last = text.write.assigned.iter().rposition(|other| table.column(other) == Some(column));
+            let value = last.and_then(|at| self.plain(text, &text.write.values[at]));
+            let literal =
+                value.and_then(|value| key_literal(&name, &table.columns[column].kind, &value).ok());
+            let computed =
+                || format!("ON DUPLICATE KEY UPDATE computes its key column {name} (use a separate UPDATE)");
+            literals.insert(column, literal.ok_or_else(computed)?);
+        }
+        Ok(literals)
+    }
+
+    /// Chooses the unique keys by which the rows are found, and plans how to evaluate them.
+    fn unique_values(&self, table: &Table, text: &Text<'_>) -> Result<GivenValues, NoPlan> {
+        let write = text.write;
+        let refused = |why: String| NoPlan::Table(table.full_name(), why);
+        let rows: Vec<_> = write.rows.iter(text.sql.as_bytes(), self.settings.mode).collect();
+        let names =
+            write.rows.columns.as_ref().filter(|names| !names.is_empty()).unwrap_or(&table.insert_order);
+        rows.iter().try_for_each(|row| check_width(row.len(), names.len()))?;
+        let rows: Vec<&Row> = rows.iter().map(|row| &**row).collect();
+        let overwrites = write.conflict != Conflict::Keep;
+        if let Some(why) = table.conflicts_unknown().filter(|_| overwrites) {
+            return Err(refused(why));
+        }
+        let assigned_key = self.assigned_key(table, text).map_err(refused)?;
+        let place = |column: usize| names.iter().position(|name| table.column(name) == Some(column));
+        let column = |at: usize, pins: bool| self.column(table, text, &rows, (at, place(at)), pins);
+        let (mut keys, mut columns) = (Vec::new(), BTreeMap::new());
+        // If every row gets a new number, the rows can be found by it.
+        let numbered = table.auto_increment.filter(|at| place(*at).is_none());
+        if table.is_keyless() {
+            let usable = (0..table.columns.len())
+                .filter(|at| Scope::can_use(table, *at) && table.auto_increment != Some(*at));
+            columns.extend(usable.filter_map(|at| Some((at, column(at, false).ok()?))));
+        } else if numbered.is_none() || write.is_upsert() {
+            let mut refusal = None;
+            for key in [&table.key].into_iter().chain(&table.uniques) {
+                if key.parts.iter().any(|part| Some(part.column) == numbered) {
+                    continue;
+                }
+                let pins = overwrites || *key == table.key && numbered.is_none();
+                let parts = key.parts.iter().map(|part| Ok((part.column, column(part.column, pins)?)));
+                match key.unsearchable().map_or_else(|| parts.collect::<Result<Vec<_>, String>>(), Err) {
+                    Ok(parts) => {
+                        columns.extend(parts);
+                        keys.push(key.clone());
+                    }
+                    Err(why) => refusal = refusal.or(Some(why)),
+                }
+            }
+            // Another key finds the new rows only if none of its values is NULL, which the count shows.
+            if let Some(why) = refusal.filter(|_| overwrites || keys.is_empty() && numbered.is_none()) {
+                return Err(refused(why));
+            }
+        }
+        Ok(GivenValues {
+            assigned_key,
+            ..self.evaluating(table, text, names.len(), keys, columns).map_err(refused)?
+        })
+    }
+
+    /// The plan that evaluates these columns. `width` is the number of values in a row.
+    fn evaluating(
+        &self,
+        table: &Table,
+        text: &Text<'_>,
+        width: usize,
+        keys: Vec<Key>,
+        columns: BTreeMap<usize, Column>,
+    ) -> Result<GivenValues, String> {
+        let mut given =
+            GivenValues { keys, columns: columns.keys().copied().collect(), ..GivenValues::default() };
+        let count = columns.values().next().map_or(0, |column| column.expressions.len());
+        let all =
+            (0..count).flat_map(|row| columns.values().map(move |column| column.expressions[row].clone()));
+        let all: Vec<String> = all.collect();
+        match text.write.rows.query.as_ref().filter(|_| count > 0) {
+            Some(query) => {
+                let sql = probe::text_of(text.sql, query.clone(), text.write, text.literals);
+                if evaluation(&sql, self.settings.mode, text.write) > Evaluation::Volatile {
+                    return Err(
+                        "the query of the INSERT has side effects, so it cannot be run in advance to learn \
+                        the keys (select the rows, then insert them)"
+                            .into(),
+                    );
+                }
+                given.queries.push(probe::over_query(&sql, width, &all));
+            }
+            None => given.queries.extend(
+                all.chunks(VALUES_PER_QUERY).map(|list| format!("SELECT {} LIMIT 1", list.join(", "))),
+            ),
+        }
+        for (at, (index, column)) in columns.into_iter().enumerate() {
+            if column.omitted && !column.pinned.is_empty() {
+                given.added.push(table.columns[index].name.clone());
+            }
+            given.pinned.extend(column.pinned.into_iter().map(|(row, place)| (row, at, place)));
+        }
+        Ok(given)
+    }
+
+    /// What each row gives to a column, which is at `place` in the column list. `Err`: it cannot be known in advance.
+    fn column(
+        &self,
+        table: &Table,
+        text: &Text<'_>,
+        rows: &[&Row],
+        (column, place): (usize, Option<usize>),
+        pins: bool,
+    ) -> Result<Column, String> {
+        let (write, name) = (text.write, &table.columns[column].name);
+        let default = match table.defaults.get(column) {
+            Some(Some(ColumnDefault::Literal(sql) | ColumnDefault::Expression(sql))) => sql.as_str(),
+            Some(None) | None => "NULL",
+        };
+        let unknown = || {
+            format!(
+                "the value of its key column {name} cannot be known in advance (give it as a literal or a parameter)"
+            )
+        };
+        let mut found = Column { expressions: Vec::new(), pinned: Vec::new(), omitted: place.is_none() };
+        let no_values = Row::new();
+        let query_row = write.rows.query.as_ref().map(|_| &no_values);
+        for (at, row) in rows.iter().copied().chain(query_row).enumerate() {
+            let value = place.and_then(|place| row.get(place));
+            let expression = match (value, place) {
+                (None, Some(place)) if query_row.is_some() => probe::query_column(place),
+                (None, _) => default.to_owned(),
+                // With NO_AUTO_VALUE_ON_ZERO, DEFAULT stores 0.
+                (Some(value), _) if value.kind == ValueKind::Default => {
+                    if table.auto_increment == Some(column) { "0" } else { default }.to_owned()
+                }
+                (Some(value), _) => probe::text_of(text.sql, value.span.clone(), write, text.literals),
+            };
+            match evaluation(&expression, self.settings.mode, write) {
+                Evaluation::Repeatable => {}
+                Evaluation::Volatile | Evaluation::Once if pins => {
+                    let place = match value {
+                        Some(value) => Some(Place::Given(value.span.clone())),
+                        None => Place::of_omitted(write, name, row.last().map(|last| last.span.end)),
+                    };
+                    found.pinned.push((at, place.ok_or_else(unknown)?));
+                }
+                Evaluation::Volatile | Evaluation::Once | Evaluation::Impossible => return Err(unknown()),
+            }
+            found.expressions.push(probe::stored_value(table, column, &expression).ok_or_else(unknown)?);
+        }
+        Ok(found)
+    }
+}
+
+impl GivenValues {
+    /// Whether the statement must be rewritten.
+    pub fn pins(&self) -> bool {
+        !self.pinned.is_empty()
+    }
+
+    /// The key that ON DUPLICATE KEY UPDATE gives to this row, if it assigns literals.
+    pub fn new_key(&self, table: &Table, row: &Captured) -> Option<Vec<String>> {
+        let kept = |column: usize| table.columns[column].kind.literal(row.row.0[column].as_deref()?);
+        let parts = table
+            .key
+            .parts
+            .iter()
+            .map(|part| self.assigned_key.get(&part.column).cloned().or_else(|| kept(part.column)));
+        (!self.assigned_key.is_empty()).then(|| parts.collect())?
+    }
+
+    /// Whether two evaluations gave the same rows, in any order. Pinned values do not count.
+    pub fn agree(&self, first: Vec<Values>, second: Vec<Values>) -> bool {
+        let comparable = |mut rows: Vec<Values>| {
+            self.pinned.iter().for_each(|(row, at, _)| rows[*row][*at] = None);
+            rows.sort();
+            rows
+        };
+        first.len() == second.len() && comparable(first) == comparable(second)
+    }
+
+    /// The values of each row, from the rows that the queries returned.
+    pub fn values(&self, plan: &Plan, table: &Table, results: Vec<TextRow>) -> Vec<Values> {
+        if self.columns.is_empty() {
+            return vec![Vec::new(); plan.write.rows.count];
+        }
+        let literal = |(column, value): (&usize, &Option<Vec<u8>>)| {
+            let value = value.as_deref()?;
+            let generates = table.auto_increment == Some(*column)
+                && !plan.zero_is_zero
+                && is_zero(&String::from_utf8_lossy(value));
+            table.columns[*column].kind.literal(value).filter(|_| !generates)
+        };
+        let all: TextRow = results.into_iter().flatten().collect();
+        all.chunks(self.columns.len())
+            .map(|row| self.columns.iter().zip(row).map(literal).collect())
+            .collect()
+    }
+
+    /// The value that a row gives to a key. None if it cannot conflict.
+    pub fn of_key(&self, key: &Key, row: &Values) -> Option<Vec<String>> {
+        key.parts
+            .iter()
+            .map(|part| row.get(self.columns.binary_search(&part.column).ok()?)?.clone())
+            .collect()
+    }
+
+    /// The statement with the pinned values written in. None if there are none.
+    pub fn rewritten(&self, plan: &Plan, sql: &str, rows: &[Values]) -> Option<String> {
+        let values =
+            self.pinned.iter().map(|(row, at, place)| (place, rows[*row][*at].as_deref().unwrap_or("NULL")));
+        (!self.pinned.is_empty())
+            .then(|| probe::with_values(sql, &plan.write, &plan.params, &self.added, values.collect()))
+    }
+
+    /// Without a key: a scope that holds the new rows. A column that is given NULL may store something else.
+    pub fn scope(&self, rows: &[Values]) -> Scope {
+        let mut scope = Scope::default();
+        for (at, column) in self.columns.iter().enumerate() {
+            let values: Option<BTreeSet<&String>> = rows.iter().map(|row| row[at].as_ref()).collect();
+            values.into_iter().flatten().for_each(|value| scope.allow(*column, Some(value.clone())));
+        }
+        scope
+    }
+}

@@ -1,0 +1,109 @@
+//! [`Plan`]: the queries and keys by which the rows of one write are found.
+
+use super::{
+    given::GivenValues,
+    keys::{Inserted, KeyExpression, KeyGiven, VALUES_PER_QUERY},
+    reads::Prediction,
+    row_effect::RowEffect,
+};
+use crate::{backend::Entry, mysql::shared::Settings};
+use atone_undo_log::{
+    mysql::{
+        analyze::{Source, Write},
+        capture::KeyChange,
+    },
+    table::Table,
+};
+use std::sync::Arc;
+
+/// How to capture one write.
+#[derive(Debug)]
+pub struct Plan {
+    /// The table written. In a join, the first target.
+    pub entry: Arc<Entry>,
+    pub write: Arc<Write>,
+    pub method: Method,
+    /// UPDATE, DELETE: the query that locks and reads the rows.
+    pub image: Option<String>,
+    /// How reliably the rows of the image query are those that the write will change.
+    pub prediction: Prediction,
+    /// The statements around the image query that keep the user variables as they are.
+    pub keep_variables: Option<[String; 2]>,
+    /// UPDATE of key columns: how to find the new keys.
+    pub key_change: Option<KeyChange>,
+    /// UPDATE, DELETE: the key literals of the only row that can match, if the WHERE clause gives the key.
+    pub named: Option<Vec<String>>,
+    /// INSERT: the key parts of each row.
+    pub inserted: Vec<Inserted>,
+    /// INSERT: key expressions that are evaluated before it.
+    pub key_expressions: Vec<KeyExpression>,
+    /// INSERT: `NO_AUTO_VALUE_ON_ZERO` is set.
+    pub zero_is_zero: bool,
+    /// The parameters as literals.
+    pub params: Vec<String>,
+    pub is_counter_update: bool,
+}
+
+/// A plan, and the settings that it was made under.
+pub type Planned = (Plan, Arc<Settings>);
+
+/// How the rows of a write are found.
+#[derive(Debug)]
+pub enum Method {
+    /// They are the rows of the image query, or those at the inserted keys.
+    Direct,
+    /// They are among the rows that its condition matches in these tables, and their children.
+    Matching(Vec<Target>),
+    /// They are among the rows that have the values which the INSERT gives, and their children.
+    Given(GivenValues),
+}
+
+/// A table that an UPDATE or DELETE writes.
+#[derive(Debug)]
+pub struct Target {
+    pub entry: Arc<Entry>,
+    /// Its place in the join, if there is one.
+    pub source: Option<Source>,
+    pub effect: RowEffect,
+}
+
+impl Plan {
+    /// The table's definition, if it has usable keys.
+    pub fn table(&self) -> Option<&Table> {
+        self.entry.table.as_ref().ok()
+    }
+
+    /// The tables whose rows are found by comparison, if any.
+    pub fn targets(&self) -> &[Target] {
+        if let Method::Matching(targets) = &self.method { targets } else { &[] }
+    }
+
+    /// Whether an UPDATE assigns no key, unique, referenced or foreign-key column.
+    pub fn keeps_links(&self) -> bool {
+        let assigned = &self.write.assigned;
+        self.key_change.is_none()
+            && self
+                .table()
+                .is_some_and(|table| !table.assigns_unique(assigned) && !table.assigns_references(assigned))
+    }
+
+    /// Whether it is an INSERT that leaves a key to AUTO_INCREMENT.
+    pub fn generates_keys(&self) -> bool {
+        let numbered = self.table().and_then(|table| table.auto_increment);
+        match &self.method {
+            Method::Given(given) => numbered.is_some_and(|column| !given.columns.contains(&column)),
+            Method::Direct | Method::Matching(_) => {
+                self.inserted.iter().flatten().any(|part| *part == KeyGiven::Generated)
+            }
+        }
+    }
+
+    /// The queries that evaluate an INSERT's key expressions. Each returns one row.
+    pub fn key_queries(&self) -> Vec<String> {
+        let query = |key_expressions: &[KeyExpression]| {
+            let list: Vec<&str> = key_expressions.iter().map(|a| a.expression.as_str()).collect();
+            format!("SELECT {} LIMIT 1", list.join(", "))
+        };
+        self.key_expressions.chunks(VALUES_PER_QUERY).map(query).collect()
+    }
+}

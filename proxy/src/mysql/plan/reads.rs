@@ -1,0 +1,76 @@
+//! Makes the queries that run ahead of a write read what the write would read.
+//!
+//! InnoDB reads the subqueries, derived tables and joined tables of a write with shared locks, and so sees their current
+//! rows. Those of a SELECT see the snapshot unless each has a locking clause. No clause reaches into a view's own queries.
+
+use super::planner::{NoPlan, Planner};
+use crate::mysql::link::IsolationLevel;
+use atone_undo_log::{Unsupported, mysql::analyze::Selection};
+
+/// How far the result of such a query predicts the write. Later variants promise less.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Prediction {
+    /// The write will find the same rows, and perhaps new ones. An equal count proves that it found no others.
+    #[default]
+    Locked,
+    /// The result was current, but a new row or the clock may change it before the write runs.
+    Current,
+    /// It was current, but may depend on RAND().
+    Random,
+    /// It may come from an old snapshot.
+    Stale,
+}
+
+impl Planner<'_> {
+    /// How reliably a query predicts the write, once all its blocks have a locking clause.
+    pub async fn prediction(
+        &self,
+        query: &Selection<'_>,
+        level: IsolationLevel,
+    ) -> Result<Prediction, NoPlan> {
+        Ok(if self.may_read_view(query).await? {
+            Prediction::Stale
+        } else if query.calls_rand() {
+            Prediction::Random
+        } else if !query.is_volatile() && (level == IsolationLevel::RepeatableRead || query.is_monotone()) {
+            Prediction::Locked
+        } else {
+            Prediction::Current
+        })
+    }
+
+    async fn may_read_view(&self, query: &Selection<'_>) -> Result<bool, NoPlan> {
+        let Some(tables) = query.tables() else { return Ok(true) };
+        for table in Vec::from_iter(tables) {
+            let Some(schema) = table.schema.as_ref().or(self.settings.schema.as_ref()) else { continue };
+            let is_view = match self.mysql.table(schema, &table.name).await? {
+                Some(entry) => entry.is_view(),
+                // A common table expression or a temporary table, unless its schema is hidden from the service account.
+                None => Some(schema) != self.settings.schema.as_ref(),
+            };
+            if is_view {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Refuses a query that the write would evaluate a second time, with another result or effect.
+pub fn refuse_unrepeatable(query: &Selection<'_>) -> Result<(), Unsupported> {
+    query.unrepeatable_call().map_or(Ok(()), |call| {
+        Err(Unsupported::new(format!(
+            "a write whose join or query uses {call} (select the keys first, then write by key)"
+        )))
+    })
+}
+
+/// The statements that save and restore the user variables which a query assigns, so that they advance only once.
+pub fn keeping_variables(query: &Selection<'_>) -> Option<[String; 2]> {
+    let assignments = query.assigned_variables().into_iter().enumerate().map(|(at, name)| {
+        let copy = format!("@`atone {at}`");
+        (format!("{copy} = {name}"), format!("{name} = {copy}"))
+    });
+    let (save, restore): (Vec<_>, Vec<_>) = assignments.unzip();
+    (!save.is_empty()).then(|| [save, restore].map(|list| format!("SET {}", list.join(", "))))
+}

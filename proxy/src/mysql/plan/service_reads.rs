@@ -1,0 +1,128 @@
+//! Reads that the service account makes with a client's condition.
+//!
+//! In the client's session, such a read would fix the snapshot before a wait, or use an old one. The service account runs
+//! only text that was written anew, and only what the client could run itself.
+
+use super::planner::Planner;
+use crate::{
+    backend::Visibility,
+    isolation::{
+        matching::{Evaluator, Restricted},
+        reservations::MAX_KEYS,
+    },
+    mysql::{
+        link::{End, Link, QueryResult, TextRow, syntax_error},
+        shared::{Frontend, Settings},
+    },
+};
+use atone_undo_log::{
+    mysql::{
+        analyze::{Selection, names_in},
+        capture::MatchingImages,
+        sql::SqlMode,
+    },
+    table::Row,
+};
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// A statement that waits longer for its read runs without it.
+const READ_QUEUE_WAIT: Duration = Duration::from_secs(1);
+/// How long it is remembered that an account may run a query.
+const RIGHTS_TTL: Duration = Duration::from_secs(60);
+const TIME_ZONE: &str = "SELECT CAST(@@time_zone AS BINARY) LIMIT 1";
+
+/// Whether the query reads only base tables, and the client could run it. A view may depend on who reads it.
+pub async fn is_allowed(link: &mut Link, settings: &Settings, query: &str) -> Result<bool, End> {
+    let frontend = link.frontend.clone();
+    let names =
+        Selection::of(query, SqlMode::default()).tables().map(|tables| tables.cloned().collect::<Vec<_>>());
+    let (Some(tables), Some(names)) = (names, names_in(query.as_bytes(), SqlMode::default())) else {
+        return Ok(false);
+    };
+    for table in &tables {
+        if !matches!(Planner::new(&frontend.mysql, settings).keyed(table).await, Ok((_, Ok(_)))) {
+            return Ok(false);
+        }
+    }
+    let names = tables.iter().map(ToString::to_string).chain(names.all).collect();
+    let key = (settings.account.clone(), settings.schema.clone(), names);
+    if frontend.service_reads.allowed.get(&key).is_some_and(|checked| checked.elapsed() < RIGHTS_TTL) {
+        return Ok(true);
+    }
+    // The settings may be predicted ones. The server checks privileges when it prepares a statement.
+    let allowed = link.settings().await?.fingerprint() == settings.fingerprint()
+        && syntax_error(&mut link.server, query.as_bytes()).await?.is_none();
+    if allowed {
+        frontend.service_reads.allowed.insert(key, Instant::now());
+    }
+    Ok(allowed)
+}
+
+/// The rows of a query in a schema and, unless that is UTC, a time zone. `None` if it fails.
+pub async fn read(
+    frontend: &Frontend,
+    context: (&str, Option<&str>),
+    query: &str,
+    visibilities: &[Visibility],
+) -> Option<Vec<TextRow>> {
+    let _permit =
+        tokio::time::timeout(READ_QUEUE_WAIT, frontend.service_reads.running.acquire()).await.ok()?;
+    let rows = Box::pin(frontend.mysql.read_expected(context, query, visibilities, MAX_KEYS)).await;
+    rows.inspect_err(|error| tracing::debug!(%error, "cannot evaluate a statement's condition")).ok()
+}
+
+/// Evaluates conditions on row images, without a query in the client's session.
+#[derive(Clone)]
+pub struct ImageReads {
+    frontend: Arc<Frontend>,
+    mode: SqlMode,
+    time_zone: Option<String>,
+}
+
+impl ImageReads {
+    pub fn new(link: &Link, settings: &Settings) -> Self {
+        Self { frontend: link.frontend.clone(), mode: settings.mode, time_zone: None }
+    }
+
+    /// Whether this condition may be evaluated for the session. It must be called first.
+    pub async fn admit(
+        &mut self,
+        link: &mut Link,
+        settings: &Settings,
+        table: &Restricted,
+    ) -> Result<bool, End> {
+        let Some(query) =
+            table.table().and_then(|described| MatchingImages::new(described, &table.by, self.mode))
+        else {
+            return Ok(false);
+        };
+        if query.has_times() && self.time_zone.is_none() {
+            let result @ QueryResult::Rows(_) = link.server.query_one(TIME_ZONE).await? else {
+                return Ok(false);
+            };
+            self.time_zone = result.text(0);
+        }
+        is_allowed(link, settings, &query.on_table()).await
+    }
+
+    async fn chosen(&self, table: &Restricted, images: &[Row]) -> Option<Vec<usize>> {
+        let described = table.table()?;
+        let query = MatchingImages::new(described, &table.by, self.mode)?.query(images)?;
+        let context = (described.schema.as_str(), self.time_zone.as_deref());
+        let rows = read(&self.frontend, context, &query, &[Visibility::Latest]).await?;
+        let number = |value: Vec<u8>| String::from_utf8(value).ok()?.parse().ok();
+        Some(rows.into_iter().flatten().flatten().filter_map(number).collect())
+    }
+}
+
+impl Evaluator for ImageReads {
+    type Stop = Infallible;
+
+    async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, Infallible> {
+        Ok(self.chosen(table, images).await)
+    }
+}

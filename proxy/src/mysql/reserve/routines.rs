@@ -1,0 +1,58 @@
+//! Reserves the rows that the routines and triggers of a local statement search for.
+
+use super::wait::{WaitError, fail_wait, may_reserve, wait_for_keys};
+use crate::{
+    backend::Reach,
+    isolation::{hidden_rows::Chosen, matching::Restricted, row_wait::Wait, unreserved::Unreserved},
+    mysql::{
+        link::{End, Link},
+        plan::ImageReads,
+        shared::Settings,
+        transaction::{Transaction, WriteEntry},
+    },
+    txn::ClientError,
+};
+use atone_undo_log::{condition::Search, mysql::capture::conditions};
+use std::{collections::BTreeSet, time::Instant};
+
+/// Waits for the rows of the searches of the routines and triggers that a local statement runs. `reach` has their tables.
+/// Returns what must be checked before the commit, or `None` if the client has its error.
+pub async fn reserve_for_routines(
+    link: &mut Link,
+    tx: &mut Transaction,
+    (searches, settings): (&BTreeSet<Search>, &Settings),
+    reach: &Reach,
+) -> Result<Option<Vec<WriteEntry>>, End> {
+    let (Reach::Tables(tables), true) = (reach, may_reserve(link, tx)) else {
+        return Ok(Some(Vec::new()));
+    };
+    let (begun, mut chosen, mut images) =
+        (Instant::now(), Chosen::default(), ImageReads::new(link, settings));
+    for (schema, name) in tables.written.iter().filter_map(|table| table.split_once('.')) {
+        for search in searches.iter().filter(|search| search.uses(name)) {
+            let Ok(Some(entry)) = link.mysql.table(schema, name).await else { continue };
+            let Ok(table) = &entry.table else { continue };
+            let mut by = search.restriction(table, |sql| conditions(sql, settings.mode, &[]));
+            if by.filter.is_some()
+                && !images.admit(link, settings, &Restricted { entry: entry.clone(), by: by.clone() }).await?
+            {
+                by.filter = None;
+            }
+            chosen.add(entry, |_| by);
+        }
+    }
+    let (resource, mut unreserved) = (link.resource.clone(), Unreserved::new(chosen, None));
+    let Ok(locks) = unreserved.before(&resource.undecided, &mut images).await;
+    if !locks.is_empty() {
+        match wait_for_keys(link, tx, None, (locks, &[]), (begun, |timeout| Wait::Hidden.limit(timeout)), &[])
+            .await
+        {
+            Ok(_) => drop(unreserved.before(&resource.undecided, &mut images).await),
+            Err(WaitError::Refused(refusal)) => {
+                return fail_wait(link, tx, ClientError::reservation(None, &refusal)).await.map(|()| None);
+            }
+            Err(WaitError::End(end)) => return Err(end),
+        }
+    }
+    Ok(Some(vec![WriteEntry::Searched(Box::new(unreserved), images)]))
+}

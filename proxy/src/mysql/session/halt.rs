@@ -1,0 +1,15 @@
+//! Why a statement does not get as far as its route.
+
+use crate::mysql::{link::Stop, statement::Parts};
+
+pub enum Halt {
+    Stop(Stop),
+    /// It is a multi-statement, and each of its statements must take the steps by itself.
+    Split(Parts),
+}
+
+impl<S: Into<Stop>> From<S> for Halt {
+    fn from(stop: S) -> Self {
+        Self::Stop(stop.into())
+    }
+}

@@ -1,0 +1,61 @@
+//! What all sessions of one database share: its resource, its service account and a few caches.
+
+mod analysis_cache;
+mod settings;
+mod settings_cache;
+
+use crate::{
+    backend::MySql,
+    net::{password_key::PasswordKey, route::Route},
+    resource::Resource,
+};
+use analysis_cache::AnalysisCache;
+use quick_cache::sync::Cache;
+#[cfg(test)]
+pub use settings::sample;
+pub use settings::{SETTING, SETTINGS_QUERY, Settings, WAIT};
+pub use settings_cache::{ChangeLog, SettingsCache, joined};
+use std::{sync::Arc, time::Instant};
+use tokio::sync::Semaphore;
+
+/// State shared by all sessions of one MySQL or MariaDB database.
+pub struct Frontend {
+    pub resource: Arc<Resource>,
+    pub mysql: Arc<MySql>,
+    pub analyses: AnalysisCache,
+    pub settings_cache: SettingsCache,
+    pub service_reads: ServiceReads,
+    /// Decrypts the passwords of clients without TLS.
+    pub password_key: Arc<PasswordKey>,
+    pub route: Route,
+}
+
+impl Frontend {
+    pub fn new(
+        resource: Arc<Resource>,
+        mysql: Arc<MySql>,
+        password_key: Arc<PasswordKey>,
+        route: Route,
+    ) -> Self {
+        let (analyses, settings_cache, service_reads) = Default::default();
+        Self { resource, mysql, analyses, settings_cache, service_reads, password_key, route }
+    }
+}
+
+/// These reads share their pool with the catalog queries.
+const CONCURRENT_READS: usize = 4;
+
+const REMEMBERED_RIGHTS: usize = 2000;
+
+/// What the sessions of one database share for these reads.
+pub struct ServiceReads {
+    pub running: Semaphore,
+    /// By account, default schema and the names in a query.
+    pub allowed: Cache<(String, Option<String>, Vec<String>), Instant>,
+}
+
+impl Default for ServiceReads {
+    fn default() -> Self {
+        Self { running: Semaphore::new(CONCURRENT_READS), allowed: Cache::new(REMEMBERED_RIGHTS) }
+    }
+}

@@ -1,0 +1,158 @@
+//! The session variables that decide how a statement is lexed and captured, such as `sql_mode` and the character sets.
+//!
+//! The proxy cannot follow every SET, so it queries them from the server. [`Settings`] is one such reading.
+
+use crate::isolation::lock_wait;
+use atone_undo_log::{
+    Unsupported,
+    mysql::sql::{DoubleByte, SqlMode, in_utf8, stream},
+};
+use bytes::Bytes;
+use std::{io, time::Duration};
+
+/// The variable for the session's lock wait.
+pub const WAIT: &str = "@atone_lock_wait_ms";
+/// The variable for the session's isolation from global transactions.
+pub const SETTING: &str = "@atone_isolation";
+
+/// Their values at the last query.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// The lexer mode.
+    pub mode: SqlMode,
+    pub sql_mode: String,
+    pub no_auto_value_on_zero: bool,
+    pub foreign_key_checks: bool,
+    /// `character_set_client`.
+    pub charset: String,
+    /// The step between generated keys.
+    pub auto_increment_increment: u64,
+    pub max_allowed_packet: usize,
+    /// CURRENT_USER().
+    pub account: String,
+    pub schema: Option<String>,
+    /// `@atone_lock_wait_ms`, if it is set.
+    pub lock_wait: Option<Duration>,
+    /// Why these settings rule out capture, if they do.
+    pub unreadable: Option<Unsupported>,
+    /// `sql_select_limit`.
+    select_limit: String,
+    /// `character_set_connection`.
+    connection: String,
+    /// `character_set_results`; empty for NULL.
+    results: String,
+}
+
+/// Returns the settings as binary strings, which `character_set_results` does not affect.
+pub const SETTINGS_QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set_client AS BINARY), \
+    CAST(@@character_set_connection AS BINARY), CAST(@@auto_increment_increment AS BINARY), CAST(@@max_allowed_packet AS BINARY), \
+    CAST(@@sql_select_limit AS BINARY), CAST(CURRENT_USER() AS BINARY), CAST(DATABASE() AS BINARY), \
+    CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY), CAST(@@foreign_key_checks + 0 AS BINARY)";
+
+impl Settings {
+    /// The number of columns of [`SETTINGS_QUERY`].
+    pub const COLUMNS: usize = 11;
+
+    /// All values in one string, as the server computes it for comparison.
+    pub fn fingerprint(&self) -> Vec<u8> {
+        let numbers = (self.auto_increment_increment, self.max_allowed_packet);
+        let schema = self.schema.as_deref().unwrap_or_default();
+        let (modes, charset, connection) = (&self.sql_mode, &self.charset, &self.connection);
+        let rest = format!("{}|{}|{}|{}|{schema}", numbers.0, numbers.1, self.select_limit, self.account);
+        format!("{modes}|{charset}|{connection}|{}|{rest}", self.results).into_bytes()
+    }
+
+    /// The most rows that a SELECT without LIMIT returns, if `sql_select_limit` restricts that.
+    pub fn select_limit(&self) -> Option<u32> {
+        self.select_limit.parse().ok().filter(|limit| *limit < u32::MAX)
+    }
+
+    /// The default schema, as the catalog's lists of routines spell it.
+    pub fn lowercase_schema(&self) -> Option<String> {
+        self.schema.as_ref().map(|schema| schema.to_lowercase())
+    }
+
+    /// Whether the client sends UTF-8.
+    pub fn is_utf8(&self) -> bool {
+        self.charset.starts_with("utf8") || self.charset == "ascii"
+    }
+
+    /// Whether the server converts the client's strings to another character set, which changes their bytes.
+    pub fn converts(&self) -> bool {
+        !self.is_utf8() && self.connection != self.charset
+    }
+
+    /// Whether the proxy's lexer agrees with the server's on this text. In some character sets a non-ASCII
+    /// name may hide a quote.
+    pub fn readable(&self, text: &[u8]) -> bool {
+        text.is_ascii()
+            || self.mode.double_byte.is_none()
+            || stream(text, self.mode).all(|token| token.is_ok())
+    }
+
+    /// The text in UTF-8 if possible, for analysis and for the proxy's queries. The server still gets the
+    /// client's original bytes.
+    pub fn in_utf8(&self, text: &Bytes) -> Bytes {
+        // With conversion, literals pass through the connection's character set before the column's.
+        if std::str::from_utf8(text).is_ok() || self.converts() {
+            return text.clone();
+        }
+        in_utf8(text, self.mode, &self.charset).map_or_else(|| text.clone(), Bytes::from)
+    }
+
+    /// Parses the row of [`SETTINGS_QUERY`].
+    pub fn parse(row: &[Option<Vec<u8>>]) -> io::Result<Self> {
+        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "cannot read the session's settings");
+        let text = |at: usize| row.get(at)?.as_ref().map(|v| String::from_utf8_lossy(v).into_owned());
+        let known = |at: usize| text(at).ok_or_else(malformed);
+        let modes = known(0)?.to_ascii_uppercase();
+        let has = |mode: &str| modes.split(',').any(|m| m == mode);
+        let (charset, connection) = (known(1)?, known(2)?);
+        let results = text(9).unwrap_or_default();
+        let mut unreadable = unreadable(&modes, [&charset, &connection], &results);
+        let lock_wait = lock_wait::read(WAIT, text(8).as_deref());
+        if let Err(why) = &lock_wait {
+            unreadable = Some(Unsupported::new(format!("a session whose {why},")));
+        }
+        Ok(Self {
+            mode: SqlMode {
+                ansi_quotes: has("ANSI_QUOTES"),
+                no_backslash_escapes: has("NO_BACKSLASH_ESCAPES"),
+                double_byte: DoubleByte::named(&charset),
+            },
+            no_auto_value_on_zero: has("NO_AUTO_VALUE_ON_ZERO"),
+            foreign_key_checks: text(10).as_deref() != Some("0"),
+            charset,
+            sql_mode: modes.clone(),
+            auto_increment_increment: known(3)?.parse().map_err(|_| malformed())?,
+            max_allowed_packet: known(4)?.parse().map_err(|_| malformed())?,
+            account: known(6)?,
+            schema: text(7),
+            lock_wait: lock_wait.unwrap_or_default(),
+            unreadable,
+            select_limit: known(5)?,
+            connection,
+            results,
+        })
+    }
+}
+
+/// Settings under which the proxy's own queries would give wrong results.
+fn unreadable(modes: &str, charsets: [&str; 2], results: &str) -> Option<Unsupported> {
+    let wide = |c: &str| ["ucs2", "utf16", "utf32"].iter().any(|w| c.starts_with(w));
+    let of_statements = charsets.into_iter().find(|c| wide(c));
+    if let Some(charset) = of_statements.or(wide(results).then_some(results)) {
+        return Some(Unsupported::new(format!("a session whose character set is {charset} (use utf8mb4)")));
+    }
+    let mode = modes.split(',').find(|m| matches!(*m, "ORACLE" | "EMPTY_STRING_IS_NULL"))?;
+    Some(Unsupported::new(format!("a session whose sql_mode has {mode}")))
+}
+
+/// Typical settings with this `sql_mode`.
+#[cfg(test)]
+pub fn sample(sql_mode: &str) -> Settings {
+    let values = [sql_mode, "utf8mb4", "utf8mb4", "1", "67108864", "18446744073709551615", "app@%", "shop"];
+    let row: Vec<_> =
+        values.into_iter().map(|value| Some(value.as_bytes().to_vec())).chain([None, None]).collect();
+    Settings::parse(&row).unwrap()
+}

@@ -1,0 +1,111 @@
+//! Predicts a session's settings after a SET, a USE or a new connection.
+//!
+//! Pools send the same statements on every connection, so the last result is usually right. A local write is
+//! planned with the prediction and confirms it in its own round trip. Nothing else relies on it.
+
+use super::settings::Settings;
+use quick_cache::sync::Cache;
+use std::sync::Arc;
+
+/// Longer statement histories are not cached.
+const MAX_LENGTH: usize = 1 << 10;
+const CAPACITY: usize = 1_000;
+
+/// Settings by the previous fingerprint and the statements run since.
+pub struct SettingsCache(Cache<(Vec<u8>, Vec<u8>), Arc<Settings>>);
+
+impl Default for SettingsCache {
+    fn default() -> Self {
+        Self(Cache::new(CAPACITY))
+    }
+}
+
+/// What has happened since the settings were last known.
+#[derive(Default)]
+pub struct ChangeLog {
+    /// The last known settings.
+    before: Option<Arc<Settings>>,
+    /// The statements that may have changed them. `None`: unknown.
+    history: Option<Vec<u8>>,
+}
+
+impl ChangeLog {
+    /// The log of a new session, with the handshake fields that decide its defaults.
+    pub fn for_account(result: Vec<u8>) -> Self {
+        Self { before: None, history: Some(result) }
+    }
+
+    /// An empty log after these settings.
+    pub fn known(before: Arc<Settings>) -> Self {
+        Self { before: Some(before), history: Some(Vec::new()) }
+    }
+
+    /// Appends a statement. `None`: an unknown one.
+    pub fn record(&mut self, text: Option<&[u8]>) {
+        self.history = joined(self.history.take(), text);
+    }
+
+    fn key(&self) -> Option<(Vec<u8>, Vec<u8>)> {
+        Some((
+            self.before.as_ref().map(|before| before.fingerprint()).unwrap_or_default(),
+            self.history.clone()?,
+        ))
+    }
+
+    pub fn predicted(&self, settings_cache: &SettingsCache) -> Option<Arc<Settings>> {
+        let found = self.key().and_then(|key| settings_cache.0.get(&key));
+        found.or_else(|| self.before.clone())
+    }
+
+    /// Caches the confirmed settings for the next session with the same log.
+    pub fn end(&mut self, now: &Arc<Settings>, settings_cache: &SettingsCache) {
+        let right = self
+            .predicted(settings_cache)
+            .is_some_and(|predicted| predicted.fingerprint() == now.fingerprint());
+        if let Some(key) = self.key().filter(|_| !right) {
+            settings_cache.0.insert(key, now.clone());
+        }
+        *self = Self::default();
+    }
+}
+
+/// Appends to a statement history. `None` if it is unknown or too long.
+pub fn joined(history: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> {
+    let (mut history, more) = (history?, more?);
+    history.extend(more);
+    history.push(0);
+    (history.len() <= MAX_LENGTH).then_some(history)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ChangeLog, SettingsCache};
+    use crate::mysql::shared::sample;
+    use std::sync::Arc;
+
+    #[test]
+    fn the_same_statement_predicts_the_same_settings() {
+        let (settings_cache, plain, ansi) =
+            (SettingsCache::default(), Arc::new(sample("")), Arc::new(sample("ANSI_QUOTES")));
+        let behind = |since: ChangeLog, history: Option<&str>| {
+            let mut since = since;
+            since.record(history.map(str::as_bytes));
+            let predicted = since.predicted(&settings_cache).map(|predicted| predicted.sql_mode.clone());
+            (since, predicted)
+        };
+        let set = Some("SET sql_mode = 'ANSI_QUOTES'");
+        let (mut since, predicted) = behind(ChangeLog::known(plain.clone()), set);
+        assert_eq!(predicted.as_deref(), Some(""));
+        since.end(&ansi, &settings_cache);
+        assert_eq!(behind(ChangeLog::known(plain.clone()), set).1.as_deref(), Some("ANSI_QUOTES"));
+        // Another statement, and an unknown one.
+        assert_eq!(behind(ChangeLog::known(plain.clone()), Some("SET @a = 1")).1.as_deref(), Some(""));
+        assert_eq!(behind(ChangeLog::known(plain), None).1.as_deref(), Some(""));
+        // There is no prediction for a new session until a similar one has been seen.
+        let new = || ChangeLog::for_account(b"app".to_vec());
+        assert!(new().predicted(&settings_cache).is_none());
+        new().end(&ansi, &settings_cache);
+        assert!(new().predicted(&settings_cache).is_some());
+        assert!(ChangeLog::for_account(b"other".to_vec()).predicted(&settings_cache).is_none());
+    }
+}

@@ -1,0 +1,112 @@
+//! Statements that address Atone itself: calls of the `atone_*` functions, which the proxy executes, its variables, and its
+//! schema, which clients may not use.
+
+use super::words::is_write;
+use crate::{
+    isolation::{lock_wait, read_committed},
+    mysql::shared::{SETTING, WAIT},
+    wire::{
+        mysql::scan::{may_be_multi_statement, names_schema, starts_with},
+        text::mentions,
+    },
+};
+use atone_undo_log::{
+    Unsupported,
+    control::Control,
+    mysql::{
+        analyze::{Class, classify, split},
+        sql::{SqlMode, tokens},
+    },
+    token::Kind as TokenKind,
+};
+
+/// What a text that mentions `atone` wants of the proxy.
+#[derive(Clone, Default)]
+pub struct Mentions {
+    /// Why the value that it gives to one of Atone's variables is invalid.
+    pub invalid_value: Option<String>,
+    pub control: Option<Result<Control, Unsupported>>,
+    pub names_schema: bool,
+}
+
+impl Mentions {
+    pub fn of(text: &[u8], mode: SqlMode) -> Self {
+        let control =
+            if is_write(text) && !may_be_multi_statement(text) { None } else { read_control(text, mode) };
+        Self { invalid_value: invalid_value(text), control, names_schema: names_schema(text) }
+    }
+
+    /// Whether the server never sees the statement as it is.
+    pub fn any(&self) -> bool {
+        self.invalid_value.is_some() || self.control.is_some() || self.names_schema
+    }
+}
+
+/// Parses a control statement. `None`: the SQL contains none. One among other statements is an error, since
+/// it would go unnoticed.
+fn read_control(text: &[u8], mode: SqlMode) -> Option<Result<Control, Unsupported>> {
+    let parts = split(text, mode).ok()?;
+    let ours = |part: &[u8]| match classify(part, mode) {
+        Class::Control(control) => Some(Ok(control)),
+        Class::Unsupported(what @ Unsupported::Control(_)) => Some(Err(what)),
+        _ => None,
+    };
+    match parts.as_slice() {
+        [] => None,
+        [one] => ours(&text[one.clone()]),
+        many => many.iter().find_map(|part| ours(&text[part.clone()])).map(|_| {
+            Err(Unsupported::control("an atone function or SET of the xid in a multi-statement query"))
+        }),
+    }
+}
+
+/// Whether it mentions the isolation setting.
+pub fn names_setting(text: &[u8]) -> bool {
+    mentions(text, b"atone_isolation")
+}
+
+/// The error for an invalid literal in `SET @atone_isolation` or `SET @atone_lock_wait_ms`.
+fn invalid_value(text: &[u8]) -> Option<String> {
+    if !starts_with(text, &["SET"]) {
+        return None;
+    }
+    let all = tokens(text, SqlMode::default()).ok()?;
+    let variable = all.get(1)?.text(text);
+    let value = all[2..].iter().find(|t| !t.is_punct(text, b'=') && !t.is_punct(text, b':'))?;
+    if !matches!(value.kind, TokenKind::String | TokenKind::Number) {
+        return None;
+    }
+    let value = Some(std::str::from_utf8(value.text(text)).ok()?.trim_matches(['\'', '"']));
+    if variable.eq_ignore_ascii_case(SETTING.as_bytes()) {
+        return read_committed::read(SETTING, value).err();
+    }
+    let waits = variable.eq_ignore_ascii_case(WAIT.as_bytes());
+    waits.then(|| lock_wait::read(WAIT, value).err()).flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_setting_value_is_detected() {
+        for sql in [
+            "SET @atone_isolation = 'x'",
+            "set @Atone_Isolation := \"serializable\"",
+            "SET @atone_lock_wait_ms = 600001",
+        ] {
+            assert!(invalid_value(sql.as_bytes()).is_some(), "{sql}");
+        }
+        for sql in [
+            "SET @atone_isolation = 'read_committed'",
+            "SET @atone_isolation = NULL",
+            "SET @atone_isolation = ?",
+            "SELECT @atone_isolation",
+            "SET @atone_lock_wait_ms = 0",
+            "SET @atone_lock_wait_ms = '2s'",
+            "SET @atone_lock_wait_ms = @other",
+        ] {
+            assert_eq!(invalid_value(sql.as_bytes()), None, "{sql}");
+        }
+    }
+}

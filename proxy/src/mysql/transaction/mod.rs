@@ -1,0 +1,16 @@
+//! What a session's open local transaction has written, read and reserved.
+//!
+//! In a global transaction the writes are row images in a branch. Outside one they are keys in a write set. The stages add to
+//! this record, and the commit checks it.
+
+mod beginning;
+mod rows_read;
+mod sources;
+mod state;
+mod write_set;
+
+pub use beginning::{Beginning, reads_table};
+pub use rows_read::{Reading, RowsRead, Sources, check_read, is_being_undone};
+pub use sources::{check_sources, renew_sources};
+pub use state::Transaction;
+pub use write_set::{Trace, WriteEntry, described};

@@ -1,0 +1,159 @@
+//! The rows that a statement reads at `read_committed`, and the wait for their writers.
+//!
+//! A result counts only once every global transaction that has written those rows is decided. An undo mark, taken before the
+//! read, shows whether one of them was rolled back in the meantime.
+
+use crate::{
+    backend::Reach,
+    isolation::{
+        lock_check::{CheckError, ReadCheck},
+        read_set::{ReadSet, Writers},
+    },
+    mysql::{
+        link::{End, Link},
+        plan::{ImageReads, NoPlan, Planner},
+        shared::{SETTING, Settings},
+        statement::Statement,
+    },
+    txn::ClientError,
+};
+use atone_protocol::{CallError, Refusal, TxStatus, UndoMark, Xid};
+use atone_undo_log::mysql::{
+    analyze::{TableName, names_in},
+    capture::conditions,
+};
+use std::time::Duration;
+
+/// A read set whose conditions the service account may evaluate.
+#[derive(Clone)]
+pub struct RowsRead {
+    rows: ReadSet,
+    images: Option<ImageReads>,
+}
+
+impl RowsRead {
+    /// Any row of these tables.
+    pub fn whole(reach: Reach) -> Self {
+        Self { rows: ReadSet::whole(reach), images: None }
+    }
+
+    /// What a statement reads besides the rows that it writes. `None` if it may use a view or a stored function.
+    pub async fn of(
+        link: &mut Link,
+        settings: &Settings,
+        statement: &Statement,
+    ) -> Result<Option<Self>, End> {
+        let Statement { text, command, .. } = statement;
+        let params = if link.reads_as(command, settings) { link.params_of(command) } else { None };
+        let is_plain = settings.unreadable.is_none()
+            && names_in(text, settings.mode).is_some_and(|names| names.called.is_empty());
+        let (Ok(sql), Some(params), true) = (std::str::from_utf8(text), params, is_plain) else {
+            return Ok(None);
+        };
+        let literals: Vec<_> = params.iter().map(|param| param.literal(&settings.charset)).collect();
+        let Some(conditions) = conditions(sql, settings.mode, &literals) else { return Ok(None) };
+        let mut uses = Vec::new();
+        for place in conditions.uses().filter(|place| place.is_only_read()) {
+            let mut path = place.path();
+            let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
+            match Planner::new(&link.mysql, settings).keyed(&name).await {
+                Ok((entry, _)) if !entry.is_view() => uses.push((place, entry)),
+                Err(NoPlan::NoTable(_)) if place.may_be_common_table() => {}
+                Ok(_) | Err(_) => return Ok(None),
+            }
+        }
+        let (mut rows, mut images) = (ReadSet::of(uses), ImageReads::new(link, settings));
+        for table in rows.filtered() {
+            if !images.admit(link, settings, table).await? {
+                table.by.filter = None;
+            }
+        }
+        Ok(Some(Self { rows, images: Some(images) }))
+    }
+
+    pub fn reach(&self) -> &Reach {
+        self.rows.reach()
+    }
+
+    /// Waits until the writers of these rows are decided. `Some`: one was undone after the mark `since`, and the next read
+    /// needs this mark. With `holds_rows` it does not wait for an undo.
+    pub async fn await_writers(
+        &self,
+        link: &mut Link,
+        (xid, since): (Option<Xid>, Option<UndoMark>),
+        holds_rows: bool,
+        wait: Duration,
+    ) -> Result<Result<Option<UndoMark>, CallError>, End> {
+        let Ok(writers) = match self.images.clone() {
+            Some(mut images) => {
+                Box::pin(self.rows.writers(&link.resource.undecided, (xid, since), &mut images)).await
+            }
+            None => Ok(Writers::ANY),
+        };
+        let check = ReadCheck { reach: self.reach(), since, holds_rows, writers };
+        match link.lock_check(xid).read(check, wait).await {
+            Ok(undone) => Ok(Ok(undone)),
+            Err(CheckError::Call(error) | CheckError::Unskippable(error)) => Ok(Err(*error)),
+            Err(CheckError::ClientGone) => Err(End::Done),
+        }
+    }
+}
+
+/// Whether the conflict is with a transaction that is rolling back.
+pub fn is_being_undone(error: &CallError) -> bool {
+    use CallError::Refused;
+    matches!(error, Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, deadlock, .. }) if deadlock.is_empty())
+}
+
+/// A read to check.
+pub struct Reading {
+    pub xid: Option<Xid>,
+    pub rows: RowsRead,
+    /// It locks rows.
+    pub locks: bool,
+    pub nowait: bool,
+    /// It calls functions, which may write.
+    pub calls: bool,
+    /// It is a write, whose own rows do not count.
+    pub writes: bool,
+    /// It may be repeated.
+    pub repeats: bool,
+}
+
+impl Reading {
+    /// A plain read of these rows.
+    pub fn new(xid: Option<Xid>, rows: RowsRead, calls: bool, repeats: bool) -> Self {
+        Self { xid, rows, locks: false, nowait: false, calls, writes: false, repeats }
+    }
+
+    /// How long its check waits.
+    pub fn lock_wait(&self, link: &Link) -> Duration {
+        if self.nowait { Duration::ZERO } else { link.lock_wait() }
+    }
+
+    pub fn failure(&self, error: &CallError) -> ClientError {
+        if self.locks {
+            ClientError::local_write_check(error)
+        } else {
+            ClientError::read(SETTING, self.xid, error)
+        }
+    }
+}
+
+/// `Ok(None)`: the result may be sent. `Ok(Some)`: its rows may have been undone.
+pub async fn check_read(
+    link: &mut Link,
+    reading: &Reading,
+    since: Option<UndoMark>,
+    holds_rows: bool,
+) -> Result<Result<Option<UndoMark>, CallError>, End> {
+    let wait = reading.lock_wait(link);
+    reading.rows.await_writers(link, (reading.xid, since), holds_rows, wait).await
+}
+
+/// What the running write reads. If it autocommits, that is checked before its commit.
+pub enum Sources {
+    Unchecked(Box<RowsRead>, Option<UndoMark>),
+    /// The check has failed, because a writer of the rows that were read was rolled back.
+    Undone,
+}
