@@ -120,7 +120,8 @@ impl Crate {
                     module.imports.extend(paths(tree).into_iter().map(absolute));
                 } else {
                     let starts = ["crate::", "super::"].iter().flat_map(|root| line.match_indices(root));
-                    let starts = starts.filter(|(at, _)| !["::", "(in "].iter().any(|before| line[..*at].ends_with(before)));
+                    let starts = starts
+                        .filter(|(at, _)| !["::", "(in "].iter().any(|before| line[..*at].ends_with(before)));
                     module.imports.extend(starts.flat_map(|(at, _)| paths(&line[at..])).map(absolute));
                 }
             }

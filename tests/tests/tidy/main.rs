@@ -275,7 +275,7 @@ fn units_and_images_start_what_is_built() {
 }
 
 #[test]
-fn the_architecture_page_names_only_files_that_exist() {
+fn the_architecture_page_names_only_files_and_functions_that_exist() {
     let page = fs::read_to_string(root().join("docs/architecture.md")).expect("the page");
     let paths: Vec<&str> =
         page.split('`').filter(|text| text.contains('/') && text.ends_with(".rs")).collect();
@@ -283,5 +283,15 @@ fn the_architecture_page_names_only_files_that_exist() {
     none(
         paths.into_iter().filter(|path| !root().join(path).is_file()).map(str::to_owned).collect(),
         "missing files",
+    );
+    let stages = page.lines().filter_map(|line| line.split_once("| `")?.1.split_once("` in `"));
+    let stages: Vec<_> = stages.filter_map(|(name, rest)| Some((name, rest.split_once('`')?.0))).collect();
+    assert!(!stages.is_empty(), "the page names no functions");
+    let is_defined = |(name, file): &&(&str, &str)| {
+        sources(file).iter().any(|source| !source.places(&format!("fn {name}(")).is_empty())
+    };
+    none(
+        stages.iter().filter(|stage| !is_defined(stage)).map(|stage| format!("{stage:?}")).collect(),
+        "missing functions",
     );
 }
