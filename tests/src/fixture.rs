@@ -1,10 +1,12 @@
 //! The fixture for MySQL tests: MySQL (`orders`), MariaDB (`accounts`), a coordinator, and a proxy for both databases.
-//! Each test has its own schema, so the tests of one process share the servers but no tables.
+//! In the quick tier it has no MySQL. Each test has its own schema, so the tests of one process share the servers but no
+//! tables.
 
 use crate::api::Api;
 use crate::servers::binaries::Profile;
 use crate::servers::database::SERVICE;
 use crate::servers::{Coordinator, Database, Durability, Kind, Proxy};
+use crate::tier::{self, Tier};
 use crate::{Result, load, schema_owners, sql, wait};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
@@ -17,10 +19,7 @@ const DEPENDENCIES: [&str; 5] = ["TRIGGER", "VIEW", "PROCEDURE", "FUNCTION", "RE
 
 /// The servers.
 pub struct Fixture {
-    /// MySQL.
-    pub orders: Database,
-    /// MariaDB.
-    pub accounts: Database,
+    databases: Vec<Database>,
     /// The coordinator.
     pub coordinator: Coordinator,
     /// The proxy for both databases.
@@ -28,44 +27,66 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// Starts the servers.
+    /// Starts both servers.
     pub fn start(profile: Profile, durability: Durability) -> Result<Self> {
-        let [orders, accounts] = Database::each(Kind::MYSQL_FAMILY, |kind| match durability {
+        Self::start_only(Kind::MYSQL_FAMILY, profile, durability)
+    }
+
+    fn start_only<const N: usize>(
+        kinds: [Kind; N],
+        profile: Profile,
+        durability: Durability,
+    ) -> Result<Self> {
+        let databases = Database::each(kinds, |kind| match durability {
             Durability::Lazy => Database::lease(kind),
             Durability::Full => Database::start_with(kind, durability),
         })?;
         let coordinator = Coordinator::start(profile)?;
-        let proxy = Proxy::start(profile, Some(&coordinator.grpc()), &[&orders, &accounts])?;
-        Ok(Self { orders, accounts, coordinator, proxy })
+        let proxy = Proxy::start(profile, Some(&coordinator.grpc()), &databases.each_ref())?;
+        Ok(Self { databases: databases.into(), coordinator, proxy })
     }
 
     /// Servers for the calling test alone. See [`Proxy::lose_reservations`].
     pub fn without_reservations() -> Self {
-        let mut fixture = Self::start(Profile::Debug, Durability::Lazy).expect("the servers start");
+        let mut fixture = Self::private();
         fixture.proxy.lose_reservations().expect("the proxy restarts");
         fixture
     }
 
-    /// Servers for the calling test alone, set up like the shared ones.
+    /// The servers of the current tier, for the calling test alone.
     pub fn private() -> Self {
-        let mut fixture = Self::start(Profile::Debug, Durability::Lazy).expect("the servers start");
-        fixture.proxy.shorten_lock_wait().expect("the proxy restarts");
-        fixture
+        let started = match tier::current() {
+            Tier::Quick => Self::start_only([Kind::Maria], Profile::Debug, Durability::Lazy),
+            Tier::Extended | Tier::Full => Self::start(Profile::Debug, Durability::Lazy),
+        };
+        started.expect("the servers start")
     }
 
-    /// The fixture that all tests of this process share.
+    /// The fixture that all tests of this process share. Its proxy has the default settings.
     pub fn shared() -> &'static Self {
         load::enter();
         SHARED.get_or_init(Self::private)
     }
 
+    /// Like [`Self::shared`], for a test binary that needs both servers in every tier.
+    pub fn shared_with_mysql() -> &'static Self {
+        load::enter();
+        SHARED.get_or_init(|| Self::start(Profile::Debug, Durability::Lazy).expect("the servers start"))
+    }
+
+    /// The kinds of its databases.
+    pub fn kinds(&self) -> Vec<Kind> {
+        self.databases.iter().map(Database::kind).collect()
+    }
+
     /// The database of this kind.
     pub fn database(&self, kind: Kind) -> &Database {
-        match kind {
-            Kind::Maria => &self.accounts,
-            Kind::MySql => &self.orders,
-            Kind::Pg15 | Kind::Pg18 => panic!("{kind:?} is not in this fixture"),
-        }
+        self.databases.iter().find(|database| database.kind() == kind).expect(tier::NEEDS_EXTENDED)
+    }
+
+    /// The database of this kind, to kill or restart it.
+    pub fn database_mut(&mut self, kind: Kind) -> &mut Database {
+        self.databases.iter_mut().find(|database| database.kind() == kind).expect(tier::NEEDS_EXTENDED)
     }
 
     /// The coordinator's API.
@@ -75,8 +96,8 @@ impl Fixture {
 
     /// Creates a schema with these tables in both databases. Each statement ends with `;` at the end of a line.
     pub async fn schema(&self, name: &str, tables: &str) -> Schema<'_> {
-        let schema = Schema { fixture: self, name: format!("shop_{name}") };
-        for kind in Kind::MYSQL_FAMILY {
+        let schema = Schema::new(self, &format!("shop_{name}"));
+        for kind in self.kinds() {
             schema.prepare(kind, tables).await.expect("the tables can be created");
         }
         schema
@@ -89,6 +110,19 @@ pub struct Schema<'a> {
     pub fixture: &'a Fixture,
     /// The schema's name, the same in both.
     pub name: String,
+    is_impatient: bool,
+}
+
+impl<'a> Schema<'a> {
+    /// A handle for a schema that exists or is created later.
+    pub fn new(fixture: &'a Fixture, name: &str) -> Self {
+        Self { fixture, name: name.to_owned(), is_impatient: false }
+    }
+
+    /// Gives the sessions of [`Self::app`] a short lock wait, for tests that expect timeouts.
+    pub fn impatient(self) -> Self {
+        Self { is_impatient: true, ..self }
+    }
 }
 
 impl Schema<'_> {
@@ -124,9 +158,14 @@ impl Schema<'_> {
 
     /// The application's connection through the proxy.
     pub async fn app(&self, kind: Kind) -> Conn {
-        sql::connect_app(self.fixture.proxy.port(kind), &self.name)
-            .await
-            .expect("the proxy accepts the application")
+        let connected = sql::connect_app(self.fixture.proxy.port(kind), &self.name).await;
+        let mut conn = connected.expect("the proxy accepts the application");
+        if self.is_impatient {
+            conn.query_drop(format!("SET @atone_lock_wait_ms = {}", wait::SHORT_LOCK_WAIT_MS))
+                .await
+                .expect("it is a setting");
+        }
+        conn
     }
 
     /// The application's direct connection to the database.
@@ -148,7 +187,8 @@ impl Schema<'_> {
 
     /// Dumps the schema in both databases.
     pub async fn dump_both(&self) -> String {
-        format!("{}---\n{}", self.dump(Kind::MySql).await, self.dump(Kind::Maria).await)
+        let dumps = self.fixture.kinds().into_iter().map(|kind| self.dump(kind));
+        futures_util::future::join_all(dumps).await.join("---\n")
     }
 
     /// Waits until a transaction has a final status, holds no lock and has no pending undo row. Returns the status.
@@ -161,7 +201,7 @@ impl Schema<'_> {
             if over { Ok(status) } else { Err(format!("{status}, {} locks", locks.len())) }
         })
         .await;
-        for kind in Kind::MYSQL_FAMILY {
+        for kind in self.fixture.kinds() {
             self.wait_for_undo_rows(kind, xid, wait::pending_undo_rows()).await;
         }
         status

@@ -11,6 +11,9 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between two checks of a condition.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
+/// The lock wait in tests that expect timeouts.
+pub const SHORT_LOCK_WAIT_MS: u32 = 500;
+
 /// The end of a wait.
 pub struct Deadline(Instant);
 

@@ -59,8 +59,8 @@ fn update(id: u32) -> String {
 
 /// Local work on every path.
 async fn local(fixture: &mut Fixture, size: Size, report: &mut Report) -> Result<()> {
-    let relay = Relay::start(fixture.accounts.port())?;
-    let ports = [fixture.accounts.port(), fixture.proxy.port(Kind::Maria)];
+    let relay = Relay::start(fixture.database(Kind::Maria).port())?;
+    let ports = [fixture.database(Kind::Maria).port(), fixture.proxy.port(Kind::Maria)];
     let open = Paths::open("MariaDB", ports, &relay, fixture.proxy.pid()?, async |port| {
         sql::connect_app(port, SCHEMA).await
     });

@@ -1,5 +1,5 @@
 //! The fixture for PostgreSQL tests: MySQL (`orders`), PostgreSQL 15 (`ledger`), PostgreSQL 18 (`archive`), a
-//! coordinator, and a proxy for all three. Each test has its own schema.
+//! coordinator, and a proxy for all three. In the quick tier it has only PostgreSQL 15. Each test has its own schema.
 
 use super::raw::Raw;
 use super::sql;
@@ -8,6 +8,7 @@ use crate::servers::binaries::Profile;
 use crate::servers::database::{APP, SERVICE};
 use crate::servers::postgres::SHOP;
 use crate::servers::{Coordinator, Database, Durability, Kind, Proxy};
+use crate::tier::{self, Tier};
 use crate::{Result, load, schema_owners, wait};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Mutex;
@@ -54,24 +55,25 @@ impl PgFixture {
         fixture
     }
 
-    /// The fixture that all tests of this process share.
+    /// The fixture that all tests of this process share. Its proxy has the default settings.
     pub fn shared() -> &'static Self {
         load::enter();
-        SHARED.get_or_init(|| {
-            let mut fixture = Self::start(Profile::Debug, Durability::Lazy).expect("the servers start");
-            fixture.proxy.shorten_lock_wait().expect("the proxy restarts");
-            fixture
+        SHARED.get_or_init(|| match tier::current() {
+            Tier::Quick => Self::private(Kind::Pg15),
+            Tier::Extended | Tier::Full => {
+                Self::start(Profile::Debug, Durability::Lazy).expect("the servers start")
+            }
         })
     }
 
     /// The database of this kind.
     pub fn database(&self, kind: Kind) -> &Database {
-        self.databases.iter().find(|database| database.kind() == kind).expect("it is in this fixture")
+        self.databases.iter().find(|database| database.kind() == kind).expect(tier::NEEDS_EXTENDED)
     }
 
     /// The database of this kind, to kill or restart it.
     pub fn database_mut(&mut self, kind: Kind) -> &mut Database {
-        self.databases.iter_mut().find(|database| database.kind() == kind).expect("it is in this fixture")
+        self.databases.iter_mut().find(|database| database.kind() == kind).expect(tier::NEEDS_EXTENDED)
     }
 
     /// The coordinator's API.
@@ -97,12 +99,26 @@ pub struct PgSchema<'a> {
     pub name: String,
     /// Cached connections of the service account and of the owner. Connecting costs more than most of their queries.
     kept: [Mutex<Option<Arc<Client>>>; 2],
+    is_impatient: bool,
 }
 
 impl<'a> PgSchema<'a> {
     /// A handle for a schema that exists or is created later.
     pub fn new(fixture: &'a PgFixture, kind: Kind, name: &str) -> Self {
-        Self { fixture, kind, name: format!("shop_{name}"), kept: Default::default() }
+        Self { fixture, kind, name: format!("shop_{name}"), kept: Default::default(), is_impatient: false }
+    }
+
+    /// Gives its sessions through the proxy a short lock wait, for tests that expect timeouts.
+    pub fn impatient(self) -> Self {
+        Self { is_impatient: true, ..self }
+    }
+
+    /// The search path of a session, and any further settings.
+    fn settings(&self, through_the_proxy: bool) -> String {
+        match self.is_impatient && through_the_proxy {
+            true => format!("{} -c atone.lock_wait={}ms", self.name, wait::SHORT_LOCK_WAIT_MS),
+            false => self.name.clone(),
+        }
     }
 }
 
@@ -137,7 +153,7 @@ impl PgSchema<'_> {
 
     /// The application's connection through the proxy.
     pub async fn app(&self) -> Client {
-        sql::connect(self.fixture.proxy.port(self.kind), APP, Some(&self.name))
+        sql::connect(self.fixture.proxy.port(self.kind), APP, Some(&self.settings(true)))
             .await
             .expect("the proxy accepts the application")
     }
@@ -161,7 +177,7 @@ impl PgSchema<'_> {
         } else {
             self.fixture.database(self.kind).port()
         };
-        let options = format!("-c search_path={}", self.name);
+        let options = format!("-c search_path={}", self.settings(through_the_proxy));
         Raw::connect(port, APP, SHOP, &[("options", &options)]).await
     }
 

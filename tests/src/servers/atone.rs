@@ -349,8 +349,11 @@ impl Proxy {
     /// Restarts it with a short default lock wait, for tests that expect timeouts. A session that must not time out sets its own.
     pub fn shorten_lock_wait(&mut self) -> Result<()> {
         let text = std::fs::read_to_string(self.config()).or_fail("the configuration")?;
-        std::fs::write(self.config(), format!("lock_wait_timeout_ms = 500\n{text}"))
-            .or_fail("the configuration")?;
+        std::fs::write(
+            self.config(),
+            format!("lock_wait_timeout_ms = {}\n{text}", crate::wait::SHORT_LOCK_WAIT_MS),
+        )
+        .or_fail("the configuration")?;
         self.restart()
     }
 
@@ -375,7 +378,7 @@ impl Proxy {
 
     /// Its listening port for the database of this name.
     pub fn port_of(&self, name: &str) -> u16 {
-        self.1.databases[name]
+        *self.1.databases.get(name).expect(crate::tier::NEEDS_EXTENDED)
     }
 
     /// Restarts it so that its resident memory follows its allocations. By default, that also depends on whether the

@@ -35,14 +35,18 @@ impl Kind {
     /// All PostgreSQL versions.
     pub const POSTGRES: [Self; 2] = [Self::Pg15, Self::Pg18];
 
-    /// The PostgreSQL versions of the current tier: 15 in the quick tier, 15 and 18 in the full tier.
+    /// The PostgreSQL versions of the current tier: 15, and in the full tier also 18.
     pub fn postgres_versions() -> impl Iterator<Item = Self> + Clone {
         Self::POSTGRES.into_iter().take(tier::pick(1, Self::POSTGRES.len()))
     }
 
-    /// MySQL and MariaDB in the full tier, and one of them in the quick tier.
+    /// MariaDB in the quick tier, MySQL in the extended tier, and both in the full tier.
     pub fn mysql_servers() -> Vec<Self> {
-        tier::half(Self::MYSQL_FAMILY)
+        match tier::current() {
+            tier::Tier::Quick => vec![Self::Maria],
+            tier::Tier::Extended => vec![Self::MySql],
+            tier::Tier::Full => Self::MYSQL_FAMILY.to_vec(),
+        }
     }
 
     /// Whether it speaks the PostgreSQL protocol.

@@ -143,7 +143,10 @@ async fn a_running_write_delays_the_first_lock(shop: &Shop, local: &mut Counted<
 
 #[tokio::test]
 async fn a_table_that_a_join_or_trigger_reaches_is_enlisted_before_its_rows_are_locked() {
-    for kind in Kind::mysql_servers().into_iter().chain(Kind::postgres_versions()) {
+    for kind in atone_tests::tier::sample(&[Kind::MySql], &Kind::MYSQL_FAMILY)
+        .into_iter()
+        .chain(Kind::postgres_versions())
+    {
         let mut shop = Shop::start(kind).await;
         let counter = RoundTripCounter::to(shop.database().port()).unwrap();
         let mut direct = Tagged { session: shop.direct().await, xid: String::new() };

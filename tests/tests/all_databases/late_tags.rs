@@ -13,7 +13,10 @@ fn trace(xid: &str) -> String {
 
 #[tokio::test]
 async fn a_write_with_the_trace_of_a_committed_transaction_is_a_local_write() {
-    for kind in Kind::mysql_servers().into_iter().chain(Kind::postgres_versions()) {
+    for kind in atone_tests::tier::sample(&[Kind::Maria], &Kind::MYSQL_FAMILY)
+        .into_iter()
+        .chain(Kind::postgres_versions())
+    {
         let mut shop = Shop::start(kind).await;
         shop.proxy.restart_with_hold_at("proxy.before_register").unwrap();
         let (mut request, mut failed, mut job) = (
@@ -91,7 +94,10 @@ async fn a_tag_joins_after_a_semicolon_and_after_a_locking_read() {
 
 #[tokio::test]
 async fn a_job_learns_that_its_request_was_rolled_back() {
-    for kind in Kind::mysql_servers().into_iter().chain(Kind::postgres_versions()) {
+    for kind in atone_tests::tier::sample(&[Kind::MySql], &Kind::MYSQL_FAMILY)
+        .into_iter()
+        .chain(Kind::postgres_versions())
+    {
         let mut shop = Shop::start(kind).await;
         shop.proxy.restart_with_hold_at("proxy.before_local_commit").unwrap();
         let (mut request, mut job) = (Tagged::holding(&shop, BUMP).await, Tagged::open(&shop, false).await);

@@ -256,7 +256,7 @@ async fn a_cycle_of_open_transactions_is_the_databases_own_deadlock() {
 
 #[tokio::test]
 async fn a_waiter_that_holds_a_gap_which_the_undo_needs_is_the_victim() {
-    for kind in Kind::mysql_servers() {
+    for kind in atone_tests::tier::sample(&[Kind::Maria], &Kind::MYSQL_FAMILY) {
         let shop = Shop::start(kind).await;
         let (mut holder, mut waiter) = (
             Tagged::holding(&shop, &format!("{BUMP} | DELETE FROM t WHERE id = 2")).await,

@@ -3,6 +3,7 @@
 //! The new primary is a second server on a copy of the first one's data. A TCP switch represents the address.
 
 use atone_tests::form::tagged;
+use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Coordinator, Database, Forwarder, Kind, Proxy};
@@ -12,7 +13,7 @@ use mysql_async::prelude::Queryable;
 
 const SCHEMA: &str = "shop_failover";
 
-/// One database of this kind behind a switch, one of the other kind, a coordinator and a proxy.
+/// One database of this kind behind a switch, a second one, a coordinator and a proxy.
 struct Fixture {
     kind: Kind,
     forwarder: Forwarder,
@@ -24,8 +25,7 @@ struct Fixture {
 
 impl Fixture {
     async fn open(kind: Kind) -> Self {
-        let other = if kind == Kind::Maria { Kind::MySql } else { Kind::Maria };
-        let (old, other) = (Database::lease(kind).unwrap(), Database::lease(other).unwrap());
+        let (old, other) = (Database::lease(kind).unwrap(), Database::lease(kind).unwrap());
         for database in [&old, &other] {
             let mut conn = sql::connect(database.port(), SERVICE, None).await.unwrap();
             for statement in [
@@ -38,8 +38,11 @@ impl Fixture {
         }
         let forwarder = Forwarder::to(old.port()).unwrap();
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
-        let databases = [(kind, forwarder.port()), (other.kind(), other.port())];
-        let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator.grpc()), &databases, "").unwrap();
+        let databases = [
+            Section::new(kind.resource(), &Database::url_at(kind, forwarder.port()), ""),
+            Section::new("other", &other.url(), ""),
+        ];
+        let proxy = Proxy::serving(Some(&coordinator), &databases).unwrap();
         Self { kind, forwarder, old, other, proxy, coordinator }
     }
 
@@ -51,7 +54,7 @@ impl Fixture {
 
     /// An application's connection to the other database.
     async fn app_other(&self) -> Conn {
-        sql::connect_app(self.proxy.port(self.other.kind()), SCHEMA).await.unwrap()
+        sql::connect_app(self.proxy.port_of("other"), SCHEMA).await.unwrap()
     }
 
     /// Waits until the proxy has detected a server other than this one.

@@ -4,6 +4,7 @@
 
 use atone_tests::form::tagged;
 use atone_tests::postgres::{Raw, message, sql};
+use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::postgres::SHOP;
@@ -11,7 +12,7 @@ use atone_tests::servers::{Coordinator, Database, Forwarder, Kind, Proxy};
 use atone_tests::wait;
 use tokio_postgres::Client;
 
-/// One PostgreSQL behind a switch, one of the other version, a coordinator and a proxy.
+/// One PostgreSQL behind a switch, a second one, a coordinator and a proxy.
 struct Fixture {
     kind: Kind,
     forwarder: Forwarder,
@@ -23,8 +24,7 @@ struct Fixture {
 
 impl Fixture {
     async fn open(kind: Kind) -> Self {
-        let other = if kind == Kind::Pg15 { Kind::Pg18 } else { Kind::Pg15 };
-        let (old, other) = (Database::lease(kind).unwrap(), Database::lease(other).unwrap());
+        let (old, other) = (Database::lease(kind).unwrap(), Database::lease(kind).unwrap());
         for database in [&old, &other] {
             let client = sql::connect(database.port(), SERVICE, None).await.unwrap();
             client
@@ -37,8 +37,11 @@ impl Fixture {
         }
         let forwarder = Forwarder::to(old.port()).unwrap();
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
-        let databases = [(kind, forwarder.port()), (other.kind(), other.port())];
-        let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator.grpc()), &databases, "").unwrap();
+        let databases = [
+            Section::new(kind.resource(), &Database::url_at(kind, forwarder.port()), ""),
+            Section::new("other", &other.url(), ""),
+        ];
+        let proxy = Proxy::serving(Some(&coordinator), &databases).unwrap();
         Self { kind, forwarder, old, other, proxy, coordinator }
     }
 
@@ -53,7 +56,7 @@ impl Fixture {
 
     /// An application's connection to the other database.
     async fn app_other(&self) -> Client {
-        sql::connect(self.proxy.port(self.other.kind()), APP, None).await.unwrap()
+        sql::connect(self.proxy.port_of("other"), APP, None).await.unwrap()
     }
 
     /// Waits until the proxy has detected a server other than this one.

@@ -1,5 +1,6 @@
 //! Crashes, database failovers and loss of the coordinator quorum.
 
+mod crash_across_families;
 mod crash_mysql;
 mod crash_postgres;
 mod failover_mysql;

@@ -13,7 +13,7 @@ INSERT INTO driver VALUES (1, 10, NULL);
 
 /// Runs a check program against both servers.
 async fn check(name: &str, program: impl Fn() -> atone_tests::Result<Command>) {
-    let schema = Fixture::shared().schema(name, TABLES).await;
+    let schema = Fixture::shared_with_mysql().schema(name, TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let mut command = program().unwrap();
         command.args(["127.0.0.1", &schema.fixture.proxy.port(kind).to_string(), &schema.name]);
@@ -61,33 +61,38 @@ fn session(client: &mut Command, port: u16, schema: &Schema<'_>, more: &[&str]) 
 
 #[tokio::test]
 async fn mariadb_command_line() {
-    let schema = Fixture::shared().schema("mariadb_cli", TABLES).await;
+    let schema = Fixture::shared_with_mysql().schema("mariadb_cli", TABLES).await;
     let client = install::server(Kind::Maria).unwrap().client;
     session(&mut Command::new(client), schema.fixture.proxy.port(Kind::Maria), &schema, &[]);
 }
 
 #[tokio::test]
 async fn mysql_command_line() {
-    let schema = Fixture::shared().schema("mysql_cli", TABLES).await;
+    let schema = Fixture::shared_with_mysql().schema("mysql_cli", TABLES).await;
     // Without TLS and with an empty password cache, this client requests the server's key only if the option
     // is set.
     let port = schema.fixture.proxy.port(Kind::MySql);
-    session(&mut schema.fixture.orders.client(), port, &schema, &["--get-server-public-key"]);
+    session(&mut schema.fixture.database(Kind::MySql).client(), port, &schema, &["--get-server-public-key"]);
 }
 
 #[tokio::test]
 async fn command_lines_with_tls() {
-    let schema = Fixture::shared().schema("tls", TABLES).await;
+    let schema = Fixture::shared_with_mysql().schema("tls", TABLES).await;
     let fixture = schema.fixture;
     // MySQL generates a certificate. A second proxy for the same databases presents it to clients.
-    let data = fixture.orders.dir().join("data");
+    let data = fixture.database(Kind::MySql).dir().join("data");
     let tls = format!(
         "[tls]\ncertificate = \"{0}/server-cert.pem\"\nkey = \"{0}/server-key.pem\"\n",
         data.display()
     );
-    let databases = [&fixture.orders, &fixture.accounts];
+    let databases = [fixture.database(Kind::MySql), fixture.database(Kind::Maria)];
     let proxy = Proxy::start_with(Profile::Debug, Some(&fixture.coordinator.grpc()), &databases, &tls)
         .expect("a second proxy");
-    session(&mut fixture.orders.client(), proxy.port(Kind::MySql), &schema, &["--ssl-mode=REQUIRED"]);
-    session(&mut fixture.accounts.client(), proxy.port(Kind::Maria), &schema, &["--ssl"]);
+    session(
+        &mut fixture.database(Kind::MySql).client(),
+        proxy.port(Kind::MySql),
+        &schema,
+        &["--ssl-mode=REQUIRED"],
+    );
+    session(&mut fixture.database(Kind::Maria).client(), proxy.port(Kind::Maria), &schema, &["--ssl"]);
 }

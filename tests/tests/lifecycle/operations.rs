@@ -429,7 +429,7 @@ async fn reported(proxy: &mut Proxy, words: &str) {
 
 #[tokio::test]
 async fn a_database_has_one_coordinator() {
-    for kind in tier::half(Kind::MYSQL_FAMILY.into_iter().chain(Kind::postgres_versions())) {
+    for kind in tier::sample(&[Kind::MySql, Kind::Pg15], &[Kind::MYSQL_FAMILY, Kind::POSTGRES].concat()) {
         let database = Database::lease(kind).unwrap();
         let mut first = Proxy::start(Profile::Debug, None, &[&database]).unwrap();
         let second = Proxy::start(Profile::Debug, None, &[&database]).err().unwrap().to_string();

@@ -178,7 +178,7 @@ async fn the_orphans_of_a_lost_volume_are_undone_or_kept() {
 
 #[tokio::test]
 async fn a_restored_copy_is_adopted_and_atone_is_removed() {
-    for kind in atone_tests::tier::half([Kind::Maria, Kind::Pg15]) {
+    for kind in atone_tests::tier::sample(&[Kind::Pg15], &[Kind::Maria, Kind::Pg15]) {
         let mut source = Database::start(kind).unwrap();
         create_shop(&source).await;
         let production = Proxy::start(Profile::Debug, None, &[&source]).unwrap();

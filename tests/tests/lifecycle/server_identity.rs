@@ -123,7 +123,7 @@ async fn another_server_of_the_name_is_refused_and_the_first_goes_on() {
 
 #[tokio::test]
 async fn a_branch_is_not_inspected_on_another_server_with_the_same_name() {
-    for kind in tier::half(KINDS) {
+    for kind in tier::sample(&[Kind::MySql, Kind::Pg18], &KINDS) {
         let (first, second) = (server(kind).await, server(kind).await);
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
         let api = coordinator.api();

@@ -218,16 +218,17 @@ async fn the_server_requires_tls(world: &mut World) {
 
 /// The address leads to another server after the proxy has started.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_session_does_not_fall_back_to_plain_text_if_tls_is_required() {
     let fixture = Fixture::shared();
-    let address = Forwarder::to(fixture.orders.port()).unwrap();
+    let address = Forwarder::to(fixture.database(Kind::MySql).port()).unwrap();
     let url = format!("{}?ssl-mode=REQUIRED", Database::url_at(Kind::MySql, address.port()));
     let proxy = Proxy::serving(Some(&fixture.coordinator), &[Section::new(Kind::MySql.resource(), &url, "")])
         .unwrap();
     assert_eq!(log_in(proxy.port(Kind::MySql), APP, true).await.unwrap(), "app@%");
-    address.redirect(fixture.accounts.port());
+    address.redirect(fixture.database(Kind::Maria).port());
     let refused = connect(proxy.port(Kind::MySql), APP, true).await.unwrap_err().to_string();
     assert!(refused.contains("does not offer TLS"), "{refused}");
-    let url = format!("{}?ssl-mode=REQUIRED", fixture.accounts.url());
+    let url = format!("{}?ssl-mode=REQUIRED", fixture.database(Kind::Maria).url());
     assert!(doctor(&[Section::new("accounts", &url, "")]).unwrap_err().contains("does not offer TLS"));
 }

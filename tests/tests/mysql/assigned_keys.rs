@@ -1,7 +1,7 @@
 //! An UPDATE outside global transactions waits or fails if it assigns a globally locked value to a unique or
 //! foreign key column, however the value is spelled.
 
-use crate::case::{error_of, schema};
+use crate::case::{error_of, impatient_schema};
 use crate::local_writes::holding;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
@@ -51,8 +51,8 @@ const GIVEN: &[(&str, &[&str], &str)] = &[
 
 #[tokio::test]
 async fn a_locked_unique_value_cannot_be_assigned() {
-    let schema = schema("given_keys", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("given_keys", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut holder = holding(&schema, kind, HELD).await;
         let mut writer = schema.app(kind).await;
         writer.query_drop("SET @atone_lock_wait_ms = 50").await.unwrap();
@@ -82,7 +82,7 @@ async fn an_undecided_row_cannot_be_referenced() {
         CREATE TRIGGER sees AFTER UPDATE ON seen FOR EACH ROW INSERT INTO loose VALUES (NEW.n);
         CREATE PROCEDURE refers(n INT) UPDATE g SET p_id = n WHERE w = 2;
         CREATE VIEW vg AS SELECT id, w, p_id FROM g";
-    let schema = schema("given_parents", &format!("{TABLES}{more}")).await;
+    let schema = impatient_schema("given_parents", &format!("{TABLES}{more}")).await;
     let many = |parent: u32| {
         let rows: Vec<String> = (10..1200).map(|id| format!("({id}, {parent})")).collect();
         format!("INSERT INTO g (id, p_id) VALUES {}", rows.join(", "))
@@ -105,7 +105,7 @@ async fn an_undecided_row_cannot_be_referenced() {
             format!("UPDATE seen SET n = {parent}"),
         ]
     };
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut holder = holding(&schema, kind, "INSERT INTO p VALUES (9, 0)").await;
         let mut writer = schema.app(kind).await;
         writer.query_drop("SET @atone_lock_wait_ms = 50").await.unwrap();
@@ -130,8 +130,8 @@ async fn an_undecided_row_cannot_be_referenced() {
 async fn values_assigned_to_many_rows_are_checked_at_once() {
     let many = "CREATE TABLE many (id INT PRIMARY KEY, w INT, n INT UNIQUE, KEY (w));
         INSERT INTO many WITH RECURSIVE r AS (SELECT 1 AS i UNION ALL SELECT i + 1 FROM r WHERE i < 900) SELECT i, i % 3, i FROM r";
-    let schema = schema("given_many", many).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("given_many", many).await;
+    for kind in Kind::mysql_servers() {
         let mut holder = holding(&schema, kind, "DELETE FROM many WHERE id = 898").await;
         let mut writer = schema.app(kind).await;
         writer.query_drop("SET @atone_lock_wait_ms = 50").await.unwrap();

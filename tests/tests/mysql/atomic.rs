@@ -16,6 +16,7 @@ async fn numbers(schema: &atone_tests::fixture::Schema<'_>, kind: Kind) -> Vec<i
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn commit_changes_both() {
     let schema = schema("commit_both", TABLES).await;
     let (mut orders, mut accounts) = both(&schema).await;
@@ -31,6 +32,7 @@ async fn commit_changes_both() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn rollback_restores_both() {
     let schema = schema("rollback_both", TABLES).await;
     let before = schema.dump_both().await;
@@ -49,6 +51,7 @@ async fn rollback_restores_both() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn two_services_join_by_xid() {
     let schema = schema("services", TABLES).await;
     let before = schema.dump_both().await;
@@ -74,6 +77,7 @@ async fn two_services_join_by_xid() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn http_ends_transactions_too() {
     let schema = schema("by_http", TABLES).await;
     let api = schema.fixture.api();
@@ -89,13 +93,14 @@ async fn http_ends_transactions_too() {
         let (code, body) = if commit { api.commit(&xid) } else { api.rollback(&xid) }.unwrap();
         assert_eq!(code, 200, "{body}");
         schema.wait_until_idle(&xid).await;
-        for kind in Kind::MYSQL_FAMILY {
+        for kind in Kind::mysql_servers() {
             assert_eq!(numbers(&schema, kind).await, [end, 20, 30]);
         }
     }
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn the_timeout_undoes() {
     let schema = schema("timeout", TABLES).await;
     let before = schema.dump_both().await;
@@ -111,6 +116,7 @@ async fn the_timeout_undoes() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_client_that_dies_is_undone_by_the_timeout() {
     let schema = schema("client_dies", TABLES).await;
     let before = schema.dump_both().await;
@@ -128,7 +134,7 @@ async fn a_client_that_dies_is_undone_by_the_timeout() {
 #[tokio::test]
 async fn an_explicit_local_rollback_is_no_branch() {
     let schema = schema("local_rollback", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         let xid = sql::begin(&mut conn).await.unwrap();
@@ -146,7 +152,7 @@ async fn an_explicit_local_rollback_is_no_branch() {
 #[tokio::test]
 async fn autocommit_off_makes_one_branch_until_commit() {
     let schema = schema("autocommit_off", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         let xid = sql::begin(&mut conn).await.unwrap();
@@ -167,7 +173,7 @@ async fn autocommit_off_makes_one_branch_until_commit() {
 #[tokio::test]
 async fn several_branches_on_the_same_row_are_undone_newest_first() {
     let schema = schema("same_row", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
         let xid = sql::begin(&mut first).await.unwrap();
@@ -187,6 +193,7 @@ async fn several_branches_on_the_same_row_are_undone_newest_first() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn many_transactions_at_once_lose_no_money() {
     let schema = schema(
         "bank",

@@ -63,7 +63,7 @@ fn column(row: &Value, name: &str) -> Value {
 #[tokio::test]
 async fn before_after_and_current_values_are_shown() {
     let schema = schema("resolved_rows", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         schema.prepare(kind, TABLES).await.unwrap();
         let long = format!("UPDATE t SET s = '{}', b = REPEAT(x'ab', 99) WHERE id = 3", "x".repeat(199));
         let writes = [
@@ -176,7 +176,7 @@ const CASES: [(&[&str], &[&str]); 8] = [
 async fn restore_overwrites_the_current_rows() {
     for (writes, behind) in CASES {
         let schema = schema("resolved_restore", TABLES).await;
-        for kind in Kind::MYSQL_FAMILY {
+        for kind in Kind::mysql_servers() {
             let before = schema.dump(kind).await;
             let (xid, b) = blocked(&schema, kind, writes, behind).await;
             let (code, out) = resolve(&schema, &xid, &b, "--restore");
@@ -194,7 +194,7 @@ async fn restore_overwrites_the_current_rows() {
 async fn keep_leaves_all_rows_of_the_branch() {
     for (writes, behind) in CASES {
         let schema = schema("resolved_keep", TABLES).await;
-        for kind in Kind::MYSQL_FAMILY {
+        for kind in Kind::mysql_servers() {
             let (xid, b) = blocked(&schema, kind, writes, behind).await;
             let strange = schema.dump(kind).await;
             let (code, out) = resolve(&schema, &xid, &b, "--keep-current");
@@ -215,7 +215,7 @@ async fn keep_leaves_all_rows_of_the_branch() {
 #[tokio::test]
 async fn retry_succeeds_only_after_the_row_is_fixed() {
     let schema = schema("resolved_retry", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let (writes, behind) = (["UPDATE t SET v = 11 WHERE id = 1"], ["UPDATE t SET v = 99 WHERE id = 1"]);
         let (xid, b) = blocked(&schema, kind, &writes, &behind).await;
@@ -242,7 +242,7 @@ async fn retry_succeeds_only_after_the_row_is_fixed() {
 #[tokio::test]
 async fn a_unique_conflict_blocks_restore_without_changes() {
     let schema = schema("resolved_taken", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let writes = ["UPDATE t SET v = 11 WHERE id = 1", "DELETE FROM t WHERE id = 2"];
         let behind =
@@ -264,6 +264,7 @@ async fn a_unique_conflict_blocks_restore_without_changes() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn other_branches_are_still_undone() {
     for way in ["--restore", "--keep-current"] {
         let schema = schema("resolved_others", TABLES).await;
@@ -310,7 +311,7 @@ INSERT INTO wide SELECT id, {values} FROM many WHERE id <= 200;
         columns.join(", ")
     );
     let schema = schema("resolved_many", &tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let writes = ["UPDATE many SET v = 1"];
         let (xid, b) = blocked(&schema, kind, &writes, &["UPDATE many SET v = 2"]).await;

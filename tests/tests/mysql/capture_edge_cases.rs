@@ -34,7 +34,7 @@ async fn undone(schema: &Schema<'_>, kind: Kind, statements: &[&str], allowed: &
 #[tokio::test]
 async fn setting_autocommit_again_commits_nothing() {
     let schema = schema("autocommit_on", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut app = schema.app(kind).await;
         sql::begin(&mut app).await.unwrap();
         for statement in ["BEGIN", "UPDATE t SET v = 11 WHERE id = 1", "SET autocommit = 1", "ROLLBACK"] {
@@ -57,7 +57,7 @@ async fn setting_autocommit_again_commits_nothing() {
 #[tokio::test]
 async fn a_character_set_cannot_hide_a_statement() {
     let schema = schema("hidden_statement", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut app = schema.app(kind).await;
         app.query_drop("SET NAMES gbk").await.unwrap();
         sql::begin(&mut app).await.unwrap();
@@ -74,7 +74,7 @@ async fn a_character_set_cannot_hide_a_statement() {
 #[tokio::test]
 async fn a_prepared_statement_keeps_the_schema_it_was_prepared_in() {
     let (here, there) = (schema("prepared_here", TABLES).await, schema("prepared_there", TABLES).await);
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = (here.dump(kind).await, there.dump(kind).await);
         let mut app = here.app(kind).await;
         let statement = app.prep("UPDATE t SET v = ? WHERE id = 1").await.unwrap();
@@ -96,7 +96,7 @@ INSERT INTO i (id, v) VALUES (1, 1);
 ",
     )
     .await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         undone(&schema, kind, &["INSERT INTO i VALUES (7, 1)"], &[]).await;
     }
 }
@@ -104,7 +104,7 @@ INSERT INTO i (id, v) VALUES (1, 1);
 #[tokio::test]
 async fn a_trailing_comment_adds_no_result() {
     let schema = schema("second_answer", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut app = schema.app(kind).await;
         sql::begin(&mut app).await.unwrap();
         for write in [
@@ -131,7 +131,7 @@ CREATE FUNCTION 2fa() RETURNS INT DETERMINISTIC MODIFIES SQL DATA BEGIN UPDATE t
 CREATE VIEW w AS SELECT f() AS x;
 CREATE VIEW ww AS SELECT * FROM w;
 ").await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let reads = [
             "SELECT f()",
             "SELECT `now`()",
@@ -163,7 +163,7 @@ CREATE TABLE child (id INT PRIMARY KEY, p INT, FOREIGN KEY (p) REFERENCES parent
 ",
     )
     .await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (mut app, mut other) = (schema.app(kind).await, schema.direct(kind).await);
         let xid = sql::begin(&mut app).await.unwrap();
         for statement in
@@ -185,7 +185,7 @@ CREATE TABLE child (id INT PRIMARY KEY, p INT, FOREIGN KEY (p) REFERENCES parent
 #[tokio::test]
 async fn names_values_and_savepoints_are_compared_as_the_server_does() {
     let schema = schema("as_the_server", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let savepoints = [
             "BEGIN",
             "SAVEPOINT e",
@@ -210,7 +210,7 @@ async fn names_values_and_savepoints_are_compared_as_the_server_does() {
 #[tokio::test]
 async fn a_session_is_never_bound_as_a_side_effect() {
     let schema = schema("by_the_way", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (mut app, mut other) = (schema.app(kind).await, schema.app(kind).await);
         let xid = sql::begin(&mut other).await.unwrap();
         for statement in [
@@ -237,7 +237,7 @@ async fn in_language(schema: &Schema<'_>, kind: Kind, language: &str) -> Conn {
 #[tokio::test]
 async fn an_update_is_counted_in_any_language() {
     let schema = schema("languages", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for language in ["de_DE", "es_ES", "en_US"] {
             let mut app = in_language(&schema, kind, language).await;
             sql::begin(&mut app).await.unwrap();
@@ -250,7 +250,7 @@ async fn an_update_is_counted_in_any_language() {
 #[tokio::test]
 async fn change_user_brings_back_autocommit() {
     let schema = schema("change_user", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut app = schema.app(kind).await;
         app.query_drop("SET autocommit = 0").await.unwrap();
@@ -281,7 +281,7 @@ CREATE TABLE log (id INT AUTO_INCREMENT PRIMARY KEY, v INT);
 ",
     )
     .await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut other = schema.service(kind).await.unwrap();
         other.query_drop(format!("USE {}", schema.name)).await.unwrap();
         let mut app = schema.app(kind).await;
@@ -317,7 +317,7 @@ async fn ten_thousand_rows_are_counted_and_come_back() {
          {digits} a, {digits} b, {digits} c, {digits} e;\nINSERT INTO big SELECT id + 10000, 1 FROM big WHERE id < 500;\n"
     );
     let schema = schema("ten_thousand", &fill).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         undone(&schema, kind, &["UPDATE big SET v = v + 1"], &[]).await;
     }
 }
@@ -333,7 +333,7 @@ INSERT INTO l VALUES (1, 1, REPEAT('x', 9 * 1024 * 1024));
 ",
     )
     .await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         undone(&schema, kind, &["UPDATE l SET v = 2"], &[1235]).await;
         undone(&schema, kind, &["DELETE FROM l"], &[1235]).await;
     }
@@ -342,7 +342,7 @@ INSERT INTO l VALUES (1, 1, REPEAT('x', 9 * 1024 * 1024));
 #[tokio::test]
 async fn locked_tables_are_not_unlocked_as_a_side_effect() {
     let schema = schema("locked_tables", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut app = schema.app(kind).await;
         app.query_drop("LOCK TABLES t WRITE").await.unwrap();
         assert_eq!(sql::error_of(&mut app, "SELECT atone_begin()").await.0, 1568, "{kind:?}");
@@ -357,7 +357,7 @@ async fn locked_tables_are_not_unlocked_as_a_side_effect() {
 #[tokio::test]
 async fn reading_the_xid_revives_no_local_transaction() {
     let schema = schema("dead_xid", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (mut app, mut other) = (schema.app(kind).await, schema.app(kind).await);
         let xid = sql::begin(&mut app).await.unwrap();
         app.query_drop("UPDATE t SET v = 11 WHERE id = 2").await.unwrap();
@@ -379,7 +379,7 @@ async fn a_temporary_table_made_by_a_function_hides_nothing() {
 INSERT INTO t VALUES (1, 10);
 CREATE FUNCTION maketemp() RETURNS INT DETERMINISTIC BEGIN CREATE TEMPORARY TABLE t (id INT PRIMARY KEY, v INT); RETURN 1; END;
 ").await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut app = schema.app(kind).await;
         app.query_drop("SELECT maketemp()").await.unwrap();
         sql::begin(&mut app).await.unwrap();
@@ -391,6 +391,7 @@ CREATE FUNCTION maketemp() RETURNS INT DETERMINISTIC BEGIN CREATE TEMPORARY TABL
 
 /// The server never sees the command, so the local transaction continues.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_change_of_user_that_the_proxy_refuses_changes_nothing() {
     let schema = schema("change_user_refused", TABLES).await;
     let port = schema.fixture.proxy.port(Kind::MySql);

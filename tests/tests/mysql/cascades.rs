@@ -1,6 +1,6 @@
 //! Foreign keys with CASCADE and SET NULL, and rows whose parent is missing.
 
-use crate::case::{check, error_of, inside, retry, schema};
+use crate::case::{check, error_of, impatient_schema, inside, retry};
 use atone_tests::servers::Kind;
 use atone_tests::sql;
 use mysql_async::prelude::Queryable;
@@ -65,8 +65,8 @@ async fn updates_cascade_into_keys() {
 
 #[tokio::test]
 async fn children_are_locked_and_others_are_not() {
-    let schema = schema("cascade_locks", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("cascade_locks", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut holder = inside(&schema, kind, "DELETE FROM author WHERE id = 1").await;
         let mut other = inside(&schema, kind, "SET @atone_lock_wait_ms = 0").await;
         for (statement, code) in [
@@ -105,8 +105,8 @@ async fn an_old_orphan_is_restored() {
 
 #[tokio::test]
 async fn the_undo_makes_no_new_orphan() {
-    let schema = schema("new_orphans", ORPHANS).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("new_orphans", ORPHANS).await;
+    for kind in Kind::mysql_servers() {
         let (before, mut direct) = (schema.dump(kind).await, schema.direct(kind).await);
         let mut app = inside(&schema, kind, "DELETE FROM child WHERE id IN (1, 4)").await;
         let xid = sql::one(&mut app, "SELECT atone_xid()").await.unwrap().unwrap();

@@ -1,9 +1,10 @@
 //! Runs tables and statements three ways on each server and compares the results.
 //!
-//! The direct run is the reference. A global transaction that commits must give the same responses and rows.
-//! One that rolls back must give the same responses and restore the initial rows byte for byte.
+//! The direct run is the reference. A global transaction uses tags, as a pool would. One that commits must give the same
+//! responses and rows. One that rolls back must give the same responses and restore the initial rows byte for byte.
 
 use atone_tests::fixture::{Fixture, Schema};
+use atone_tests::form::Form;
 use atone_tests::servers::Kind;
 use atone_tests::{sql, tier};
 use mysql_async::prelude::Queryable;
@@ -37,22 +38,21 @@ pub async fn check(name: &str, tables: &str, statements: &[&str]) {
     check_modes(name, tables, statements, &Mode::ALL).await;
 }
 
-/// Runs a case in these modes on both servers. The quick tier divides several modes between the servers.
+/// Runs a case in these modes on both servers. Outside the full tier, each server gets only some.
 pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &[Mode]) {
-    for (side, kind) in Kind::MYSQL_FAMILY.into_iter().enumerate() {
-        for (index, &mode) in modes.iter().enumerate() {
-            if !tier::is_full() && modes.len() > 1 && (index + name.len()) % 2 != side {
-                continue;
-            }
+    for kind in Kind::mysql_servers() {
+        let named =
+            if kind == Kind::Maria { [Mode::Autocommit, Mode::Local] } else { [Mode::Local, Mode::Prepared] };
+        for mode in tier::sample(&named, modes) {
             check_one(name, tables, statements, kind, mode).await;
         }
     }
 }
 
-/// Runs a case in every mode on one server, for syntax that the other lacks.
+/// Runs a case on one server, for syntax that the other lacks.
 pub async fn check_on(kind: Kind, name: &str, tables: &str, statements: &[&str]) {
-    for mode in tier::pick(&Mode::ALL[1..], &Mode::ALL) {
-        check_one(name, tables, statements, kind, *mode).await;
+    for mode in tier::sample(&[Mode::Local, Mode::Prepared], &Mode::ALL) {
+        check_one(name, tables, statements, kind, mode).await;
     }
 }
 
@@ -60,19 +60,19 @@ pub async fn check_on(kind: Kind, name: &str, tables: &str, statements: &[&str])
 pub async fn check_rollback(schema: &Schema<'_>, kind: Kind, conn: &mut Conn, statements: &[&str]) {
     let before = schema.dump(kind).await;
     for mode in Mode::ALL {
-        sql::begin(conn).await.unwrap();
-        for (statement, outcome) in statements.iter().zip(run(conn, statements, mode).await) {
+        let xid = sql::create(conn).await.unwrap();
+        for (statement, outcome) in statements.iter().zip(run_in(&xid, conn, statements, mode).await) {
             assert!(matches!(outcome, Outcome::Done { .. }), "{kind:?}, {mode:?}: {statement}: {outcome:?}");
         }
         assert_ne!(schema.dump(kind).await, before, "{kind:?}, {mode:?}: the case changes nothing");
-        assert_eq!(sql::rollback(conn).await.unwrap(), "rolled_back", "{kind:?}, {mode:?}");
+        assert_eq!(sql::roll_back_xid(conn, &xid).await.unwrap(), "rolled_back", "{kind:?}, {mode:?}");
         assert_eq!(schema.dump(kind).await, before, "{kind:?}, {mode:?}");
     }
 }
 
 async fn check_one(name: &str, tables: &str, statements: &[&str], kind: Kind, mode: Mode) {
     let place = format!("{name} on {kind:?}, {mode:?}");
-    let schema = Schema { fixture: Fixture::shared(), name: format!("shop_{name}") };
+    let schema = Schema::new(Fixture::shared(), &format!("shop_{name}"));
     let prepare = async || schema.prepare(kind, tables).await.expect("the schema's tables can be made");
     prepare().await;
     let mut direct = schema.direct(kind).await;
@@ -84,29 +84,29 @@ async fn check_one(name: &str, tables: &str, statements: &[&str], kind: Kind, mo
     let before = schema.dump(kind).await;
     assert_ne!(before, right, "{place}: the case changes nothing");
     let mut app = schema.app(kind).await;
-    let xid = sql::begin(&mut app).await.unwrap();
+    let xid = sql::create(&mut app).await.unwrap();
     compare(
         &format!("{place}, before a rollback"),
         statements,
-        &run(&mut app, statements, mode).await,
+        &run_in(&xid, &mut app, statements, mode).await,
         &expected,
     );
     assert_eq!(schema.dump(kind).await, right, "{place}: phase one left something else");
-    let status = sql::rollback(&mut app).await;
+    let status = sql::roll_back_xid(&mut app, &xid).await;
     assert_eq!(status.unwrap(), "rolled_back", "{place}");
     assert_eq!(schema.dump(kind).await, before, "{place}: rolled back, but not to what was");
     assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back", "{place}");
 
     prepare().await;
     app.query_drop(format!("USE {}", sql::quoted(&schema.name))).await.unwrap();
-    let xid = sql::begin(&mut app).await.unwrap();
+    let xid = sql::create(&mut app).await.unwrap();
     compare(
         &format!("{place}, before a commit"),
         statements,
-        &run(&mut app, statements, mode).await,
+        &run_in(&xid, &mut app, statements, mode).await,
         &expected,
     );
-    assert_eq!(sql::commit(&mut app).await.unwrap(), "committed", "{place}");
+    assert_eq!(sql::commit_xid(&mut app, &xid).await.unwrap(), "committed", "{place}");
     assert_eq!(schema.wait_until_idle(&xid).await, "committed", "{place}");
     assert_eq!(schema.dump(kind).await, right, "{place}: committed something else");
 }
@@ -118,6 +118,12 @@ fn compare(place: &str, statements: &[&str], got: &[Outcome], expected: &[Outcom
             "{place}: the left is through the proxy, the right direct, of: {statement}"
         );
     }
+}
+
+/// Like [`run`], with this tag.
+async fn run_in(xid: &str, conn: &mut Conn, statements: &[&str], mode: Mode) -> Vec<Outcome> {
+    let tagged: Vec<_> = statements.iter().map(|sql| Form::Tags.statement(sql, xid)).collect();
+    run(conn, &Vec::from_iter(tagged.iter().map(String::as_str)), mode).await
 }
 
 /// Runs statements and returns the responses. The session's clock is fixed so that runs are comparable.
@@ -160,6 +166,11 @@ pub async fn outcome(conn: &mut Conn, statement: &str, mode: Mode) -> Outcome {
 /// A schema of the shared fixture.
 pub async fn schema(name: &str, tables: &str) -> Schema<'static> {
     Fixture::shared().schema(name, tables).await
+}
+
+/// Like [`schema`], for a test that expects lock timeouts.
+pub async fn impatient_schema(name: &str, tables: &str) -> Schema<'static> {
+    schema(name, tables).await.impatient()
 }
 
 /// An application's connections to the order database and the account database.

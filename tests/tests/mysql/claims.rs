@@ -65,7 +65,7 @@ fn writes() -> [String; 4] {
 
 #[tokio::test]
 async fn skip_locked_passes_an_undecided_job() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("claims_skip", TABLES).await;
         let mut holder = inside(&schema, kind, ENQUEUE).await;
         let by_read =
@@ -95,7 +95,7 @@ async fn skip_locked_passes_an_undecided_job() {
 
 #[tokio::test]
 async fn it_does_so_in_a_global_transaction_too() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("claims_global", TABLES).await;
         let _holder = inside(&schema, kind, ENQUEUE).await;
         for claim in writes() {
@@ -112,7 +112,7 @@ async fn it_does_so_in_a_global_transaction_too() {
 /// The job arrives after the proxy has looked for undecided ones.
 #[tokio::test]
 async fn a_claim_that_meets_a_new_job_runs_again() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("claims_late", TABLES).await;
         for (before, after) in FIRST {
             let (mut worker, mut gate) = (schema.app(kind).await, schema.direct(kind).await);
@@ -147,7 +147,7 @@ async fn a_claim_that_meets_a_new_job_runs_again() {
 #[tokio::test]
 async fn an_update_with_limit_takes_the_next_job_after_an_undo() {
     let fixture = Fixture::without_reservations();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = fixture.schema("claims_limit", TABLES).await;
         for (is_global, (before, after)) in FIRST.into_iter().flat_map(|form| [(false, form), (true, form)]) {
             let (mut holder, mut worker) = (inside(&schema, kind, ENQUEUE).await, schema.app(kind).await);

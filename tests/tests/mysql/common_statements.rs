@@ -9,7 +9,7 @@ use mysql_async::{Row, prelude::Queryable};
 /// A string parameter has the session's collation, and may directly follow a keyword.
 #[tokio::test]
 async fn parameters_keep_their_server_side_meaning() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("ordinary_params", TABLES).await;
         let before = schema.dump(kind).await;
         for collation in ["utf8mb4_unicode_ci", "utf8mb4_general_ci", "utf8mb4_bin"] {
@@ -37,7 +37,7 @@ async fn parameters_keep_their_server_side_meaning() {
 #[tokio::test]
 async fn an_insert_only_account_can_insert() {
     let account = ("appendonly", "may-append");
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("ordinary_append", TABLES).await;
         let before = schema.dump(kind).await;
         let mut service = schema.service(kind).await.unwrap();
@@ -105,7 +105,7 @@ async fn insert_returning_returns_its_rows() {
 /// TypeORM sends DEFAULT for each generated key. In this mode that means 0, and no key is generated.
 #[tokio::test]
 async fn a_default_key_may_be_zero() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("ordinary_default", TABLES).await;
         let before = schema.dump(kind).await;
         for insert in
@@ -130,7 +130,7 @@ async fn a_default_key_may_be_zero() {
 #[tokio::test]
 async fn text_in_another_character_set_than_the_connections_is_refused() {
     let set = "SET NAMES latin1 | SET character_set_connection = utf8mb4";
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("ordinary_converted", TABLES).await;
         let mut app = inside(&schema, kind, set).await;
         let text = app.query_drop(b"UPDATE u SET v = 1 WHERE name = '\xe9'".to_vec()).await;

@@ -40,6 +40,7 @@ fn client_output(schema: &Schema<'_>, (kind, port): (Kind, u16), options: &str, 
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn the_vendors_clients_get_the_same_output_as_directly() {
     let schema = schema("compressed_clients", TABLES).await;
     let dir = TempDir::new("compression").unwrap();
@@ -71,7 +72,7 @@ async fn the_vendors_clients_get_the_same_output_as_directly() {
 #[tokio::test]
 async fn a_strict_driver_runs_global_transactions() {
     let schema = schema("compressed_driver", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let options = sql::options(schema.fixture.proxy.port(kind), APP, Some(&schema.name));
         let mut conn = Conn::new(options.compression(Compression::fast())).await.unwrap();
         let before = schema.dump(kind).await;
@@ -97,6 +98,7 @@ async fn a_strict_driver_runs_global_transactions() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn optional_metadata_is_not_offered_and_cannot_be_forced() {
     let schema = schema("optional_metadata", TABLES).await;
     let port = schema.fixture.proxy.port(Kind::MySql);

@@ -1,6 +1,6 @@
 //! Two global transactions that write the same row.
 
-use crate::case::{both, error_of, inside, schema};
+use crate::case::{both, error_of, impatient_schema, inside};
 use atone_tests::fixture::Fixture;
 use atone_tests::servers::Kind;
 use atone_tests::{sql, wait};
@@ -12,8 +12,8 @@ INSERT INTO t VALUES (1, 0), (2, 0);
 
 #[tokio::test]
 async fn the_second_waits_fails_and_succeeds_once_the_first_has_committed() {
-    let schema = schema("conflict", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("conflict", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
         let holder = sql::begin(&mut first).await.unwrap();
         first.query_drop("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
@@ -33,8 +33,8 @@ async fn the_second_waits_fails_and_succeeds_once_the_first_has_committed() {
 
 #[tokio::test]
 async fn the_row_is_free_after_a_rollback_too() {
-    let schema = schema("conflict_rollback", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("conflict_rollback", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
         sql::begin(&mut first).await.unwrap();
         first.query_drop("DELETE FROM t WHERE id = 1").await.unwrap();
@@ -51,8 +51,8 @@ async fn the_row_is_free_after_a_rollback_too() {
 
 #[tokio::test]
 async fn a_wait_that_ends_in_time_succeeds() {
-    let schema = schema("conflict_wait", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("conflict_wait", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
         let holder = sql::begin(&mut first).await.unwrap();
         first.query_drop("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
@@ -90,7 +90,7 @@ INSERT INTO s VALUES ('ada', 0);
 CREATE TABLE `odd ``name` (id INT PRIMARY KEY, v INT);
 INSERT INTO `odd ``name` VALUES (1, 0);
 ";
-    let schema = schema("conflict_spelt", tables).await;
+    let schema = impatient_schema("conflict_spelt", tables).await;
     for (first, second) in [
         (
             "SET time_zone = '+05:00' | UPDATE at SET k = NULL WHERE k = '2026-01-01 17:00:00'",
@@ -107,7 +107,7 @@ INSERT INTO `odd ``name` VALUES (1, 0);
             "SET sql_mode = 'ANSI_QUOTES' | UPDATE \"shop_conflict_spelt\".\"odd `name\" SET v = 2",
         ),
     ] {
-        for kind in Kind::MYSQL_FAMILY {
+        for kind in Kind::mysql_servers() {
             let mut holder = inside(&schema, kind, first).await;
             for global in [true, false] {
                 let mut other = schema.app(kind).await;
@@ -124,8 +124,8 @@ INSERT INTO `odd ``name` VALUES (1, 0);
 
 #[tokio::test]
 async fn a_conflict_rolls_the_local_transaction_back() {
-    let schema = schema("conflict_local", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("conflict_local", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
         sql::begin(&mut first).await.unwrap();
         first.query_drop("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
@@ -145,8 +145,9 @@ async fn a_conflict_rolls_the_local_transaction_back() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn the_same_key_in_two_databases_is_two_rows() {
-    let schema = schema("conflict_none", TABLES).await;
+    let schema = impatient_schema("conflict_none", TABLES).await;
     let (mut orders, mut accounts) = both(&schema).await;
     sql::begin(&mut orders).await.unwrap();
     sql::begin(&mut accounts).await.unwrap();
@@ -161,8 +162,8 @@ async fn keys_that_the_database_calls_equal_are_one_key() {
     let tables =
         "CREATE TABLE s (k VARCHAR(20) CHARACTER SET utf8mb4 COLLATE utf8mb4_general_ci PRIMARY KEY, v INT);
         INSERT INTO s VALUES ('Straße', 0);\n";
-    let schema = schema("conflict_collation", tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("conflict_collation", tables).await;
+    for kind in Kind::mysql_servers() {
         let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
         sql::begin(&mut first).await.unwrap();
         first.query_drop("DELETE FROM s WHERE k = 'STRASE'").await.unwrap();
@@ -179,8 +180,8 @@ async fn keys_that_the_database_calls_equal_are_one_key() {
 async fn a_unique_value_that_was_deleted_is_still_taken() {
     let tables = "CREATE TABLE u (id INT PRIMARY KEY, name VARCHAR(20) UNIQUE);
         INSERT INTO u VALUES (1, 'dup');\n";
-    let schema = schema("conflict_unique", tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("conflict_unique", tables).await;
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
         sql::begin(&mut first).await.unwrap();
@@ -199,7 +200,7 @@ async fn a_disconnected_client_leaves_the_queue() {
     let fixture = Fixture::without_reservations();
     let schema = fixture.schema("conflict_gone", TABLES).await;
     let api = schema.fixture.api();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
         let holder = sql::begin(&mut first).await.unwrap();
         first.query_drop("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();

@@ -25,7 +25,7 @@ async fn waited_for(schema: &Schema<'_>, xid: &str) {
 #[tokio::test]
 async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
     let fixture = Fixture::without_reservations();
-    for (kind, global) in Kind::MYSQL_FAMILY.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
+    for (kind, global) in Kind::mysql_servers().into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
         let schema = fixture.schema("deadlock_mixed", TABLES).await;
         let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
         let first = sql::begin(&mut one).await.unwrap();
@@ -64,7 +64,7 @@ async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
 /// A locking read waits and becomes a deadlock victim like a write.
 #[tokio::test]
 async fn a_locking_read_can_be_the_deadlock_victim() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("circle_read", TABLES).await;
         for reader_is_younger in [true, false] {
             let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
@@ -100,7 +100,7 @@ async fn a_locking_read_can_be_the_deadlock_victim() {
 #[tokio::test]
 async fn a_session_can_set_its_lock_wait() {
     let schema = schema("lock_wait", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
         let first = sql::begin(&mut one).await.unwrap();
         one.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();

@@ -146,7 +146,7 @@ async fn warm_schema<'w>(fixture: &'w Fixture, kind: Kind, schema: &str) -> Sche
 const MALFORMED: [&str; 4] =
     ["too few parameters", "too many parameters", "a time that is cut short", "empty and short commands"];
 
-/// Runs each session with both sets of client capabilities. The quick tier uses one set per server.
+/// Runs each session with both sets of client capabilities. Outside the full tier, each server gets one set.
 async fn differential(kind: Kind, schema: &str, sessions: &[(&str, &str)]) {
     let play = async |schema: &Schema<'_>, name: &str, script: &str| {
         let one = if kind == Kind::Maria { Capabilities::Old } else { Capabilities::New };
@@ -163,6 +163,7 @@ async fn differential(kind: Kind, schema: &str, sessions: &[(&str, &str)]) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn text_on_mysql() {
     differential(Kind::MySql, "differential_text_mysql", TEXT).await;
 }
@@ -173,6 +174,7 @@ async fn text_on_mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn binary_on_mysql() {
     differential(Kind::MySql, "differential_binary_mysql", BINARY).await;
 }
@@ -184,6 +186,7 @@ async fn binary_on_mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn guarded_on_mysql() {
     differential(Kind::MySql, "differential_guard_mysql", &[GUARDED, WAITING].concat()).await;
 }
@@ -195,6 +198,7 @@ async fn guarded_on_mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn transactions_on_mysql() {
     differential(Kind::MySql, "differential_transactions_mysql", TRANSACTIONS).await;
 }
@@ -206,7 +210,7 @@ async fn transactions_on_mariadb() {
 
 #[tokio::test]
 async fn tracked_on_both() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         // MariaDB leaves a flag set for clients whose capabilities cannot express it.
         let play = async |schema: &Schema<'_>, name: &str, script: &str| {
             compare(schema, kind, Capabilities::New, name, script).await.err()
@@ -224,7 +228,7 @@ async fn many_columns_and_parameters() {
     let values = (0..2000).map(|n| n.to_string()).collect::<Vec<_>>().join(" | ");
     let script = format!("Q {columns}\nP c {columns}\nE c\nP p SELECT {marks}\nE p {values}");
     let short = format!("P p SELECT {marks}\nE p {values}\nE p 1");
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         differential(kind, "differential_wide", &[("wide", &script), (MALFORMED[0], &short)]).await;
     }
 }

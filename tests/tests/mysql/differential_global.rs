@@ -146,6 +146,7 @@ fn begin_as(lines: &[String], known: &[&str]) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn text_inside_on_mysql() {
     differential(Kind::MySql, "inside_text_mysql", TEXT, &[refused::TEXT]).await;
 }
@@ -157,6 +158,7 @@ async fn text_inside_on_mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn binary_inside_on_mysql() {
     differential(Kind::MySql, "inside_binary_mysql", BINARY, &[refused::BINARY_BY_MYSQL, refused::BINARY])
         .await;
@@ -168,6 +170,7 @@ async fn binary_inside_on_mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn transactions_inside_on_mysql() {
     differential(Kind::MySql, "inside_transactions_mysql", TRANSACTIONS, &[refused::TRANSACTIONS]).await;
 }
@@ -179,6 +182,7 @@ async fn transactions_inside_on_mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn guarded_inside_on_mysql() {
     differential(Kind::MySql, "inside_guarded_mysql", GUARDED, &[refused::GUARDED]).await;
 }
@@ -190,7 +194,7 @@ async fn guarded_inside_on_mariadb() {
 
 #[tokio::test]
 async fn tracked_inside_on_both() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         differential_of((kind, Capabilities::New), "inside_tracked", TRACKED, &[]).await;
     }
 }

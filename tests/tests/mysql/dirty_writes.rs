@@ -15,7 +15,7 @@ INSERT INTO t VALUES (1, 10), (2, 20);
 async fn a_dirty_row_blocks_until_it_is_fixed() {
     let schema = schema("dirty", TABLES).await;
     let api = schema.fixture.api();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         let xid = sql::begin(&mut conn).await.unwrap();
@@ -53,7 +53,7 @@ async fn a_dirty_row_blocks_until_it_is_fixed() {
 #[tokio::test]
 async fn an_already_restored_row_is_not_dirty() {
     let schema = schema("dirty_undone", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         let xid = sql::begin(&mut conn).await.unwrap();
@@ -74,7 +74,7 @@ async fn an_already_restored_row_is_not_dirty() {
 async fn deleted_and_reinserted_rows_are_dirty() {
     let schema = schema("dirty_gone", TABLES).await;
     let api = schema.fixture.api();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for (write, behind, fix) in [
             (
                 "UPDATE t SET v = 11 WHERE id = 1",
@@ -111,7 +111,7 @@ async fn deleted_and_reinserted_rows_are_dirty() {
 async fn a_table_that_changed_in_between() {
     let schema = schema("dirty_shape", TABLES).await;
     let api = schema.fixture.api();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for (change, back, word) in [
             ("ALTER TABLE t DROP COLUMN v", None, "column v"),
             ("ALTER TABLE t RENAME COLUMN v TO w", Some("ALTER TABLE t RENAME COLUMN w TO v"), "column v"),
@@ -173,7 +173,7 @@ INSERT INTO t VALUES (1, 'new', 'a,b', 0), (2, 'it''s \\\\ paid', 'b', 0);
 ";
     let schema = schema("dirty_labels", LABELLED).await;
     let api = schema.fixture.api();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for (change, blocks) in [
             ("ALTER TABLE t MODIFY e ENUM('it''s \\\\ paid','new') NOT NULL", true),
             ("ALTER TABLE t MODIFY s SET('b','a')", true),
@@ -231,7 +231,7 @@ INSERT INTO t VALUES ('One', 1);
 ";
     let schema = schema("dirty_collation", KEYED).await;
     let api = schema.fixture.api();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for write in [
             "INSERT INTO t VALUES ('Two', 2)",
             "UPDATE t SET v = 9 WHERE id = 'one'",

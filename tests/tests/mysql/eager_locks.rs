@@ -1,6 +1,6 @@
 //! Locking reads as ORMs send them: in a derived table, ordered by position, and with a cursor.
 
-use crate::case::{check, error_of, inside, schema};
+use crate::case::{check, error_of, impatient_schema, inside};
 use atone_tests::mysql::{Raw, raw::Capabilities, script::play};
 use atone_tests::servers::{Kind, database::APP};
 use atone_tests::sql;
@@ -44,8 +44,8 @@ async fn they_return_what_a_direct_run_does() {
 
 #[tokio::test]
 async fn they_lock_the_rows_that_they_return() {
-    let schema = schema("eager_locks", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("eager_locks", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut other = schema.app(kind).await;
         other.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
         for (read, authors, books) in READS {
@@ -70,9 +70,9 @@ async fn they_lock_the_rows_that_they_return() {
 
 #[tokio::test]
 async fn a_cursor_locks_its_rows() {
-    let schema = schema("eager_cursor", TABLES).await;
+    let schema = impatient_schema("eager_cursor", TABLES).await;
     let reads = "P a SELECT id FROM author WHERE id > ? FOR UPDATE\nO a 2\nF a 5\nQ BEGIN\nO a 1\nF a 1\nF a 5\nQ COMMIT";
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let on = async |port: u16, first: &str| {
             let connect = async || Raw::connect(port, APP, &schema.name, Capabilities::Old).await;
             let log = play(&format!("{first}\n{reads}"), connect).await.unwrap();

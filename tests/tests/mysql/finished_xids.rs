@@ -1,6 +1,6 @@
 //! An xid that is finished or unknown: an error, never a silent local write.
 
-use crate::case::{both, schema};
+use crate::case::schema;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
 use mysql_async::Conn;
@@ -24,7 +24,7 @@ async fn must_fail(conn: &mut Conn, statements: &[&str]) -> (u16, String) {
 async fn a_session_still_bound_cannot_write() {
     let schema = schema("finished", TABLES).await;
     let api = schema.fixture.api();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for commit in [true, false] {
             for statements in [&["UPDATE t SET v = 5"][..], &["BEGIN", "UPDATE t SET v = 5", "COMMIT"][..]] {
                 let mut conn = schema.app(kind).await;
@@ -49,7 +49,8 @@ async fn a_session_still_bound_cannot_write() {
 async fn a_finished_xid_cannot_be_joined_to_write() {
     let schema = schema("finished_join", TABLES).await;
     let before = schema.dump_both().await;
-    let (mut orders, mut accounts) = both(&schema).await;
+    let kind = Kind::mysql_servers()[0];
+    let (mut orders, mut accounts) = (schema.app(kind).await, schema.app(kind).await);
     let xid = sql::begin(&mut orders).await.unwrap();
     orders.query_drop("UPDATE t SET v = v + 1").await.unwrap();
     sql::rollback(&mut orders).await.unwrap();
@@ -64,7 +65,7 @@ async fn a_finished_xid_cannot_be_joined_to_write() {
 async fn an_unknown_or_malformed_xid_is_an_error() {
     let schema = schema("unknown", TABLES).await;
     let before = schema.dump_both().await;
-    let (mut conn, _) = both(&schema).await;
+    let mut conn = schema.app(Kind::mysql_servers()[0]).await;
     for xid in ["no xid", "'' or 1", "00000000000000000000000000", "ZZZZZZZZZZZZZZZZZZZZZZZZZZ"] {
         let xid = xid.replace('\'', "''");
         must_fail(&mut conn, &[&format!("SELECT atone_join('{xid}')"), "UPDATE t SET v = 7"]).await;
@@ -77,19 +78,18 @@ async fn an_unknown_or_malformed_xid_is_an_error() {
 }
 
 #[tokio::test]
-async fn ending_twice_returns_the_first_outcome_or_an_error() {
+async fn a_commit_can_be_repeated_and_not_reversed() {
     let schema = schema("twice", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut conn = schema.app(kind).await;
         let xid = sql::begin(&mut conn).await.unwrap();
         conn.query_drop("UPDATE t SET v = v + 1").await.unwrap();
         assert_eq!(sql::commit(&mut conn).await.unwrap(), "committed");
         let after = schema.dump(kind).await;
         assert!(sql::one(&mut conn, "SELECT atone_xid()").await.unwrap().is_none(), "the end unbinds");
-        let again = sql::one(&mut conn, &format!("SELECT atone_commit('{xid}')")).await;
-        assert!(again.is_err() || again.unwrap().as_deref() == Some("committed"));
-        let other = sql::one(&mut conn, &format!("SELECT atone_rollback('{xid}')")).await;
-        assert!(other.is_err() || other.unwrap().as_deref() == Some("committed"));
+        assert_eq!(sql::commit_xid(&mut conn, &xid).await.unwrap(), "committed");
+        let (code, message) = sql::error_of(&mut conn, &format!("SELECT atone_rollback('{xid}')")).await;
+        assert!(code == 1792 && message.contains("committed"), "{kind:?}: {code} {message}");
         let (code, _) = schema.fixture.api().rollback(&xid).unwrap();
         assert_eq!(code, 409);
         assert_eq!(schema.wait_until_idle(&xid).await, "committed");
@@ -100,7 +100,7 @@ async fn ending_twice_returns_the_first_outcome_or_an_error() {
 #[tokio::test]
 async fn after_the_end_writes_are_local_again() {
     let schema = schema("local_again", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut conn = schema.app(kind).await;
         sql::begin(&mut conn).await.unwrap();
         conn.query_drop("UPDATE t SET v = 1").await.unwrap();

@@ -1,7 +1,7 @@
 //! A foreign key's parent row is locked while an undo may depend on it. Transactions that add or remove
 //! references share the lock.
 
-use crate::case::schema;
+use crate::case::impatient_schema;
 use atone_tests::foreign_keys::{CASES, Case, TABLES};
 use atone_tests::servers::Kind;
 use atone_tests::sql;
@@ -9,9 +9,9 @@ use mysql_async::prelude::Queryable;
 
 #[tokio::test]
 async fn a_referenced_parent_row_is_locked() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for Case { held, waits, free } in &CASES {
-            let schema = schema("references", TABLES).await;
+            let schema = impatient_schema("references", TABLES).await;
             let (mut holder, mut local, mut global) =
                 (schema.app(kind).await, schema.app(kind).await, schema.app(kind).await);
             for conn in [&mut local, &mut global] {

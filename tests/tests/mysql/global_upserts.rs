@@ -1,6 +1,6 @@
 //! ON DUPLICATE KEY UPDATE, INSERT IGNORE, REPLACE and INSERT … SELECT in a global transaction.
 
-use crate::case::{check, check_on, check_rollback, error_of, inside, schema};
+use crate::case::{check, check_on, check_rollback, error_of, impatient_schema, inside};
 use atone_tests::fixture::Schema;
 use atone_tests::servers::{Kind, database::APP};
 use atone_tests::{sql, wait};
@@ -70,6 +70,11 @@ const SELECTS: &[&str] = &[
 #[tokio::test]
 async fn on_duplicate_key_update() {
     check("on_duplicate", TABLES, ON_DUPLICATE).await;
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn on_duplicate_key_update_with_a_row_alias() {
     let alias = "INSERT INTO kv (id, name, v) VALUES (1, 'one', 7), (9, 'n', 7) AS new \
         ON DUPLICATE KEY UPDATE id = new.id, v = new.v + kv.v";
     let columns = "INSERT INTO copy VALUES (2, 7) AS new (a, b) ON DUPLICATE KEY UPDATE v = b";
@@ -106,8 +111,8 @@ async fn counting_found_rows(schema: &Schema<'_>, kind: Kind) -> Conn {
 /// With CLIENT_FOUND_ROWS, which most drivers set, the server counts an unchanged row like an inserted one.
 #[tokio::test]
 async fn with_found_rows_and_parameters() {
-    let schema = schema("upsert_found_rows", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("upsert_found_rows", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut conn = counting_found_rows(&schema, kind).await;
         for statements in [ON_DUPLICATE, IGNORE_AND_REPLACE, &SELECTS[..SELECTS.len() - 1]] {
             check_rollback(&schema, kind, &mut conn, statements).await;
@@ -127,8 +132,8 @@ async fn with_found_rows_and_parameters() {
 /// Another session commits the same key after the proxy has looked for it. The rollback must keep that row.
 #[tokio::test]
 async fn a_concurrent_insert_of_the_same_key_survives_the_rollback() {
-    let schema = schema("upsert_race", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("upsert_race", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (mut other, mut app) = (schema.direct(kind).await, counting_found_rows(&schema, kind).await);
         app.query_drop("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED").await.unwrap();
         for (statement, code) in [
@@ -166,8 +171,8 @@ async fn a_concurrent_insert_of_the_same_key_survives_the_rollback() {
 /// Looking for a missing key with a lock would make these two wait for each other at REPEATABLE READ.
 #[tokio::test]
 async fn upserts_of_different_new_keys_do_not_block_each_other() {
-    let schema = schema("upsert_gaps", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("upsert_gaps", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let upsert = |id: u8| {
             format!(
                 "SET innodb_lock_wait_timeout = 1 | BEGIN | INSERT INTO copy VALUES ({id}, 1) ON DUPLICATE KEY UPDATE v = 2"
@@ -183,8 +188,8 @@ async fn upserts_of_different_new_keys_do_not_block_each_other() {
 /// The row that made an upsert do nothing may still be rolled back.
 #[tokio::test]
 async fn an_upsert_waits_for_the_row_that_it_leaves_unchanged() {
-    let schema = schema("upsert_relies", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("upsert_relies", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut holder = inside(&schema, kind, "INSERT INTO link (a, b) VALUES (5, 5)").await;
         for upsert in [
             "INSERT IGNORE INTO link (a, b) VALUES (5, 5)",

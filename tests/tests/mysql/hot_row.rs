@@ -41,7 +41,7 @@ async fn every_client_eventually_gets_a_hot_row() {
     let _alone = atone_tests::load::run_alone();
     let tables = "CREATE TABLE hot (id INT PRIMARY KEY, v INT);\nINSERT INTO hot VALUES (1, 0);\n";
     let schema = schema("hot_row", tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         join_all((0..CLIENTS).map(|client| add(&schema, kind, client))).await;
         let sum = sql::one(&mut schema.direct(kind).await, "SELECT v FROM hot").await.unwrap();
         assert_eq!(sum, Some(CLIENTS.to_string()), "{kind:?}");

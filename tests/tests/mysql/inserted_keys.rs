@@ -1,6 +1,6 @@
 //! INSERT whose keys are not all plain values: computed ones, defaults, and a mixture of given and generated ones.
 
-use crate::case::{Mode, check, check_modes, schema};
+use crate::case::{Mode, check, check_modes, impatient_schema};
 use atone_tests::{servers::Kind, sql};
 use mysql_async::{Params, prelude::Queryable};
 
@@ -134,8 +134,8 @@ CREATE TABLE s (k VARCHAR(40) PRIMARY KEY, v INT);
 CREATE TABLE kv (id INT AUTO_INCREMENT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 1);
 ";
-    let schema = schema("computed_bound", tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("computed_bound", tables).await;
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         for commits in [false, true] {
             let mut app = schema.app(kind).await;
@@ -166,8 +166,8 @@ async fn keys_generated_by_other_sessions_are_not_captured() {
     let tables = "CREATE TABLE kv (id INT AUTO_INCREMENT PRIMARY KEY, who INT, n INT);
 INSERT INTO kv VALUES (10, 0, 0);
 ";
-    let schema = schema("mixed_concurrent", tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("mixed_concurrent", tables).await;
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         // Other sessions insert concurrently.
         let mut other = schema.direct(kind).await;
@@ -220,8 +220,8 @@ CREATE TABLE n (id INT PRIMARY KEY, v INT);
 CREATE TABLE x (k VARCHAR(40) DEFAULT (UUID()) PRIMARY KEY, v INT);
 CREATE TABLE mp (id INT AUTO_INCREMENT, user VARCHAR(9), PRIMARY KEY (id, user));
 ";
-    let schema = schema("unaskable", tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("unaskable", tables).await;
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut app = schema.app(kind).await;
         for (statement, named) in [

@@ -1,7 +1,7 @@
 //! With `@atone_isolation = 'read_committed'`, plain reads never see undecided writes, or writes that were
 //! undone during the read.
 
-use crate::case::schema;
+use crate::case::impatient_schema;
 use atone_tests::fixture::Schema;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Kind, Proxy};
@@ -65,8 +65,8 @@ async fn writer(schema: &Schema<'_>, kind: Kind, writes: &[&str]) -> (Conn, Stri
 #[tokio::test]
 async fn every_way_to_set_the_level_and_to_read() {
     const SET: &str = "SET @atone_isolation = 'read_committed'";
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("wanted", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("wanted", TABLES).await;
         let mut free = schema.app(kind).await;
         for sql in ["BEGIN", SET, "SELECT v FROM t WHERE id = 1", "COMMIT"] {
             run(&mut free, sql).await;
@@ -132,7 +132,7 @@ async fn end(conn: &mut Conn, how: &str) {
 async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
     for kind in Kind::mysql_servers() {
         for ended in ["committed", "rolled_back"] {
-            let schema = schema("isolation_waits", TABLES).await;
+            let schema = impatient_schema("isolation_waits", TABLES).await;
             let mut loose = schema.direct(kind).await;
             let mut before = Vec::new();
             for sql in READS {
@@ -183,7 +183,7 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
 #[tokio::test]
 async fn a_read_repeats_after_an_undo_just_before_its_check() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("isolation_undone", TABLES).await;
+        let schema = impatient_schema("isolation_undone", TABLES).await;
         let database = schema.fixture.database(kind);
         let mut proxy =
             Proxy::start(Profile::Debug, Some(&schema.fixture.coordinator.grpc()), &[database]).unwrap();
@@ -224,7 +224,7 @@ async fn a_read_repeats_after_an_undo_just_before_its_check() {
 #[tokio::test]
 async fn the_variable_has_two_values_and_what_cannot_be_checked_is_refused() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("isolation_setting", TABLES).await;
+        let schema = impatient_schema("isolation_setting", TABLES).await;
         let (mut writer, _) = writer(&schema, kind, &WRITES[..1]).await;
         let mut conn = schema.app(kind).await;
         run(&mut conn, "SET @atone_lock_wait_ms = 0").await;
@@ -291,7 +291,7 @@ async fn the_variable_has_two_values_and_what_cannot_be_checked_is_refused() {
 #[tokio::test]
 async fn it_does_not_need_local_writes_to_be_guarded() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("isolation_pass", TABLES).await;
+        let schema = impatient_schema("isolation_pass", TABLES).await;
         let coordinator = schema.fixture.coordinator.grpc();
         let databases = [schema.fixture.database(kind)];
         let more = "local_writes = \"pass\"";
@@ -317,7 +317,7 @@ async fn it_does_not_need_local_writes_to_be_guarded() {
 #[tokio::test]
 async fn a_writer_fails_on_rollback_and_a_disconnected_reader_stops_waiting() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("isolation_wrote", TABLES).await;
+        let schema = impatient_schema("isolation_wrote", TABLES).await;
         let mut conn = strict(&schema, kind).await;
         let mut gone = strict(&schema, kind).await;
         let (mut writer, xid) = writer(&schema, kind, &WRITES).await;

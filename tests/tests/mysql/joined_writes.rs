@@ -59,6 +59,7 @@ async fn deletes_from_joins() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn with_before_a_write() {
     let statements = [
         "WITH c AS (SELECT 1 AS id) UPDATE emp SET pay = 5 WHERE id IN (SELECT id FROM c)",
@@ -72,7 +73,7 @@ async fn with_before_a_write() {
 #[tokio::test]
 async fn a_join_with_parameters() {
     let schema = schema("join_parameters", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (before, mut conn) = (schema.dump(kind).await, schema.app(kind).await);
         sql::begin(&mut conn).await.unwrap();
         let update = "UPDATE emp e JOIN merit m ON m.grade = e.grade + ? SET e.pay = ? WHERE e.name <> ?";

@@ -1,6 +1,6 @@
 //! Tables without a key: the whole row is the key, and equal rows are counted.
 
-use crate::case::{check, error_of, inside, retry, schema};
+use crate::case::{check, error_of, impatient_schema, inside, retry};
 use atone_tests::servers::Kind;
 use atone_tests::sql;
 use mysql_async::prelude::Queryable;
@@ -51,8 +51,8 @@ async fn values_that_the_server_makes() {
 
 #[tokio::test]
 async fn a_row_is_locked_by_its_values() {
-    let schema = schema("keyless_locks", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("keyless_locks", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let script = "UPDATE post_seq SET next_val = 51 | INSERT INTO post_tag VALUES (3, 'c')";
         let mut holder = inside(&schema, kind, script).await;
         let mut global = inside(&schema, kind, "SET @atone_lock_wait_ms = 0").await;
@@ -77,8 +77,8 @@ async fn a_row_is_locked_by_its_values() {
 
 #[tokio::test]
 async fn a_row_that_was_changed_behind_the_proxy_blocks_the_undo() {
-    let schema = schema("keyless_dirty", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("keyless_dirty", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (before, mut direct) = (schema.dump(kind).await, schema.direct(kind).await);
         let mut app = inside(&schema, kind, "UPDATE post_seq SET next_val = 51").await;
         let xid = sql::one(&mut app, "SELECT atone_xid()").await.unwrap().unwrap();

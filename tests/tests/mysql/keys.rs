@@ -1,6 +1,6 @@
 //! UPDATE of key columns: rows that move to other keys, and back.
 
-use crate::case::{Mode, check, check_modes, schema};
+use crate::case::{Mode, check, check_modes, impatient_schema};
 use atone_tests::{servers::Kind, sql};
 use mysql_async::prelude::Queryable;
 
@@ -178,8 +178,8 @@ INSERT INTO k VALUES (1, 1);
 
 #[tokio::test]
 async fn both_keys_are_locked() {
-    let schema = schema("key_locks", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("key_locks", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (mut app, mut other) = (schema.app(kind).await, schema.app(kind).await);
         let xid = sql::begin(&mut app).await.unwrap();
         app.query_drop("UPDATE t SET id = 50 WHERE id = 1").await.unwrap();
@@ -215,8 +215,8 @@ async fn many_rows_move() {
 
 #[tokio::test]
 async fn a_dirty_write_to_either_key_blocks_the_rollback() {
-    let schema = schema("key_strangers", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("key_strangers", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         for (outsider, fix) in [
             ("INSERT INTO t (id, u) VALUES (1, 77)", "DELETE FROM t WHERE id = 1"),
@@ -245,7 +245,7 @@ async fn a_dirty_write_to_either_key_blocks_the_rollback() {
 
 #[tokio::test]
 async fn unpredictable_keys_are_refused() {
-    let schema = schema(
+    let schema = impatient_schema(
         "key_refused",
         "CREATE TABLE t (id INT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 10), (2, 20);
@@ -262,7 +262,7 @@ INSERT INTO y VALUES (0, 1), (1999, 1);
 ",
     )
     .await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut app = schema.app(kind).await;
         for (statement, named) in [

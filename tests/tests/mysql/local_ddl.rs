@@ -1,7 +1,7 @@
 //! TRUNCATE, DROP and ALTER outside global transactions wait until the table has no global locks, or fail. An
 //! undo therefore finds its table unchanged.
 
-use crate::case::schema;
+use crate::case::impatient_schema;
 use atone_tests::fixture::Schema;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
@@ -26,8 +26,8 @@ async fn holder(schema: &Schema<'_>, kind: Kind) -> Conn {
 
 #[tokio::test]
 async fn a_table_with_locked_rows_cannot_be_altered() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("tables_stay", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("tables_stay", TABLES).await;
         let before = schema.dump(kind).await;
         let mut taking = vec![
             "TRUNCATE t".to_owned(),
@@ -74,8 +74,8 @@ async fn a_table_with_locked_rows_cannot_be_altered() {
 
 #[tokio::test]
 async fn other_tables_and_harmless_ddl_do_not_wait() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("tables_free", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("tables_free", TABLES).await;
         let mut holder = holder(&schema, kind).await;
         let mut other = schema.app(kind).await;
         for text in [
@@ -105,8 +105,8 @@ async fn other_tables_and_harmless_ddl_do_not_wait() {
 /// A statement that is killed while the proxy waits for its table does not run.
 #[tokio::test]
 async fn a_statement_killed_while_waiting_does_not_run() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("tables_vain", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("tables_vain", TABLES).await;
         let before = schema.dump(kind).await;
         let mut holder = schema.app(kind).await;
         sql::begin(&mut holder).await.unwrap();
@@ -135,9 +135,9 @@ async fn a_statement_killed_while_waiting_does_not_run() {
 /// The holder's local transaction is still open when the statement arrives, so it has no global lock yet.
 #[tokio::test]
 async fn a_local_transaction_under_way_is_waited_for_as_well() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for (text, end) in [("TRUNCATE t", "committed"), ("ALTER TABLE t DROP COLUMN w", "rolled_back")] {
-            let schema = schema("tables_drain", TABLES).await;
+            let schema = impatient_schema("tables_drain", TABLES).await;
             let mut holder = schema.app(kind).await;
             let before = sql::one(&mut holder, "SELECT SUM(v) FROM t").await.unwrap();
             let xid = sql::begin(&mut holder).await.unwrap();
@@ -171,8 +171,8 @@ async fn a_local_transaction_under_way_is_waited_for_as_well() {
 async fn a_trigger_of_a_recreated_test_schema_is_known_at_once() {
     let tables = format!("{TABLES}CREATE VIEW tv AS SELECT * FROM t;\n");
     let trigger = "CREATE TRIGGER noted AFTER UPDATE ON other FOR EACH ROW UPDATE t SET v = 0";
-    let schema = schema("ddl_recreated", &tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("ddl_recreated", &tables).await;
+    for kind in Kind::mysql_servers() {
         // A write through a view loads the dependencies of all tables.
         schema.app(kind).await.query_drop("UPDATE tv SET v = 2").await.unwrap();
         schema.prepare(kind, &format!("{tables}{trigger}")).await.unwrap();

@@ -1,7 +1,7 @@
 //! Reads and writes outside global transactions that are easy to miss: unusual protocol commands, statements
 //! after errors that end a local transaction, and misleading tokens.
 
-use crate::case::{error_of, inside, schema};
+use crate::case::{error_of, impatient_schema, inside};
 use crate::differential::connect;
 use crate::local_writes::{TABLES, holding, refused, value};
 use atone_tests::fixture::Fixture;
@@ -15,8 +15,8 @@ const HELD: &str = "UPDATE t SET v = 5 WHERE id = 1";
 
 #[tokio::test]
 async fn no_protocol_command_bypasses_a_lock() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("corner_doors", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("corner_doors", TABLES).await;
         let mut holder = holding(&schema, kind, HELD).await;
         let port = schema.fixture.proxy.port(kind);
         let mut scripts = vec![
@@ -52,7 +52,7 @@ async fn no_protocol_command_bypasses_a_lock() {
 /// Connector/J prepares and executes in one go, and names the statement by -1.
 #[tokio::test]
 async fn the_statement_prepared_last_may_join() {
-    let schema = schema("corner_last", TABLES).await;
+    let schema = impatient_schema("corner_last", TABLES).await;
     let kind = Kind::Maria;
     let port = schema.fixture.proxy.port(kind);
     let script = "P b SELECT atone_begin()\nE 4294967295\nP w UPDATE t SET v = 77 WHERE id = 1\nE 4294967295\nP x SELECT atone_rollback()\nE 4294967295";
@@ -64,9 +64,10 @@ async fn the_statement_prepared_last_may_join() {
 
 #[tokio::test]
 async fn tokens_that_resemble_locking_clauses_do_not_wait() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema =
-            schema("corner_words", &format!("{TABLES}CREATE TABLE block (id INT, t_id INT);\n")).await;
+            impatient_schema("corner_words", &format!("{TABLES}CREATE TABLE block (id INT, t_id INT);\n"))
+                .await;
         let mut holder = holding(&schema, kind, HELD).await;
         let mut reader = schema.app(kind).await;
         reader.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
@@ -86,7 +87,7 @@ async fn tokens_that_resemble_locking_clauses_do_not_wait() {
 /// The server has rolled back the local transaction, and reports it in reply to the proxy's query.
 #[tokio::test]
 async fn a_row_changed_since_the_snapshot_ends_the_local_transaction() {
-    let schema = schema("corner_snapshot", TABLES).await;
+    let schema = impatient_schema("corner_snapshot", TABLES).await;
     let kind = Kind::Maria;
     let mut other = schema.direct(kind).await;
     for (round, write) in ["UPDATE t SET v = v + 1 WHERE v = 20", "SELECT v FROM t WHERE id = 2 FOR UPDATE"]
@@ -113,8 +114,8 @@ async fn a_row_changed_since_the_snapshot_ends_the_local_transaction() {
 /// Django reads a row and its related rows this way.
 #[tokio::test]
 async fn a_join_with_a_limit_holds_the_rows_that_it_gives() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("corner_join", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("corner_join", TABLES).await;
         let read =
             "SELECT k.id, p.id FROM k INNER JOIN p ON k.p_id = p.id WHERE k.id = 1 LIMIT 21 FOR UPDATE";
         let mut reader = inside(&schema, kind, read).await;
@@ -135,8 +136,8 @@ async fn a_join_with_a_limit_holds_the_rows_that_it_gives() {
 /// Laravel's workers take their next job this way.
 #[tokio::test]
 async fn a_prepared_read_after_begin_skips_locked_rows() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("corner_jobs", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("corner_jobs", TABLES).await;
         let mut holder = holding(&schema, kind, HELD).await;
         let port = schema.fixture.proxy.port(kind);
         let script = "Q START TRANSACTION\nP s SELECT v FROM t ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED\nE s\nQ COMMIT";

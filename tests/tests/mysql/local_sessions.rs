@@ -1,6 +1,6 @@
 //! Writes outside global transactions in sessions with unusual settings, limited privileges or errors.
 
-use crate::case::{error_of, schema};
+use crate::case::{error_of, impatient_schema};
 use crate::local_writes::{TABLES, holding, value};
 use atone_tests::mysql::driver_flags;
 use atone_tests::servers::Kind;
@@ -13,8 +13,8 @@ use mysql_async::prelude::Queryable;
 async fn settings_changed_by_a_procedure_are_noticed() {
     let more = "CREATE PROCEDURE spread() BEGIN SET SESSION auto_increment_increment = 5; UPDATE t SET v = 1 WHERE id = 3; END;\n";
     for call in ["CALL spread()", "BEGIN | CALL spread() | COMMIT"] {
-        let schema = schema("local_settings", &format!("{TABLES}{more}")).await;
-        for kind in Kind::MYSQL_FAMILY {
+        let schema = impatient_schema("local_settings", &format!("{TABLES}{more}")).await;
+        for kind in Kind::mysql_servers() {
             let mut app = schema.app(kind).await;
             app.query_drop("UPDATE t SET v = 1 WHERE id = 2").await.unwrap();
             for statement in call.split(" | ") {
@@ -31,8 +31,8 @@ async fn settings_changed_by_a_procedure_are_noticed() {
 /// EXECUTE runs in the schema in which it was prepared, and waits only for the tables that it names.
 #[tokio::test]
 async fn sql_prepare_keeps_its_schema() {
-    let schema = schema("local_prepared_in_text", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("local_prepared_in_text", TABLES).await;
+    for kind in Kind::mysql_servers() {
         for script in [
             "PREPARE one FROM 'UPDATE t SET v = 0 WHERE id = 1' | USE information_schema",
             "PREPARE one FROM 'UPDATE t SET v = ''0'' WHERE id = 1'",
@@ -56,8 +56,8 @@ async fn sql_prepare_keeps_its_schema() {
 /// In a multi-statement query, the statements before a failing one commit, so they are checked first.
 #[tokio::test]
 async fn statements_before_an_error_are_checked() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_mistake", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_mistake", TABLES).await;
         let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         let mut writer = schema.app(kind).await;
         writer.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
@@ -77,8 +77,8 @@ async fn statements_before_an_error_are_checked() {
 #[tokio::test]
 async fn an_insert_only_account_can_insert() {
     let account = ("insertonly", "may-insert");
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_inserts", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_inserts", TABLES).await;
         let mut service = schema.service(kind).await.unwrap();
         for statement in [
             format!("CREATE USER IF NOT EXISTS {}@'%' IDENTIFIED BY '{}'", account.0, account.1),
@@ -106,8 +106,8 @@ async fn an_insert_only_account_can_insert() {
 /// MySQL reports BEGIN to a client with CLIENT_SESSION_TRACK, although transaction tracking is off.
 #[tokio::test]
 async fn a_client_that_can_track_its_session_is_checked_by_row() {
-    let schema = schema("local_session_track", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("local_session_track", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         let mut app =
             driver_flags::connect(schema.fixture.proxy.port(kind), APP, &schema.name).await.unwrap();

@@ -1,6 +1,6 @@
 //! Local transactions that end unexpectedly, and diagnostics after a write.
 
-use crate::case::schema;
+use crate::case::impatient_schema;
 use atone_tests::fixture::Fixture;
 use atone_tests::{servers::Kind, sql, wait};
 use mysql_async::{Conn, Row, prelude::Queryable};
@@ -28,8 +28,8 @@ async fn deadlock(victim: &mut Conn, other: &mut Conn) -> u16 {
 
 #[tokio::test]
 async fn a_deadlock_on_a_read_ends_the_local_transaction() {
-    let schema = schema("deadlock_read", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("deadlock_read", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (mut app, mut direct) = (schema.app(kind).await, schema.service(kind).await.unwrap());
         direct.query_drop(format!("USE {}", sql::quoted(&schema.name))).await.unwrap();
         sql::begin(&mut app).await.unwrap();
@@ -53,8 +53,8 @@ async fn a_deadlock_on_a_read_ends_the_local_transaction() {
 
 #[tokio::test]
 async fn an_idle_local_transaction_does_not_hold_up_the_rollback() {
-    let schema = schema("idle_local", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("idle_local", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (mut app, mut other) = (schema.app(kind).await, schema.app(kind).await);
         let xid = sql::begin(&mut app).await.unwrap();
         app.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
@@ -74,7 +74,7 @@ async fn an_idle_local_transaction_does_not_hold_up_the_rollback() {
 async fn an_idle_local_transaction_ends_with_its_global_one() {
     let fixture = Fixture::without_reservations();
     let schema = fixture.schema("idle_other", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (mut app, mut idle) = (schema.app(kind).await, schema.app(kind).await);
         let xid = sql::begin(&mut app).await.unwrap();
         app.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
@@ -92,8 +92,8 @@ async fn an_idle_local_transaction_ends_with_its_global_one() {
 /// A write that waited for ALTER TABLE was planned for the old table definition.
 #[tokio::test]
 async fn a_write_that_waited_for_alter_table() {
-    let schema = schema("altered", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("altered", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (mut app, mut reader, mut owner) =
             (schema.app(kind).await, schema.direct(kind).await, schema.direct(kind).await);
         for write in ["UPDATE t SET v = 11 WHERE id = 1", "INSERT INTO t (id, v) VALUES (7, 7)"] {
@@ -136,8 +136,8 @@ async fn a_write_that_waited_for_alter_table() {
 
 #[tokio::test]
 async fn a_write_leaves_its_warnings_and_row_count() {
-    let schema = schema("diagnostics", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("diagnostics", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut app = schema.app(kind).await;
         app.query_drop("SET sql_mode = ''").await.unwrap();
         for global in [false, true] {
@@ -166,8 +166,8 @@ async fn a_write_leaves_its_warnings_and_row_count() {
 #[tokio::test]
 async fn a_select_limit_of_zero_affects_only_the_clients_selects() {
     let tables = "CREATE TABLE t (id INT PRIMARY KEY, v INT);\nINSERT INTO t VALUES (1, 10), (2, 20);\n";
-    let schema = schema("select_limit_zero", tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("select_limit_zero", tables).await;
+    for kind in Kind::mysql_servers() {
         let mut app = schema.app(kind).await;
         app.query_drop("SET sql_select_limit = 0").await.unwrap();
         app.query_drop("UPDATE t SET v = v + 1").await.unwrap();

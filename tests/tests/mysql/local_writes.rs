@@ -1,7 +1,7 @@
 //! Writes outside global transactions wait or fail on a globally locked row, as on a row lock. They never
 //! overwrite a row that may be undone.
 
-use crate::case::{error_of, schema};
+use crate::case::{error_of, impatient_schema};
 use crate::differential::connect;
 use atone_tests::fixture::Fixture;
 use atone_tests::fixture::Schema;
@@ -178,7 +178,7 @@ pub fn refused(statements: &str) -> u16 {
 #[tokio::test]
 async fn a_commit_that_meets_a_lock_rolls_back() {
     let fixture = Fixture::without_reservations();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = fixture.schema("local_block", TABLES).await;
         let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         let mut writer = schema.app(kind).await;
@@ -204,9 +204,9 @@ async fn a_commit_that_meets_a_lock_rolls_back() {
 
 #[tokio::test]
 async fn a_writer_waits_for_a_commit_and_gives_way_to_a_rollback() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for rolls_back in [false, true] {
-            let schema = schema("local_waits", TABLES).await;
+            let schema = impatient_schema("local_waits", TABLES).await;
             let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
             let mut writer = schema.app(kind).await;
             let waiting = tokio::spawn(async move {
@@ -250,8 +250,8 @@ async fn a_writer_waits_for_a_commit_and_gives_way_to_a_rollback() {
 
 #[tokio::test]
 async fn prepared_writes_are_guarded_too() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_prepared", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_prepared", TABLES).await;
         let mut app = schema.app(kind).await;
         let update = app.prep("UPDATE t SET v = v + :by WHERE id = :id").await.unwrap();
         let insert = app.prep("INSERT INTO u VALUES (?, ?, 0)").await.unwrap();
@@ -281,8 +281,8 @@ async fn prepared_writes_are_guarded_too() {
 
 #[tokio::test]
 async fn a_large_write_is_guarded_too() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema(
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema(
             "local_large",
             "CREATE TABLE b (id INT PRIMARY KEY, b LONGBLOB);\nINSERT INTO b VALUES (1, '');\n",
         )
@@ -308,8 +308,8 @@ async fn a_large_write_is_guarded_too() {
 
 #[tokio::test]
 async fn a_local_transaction_that_the_server_ended_does_not_write_on_unguarded() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_ended", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_ended", TABLES).await;
         let mut writer = schema.app(kind).await;
         let mut other = schema.direct(kind).await;
         for (conn, script) in [
@@ -337,8 +337,8 @@ async fn a_local_transaction_that_the_server_ended_does_not_write_on_unguarded()
 
 #[tokio::test]
 async fn non_transactional_and_temporary_tables_are_not_checked() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_others", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_others", TABLES).await;
         let _holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         let mut writer = schema.app(kind).await;
         let script = "UPDATE m SET v = 1 | CREATE TEMPORARY TABLE x (id INT PRIMARY KEY) | INSERT INTO x VALUES (1) | DELETE FROM x";
@@ -348,8 +348,8 @@ async fn non_transactional_and_temporary_tables_are_not_checked() {
 
 #[tokio::test]
 async fn checks_can_be_disabled_and_fail_without_a_coordinator() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_mode", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_mode", TABLES).await;
         let fixture = schema.fixture;
         let databases = [fixture.database(kind)];
         let pass = "local_writes = \"pass\"";
@@ -421,8 +421,8 @@ async fn add(schema: &Schema<'_>, kind: Kind, client: i64) -> (i64, Vec<(String,
 
 #[tokio::test]
 async fn many_writers_of_one_row_lose_nothing_and_block_no_rollback() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_many", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_many", TABLES).await;
         let clients = futures_util::future::join_all((0..24).map(|client| add(&schema, kind, client))).await;
         let mut expected = 10;
         for (added, ended) in clients {
@@ -442,8 +442,8 @@ async fn many_writers_of_one_row_lose_nothing_and_block_no_rollback() {
 
 #[tokio::test]
 async fn a_comment_behind_a_semicolon_hides_no_write() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_comment", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_comment", TABLES).await;
         let _holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         for first in ["opt 0", "opt 1"] {
             let script = format!("{first}\nQ UPDATE t SET v = 9 WHERE id = 1; -- end");
@@ -458,8 +458,8 @@ async fn a_comment_behind_a_semicolon_hides_no_write() {
 /// Objects created without the proxy directly after a catalog refresh, and used at once.
 #[tokio::test]
 async fn new_objects_are_noticed() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_new", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_new", TABLES).await;
         let mut direct = schema.direct(kind).await;
         let mut writer = schema.app(kind).await;
         let _holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
@@ -502,8 +502,8 @@ async fn new_objects_are_noticed() {
 async fn an_update_of_a_partitioned_table_finds_its_rows_after_an_upsert() {
     let table =
         "CREATE TABLE t (a INT, b VARCHAR(9), v INT, PRIMARY KEY (a, b)) PARTITION BY KEY (a) PARTITIONS 3";
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_partitioned", table).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_partitioned", table).await;
         let mut writer = schema.app(kind).await;
         let upsert = "INSERT INTO t VALUES (1, 'a', 0), (2, 'b', 0) ON DUPLICATE KEY UPDATE v = 1";
         writer.query_drop(upsert).await.unwrap();
@@ -516,8 +516,8 @@ async fn an_update_of_a_partitioned_table_finds_its_rows_after_an_upsert() {
 /// As pt-online-schema-change and gh-ost copy a table.
 #[tokio::test]
 async fn a_chunk_copy_waits_only_for_its_rows() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_copy", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_copy", TABLES).await;
         let mut copier = schema.app(kind).await;
         copier.query_drop("CREATE TABLE t_new LIKE t").await.unwrap();
         let _holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;

@@ -1,7 +1,7 @@
 //! Locking reads that may find different rows when repeated: joins with LIMIT or SKIP LOCKED, and conditions
 //! on the time. They must return what the server returns when it holds the row locks itself.
 
-use crate::case::{Mode, error_of, inside, outcome, schema};
+use crate::case::{Mode, error_of, impatient_schema, inside, outcome};
 use atone_tests::servers::Kind;
 use atone_tests::sql;
 
@@ -57,7 +57,7 @@ fn reads(kind: Kind) -> Vec<(String, &'static [u32])> {
 #[tokio::test]
 async fn joins_lock_and_wait_for_only_the_returned_rows() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("joins_hold", TABLES).await;
+        let schema = impatient_schema("joins_hold", TABLES).await;
         let (mut direct, mut outside) = (schema.direct(kind).await, schema.app(kind).await);
         assert_eq!(error_of(&mut outside, "SET @atone_lock_wait_ms = 0").await.0, 0);
         for (read, given) in reads(kind) {
@@ -97,7 +97,7 @@ async fn joins_lock_and_wait_for_only_the_returned_rows() {
 #[tokio::test]
 async fn a_condition_on_the_time_or_a_subquery_holds_what_it_has_found() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("joins_timed", TABLES).await;
+        let schema = impatient_schema("joins_timed", TABLES).await;
         for read in [
             "SELECT id FROM jobs WHERE due > NOW() FOR UPDATE",
             "SELECT id FROM jobs WHERE id > (SELECT COUNT(*) + 1 FROM queues) FOR UPDATE",
@@ -121,7 +121,7 @@ async fn a_condition_on_the_time_or_a_subquery_holds_what_it_has_found() {
 #[tokio::test]
 async fn joins_skip_locked_rows_of_either_table() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("joins_skip", TABLES).await;
+        let schema = impatient_schema("joins_skip", TABLES).await;
         let mut reads = vec![
             format!(
                 "SELECT j.id, q.name FROM {JOINED} WHERE due < NOW() ORDER BY j.id LIMIT 1 FOR UPDATE SKIP LOCKED"
@@ -175,8 +175,8 @@ INSERT INTO t VALUES (1, 9, 0), (2, 1, 0), (3, 5, 0);
 CREATE TABLE one (id INT PRIMARY KEY);
 INSERT INTO one VALUES (1);
 ";
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("joins_others", tables).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("joins_others", tables).await;
         let mut holder = inside(&schema, kind, "UPDATE t SET v = 4321 WHERE id = 1").await;
         let join = "SELECT t.v FROM one JOIN t WHERE one.id = 1 LIMIT 1 FOR UPDATE";
         let mut reads = vec![join];

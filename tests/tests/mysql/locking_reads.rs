@@ -1,7 +1,7 @@
 //! Locking reads take global locks in a global transaction, and wait for them outside one. The rows that they
 //! return are never undone later.
 
-use crate::case::{error_of, inside, schema};
+use crate::case::{error_of, impatient_schema, inside};
 use crate::differential::connect;
 use atone_tests::fixture::Fixture;
 use atone_tests::mysql::raw::Capabilities;
@@ -44,7 +44,7 @@ fn reads(kind: Kind) -> Vec<&'static str> {
 #[tokio::test]
 async fn a_global_transaction_holds_what_it_has_read_for_update() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("read_holds", TABLES).await;
+        let schema = impatient_schema("read_holds", TABLES).await;
         let before = schema.dump(kind).await;
         for read in reads(kind) {
             let mut reader = inside(&schema, kind, read).await;
@@ -74,8 +74,8 @@ async fn a_global_transaction_holds_what_it_has_read_for_update() {
 #[tokio::test]
 async fn for_share_takes_a_shared_lock() {
     let done = <(u16, String)>::default();
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("read_shares", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("read_shares", TABLES).await;
         for read in [
             "SELECT * FROM t WHERE id = 1 LOCK IN SHARE MODE",
             "BEGIN | SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE | COMMIT",
@@ -117,7 +117,7 @@ async fn for_share_takes_a_shared_lock() {
 #[tokio::test]
 async fn what_is_returned_is_never_undone() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("read_restored", TABLES).await;
+        let schema = impatient_schema("read_restored", TABLES).await;
         let mut all = reads(kind);
         all.extend([
             "SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE",
@@ -196,8 +196,8 @@ async fn a_read_is_checked_at_any_position() {
 #[tokio::test]
 async fn a_limit_gives_the_rows_that_are_locked() {
     let tables = "CREATE TABLE jobs (id INT PRIMARY KEY, rank INT, v INT, KEY (rank));\nINSERT INTO jobs VALUES (1, 9, 0), (2, 1, 0), (3, 5, 0);\n";
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("read_limit", &tables.replace("rank", "`rank`")).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("read_limit", &tables.replace("rank", "`rank`")).await;
         let mut holder = inside(&schema, kind, "UPDATE jobs SET v = 5 WHERE id = 1").await;
         for inside in [false, true] {
             let mut reader = schema.app(kind).await;
@@ -225,7 +225,7 @@ async fn a_limit_gives_the_rows_that_are_locked() {
 #[tokio::test]
 async fn a_read_among_several_statements_of_a_text_holds_its_rows() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("read_several", TABLES).await;
+        let schema = impatient_schema("read_several", TABLES).await;
         let mut reader =
             inside(&schema, kind, "SELECT 1; SELECT v FROM t WHERE id = 1 FOR UPDATE; SELECT 2").await;
         let mut other = schema.app(kind).await;
@@ -243,7 +243,7 @@ async fn a_read_among_several_statements_of_a_text_holds_its_rows() {
 #[tokio::test]
 async fn a_read_within_a_local_transaction_holds_until_its_end() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("read_block", TABLES).await;
+        let schema = impatient_schema("read_block", TABLES).await;
         let script = "BEGIN | SELECT v FROM t WHERE id = 1 FOR UPDATE | SAVEPOINT s | SELECT v FROM t WHERE id = 2 FOR UPDATE \
             | ROLLBACK TO s | UPDATE t SET v = 31 WHERE id = 3 | COMMIT";
         let mut reader = inside(&schema, kind, script).await;
@@ -260,7 +260,7 @@ async fn a_read_within_a_local_transaction_holds_until_its_end() {
 #[tokio::test]
 async fn reads_of_unknown_rows_are_refused_inside() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("read_unclear", TABLES).await;
+        let schema = impatient_schema("read_unclear", TABLES).await;
         let mut inside = inside(&schema, kind, "SELECT v FROM free FOR UPDATE").await;
         for read in [
             "SELECT * FROM (SELECT * FROM t WHERE id = 1) x FOR UPDATE",
@@ -279,7 +279,7 @@ async fn reads_of_unknown_rows_are_refused_inside() {
 #[tokio::test]
 async fn reads_of_unknown_rows_wait_outside() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("read_untold", TABLES).await;
+        let schema = impatient_schema("read_untold", TABLES).await;
         let run = async |port: u16, reads: &str| {
             let script = format!("Q SET @atone_lock_wait_ms = 50\n{reads}\nQ SELECT 'end'");
             play(&script, async || connect(&schema, port, Capabilities::New).await).await.unwrap()
@@ -315,7 +315,7 @@ async fn reads_of_unknown_rows_wait_outside() {
 #[tokio::test]
 async fn a_locking_read_outside_answers_as_without_the_proxy() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("read_plain", TABLES).await;
+        let schema = impatient_schema("read_plain", TABLES).await;
         let (mut app, mut direct) = (schema.app(kind).await, schema.direct(kind).await);
         for read in [
             "SELECT * FROM t FOR UPDATE",

@@ -10,6 +10,7 @@ INSERT INTO item VALUES (42, 0), (43, 0);
 ";
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn transactions_and_locks_are_listed() {
     let schema = schema("operator", TABLES).await;
     let api = schema.fixture.api();
@@ -59,6 +60,7 @@ async fn transactions_and_locks_are_listed() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn usage_errors_are_distinguished() {
     let schema = schema("mistakes", TABLES).await;
     let api = schema.fixture.api();
@@ -81,6 +83,7 @@ async fn usage_errors_are_distinguished() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn health_and_metrics() {
     let schema = schema("health", TABLES).await;
     wait::until("both resources are served", async || {

@@ -13,7 +13,7 @@ const FULL: usize = 0xFF_FFFF;
 async fn queries_around_and_over_a_full_packet() {
     let _alone = atone_tests::load::run_alone();
     let schema = schema("payload_up", "").await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut conn = schema.app(kind).await;
         let around = "SELECT LENGTH('')".len() + 1;
         for size in [FULL - 1, FULL, FULL + 1, 2 * FULL, FULL + 5_000_000] {
@@ -29,7 +29,7 @@ async fn queries_around_and_over_a_full_packet() {
 async fn answers_around_and_over_a_full_packet() {
     let _alone = atone_tests::load::run_alone();
     let schema = schema("payload_down", "").await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut conn = schema.app(kind).await;
         for size in [FULL - 4, FULL, FULL + 1, 2 * FULL - 4, FULL + 5_000_000] {
             let value: Option<Vec<u8>> =
@@ -54,7 +54,7 @@ async fn a_value_over_a_full_packet_in_a_global_transaction() {
         INSERT INTO big VALUES (1, REPEAT('old', 6000000)), (2, 'small');\n";
     let schema = schema("payload_global", tables).await;
     let hashes = "SELECT GROUP_CONCAT(CONCAT(id, ':', SHA2(b, 256)) ORDER BY id) FROM big";
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut direct = schema.direct(kind).await;
         let before = sql::one(&mut direct, hashes).await.unwrap();
         let mut conn = schema.app(kind).await;

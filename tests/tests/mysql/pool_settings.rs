@@ -26,7 +26,7 @@ async fn autocommit_among_other_variables() {
 #[tokio::test]
 async fn text_from_a_gbk_client() {
     let schema = schema("gbk_client", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (before, mut app) = (schema.dump(kind).await, schema.app(kind).await);
         app.query_drop("SET NAMES gbk").await.unwrap();
         for commits in [false, true] {

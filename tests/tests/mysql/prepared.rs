@@ -15,7 +15,7 @@ INSERT INTO p VALUES (1, 1, 'one', x'00FF', 0.5, '2020-01-02 03:04:05.678901'), 
 #[tokio::test]
 async fn bound_values_of_every_kind() {
     let schema = schema("bound", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         let xid = sql::begin(&mut conn).await.unwrap();
@@ -48,7 +48,7 @@ async fn bytes_bound_as_strings() {
     let tables = "CREATE TABLE k (id VARBINARY(16) PRIMARY KEY, b BINARY(4), v INT);
         INSERT INTO k VALUES (x'FF27225C', x'FF', 1), (x'C328', x'00', 2), ('plain', 'p', 3);\n";
     let schema = schema("bytes", tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         for names in ["SET NAMES utf8mb4", "SET NAMES utf8mb3"] {
@@ -77,7 +77,7 @@ async fn invalid_dates() {
     let tables = "CREATE TABLE d (at DATE PRIMARY KEY, v INT);
         INSERT INTO d VALUES ('2024-02-29', 1);\n";
     let schema = schema("dates", tables).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let (mut conn, mut direct) = (schema.app(kind).await, schema.direct(kind).await);
         for date in ["0000-00-00", "2024-00-10", "2024-02-31"] {
@@ -105,7 +105,7 @@ async fn invalid_dates() {
 #[tokio::test]
 async fn one_statement_inside_and_outside() {
     let schema = schema("inside_outside", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut conn = schema.app(kind).await;
         let statement = conn.prep("UPDATE p SET n = ? WHERE id = ?").await.unwrap();
         conn.exec_drop(&statement, (10, 1)).await.unwrap();
@@ -128,7 +128,7 @@ async fn one_statement_inside_and_outside() {
 #[tokio::test]
 async fn a_batch_in_one_local_transaction() {
     let schema = schema("batch", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         sql::begin(&mut conn).await.unwrap();
@@ -144,16 +144,16 @@ async fn a_batch_in_one_local_transaction() {
 }
 
 #[tokio::test]
-async fn mariadb_bulk_execution_is_captured_or_refused() {
+async fn a_batch_of_inserts_is_captured() {
     let schema = schema("prepared_batch", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         sql::begin(&mut conn).await.unwrap();
         // The driver sends MariaDB one command with all the rows, and MySQL one command for each.
         let rows = (100_u64..160).map(|id| (id, id * 2));
-        let result = conn.exec_batch("INSERT INTO p (id, n) VALUES (?, ?)", rows.clone()).await;
-        assert!(result.is_ok() || sql::errno(&result) == 1235, "{kind:?}: {result:?}");
+        conn.exec_batch("INSERT INTO p (id, n) VALUES (?, ?)", rows.clone()).await.unwrap();
+        assert_eq!(conn.query_first("SELECT COUNT(*) FROM p").await.unwrap(), Some(62), "{kind:?}");
         assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
         assert_eq!(schema.dump(kind).await, before, "{kind:?}");
         conn.exec_batch("INSERT INTO p (id, n) VALUES (?, ?)", rows).await.unwrap();
@@ -163,6 +163,7 @@ async fn mariadb_bulk_execution_is_captured_or_refused() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn atones_functions_work_prepared() {
     let schema = schema("prepared_functions", TABLES).await;
     let before = schema.dump_both().await;
@@ -213,7 +214,7 @@ fn types_once(
 #[tokio::test]
 async fn types_that_were_bound_before_may_be_left_out() {
     let schema = schema("types_once", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let taken = Arc::new(Mutex::new(Vec::new()));
         let edit = Arc::new(types_once(4, taken.clone()));

@@ -1,7 +1,7 @@
 //! Prepared writes outside global transactions, whose keys are determined differently from those of text
 //! statements.
 
-use crate::case::schema;
+use crate::case::impatient_schema;
 use crate::local_writes::{TABLES, holding, value};
 use atone_tests::fixture::Fixture;
 use atone_tests::servers::binaries::Profile;
@@ -44,8 +44,8 @@ INSERT INTO child VALUES (1, 1);
         ("DELETE FROM child", "DELETE FROM parent WHERE id = ?", "1", "2"),
         ("DELETE FROM parent WHERE id = 2", "INSERT INTO parent VALUES (?)", "2", "7"),
     ] {
-        let schema = schema("local_met", &tables).await;
-        for kind in Kind::MYSQL_FAMILY {
+        let schema = impatient_schema("local_met", &tables).await;
+        for kind in Kind::mysql_servers() {
             let place = format!("{kind:?}: {held} || {write}");
             let mut holder = holding(&schema, kind, held).await;
             let mut writer = schema.app(kind).await;
@@ -73,7 +73,7 @@ async fn a_kill_lets_no_prepared_write_pass() {
     let rounds = atone_tests::tier::pick(100, 300);
     // After a killed settings query a write is checked against every table, so it would meet other tests' locks.
     let fixture = Fixture::start(Profile::Debug, Durability::Lazy).unwrap();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = fixture.schema("local_killed", TABLES).await;
         let mut holder = schema.app(kind).await;
         // The rounds can exceed the default timeout on a busy machine.
@@ -119,8 +119,8 @@ async fn a_kill_lets_no_prepared_write_pass() {
 /// The key query after an UPDATE reads only its rows: at SERIALIZABLE a plain read would wait for other rows.
 #[tokio::test]
 async fn an_update_waits_for_no_rows_but_its_own() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_serializable", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_serializable", TABLES).await;
         let (mut other, mut writer) = (schema.app(kind).await, schema.app(kind).await);
         writer.query_drop("SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE").await.unwrap();
         writer.query_drop("SET SESSION innodb_lock_wait_timeout = 1").await.unwrap();
@@ -138,8 +138,8 @@ async fn an_update_waits_for_no_rows_but_its_own() {
 /// A deadlock while locking a prepared write's rows ends the local transaction. The write must then not run.
 #[tokio::test]
 async fn a_deadlock_lets_no_prepared_write_pass() {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_deadlocked", TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("local_deadlocked", TABLES).await;
         let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
         for (conn, id) in [(&mut one, 1), (&mut two, 2)] {
             conn.query_drop("BEGIN").await.unwrap();

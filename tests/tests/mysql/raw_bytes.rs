@@ -20,7 +20,7 @@ async fn run(conn: &mut Conn, sql: &[u8]) -> u64 {
 #[tokio::test]
 async fn raw_bytes_are_captured_and_restored() {
     let schema = schema("raw_bytes", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         sql::begin(&mut conn).await.unwrap();
@@ -50,7 +50,7 @@ async fn raw_bytes_are_captured_and_restored() {
 #[tokio::test]
 async fn a_limit_may_be_bound_as_a_string() {
     let schema = schema("bound_limit", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         sql::begin(&mut conn).await.unwrap();

@@ -62,7 +62,7 @@ const REFUSED: &[&str] = &[
 #[tokio::test]
 async fn inside_a_global_transaction() {
     let schema = schema("refused", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         let mut wrong = Vec::new();
@@ -89,7 +89,7 @@ async fn inside_a_global_transaction() {
 #[tokio::test]
 async fn inside_a_global_transaction_when_prepared() {
     let schema = schema("refused_prepared", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         sql::begin(&mut conn).await.unwrap();
@@ -128,7 +128,7 @@ async fn a_set_that_commits() {
 #[tokio::test]
 async fn several_statements_in_one_text() {
     let schema = schema("refused_multi", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         sql::begin(&mut conn).await.unwrap();
@@ -153,7 +153,7 @@ async fn several_statements_in_one_text() {
 
 #[tokio::test]
 async fn outside_everything_passes() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut results: Vec<(Vec<Outcome>, String)> = Vec::new();
         for through_proxy in [false, true] {
             let schema = schema("unrefused", TABLES).await;
@@ -176,7 +176,7 @@ async fn outside_everything_passes() {
 #[tokio::test]
 async fn execute_in_text_does_not_hide_a_write() {
     let schema = schema("refused_execute", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         conn.query_drop("PREPARE ps FROM 'UPDATE kv SET v = 99'").await.unwrap();
@@ -268,7 +268,7 @@ const EITHER: &[&str] = &[
 
 #[tokio::test]
 async fn protected_or_refused_there_is_no_third_outcome() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut wrong = Vec::new();
         let schema = schema("either", TABLES).await;
         let before = schema.dump(kind).await;

@@ -162,13 +162,16 @@ async fn trips(
 #[tokio::test]
 async fn guarded_writes_cost_what_is_promised() {
     let schema = schema("round_trips", TABLES).await;
-    let round_trips = Kind::MYSQL_FAMILY
-        .map(|kind| (kind, RoundTripCounter::to(schema.fixture.database(kind).port()).unwrap()));
-    let databases = round_trips.each_ref().map(|(kind, round_trips)| (*kind, round_trips.port()));
+    let round_trips = Vec::from_iter(
+        Kind::mysql_servers()
+            .into_iter()
+            .map(|kind| (kind, RoundTripCounter::to(schema.fixture.database(kind).port()).unwrap())),
+    );
+    let databases = Vec::from_iter(round_trips.iter().map(|(kind, round_trips)| (*kind, round_trips.port())));
     let coordinator = schema.fixture.coordinator.grpc();
     let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator), &databases, "").unwrap();
     let mut wrong = Vec::new();
-    for (kind, round_trips) in round_trips.iter().filter(|(kind, _)| Kind::mysql_servers().contains(kind)) {
+    for (kind, round_trips) in &round_trips {
         let mut app = Session::open(*kind, proxy.port(*kind), &schema.name).await.unwrap();
         app.enlist(&["t", "s", "f", "a", "n", "g"]).await.unwrap();
         let more = if *kind == Kind::Maria { RETURNING } else { &[] };
@@ -190,9 +193,12 @@ async fn guarded_writes_cost_what_is_promised() {
 #[tokio::test]
 async fn a_new_session_pays_no_more() {
     let schema = schema("round_trips_new", TABLES).await;
-    let round_trips = Kind::MYSQL_FAMILY
-        .map(|kind| (kind, RoundTripCounter::to(schema.fixture.database(kind).port()).unwrap()));
-    let databases = round_trips.each_ref().map(|(kind, round_trips)| (*kind, round_trips.port()));
+    let round_trips = Vec::from_iter(
+        Kind::mysql_servers()
+            .into_iter()
+            .map(|kind| (kind, RoundTripCounter::to(schema.fixture.database(kind).port()).unwrap())),
+    );
+    let databases = Vec::from_iter(round_trips.iter().map(|(kind, round_trips)| (*kind, round_trips.port())));
     let coordinator = schema.fixture.coordinator.grpc();
     let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator), &databases, "").unwrap();
     for (kind, round_trips) in &round_trips {
@@ -225,7 +231,7 @@ async fn a_refused_execution_keeps_its_parameter_types() {
         L name 0 cd
         A name long | 1
         Q SELECT v, (SELECT name FROM u WHERE id = 1) FROM t WHERE id = 1";
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("local_refused", crate::local_writes::TABLES).await;
         let port = schema.fixture.proxy.port(kind);
         let log = play(script, async || connect(&schema, port, Capabilities::New).await).await.unwrap();

@@ -35,7 +35,7 @@ async fn writes_are_captured_whole() {
 #[tokio::test]
 async fn a_locking_read_locks_only_the_rows_that_it_returns() {
     let schema = schema("select_limit_locks", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut app =
             inside(&schema, kind, "SET sql_select_limit = 1 | SELECT id FROM bin ORDER BY id FOR UPDATE")
                 .await;

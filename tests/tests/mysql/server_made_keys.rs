@@ -47,7 +47,7 @@ async fn random_keys() {
         "INSERT INTO doc SET v = 6",
         "REPLACE INTO doc VALUES (REPLACE(UUID(), '-', ''), 7)",
     ];
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut conn = schema.app(kind).await;
         let returning =
             ["INSERT INTO doc (v) VALUES (8) RETURNING id"].into_iter().filter(|_| kind == Kind::Maria);
@@ -66,6 +66,7 @@ INSERT INTO code VALUES ('a', 'x', 1), ('b', 'y', 2);
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn json_with_decimals_and_datetimes() {
     let tables = "CREATE TABLE bill (id INT PRIMARY KEY, body JSON);
 INSERT INTO bill VALUES (1, '{\"n\": 1}'), (2, JSON_OBJECT('a \"b\"', JSON_ARRAY(1.5e0, -0.10), 'at', TIMESTAMP'2024-01-02 03:04:05')),
@@ -81,6 +82,7 @@ INSERT INTO bill VALUES (1, '{\"n\": 1}'), (2, JSON_OBJECT('a \"b\"', JSON_ARRAY
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_hidden_invisible_key_is_restored() {
     let database = Database::lease(Kind::MySql).unwrap();
     let mut direct =

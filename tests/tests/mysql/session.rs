@@ -1,6 +1,6 @@
 //! How a session is bound to a transaction, and what unbinds it.
 
-use crate::case::schema;
+use crate::case::impatient_schema;
 use atone_tests::mysql::{Raw, raw::Capabilities, script::play};
 use atone_tests::servers::{Kind, database::APP};
 use atone_tests::sql;
@@ -13,8 +13,8 @@ INSERT INTO t VALUES (1, 10);
 
 #[tokio::test]
 async fn the_functions_answer_one_row_with_their_column() {
-    let schema = schema("functions", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("functions", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut conn = schema.app(kind).await;
         assert_eq!(sql::one(&mut conn, "SELECT atone_xid()").await.unwrap(), None);
         let row: Row = conn.query_first("SELECT atone_begin('named')").await.unwrap().unwrap();
@@ -38,8 +38,8 @@ async fn the_functions_answer_one_row_with_their_column() {
 
 #[tokio::test]
 async fn a_second_xid_is_an_error() {
-    let schema = schema("second_xid", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("second_xid", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
         let (first, second) = (sql::begin(&mut one).await.unwrap(), sql::begin(&mut two).await.unwrap());
         assert_ne!(first, second);
@@ -54,8 +54,8 @@ async fn a_second_xid_is_an_error() {
 
 #[tokio::test]
 async fn a_reset_unbinds() {
-    let schema = schema("reset", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("reset", TABLES).await;
+    for kind in Kind::mysql_servers() {
         for change_user in [false, true] {
             let mut conn = schema.app(kind).await;
             let xid = sql::begin(&mut conn).await.unwrap();
@@ -84,8 +84,8 @@ async fn a_reset_unbinds() {
 
 #[tokio::test]
 async fn the_variable_joins_and_leaves() {
-    let schema = schema("variable", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("variable", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut conn = schema.app(kind).await;
         let xid = schema.fixture.api().begin("by variable", 60_000).unwrap();
         for leave in ["SET @atone_xid = NULL", "SET @atone_xid = ''", "SET @atone_xid := null"] {
@@ -106,8 +106,8 @@ async fn the_variable_joins_and_leaves() {
 
 #[tokio::test]
 async fn leaving_does_not_end_the_transaction() {
-    let schema = schema("leave", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("leave", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         let xid = sql::begin(&mut conn).await.unwrap();
@@ -122,8 +122,8 @@ async fn leaving_does_not_end_the_transaction() {
 
 #[tokio::test]
 async fn functions_inside_a_local_transaction() {
-    let schema = schema("in_local", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("in_local", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         conn.query_drop("BEGIN").await.unwrap();
@@ -151,11 +151,11 @@ async fn functions_inside_a_local_transaction() {
 /// MySQL and MariaDB keep the option across a session reset.
 #[tokio::test]
 async fn several_statements_turned_off_stay_off_behind_a_reset() {
-    let schema = schema("several_off", "CREATE TABLE t (id INT PRIMARY KEY, v INT);\n").await;
+    let schema = impatient_schema("several_off", "CREATE TABLE t (id INT PRIMARY KEY, v INT);\n").await;
     let user = format!("user app app-password {}", schema.name);
     let several = "Q SELECT 1; SELECT 2";
     let inside = "Q SELECT atone_begin()\nQ INSERT INTO t VALUES (1, 1)\nQ SELECT atone_rollback()";
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for (reset, option) in [("reset", 1), (&*user, 1), ("reset", 0), (&*user, 0)] {
             let place = format!("{kind:?}, {reset}, {option}");
             let said = async |port, script: &str| {

@@ -29,7 +29,7 @@ async fn prepared(writer: &mut Conn, write: &str, schema: &str) -> (u16, String)
 #[tokio::test]
 async fn a_schema_that_is_new_to_the_session_is_the_one_that_is_written() {
     let (here, there) = (schema("presumed_here", TABLES).await, schema("presumed_there", TABLES).await);
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut holder = holding(&there, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         for write in WRITES.into_iter().chain(WRITES) {
             let mut writer = here.app(kind).await;
@@ -62,7 +62,7 @@ async fn a_schema_that_is_new_to_the_session_is_the_one_that_is_written() {
 #[tokio::test]
 async fn a_misparsed_statement_never_runs() {
     let schema = schema("presumed_mode", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         for round in 0..2 {
             let mut writer = schema.app(kind).await;

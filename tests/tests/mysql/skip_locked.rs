@@ -1,6 +1,6 @@
 //! SELECT … SKIP LOCKED skips globally locked rows like rows that are locked in the database.
 
-use crate::case::{Mode, error_of, inside, outcome, schema};
+use crate::case::{Mode, error_of, impatient_schema, inside, outcome};
 use atone_tests::servers::Kind;
 use atone_tests::sql;
 use mysql_async::Conn;
@@ -72,8 +72,8 @@ async fn it_answers_as_if_the_database_had_the_rows_locked() {
 }
 
 async fn as_if_the_database_had_the_rows_locked(name: &str, arounds: &[(&[&str], &[&str])]) {
-    for kind in Kind::MYSQL_FAMILY {
-        let schema = schema(name, TABLES).await;
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema(name, TABLES).await;
         let mut locker = schema.direct(kind).await;
         locker.query_drop("BEGIN").await.unwrap();
         locker.query_drop("SELECT id FROM jobs WHERE id = 1 FOR UPDATE").await.unwrap();
@@ -108,7 +108,7 @@ async fn as_if_the_database_had_the_rows_locked(name: &str, arounds: &[(&[&str],
 #[tokio::test]
 async fn the_holder_can_be_undone_while_a_worker_continues() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("skip_undone", TABLES).await;
+        let schema = impatient_schema("skip_undone", TABLES).await;
         let before = schema.dump(kind).await;
         for bound in [false, true] {
             let mut holder = inside(&schema, kind, "UPDATE jobs SET state = 'held' WHERE id < 3").await;
@@ -143,7 +143,7 @@ async fn the_holder_can_be_undone_while_a_worker_continues() {
 #[tokio::test]
 async fn workers_of_global_transactions_take_different_jobs() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("skip_workers", TABLES).await;
+        let schema = impatient_schema("skip_workers", TABLES).await;
         let mut workers = Vec::new();
         for id in 1..=6 {
             let mut worker = inside(&schema, kind, "SELECT 1").await;
@@ -185,7 +185,7 @@ async fn it_works_where_row_locks_cannot_be_released() {
 #[tokio::test]
 async fn a_row_that_stays_locked_is_not_held_and_is_undone_when_the_local_transaction_ends() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("skip_kept", TABLES).await;
+        let schema = impatient_schema("skip_kept", TABLES).await;
         let mut holder = inside(&schema, kind, "UPDATE jobs SET state = 'held' WHERE id < 3").await;
         let mut worker = inside(&schema, kind, "BEGIN | INSERT INTO log (job) VALUES (9)").await;
         let by_rank =
@@ -208,7 +208,7 @@ async fn a_row_that_stays_locked_is_not_held_and_is_undone_when_the_local_transa
 #[tokio::test]
 async fn a_row_with_a_shared_database_lock_is_skipped_too() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("skip_shared", TABLES).await;
+        let schema = impatient_schema("skip_shared", TABLES).await;
         let _holder = inside(&schema, kind, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
         let share = if kind == Kind::MySql { "FOR SHARE" } else { "LOCK IN SHARE MODE" };
         let mut sharer = schema.direct(kind).await;
@@ -222,7 +222,7 @@ async fn a_row_with_a_shared_database_lock_is_skipped_too() {
 #[tokio::test]
 async fn among_several_statements_of_a_text_nothing_is_lost() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("skip_several", TABLES).await;
+        let schema = impatient_schema("skip_several", TABLES).await;
         let _holder = inside(&schema, kind, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
         let insert = "INSERT INTO log (job) VALUES (9)";
         let mut conn = schema.app(kind).await;
@@ -275,7 +275,7 @@ async fn work(mut conn: Conn, number: usize) -> usize {
 #[tokio::test]
 async fn ten_workers_do_each_job_once() {
     for kind in Kind::mysql_servers() {
-        let schema = schema("skip_queue", TABLES).await;
+        let schema = impatient_schema("skip_queue", TABLES).await;
         let more: Vec<String> = (7..=60).map(|id| format!("({id}, {id})")).collect();
         let fill = format!("INSERT INTO jobs (id, rank_) VALUES {}", more.join(", "));
         schema.direct(kind).await.query_drop(fill).await.unwrap();

@@ -74,7 +74,7 @@ async fn a_write_reads_current_rows_and_not_its_snapshot() {
         "REPLACE INTO coupon VALUES ((SELECT MIN(id) FROM stock WHERE n > 0), 7)",
         "INSERT INTO coupon SELECT id + 10, 7 FROM stock WHERE n > 0 UNION SELECT 20, 7",
     ];
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for (write, mode) in writes.into_iter().zip([Mode::Local, Mode::Prepared].into_iter().cycle()) {
             compare(&schema, kind, &["BEGIN"], write, mode).await;
         }
@@ -104,7 +104,7 @@ async fn a_write_reads_current_rows_and_not_its_snapshot() {
 #[tokio::test]
 async fn at_read_committed_the_subquery_of_an_update_locks_nothing() {
     let schema = schema("unlocked_subquery", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (mut app, mut other) = (schema.app(kind).await, schema.direct(kind).await);
         other.query_drop("BEGIN; UPDATE stock SET n = 0").await.unwrap();
         app.query_drop(READ_COMMITTED).await.unwrap();
@@ -123,7 +123,7 @@ async fn at_read_committed_the_subquery_of_an_update_locks_nothing() {
 #[tokio::test]
 async fn rows_that_cannot_be_predicted_are_not_written() {
     let schema = schema("unpredictable_rows", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (mut app, mut other) = (schema.app(kind).await, schema.direct(kind).await);
         let xid = create(&mut app).await;
         for (write, code) in [
@@ -164,7 +164,7 @@ async fn counters_views_and_table_functions() {
 async fn every_acknowledged_claim_is_stored() {
     let (schema, each) = (schema("coupon_claims", TABLES).await, tier::pick(5, 50));
     let more: Vec<String> = (4..=4 * each).map(|id| format!("({id})")).collect();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut direct = schema.direct(kind).await;
         direct.query_drop(format!("INSERT INTO coupon (id) VALUES {}", more.join(", "))).await.unwrap();
         let work = async |worker| {

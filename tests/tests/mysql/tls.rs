@@ -44,9 +44,10 @@ const PLAIN: [&str; 2] = ["--ssl-mode=DISABLED", "--get-server-public-key"];
 const TLS: [&str; 1] = ["--ssl-mode=REQUIRED"];
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_plain_client_before_a_database_with_tls() {
     let fixture = Fixture::shared();
-    let (orders, port) = (&fixture.orders, fixture.proxy.port(Kind::MySql));
+    let (orders, port) = (fixture.database(Kind::MySql), fixture.proxy.port(Kind::MySql));
     for _ in 0..2 {
         // Twice: full authentication, then the cached fast path.
         forget_accounts(orders).await;
@@ -62,12 +63,13 @@ async fn a_plain_client_before_a_database_with_tls() {
 
 /// Without TLS, the stock client refuses full authentication with error 2061.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_stock_client_is_offered_tls_by_default() {
     let fixture = Fixture::shared();
     let port = fixture.proxy.port(Kind::MySql);
     for more in [&[][..], &TLS] {
-        forget_accounts(&fixture.orders).await;
-        assert_ne!(cipher(&fixture.orders, port, APP, more).unwrap(), "", "{more:?}");
+        forget_accounts(fixture.database(Kind::MySql)).await;
+        assert_ne!(cipher(fixture.database(Kind::MySql), port, APP, more).unwrap(), "", "{more:?}");
     }
 }
 
@@ -88,9 +90,10 @@ async fn a_stock_mariadb_11_client_accepts_the_generated_certificate() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_client_with_the_servers_public_key_gets_a_clear_error() {
     let fixture = Fixture::shared();
-    let orders = &fixture.orders;
+    let orders = fixture.database(Kind::MySql);
     let flag = format!("--server-public-key-path={}", orders.dir().join("data/public_key.pem").display());
     let mut reported = Ok(String::new());
     // A concurrent login refills the server's cache, which then skips full authentication.
@@ -106,13 +109,14 @@ async fn a_client_with_the_servers_public_key_gets_a_clear_error() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_user_changed_in_the_middle() {
     let fixture = Fixture::shared();
-    forget_accounts(&fixture.orders).await;
+    forget_accounts(fixture.database(Kind::MySql)).await;
     let options = sql::options(fixture.proxy.port(Kind::MySql), SERVICE, None);
     let mut conn = Conn::new(options).await.unwrap();
     for user in [APP, SERVICE, APP] {
-        forget_accounts(&fixture.orders).await;
+        forget_accounts(fixture.database(Kind::MySql)).await;
         let change =
             mysql_async::ChangeUserOpts::new().with_user(Some(user.0.into())).with_pass(Some(user.1.into()));
         conn.change_user(change).await.unwrap();
@@ -122,11 +126,13 @@ async fn a_user_changed_in_the_middle() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_client_on_tls_before_a_database_without() {
     let fixture = Fixture::shared();
     let bare = Database::start_with_options(Kind::MySql, &["--tls-version="]).unwrap();
     // Another server under the name that the fixture's has: not at its coordinator.
-    let proxy = Proxy::start_with(Profile::Debug, None, &[&bare], &with_tls(&fixture.orders)).unwrap();
+    let proxy =
+        Proxy::start_with(Profile::Debug, None, &[&bare], &with_tls(fixture.database(Kind::MySql))).unwrap();
     let port = proxy.port(Kind::MySql);
     for more in [&TLS[..], &PLAIN] {
         forget_accounts(&bare).await;
@@ -143,37 +149,46 @@ async fn a_client_on_tls_before_a_database_without() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn sha256_passwords() {
     let fixture = Fixture::shared();
-    let mut conn = sql::connect(fixture.orders.port(), SERVICE, None).await.unwrap();
+    let mut conn = sql::connect(fixture.database(Kind::MySql).port(), SERVICE, None).await.unwrap();
     let make = "CREATE USER IF NOT EXISTS old_way@'%' IDENTIFIED WITH sha256_password BY 'old-password'";
     conn.query_drop(make).await.unwrap();
     let user = ("old_way", "old-password");
     let proxy = Proxy::start_with(
         Profile::Debug,
         Some(&fixture.coordinator.grpc()),
-        &[&fixture.orders],
-        &with_tls(&fixture.orders),
+        &[fixture.database(Kind::MySql)],
+        &with_tls(fixture.database(Kind::MySql)),
     )
     .unwrap();
     for more in [&TLS[..], &PLAIN] {
-        assert_ne!(cipher(&fixture.orders, proxy.port(Kind::MySql), user, more).unwrap(), "", "{more:?}");
-        let wrong = cipher(&fixture.orders, proxy.port(Kind::MySql), ("old_way", "wrong"), more).unwrap_err();
+        assert_ne!(
+            cipher(fixture.database(Kind::MySql), proxy.port(Kind::MySql), user, more).unwrap(),
+            "",
+            "{more:?}"
+        );
+        let wrong =
+            cipher(fixture.database(Kind::MySql), proxy.port(Kind::MySql), ("old_way", "wrong"), more)
+                .unwrap_err();
         assert!(wrong.contains("ERROR 1045 (28000): Access denied for user 'old_way'"), "{more:?}: {wrong}");
     }
     let bare = Database::start_with_options(Kind::MySql, &["--tls-version="]).unwrap();
     let mut conn = sql::connect(bare.port(), SERVICE, None).await.unwrap();
     conn.query_drop(make).await.unwrap();
-    let proxy = Proxy::start_with(Profile::Debug, None, &[&bare], &with_tls(&fixture.orders)).unwrap();
+    let proxy =
+        Proxy::start_with(Profile::Debug, None, &[&bare], &with_tls(fixture.database(Kind::MySql))).unwrap();
     for more in [&TLS[..], &PLAIN] {
         assert_eq!(cipher(&bare, proxy.port(Kind::MySql), user, more).unwrap(), "", "{more:?}");
     }
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn mariadb_with_tls() {
     let fixture = Fixture::shared();
-    let (certificate, key) = certificate(&fixture.orders);
+    let (certificate, key) = certificate(fixture.database(Kind::MySql));
     let flags = [format!("--ssl-cert={certificate}"), format!("--ssl-key={key}")];
     let maria = Database::start_with_options(Kind::Maria, &[&flags[0], &flags[1]]).unwrap();
     let proxy = Proxy::start(Profile::Debug, None, &[&maria]).unwrap();
@@ -185,12 +200,17 @@ async fn mariadb_with_tls() {
 
 /// The SSL request and the TLS ClientHello may arrive in one read.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_client_that_does_not_pause_before_the_handshake() {
     let fixture = Fixture::shared();
-    let tls = with_tls(&fixture.orders);
-    let proxy =
-        Proxy::start_with(Profile::Debug, Some(&fixture.coordinator.grpc()), &[&fixture.orders], &tls)
-            .unwrap();
+    let tls = with_tls(fixture.database(Kind::MySql));
+    let proxy = Proxy::start_with(
+        Profile::Debug,
+        Some(&fixture.coordinator.grpc()),
+        &[fixture.database(Kind::MySql)],
+        &tls,
+    )
+    .unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()

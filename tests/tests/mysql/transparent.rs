@@ -38,7 +38,7 @@ const STATEMENTS: &[&str] = &[
 
 #[tokio::test]
 async fn outside_every_answer_is_the_databases() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut answers = Vec::new();
         for through_proxy in [false, true] {
             let schema = schema("transparent", TABLES).await;
@@ -76,7 +76,7 @@ async fn reads_inside_a_global_transaction_pass() {
         "SELECT nothing FROM t",
     ];
     let schema = schema("reads", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let (mut direct, mut conn) = (schema.direct(kind).await, schema.app(kind).await);
         sql::begin(&mut conn).await.unwrap();
         for read in reads {
@@ -91,7 +91,7 @@ async fn reads_inside_a_global_transaction_pass() {
 
 #[tokio::test]
 async fn several_statements_in_one_text() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut answers = Vec::new();
         for through_proxy in [false, true] {
             let schema = schema("multi", TABLES).await;
@@ -117,7 +117,7 @@ async fn several_statements_in_one_text() {
 #[tokio::test]
 async fn local_infile_is_the_clients_to_allow() {
     let schema = schema("infile", "CREATE TABLE t (id INT PRIMARY KEY, s VARCHAR(50));\n").await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut conn = schema.app(kind).await;
         conn.set_infile_handler(async move { Ok(once("1\tone\n2\ttwo\n")) });
         conn.query_drop("LOAD DATA LOCAL INFILE 'any' INTO TABLE t").await.unwrap();
@@ -140,7 +140,7 @@ async fn local_infile_is_the_clients_to_allow() {
 #[tokio::test]
 async fn local_transactions_are_the_databases() {
     let schema = schema("local", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut conn = schema.app(kind).await;
         let before = schema.dump(kind).await;
         conn.query_drop("START TRANSACTION").await.unwrap();

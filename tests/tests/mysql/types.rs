@@ -45,7 +45,7 @@ async fn deleting_every_type() {
 
 #[tokio::test]
 async fn times_survive_another_time_zone_and_sql_mode() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = crate::case::schema("zones", TY).await;
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;

@@ -30,7 +30,7 @@ const STATEMENTS: &[&str] = &[
 #[tokio::test]
 async fn clients_cannot_access_the_undo_table() {
     let schema = schema("secrecy", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         sql::begin(&mut conn).await.unwrap();
@@ -65,7 +65,7 @@ async fn clients_cannot_access_the_undo_table() {
 #[tokio::test]
 async fn the_database_rejects_a_wrong_password() {
     let schema = schema("password", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for user in [("app", "wrong"), ("app", "")] {
             let direct = sql::connect(schema.fixture.database(kind).port(), user, None)
                 .await

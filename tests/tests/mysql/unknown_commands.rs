@@ -21,7 +21,7 @@ async fn fails(raw: &mut Raw, payload: &[u8]) -> bool {
 #[tokio::test]
 async fn a_session_is_still_inspected_after_one_that_the_server_rejects() {
     let schema = schema("unknown_commands", "CREATE TABLE t (id INT PRIMARY KEY);\n").await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for command in [BINLOG_DUMP, b"\x55", &vec![0x55; 2 << 20]] {
             let (port, before) = (schema.fixture.proxy.port(kind), schema.dump(kind).await);
             let raw = &mut Raw::connect(port, APP, &schema.name, Capabilities::Old).await.unwrap();

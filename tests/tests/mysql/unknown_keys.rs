@@ -100,7 +100,7 @@ async fn impatient(schema: &Schema<'_>, kind: Kind) -> Conn {
 async fn it_waits_only_for_the_rows_that_it_has_touched() {
     let fixture = Fixture::without_reservations();
     let schema = fixture.schema("unknown_keys", "").await;
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for &mode in tier::pick(&Mode::ALL[1..], &Mode::ALL) {
             schema.prepare(kind, TABLES).await.unwrap();
             let expected = run_free(&mut schema.direct(kind).await, mode).await;
@@ -125,7 +125,7 @@ async fn it_waits_only_for_the_rows_that_it_has_touched() {
 #[tokio::test]
 async fn another_sessions_changes_are_not_taken_for_its_own() {
     let fixture = Fixture::without_reservations();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = fixture.schema("unknown_others", TABLES).await;
         let next = "BEGIN | UPDATE p SET v = 2 WHERE id = 5 | DELETE FROM p WHERE id = 6 | INSERT INTO c VALUES (30, 20, 0) \
             | SELECT v FROM p WHERE id = 9 FOR UPDATE";
@@ -157,7 +157,7 @@ async fn another_sessions_changes_are_not_taken_for_its_own() {
 #[tokio::test]
 async fn a_touched_row_is_found_while_another_session_waits_for_it() {
     let fixture = Fixture::without_reservations();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = fixture.schema("unknown_queued", TABLES).await;
         let _holder = inside(&schema, kind, HELD).await;
         for write in ["DELETE FROM pv WHERE id = 5", "DELETE FROM pv WHERE name = 'e'", "CALL put(5, 1)"] {
@@ -198,7 +198,7 @@ async fn a_rollback_of_the_holder_is_no_error() {
 INSERT INTO g (id, a) VALUES (1, 1), (2, 2);
 ";
     let fixture = Fixture::without_reservations();
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = fixture.schema("unknown_undone", &format!("{TABLES}{MORE}")).await;
         for (held, write, query, expected) in [
             (

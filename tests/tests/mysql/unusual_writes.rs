@@ -1,6 +1,6 @@
 //! Writes outside global transactions whose lock conflicts are easy to miss.
 
-use crate::case::{error_of, schema};
+use crate::case::{error_of, impatient_schema};
 use crate::local_writes::holding;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
@@ -70,7 +70,7 @@ const CASES: &[(&str, &[&str], &[&str])] = &[
 
 #[tokio::test]
 async fn unusual_writes_wait_for_locks() {
-    check("unusual_writes", TABLES, &Kind::MYSQL_FAMILY, CASES).await;
+    check("unusual_writes", TABLES, &Kind::mysql_servers(), CASES).await;
 }
 
 /// Functional indexes, which MariaDB lacks.
@@ -81,6 +81,7 @@ INSERT INTO users VALUES (1, 'Ada', NULL, 1.5, '{\"code\": \"x\"}', 7), (2, 'bob
 ";
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn values_of_expressions_are_unique_too() {
     let cases: &[(&str, &[&str], &[&str])] = &[
         (
@@ -109,7 +110,7 @@ async fn values_of_expressions_are_unique_too() {
 
 async fn check(name: &str, tables: &str, kinds: &[Kind], cases: &[(&str, &[&str], &[&str])]) {
     for (held, waits, free) in cases {
-        let schema = schema(name, "").await;
+        let schema = impatient_schema(name, "").await;
         for &kind in kinds {
             schema.prepare(kind, tables).await.unwrap();
             let before = schema.dump(kind).await;
@@ -145,8 +146,8 @@ async fn check(name: &str, tables: &str, kinds: &[Kind], cases: &[(&str, &[&str]
 /// Its text is sent only once.
 #[tokio::test]
 async fn a_large_prepared_statement_waits_too() {
-    let schema = schema("unusual_large", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("unusual_large", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut writer = schema.app(kind).await;
         writer.query_drop("SET @atone_lock_wait_ms = 50").await.unwrap();
         let update = |id: u8| format!("UPDATE b SET b = '{}' WHERE id = {id}", "x".repeat(1_200_000));

@@ -1,7 +1,7 @@
 //! REPLACE, INSERT IGNORE and ON DUPLICATE KEY UPDATE outside global transactions wait only for the rows that
 //! they conflict with.
 
-use crate::case::{error_of, schema};
+use crate::case::{error_of, impatient_schema};
 use crate::local_writes::{TABLES, holding};
 use atone_tests::servers::Kind;
 use atone_tests::sql;
@@ -62,8 +62,8 @@ const CASES: [(&str, &[&str], &[&str]); 6] = [
 
 #[tokio::test]
 async fn upserts_wait_only_for_conflicting_rows() {
-    let schema = schema("upserts", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
+    let schema = impatient_schema("upserts", TABLES).await;
+    for kind in Kind::mysql_servers() {
         let mut app = schema.app(kind).await;
         app.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
         for (held, waiting, free) in CASES {

@@ -97,6 +97,7 @@ async fn client(seed: u64) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended tier"]
 async fn a_bank_with_local_and_global_transfers() {
     let fixture = PgFixture::shared();
     let schemas =

@@ -1,8 +1,9 @@
 //! Runs tables and statements three ways on each server and compares the results.
 //!
-//! The direct run is the reference. A global transaction that commits must give the same responses and rows.
-//! One that rolls back must give the same responses and restore the initial rows byte for byte.
+//! The direct run is the reference. A global transaction uses tags, as a pool would. One that commits must give the same
+//! responses and rows. One that rolls back must give the same responses and restore the initial rows byte for byte.
 
+use atone_tests::form::Form;
 use atone_tests::postgres::message::{Message, line};
 use atone_tests::postgres::{PgFixture, PgSchema, Raw};
 use atone_tests::servers::Kind;
@@ -28,7 +29,7 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// Every mode. Each half that the quick tier takes has both protocols, with and without a transaction block.
+    /// Every mode.
     pub const ALL: [Self; 4] = [Self::Autocommit, Self::Local, Self::PreparedLocal, Self::Prepared];
 
     fn is_local(self) -> bool {
@@ -41,6 +42,11 @@ pub async fn schema(kind: Kind, name: &str, tables: &str) -> PgSchema<'static> {
     PgFixture::shared().schema(kind, name, tables).await
 }
 
+/// Like [`schema`], for a test that expects lock timeouts.
+pub async fn impatient_schema(kind: Kind, name: &str, tables: &str) -> PgSchema<'static> {
+    schema(kind, name, tables).await.impatient()
+}
+
 /// Runs a case in every mode on both servers.
 pub async fn check(name: &str, tables: &str, statements: &[&str]) {
     check_modes(name, tables, statements, &Mode::ALL).await;
@@ -50,7 +56,7 @@ pub async fn check(name: &str, tables: &str, statements: &[&str]) {
 pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &[Mode]) {
     for kind in Kind::postgres_versions() {
         let schema = existing_schema(kind, name);
-        for &mode in tier::half(modes) {
+        for mode in tier::sample(&[Mode::Autocommit, Mode::PreparedLocal], modes) {
             check_in(&schema, tables, statements, mode).await;
         }
     }
@@ -73,8 +79,8 @@ async fn check_in(schema: &PgSchema<'_>, tables: &str, statements: &[&str], mode
         let before = schema.dump().await;
         assert_ne!(before, right, "{place}: the case changes nothing");
         let mut app = schema.raw(true).await.unwrap();
-        let xid = app.one("SELECT atone_begin()").await.unwrap();
-        let got = run(&mut app, statements, mode).await;
+        let xid = app.one("SELECT atone_create()").await.unwrap();
+        let got = run_in(&xid, &mut app, statements, mode).await;
         for ((statement, got), expected) in statements.iter().chain(&["COMMIT"]).zip(&got).zip(&expected) {
             assert_eq!(
                 got, expected,
@@ -82,13 +88,18 @@ async fn check_in(schema: &PgSchema<'_>, tables: &str, statements: &[&str], mode
             );
         }
         assert_eq!(schema.dump().await, right, "{place}: phase one left something else");
-        let word = if end == "committed" { "SELECT atone_commit()" } else { "SELECT atone_rollback()" };
-        let status = app.one(word).await.unwrap();
+        let status = app.one(&Form::Tags.decide(end == "committed", &xid)).await.unwrap();
         assert_eq!(status, end, "{place}: {:?}", schema.fixture.api().transaction(&xid));
         assert_eq!(schema.wait_until_idle(&xid).await, end, "{place}");
         let wanted = if end == "committed" { &right } else { &before };
         assert_eq!(&schema.dump().await, wanted, "{place}: {end}, but the tables are not as they should be");
     }
+}
+
+/// Like [`run`], with this tag.
+async fn run_in(xid: &str, raw: &mut Raw, statements: &[&str], mode: Mode) -> Vec<String> {
+    let tagged: Vec<_> = statements.iter().map(|sql| Form::Tags.statement(sql, xid)).collect();
+    run(raw, &Vec::from_iter(tagged.iter().map(String::as_str)), mode).await
 }
 
 /// Runs statements and returns the responses.

@@ -1,6 +1,6 @@
 //! Two global transactions that write the same row.
 
-use crate::case::{TABLE, error_in, error_of, schema};
+use crate::case::{TABLE, error_in, error_of, impatient_schema};
 use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::Raw;
 use atone_tests::servers::Kind;
@@ -11,7 +11,7 @@ const CONFLICT: [&str; 3] = ["55P03", "40P01", "40001"];
 #[tokio::test]
 async fn the_second_gets_a_retryable_error() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "conflict", TABLE).await;
+        let schema = impatient_schema(kind, "conflict", TABLE).await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         first.one("SELECT atone_begin('first')").await.unwrap();
         let answer = first.query("UPDATE t SET v = v + 1 WHERE id = 1").await.unwrap();
@@ -38,7 +38,7 @@ async fn the_second_gets_a_retryable_error() {
 #[tokio::test]
 async fn it_rolls_the_local_transaction_back() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "conflict_local", TABLE).await;
+        let schema = impatient_schema(kind, "conflict_local", TABLE).await;
         let before = schema.dump().await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         first.one("SELECT atone_begin()").await.unwrap();
@@ -68,7 +68,7 @@ async fn it_rolls_the_local_transaction_back() {
 #[tokio::test]
 async fn a_wait_that_ends_in_time_succeeds() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "conflict_wait", TABLE).await;
+        let schema = impatient_schema(kind, "conflict_wait", TABLE).await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         first.one("SELECT atone_begin()").await.unwrap();
         first.query("UPDATE t SET v = v + 1 WHERE id = 1").await.unwrap();
@@ -96,7 +96,7 @@ async fn a_row_that_was_deleted_or_inserted_is_taken() {
     for kind in Kind::postgres_versions() {
         let tables = "CREATE TABLE u (id int PRIMARY KEY, name text UNIQUE, v int);
             INSERT INTO u VALUES (1, 'dup', 0), (2, 'two', 0)";
-        let schema = schema(kind, "conflict_gone", tables).await;
+        let schema = impatient_schema(kind, "conflict_gone", tables).await;
         let before = schema.dump().await;
         for (write, then) in [
             ("DELETE FROM u WHERE id = 1", "INSERT INTO u VALUES (1, 'new', 1)"),
@@ -130,7 +130,7 @@ async fn keys_that_the_database_calls_equal_are_one_key() {
         CREATE TABLE c (k char(5) PRIMARY KEY, v int); INSERT INTO c VALUES ('x', 0);
         CREATE TABLE f (k float8 PRIMARY KEY, v int); INSERT INTO f VALUES ('-0', 0)";
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "conflict_equal", tables).await;
+        let schema = impatient_schema(kind, "conflict_equal", tables).await;
         let before = schema.dump().await;
         for (write, then) in [
             ("DELETE FROM s", "INSERT INTO s VALUES ('ADA', 1)"),
@@ -161,7 +161,7 @@ async fn all_spellings_of_a_row_are_one_lock() {
         CREATE TABLE \"Odd \"\"name\" (\"Id\" int PRIMARY KEY, v int); INSERT INTO \"Odd \"\"name\" VALUES (1, 0);
         CREATE TABLE s (code text PRIMARY KEY, v int); INSERT INTO s VALUES ('ada', 0)";
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "conflict_spelt", tables).await;
+        let schema = impatient_schema(kind, "conflict_spelt", tables).await;
         let name = &schema.name;
         for (first, second) in [
             (
@@ -244,7 +244,7 @@ async fn one_more(raw: &mut Raw, client: usize, round: usize) -> bool {
 async fn two_hundred_clients_on_one_row() {
     let _alone = atone_tests::load::run_alone();
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "conflict_many", TABLE).await;
+        let schema = impatient_schema(kind, "conflict_many", TABLE).await;
         let clients: Vec<_> = (0..200)
             .map(|client| {
                 tokio::spawn(async move {

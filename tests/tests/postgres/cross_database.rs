@@ -10,6 +10,7 @@ use mysql_async::prelude::Queryable;
 const MYSQL: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT, s TEXT); INSERT INTO t VALUES (1, 10, 'one')";
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn two_services_on_two_connections() {
     for kind in Kind::postgres_versions() {
         let schema = PgFixture::shared().schema(kind, "together_two", TABLE).await;
@@ -99,6 +100,7 @@ async fn span(ends_in: usize, end: &str) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn mysql_and_postgresql_roll_back_together() {
     for ends_in in 0..3 {
         span(ends_in, "rollback").await;
@@ -106,6 +108,7 @@ async fn mysql_and_postgresql_roll_back_together() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn mysql_and_postgresql_commit_together() {
     for ends_in in 0..3 {
         span(ends_in, "commit").await;

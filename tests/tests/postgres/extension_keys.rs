@@ -1,7 +1,7 @@
 //! Keys of extension types: citext (compared by the server's `lower()`), hstore and ltree. Their schema is
 //! not on the proxy's search path.
 
-use crate::case::{Mode, check, check_modes, error_in, error_of, schema};
+use crate::case::{Mode, check, check_modes, error_in, error_of, impatient_schema};
 use atone_tests::postgres::{PgFixture, Raw, message};
 use atone_tests::servers::Kind;
 use tokio::sync::OnceCell;
@@ -152,7 +152,7 @@ async fn equal_values_of_extensions_are_one_lock() {
                 "INSERT INTO l VALUES ('Top.science')",
             ),
         ] {
-            let schema = schema(kind, "ext_locks", TABLES).await;
+            let schema = impatient_schema(kind, "ext_locks", TABLES).await;
             let session = async || -> Raw {
                 let mut raw = schema.raw(true).await.unwrap();
                 raw.query(&path("ext_locks")).await.unwrap();
@@ -187,7 +187,7 @@ async fn equal_values_of_extensions_are_one_lock() {
 async fn copied_rows_of_citext() {
     extensions().await;
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "ext_copy", TABLES).await;
+        let schema = impatient_schema(kind, "ext_copy", TABLES).await;
         let before = schema.dump().await;
         let mut copier = schema.raw(true).await.unwrap();
         let xid = copier.one("SELECT atone_begin()").await.unwrap();
@@ -215,7 +215,7 @@ async fn other_keys_of_extensions_are_refused() {
         CREATE TABLE of_texts (k \"Ext\".citext); CREATE UNIQUE INDEX ON of_texts (k text_ops); ALTER TABLE of_texts ALTER k SET NOT NULL;
         CREATE TABLE of_arrays (k \"Ext\".citext[] PRIMARY KEY)";
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "ext_refused", tables).await;
+        let schema = impatient_schema(kind, "ext_refused", tables).await;
         for (table, value) in [("of_domain", "'a'"), ("of_texts", "'a'"), ("of_arrays", "'{a}'")] {
             let mut raw = schema.raw(true).await.unwrap();
             raw.one("SELECT atone_begin()").await.unwrap();
@@ -230,7 +230,7 @@ async fn other_keys_of_extensions_are_refused() {
 async fn a_citext_parent_row_is_locked() {
     extensions().await;
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "citext_parents", TABLES).await;
+        let schema = impatient_schema(kind, "citext_parents", TABLES).await;
         let (mut holder, mut other) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         for session in [&mut holder, &mut other] {
             assert_eq!(error_of(session, &path("citext_parents")).await, Default::default());

@@ -1,7 +1,7 @@
 //! A foreign key's parent row is locked while an undo may depend on it. Transactions that add or remove
 //! references share the lock.
 
-use crate::case::{error_of, schema};
+use crate::case::{error_of, impatient_schema};
 use atone_tests::foreign_keys::{CASES, Case, TABLES};
 use atone_tests::servers::Kind;
 
@@ -9,7 +9,7 @@ use atone_tests::servers::Kind;
 async fn a_referenced_parent_row_is_locked() {
     for kind in Kind::postgres_versions() {
         for Case { held, waits, free } in &CASES {
-            let schema = schema(kind, "references", TABLES).await;
+            let schema = impatient_schema(kind, "references", TABLES).await;
             let mut holder = schema.raw(true).await.unwrap();
             let (mut local, mut global) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
             holder.one("SELECT atone_begin()").await.unwrap();
@@ -50,7 +50,7 @@ async fn the_two_columns_of_a_foreign_key_may_differ() {
         CREATE TABLE q (a exact, b color[], PRIMARY KEY (a, b)); INSERT INTO q VALUES (1, '{red}');
         CREATE TABLE d (id int PRIMARY KEY, b color[], a exact, FOREIGN KEY (b, a) REFERENCES q (b, a))";
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "references_differ", tables).await;
+        let schema = impatient_schema(kind, "references_differ", tables).await;
         for (held, other, waits) in [
             ("INSERT INTO p VALUES (3, 'z')", "INSERT INTO c VALUES (3, 'z', 3)", true),
             ("INSERT INTO p1 VALUES (3, 'z')", "INSERT INTO c VALUES (3, 'z', 3)", true),
@@ -112,7 +112,7 @@ async fn an_undecided_row_cannot_be_referenced() {
         ]
     };
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "references_undone", tables).await;
+        let schema = impatient_schema(kind, "references_undone", tables).await;
         let mut writer = schema.raw(true).await.unwrap();
         error_of(&mut writer, "SET atone.lock_wait = '50ms'").await;
         for (held, parent, state) in

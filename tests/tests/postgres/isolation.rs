@@ -1,7 +1,7 @@
 //! With `atone.isolation = 'read_committed'`, plain reads never see undecided writes, or writes that were
 //! undone during the read.
 
-use crate::case::{error_in, error_of, schema};
+use crate::case::{error_in, error_of, impatient_schema};
 use atone_tests::postgres::message::{self, Message, line, message};
 use atone_tests::postgres::{PgSchema, Raw, script::play};
 use atone_tests::servers::binaries::Profile;
@@ -75,7 +75,7 @@ async fn writer(schema: &PgSchema<'_>, writes: &[&str]) -> (Raw, String) {
 #[tokio::test]
 async fn every_way_to_set_the_level_and_to_read() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "wanted", TABLES).await;
+        let schema = impatient_schema(kind, "wanted", TABLES).await;
         let (mut writer, _) = writer(&schema, &["UPDATE t SET v = 11 WHERE id = 1"]).await;
         for read in [
             "SELECT v FROM t WHERE id = 1",
@@ -126,7 +126,7 @@ async fn read(raw: &mut Raw, sql: &str, how: How) -> String {
 async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
     for kind in Kind::postgres_versions() {
         for end in ["committed", "rolled_back"] {
-            let schema = schema(kind, "isolation_waits", TABLES).await;
+            let schema = impatient_schema(kind, "isolation_waits", TABLES).await;
             let mut loose = schema.raw(true).await.unwrap();
             let mut before = Vec::new();
             for sql in READS {
@@ -192,7 +192,7 @@ async fn through(proxy: &Proxy, schema: &PgSchema<'_>, more: &str) -> Raw {
 #[tokio::test]
 async fn a_read_repeats_after_an_undo_just_before_its_check() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "isolation_undone", TABLES).await;
+        let schema = impatient_schema(kind, "isolation_undone", TABLES).await;
         let mut proxy = pausing(&schema);
         // The setting may be a startup parameter.
         let option = "-c atone.isolation=read_committed";
@@ -231,7 +231,7 @@ async fn a_read_repeats_after_an_undo_just_before_its_check() {
 #[tokio::test]
 async fn the_setting_is_the_servers_and_has_two_values() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "isolation_setting", TABLES).await;
+        let schema = impatient_schema(kind, "isolation_setting", TABLES).await;
         let (mut writer, _) = writer(&schema, &WRITES[..1]).await;
         let mut raw = schema.raw(true).await.unwrap();
         run(&mut raw, "SET atone.lock_wait = 0").await;
@@ -278,7 +278,7 @@ async fn the_setting_is_the_servers_and_has_two_values() {
 #[tokio::test]
 async fn what_cannot_be_checked_is_refused_and_a_transaction_that_wrote_fails_with_the_rollback() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "isolation_refused", TABLES).await;
+        let schema = impatient_schema(kind, "isolation_refused", TABLES).await;
         let mut raw = strict(&schema).await;
         let (state, message) = error_of(&mut raw, "SELECT * FROM kept").await;
         assert!(state == "0A000" && message.contains("isolation_refused.kept"), "{kind:?}: {message}");
@@ -316,7 +316,7 @@ async fn what_cannot_be_checked_is_refused_and_a_transaction_that_wrote_fails_wi
 #[tokio::test]
 async fn it_does_not_need_local_writes_to_be_guarded() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "isolation_pass", TABLES).await;
+        let schema = impatient_schema(kind, "isolation_pass", TABLES).await;
         let coordinator = schema.fixture.coordinator.grpc();
         let more = "local_writes = \"pass\"";
         let databases = [schema.fixture.database(kind)];
@@ -354,7 +354,7 @@ async fn it_does_not_need_local_writes_to_be_guarded() {
 #[tokio::test]
 async fn portals_and_pipelines_of_drivers_are_held_back_too() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "isolation_portals", TABLES).await;
+        let schema = impatient_schema(kind, "isolation_portals", TABLES).await;
         let mut raw = strict(&schema).await;
         let sync = message(b'S', b"");
         let flush = message(b'H', b"");
@@ -404,7 +404,7 @@ async fn portals_and_pipelines_of_drivers_are_held_back_too() {
 #[tokio::test]
 async fn a_reader_can_be_a_deadlock_victim_and_stops_waiting_on_disconnect() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "isolation_cycle", TABLES).await;
+        let schema = impatient_schema(kind, "isolation_cycle", TABLES).await;
         let (mut writer, xid) = writer(&schema, &WRITES[..1]).await;
         run(&mut writer, "SET atone.lock_wait = '3s'").await;
         let mut reader = strict(&schema).await;

@@ -1,6 +1,6 @@
 //! Keys of every supported type, and tables without a primary key.
 
-use crate::case::{Mode, check, check_modes, error_of, schema};
+use crate::case::{Mode, check, check_modes, error_of, impatient_schema};
 use crate::local_writes::holding;
 use atone_tests::servers::Kind;
 
@@ -118,7 +118,7 @@ async fn values_that_are_equal_and_not_the_same() {
 async fn equal_values_are_one_lock() {
     for kind in Kind::postgres_versions() {
         for (at, (of, values, equal, other)) in MADE.into_iter().enumerate() {
-            let schema = schema(kind, &format!("lock_{at}"), &tables(of, values)).await;
+            let schema = impatient_schema(kind, &format!("lock_{at}"), &tables(of, values)).await;
             let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
             first.one("SELECT atone_begin()").await.unwrap();
             second.one("SELECT atone_begin()").await.unwrap();
@@ -164,7 +164,7 @@ async fn values_that_only_the_server_compares_are_held() {
         CREATE TABLE shift (id int PRIMARY KEY, hours int4range, EXCLUDE USING gist (hours WITH &&) WHERE (id < 3));
         INSERT INTO shift VALUES (1, '[1,5)')";
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "keys_of_the_server", "").await;
+        let schema = impatient_schema(kind, "keys_of_the_server", "").await;
         schema
             .service()
             .await
@@ -203,7 +203,7 @@ async fn an_index_that_the_proxy_cannot_compute_is_refused_until_it_can() {
         CREATE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN inner_one($1); END';
         CREATE TABLE u (id int PRIMARY KEY, n int); CREATE UNIQUE INDEX ON u (f(n))";
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "keys_uncomputed", tables).await;
+        let schema = impatient_schema(kind, "keys_uncomputed", tables).await;
         let (mut local, mut global) = (schema.raw(true).await.unwrap(), holding(&schema, "SELECT 1").await);
         assert_eq!(error_of(&mut local, "INSERT INTO u VALUES (1, 1)").await, Default::default());
         let (state, message) = error_of(&mut global, "DELETE FROM u").await;

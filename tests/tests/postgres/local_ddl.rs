@@ -1,7 +1,7 @@
 //! TRUNCATE, DROP and ALTER outside global transactions wait or fail while the table has global locks,
 //! because an undo would not find its rows.
 
-use crate::case::{TABLE, error_of, schema};
+use crate::case::{TABLE, error_of, impatient_schema};
 use atone_tests::postgres::{PgSchema, Raw};
 use atone_tests::servers::Kind;
 use atone_tests::wait;
@@ -32,7 +32,7 @@ const HELD: &str = "UPDATE t SET v = 5 WHERE id = 1";
 #[tokio::test]
 async fn an_index_is_not_refused_for_rows_that_only_refer_to_its_table() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "index_of_referred", &tables()).await;
+        let schema = impatient_schema(kind, "index_of_referred", &tables()).await;
         let (mut holder, _) = holding(&schema, "UPDATE c SET t_id = 2").await;
         let mut app = schema.raw(true).await.unwrap();
         let index = "CREATE UNIQUE INDEX ON t (v, id)";
@@ -83,7 +83,7 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
             ("UPDATE part1 SET v = 1", "ALTER TABLE part DETACH PARTITION part1 CONCURRENTLY", "part"),
             (HELD, "DROP SCHEMA shop_local_tables CASCADE", "t"),
         ] {
-            let schema = schema(kind, "local_tables", &tables()).await;
+            let schema = impatient_schema(kind, "local_tables", &tables()).await;
             let before = schema.dump().await;
             let (mut holder, xid) = holding(&schema, held).await;
             let left = schema.dump().await;
@@ -112,7 +112,7 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
 #[tokio::test]
 async fn prepared_and_pipelined_statements_are_no_way_around() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_tables_prepared", &tables()).await;
+        let schema = impatient_schema(kind, "local_tables_prepared", &tables()).await;
         let (mut holder, _) = holding(&schema, HELD).await;
         let app = schema.app().await;
         let change = app.prepare("TRUNCATE t, c").await.unwrap();
@@ -127,7 +127,7 @@ async fn prepared_and_pipelined_statements_are_no_way_around() {
 #[tokio::test]
 async fn it_waits_for_the_end_of_a_global_transaction() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_tables_waits", &tables()).await;
+        let schema = impatient_schema(kind, "local_tables_waits", &tables()).await;
         // Other sessions are not blocked.
         let (mut holder, xid) = holding(&schema, HELD).await;
         let mut app = schema.raw(true).await.unwrap();
@@ -158,7 +158,7 @@ async fn it_waits_for_the_end_of_a_global_transaction() {
 #[tokio::test]
 async fn a_blocked_rollback_protects_its_tables_until_it_is_resolved() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_tables_blocked", &tables()).await;
+        let schema = impatient_schema(kind, "local_tables_blocked", &tables()).await;
         let (mut holder, xid) = holding(&schema, HELD).await;
         schema.raw(false).await.unwrap().query("UPDATE t SET v = 99 WHERE id = 1").await.unwrap();
         assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "blocked", "{kind:?}");

@@ -1,7 +1,7 @@
 //! Reads and writes outside global transactions that are easy to miss: later statements of a message,
 //! triggers of writes that return no row, and client state after a refusal.
 
-use crate::case::{TABLE, error_of, schema};
+use crate::case::{TABLE, error_of, impatient_schema};
 use crate::local_writes::holding;
 use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::message::{bind, execute, line, message, parse, texts};
@@ -19,7 +19,7 @@ async fn writes_without_returned_rows_are_found_after_other_writes() {
         CREATE TRIGGER hides BEFORE DELETE ON c FOR EACH ROW EXECUTE FUNCTION hide();
         CREATE FUNCTION bump(at int) RETURNS int LANGUAGE sql AS 'UPDATE t SET v = v + 1 WHERE id = at RETURNING v'";
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "corner_behind", &format!("{TABLE}; {more}")).await;
+        let schema = impatient_schema(kind, "corner_behind", &format!("{TABLE}; {more}")).await;
         let mut holder = holding(&schema, HELD).await;
         // Fill the name cache.
         let mut first = schema.raw(true).await.unwrap();
@@ -81,7 +81,7 @@ async fn a_refusal_at_the_sync_leaves_statements_as_the_client_thinks() {
 #[tokio::test]
 async fn the_proxys_statements_are_deallocated_with_the_clients() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "corner_closed", TABLE).await;
+        let schema = impatient_schema(kind, "corner_closed", TABLE).await;
         let one = |n| format!("P s{n} UPDATE t SET v = v WHERE id = 2\nS\nB - s{n}\nE -\nS\nC S s{n}\nS\n");
         let count = "Q SELECT 'left ' || count(*) FROM pg_prepared_statements WHERE name ~ '^atone [0-9]+$'";
         let script = format!("{}{count}", (0..9).map(one).collect::<String>());
@@ -94,7 +94,7 @@ async fn the_proxys_statements_are_deallocated_with_the_clients() {
 #[tokio::test]
 async fn a_set_local_lock_wait_ends_with_its_local_transaction() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "corner_wait", TABLE).await;
+        let schema = impatient_schema(kind, "corner_wait", TABLE).await;
         for said in ["BEGIN; SET LOCAL atone.lock_wait = 0; COMMIT", "SET atone.lock_wait = 0; DISCARD ALL"] {
             let mut holder = holding(&schema, HELD).await;
             let mut reader = schema.raw(true).await.unwrap();
@@ -119,7 +119,7 @@ async fn messages_after_an_error_are_skipped_until_sync() {
     for kind in Kind::postgres_versions() {
         let mut reported = Vec::new();
         for through_the_proxy in [false, true] {
-            let schema = schema(kind, "corner_skipped", TABLE).await;
+            let schema = impatient_schema(kind, "corner_skipped", TABLE).await;
             reported.push(play(script, async || schema.raw(through_the_proxy).await).await.unwrap());
         }
         let said = |log: &[String]| {
@@ -133,7 +133,7 @@ async fn messages_after_an_error_are_skipped_until_sync() {
 #[tokio::test]
 async fn a_block_may_begin_in_front_of_reads_and_writes() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "corner_opened", TABLE).await;
+        let schema = impatient_schema(kind, "corner_opened", TABLE).await;
         let mut raw = schema.raw(true).await.unwrap();
         let one = |sql: &str| [parse("", sql, &[]), bind("", "", &[], &[]), execute("", 0)].concat();
         for end in ["ROLLBACK", "COMMIT"] {

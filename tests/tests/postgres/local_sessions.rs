@@ -1,6 +1,6 @@
 //! Writes outside global transactions in sessions with unusual name resolution, string syntax or privileges.
 
-use crate::case::{TABLE, error_in, error_of, schema};
+use crate::case::{TABLE, error_in, error_of, impatient_schema};
 use crate::local_writes::holding;
 use atone_tests::postgres::message::message;
 use atone_tests::servers::Kind;
@@ -11,7 +11,7 @@ const HELD: &str = "UPDATE t SET v = 5 WHERE id = 1";
 #[tokio::test]
 async fn a_backslash_hides_no_write() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_strings", TABLE).await;
+        let schema = impatient_schema(kind, "local_strings", TABLE).await;
         let mut holder = holding(&schema, HELD).await;
         let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET standard_conforming_strings = on; SET atone.lock_wait = 0").await.unwrap();
@@ -32,7 +32,7 @@ async fn a_backslash_hides_no_write() {
 #[tokio::test]
 async fn no_spelling_hides_a_write() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_spellings", TABLE).await;
+        let schema = impatient_schema(kind, "local_spellings", TABLE).await;
         let mut holder = holding(&schema, HELD).await;
         let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0").await.unwrap();
@@ -84,7 +84,7 @@ async fn no_procedure_hides_a_write() {
             $$BEGIN UPDATE t SET v = v + 1 WHERE id = 3; COMMIT; UPDATE t SET v = v + 1 WHERE id = at; END$$"
     );
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_procedures", &tables).await;
+        let schema = impatient_schema(kind, "local_procedures", &tables).await;
         let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0").await.unwrap();
         let mut holder = holding(&schema, HELD).await;
@@ -119,7 +119,7 @@ async fn no_procedure_hides_a_write() {
 #[tokio::test]
 async fn notices_come_when_they_are_raised() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_notices", TABLE).await;
+        let schema = impatient_schema(kind, "local_notices", TABLE).await;
         let (mut raw, mut other) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         other.one("SELECT 1 FROM pg_advisory_lock(4711)").await.unwrap();
         let text = "DO $$BEGIN RAISE NOTICE 'half'; PERFORM pg_advisory_lock(4711); END$$";
@@ -134,7 +134,7 @@ async fn notices_come_when_they_are_raised() {
 #[tokio::test]
 async fn settings_that_come_back_are_noted() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_settings", TABLE).await;
+        let schema = impatient_schema(kind, "local_settings", TABLE).await;
         let mut holder = holding(&schema, HELD).await;
         let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0; SET standard_conforming_strings = off").await.unwrap();
@@ -161,7 +161,7 @@ async fn settings_that_come_back_are_noted() {
 #[tokio::test]
 async fn names_mean_what_they_mean_now() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(
+        let schema = impatient_schema(
             kind,
             "local_names",
             "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)",
@@ -211,7 +211,7 @@ async fn nothing_beside_it_hides_a_function_that_writes() {
         "{TABLE}; CREATE FUNCTION bump(at int) RETURNS int LANGUAGE sql AS 'UPDATE t SET v = v + 1 WHERE id = at RETURNING v'"
     );
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_notified", &tables).await;
+        let schema = impatient_schema(kind, "local_notified", &tables).await;
         let mut holder = holding(&schema, HELD).await;
         let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0").await.unwrap();
@@ -231,7 +231,7 @@ async fn nothing_beside_it_hides_a_function_that_writes() {
 #[tokio::test]
 async fn unreadable_rows_wait_for_the_whole_table() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_rights", TABLE).await;
+        let schema = impatient_schema(kind, "local_rights", TABLE).await;
         let service = schema.service().await.unwrap();
         let mut holder = holding(&schema, HELD).await;
         let mut raw = schema.raw(true).await.unwrap();
@@ -258,7 +258,7 @@ async fn a_commit_that_was_stopped_leaves_nothing_open() {
         "{TABLE}; DO $$BEGIN FOR n IN 1..3000 LOOP EXECUTE format('CREATE TABLE many%s ()', n); END LOOP; END$$"
     );
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_stopped", &tables).await;
+        let schema = impatient_schema(kind, "local_stopped", &tables).await;
         let mut raw = schema.raw(true).await.unwrap();
         let merge = "MERGE INTO t USING (SELECT 2 AS id) n ON t.id = n.id WHEN MATCHED THEN UPDATE SET v = 0";
         for (first, statement) in [("", merge), ("SELECT atone_begin()", "SELECT v FROM t")] {

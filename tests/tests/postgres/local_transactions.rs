@@ -1,6 +1,6 @@
 //! Local transactions in a global one: their responses and their branches.
 
-use crate::case::{TABLE, error_in, error_of, schema};
+use crate::case::{TABLE, error_in, error_of, impatient_schema};
 use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::message::{self, line};
 use atone_tests::servers::Kind;
@@ -9,7 +9,7 @@ use atone_tests::wait;
 #[tokio::test]
 async fn the_commit_of_a_failed_one_is_a_rollback() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_failed", TABLE).await;
+        let schema = impatient_schema(kind, "local_failed", TABLE).await;
         let before = schema.dump().await;
         for prepared in [false, true] {
             let mut raw = schema.raw(true).await.unwrap();
@@ -41,7 +41,7 @@ async fn writes_directly_after_a_failed_transaction() {
         "ROLLBACK; BEGIN; MERGE INTO t USING c ON t.id = c.t_id WHEN MATCHED THEN UPDATE SET v = 1; COMMIT",
     ];
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "behind_failed", TABLE).await;
+        let schema = impatient_schema(kind, "behind_failed", TABLE).await;
         let before = schema.dump().await;
         for text in texts {
             for pipelined in [false, true] {
@@ -85,7 +85,7 @@ async fn a_deferred_constraint_that_fails_at_commit() {
         "CREATE TABLE late (id int PRIMARY KEY, pid int REFERENCES late DEFERRABLE INITIALLY DEFERRED);
         CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)";
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_deferred", tables).await;
+        let schema = impatient_schema(kind, "local_deferred", tables).await;
         let before = schema.dump().await;
         for local in [false, true] {
             let mut raw = schema.raw(true).await.unwrap();
@@ -123,7 +123,7 @@ async fn a_deferred_constraint_that_fails_at_commit() {
 #[tokio::test]
 async fn several_local_transactions_are_undone_together() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_several", TABLE).await;
+        let schema = impatient_schema(kind, "local_several", TABLE).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
@@ -162,7 +162,7 @@ async fn several_local_transactions_are_undone_together() {
 #[tokio::test]
 async fn a_client_that_goes_away_leaves_nothing() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_gone", TABLE).await;
+        let schema = impatient_schema(kind, "local_gone", TABLE).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
         let xid = raw.one("SELECT atone_begin('gone', 2000)").await.unwrap();
@@ -199,7 +199,7 @@ async fn an_idle_one_ends_with_its_global_transaction() {
 #[tokio::test]
 async fn a_cancel_inside_undoes_the_statement_only() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_cancel", TABLE).await;
+        let schema = impatient_schema(kind, "local_cancel", TABLE).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
         let watcher = schema.service().await.unwrap();
@@ -227,7 +227,7 @@ async fn a_cancel_inside_undoes_the_statement_only() {
 #[tokio::test]
 async fn serializable_failures_are_the_servers_own() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_ssi", TABLE).await;
+        let schema = impatient_schema(kind, "local_ssi", TABLE).await;
         let before = schema.dump().await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
         let xid = first.one("SELECT atone_begin()").await.unwrap();

@@ -1,7 +1,7 @@
 //! Writes outside global transactions wait or fail on a globally locked row, as on a row lock. They never
 //! overwrite a row that may be undone.
 
-use crate::case::{TABLE, error_in, error_of, schema};
+use crate::case::{TABLE, error_in, error_of, impatient_schema};
 use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::{PgSchema, Raw, message};
 use atone_tests::servers::binaries::Profile;
@@ -192,7 +192,7 @@ async fn a_commit_that_meets_a_lock_rolls_back() {
 async fn a_writer_waits_for_a_commit_and_gives_way_to_a_rollback() {
     for kind in Kind::postgres_versions() {
         for rolls_back in [false, true] {
-            let schema = schema(kind, "local_waits", TABLE).await;
+            let schema = impatient_schema(kind, "local_waits", TABLE).await;
             let mut holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
             let mut writer = schema.raw(true).await.unwrap();
             let waiting = tokio::spawn(async move {
@@ -235,7 +235,7 @@ async fn a_writer_waits_for_a_commit_and_gives_way_to_a_rollback() {
 #[tokio::test]
 async fn prepared_writes_and_copies_are_guarded_too() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_prepared", TABLE).await;
+        let schema = impatient_schema(kind, "local_prepared", TABLE).await;
         let app = schema.app().await;
         let update = app.prepare("UPDATE t SET v = v + $1 WHERE id = $2").await.unwrap();
         let mut holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
@@ -257,7 +257,7 @@ async fn prepared_writes_and_copies_are_guarded_too() {
 
 #[tokio::test]
 async fn checks_can_be_disabled_and_fail_without_a_coordinator() {
-    let schema = schema(Kind::Pg15, "local_mode", TABLE).await;
+    let schema = impatient_schema(Kind::Pg15, "local_mode", TABLE).await;
     let fixture = schema.fixture;
     let options = format!("-c search_path={}", schema.name);
     let connect = async |port| Raw::connect(port, APP, SHOP, &[("options", options.as_str())]).await.unwrap();
@@ -331,7 +331,7 @@ async fn whatever_ends_a_pipeline_is_checked() {
 #[tokio::test]
 async fn one_prepared_statement_serves_outside_and_inside() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_inside", TABLE).await;
+        let schema = impatient_schema(kind, "local_inside", TABLE).await;
         let app = schema.app().await;
         let update = app.prepare("UPDATE t SET v = v + $1, s = 'new' WHERE id = 1").await.unwrap();
         let read = app.prepare("SELECT v, s FROM t WHERE id = 1 FOR UPDATE").await.unwrap();
@@ -375,7 +375,7 @@ async fn more_rows_than_are_kept_are_checked_by_their_table() {
         "{TABLE}; CREATE TABLE many (id int PRIMARY KEY, v int);
         INSERT INTO many SELECT g, 0 FROM generate_series(1, 100100) g"
     );
-    let schema = schema(Kind::Pg15, "local_many", &tables).await;
+    let schema = impatient_schema(Kind::Pg15, "local_many", &tables).await;
     let mut writer = schema.raw(true).await.unwrap();
     assert_eq!(error_of(&mut writer, "UPDATE many SET v = 1").await, Default::default());
     let mut holder = holding(&schema, "UPDATE many SET v = 2 WHERE id = 100100").await;
@@ -389,7 +389,7 @@ async fn more_rows_than_are_kept_are_checked_by_their_table() {
 #[tokio::test]
 async fn a_query_within_a_pipeline_does_not_hide_a_write() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_within", TABLE).await;
+        let schema = impatient_schema(kind, "local_within", TABLE).await;
         let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         for read in ["SELECT 2", "SELECT 2; SELECT 3", "", "SET work_mem = 1000"] {
             let mut writer = schema.raw(true).await.unwrap();
@@ -412,7 +412,7 @@ async fn a_query_within_a_pipeline_does_not_hide_a_write() {
 #[tokio::test]
 async fn the_end_of_a_block_within_a_pipeline_does_not_hide_a_write() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_ended", TABLE).await;
+        let schema = impatient_schema(kind, "local_ended", TABLE).await;
         let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         for end in ["COMMIT", "ROLLBACK", "/* x */ end", "ABORT WORK"] {
             let mut writer = schema.raw(true).await.unwrap();

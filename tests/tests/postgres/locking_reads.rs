@@ -1,7 +1,7 @@
 //! Locking reads take global locks in a global transaction, and wait for them outside one. The rows that they
 //! return are never undone later.
 
-use crate::case::{TABLE, error_in, error_of, schema};
+use crate::case::{TABLE, error_in, error_of, impatient_schema};
 use atone_tests::postgres::{PgSchema, Raw, message, script::play};
 use atone_tests::servers::Kind;
 
@@ -26,7 +26,7 @@ const READS: [&str; 7] = [
 #[tokio::test]
 async fn a_global_transaction_holds_what_it_has_read_for_update() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "read_holds", TABLE).await;
+        let schema = impatient_schema(kind, "read_holds", TABLE).await;
         let before = schema.dump().await;
         for read in READS {
             let mut reader = inside(&schema, read).await;
@@ -62,7 +62,7 @@ async fn a_global_transaction_holds_what_it_has_read_for_update() {
 #[tokio::test]
 async fn a_portal_meets_locks_whenever_it_is_run() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "read_portals", TABLE).await;
+        let schema = impatient_schema(kind, "read_portals", TABLE).await;
         let mut holder = inside(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         for (text, parts) in [
             ("UPDATE t SET v = 7 WHERE id = 1", ""),
@@ -82,7 +82,7 @@ async fn a_portal_meets_locks_whenever_it_is_run() {
 #[tokio::test]
 async fn for_key_share_locks_only_the_referenced_values() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "read_key_shares", TABLE).await;
+        let schema = impatient_schema(kind, "read_key_shares", TABLE).await;
         let mut holder = inside(&schema, "SELECT id FROM t WHERE id = 2 FOR KEY SHARE").await;
         let mut writer = inside(&schema, "UPDATE t SET v = 21 WHERE id = 2").await;
         let (state, message) = error_of(&mut writer, "DELETE FROM t WHERE id = 2").await;
@@ -96,7 +96,7 @@ async fn for_key_share_locks_only_the_referenced_values() {
 #[tokio::test]
 async fn for_share_takes_a_shared_lock() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "read_shares", TABLE).await;
+        let schema = impatient_schema(kind, "read_shares", TABLE).await;
         for read in [
             "SELECT * FROM t WHERE id = 1 FOR SHARE",
             "BEGIN; SELECT c.id, t.* FROM c JOIN t ON t.id = c.t_id FOR SHARE OF t; COMMIT",
@@ -136,7 +136,7 @@ async fn for_share_takes_a_shared_lock() {
 #[tokio::test]
 async fn what_is_returned_is_never_undone() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "read_restored", TABLE).await;
+        let schema = impatient_schema(kind, "read_restored", TABLE).await;
         for (round, read) in READS.iter().chain(&["SELECT * FROM t WHERE id = 1 FOR SHARE"]).enumerate() {
             let mut holder = inside(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
             let mut readers = Vec::new();
@@ -183,7 +183,7 @@ async fn what_is_returned_is_never_undone() {
 #[tokio::test]
 async fn a_read_within_a_local_transaction_holds_until_its_end() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "read_block", TABLE).await;
+        let schema = impatient_schema(kind, "read_block", TABLE).await;
         let mut reader = inside(&schema, "BEGIN").await;
         assert_eq!(reader.one("SELECT v FROM t WHERE id = 1 FOR UPDATE").await.unwrap(), "10");
         assert_eq!(error_of(&mut reader, "SAVEPOINT s").await, Default::default());
@@ -207,7 +207,8 @@ async fn a_read_within_a_local_transaction_holds_until_its_end() {
 async fn reads_of_unknown_rows_are_refused_inside() {
     for kind in Kind::postgres_versions() {
         let schema =
-            schema(kind, "read_unclear", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t")).await;
+            impatient_schema(kind, "read_unclear", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t"))
+                .await;
         let mut inside = inside(&schema, "SELECT 1").await;
         for read in [
             "SELECT to_json(x) FROM (SELECT * FROM t WHERE id = 1) x FOR UPDATE",
@@ -232,7 +233,8 @@ async fn reads_of_unknown_rows_are_refused_inside() {
 async fn reads_of_unknown_rows_wait_outside() {
     for kind in Kind::postgres_versions() {
         let schema =
-            schema(kind, "read_untold", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t")).await;
+            impatient_schema(kind, "read_untold", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t"))
+                .await;
         let cursor = "Q BEGIN\nQ DECLARE x CURSOR FOR SELECT v FROM t ORDER BY id FOR UPDATE\n";
         let reads = [
             "Q SELECT v FROM (SELECT * FROM t WHERE id = 1) x FOR UPDATE".to_owned(),

@@ -1,6 +1,6 @@
 //! If a cached name now resolves to another table, a local write still runs exactly once and is checked.
 
-use crate::case::{error_of, schema};
+use crate::case::{error_of, impatient_schema};
 use crate::local_writes::holding;
 use atone_tests::postgres::message::{Parameter, bind, execute, line, message, name, parse};
 use atone_tests::postgres::{PgSchema, Raw};
@@ -92,11 +92,11 @@ async fn a_stale_name_writes_to_the_new_table() {
     let sql = "UPDATE w SET v = v + 1 WHERE id = 1 RETURNING v, id";
     for kind in Kind::postgres_versions() {
         for (next, _) in NEXT {
-            for way in tier::half(WAYS) {
+            for way in tier::sample(&["query", "pipeline", "BEGIN query", "BEGIN locked"], &WAYS) {
                 let place = format!("{kind:?}, {way}: {next}");
                 let (mut reported, mut left) = (Vec::new(), Vec::new());
                 for through_the_proxy in [false, true] {
-                    let schema = schema(kind, "meanings", BEFORE).await;
+                    let schema = impatient_schema(kind, "meanings", BEFORE).await;
                     let mut session = schema.raw(through_the_proxy).await.unwrap();
                     let mut said = Vec::new();
                     for round in 0..4 {
@@ -123,7 +123,7 @@ async fn a_stale_name_writes_to_the_new_table() {
 async fn the_cache_is_per_encoding() {
     let tables = "CREATE TABLE w (name text PRIMARY KEY, v int); INSERT INTO w VALUES ('é', 0), ('e', 0)";
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "meanings_encoded", tables).await;
+        let schema = impatient_schema(kind, "meanings_encoded", tables).await;
         let mut session = schema.raw(true).await.unwrap();
         let update = |name: &str| format!("UPDATE w SET v = v + 1 WHERE name = '{name}'");
         for _ in 0..2 {
@@ -147,8 +147,8 @@ async fn a_stale_name_is_checked_against_the_new_table() {
     let sql = "UPDATE w SET v = v + 1 WHERE id = 1";
     for kind in Kind::postgres_versions() {
         for (next, _) in NEXT.iter().filter(|(_, held)| *held) {
-            for way in tier::half(WAYS) {
-                let schema = schema(kind, "meanings_guarded", BEFORE).await;
+            for way in tier::sample(&["alone", "flush", "BEGIN pipeline", "begins"], &WAYS) {
+                let schema = impatient_schema(kind, "meanings_guarded", BEFORE).await;
                 let mut session = schema.raw(true).await.unwrap();
                 for _ in 0..2 {
                     session.query("RESET ALL").await.unwrap();

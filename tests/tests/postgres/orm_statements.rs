@@ -1,6 +1,6 @@
 //! Tables and statements that ORMs use: no key, cascades, derived tables under a lock, and temporary functions.
 
-use crate::case::{Mode, TABLE, check, check_modes, error_of, schema};
+use crate::case::{Mode, TABLE, check, check_modes, error_of, impatient_schema};
 use atone_tests::servers::Kind;
 
 #[tokio::test]
@@ -29,9 +29,12 @@ async fn tables_without_a_key() {
 
 #[tokio::test]
 async fn a_row_without_a_key_is_locked() {
-    let schema =
-        schema(Kind::Pg15, "keyless_locks", "CREATE TABLE k (a int, b int[]); INSERT INTO k VALUES (1), (2)")
-            .await;
+    let schema = impatient_schema(
+        Kind::Pg15,
+        "keyless_locks",
+        "CREATE TABLE k (a int, b int[]); INSERT INTO k VALUES (1), (2)",
+    )
+    .await;
     let (mut holder, mut other) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
     let before = schema.dump().await;
     holder.one("SELECT atone_begin()").await.unwrap();
@@ -72,7 +75,7 @@ async fn a_cascade_reads_only_its_children() {
     let tables = "CREATE TABLE a (id int PRIMARY KEY); INSERT INTO a SELECT generate_series(1, 2000);
         CREATE TABLE b (id int PRIMARY KEY, a_id int REFERENCES a ON DELETE CASCADE);
         INSERT INTO b SELECT n, n FROM generate_series(1, 2000) n; CREATE INDEX ON b (a_id); ANALYZE b";
-    let schema = schema(Kind::Pg15, "cascade_by_index", tables).await;
+    let schema = impatient_schema(Kind::Pg15, "cascade_by_index", tables).await;
     let mut app = schema.raw(true).await.unwrap();
     // The counts carry over into a chained transaction.
     let scanned = "SELECT pg_stat_get_xact_tuples_returned('b'::regclass)";
@@ -103,7 +106,7 @@ async fn locking_reads_of_a_derived_table() {
         "SELECT x.v FROM c JOIN (SELECT t.* FROM t WHERE id = 1 FOR UPDATE OF t) x ON c.t_id = x.id FOR UPDATE OF x",
     ];
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "derived_locks", TABLE).await;
+        let schema = impatient_schema(kind, "derived_locks", TABLE).await;
         let (mut app, mut other) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         let mut direct = schema.raw(false).await.unwrap();
         other.query("SET atone.lock_wait = 0").await.unwrap();

@@ -160,6 +160,7 @@ async fn the_undo_and_lock_keys_run_an_owners_code_as_the_owner() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_service_account_that_cannot_act_as_the_owner_refuses_the_write() {
     let server = Server::start(Kind::Pg18).await;
     server.define(TABLES[0].1).await;

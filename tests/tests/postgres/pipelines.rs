@@ -53,6 +53,7 @@ async fn what_the_server_loses_is_not_committed() {
 
 /// The client has received ReadyForQuery, so it may send anything next.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_rollback_during_a_pipeline_is_reported_at_once() {
     for next in ["Q", "S", "P"] {
         let schema = schema(Kind::Pg18, "rolled_back_in_pipelines", TABLE).await;

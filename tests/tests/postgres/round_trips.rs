@@ -129,15 +129,15 @@ async fn trips(kind: Kind, round_trips: &RoundTripCounter, port: u16, shape: &st
 #[tokio::test]
 async fn guarded_writes_cost_what_is_promised() {
     let first = schema(Kind::Pg15, "round_trips", TABLES).await;
-    let round_trips =
-        Kind::POSTGRES.map(|kind| (kind, RoundTripCounter::to(first.fixture.database(kind).port()).unwrap()));
-    let databases = round_trips.each_ref().map(|(kind, round_trips)| (*kind, round_trips.port()));
+    let round_trips = Vec::from_iter(
+        Kind::postgres_versions()
+            .map(|kind| (kind, RoundTripCounter::to(first.fixture.database(kind).port()).unwrap())),
+    );
+    let databases = Vec::from_iter(round_trips.iter().map(|(kind, round_trips)| (*kind, round_trips.port())));
     let proxy =
         Proxy::start_at(Profile::Debug, Some(&first.fixture.coordinator.grpc()), &databases, "").unwrap();
     let mut wrong = Vec::new();
-    for (kind, round_trips) in
-        round_trips.iter().filter(|(kind, _)| Kind::postgres_versions().any(|one| one == *kind))
-    {
+    for (kind, round_trips) in &round_trips {
         enlist(*kind, proxy.port(*kind), &schema(*kind, "round_trips", TABLES).await).await;
         for (shape, extra) in SHAPES {
             let port = proxy.port(*kind);

@@ -1,6 +1,6 @@
 //! Settings that a session inherits from its role or database.
 
-use crate::case::{TABLE, error_of, schema};
+use crate::case::{TABLE, error_of, impatient_schema};
 use crate::local_writes::holding;
 use atone_tests::postgres::Raw;
 use atone_tests::servers::Kind;
@@ -9,7 +9,7 @@ use atone_tests::servers::postgres::SHOP;
 #[tokio::test]
 async fn a_role_can_default_to_read_committed() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "given", TABLE).await;
+        let schema = impatient_schema(kind, "given", TABLE).await;
         let role = "CREATE ROLE auditor LOGIN PASSWORD 'counts' IN ROLE app; ALTER ROLE auditor SET search_path = shop_given;
             ALTER ROLE auditor SET atone.isolation = 'read_committed'";
         schema.service().await.unwrap().batch_execute(role).await.unwrap();

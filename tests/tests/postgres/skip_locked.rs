@@ -1,6 +1,6 @@
 //! SELECT … SKIP LOCKED skips globally locked rows like rows that are locked in the database.
 
-use crate::case::{error_in, error_of, schema};
+use crate::case::{error_in, error_of, impatient_schema};
 use atone_tests::postgres::message::{Message, bind, execute, line, message, parse};
 use atone_tests::postgres::{PgFixture, PgSchema, Raw};
 use atone_tests::servers::Kind;
@@ -67,13 +67,13 @@ async fn reported(raw: &mut Raw, read: &str, around: (&[&str], &[&str]), prepare
 #[tokio::test]
 async fn it_answers_as_if_the_database_had_the_rows_locked() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "skip_answers", TABLES).await;
+        let schema = impatient_schema(kind, "skip_answers", TABLES).await;
         let mut locker = schema.raw(false).await.unwrap();
         let mut expected = Vec::new();
         locker.query("BEGIN; SELECT FROM jobs WHERE id = 1 FOR UPDATE").await.unwrap();
         for (index, read) in READS.into_iter().enumerate() {
             for around in AROUND {
-                for prepared in tier::half([index % 2 == 0, index % 2 != 0]) {
+                for prepared in tier::sample(&[index % 2 == 0], &[true, false]) {
                     let mut direct = schema.raw(false).await.unwrap();
                     expected.push(reported(&mut direct, read, around, prepared).await);
                 }
@@ -84,7 +84,7 @@ async fn it_answers_as_if_the_database_had_the_rows_locked() {
         let mut expected = expected.into_iter();
         for (index, read) in READS.into_iter().enumerate() {
             for around in AROUND {
-                for prepared in tier::half([index % 2 == 0, index % 2 != 0]) {
+                for prepared in tier::sample(&[index % 2 == 0], &[true, false]) {
                     let expected = expected.next().unwrap();
                     let mut outside = schema.raw(true).await.unwrap();
                     let got = reported(&mut outside, read, around, prepared).await;
@@ -104,7 +104,7 @@ async fn it_answers_as_if_the_database_had_the_rows_locked() {
 #[tokio::test]
 async fn the_holder_can_be_undone_while_a_worker_continues() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "skip_undone", TABLES).await;
+        let schema = impatient_schema(kind, "skip_undone", TABLES).await;
         let before = schema.dump().await;
         for bound in [false, true] {
             let mut holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id < 3").await;
@@ -134,7 +134,7 @@ async fn the_holder_can_be_undone_while_a_worker_continues() {
 #[tokio::test]
 async fn workers_of_global_transactions_take_different_jobs() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "skip_workers", TABLES).await;
+        let schema = impatient_schema(kind, "skip_workers", TABLES).await;
         let mut workers = Vec::new();
         for id in 1..=6 {
             let mut worker = inside(&schema, "SELECT 1").await;
@@ -209,7 +209,7 @@ async fn after_other_statements_it_fails_with_a_reason() {
 #[tokio::test]
 async fn portals_give_rows_in_parts_and_come_again() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "skip_portals", TABLES).await;
+        let schema = impatient_schema(kind, "skip_portals", TABLES).await;
         let part = |name: &str, n| [execute(name, n), message(b'H', b"")].concat();
         let read = "SELECT id FROM jobs WHERE id <> $1 ORDER BY id FOR UPDATE SKIP LOCKED";
         let script = |begin: &str| {
@@ -244,7 +244,7 @@ async fn portals_give_rows_in_parts_and_come_again() {
 #[tokio::test]
 async fn a_portal_that_was_only_passed_on_is_not_lost() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "skip_passed", TABLES).await;
+        let schema = impatient_schema(kind, "skip_passed", TABLES).await;
         let mut holder = inside(&schema, LOCK_FIRST).await;
         let mut raw = schema.raw(true).await.unwrap();
         let other = [parse("o", "SELECT 'other'", &[]), bind("other", "o", &[], &[]), message(b'H', b"")];

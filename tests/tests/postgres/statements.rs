@@ -97,6 +97,7 @@ async fn identity_and_generated_columns() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn generated_columns_that_are_not_stored() {
     // Since 18; the older server refuses the table.
     let tables = "CREATE TABLE virt (id int PRIMARY KEY, v int, w int GENERATED ALWAYS AS (v * 2) VIRTUAL);

@@ -108,6 +108,7 @@ fn a_self_signed_certificate_is_trusted_from_a_file_or_the_systems_roots() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn tls_that_begins_at_once() {
     let coordinator = Coordinator::start(Profile::Debug).unwrap();
     let server = Database::start_with_options(Kind::Pg18, &["ssl=on"]).unwrap();

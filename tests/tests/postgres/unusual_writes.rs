@@ -1,6 +1,6 @@
 //! Writes outside global transactions whose lock conflicts are easy to miss.
 
-use crate::case::{error_in, error_of, schema};
+use crate::case::{error_in, error_of, impatient_schema};
 use crate::local_writes::holding;
 use atone_tests::postgres::message::{bind, execute, message, parse};
 use atone_tests::servers::Kind;
@@ -81,7 +81,7 @@ const CASES: &[(&str, &[&str], &[&str])] = &[
 async fn unusual_writes_wait_for_locks() {
     for kind in Kind::postgres_versions() {
         for (held, waits, free) in CASES {
-            let schema = schema(kind, "unusual_writes", TABLES).await;
+            let schema = impatient_schema(kind, "unusual_writes", TABLES).await;
             let mut writer = schema.raw(true).await.unwrap();
             error_of(&mut writer, "SET atone.lock_wait = '50ms'").await;
             let mut holder = holding(&schema, held).await;
@@ -110,7 +110,7 @@ async fn an_index_may_use_what_its_writers_may_not() {
         CREATE SCHEMA apart; CREATE FUNCTION apart.plain(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower($1)';
         CREATE UNIQUE INDEX ON names (apart.plain(name)) WHERE name <> ''";
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "unusual_apart", tables).await;
+        let schema = impatient_schema(kind, "unusual_apart", tables).await;
         let mut writer = schema.raw(true).await.unwrap();
         error_of(&mut writer, "SET atone.lock_wait = '50ms'").await;
         for _ in 0..2 {
@@ -133,7 +133,7 @@ async fn an_index_may_use_what_its_writers_may_not() {
 #[tokio::test]
 async fn what_was_prepared_in_sql_is_guarded_when_the_protocol_executes_it() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "unusual_prepared", TABLES).await;
+        let schema = impatient_schema(kind, "unusual_prepared", TABLES).await;
         let mut writer = schema.raw(true).await.unwrap();
         let update = "PREPARE s AS UPDATE t SET v = 6 WHERE id = 1";
         assert_eq!(error_of(&mut writer, update).await, Default::default(), "{kind:?}");
@@ -150,7 +150,7 @@ async fn what_was_prepared_in_sql_is_guarded_when_the_protocol_executes_it() {
 #[tokio::test]
 async fn an_error_confirms_nothing() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "unusual_error", TABLES).await;
+        let schema = impatient_schema(kind, "unusual_error", TABLES).await;
         error_of(&mut schema.raw(true).await.unwrap(), "UPDATE t SET v = 1 WHERE id = 1").await;
         let mut direct = schema.raw(false).await.unwrap();
         for sql in [

@@ -22,7 +22,7 @@ pub struct Variant {
 }
 
 impl Variant {
-    /// All of them in the full tier. In the quick tier one, which changes with the number of the case.
+    /// All of them in the full tier. Otherwise one, which changes with the number of the case.
     pub fn of_case(number: usize) -> impl Iterator<Item = Self> {
         (0..16).filter(move |bits| tier::is_full() || *bits == number * 7 % 16).map(|bits| {
             let [global, prepared, block, second_proxy] = [1, 2, 4, 8].map(|bit| bits & bit != 0);

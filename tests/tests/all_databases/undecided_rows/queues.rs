@@ -184,7 +184,14 @@ async fn a_claim_at_repeatable_read_outlasts_an_undo_on_postgresql() {
 pub async fn workers_run_each_committed_job_once(kind: Kind) {
     let (cluster, mut direct) = start(kind).await;
     let mut failures = Failures::default();
-    for claim in tier::half(Claim::all(kind)) {
+    // A plain read, a write with a join, and a routine or a write with LIMIT.
+    let is_named = |claim: &Claim| {
+        claim.sql == "<next>" && claim.level == "READ COMMITTED"
+            || [" JOIN (", "WITH one", "take_job", "WHERE worker IS NULL AND due"]
+                .iter()
+                .any(|part| claim.sql.contains(part))
+    };
+    for claim in Claim::all(kind).into_iter().filter(|claim| tier::is_full() || is_named(claim)) {
         direct.run(RESET).await.unwrap();
         let (traffic, workers) = (Traffic::default(), Workers::default());
         let result =

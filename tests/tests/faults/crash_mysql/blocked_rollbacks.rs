@@ -13,7 +13,7 @@ INSERT INTO t VALUES (1, 10), (2, 20);
 ";
 
 fn schema(fixture: &Fixture) -> Schema<'_> {
-    Schema { fixture, name: SCHEMA.to_owned() }
+    Schema::new(fixture, SCHEMA)
 }
 
 /// Creates a blocked transaction, and returns its xid and its only branch.
@@ -31,6 +31,7 @@ async fn blocked(schema: &Schema<'_>, kind: Kind) -> (String, String) {
 /// The proxy dies during the resolution, just before or just after its local commit. The coordinator then dies before
 /// the proxy is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended tier"]
 async fn a_resolution_survives_proxy_and_coordinator_crashes() {
     let bank = &mut Bank::open(Durability::Lazy).await.expect("the servers start");
     for (kind, how, place) in [

@@ -5,6 +5,7 @@ use atone_tests::servers::Durability;
 use atone_tests::servers::Kind;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended tier"]
 async fn database_crashes() {
     let bank = &mut Bank::open(Durability::Full).await.expect("the servers start");
     for kind in [Kind::MySql, Kind::Maria, Kind::MySql, Kind::Maria] {
@@ -23,8 +24,8 @@ async fn database_crashes() {
             .collect();
         tokio::time::sleep(std::time::Duration::from_millis(150)).await;
         match kind {
-            Kind::MySql => bank.fixture.orders.restart().unwrap(),
-            _ => bank.fixture.accounts.restart().unwrap(),
+            Kind::MySql => bank.fixture.database_mut(Kind::MySql).restart().unwrap(),
+            _ => bank.fixture.database_mut(Kind::Maria).restart().unwrap(),
         }
         for client in clients {
             bank.attempts.extend(client.await.expect("the client does not panic"));

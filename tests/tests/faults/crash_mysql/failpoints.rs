@@ -84,6 +84,7 @@ macro_rules! crash_tests {
     ($($test:ident: $who:ident at $place:literal while $($end:ident),+;)+) => {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "extended tier"]
             async fn $test() {
                 crash_at(Victim::$who, $place, &[$(End::$end),+]).await;
             }

@@ -19,6 +19,7 @@ struct Progress {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended tier"]
 async fn random_crashes() {
     let seed = std::env::var("ATONE_SEED")
         .ok()

@@ -26,6 +26,7 @@ async fn blocked(schema: &PgSchema<'_>) -> (String, String) {
 /// The proxy dies during the resolution, just before or just after its local commit. The coordinator then dies before
 /// the proxy is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended tier"]
 async fn a_resolution_survives_proxy_and_coordinator_crashes() {
     let bank = &mut Bank::open().await.expect("the servers start");
     for (kind, how, place) in [

@@ -48,6 +48,7 @@ macro_rules! crash_tests {
     ($($test:ident at $place:literal while $($end:ident),+;)+) => {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "extended tier"]
             async fn $test() {
                 crash_proxy_at($place, &[$(End::$end),+]).await;
             }
@@ -65,6 +66,7 @@ crash_tests! {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended tier"]
 async fn database_crashes() {
     let bank = &mut Bank::open().await.expect("the servers start");
     for kind in [Kind::Pg15, Kind::Pg18, Kind::Pg15, Kind::Pg18] {
