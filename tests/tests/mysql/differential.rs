@@ -11,9 +11,8 @@ use atone_tests::mysql::Raw;
 use atone_tests::mysql::raw::Capabilities;
 use atone_tests::mysql::response::Response;
 use atone_tests::mysql::script::play;
-use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::Kind;
 use atone_tests::servers::database::APP;
-use atone_tests::servers::{Durability, Kind};
 use atone_tests::{sql, tier};
 use futures_util::future::join_all;
 use std::fmt::Write;
@@ -51,8 +50,7 @@ pub fn tables_for(script: &str) -> String {
 
 /// Servers on which no other test holds a global lock. Unparsed statements wait for all locks of a database.
 fn without_locks() -> &'static Fixture {
-    static OWN: LazyLock<Fixture> =
-        LazyLock::new(|| Fixture::start(Profile::Debug, Durability::Lazy).expect("the servers start"));
+    static OWN: LazyLock<Fixture> = LazyLock::new(Fixture::private);
     &OWN
 }
 

@@ -4,8 +4,7 @@
 use crate::case::impatient_schema;
 use crate::local_writes::{TABLES, holding, value};
 use atone_tests::fixture::Fixture;
-use atone_tests::servers::binaries::Profile;
-use atone_tests::servers::{Durability, Kind};
+use atone_tests::servers::Kind;
 use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 use std::collections::BTreeMap;
@@ -72,7 +71,7 @@ INSERT INTO child VALUES (1, 1);
 async fn a_kill_lets_no_prepared_write_pass() {
     let rounds = atone_tests::tier::pick(100, 300);
     // After a killed settings query a write is checked against every table, so it would meet other tests' locks.
-    let fixture = Fixture::start(Profile::Debug, Durability::Lazy).unwrap();
+    let fixture = Fixture::private();
     for kind in Kind::mysql_servers() {
         let schema = fixture.schema("local_killed", TABLES).await;
         let mut holder = schema.app(kind).await;
