@@ -65,6 +65,11 @@ impl MySql {
     }
 
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
+        self.row_lock_waits_within(REUSE_FOR).await
+    }
+
+    /// The result of a query that began at most `age` before this call.
+    async fn row_lock_waits_within(&self, age: Duration) -> Result<Vec<(u64, u64)>, BackendError> {
         const MYSQL: &str = "SELECT DISTINCT r.PROCESSLIST_ID, b.PROCESSLIST_ID FROM performance_schema.data_lock_waits w \
             JOIN performance_schema.threads r ON r.THREAD_ID = w.REQUESTING_THREAD_ID \
             JOIN performance_schema.threads b ON b.THREAD_ID = w.BLOCKING_THREAD_ID \
@@ -87,9 +92,9 @@ impl MySql {
                 return Ok(waits);
             }
         }
-        let mut known = self.waits_known.lock().await;
+        let (called, mut known) = (Instant::now(), self.waits_known.lock().await);
         if let Some(known) = &*known {
-            if known.begun.elapsed() < REUSE_FOR {
+            if known.begun + age > called {
                 return Ok(known.waits.clone());
             }
             tokio::time::sleep_until(known.ended + SERVER_CACHE_IDLE).await;
@@ -109,7 +114,8 @@ impl MySql {
             JOIN information_schema.innodb_trx r ON r.trx_id = w.REQUESTING_ENGINE_TRANSACTION_ID \
             WHERE b.trx_mysql_thread_id = 0";
         if self.mariadb {
-            let waits = self.row_lock_waits().await?.into_iter();
+            // An earlier result may show the wait of a connection's previous statement.
+            let waits = self.row_lock_waits_within(Duration::ZERO).await?.into_iter();
             return Ok(waits.filter(|(_, holder)| *holder == 0).map(|(waiter, _)| waiter).collect());
         }
         self.query_connection().await?.0.query(MYSQL).await.map_err(|e| self.wrap(e))
