@@ -158,6 +158,7 @@ mod tests {
             parents: Vec::new(),
             mysql: Default::default(),
             postgres: Default::default(),
+            related_by_check: Vec::new(),
             confirmed: Default::default(),
         }));
         branch.changes = changes;

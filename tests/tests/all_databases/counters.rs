@@ -177,6 +177,47 @@ async fn concurrent_buyers_get_no_errors_while_a_restock_takes_its_turn() {
     }
 }
 
+/// If `n` could fall beside an undecided decrease of `held`, the undo would break the constraint.
+#[tokio::test]
+async fn a_column_that_a_check_relates_to_another_is_no_counter() {
+    for kind in kinds() {
+        let mut shop = Shop::start(kind).await;
+        let tables = [
+            ("related", "CHECK (held <= n)", false),
+            ("derived", "spare INT GENERATED ALWAYS AS (n - held) STORED, CHECK (spare >= 0)", false),
+            (
+                "bounded",
+                "twice INT GENERATED ALWAYS AS (n + n) STORED, CHECK (twice >= n), CHECK (held >= 0)",
+                true,
+            ),
+        ];
+        let mut declarations = String::new();
+        for (table, rest, _) in tables {
+            let create = format!(
+                "CREATE TABLE {table} (id INT PRIMARY KEY, n INT CHECK (n >= 0), held INT, {rest}); \
+                 INSERT INTO {table} (id, n, held) VALUES (1, 50, 10)"
+            );
+            run(&mut shop.direct().await, &create).await;
+            declarations.extend(["n", "held"].map(|column| declaration(table, column, "decrease", &[])));
+        }
+        shop.restart_with(&declarations);
+        let config = shop.proxy.config().display().to_string();
+        let (_, report, _) = atone("http://127.0.0.1:1", &["check", "--config", &config]).unwrap();
+        let app = &mut shop.app().await;
+        for (table, _, is_counter) in tables {
+            let release = undecided(app, &format!("UPDATE {table} SET held = held - 10 WHERE id = 1")).await;
+            let sale = app.query(&format!("UPDATE {table} SET n = n - 45 WHERE id = 1")).await;
+            assert_eq!((sale.is_ok(), is_locked(sale)), (is_counter, !is_counter), "{kind:?}: {table}");
+            assert_eq!(decide(app, "rollback", &release).await, "rolled_back", "{kind:?}: {table}");
+            let left = run(app, &format!("SELECT n, held FROM {table}")).await;
+            assert_eq!(left, if is_counter { "5 10" } else { "50 10" }, "{kind:?}: {table}");
+            let why =
+                format!("{table}.n cannot be a counter: a CHECK constraint relates n to another column");
+            assert_eq!(report.contains(&why), !is_counter, "{kind:?}: {report}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn atone_check_rejects_what_cannot_be_a_counter() {
     for kind in kinds() {

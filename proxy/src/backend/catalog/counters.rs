@@ -91,6 +91,10 @@ impl CounterColumns {
         if let Some(name) = [&name].into_iter().chain(&ignored).find(is_key) {
             return Err(format!("{name} is part of a primary, unique or foreign key"));
         }
+        // An undo moves the counter alone, whatever has happened to the other column since.
+        if entry.related_by_check.contains(&name) {
+            return Err(format!("a CHECK constraint relates {name} to another column"));
+        }
         let is_exact = match table.column(&name).map(|at| &table.columns[at].kind) {
             Some(ColumnKind::Postgres(kind)) => kind
                 .strip_prefix("pg_catalog.")

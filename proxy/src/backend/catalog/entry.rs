@@ -31,6 +31,8 @@ pub struct Entry {
     pub cascades: Vec<Reference>,
     /// The tables that its foreign keys reference, as lock keys name them.
     pub parents: Vec<String>,
+    /// The stored columns that a CHECK constraint relates to another column.
+    pub related_by_check: Vec<String>,
     pub confirmed: Confirmed,
     pub mysql: MySqlEntry,
     pub postgres: PostgresEntry,
@@ -114,6 +116,7 @@ impl Entry {
             quiet: self.quiet.clone(),
             cascades: self.cascades.clone(),
             parents: self.parents.clone(),
+            related_by_check: self.related_by_check.clone(),
             confirmed: Confirmed::default(),
             mysql: self.mysql.clone(),
             postgres: PostgresEntry {

@@ -1,6 +1,6 @@
 //! Table descriptions from `information_schema`, cached for a second.
 
-use super::{derived, footprint::Footprint, foreign_keys::of_table, version, writers::Writers};
+use super::{checks, derived, footprint::Footprint, foreign_keys::of_table, version, writers::Writers};
 use crate::backend::{
     Entry, ForeignKeys, Reference,
     catalog::{
@@ -174,6 +174,7 @@ pub(super) async fn read(
     Ok(Some(Entry {
         non_transactional,
         name,
+        related_by_check: table.as_ref().map(|table| checks::related(table, &created)).unwrap_or_default(),
         table,
         triggers,
         cascades,

@@ -4,6 +4,7 @@ mod accounts;
 mod batch;
 mod batched_undo;
 mod catalog;
+mod checks;
 mod connect;
 mod coordinators;
 mod derived;

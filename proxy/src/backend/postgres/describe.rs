@@ -54,7 +54,14 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
         JOIN pg_publication b ON b.pubdelete AND (b.puballtables \
             OR b.oid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid IN (p.oid, rc.oid)) \
             OR b.oid IN (SELECT pnpubid FROM pg_publication_namespace WHERE pnnspid = p.relnamespace)) \
-        WHERE p.relreplident = 'n' OR NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = p.oid AND i.indisprimary)) \
+        WHERE p.relreplident = 'n' OR NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = p.oid AND i.indisprimary)), \
+    ARRAY(SELECT DISTINCT unnest(r.names) FROM tree t JOIN pg_constraint k ON k.conrelid = t.oid AND k.contype = 'c', \
+        LATERAL (SELECT array_agg(a.attname::text) FROM pg_attribute a \
+            WHERE a.attrelid = t.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' \
+            AND (k.conkey && ARRAY[a.attnum, 0::int2] OR EXISTS (SELECT FROM pg_attrdef f JOIN pg_depend d \
+                ON d.classid = 'pg_attrdef'::regclass AND d.objid = f.oid AND d.refclassid = 'pg_class'::regclass \
+                WHERE f.adrelid = t.oid AND f.adnum = ANY (k.conkey) AND d.refobjid = t.oid AND d.refobjsubid = a.attnum)) \
+        ) r(names) WHERE cardinality(r.names) > 1) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     JOIN pg_class rc ON rc.oid = coalesce(pg_partition_root(c.oid), c.oid) \
     JOIN pg_namespace rn ON rn.oid = rc.relnamespace WHERE c.oid = $1";
@@ -151,6 +158,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         quiet: None,
         cascades: across.keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect(),
         parents: across.parents_locked_as(),
+        related_by_check: row.try_get(15)?,
         confirmed: Default::default(),
         mysql: Default::default(),
         postgres: PostgresEntry {

@@ -90,6 +90,7 @@ impl<'a> Planner<'a> {
                 cascades: entry.cascades.clone(),
                 parents: entry.parents.clone(),
                 quiet: None,
+                related_by_check: entry.related_by_check.clone(),
                 confirmed: Default::default(),
                 mysql: Default::default(),
                 postgres: Default::default(),
