@@ -51,6 +51,8 @@ struct State {
     /// The sessions that have long been waiting for a reservation.
     queued: usize,
     registrations: u64,
+    /// While the database is queried for waits: the connections that have changed their transaction meanwhile.
+    reused: Option<BTreeSet<u64>>,
 }
 
 struct Statement {
@@ -117,7 +119,22 @@ impl DeadlockMonitor {
         state.registrations += 1;
         let number = state.registrations;
         state.bound.insert(connection, BoundSession { xid, number, reported: false });
+        self.retract_waits_for(&mut state, connection);
         Registration { all: self.clone(), connection, number }
+    }
+
+    /// A pooled connection passes to another transaction, so the known waits for it are stale. They would show a cycle that
+    /// does not exist. The next query finds those that still hold.
+    fn retract_waits_for(&self, state: &mut State, connection: u64) {
+        if let Some(reused) = &mut state.reused {
+            reused.insert(connection);
+        }
+        for (waiter, Report { waiting, .. }) in &mut state.reported {
+            if waiting.by.contains(&connection) {
+                waiting.by.retain(|blocker| *blocker != connection);
+                self.send_wait(*waiter, waiting.xid, waiting.by.clone());
+            }
+        }
     }
 
     /// Whether any session is in a global transaction.
@@ -179,12 +196,17 @@ impl DeadlockMonitor {
                 continue;
             }
             let begun = Instant::now();
+            self.state().reused = Some(BTreeSet::new());
             let waits = tokio::time::timeout(QUERY_TIMEOUT, backend.row_lock_waits()).await;
+            let reused = self.state().reused.take().unwrap_or_default();
             // With a queue on one row, the result grows with the square of its length.
             let least_pause =
                 (begun.elapsed() * PAUSE_PER_QUERY_TIME).min(MAX_POLL_INTERVAL - WAIT_THRESHOLD);
             match waits.unwrap_or_else(|_| Err(BackendError::Timeout(self.resource.clone()))) {
-                Ok(waits) => self.report_waits(&long, reachable(&long, &waits, all)),
+                Ok(mut waits) => {
+                    waits.retain(|(_, blocker)| !reused.contains(blocker));
+                    self.report_waits(&long, reachable(&long, &waits, all));
+                }
                 Err(error) => {
                     tracing::debug!(resource = self.resource, %error, "cannot query row lock waits");
                     tokio::time::sleep(RETRY_PAUSE).await;
@@ -352,6 +374,7 @@ impl Drop for Registration {
                 self.all.send_binding(self.connection, None);
             }
             state.bound.remove(&self.connection);
+            self.all.retract_waits_for(&mut state, self.connection);
         }
     }
 }

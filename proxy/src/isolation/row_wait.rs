@@ -18,7 +18,7 @@ use super::{
     reservations::Reservations,
     undecided::UndecidedRows,
 };
-use atone_protocol::Xid;
+use atone_protocol::{TxStatus, Xid, failpoint};
 use atone_undo_log::table::Intent;
 use std::{collections::BTreeSet, time::Duration};
 
@@ -126,9 +126,11 @@ impl RowWait<'_> {
                 locks = waiter.read_keys().await?;
                 locks.extend(&self.given);
             }
+            failpoint::reach("proxy.after_read_keys").await;
             let locks = self.mode.applied_to(locks);
             // Without a limit it keeps its earlier keys, so that those behind it cannot bring a matching row back first.
-            if self.conditions.has_limit() {
+            // It does not queue again for the same keys, since it may have got them by overtaking in a cycle.
+            if self.conditions.has_limit() && locks != reserved {
                 waiter.reservations().supersede(position, &reserved, &locks);
             }
             reserved = locks.clone();
@@ -142,7 +144,12 @@ impl RowWait<'_> {
             }
             let Some(listed) = listed else { break };
             let hidden = self.conditions.hidden(self.undecided, waiter, &listed.branches, least).await?;
+            // A row that an undo is just restoring competes with its own before image for a place within the limit.
+            let is_undoing = self.conditions.has_limit()
+                && restarts == 0
+                && listed.branches.iter().any(|branch| branch.status == TxStatus::RollingBack);
             if hidden.keys.is_empty()
+                && !is_undoing
                 && hidden.undone.is_empty()
                 && listed.undone.is_some_and(|undone| undone.is_empty())
             {

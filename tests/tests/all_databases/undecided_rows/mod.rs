@@ -6,6 +6,7 @@ mod cluster;
 mod conditions;
 mod jobs;
 mod queues;
+mod races;
 mod round_trips;
 mod row_locks;
 mod traffic;
