@@ -1,6 +1,9 @@
-//! Recognizes an additive ALTER TABLE, in either dialect. Undo records from before it still apply after it.
+//! Recognizes additive DDL, in either dialect. Undo records from before it still apply after it. When in doubt, it is not additive.
 
-use crate::token::{Kind, Token};
+use crate::{
+    table::{ColumnKind, Conversion, Storage},
+    token::{Kind, Token},
+};
 
 /// Words that constrain or compute a column, or give it a type that cannot be captured.
 const CONSTRAINING: &str = "UNIQUE PRIMARY KEY REFERENCES CHECK AUTO_INCREMENT SERIAL BIGSERIAL SMALLSERIAL GENERATED AS \
@@ -8,25 +11,36 @@ const CONSTRAINING: &str = "UNIQUE PRIMARY KEY REFERENCES CHECK AUTO_INCREMENT S
 /// What ADD can add besides a column or a non-unique index.
 const OTHER_OBJECTS: &str =
     "CONSTRAINT PRIMARY UNIQUE FOREIGN CHECK EXCLUDE NOT PARTITION PERIOD SYSTEM SPATIAL VECTOR (";
-/// What may precede a parenthesis in a default. Other functions may write.
-const HARMLESS_CALLS: &str = "DEFAULT NOW CURRENT_TIMESTAMP UUID GEN_RANDOM_UUID JSON_ARRAY JSON_OBJECT";
+/// The names that a default may use. Any other may be a column, whose undecided value it would copy, or a function that writes.
+const IN_DEFAULTS: &str = "NULL TRUE FALSE NOW CURRENT_TIMESTAMP CURRENT_DATE LOCALTIMESTAMP UUID GEN_RANDOM_UUID JSON_ARRAY JSON_OBJECT";
 /// Words with which a new definition may change the stored bytes.
 const CONVERTING: &str = "SET CHARSET COLLATE BINARY ASCII UNICODE BYTE ZEROFILL USING ARRAY [";
 
-/// A new definition of an existing column. It is additive only if it [widens](Self::widens) the old one.
+/// DDL that is additive if its table agrees: with `changes_columns` that needs a key, and each redefinition must widen its column.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Extension {
+    /// It does more than add indexes.
+    pub changes_columns: bool,
+    /// The new definitions of existing columns.
+    pub redefined: Vec<Redefinition>,
+}
+
+/// A new definition of an existing column.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Redefinition {
     /// The column, without quotes. It is in lower case if it had none.
     pub column: String,
+    /// Each way in which the statement spells it. MySQL renames the column to that.
+    pub spellings: Vec<String>,
     words: Vec<String>,
 }
 
-/// The columns that these clauses of an ALTER TABLE redefine. `None` if a clause is certainly not additive.
-pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Vec<Redefinition>> {
-    let (words, mut depth, mut redefined) = (words(sql, clauses), 0, Vec::new());
+/// What these clauses of an ALTER TABLE add or redefine. `None` if a clause is certainly not additive.
+pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
+    let (words, mut depth, mut extension) = (words(sql, clauses), 0, Extension::default());
     let words: Vec<&str> = words.iter().map(String::as_str).filter(|word| *word != ";").collect();
     let ends_clause = |word: &&str| {
-        depth += i32::from(*word == "(") - i32::from(*word == ")");
+        depth += nesting(word);
         depth == 0 && *word == ","
     };
     for clause in words.split(ends_clause) {
@@ -35,28 +49,47 @@ pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Vec<Redefinition>> {
         let (column, definition) = match (*verb, rest.strip_prefix(&["IF", "NOT", "EXISTS"]).unwrap_or(rest))
         {
             ("ALGORITHM" | "LOCK", rest) if rest.len() <= 2 => continue,
-            ("ADD", [name, rest @ ..]) if !is_among(name, OTHER_OBJECTS) && may_be_omitted(rest) => continue,
+            ("ADD", ["INDEX" | "KEY" | "FULLTEXT", rest @ ..]) if indexes_columns(rest) => continue,
+            ("ADD", ["INDEX" | "KEY" | "FULLTEXT", ..]) => return None,
+            ("ADD", [name, rest @ ..]) if !is_among(name, OTHER_OBJECTS) && may_be_omitted(rest) => {
+                extension.changes_columns = true;
+                continue;
+            }
             ("MODIFY", [name, rest @ ..])
             | ("ALTER", [name, "TYPE", rest @ ..] | [name, "SET", "DATA", "TYPE", rest @ ..]) => (name, rest),
             ("CHANGE", [old, name, rest @ ..]) if old == name => (name, rest),
             _ => return None,
         };
         let column = match column.starts_with(['`', '"']) {
-            true => column.trim_matches(['`', '"']).to_owned(),
+            true => unquoted(column).to_owned(),
             false => column.to_ascii_lowercase(),
         };
-        redefined.push(Redefinition { column, words: definition.iter().map(ToString::to_string).collect() });
+        let written = clauses.iter().map(|token| String::from_utf8_lossy(token.text(sql)));
+        let spellings =
+            written.map(|text| unquoted(&text).to_owned()).filter(|text| text.eq_ignore_ascii_case(&column));
+        let (spellings, words) = (spellings.collect(), definition.iter().map(ToString::to_string).collect());
+        extension.changes_columns = true;
+        extension.redefined.push(Redefinition { column, spellings, words });
     }
-    Some(redefined)
+    Some(extension)
+}
+
+/// The same for what follows the table's name in a CREATE INDEX that is not unique.
+pub fn additive_index(sql: &[u8], definition: &[Token]) -> Option<Extension> {
+    let words = words(sql, definition);
+    indexes_columns(&Vec::from_iter(words.iter().map(String::as_str))).then(Extension::default)
 }
 
 impl Redefinition {
-    /// Whether it can hold every value of the old definition, whose tokens start at its type.
-    pub fn widens(&self, sql: &[u8], old: &[Token]) -> bool {
+    /// Whether it can hold every value of the old definition, whose tokens start at its type, and an undo can convert them.
+    pub fn widens(&self, sql: &[u8], old: &[Token], is_postgres: bool) -> bool {
         let old = words(sql, old);
         let [old, new] = [&old, &self.words].map(|words| Vec::from_iter(words.iter().map(String::as_str)));
-        let is_wider =
-            capacity(&old).zip(capacity(&new)).is_some_and(|(old, new)| old.0 == new.0 && old.1 <= new.1);
+        let is_wider = Capacity::of(&old).zip(Capacity::of(&new)).is_some_and(|(old, new)| {
+            (old.family == new.family && old.size <= new.size)
+                && Conversion::between(&old.kind(is_postgres), &new.kind(is_postgres), Storage::Plain)
+                    .is_some()
+        });
         is_wider
             && !has_any(&new, CONSTRAINING)
             && !has_any(&new, CONVERTING)
@@ -66,7 +99,7 @@ impl Redefinition {
     }
 }
 
-/// Types whose values convert to each other exactly.
+/// Types whose values can be compared by their size alone.
 #[derive(PartialEq)]
 enum Family {
     Integer,
@@ -75,34 +108,97 @@ enum Family {
     Decimal(u64),
 }
 
-/// A type's family, and its size within that.
-fn capacity(definition: &[&str]) -> Option<(Family, u64)> {
-    Some(match definition.strip_prefix(&["CHARACTER"]).unwrap_or(definition) {
-        ["TINYINT", ..] => (Family::Integer, 1),
-        ["SMALLINT" | "INT2", ..] => (Family::Integer, 2),
-        ["MEDIUMINT", ..] => (Family::Integer, 3),
-        ["INT" | "INTEGER" | "INT4", ..] => (Family::Integer, 4),
-        ["BIGINT" | "INT8", ..] => (Family::Integer, 8),
-        ["VARCHAR" | "VARYING", "(", length, ..] => (Family::Text, length.parse().ok()?),
-        ["TEXT", "(", ..] => return None,
-        ["TEXT" | "VARCHAR" | "VARYING", ..] => (Family::Text, u64::MAX - 2),
-        ["MEDIUMTEXT", ..] => (Family::Text, u64::MAX - 1),
-        ["LONGTEXT", ..] => (Family::Text, u64::MAX),
-        ["DECIMAL" | "NUMERIC", "(", digits, ",", scale, ..] => {
-            (Family::Decimal(scale.parse().ok()?), digits.parse().ok()?)
-        }
-        _ => return None,
-    })
+/// Which values a type can hold.
+struct Capacity {
+    family: Family,
+    size: u64,
+    /// Its name in PostgreSQL's catalog.
+    name: &'static str,
 }
 
-/// Whether an INSERT may omit a column with this definition. That holds for the rest of an index definition too.
+impl Capacity {
+    fn of(definition: &[&str]) -> Option<Self> {
+        let (family, size, name) = match definition.strip_prefix(&["CHARACTER"]).unwrap_or(definition) {
+            ["TINYINT", ..] => (Family::Integer, 1, ""),
+            ["SMALLINT" | "INT2", ..] => (Family::Integer, 2, "int2"),
+            ["MEDIUMINT", ..] => (Family::Integer, 3, ""),
+            ["INT" | "INTEGER" | "INT4", ..] => (Family::Integer, 4, "int4"),
+            ["BIGINT" | "INT8", ..] => (Family::Integer, 8, "int8"),
+            ["VARCHAR" | "VARYING", "(", length, ..] => (Family::Text, length.parse().ok()?, "varchar"),
+            ["VARCHAR" | "VARYING", ..] => (Family::Text, u64::MAX - 2, "varchar"),
+            ["TEXT", "(", ..] => return None,
+            ["TEXT", ..] => (Family::Text, u64::MAX - 2, "text"),
+            ["MEDIUMTEXT", ..] => (Family::Text, u64::MAX - 1, ""),
+            ["LONGTEXT", ..] => (Family::Text, u64::MAX, ""),
+            ["DECIMAL" | "NUMERIC", "(", digits, ",", scale, ..] => {
+                (Family::Decimal(scale.parse().ok()?), digits.parse().ok()?, "numeric")
+            }
+            _ => return None,
+        };
+        Some(Self { family, size, name })
+    }
+
+    /// How an undo record describes a column of this type.
+    fn kind(&self, is_postgres: bool) -> ColumnKind {
+        match self.family {
+            _ if is_postgres => ColumnKind::Postgres(format!("pg_catalog.{}", self.name)),
+            Family::Integer | Family::Decimal(_) => ColumnKind::Number,
+            Family::Text => ColumnKind::Text(String::new()),
+        }
+    }
+}
+
+/// Whether an INSERT may omit a column with this definition, and its default depends on no row.
 fn may_be_omitted(definition: &[&str]) -> bool {
-    let default =
-        definition.iter().position(|word| *word == "DEFAULT").map_or(&[][..], |at| &definition[at..]);
+    let default = definition.iter().position(|word| *word == "DEFAULT").map(|at| &definition[at + 1..]);
+    let is_constant = |default: &[&str]| {
+        let value = if default.first() == Some(&"(") {
+            in_parentheses(default)
+        } else {
+            &default[..default.len().min(1)]
+        };
+        let is_harmless = |word: &str| !is_name(word) || is_among(word, IN_DEFAULTS);
+        value.iter().all(|word| is_harmless(word))
+            && default.windows(2).all(|pair| pair[1] != "(" || is_harmless(pair[0]))
+    };
     !has_any(definition, CONSTRAINING)
         && !has_any(definition, "PARTITION PARTITIONING")
-        && (!default.is_empty() || !is_not_null(definition))
-        && default.windows(2).all(|pair| pair[1] != "(" || is_among(pair[0], HARMLESS_CALLS))
+        && default.map_or(!is_not_null(definition), is_constant)
+}
+
+/// Whether an index has only columns and their prefixes. An expression or a condition may fail on a before image.
+fn indexes_columns(definition: &[&str]) -> bool {
+    let Some(start) = definition.iter().position(|word| *word == "(") else { return false };
+    let parts = in_parentheses(&definition[start..]);
+    let is_prefix = |at: usize| {
+        at > 0
+            && parts[at - 1] != ","
+            && parts.get(at + 1).is_some_and(|length| length.parse::<u32>().is_ok())
+    };
+    !has_any(definition, "WHERE PARTITION PARTITIONING")
+        && (0..parts.len()).all(|at| parts[at] != "(" || is_prefix(at))
+}
+
+/// The words within the parenthesis that the first one opens.
+fn in_parentheses<'w>(words: &'w [&'w str]) -> &'w [&'w str] {
+    let mut depth = 0;
+    let end = words.iter().position(|word| {
+        depth += nesting(word);
+        depth == 0
+    });
+    &words[1..end.unwrap_or(words.len())]
+}
+
+fn nesting(word: &str) -> i32 {
+    i32::from(word == "(") - i32::from(word == ")")
+}
+
+fn is_name(word: &str) -> bool {
+    word.starts_with(|first: char| first.is_alphabetic() || "_`\"".contains(first)) && !word.ends_with('\'')
+}
+
+fn unquoted(name: &str) -> &str {
+    name.trim_matches(['`', '"'])
 }
 
 fn is_not_null(definition: &[&str]) -> bool {

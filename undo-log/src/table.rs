@@ -2,11 +2,13 @@
 
 mod column;
 mod conflicts;
+mod conversion;
 mod derived;
 mod expected;
 mod whole_row;
 
 pub use column::ColumnKind;
+pub(crate) use conversion::Conversion;
 pub use derived::{ANY_VALUE, Derived, DerivedPart, Locked};
 pub use expected::{GivenKeys, Intent};
 

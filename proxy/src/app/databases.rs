@@ -394,10 +394,7 @@ impl Databases {
             undecided: UndecidedRows::new(backend.clone(), connection.client.clone(), marks.clone()),
             marks,
             enlistment: Arc::default(),
-            ddl: DdlWatch {
-                closed: connection.client.closed_tables(backend.name()),
-                backend: backend.clone(),
-            },
+            ddl: DdlWatch::new(connection.client.closed_tables(backend.name()), backend.clone()),
             monitor: monitor.clone(),
         });
         // A session may turn on `read_committed` inside a transaction that it began earlier, so a mark must

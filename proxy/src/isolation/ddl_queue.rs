@@ -1,11 +1,10 @@
 //! The place of DDL in the lock queue.
 //!
-//! DDL *closes* its tables, by reserving their fence keys. The leader tells all proxies, whose global transactions then
-//! wait before their first statement on such a table. Once the present holders have finished, a fence goes up. Like any
-//! reservation this is advice: the fence decides.
+//! DDL closes its tables (`super::closure`), and waits for their present users. Unless it is additive, a fence then goes up.
 
 use super::{
-    fence::{Fence, FenceSite},
+    closure::{Closure, Users},
+    fence::{Fence, FenceSite, Victim},
     interrupt::Interrupt,
     locks::Locks,
     reservations::Reservations,
@@ -15,97 +14,78 @@ use crate::{
     backend::{Backend, Reach},
     wire::text::places,
 };
-use atone_protocol::{
-    CallError, Client, LockKey, Refusal, TxStatus, Xid, client::ClosedTables, reservations::Reserve,
-};
+use atone_protocol::{CallError, FENCE, LockKey, Refusal, TxStatus, Xid, client::ClosedTables};
+use quick_cache::sync::Cache;
 use std::{
     collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-/// The longest wait of a statement that runs whether or not the holders have finished.
-pub const OPTIONAL_WAIT: Duration = Duration::from_secs(2);
+/// How long the tables of online DDL stay closed after it has started. It gets its lock meanwhile, and often ends.
+const HEAD_START: Duration = Duration::from_secs(1);
 /// The pause after a transaction without a reservation was found behind the fence.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// After a call whose DDL has changed no table, its routine does not queue for this long.
+const QUIET: Duration = Duration::from_secs(60);
+const QUIET_ROUTINES: usize = 1_000;
+/// A statement without one of these words does not wait for a closed database, such as a COMMIT or a control function.
+const USING_TABLES: [&str; 7] = ["FROM", "INTO", "INSERT", "UPDATE", "REPLACE", "CALL", "EXECUTE"];
 
-/// Keeps tables closed until it is dropped.
-pub struct Closure {
-    coordinator: Client,
-    request: Reserve,
-}
-
-impl Closure {
-    fn new<'t>(site: &FenceSite, tables: impl IntoIterator<Item = &'t String>, wait: Duration) -> Self {
-        let request = Reserve {
-            ticket: site.coordinator.ticket(),
-            xid: None,
-            resource: site.backend.name().to_owned(),
-            session: site.session,
-            keys: tables.into_iter().map(|table| LockKey::fence(table, false)).collect(),
-            shared: Vec::new(),
-            parents: Vec::new(),
-            wait,
-        };
-        Self { coordinator: site.coordinator.clone(), request }
-    }
-
-    /// Sends it to the current leader.
-    pub(super) fn renew(&self) {
-        self.coordinator.hold(self.request.clone());
-    }
-}
-
-impl Drop for Closure {
-    fn drop(&mut self) {
-        self.coordinator.release(vec![self.request.ticket]);
-    }
-}
-
-/// DDL that waits for its turn.
+/// DDL from when it closes its tables until it has ended.
 pub struct QueuedDdl {
     site: FenceSite,
-    tables: BTreeSet<String>,
+    children: BTreeSet<String>,
+    fence: Option<Fence>,
     closure: Closure,
 }
 
 impl QueuedDdl {
     /// Their `children` are closed too, because a write to a child locks its parent's key.
-    pub fn new(site: FenceSite, children: &BTreeSet<String>) -> Self {
-        let tables = match &site.reach {
-            Reach::Tables(tables) => tables.written.clone(),
-            Reach::Everything => BTreeSet::new(),
-        };
-        let closure = Closure::new(&site, tables.union(children), Duration::ZERO);
-        Self { site, tables, closure }
+    pub fn new(site: FenceSite, children: BTreeSet<String>) -> Self {
+        let tables = tables_of(&site.reach).chain(children.iter().map(String::as_str));
+        let closure = Closure::new(&site.coordinator, (site.backend.name(), site.session), tables);
+        Self { site, children, fence: None, closure }
     }
 
-    /// Closes the tables, and waits until their holders have committed or been undone.
+    /// Waits until the holders of its tables have committed or been undone.
     pub async fn drain(&self, wait: Duration) -> Result<(), CallError> {
-        if !self.site.coordinator.connected() {
-            return Ok(());
-        }
-        self.closure.renew();
-        let waiting = Closure::new(&self.site, &self.tables, wait);
-        self.site.coordinator.reserve(waiting.request.clone()).await.map(drop)
+        self.closure.drain(tables_of(&self.site.reach), Users::All, wait).await
     }
 
-    /// Drains the tables and raises the fence. `None` if it is `cancelled` first.
+    /// For additive DDL: waits for the local transactions that it would wait for in the database. There it would also hold up
+    /// the reads that their commits need, and further branches of their global transactions.
+    pub async fn await_open_transactions(&self, wait: Duration) {
+        let tables = tables_of(&self.site.reach).chain(self.children.iter().map(String::as_str));
+        if let Err(error) = self.closure.drain(tables, Users::Open, wait).await {
+            tracing::debug!(%error, "additive DDL runs while local transactions are open");
+        }
+    }
+
+    /// The statement starts, and others may write while it runs.
+    pub fn run_online(&self) {
+        self.closure.reopen_in(HEAD_START);
+    }
+
+    /// Drains the tables and raises the fence. False if it is `cancelled` first.
     pub async fn fence(
-        self,
+        &mut self,
         wait: Duration,
-        interrupt: Interrupt,
+        (interrupt, victim): (Interrupt, Victim),
         cancelled: impl Future<Output = ()>,
-    ) -> Result<Option<Fence>, CallError> {
+    ) -> Result<bool, CallError> {
         let (begun, mut cancelled) = (Instant::now(), std::pin::pin!(cancelled));
         let left = || wait.saturating_sub(begun.elapsed());
         loop {
             tokio::select! {
                 drained = self.drain(left()) => drained?,
-                () = &mut cancelled => return Ok(None),
+                () = &mut cancelled => return Ok(false),
             }
             match self.site.try_raise(left()).await {
-                Ok(holder) => return Ok(Some(self.site.stand(holder, interrupt, Some(self.closure)))),
+                Ok(holder) => {
+                    self.fence = Some(self.site.clone().stand(holder, interrupt, victim));
+                    return Ok(true);
+                }
                 Err(CallError::Refused(Refusal::Conflict { holder_status, .. }))
                     if holder_status != TxStatus::Blocked && !left().is_zero() =>
                 {
@@ -115,17 +95,60 @@ impl QueuedDdl {
             }
         }
     }
+
+    /// The tables that its fence covers, if it has one.
+    pub fn fenced(&self) -> Option<&Reach> {
+        self.fence.as_ref().map(|_| &self.site.reach)
+    }
+
+    /// Lifts its fence, and then opens the tables.
+    pub async fn end(mut self) {
+        self.reopen().await;
+    }
+
+    /// Does that before the transaction of the DDL ends.
+    pub async fn reopen(&mut self) {
+        if let Some(fence) = self.fence.take() {
+            fence.lift().await;
+        }
+        self.closure.reopen_in(Duration::ZERO);
+    }
+}
+
+/// Raises the fence of a statement that commits by itself. It queues like DDL only if its tables are in use.
+pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) -> Result<Fence, CallError> {
+    let begun = Instant::now();
+    let refusal = match site.try_raise(wait).await {
+        Ok(holder) => return Ok(site.stand(holder, interrupt, Victim::Statement)),
+        Err(refusal @ CallError::Refused(_)) if begun.elapsed() < wait => refusal,
+        Err(error) => return Err(error),
+    };
+    let mut queued = QueuedDdl::new(site, BTreeSet::new());
+    queued
+        .fence(wait.saturating_sub(begun.elapsed()), (interrupt, Victim::Statement), std::future::pending())
+        .await?;
+    queued.fence.take().ok_or(refusal)
+}
+
+fn tables_of(reach: &Reach) -> impl Iterator<Item = &str> {
+    let tables = match reach {
+        Reach::Tables(tables) => Vec::from_iter(tables.written.iter().map(String::as_str)),
+        Reach::Everything => vec![FENCE],
+    };
+    tables.into_iter()
 }
 
 /// The closed tables of one database, as sessions see them.
 pub struct DdlWatch {
     pub closed: Arc<ClosedTables>,
-    pub backend: Arc<Backend>,
+    backend: Arc<Backend>,
+    /// PostgreSQL: when each routine with DDL last queued, by OID. It is cleared when DDL changes a table.
+    quiet: Cache<u32, Instant>,
 }
 
 /// A closed table whose name occurs in a statement.
 pub struct Mentioned {
-    /// As lock keys name it.
+    /// As lock keys name it, or [`FENCE`] for the whole database.
     pub table: String,
     /// Its schema occurs too.
     pub is_qualified: bool,
@@ -140,6 +163,24 @@ impl Mentioned {
 }
 
 impl DdlWatch {
+    pub fn new(closed: Arc<ClosedTables>, backend: Arc<Backend>) -> Self {
+        Self { closed, backend, quiet: Cache::new(QUIET_ROUTINES) }
+    }
+
+    /// Whether a call of this routine queues for its DDL. One that is called often and seldom runs it would stall its tables.
+    pub fn routine_queues(&self, oid: u32) -> bool {
+        let is_quiet = self.quiet.get(&oid).is_some_and(|since| since.elapsed() < QUIET);
+        if !is_quiet {
+            self.quiet.insert(oid, Instant::now());
+        }
+        !is_quiet
+    }
+
+    /// A local transaction has run DDL on tables that others can see.
+    pub fn tables_changed(&self) {
+        self.quiet.clear();
+    }
+
     /// Clears the catalog cache if DDL has ended, on any proxy.
     pub fn refresh(&self) {
         self.closed.if_reopened(|| self.backend.forget_tables());
@@ -149,8 +190,10 @@ impl DdlWatch {
     pub fn mentioned_in(&self, text: &[u8]) -> Vec<Mentioned> {
         self.refresh();
         let mentioned = |(table, since): (String, Instant)| {
-            let (schema, name) = table.split_once('.')?;
-            let (is_named, is_qualified) = (has_word(text, name), has_word(text, schema));
+            let (is_named, is_qualified) = match table.split_once('.') {
+                Some((schema, name)) => (has_word(text, name), has_word(text, schema)),
+                None => (table == FENCE && USING_TABLES.iter().any(|word| has_word(text, word)), true),
+            };
             is_named.then_some(Mentioned { table, is_qualified, since })
         };
         self.closed.list().into_iter().filter_map(mentioned).collect()

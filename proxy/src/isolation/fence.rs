@@ -8,7 +8,6 @@
 //! regularly takes over.
 
 use super::{
-    ddl_queue::Closure,
     deadlock::DeadlockMonitor,
     interrupt::{Interrupt, InterruptGate},
     lock_check::{LockRequest, read_only},
@@ -19,17 +18,14 @@ use crate::{
 };
 use atone_protocol::{BranchId, CallError, Client, FENCE, LockKey, Register, TxStatus, Xid};
 use std::{sync::Arc, time::Duration};
-use tokio::{
-    sync::oneshot,
-    time::{Instant, timeout},
-};
+use tokio::{sync::oneshot, time::timeout};
 
 /// How long a fence lasts without renewal.
 const LEASE: Duration = Duration::from_secs(30);
 /// How often it is renewed.
 const RENEW: Duration = Duration::from_secs(5);
-/// How long a new fence blocks newcomers while the current holders finish. Slower holders are awaited without
-/// a fence.
+/// How long a new fence blocks newcomers while the current holders finish. Slower holders are awaited in the
+/// lock queue.
 const DRAIN: Duration = Duration::from_millis(100);
 
 /// While this exists, no global transaction holds or takes a lock in its tables.
@@ -38,7 +34,16 @@ pub struct Fence {
     lifted: oneshot::Receiver<()>,
 }
 
+/// Who fails if the statement waits for the row locks of a transaction that waits at its fence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Victim {
+    Statement,
+    /// DDL has had its turn, and that transaction's wait is short.
+    Transaction,
+}
+
 /// Where to raise a fence.
+#[derive(Clone)]
 pub struct FenceSite {
     pub backend: Arc<Backend>,
     pub coordinator: Client,
@@ -62,21 +67,6 @@ impl Fence {
 }
 
 impl FenceSite {
-    /// Raises the fence and waits for the current holders. `interrupt` stops the statement if it becomes a
-    /// deadlock victim.
-    pub async fn fence(self, wait: Duration, interrupt: Interrupt) -> Result<Fence, CallError> {
-        let deadline = Instant::now() + wait;
-        let left = || deadline.saturating_duration_since(Instant::now());
-        let holder = loop {
-            match self.try_raise(left()).await {
-                Ok(holder) => break holder,
-                Err(CallError::Refused(_)) if !left().is_zero() => self.await_free(left()).await?,
-                Err(error) => return Err(error),
-            }
-        };
-        Ok(self.stand(holder, interrupt, None))
-    }
-
     /// Raises the fence, and lifts it again unless the current holders finish soon.
     pub(super) async fn try_raise(&self, wait: Duration) -> Result<Holder, CallError> {
         let holder = self.take(wait).await?;
@@ -87,18 +77,18 @@ impl FenceSite {
         free.map(|()| holder)
     }
 
-    /// Keeps a raised fence up. The tables of DDL stay closed until it is lifted.
-    pub(super) fn stand(self, holder: Holder, interrupt: Interrupt, ddl: Option<Closure>) -> Fence {
+    /// Keeps a raised fence up. `interrupt` stops the statement if it becomes a deadlock victim, or loses its fence.
+    pub(super) fn stand(self, holder: Holder, interrupt: Interrupt, victim: Victim) -> Fence {
         let ((lift, asked), (done, lifted)) = (oneshot::channel(), oneshot::channel());
         tasks::spawn("fence", async move {
-            self.keep(holder, Arc::new(InterruptGate::new(interrupt)), asked, ddl).await;
+            self.keep(holder, Arc::new(InterruptGate::new(interrupt)), asked, victim).await;
             drop(done);
         });
         Fence { lift, lifted }
     }
 
     /// Waits until no global transaction holds a lock in these tables.
-    pub async fn await_free(&self, wait: Duration) -> Result<(), CallError> {
+    async fn await_free(&self, wait: Duration) -> Result<(), CallError> {
         if self.backend.is_read_only() {
             return Err(read_only(&self.backend));
         }
@@ -112,16 +102,14 @@ impl FenceSite {
         mut holder: Holder,
         gate: Arc<InterruptGate>,
         mut lift: oneshot::Receiver<()>,
-        ddl: Option<Closure>,
+        victim: Victim,
     ) {
         loop {
-            // A transaction that waits at the fence holds row locks. If the statement waits for those, that
-            // is a deadlock. DDL is not its victim: it has had its turn, and that wait is short.
-            let _running = ddl.is_none().then(|| self.monitor.begin(self.session, holder.0, gate.clone()));
+            let _running = (victim == Victim::Statement)
+                .then(|| self.monitor.begin(self.session, holder.0, gate.clone()));
             if timeout(RENEW, &mut lift).await.is_ok() {
                 break;
             }
-            ddl.iter().for_each(Closure::renew);
             // Renewal must not queue: the requests ahead of it are waiting for this same fence.
             match self.take(Duration::ZERO).await {
                 Ok(next) => {

@@ -96,6 +96,30 @@ impl Chosen {
         undecided.list(xid, Scope::Changed(self.tables.iter().map(columns).collect()), since, 1).await.ok()
     }
 
+    /// Whether an undecided row of its tables may meet its conditions as that row is now. `None` if there is no such row.
+    pub async fn meet_undecided<E: Evaluator>(
+        &self,
+        undecided: &UndecidedRows,
+        evaluator: &mut E,
+    ) -> Result<Option<bool>, E::Stop> {
+        let tables = self.tables.iter().map(|table| table.entry.name.clone()).collect();
+        let Ok(listed) = undecided.list(None, Scope::Tables(tables), None, 1).await else { return Ok(None) };
+        let (records, mut matches) = (undecided.images(&listed.branches).await, Vec::new());
+        for table in &self.tables {
+            let mut images = Vec::new();
+            for images_of_branch in &records {
+                let Images::Known(record) = images_of_branch else { continue };
+                let rows = record
+                    .rows
+                    .iter()
+                    .filter_map(|row| Some((&record.tables[row.table as usize], row.after.as_ref()?)));
+                images.extend(rows.filter(|(shape, _)| table.entry.is(shape)));
+            }
+            matches.extend(table.matches(evaluator, &images).await?);
+        }
+        Ok((!matches.is_empty()).then(|| matches.iter().any(|found| *found != Match::No)))
+    }
+
     /// The hidden rows of these branches that match, or with `least` [`Match::Perhaps`] may match.
     pub async fn hidden<E: Evaluator>(
         &self,

@@ -1,5 +1,6 @@
 //! Isolation between transactions, for both dialects: the global lock check, fences, reservations and the deadlock monitor.
 
+pub mod closure;
 pub mod ddl_queue;
 pub mod deadlock;
 pub mod enlistment;

@@ -3,7 +3,11 @@
 //! A statement reserves the keys that it is expected to lock, and waits for them without their row locks. Afterwards
 //! the keys that it did lock take their place. Without a coordinator nothing is reserved.
 
-use super::{deadlock::DeadlockMonitor, locks::Locks};
+use super::{
+    closure::{BRIEF_CLOSURE, Closure, OPTIONAL_WAIT, Users},
+    deadlock::DeadlockMonitor,
+    locks::Locks,
+};
 use crate::backend::{Backend, DeclaredCounters};
 use atone_protocol::{
     CallError, Client, LockKey, Refusal, Xid, failpoint,
@@ -11,6 +15,7 @@ use atone_protocol::{
 };
 use futures_util::future::BoxFuture;
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -37,6 +42,8 @@ pub struct Reservations {
     entered: Reserved,
     /// Those that the next request replaces.
     superseded: Vec<Ticket>,
+    /// For a running statement with too many keys.
+    closure: Option<Closure>,
 }
 
 #[derive(Default)]
@@ -75,6 +82,7 @@ impl Reservations {
             kept: Reserved::default(),
             entered: Reserved::default(),
             superseded: Vec::new(),
+            closure: None,
         }
     }
 
@@ -159,6 +167,17 @@ impl Reservations {
         }
     }
 
+    /// For a local write with too many keys to reserve, such as a backfill. It would meet undecided rows while it has their row locks,
+    /// and fail if one is undone. So the tables' holders get time to finish, and new ones wait briefly for the statement.
+    pub async fn close_tables(&mut self, tables: BTreeSet<&str>) {
+        let closure = Closure::new(&self.coordinator, (&self.resource, self.session), tables.iter().copied());
+        if let Err(error) = closure.drain(tables, Users::All, OPTIONAL_WAIT).await {
+            tracing::debug!(%error, "a large write runs while rows have global locks");
+        }
+        closure.reopen_in(BRIEF_CLOSURE);
+        self.closure = Some(closure);
+    }
+
     /// The keys that were reserved for the running statements.
     pub fn expected(&self) -> &Locks {
         &self.expected.locks
@@ -167,6 +186,7 @@ impl Reservations {
     /// Statements have finished and the local transaction goes on. It keeps the keys that they have `locked`.
     pub fn keep(&mut self, xid: Option<Xid>, mut locked: Locks) {
         self.coordinator.release(std::mem::take(&mut self.superseded));
+        self.closure = None;
         let mut expected = std::mem::take(&mut self.expected);
         locked.subtract(&self.kept.locks);
         if !locked.is_empty() && self.kept.locks.len() < MAX_KEYS && self.are_possible() {

@@ -15,7 +15,7 @@ use super::{
     hidden_rows::Chosen,
     locks::Locks,
     matching::{Evaluator, Match},
-    reservations::Reservations,
+    reservations::{MAX_KEYS, Reservations},
     undecided::UndecidedRows,
 };
 use atone_protocol::{TxStatus, Xid, failpoint};
@@ -79,6 +79,7 @@ pub struct RowWait<'a> {
     pub given: Locks,
     /// Its conditions on the tables whose rows it locks. Empty if no row can be hidden from it.
     pub conditions: Chosen,
+    pub intent: Intent,
     pub mode: LockMode,
     /// With NOWAIT it reserves nothing, and fails if a row is hidden.
     pub is_nowait: bool,
@@ -113,6 +114,21 @@ impl LockMode {
 }
 
 impl RowWait<'_> {
+    /// Whether it writes or references more rows than it can reserve, and global transactions seem to write those too. Where that is
+    /// not known, a DELETE is taken to remove old rows.
+    async fn is_large<W: Waiter>(&self, waiter: &mut W, locks: &Locks) -> Result<bool, W::Stop> {
+        let keys = match self.intent {
+            Intent::Update | Intent::Delete if self.mode == LockMode::Exclusive => &locks.exclusive,
+            Intent::Insert => &locks.shared,
+            Intent::Update | Intent::Delete | Intent::Share => return Ok(false),
+        };
+        if keys.len() < MAX_KEYS {
+            return Ok(false);
+        }
+        let meets = Box::pin(self.conditions.meet_undecided(self.undecided, waiter)).await?;
+        Ok(meets.unwrap_or(self.intent != Intent::Delete))
+    }
+
     /// Waits until the statement's rows are reserved, and none is hidden.
     pub async fn run<W: Waiter>(&self, waiter: &mut W) -> Result<(), W::Stop> {
         let rounds = if self.conditions.has_limit() { MAX_ROUNDS_WITH_LIMIT } else { MAX_ROUNDS };
@@ -127,6 +143,9 @@ impl RowWait<'_> {
                 locks.extend(&self.given);
             }
             failpoint::reach("proxy.after_read_keys").await;
+            if round == 1 && self.xid.is_none() && self.is_large(waiter, &locks).await? {
+                waiter.reservations().close_tables(locks.tables()).await;
+            }
             let locks = self.mode.applied_to(locks);
             // Without a limit it keeps its earlier keys, so that those behind it cannot bring a matching row back first.
             // It does not queue again for the same keys, since it may have got them by overtaking in a cycle.

@@ -34,8 +34,9 @@ pub async fn may_defer(resource: &Resource) -> bool {
 
 /// Whether undo records from before this DDL still apply after it.
 pub async fn is_additive(resource: &Resource, text: &str) -> bool {
-    let Some(Ddl { altered: Some(table), redefined: Some(redefined), .. }) = Ddl::read(text) else {
+    let Some(Ddl { altered: Some(table), extension: Some(extension), .. }) = Ddl::read(text) else {
         return false;
     };
-    backend_of(resource).may_extend(&table, &redefined).await.unwrap_or(false)
+    !extension.changes_columns
+        || backend_of(resource).may_extend(&table, &extension.redefined).await.unwrap_or(false)
 }

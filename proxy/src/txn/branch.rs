@@ -38,6 +38,8 @@ pub struct Branch {
     pub orphans: BTreeSet<(usize, Vec<u8>)>,
     /// Set once it has writes that are not captured, and so must be prepared: the tables that those may have changed.
     pub xa: Option<LockRequest>,
+    /// MySQL: the indexes of the tables with a write whose rows were found by assuming that the table has no other columns.
+    pub assumed_columns: BTreeSet<usize>,
     pub mysql: MySqlBranch,
     pub postgres: PostgresBranch,
     /// The indexes of the changes that counter updates made.
@@ -148,6 +150,7 @@ impl Branch {
             relinked: false,
             orphans: BTreeSet::new(),
             xa: None,
+            assumed_columns: BTreeSet::new(),
             mysql: MySqlBranch::default(),
             postgres: PostgresBranch::default(),
             counter_changes: BTreeSet::new(),
@@ -181,6 +184,28 @@ impl Branch {
             self.tables.push(entry.clone());
             self.tables.len() - 1
         })
+    }
+
+    /// Gives a table its current definition, to which its images have been converted. If a later statement has used that one,
+    /// the changes move to its index.
+    pub fn redefine(&mut self, old: usize, entry: Arc<Entry>) {
+        let is_same = |other: &Arc<Entry>| other.name == entry.name && other.table == entry.table;
+        let new = (0..self.tables.len()).find(|at| *at != old && is_same(&self.tables[*at])).unwrap_or(old);
+        self.tables[old] = entry;
+        let moved = |table: usize| if table == old { new } else { table };
+        for change in &mut self.changes {
+            let (Change::Updated(table, _)
+            | Change::Deleted(table, _)
+            | Change::Moved(table, ..)
+            | Change::Inserted(table, _)
+            | Change::Resolved(table, _)
+            | Change::Locked { table, .. }
+            | Change::Left { table, .. }) = change;
+            *table = moved(*table);
+        }
+        for rows in [&mut self.orphans, &mut self.counter_rows] {
+            *rows = std::mem::take(rows).into_iter().map(|(table, key)| (moved(table), key)).collect();
+        }
     }
 
     /// The definition of the table at this index.

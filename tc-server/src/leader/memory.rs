@@ -16,8 +16,8 @@ use super::{
     },
     proxies::{Proxies, SessionId, TaskTarget},
 };
-use crate::state::{Entry, Lock, State};
-use atone_protocol::{DeadlockRequest, Task, TaskId, TaskKind, TxStatus, UndoKey, Xid};
+use crate::state::{Branch, BranchStatus, Entry, Kind, Lock, State, Transaction};
+use atone_protocol::{DeadlockRequest, FENCE, Task, TaskId, TaskKind, TxStatus, UndoKey, Xid};
 use atone_protocol::{activity::SessionInfo, messages::ToProxy, targets::OutboxList};
 use changes::Changes;
 use inspections::Inspections;
@@ -57,8 +57,24 @@ pub(super) struct Memory {
 
 impl LockTable for State {
     fn holders_in(&self, Lock { resource, key }: &Lock) -> Vec<(Xid, TxStatus, Lock)> {
+        if key.table == FENCE {
+            let first = |(xid, tx): (Xid, &Transaction)| {
+                let branches = tx.branches.values().filter(|branch| branch.resource == *resource);
+                let mut keys = branches.flat_map(|branch| branch.keys.iter().chain(branch.shared.iter()));
+                let key = keys.find(|key| !key.is_fence())?.to_lock_key();
+                Some((xid, tx.status(), Lock { resource: resource.clone(), key }))
+            };
+            // Nobody waits for a blocked rollback that may be in another table.
+            return self
+                .active()
+                .chain(self.unfinished())
+                .filter(|(_, tx)| !tx.is_blocked())
+                .filter_map(first)
+                .collect();
+        }
         let mut seen = BTreeSet::new();
-        let keys = self.locks().of_table(resource, &key.table).take(MAX_SEARCHED);
+        let keys =
+            self.locks().of_table(resource, &key.table).filter(|(key, _)| !key.is_fence()).take(MAX_SEARCHED);
         let firsts = keys
             .flat_map(|(key, hold)| hold.holders().map(move |xid| (xid, key)))
             .filter(|(xid, _)| seen.insert(*xid));
@@ -66,6 +82,17 @@ impl LockTable for State {
         firsts
             .map(|(xid, key)| (xid, status(xid), Lock { resource: resource.clone(), key: key.to_lock_key() }))
             .collect()
+    }
+
+    fn prepared_in(&self, resource: &str) -> Vec<(Xid, TxStatus)> {
+        let is_prepared = |branch: &Branch| {
+            branch.kind == Kind::Xa
+                && branch.resource == resource
+                && branch.status == BranchStatus::Registered
+        };
+        let open = self.active().chain(self.unfinished());
+        let prepared = open.filter(|(_, tx)| tx.branches.values().any(|branch| is_prepared(branch)));
+        prepared.map(|(xid, tx)| (xid, tx.status())).collect()
     }
 
     fn others(&self, want: &LockRequest, xid: Option<Xid>) -> Vec<(Xid, TxStatus)> {

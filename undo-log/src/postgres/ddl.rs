@@ -1,20 +1,32 @@
-//! Finds the relations that a DDL statement names.
+//! Finds the relations that DDL names, in a statement or in the body of a routine.
 
 use super::tokens;
 use crate::{
-    alter::{Redefinition, additive},
-    token::Kind,
+    alter::{Extension, additive, additive_index},
+    token::{Kind, Token},
 };
 
-/// A TRUNCATE, ALTER TABLE, DROP of tables or indexes, or CREATE of a trigger or unique index.
+/// A TRUNCATE, ALTER TABLE, DROP of tables or indexes, or CREATE of a trigger, an index or a table with foreign keys.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Ddl<'s> {
-    /// Its tables or indexes, as written.
+    /// Its tables or indexes, as written. The parent of a new foreign key counts, because its undecided rows have not locked the
+    /// values that the key references.
     pub relations: Vec<&'s str>,
     /// The table that it alters or adds something to, without its schema and as the catalog spells it.
     pub altered: Option<String>,
-    /// The result of [`additive`].
-    pub redefined: Option<Vec<Redefinition>>,
+    /// `None` if it is certainly not additive.
+    pub extension: Option<Extension>,
+    /// It drops something or cascades, and so may also lock tables that it does not name.
+    pub reaches_further: bool,
+}
+
+/// The tables that the DDL in a routine or DO block may change.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NestedDdl {
+    /// As in [`Ddl::relations`].
+    pub relations: Vec<String>,
+    /// It may lock others too, for example because it computes their names.
+    pub reaches_further: bool,
 }
 
 impl<'s> Ddl<'s> {
@@ -23,38 +35,124 @@ impl<'s> Ddl<'s> {
         let sql = text.as_bytes();
         let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
         let is = |at: usize, word: &str| all.get(at).is_some_and(|token| token.is_word(sql, word));
-        let is_sign = |at: usize, sign| all.get(at).is_some_and(|token| token.is_punct(sql, sign));
+        let parents = (0..all.len()).filter(|at| is(*at, "REFERENCES"));
+        let parents = parents.filter_map(|at| Some(name_at(text, &all, at + 1)?.0));
         let (mut at, is_list) = match () {
             () if is(0, "TRUNCATE") => (1, true),
             () if is(0, "DROP") && (is(1, "TABLE") || is(1, "INDEX")) => (2, true),
             () if is(0, "ALTER") && is(1, "TABLE") => (2, false),
-            () if is(0, "CREATE")
-                && (1..5).any(|at| is(at, "TRIGGER") || is(at, "INDEX") && is(at - 1, "UNIQUE")) =>
-            {
+            () if !is(0, "CREATE") => return None,
+            () if is(1, "TABLE") || is(2, "TABLE") => {
+                let ddl = Self {
+                    relations: parents.collect(),
+                    altered: None,
+                    extension: None,
+                    reaches_further: false,
+                };
+                return (!ddl.relations.is_empty()).then_some(ddl);
+            }
+            () if (1..5).any(|at| is(at, "TRIGGER")) || is(1, "INDEX") || is(1, "UNIQUE") => {
                 (1 + (2..all.len()).find(|at| is(*at, "ON"))?, false)
             }
             () => return None,
         };
         let mut relations = Vec::new();
-        let name = loop {
+        loop {
             while ["TABLE", "IF", "EXISTS", "ONLY"].iter().any(|word| is(at, word)) {
                 at += 1;
             }
-            let start = all.get(at)?.start;
-            while is_sign(at + 1, b'.') {
-                at += 2;
+            let (name, last) = name_at(text, &all, at)?;
+            relations.push(name);
+            at = last + 1;
+            if !is_list || !all.get(at).is_some_and(|token| token.is_punct(sql, b',')) {
+                break;
             }
-            let last = all.get(at).filter(|token| matches!(token.kind, Kind::Word | Kind::Quoted))?;
-            relations.push(text.get(start..last.end)?);
-            if !is_list || !is_sign(at + 1, b',') {
-                break text.get(last.span())?;
-            }
-            at += 2;
-        };
+            at += 1;
+        }
+        relations.extend(parents);
+        let name = text.get(all[at - 1].span())?;
         let altered = (!is_list).then(|| match name.strip_prefix('"') {
             Some(quoted) => quoted.trim_end_matches('"').replace("\"\"", "\""),
             None => name.to_ascii_lowercase(),
         });
-        Some(Self { relations, altered, redefined: additive(sql, &all[at + 1..]).filter(|_| is(0, "ALTER")) })
+        let extension = match () {
+            () if is(0, "ALTER") => additive(sql, &all[at..]),
+            () if is(0, "CREATE") && is(1, "INDEX") => additive_index(sql, &all[at..]),
+            () => None,
+        };
+        let drops = |at: usize| is(at, "DROP") && !is(at + 1, "DEFAULT") && !is(at + 1, "NOT");
+        let reaches_further = (0..all.len()).any(|at| drops(at) || is(0, "TRUNCATE") && is(at, "CASCADE"));
+        Some(Self { relations, altered, extension, reaches_further })
+    }
+}
+
+impl NestedDdl {
+    /// `None` if the body has no such DDL. Strings count, because it may execute them.
+    pub fn of(body: &str) -> Option<Self> {
+        let (lower, mut found) = (body.to_ascii_lowercase(), None::<Self>);
+        let in_name = |c: char| c.is_alphanumeric() || c == '_';
+        // The names that such a body computes are usually those of its temporary tables.
+        let has_temporary = lower.split(|c| !in_name(c)).any(|word| word == "temp" || word == "temporary");
+        let starts =
+            ["alter", "drop", "truncate", "create"].into_iter().flat_map(|word| lower.match_indices(word));
+        for (at, _) in starts.filter(|(at, _)| !lower[..*at].ends_with(in_name)) {
+            let statement = body[at..].split(';').next().unwrap_or_default();
+            let is_computed = statement.contains('%') || statement.contains("||");
+            let statement = statement.replace(['\'', '$', '%', '|'], " ");
+            let Some(ddl) = Ddl::read(&statement).filter(|_| !(is_computed && has_temporary)) else {
+                continue;
+            };
+            let found = found.get_or_insert_default();
+            found.relations.extend(ddl.relations.into_iter().map(str::to_owned));
+            found.reaches_further |= is_computed;
+        }
+        found
+    }
+}
+
+/// The qualified name that starts at this token, and the index of its last token.
+fn name_at<'s>(text: &'s str, all: &[Token], mut at: usize) -> Option<(&'s str, usize)> {
+    let start = all.get(at)?.start;
+    while all.get(at + 1).is_some_and(|token| token.is_punct(text.as_bytes(), b'.')) {
+        at += 2;
+    }
+    let last = all.get(at).filter(|token| matches!(token.kind, Kind::Word | Kind::Quoted))?;
+    Some((text.get(start..last.end)?, at))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_index_of_plain_columns_is_additive() {
+        for (text, is_additive) in [
+            ("CREATE INDEX i ON t (a, b DESC NULLS LAST)", true),
+            ("CREATE INDEX ON s.t USING gin (doc jsonb_path_ops) WITH (fastupdate = off)", true),
+            ("CREATE INDEX i ON t ((body::int))", false),
+            ("CREATE INDEX i ON t (a, lower(b))", false),
+            ("CREATE INDEX i ON t (a) WHERE b::int > 0", false),
+            ("CREATE UNIQUE INDEX i ON t (a)", false),
+        ] {
+            assert_eq!(Ddl::read(text).unwrap().extension.is_some(), is_additive, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_tables_of_ddl_in_a_body_are_found() {
+        for (body, expected) in [
+            (
+                "BEGIN IF x THEN ALTER TABLE s.t ADD a int REFERENCES p; END IF; TRUNCATE u; END",
+                Some(("s.t p u", false)),
+            ),
+            ("BEGIN EXECUTE 'DROP TABLE old'; END", Some(("old", false))),
+            ("BEGIN EXECUTE format('DROP TABLE %I', name); END", Some(("I", true))),
+            ("BEGIN EXECUTE 'TRUNCATE ' || name; END", Some(("name", true))),
+            ("BEGIN CREATE TEMP TABLE x (a int); EXECUTE 'DROP TABLE ' || name; END", None),
+            ("BEGIN UPDATE t SET dropped = true, truncated = false; CREATE TABLE n (a int); END", None),
+        ] {
+            let found = NestedDdl::of(body).map(|ddl| (ddl.relations.join(" "), ddl.reaches_further));
+            assert_eq!(found, expected.map(|(names, further)| (names.to_owned(), further)), "{body}");
+        }
     }
 }

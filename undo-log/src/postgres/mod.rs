@@ -40,7 +40,7 @@ pub use analyze::{Class, Counted, Verb, Write, classify, classify_either_way};
 pub use binary::{record, record_values};
 pub use bodies::{code_without, locks_beside_write, may_search, skipped_tables};
 pub use comparison::Form;
-pub use ddl::Ddl;
+pub use ddl::{Ddl, NestedDdl};
 pub use expected::{Argument, ExpectedRows};
 pub use folds::{Folds, IndexNames};
 pub use index_values::{IndexValues, KeyParts, index_value, is_index_value};

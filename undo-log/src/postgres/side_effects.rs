@@ -6,6 +6,7 @@
 use super::{
     analyze::Tokens,
     bodies::{Locks, calls, locks, skipped_tables, words},
+    ddl::NestedDdl,
     functions::passes_for_builtin,
     lexer::tokens,
 };
@@ -89,6 +90,10 @@ pub struct SideEffects {
     searching: HashMap<String, Vec<Routine>>,
     /// Routines that may change what the session's names mean.
     renaming: Routes,
+    /// Each routine with DDL on tables, by its OID and with the ways to it.
+    altering: Vec<(u32, Routes, NestedDdl)>,
+    /// The ways to any of them.
+    any_altering: Routes,
 }
 
 /// The tokens through which a statement reaches a set of objects.
@@ -152,8 +157,19 @@ impl SideEffects {
             }
         }
         let renamers = RENAMING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
+        let nested = |object: &'_ Object| match &object.role {
+            Role::Routine { body, .. } => NestedDdl::of(body),
+            Role::Relation { .. } | Role::Operator | Role::Cast { .. } | Role::Domain => None,
+        };
+        let altering = Vec::from_iter(objects.iter().filter_map(|object| Some((object, nested(object)?))));
+        let routes = |to| Routes::to(with_users(to, objects, &saying, &calling));
         Self {
             searching,
+            any_altering: routes(altering.iter().map(|(object, _)| *object).collect()),
+            altering: altering
+                .into_iter()
+                .map(|(object, ddl)| (object.oid, routes(vec![object]), ddl))
+                .collect(),
             renaming: Routes::to(with_users(renamers.collect(), objects, &saying, &calling)),
             writing,
             all_writing,
@@ -174,6 +190,18 @@ impl SideEffects {
     /// Whether the SQL reaches a routine that is known to write, explicitly or not.
     pub fn lead_to_a_write(&self, sql: &[u8]) -> bool {
         self.all_writing.within(sql)
+    }
+
+    /// The routines with DDL on tables that the SQL reaches, each with its OID.
+    pub fn nested_ddl(&self, sql: &[u8]) -> Vec<(u32, &NestedDdl)> {
+        if !self.any_altering.within(sql) {
+            return Vec::new();
+        }
+        self.altering
+            .iter()
+            .filter(|(_, routes, _)| routes.within(sql))
+            .map(|(oid, _, ddl)| (*oid, ddl))
+            .collect()
     }
 
     /// Whether the SQL reaches a routine with SKIP LOCKED, as the claim of a job does.

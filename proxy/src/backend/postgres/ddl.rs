@@ -14,10 +14,19 @@ const COLUMN: &str = "SELECT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid
     AND (a.attnum = ANY (indkey) OR indexprs IS NOT NULL))) \
     FROM pg_class c WHERE relname = $1::name AND relkind IN ('r', 'p') AND relpersistence = 'p'";
 
-/// The tables among these relations or under these indexes, and the tables that reference those.
+/// The tables among these relations or under these indexes, the tables that reference those, and the tables that they reference.
 const RELATED: &str = "WITH t AS (SELECT c.oid FROM unnest($1) r LEFT JOIN pg_index i ON i.indexrelid = r \
     JOIN pg_class c ON c.oid = coalesce(i.indrelid, r) WHERE c.relpersistence = 'p') \
-    SELECT ARRAY(TABLE t), ARRAY(SELECT conrelid FROM pg_constraint WHERE confrelid IN (TABLE t))";
+    SELECT ARRAY(TABLE t), ARRAY(SELECT conrelid FROM pg_constraint WHERE confrelid IN (TABLE t)), \
+    ARRAY(SELECT confrelid FROM pg_constraint WHERE conrelid IN (TABLE t) AND contype = 'f')";
+
+/// Tables and their neighbours by foreign keys, as lock keys name them.
+#[derive(Debug, Default)]
+pub struct Family {
+    pub tables: BTreeSet<String>,
+    pub children: BTreeSet<String>,
+    pub parents: BTreeSet<String>,
+}
 
 impl Postgres {
     /// Whether the tables with this name keep their lock keys and values if they gain columns, and these are redefined.
@@ -29,7 +38,7 @@ impl Postgres {
                 let has_key: bool = session.finish(row.try_get(0))?;
                 let old = session.finish(row.try_get::<_, Option<&str>>(1))?.unwrap_or_default().as_bytes();
                 if !has_key
-                    || new.is_some_and(|new| !tokens(old, true).is_ok_and(|all| new.widens(old, &all)))
+                    || new.is_some_and(|new| !tokens(old, true).is_ok_and(|all| new.widens(old, &all, true)))
                 {
                     return Ok(false);
                 }
@@ -38,20 +47,20 @@ impl Postgres {
         Ok(true)
     }
 
-    /// The tables of these relations, and their children, as lock keys name them.
-    pub async fn with_children(
-        &self,
-        relations: &[u32],
-    ) -> Result<(BTreeSet<String>, BTreeSet<String>), BackendError> {
-        let (tables, children): (Vec<u32>, Vec<u32>) = {
+    /// The tables of these relations, with their neighbours.
+    pub async fn family_of(&self, relations: &[u32]) -> Result<Family, BackendError> {
+        let [tables, children, parents]: [Vec<u32>; 3] = {
             let (mut session, _) = self.query_connection().await?;
             let rows = session.query(RELATED, &[(&relations, Type::OID_ARRAY)]).await?;
-            let both = |row: &Row| Ok::<_, Error>((row.try_get(0)?, row.try_get(1)?));
-            session.finish(rows.first().map(both).transpose())?.unwrap_or_default()
+            let all = |row: &Row| Ok::<_, Error>([row.try_get(0)?, row.try_get(1)?, row.try_get(2)?]);
+            session.finish(rows.first().map(all).transpose())?.unwrap_or_default()
         };
-        Ok((
-            self.locked_as(&tables).await?.into_iter().collect(),
-            self.locked_as(&children).await?.into_iter().collect(),
-        ))
+        let names =
+            async |oids: &[u32]| Ok::<_, BackendError>(self.locked_as(oids).await?.into_iter().collect());
+        Ok(Family {
+            tables: names(&tables).await?,
+            children: names(&children).await?,
+            parents: names(&parents).await?,
+        })
     }
 }

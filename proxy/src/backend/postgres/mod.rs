@@ -38,6 +38,7 @@ mod undo_log;
 mod version;
 mod xa;
 
+pub use ddl::Family;
 pub use footprint::Follow;
 pub use hba::{Attempt, Hba, Verdict};
 pub(super) use outbox::SYNTAX;

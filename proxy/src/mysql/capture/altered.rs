@@ -1,4 +1,4 @@
-//! Completes the images of a write that was planned just before its table gained columns.
+//! Completes the images of writes that were planned just before their table was extended.
 //!
 //! The branch holds the row locks and has not committed, so the service account still sees the new columns' old values.
 
@@ -11,32 +11,40 @@ use crate::{
 use atone_undo_log::table::{Captured, Row, Table};
 use std::collections::HashMap;
 
-/// Converts the branch to the current definitions of its tables, and returns its after images. `None` if the keys or the
-/// side effects of its writes may differ.
+/// A before image that lacks the values of new columns.
+struct Incomplete {
+    /// The index of its change.
+    change: usize,
+    new_columns: Vec<usize>,
+    /// `None`: the branch has inserted or moved the row.
+    committed: Option<Row>,
+}
+
+/// Converts the branch to the current definitions of its tables, and returns its after images. `None` if its writes may have had
+/// other rows, keys or side effects than were captured.
 pub async fn recapture(
     server: &mut ServerConnection,
     mysql: &MySql,
     branch: &mut Branch,
 ) -> Result<Option<AfterImages>, CommitError> {
-    for at in 0..branch.tables.len() {
-        let old = branch.tables[at].clone();
+    let (mut incomplete, mut current) = (Vec::new(), Vec::new());
+    for (at, old) in branch.tables.clone().iter().enumerate() {
         let Ok(before) = &old.table else { return Ok(None) };
         let new = mysql.read_table(&before.schema, &before.name).await.map_err(CommitError::Backend)?;
-        // A later statement may have captured the same rows under the new definition.
-        let is_sole = branch.tables.iter().filter(|other| other.name == old.name).count() == 1;
-        let Some(new) = new.filter(|new| is_sole && extends(new, &old)) else { return Ok(None) };
+        let Some(new) = new.filter(|new| extends(new, old)) else { return Ok(None) };
         if let Ok(table) = &new.table
-            && table.columns != before.columns
+            && (&table.columns, &table.insert_order) != (&before.columns, &before.insert_order)
         {
-            let mut changes: Vec<_> =
-                branch.changes.iter_mut().filter(|change| change.table() == at).collect();
-            if !add_columns(mysql, &mut changes, before, table).await? {
+            if branch.assumed_columns.contains(&at) || table.is_keyless() {
                 return Ok(None);
             }
+            incomplete.extend(add_columns(mysql, branch, at, (before, table)).await?);
         }
-        branch.tables[at] = new;
+        current.push(new);
     }
-    read_after_images(server, branch, false).await.map(Some)
+    current.into_iter().enumerate().for_each(|(at, entry)| branch.redefine(at, entry));
+    let after = read_after_images(server, branch, false).await?;
+    Ok(incomplete.into_iter().try_for_each(|image| complete(branch, image, &after)).map(|()| after))
 }
 
 fn extends(new: &Entry, old: &Entry) -> bool {
@@ -46,43 +54,65 @@ fn extends(new: &Entry, old: &Entry) -> bool {
         && before.columns.iter().all(|column| table.columns.contains(column))
 }
 
-/// False if a before image has no committed row, because the branch has inserted or moved it.
+/// Gives the images of one table the new columns, still without values.
 async fn add_columns(
     mysql: &MySql,
-    changes: &mut [&mut Change],
-    before: &Table,
-    table: &Table,
-) -> Result<bool, CommitError> {
+    branch: &mut Branch,
+    at: usize,
+    (before, table): (&Table, &Table),
+) -> Result<Vec<Incomplete>, CommitError> {
     let places: Vec<Option<usize>> = table.columns.iter().map(|column| before.column(&column.name)).collect();
-    let mut images: Vec<&mut Captured> = Vec::new();
     let widen =
         |image: &mut Captured| image.row = Row(places.iter().map(|at| image.row.0[(*at)?].take()).collect());
-    for change in changes {
-        match change {
-            Change::Updated(_, image) | Change::Deleted(_, image) => {
-                widen(image);
-                images.push(image);
-            }
-            // Only their keys are used.
+    let mut images = Vec::new();
+    for (change, own) in branch.changes.iter_mut().enumerate().filter(|(_, change)| change.table() == at) {
+        // Of the others, only the keys are used.
+        match own {
+            Change::Moved(_, _, to) => widen(to),
             Change::Resolved(_, rows) => rows.iter_mut().for_each(widen),
-            Change::Locked { .. } => {}
-            Change::Moved(..) | Change::Inserted(..) | Change::Left { .. } => return Ok(false),
+            Change::Updated(..)
+            | Change::Deleted(..)
+            | Change::Inserted(..)
+            | Change::Left { .. }
+            | Change::Locked { .. } => {}
+        }
+        if let Some(image) = before_image(own) {
+            widen(image);
+            images.push((change, &*image));
         }
     }
-    let committed = mysql
-        .committed_rows(table, &Vec::from_iter(images.iter().map(|image| &**image)))
-        .await
-        .map_err(CommitError::Backend)?;
+    let rows = Vec::from_iter(images.iter().map(|(_, image)| *image));
+    let committed = mysql.committed_rows(table, &rows).await.map_err(CommitError::Backend)?;
     let committed: HashMap<_, _> = committed.into_iter().map(|found| (found.key.bytes, found.row)).collect();
-    for image in images {
-        let Some(Row(values)) = committed.get(&image.key.bytes) else { return Ok(false) };
-        for at in (0..places.len()).filter(|at| places[*at].is_none()) {
-            // The statement may have overwritten it, and was not checked for that.
-            if values[at].as_ref().is_some_and(|value| !table.columns[at].kind.is_exact(value)) {
-                return Ok(false);
-            }
-            image.row.0[at].clone_from(&values[at]);
+    let new_columns = Vec::from_iter((0..places.len()).filter(|at| places[*at].is_none()));
+    let incomplete = |(change, image): (usize, &Captured)| Incomplete {
+        change,
+        new_columns: new_columns.clone(),
+        committed: committed.get(&image.key.bytes).cloned(),
+    };
+    Ok(images.into_iter().map(incomplete).collect())
+}
+
+/// Fills in the new columns. The undo only passes through the image of a row that had none committed, so its present values do.
+fn complete(branch: &mut Branch, incomplete: Incomplete, after: &AfterImages) -> Option<()> {
+    let change = &mut branch.changes[incomplete.change];
+    let at = change.table();
+    let (table, image) = (branch.tables[at].table.as_ref().ok()?, before_image(change)?);
+    let present = || Some(&after.get(&(at, image.key.bytes.clone()))?.row);
+    let Row(values) = incomplete.committed.as_ref().or_else(present)?;
+    for column in incomplete.new_columns {
+        // The statement may have overwritten it, and was not checked for that.
+        if values[column].as_ref().is_some_and(|value| !table.columns[column].kind.is_exact(value)) {
+            return None;
         }
+        image.row.0[column].clone_from(&values[column]);
     }
-    Ok(true)
+    Some(())
+}
+
+fn before_image(change: &mut Change) -> Option<&mut Captured> {
+    match change {
+        Change::Updated(_, image) | Change::Deleted(_, image) | Change::Moved(_, image, _) => Some(image),
+        Change::Inserted(..) | Change::Resolved(..) | Change::Left { .. } | Change::Locked { .. } => None,
+    }
 }

@@ -46,6 +46,11 @@ pub use write_error::{WriteError, aborted, rows_of};
 /// Runs the write, and adds its rows to `branch`.
 pub async fn capture_and_run(link: &mut Link, branch: &mut Branch, job: Job<'_>) -> Result<Ran, WriteError> {
     let first = branch.changes.len();
+    // The commit checks these tables' definitions, even if no row seems to have changed.
+    for entry in job.plan.targets().iter().map(|target| &target.entry).chain([&job.plan.entry]) {
+        let table = branch.table(entry);
+        branch.assumed_columns.extend(job.plan.assumes_columns().then_some(table));
+    }
     let (ran, compared) = match &job.plan.method {
         Method::Direct => (capture_directly(link, branch, job).await?, Ok(())),
         Method::Matching(targets) => Box::pin(capture_matching(link, branch, job, targets)).await?,

@@ -3,15 +3,17 @@
 use super::phase_one::LocalTransaction;
 use crate::{
     mysql::{
+        capture::recapture,
         link::{COMMIT, Diagnostics, End, Link, Relayed, ended_outside},
         statement::{Statement, sole_statement},
         transaction::Transaction,
     },
     net::Packet,
-    txn::{Binding, Branch, ClientError, CommitOutcome, PhaseOne},
+    txn::{Binding, Branch, ClientError, CommitError, CommitOutcome, PhaseOne},
     wire::mysql::{capability, packet, reply::OkPacket},
 };
 use bytes::Bytes;
+use std::time::Instant;
 
 /// How phase one has ended.
 pub struct Committed {
@@ -30,7 +32,14 @@ impl Committed {
 /// Runs a statement that commits the open transaction.
 pub async fn run_commit(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
     let Statement { text, command, .. } = statement;
-    let Some(branch) = tx.branch.take().filter(|branch| !branch.is_empty()) else {
+    if let Some(branch) = tx.branch.take_if(|branch| branch.is_empty())
+        && let Err(failure) = check_empty(link, tx, branch).await
+    {
+        tx.roll_back(link).await?;
+        link.state.transaction_ended();
+        return link.fail(&failure).await;
+    }
+    let Some(branch) = tx.branch.take() else {
         if tx.relay(link, command).await? {
             tx.binding.open_branch.complete();
         }
@@ -53,6 +62,23 @@ pub async fn run_commit(link: &mut Link, tx: &mut Transaction, statement: &State
         }
     }
     committed.check_connection()
+}
+
+/// Fails if a branch without changes may have written rows after all, because its plans had outdated table definitions.
+pub async fn check_empty(link: &mut Link, tx: &Transaction, mut branch: Branch) -> Result<(), ClientError> {
+    if branch.tables.is_empty() {
+        return Ok(());
+    }
+    let (locked, backend) = (branch.mysql.locked.unwrap_or_else(Instant::now), &link.resource.backend);
+    let checked =
+        match backend.changed(&branch.tables, locked, branch.mysql.opened, &branch.postgres.versions).await {
+            Ok(None) => Ok(()),
+            Ok(Some(table)) => Box::pin(recapture(&mut link.server, &link.mysql, &mut branch))
+                .await
+                .and_then(|after| after.map(drop).ok_or(CommitError::Changed(table))),
+            Err(error) => Err(CommitError::Backend(error)),
+        };
+    checked.map_err(|error| ClientError::commit_failed(tx.xid(), &error))
 }
 
 /// Commits an autocommit statement whose reply was relayed or `held` except for its `end`, and completes that reply.

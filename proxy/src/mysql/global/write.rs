@@ -3,7 +3,7 @@
 
 use super::{
     claim::Claim,
-    commit::commit_branch,
+    commit::{check_empty, commit_branch},
     failure::{no_table, refuse_unknown, stop_write},
     prepared_rows::refuse_indirect_reads,
     uncaptured::{run_uncaptured, runs_uncaptured},
@@ -141,7 +141,11 @@ async fn commit_autocommit_write(
         return link.fail(&failure).await.map(|()| Attempt::Answered);
     }
     if branch.changes.is_empty() {
+        let checked = check_empty(link, tx, branch).await;
         tx.roll_back(link).await?;
+        if let Err(failure) = checked {
+            return link.fail(&failure).await.map(|()| Attempt::Answered);
+        }
         link.autocommit_left(diagnostics);
         return send_autocommit_reply(link, &ran, None).await.map(|()| Attempt::Answered);
     }

@@ -1,15 +1,12 @@
-//! DDL that truncates, drops or alters tables, after which an undo would not find its rows.
+//! DDL on tables. It commits implicitly, so it cannot be checked afterwards.
 //!
-//! DDL commits implicitly, so it cannot be checked afterwards. It waits in the lock queue and runs behind a fence
-//! (`crate::isolation::ddl_queue`). Additive DDL is relayed.
+//! It waits in the lock queue (`crate::isolation::ddl_queue`). Unless it is additive, an undo might not find its rows after it, so
+//! it runs behind a fence.
 
-use super::{check::check_so_far, fenced::lift_fence};
+use super::check::check_so_far;
 use crate::{
     backend::{Reach, Tables},
-    isolation::{
-        ddl_queue::{OPTIONAL_WAIT, QueuedDdl},
-        lock_check::LockRequest,
-    },
+    isolation::{closure::OPTIONAL_WAIT, ddl_queue::QueuedDdl, fence::Victim, lock_check::LockRequest},
     mysql::{
         link::{Command, End, Link, QueryResult, ServerConnection},
         transaction::Transaction,
@@ -17,7 +14,7 @@ use crate::{
     txn::ClientError,
 };
 use atone_undo_log::{
-    alter::Redefinition,
+    alter::Extension,
     mysql::{
         analyze::{TableName, Taken, widens_column, write_locked},
         sql::quoted,
@@ -51,7 +48,7 @@ impl Affected {
     }
 
     fn queue(self, link: &Link) -> QueuedDdl {
-        QueuedDdl::new(link.resource.fence_site(Reach::only(self.tables), link.server.id()), &self.children)
+        QueuedDdl::new(link.resource.fence_site(Reach::only(self.tables), link.server.id()), self.children)
     }
 }
 
@@ -66,27 +63,39 @@ pub async fn run_ddl(
     if let Err(failure) = check_so_far(link, tx).await? {
         return link.fail(&failure).await;
     }
-    let names = match taken {
-        Taken::Extended(table, redefined) if is_additive(link, &table, &redefined).await? => Vec::new(),
-        Taken::Extended(table, _) => vec![table],
-        Taken::Tables(names) => names,
-        Taken::Schema(schema) => tables_of(&mut link.server, &schema).await?,
+    let (is_additive, names) = match taken {
+        Taken::Extended(table, extension) => (is_additive(link, &table, &extension).await?, vec![table]),
+        Taken::Tables(names) => (false, names),
+        Taken::Schema(schema) => (false, tables_of(&mut link.server, &schema).await?),
     };
     let (affected, wait) = (Affected::of(link, names).await?, link.lock_wait());
     // Under LOCK TABLES no other transaction can write them.
     if affected.tables.is_empty() || link.state.tables_locked() {
-        return match link.await_free(None, LockRequest::tables(Tables::only(affected.tables))).await {
+        let tables = if is_additive { BTreeSet::new() } else { affected.tables };
+        return match link.await_free(None, LockRequest::tables(Tables::only(tables))).await {
             Ok(()) => tx.relay(link, command).await.map(drop),
             Err(failure) => link.fail(&failure).await,
         };
     }
-    let (queued, interrupt) = (affected.queue(link), link.interrupter());
-    match queued.fence(wait, interrupt, link.client.gone()).await {
-        Ok(Some(fence)) => {
-            let relayed = tx.relay(link, command).await.map(drop);
-            lift_fence(&mut link.server, Some(fence), relayed).await
+    let (mut queued, interrupt) = (affected.queue(link), link.interrupter());
+    if is_additive {
+        tokio::select! {
+            () = queued.await_open_transactions(wait) => queued.run_online(),
+            () = link.client.gone() => return Err(End::Done),
         }
-        Ok(None) => Err(End::Done),
+        return tx.relay(link, command).await.map(drop);
+    }
+    match queued.fence(wait, (interrupt, Victim::Transaction), link.client.gone()).await {
+        Ok(true) => {
+            let relayed = tx.relay(link, command).await.map(drop);
+            if relayed.is_err() {
+                // The statement keeps running without its client.
+                link.server.packets.close_and_wait().await;
+            }
+            queued.end().await;
+            relayed
+        }
+        Ok(false) => Err(End::Done),
         Err(error) => link.fail(&ClientError::ddl(&error)).await,
     }
 }
@@ -105,7 +114,8 @@ pub async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, text: &[u8]
 }
 
 /// Lock keys must stay the same, and without a key those are whole rows.
-async fn is_additive(link: &mut Link, name: &TableName, redefined: &[Redefinition]) -> Result<bool, End> {
+async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -> Result<bool, End> {
+    let Extension { changes_columns: true, redefined } = extension else { return Ok(true) };
     let Some(schema) = name.schema.clone().or(link.settings().await?.schema.clone()) else {
         return Ok(false);
     };

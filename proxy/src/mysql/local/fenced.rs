@@ -4,7 +4,7 @@
 use super::check::check_so_far;
 use crate::{
     backend::Reach,
-    isolation::fence::Fence,
+    isolation::{ddl_queue, fence::Fence},
     mysql::{
         link::{End, Link, ServerConnection},
         plan::{executed_text, invalidate_prepared, reach_of, stays_within},
@@ -83,7 +83,7 @@ pub async fn raise_fence(link: &Link, reach: Reach) -> Result<Option<Fence>, Cli
         return Ok(None);
     }
     let site = link.resource.fence_site(reach, link.server.id());
-    let fenced = Box::pin(site.fence(link.lock_wait(), link.interrupter())).await;
+    let fenced = Box::pin(ddl_queue::raise_fence(site, link.lock_wait(), link.interrupter())).await;
     fenced.map(Some).map_err(|error| ClientError::local_write_check(&error))
 }
 

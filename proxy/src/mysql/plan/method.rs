@@ -9,7 +9,7 @@ use super::{
 use crate::{backend::Entry, mysql::shared::Settings};
 use atone_undo_log::{
     mysql::{
-        analyze::{Source, Write},
+        analyze::{Conflict, Source, Verb, Write},
         capture::KeyChange,
     },
     table::Table,
@@ -76,6 +76,19 @@ impl Plan {
     /// The tables whose rows are found by comparison, if any.
     pub fn targets(&self) -> &[Target] {
         if let Method::Matching(targets) = &self.method { targets } else { &[] }
+    }
+
+    /// Whether its rows would not all be found if its tables had gained or reordered columns. An INSERT without a column list would
+    /// have other keys, and a comparison would miss a row in which only a new column has changed.
+    pub fn assumes_columns(&self) -> bool {
+        let tables = || {
+            self.targets().iter().filter_map(|target| target.entry.table.as_ref().ok()).chain(self.table())
+        };
+        let lacks = |column: &String| tables().any(|table| table.column(column).is_none());
+        let Write { verb, rows, conflict, assigned, .. } = &*self.write;
+        *verb == Verb::Insert && rows.columns.is_none()
+            || *conflict == Conflict::Replace
+            || !matches!(self.method, Method::Direct) && assigned.iter().any(lacks)
     }
 
     /// Whether an UPDATE assigns no key, unique, referenced or foreign-key column.

@@ -151,7 +151,15 @@ impl Waiting<'_> {
             ),
         };
         let (resource, xid, is_nowait) = (self.link.resource.clone(), self.tx.xid(), self.expected.is_nowait);
-        let wait = RowWait { undecided: &resource.undecided, xid, given, conditions, mode, is_nowait };
+        let wait = RowWait {
+            undecided: &resource.undecided,
+            xid,
+            given,
+            conditions,
+            intent: rows.intent,
+            mode,
+            is_nowait,
+        };
         Box::pin(wait.run(self)).await
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     txn::{AfterImages, Branch, Change, CommitAttempt, CommitError},
     wire::postgres::text_at,
 };
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 /// The tables that this transaction's DDL affects:
 ///
@@ -116,7 +116,10 @@ async fn check_tables(link: &mut Link, txn: &Transaction, named: &[String]) -> R
         backend_of(&resource).locked_as(&oids).await.map_err(CommitError::Backend)
     };
     txn.await_holders(link, names("named").await?, wait).await?;
-    let written = names("exclusive").await?.into_iter().collect();
+    let written: BTreeSet<String> = names("exclusive").await?.into_iter().collect();
+    if !written.is_empty() {
+        resource.ddl.tables_changed();
+    }
     let tables = Tables { written, referred: names("referred").await?.into_iter().collect() };
     Ok(txn.lock_check(link).await_free(LockRequest::tables(tables), wait).await?)
 }

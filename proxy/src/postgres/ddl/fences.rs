@@ -1,23 +1,21 @@
 //! Local statements that cannot be checked at commit, and so run behind a fence (`crate::isolation::fence`)
-//! until their transaction ends: procedures that commit, FunctionCall messages, cursors WITH HOLD, and DDL
-//! that changes tables without locking them.
-//!
-//! CONCURRENTLY only waits for the current lock holders, because its purpose is to let others keep writing.
+//! until their transaction ends: procedures that commit, FunctionCall messages, cursors WITH HOLD, and DDL.
 
 use super::{
     needs::{Need, fences_needed, naming},
-    queue::queue_ddl,
+    queue::{may_have_ddl, queue_ddl},
+    turns::{Kind, Turns, Wanted},
 };
 use crate::postgres::{
     catalog::{FIRST_USER_OID, backend_of},
     link::{End, FAILED, IDLE, Link, ReplyAction, Stop},
     round_trip::{check_counters, query_after_queue},
-    statement::may_define,
+    statement::starts_with,
     transaction::Transaction,
 };
 use crate::{
-    backend::{Follow, Reach},
-    isolation::fence::Fence,
+    backend::{Family, Follow, Reach},
+    isolation::{ddl_queue::raise_fence, fence::Fence},
     txn::ClientError,
     wire::{
         postgres::{Message, Rows, subject, text_at},
@@ -33,12 +31,18 @@ pub struct Fences {
     standing: Vec<(Reach, Fence)>,
     /// How many belong to statements that have succeeded.
     succeeded: usize,
+    turns: Turns,
     /// The search path, if nothing has run since it was queried.
     path: Option<String>,
 }
 
 impl Fences {
     pub fn any(&self) -> bool {
+        !self.standing.is_empty() || self.turns.any()
+    }
+
+    /// Whether a fence covers all that a procedure or function can reach.
+    pub fn guard_a_call(&self) -> bool {
         !self.standing.is_empty()
     }
 
@@ -53,6 +57,10 @@ impl Fences {
         let (tag, body) = (message.tag, message.body());
         if matches!(tag, b'E' | b'S' | b'Q') {
             self.path = None;
+        }
+        if self.turns.any() && matches!(tag, b'Q' | b'B') && rolls_back_to(link.statements.text_of(tag, body))
+        {
+            self.turns.rolled_back_to_savepoint().await;
         }
         if !matches!(tag, b'Q' | b'P' | b'B' | b'F')
             || !txn.checks_local_writes(link)
@@ -74,8 +82,10 @@ impl Fences {
         for need in fences_needed(text) {
             Box::pin(self.raise_one(link, txn, (need, &naming(text)), (tag != b'P', begins_batch))).await?;
         }
-        if tag != b'P' && (may_define(text) || mentions(text, b"TRUNCATE")) {
-            Box::pin(queue_ddl(link, txn, &mut self.standing, text)).await?;
+        // The fence of a procedure that commits covers its DDL.
+        let is_covered = self.guard_a_call() && !link.block.is_explicit();
+        if tag != b'P' && !is_covered && may_have_ddl(&link.resource, text) {
+            Box::pin(queue_ddl(link, txn, &mut self.turns, text)).await?;
         }
         Ok(())
     }
@@ -94,7 +104,7 @@ impl Fences {
             Need::Fence(how) => how,
             Need::Cursor if !backend.side_effects().lead_to_a_write(text.as_bytes()) => return Ok(()),
             Need::Call | Need::Cursor => Follow::Writes,
-            Need::Wait => Follow::Parts,
+            Need::Turn => Follow::Parts,
         };
         let procedure = need == Need::Fence(Follow::Writes);
         if procedure && (link.block.is_explicit() || !backend.commits(text).await.unwrap_or(true)) {
@@ -112,7 +122,7 @@ impl Fences {
             return Ok(());
         }
         let path = match self.path.take() {
-            None if need != Need::Wait => path_within(link, txn).await?,
+            None if need != Need::Turn => path_within(link, txn).await?,
             path => path,
         };
         let mut reach = backend.reach(text, path.as_deref(), how).await?;
@@ -128,29 +138,51 @@ impl Fences {
         if link.skips() || reach.is_nothing() || self.standing.iter().any(|(around, _)| *around == reach) {
             return Ok(());
         }
-        let site = resource.fence_site(reach.clone(), link.server.id);
-        let free = match need {
-            Need::Wait => site.await_free(link.lock_wait()).await,
-            Need::Fence(_) | Need::Call | Need::Cursor => {
-                let fence = site.fence(link.lock_wait(), link.server.cancellable.interrupt()).await;
-                fence.map(|fence| self.standing.push((reach, fence)))
+        let failure = |error| Stop::from(ClientError::local_write_check(&error));
+        match (need, reach) {
+            (Need::Turn | Need::Fence(Follow::Parts | Follow::Schemas), Reach::Tables(tables)) => {
+                let wanted = Wanted {
+                    family: Family { tables: tables.written, ..Family::default() },
+                    kind: if need == Need::Turn { Kind::Online } else { Kind::ChangesParts },
+                    is_alone: !link.block.is_explicit(),
+                    reaches_further: false,
+                    is_computed: false,
+                };
+                let is_taken = self.turns.take(link, wanted, link.lock_wait()).await.map_err(failure)?;
+                is_taken.then_some(()).ok_or(ClientError::cancelled().into())
             }
-        };
-        Ok(free.map_err(|error| ClientError::local_write_check(&error))?)
+            (_, reach) => {
+                let site = resource.fence_site(reach.clone(), link.server.id);
+                let fence = raise_fence(site, link.lock_wait(), link.server.cancellable.interrupt()).await;
+                self.standing.push((reach, fence.map_err(failure)?));
+                Ok(())
+            }
+        }
     }
 
     /// Lifts fences after ReadyForQuery: all if the transaction is over, and those of its last statements if it has failed.
     pub async fn lift(&mut self, link: &Link) {
-        self.succeeded = match link.block.status() {
+        let is_over = match link.block.status() {
             _ if link.skips() => return,
-            IDLE => 0,
-            FAILED => self.succeeded,
-            _ => self.standing.len(),
+            IDLE => true,
+            FAILED => false,
+            _ => {
+                self.succeeded = self.standing.len();
+                return self.turns.keep();
+            }
         };
+        if is_over {
+            self.succeeded = 0;
+        }
         for (_, fence) in self.standing.split_off(self.succeeded) {
             fence.lift().await;
         }
+        self.turns.end(is_over).await;
     }
+}
+
+fn rolls_back_to(text: &[u8]) -> bool {
+    starts_with(text, "ROLLBACK") && mentions(text, b" TO ")
 }
 
 fn first_value(results: &[Rows]) -> Option<String> {

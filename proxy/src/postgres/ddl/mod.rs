@@ -6,6 +6,8 @@
 mod fences;
 mod needs;
 mod queue;
+mod turns;
+mod waiting;
 
 pub use fences::Fences;
-pub use queue::await_ddl;
+pub use waiting::await_ddl;

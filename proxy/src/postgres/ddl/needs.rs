@@ -6,7 +6,7 @@ use crate::{
     wire::text::{mentions, places},
 };
 use atone_undo_log::{
-    postgres::{split, tokens},
+    postgres::{Ddl, split, tokens},
     token::Kind,
 };
 
@@ -18,12 +18,15 @@ pub enum Need {
     Call,
     /// A fence if it is known to write. The query of a cursor WITH HOLD runs inside the COMMIT.
     Cursor,
-    Wait,
+    /// A turn in the lock queue, but no fence: the purpose of CONCURRENTLY is to let others keep writing.
+    Turn,
 }
 
 /// What each statement of a query needs. A procedure is fenced only if it commits.
 pub fn fences_needed(text: &[u8]) -> Vec<Need> {
-    if !starts_with(text, "CALL DO CREATE DROP") && !mentions(text, b"ALTER") && !mentions(text, b"DECLARE") {
+    if !starts_with(text, "CALL DO CREATE")
+        && ![&b"ALTER"[..], b"DROP", b"DECLARE"].iter().any(|word| mentions(text, word))
+    {
         return Vec::new();
     }
     let parts = split(text, true).or_else(|_| split(text, false)).unwrap_or_default();
@@ -59,11 +62,21 @@ fn need(sql: &[u8]) -> Option<Need> {
         (b"ALTER", b"SCHEMA") if says("RENAME") => Need::Fence(Follow::Schemas),
         (b"ALTER", b"INDEX" | b"TYPE") if says("RENAME SCHEMA ATTRIBUTE") => Need::Fence(Follow::Parts),
         (b"ALTER", b"DOMAIN") if says("RENAME SCHEMA ADD NULL") => Need::Fence(Follow::Parts),
-        (b"ALTER", b"TABLE") | (b"CREATE", b"UNIQUE") | (b"DROP", b"INDEX") if says("CONCURRENTLY") => {
-            Need::Wait
+        (b"DROP", b"SCHEMA") if says("CASCADE") => Need::Fence(Follow::Schemas),
+        (b"DROP", b"TYPE" | b"DOMAIN") if says("CASCADE") => Need::Fence(Follow::Parts),
+        (b"ALTER", b"TABLE") | (b"CREATE", b"UNIQUE" | b"INDEX") | (b"DROP", b"INDEX")
+            if says("CONCURRENTLY") && !is_plain_index(sql) =>
+        {
+            Need::Turn
         }
         _ => return None,
     })
+}
+
+/// Built CONCURRENTLY, it blocks nobody, and changes nothing that a proxy knows.
+fn is_plain_index(sql: &[u8]) -> bool {
+    starts_with(sql, "CREATE")
+        && Ddl::read(&String::from_utf8_lossy(sql)).is_some_and(|ddl| ddl.extension.is_some())
 }
 
 /// The text to search for names. The string arguments of a CALL are left out.
@@ -97,8 +110,10 @@ mod tests {
             ("BEGIN; alter schema a rename to b; COMMIT", Some(Need::Fence(Follow::Schemas))),
             ("ALTER TYPE mood RENAME VALUE 'a' TO 'b'", Some(Need::Fence(Follow::Parts))),
             ("ALTER TYPE mood ADD VALUE 'b'", None),
-            ("CREATE UNIQUE INDEX CONCURRENTLY ON t (v)", Some(Need::Wait)),
+            ("CREATE UNIQUE INDEX CONCURRENTLY ON t (v)", Some(Need::Turn)),
+            ("CREATE INDEX CONCURRENTLY ON t (lower(v))", Some(Need::Turn)),
             ("CREATE INDEX CONCURRENTLY ON t (v)", None),
+            ("DROP TYPE mood CASCADE", Some(Need::Fence(Follow::Parts))),
             ("UPDATE t SET s = 'a; ALTER SCHEMA a RENAME TO b'", None),
         ] {
             assert_eq!(fences_needed(text.as_bytes()), Vec::from_iter(need), "{text}");

@@ -24,7 +24,7 @@ use crate::{
         lock_check::{CheckError, LockRequest},
         locks::Locks,
         matching::{Evaluator, Restricted},
-        reservations::Reservations,
+        reservations::{MAX_KEYS, Reservations},
         row_wait::{LockMode, RowWait, Wait, Waiter},
         unreserved::Unreserved,
     },
@@ -97,6 +97,9 @@ async fn find_and_wait(
     let (mut given, named) = expected.given(&tables);
     if given.is_empty() {
         given = Box::pin(expected.selected(link, txn, &tables)).await?;
+        if given.shared.len() >= MAX_KEYS && !txn.binding.is_bound() {
+            Box::pin(txn.reservations.close_tables(given.tables())).await;
+        }
     }
     let adds =
         matches!(&tables[..], [Some(entry)] if is_counter_update(&link.resource.backend, entry, execution));
@@ -120,7 +123,16 @@ async fn find_and_wait(
     };
     waiting.has_limit = conditions.has_limit();
     Box::pin(
-        RowWait { undecided: &resource.undecided, xid, given, conditions, mode, is_nowait }.run(&mut waiting),
+        RowWait {
+            undecided: &resource.undecided,
+            xid,
+            given,
+            conditions,
+            intent: rows.intent,
+            mode,
+            is_nowait,
+        }
+        .run(&mut waiting),
     )
     .await?;
     Ok(waiting.polls)

@@ -85,7 +85,7 @@ impl Session {
             failed: link.block.has_failed(),
             written: txn.writes.may_have_written(),
             isolated: self.reads.is_enabled(),
-            fenced: self.fences.any(),
+            fenced: self.fences.guard_a_call(),
             source_locks,
             resumed: false,
         }

@@ -21,11 +21,12 @@ pub fn takes_tables(text: &str) -> bool {
         || is(0, &["DROP"]) && is(1, &["SCHEMA", "OWNED", "TYPE", "DOMAIN", "INDEX"])
         || is(0, &["DROP"]) && !is(1, &["SUBSCRIPTION"]) && (2..tokens.len()).any(|at| is(at, &["CASCADE"]))
         || is(0, &["CREATE"]) && (is(1, &["RULE"]) || is(2, &["REPLACE"]) && is(3, &["RULE"]))
-        || is(0, &["CREATE"]) && altered_table(text).is_some();
+        || is(0, &["CREATE"])
+            && Ddl::read(text).is_some_and(|ddl| ddl.altered.is_some() && ddl.extension.is_none());
     takes && !tokens.iter().any(|token| token.is_word(sql, "CONCURRENTLY"))
 }
 
-/// The table that a statement alters or gives a trigger or unique index.
+/// The table that a statement alters or gives a trigger or an index.
 pub fn altered_table(text: &str) -> Option<String> {
     Ddl::read(text)?.altered
 }
@@ -44,6 +45,7 @@ mod tests {
             "DROP SCHEMA s CASCADE",
             "DROP TYPE m CASCADE;",
             "CREATE UNIQUE INDEX ON t (v)",
+            "CREATE INDEX ON t (lower(v))",
             "CREATE OR REPLACE TRIGGER a AFTER DELETE ON t FOR EACH ROW EXECUTE FUNCTION f()",
         ] {
             assert!(takes_tables(text), "{text}");

@@ -4,14 +4,15 @@
 //! local transactions never conflict here: their database orders them. Only a global lock makes a reservation fail.
 //! If other reservations keep it too long, or in a cycle, it overtakes them and meets their row locks in the database.
 //!
-//! DDL reserves the fence keys of its tables. It waits for all that hold or have reserved keys there, and other
-//! transactions that request those fence keys wait for it.
+//! DDL reserves the fence keys of its tables, or that of the whole resource. It waits for all that hold or have reserved
+//! keys there, and other transactions that request those fence keys wait for it. Additive DDL requests its keys as shared,
+//! and does not wait for global locks.
 
 use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle};
 use crate::leader::proxies::SessionId;
 use crate::state::Lock;
 use atone_protocol::reservations::Ticket;
-use atone_protocol::{Refusal, TxStatus, Xid};
+use atone_protocol::{FENCE, Refusal, TxStatus, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -38,6 +39,8 @@ pub(in crate::leader) struct Reservation {
     pub wants: Vec<LockRequest>,
     /// Those of them that only the database will lock, to check foreign keys.
     parents: BTreeSet<Lock>,
+    /// DDL waits for the prepared branches of the transactions up to this one. Later ones have waited for it, or use other tables.
+    pub newest_before: Option<Xid>,
     pub wakeup: Arc<Wakeup>,
     stage: Stage,
 }
@@ -46,8 +49,8 @@ pub(in crate::leader) struct Reservation {
 #[derive(Debug, Clone, Copy)]
 pub(in crate::leader) enum Blocker<'a> {
     Lock(Xid, TxStatus),
-    /// A global lock on a parent row. It can be overtaken.
-    Parent(Xid, TxStatus),
+    /// A global lock on a parent row, or a prepared branch that may be in the way of DDL. It can be overtaken.
+    Passable(Xid, TxStatus),
     Granted(&'a Reservation),
     Waiting(&'a Reservation),
 }
@@ -79,6 +82,7 @@ impl Reservation {
             connection,
             wants,
             parents: BTreeSet::new(),
+            newest_before: None,
             wakeup: Arc::default(),
             stage: Stage::Waiting,
         }
@@ -108,7 +112,7 @@ impl Reservation {
 impl Blocker<'_> {
     pub fn party(&self) -> Party {
         match self {
-            Self::Lock(xid, _) | Self::Parent(xid, _) => Party::Global(*xid),
+            Self::Lock(xid, _) | Self::Passable(xid, _) => Party::Global(*xid),
             Self::Granted(other) | Self::Waiting(other) => other.party(),
         }
     }
@@ -117,7 +121,7 @@ impl Blocker<'_> {
     pub fn strength(&self) -> u8 {
         match self {
             Self::Waiting(_) => 0,
-            Self::Granted(_) | Self::Parent(..) => 1,
+            Self::Granted(_) | Self::Passable(..) => 1,
             Self::Lock(..) => 2,
         }
     }
@@ -239,11 +243,11 @@ impl Reservations {
         let (own, queue) = (&self.all[&position], &self.by_lock[&want.lock]);
         let blocker = |(xid, status)| match own.parents.contains(&want.lock) {
             true => (own.stage != Stage::Overtaking && status != TxStatus::Blocked)
-                .then_some(Blocker::Parent(xid, status)),
+                .then_some(Blocker::Passable(xid, status)),
             false => Some(Blocker::Lock(xid, status)),
         };
         let mut found: Vec<_> = match own.is_ddl() {
-            true => self.users_of(&want.lock, held, own.stage != Stage::Overtaking),
+            true => self.users_of(own, want, held),
             false => held.others(want, own.xid).into_iter().filter_map(blocker).collect(),
         };
         if own.stage == Stage::Overtaking {
@@ -274,28 +278,40 @@ impl Reservations {
         found
     }
 
-    /// The global transactions that hold keys in the table of a fence key and, `with_reservations`, that have reserved some.
-    fn users_of(&self, fence: &Lock, held: Held<'_>, with_reservations: bool) -> Vec<Blocker<'_>> {
-        let mut first = fence.clone();
+    /// The global transactions that DDL waits for in the table or resource of one of its fence keys.
+    fn users_of(&self, ddl: &Reservation, fence: &LockRequest, held: Held<'_>) -> Vec<Blocker<'_>> {
+        let holders = if fence.shared { Vec::new() } else { held.holders_in(&fence.lock) };
+        let mut users =
+            Vec::from_iter(holders.into_iter().map(|(xid, status, _)| Blocker::Lock(xid, status)));
+        if ddl.stage == Stage::Overtaking {
+            return users;
+        }
+        let (mut first, is_whole) = (fence.lock.clone(), fence.lock.key.table == FENCE);
         first.key.index.clear();
-        let of_table = self.by_lock.range(first..).take_while(|(lock, _)| {
-            with_reservations && (&lock.resource, &lock.key.table) == (&fence.resource, &fence.key.table)
+        if is_whole {
+            first.key.table.clear();
+        }
+        let within = self.by_lock.range(&first..).take_while(|(lock, _)| {
+            lock.resource == first.resource && (is_whole || lock.key.table == first.key.table)
         });
-        let positions = of_table.flat_map(|(lock, queue)| {
+        let positions = within.flat_map(|(lock, queue)| {
             queue.granted.keys().chain(queue.waiting.keys().filter(|_| !lock.key.is_fence()))
         });
         let reserved = positions.collect::<BTreeSet<_>>().into_iter().map(|position| &self.all[position]);
-        let holders = held.holders_in(fence).into_iter().map(|(xid, status, _)| Blocker::Lock(xid, status));
-        holders.chain(reserved.filter(|other| other.xid.is_some()).map(Blocker::Granted)).collect()
+        users.extend(reserved.filter(|other| other.xid.is_some()).map(Blocker::Granted));
+        let prepared =
+            held.prepared_in(&first.resource).into_iter().filter(|(xid, _)| Some(*xid) <= ddl.newest_before);
+        users.extend(prepared.map(|(xid, status)| Blocker::Passable(xid, status)));
+        users
     }
 
     /// Whether the DDL in a fence key's queue needs this reservation's transaction to finish.
     fn is_awaited_by_ddl(&self, own: &Reservation, queue: &Queue, held: Held<'_>) -> bool {
         let ddl = queue.granted.keys().filter(|position| own.xid.is_some() && self.ddl.contains(position));
-        let mut users = ddl
-            .flat_map(|position| &self.all[position].wants)
-            .flat_map(|want| self.users_of(&want.lock, held, true));
-        users.any(|user| user.party() == own.party())
+        let wants = ddl
+            .map(|position| &self.all[position])
+            .flat_map(|ddl| ddl.wants.iter().map(move |want| (ddl, want)));
+        wants.flat_map(|(ddl, want)| self.users_of(ddl, want, held)).any(|user| user.party() == own.party())
     }
 
     /// Each resource whose DDL has changed since the last call, with its closed tables.
@@ -359,7 +375,7 @@ impl Reservations {
             .filter_map(|(who, whom)| self.edge(who, whom, held));
         let (position, stage) = match edges.min_by_key(|(_, blocker)| blocker.strength()) {
             Some((position, Blocker::Waiting(_))) => (position, Stage::First),
-            Some((position, Blocker::Granted(_) | Blocker::Parent(..))) => (position, Stage::Overtaking),
+            Some((position, Blocker::Granted(_) | Blocker::Passable(..))) => (position, Stage::Overtaking),
             Some((_, Blocker::Lock(..))) | None => return false,
         };
         if let Some(reservation) = self.all.get_mut(&position) {
@@ -369,11 +385,34 @@ impl Reservations {
         true
     }
 
+    /// Breaks a cycle in which a transaction waits at the fence of a migration, and the migration's next statement for it.
+    /// Overtaking would only move that wait into the database. The transaction is the victim, unless the migration merely
+    /// drains the whole resource, and can go on without that.
+    pub fn spare_migration(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
+        let member = |at: usize| &cycle[at % cycle.len()];
+        let victim = (0..cycle.len()).find_map(|at| {
+            let (migration, _) = self
+                .edge(member(at + 1), member(at + 2), held)
+                .filter(|(next, _)| self.all[next].is_ddl())?;
+            let (waiter, _) = self.edge(member(at), member(at + 1), held)?;
+            let (lock, (holder, status)) = self.all[&waiter].wants.iter().find_map(|want| {
+                let fence = LockRequest { shared: false, ..want.clone() };
+                Some((&want.lock, held.others(&fence, None).pop().filter(|_| want.lock.key.is_fence())?))
+            })?;
+            let is_optional = self.all[&migration].wants[0].lock.key.table == FENCE;
+            Some((if is_optional { migration } else { waiter }, conflict(lock, holder, status)))
+        });
+        let Some((position, refusal)) = victim else { return false };
+        self.all[&position].wakeup.fail(with_cycle(refusal, cycle));
+        self.remove(position, held);
+        true
+    }
+
     /// Stops waiting for parent rows if one is being undone. That undo may need the session's other row locks.
     pub fn overtake_undo_of_parent(&mut self, position: Position, held: Held<'_>) {
         if self
             .blockers(position, held)
-            .any(|(_, blocker)| matches!(blocker, Blocker::Parent(_, TxStatus::RollingBack)))
+            .any(|(_, blocker)| matches!(blocker, Blocker::Passable(_, TxStatus::RollingBack)))
             && let Some(reservation) = self.all.get_mut(&position)
         {
             reservation.stage = Stage::Overtaking;

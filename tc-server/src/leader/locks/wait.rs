@@ -21,8 +21,12 @@ pub(in crate::leader) trait LockTable {
 
     /// Whether `xid` already holds the lock in either mode.
     fn holds(&self, lock: &Lock, xid: Xid) -> bool;
-    /// The holders of keys in the table of this fence key, each with its status and its first key.
+
+    /// The holders of keys in the table or resource of this fence key, each with its status and its first key.
     fn holders_in(&self, fence: &Lock) -> Vec<(Xid, TxStatus, Lock)>;
+
+    /// The transactions with an XA branch in this resource that is not finished. Its tables are not known.
+    fn prepared_in(&self, resource: &str) -> Vec<(Xid, TxStatus)>;
 }
 
 /// A borrowed lock table.

@@ -202,7 +202,8 @@ impl Waiters {
     /// Fails victims until no cycle passes through `who`.
     pub fn break_cycles_of(&mut self, who: &Party, held: Held<'_>) {
         while let Some((victim, cycle)) = self.choose_victim(who, held) {
-            if self.reservations.overtake(&cycle, held)
+            if self.reservations.spare_migration(&cycle, held)
+                || self.reservations.overtake(&cycle, held)
                 || self.reservations.fail_victim(&cycle, held)
                 || self.graph.fail_readers(&victim, &cycle)
             {

@@ -29,7 +29,7 @@ fn blockers_of<'a>(
 ) -> Vec<(&'a Lock, Vec<Actor>)> {
     let all: Vec<_> = reservations.blockers(position, state).collect();
     let actor = |(_, blocker): &(_, Blocker<'_>)| match blocker {
-        Blocker::Lock(xid, _) | Blocker::Parent(xid, _) => Actor { xid: Some(*xid), connection: None },
+        Blocker::Lock(xid, _) | Blocker::Passable(xid, _) => Actor { xid: Some(*xid), connection: None },
         Blocker::Granted(other) | Blocker::Waiting(other) => {
             Actor { xid: other.xid, connection: Some(other.connection.number) }
         }

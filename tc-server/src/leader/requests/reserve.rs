@@ -11,11 +11,11 @@ use crate::leader::{
     observations::Place,
     proxies::SessionId,
 };
-use crate::state::State;
+use crate::state::{EnlistedTable, State};
 use atone_protocol::enlistment::enlisted_name;
 use atone_protocol::messages::Answer;
 use atone_protocol::reservations::{MAX_WAIT, Reserve, Ticket};
-use atone_protocol::{Refusal, TxStatus};
+use atone_protocol::{FENCE, Refusal, TxStatus};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -115,6 +115,10 @@ impl Leader {
             for parent in wants(&reserve.resource, &[], &reserve.parents) {
                 reservation.add_parent(parent, state);
             }
+            if reservation.is_ddl() {
+                reservation.newest_before =
+                    state.active().chain(state.unfinished()).map(|(xid, _)| xid).max();
+            }
             // The sessions of a copy must not hold up those of the primary.
             memory
                 .proxies
@@ -147,9 +151,13 @@ impl Leader {
         self.with(|state, memory| {
             let own = memory.waiters.reservations.get(position).filter(|own| own.is_ddl())?;
             let set = state.enlistments().get(&own.connection.resource);
-            let mut tables =
-                own.wants.iter().filter_map(|want| set?.tables.get(&enlisted_name(&want.lock.key.table)));
-            Some(tables.any(|table| table.used_at() + IN_USE_MS > self.now()))
+            let is_in_use = |table: &EnlistedTable| table.used_at() + IN_USE_MS > self.now();
+            Some(set.is_some_and(|set| {
+                own.wants.iter().any(|want| match want.lock.key.table.as_str() {
+                    FENCE => set.tables.values().any(is_in_use),
+                    table => set.tables.get(&enlisted_name(table)).is_some_and(is_in_use),
+                })
+            }))
         })
     }
 

@@ -1,8 +1,8 @@
-//! Finds the tables that a DDL statement truncates, drops, renames or alters.
+//! Finds the tables that a DDL statement truncates, drops, renames, alters, indexes or references.
 
 use super::{TableName, names::name};
 use crate::{
-    alter::{Redefinition, additive},
+    alter::{Extension, Redefinition, additive, additive_index},
     mysql::sql::{SqlMode, tokens},
     token::Token,
 };
@@ -12,14 +12,15 @@ use crate::{
 pub enum Taken {
     /// These tables, or other objects with these names.
     Tables(Vec<TableName>),
-    /// This table, unless it has a key and these columns only become wider.
-    Extended(TableName, Vec<Redefinition>),
+    /// This table, unless the extension turns out to be additive.
+    Extended(TableName, Extension),
     /// A whole schema.
     Schema(String),
 }
 
-/// The objects that a statement invalidates. None if there are none, as for a non-unique index, or if it is
-/// not recognized.
+/// The objects that a statement invalidates. None if there are none, or if it is not recognized.
+///
+/// A new foreign key counts for its parent, whose undecided rows have not locked the values that it references.
 pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
     let all = tokens(sql, mode).ok()?;
     let mut words = Tokens { sql, rest: all.as_slice() };
@@ -48,25 +49,37 @@ pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
         }
         words.if_exists();
         let table = words.table()?;
-        if words.only_about_indexes() || words.only_tends_partitions() {
+        if words.only_switches_keys() || words.only_tends_partitions() {
             return None;
         }
-        if let Some(redefined) = additive(sql, words.rest) {
-            return Some(Taken::Extended(table, redefined));
+        if let Some(extension) = additive(sql, words.rest) {
+            return Some(Taken::Extended(table, extension));
         }
-        return Some(Taken::Tables(std::iter::once(table).chain(words.exchanged()).collect()));
+        let mut tables = words.referenced(&table);
+        tables.splice(..0, std::iter::once(table).chain(words.exchanged()));
+        return Some(Taken::Tables(tables));
     }
     if words.takes("CREATE") {
         let replaces = words.takes("OR") && words.takes("REPLACE");
-        if replaces && (words.takes("TABLE") || words.takes("SEQUENCE")) {
+        if words.takes("TABLE") || words.takes("SEQUENCE") {
             words.if_exists();
-            return Some(Taken::Tables(vec![words.table()?]));
+            let table = words.table()?;
+            let mut tables = words.referenced(&table);
+            tables.extend(replaces.then_some(table));
+            return (!tables.is_empty()).then_some(Taken::Tables(tables));
         }
         if replaces && (words.takes("DATABASE") || words.takes("SCHEMA")) {
             return Some(Taken::Schema(words.name()?));
         }
         if words.takes("UNIQUE") && words.takes("INDEX") {
             return words.on_table();
+        }
+        if words.takes("INDEX") || words.takes("FULLTEXT") || words.takes("SPATIAL") {
+            let table = words.table_after("ON")?;
+            return Some(match additive_index(sql, words.rest) {
+                Some(extension) => Taken::Extended(table, extension),
+                None => Taken::Tables(vec![table]),
+            });
         }
         // TRIGGER may follow a DEFINER clause. An undo would fire the new trigger.
         if words.rest.iter().take(DEFINER).any(|token| token.is_word(sql, "TRIGGER")) {
@@ -78,10 +91,11 @@ pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
 
 /// Whether a new definition widens its column, in a table with this output of SHOW CREATE TABLE.
 pub fn widens_column(created: &str, new: &Redefinition) -> bool {
-    let start = format!("  `{}` ", new.column.to_lowercase());
-    let created = created.to_lowercase();
-    let old = created.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_default().as_bytes();
-    tokens(old, SqlMode::default()).is_ok_and(|tokens| new.widens(old, &tokens))
+    let old =
+        |spelling: &String| created.lines().find_map(|line| line.strip_prefix(&format!("  `{spelling}` ")));
+    let definitions: Option<Vec<&str>> = new.spellings.iter().map(old).collect();
+    let Some(old) = definitions.and_then(|mut all| all.pop()).map(str::as_bytes) else { return false };
+    tokens(old, SqlMode::default()).is_ok_and(|tokens| new.widens(old, &tokens, false))
 }
 
 /// The tables that a LOCK TABLES locks for writing.
@@ -142,14 +156,23 @@ impl Tokens<'_> {
         at.is_some()
     }
 
-    fn on_table(&mut self) -> Option<Taken> {
-        while !self.rest.is_empty() {
-            if self.takes("ON") {
-                return Some(Taken::Tables(vec![self.table()?]));
-            }
-            self.rest = &self.rest[1..];
+    /// The table after the next occurrence of this word.
+    fn table_after(&mut self, word: &str) -> Option<TableName> {
+        while !self.takes(word) {
+            self.rest = self.rest.get(1..)?;
         }
-        None
+        self.table()
+    }
+
+    fn on_table(&mut self) -> Option<Taken> {
+        Some(Taken::Tables(vec![self.table_after("ON")?]))
+    }
+
+    /// The parents of the foreign keys that follow. A name without a schema is in that of the `child`.
+    fn referenced(&self, child: &TableName) -> Vec<TableName> {
+        let mut words = Tokens { ..*self };
+        let parents = std::iter::from_fn(|| words.table_after("REFERENCES"));
+        parents.map(|parent| TableName { schema: parent.schema.or(child.schema.clone()), ..parent }).collect()
     }
 
     fn dropped(&mut self) -> Option<Taken> {
@@ -190,18 +213,11 @@ impl Tokens<'_> {
             && self.rest.get(1).is_some_and(|token| token.is_word(self.sql, "PARTITION"))
     }
 
-    /// Only adds a non-unique index, or is ENABLE or DISABLE KEYS.
-    fn only_about_indexes(&self) -> bool {
-        let [first, second, rest @ ..] = self.rest else { return false };
-        let is = |token: &Token, word| token.is_word(self.sql, word);
-        let mut depth = 0_i32;
-        let single_clause = rest.iter().all(|token| {
-            depth += i32::from(token.is_punct(self.sql, b'(')) - i32::from(token.is_punct(self.sql, b')'));
-            depth > 0 || !token.is_punct(self.sql, b',')
-        });
-        let adds = is(first, "ADD") && (is(second, "INDEX") || is(second, "KEY"));
-        let keeps = (is(first, "DISABLE") || is(first, "ENABLE")) && is(second, "KEYS");
-        (adds || keeps) && single_clause
+    /// ENABLE or DISABLE KEYS, as dumps have them.
+    fn only_switches_keys(&self) -> bool {
+        (self.is("DISABLE") || self.is("ENABLE"))
+            && self.rest.get(1).is_some_and(|token| token.is_word(self.sql, "KEYS"))
+            && !self.rest.iter().any(|token| token.is_punct(self.sql, b','))
     }
 }
 
@@ -223,8 +239,8 @@ mod tests {
         `l` varchar(10) CHARACTER SET latin1,\n  `d` decimal(8,2)\n)";
         let is_additive =
             |clauses: &str| match taken(format!("ALTER TABLE t {clauses}").as_bytes(), SqlMode::default()) {
-                Some(Taken::Extended(_, redefined)) => {
-                    redefined.iter().all(|new| widens_column(created, new))
+                Some(Taken::Extended(_, extension)) => {
+                    extension.redefined.iter().all(|new| widens_column(created, new))
                 }
                 _ => false,
             };
@@ -235,6 +251,7 @@ mod tests {
             "MODIFY n BIGINT NOT NULL, MODIFY COLUMN `s` TEXT",
             "CHANGE s s VARCHAR(30)",
             "MODIFY d DECIMAL(12, 2)",
+            "ADD INDEX i (s(5) DESC, n), ADD v JSON DEFAULT (JSON_ARRAY()), ADD w INT DEFAULT -1",
         ] {
             assert!(is_additive(clauses), "{clauses}");
         }
@@ -244,6 +261,11 @@ mod tests {
             "ADD UNIQUE (n)",
             "ADD v INT AS (n + 1)",
             "ADD v INT DEFAULT (f())",
+            "ADD v INT DEFAULT (n)",
+            "ADD v INT DEFAULT `n`",
+            "ADD INDEX i (n, (n + 1))",
+            "MODIFY S VARCHAR(30)",
+            "CHANGE s S VARCHAR(30)",
             "ADD v INT, DROP s",
             "ADD v INT PARTITION BY HASH (n)",
             "MODIFY n SMALLINT",
@@ -280,14 +302,15 @@ mod tests {
             ("CREATE OR REPLACE SEQUENCE t", "t"),
             ("CREATE OR REPLACE DATABASE s", "all of s"),
             ("CREATE UNIQUE INDEX i USING BTREE ON s.t (v)", "s.t"),
+            ("CREATE INDEX i ON t (v)", "t"),
+            ("CREATE TABLE s.c (a INT REFERENCES p (id), FOREIGN KEY (a) REFERENCES o.q (id))", "s.p o.q"),
+            ("ALTER TABLE c ADD FOREIGN KEY (a) REFERENCES p (id)", "c p"),
         ] {
             assert_eq!(of(sql).as_deref(), Some(tables), "{sql}");
         }
         for sql in [
             "DROP TEMPORARY TABLE t",
             "DROP VIEW v",
-            "ALTER TABLE t ADD INDEX i (a, b)",
-            "CREATE INDEX i ON t (v)",
             "ALTER TABLE t ANALYZE PARTITION p0",
             "/*!40000 ALTER TABLE t DISABLE KEYS */",
             "CREATE TABLE t (id INT)",

@@ -46,6 +46,10 @@ impl LockTable for Holders {
         Vec::new()
     }
 
+    fn prepared_in(&self, _: &str) -> Vec<(Xid, TxStatus)> {
+        Vec::new()
+    }
+
     fn others(&self, want: &LockRequest, xid: Option<Xid>) -> Vec<(Xid, TxStatus)> {
         let Some((holders, shared)) = self.0.get(&want.lock) else { return Vec::new() };
         let others = holders.iter().filter(|who| Some(**who) != xid && !(*shared && want.shared));

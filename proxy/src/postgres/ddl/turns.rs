@@ -1,0 +1,147 @@
+//! The turns that a local transaction's DDL has got in the lock queue (`crate::isolation::ddl_queue`).
+//!
+//! DDL keeps its table locks until the commit, and no undo can run there meanwhile. A later statement of the same migration could
+//! therefore not wait for a global transaction that needs one of those tables. So a migration first closes the whole database: the
+//! present global transactions finish, and new ones wait briefly.
+
+use crate::postgres::link::Link;
+use crate::{
+    backend::{Family, Reach},
+    isolation::{
+        closure::{BRIEF_CLOSURE, Closure, OPTIONAL_WAIT, Users},
+        ddl_queue::QueuedDdl,
+        fence::Victim,
+    },
+    resource::Resource,
+};
+use atone_protocol::{CallError, FENCE};
+use std::time::Duration;
+
+/// What DDL does to its tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Additive,
+    /// It runs CONCURRENTLY.
+    Online,
+    /// It takes locks that keep writers away.
+    LocksTables,
+    /// It changes a type, schema or index, perhaps without locking the tables.
+    ChangesParts,
+}
+
+/// The turn that a statement needs.
+pub struct Wanted {
+    pub family: Family,
+    pub kind: Kind,
+    /// No other statement shares its transaction.
+    pub is_alone: bool,
+    /// It may lock the neighbours of its tables.
+    pub reaches_further: bool,
+    /// It may lock any table.
+    pub is_computed: bool,
+}
+
+/// The turns of one session.
+#[derive(Default)]
+pub struct Turns {
+    taken: Vec<(Kind, QueuedDdl)>,
+    /// How many belong to statements that have succeeded.
+    succeeded: usize,
+    database: Option<Closure>,
+}
+
+impl Turns {
+    pub fn any(&self) -> bool {
+        !self.taken.is_empty() || self.database.is_some()
+    }
+
+    /// Waits for a turn. False if the client has cancelled the statement.
+    pub async fn take(&mut self, link: &Link, wanted: Wanted, wait: Duration) -> Result<bool, CallError> {
+        let (resource, session) = (&link.resource, &link.server.cancellable);
+        let mut cancelled = std::pin::pin!(session.cancelled());
+        tokio::select! {
+            () = self.close_database(link, &wanted, wait) => {}
+            () = &mut cancelled => return Ok(false),
+        }
+        let Wanted { family: Family { mut tables, children, .. }, kind, is_alone, .. } = wanted;
+        for (_, earlier) in &self.taken {
+            if let Some(Reach::Tables(fenced)) = earlier.fenced() {
+                tables.retain(|table| !fenced.written.contains(table));
+            }
+        }
+        if tables.is_empty() {
+            return Ok(true);
+        }
+        let mut queued = QueuedDdl::new(resource.fence_site(Reach::only(tables), link.server.id), children);
+        let stop = (session.interrupt(), Victim::Transaction);
+        let taken = match kind {
+            Kind::Additive if is_alone => tokio::select! {
+                () = queued.await_open_transactions(wait) => Ok(true),
+                () = cancelled => Ok(false),
+            },
+            Kind::Online => tokio::select! {
+                drained = queued.drain(wait) => drained.map(|()| true),
+                () = cancelled => Ok(false),
+            },
+            // The database is drained as far as it will be.
+            Kind::Additive => queued.fence(Duration::ZERO, stop, cancelled).await.or(Ok(true)),
+            Kind::LocksTables | Kind::ChangesParts => queued.fence(wait, stop, cancelled).await,
+        };
+        if queued.fenced().is_none() {
+            queued.run_online();
+        }
+        self.taken.push((kind, queued));
+        taken
+    }
+
+    /// Closes the database for a statement that may be followed by others, or whose tables are not all known.
+    async fn close_database(&mut self, link: &Link, wanted: &Wanted, wait: Duration) {
+        let is_due = match &self.database {
+            Some(closure) => !closure.is_closed() && wanted.kind != Kind::Additive,
+            None => !wanted.is_alone || wanted.reaches_further,
+        };
+        let resource = &link.resource;
+        if !is_due || !wanted.is_computed && !is_enlisted(resource, &wanted.family).await {
+            return;
+        }
+        let closure = Closure::new(&resource.coordinator, (resource.backend.name(), link.server.id), [FENCE]);
+        let closure = self.database.insert(closure);
+        let limit = if wanted.is_computed { BRIEF_CLOSURE } else { OPTIONAL_WAIT };
+        if let Err(error) = closure.drain([FENCE], Users::All, wait.min(limit)).await {
+            tracing::debug!(%error, "a migration starts while rows have global locks");
+        }
+        closure.reopen_in(BRIEF_CLOSURE);
+    }
+
+    /// After ROLLBACK TO SAVEPOINT. The DDL that remains still has its table locks, and the rest must not hold anybody up.
+    pub async fn rolled_back_to_savepoint(&mut self) {
+        for (_, queued) in self.taken.iter_mut().filter(|(kind, _)| *kind != Kind::ChangesParts) {
+            queued.reopen().await;
+        }
+        self.database = None;
+    }
+
+    /// The statements so far have succeeded, and the transaction goes on.
+    pub fn keep(&mut self) {
+        self.succeeded = self.taken.len();
+    }
+
+    /// Ends the turns of the statements that have failed or, if the transaction `is_over`, all.
+    pub async fn end(&mut self, is_over: bool) {
+        if is_over {
+            self.succeeded = 0;
+        }
+        for (_, queued) in self.taken.split_off(self.succeeded) {
+            queued.end().await;
+        }
+        self.database = None;
+    }
+}
+
+/// Whether global transactions use one of these tables.
+async fn is_enlisted(resource: &Resource, Family { tables, children, parents }: &Family) -> bool {
+    let enlisted = resource.backend.enlisted_tables().await;
+    enlisted.map_or(true, |enlisted| {
+        tables.iter().chain(children).chain(parents).any(|table| enlisted.contains(table))
+    })
+}
