@@ -14,7 +14,7 @@ const CAST_WORDS: [&str; 12] = [
 pub struct Assignment {
     /// The column, without quotes or table.
     pub column: String,
-    /// For `c = c ± value`, how the new value compares with the old.
+    /// For `c = c ± value` and `c = COALESCE(c, 0) ± value`, how the new value compares with the old.
     pub direction: Option<Ordering>,
 }
 
@@ -86,10 +86,28 @@ impl Update<'_> {
         Some((name, rest))
     }
 
+    /// Like [`Self::column`], for a column that may be taken as 0 if it is NULL.
+    fn summand<'t>(&self, tokens: &'t [Token]) -> Option<(String, &'t [Token])> {
+        let sql = self.sql;
+        match tokens {
+            [function, open, rest @ ..] if open.is_punct(sql, b'(') => {
+                let (column, rest) = self.column(rest)?;
+                let (arguments, rest) = rest.split_at_checked(3)?;
+                let is_zero = arguments
+                    .iter()
+                    .map(|token| token.text(sql))
+                    .eq([b",", b"0", b")"].map(|text| &text[..]));
+                (is_zero && ["COALESCE", "IFNULL"].iter().any(|word| function.is_word(sql, word)))
+                    .then_some((column, rest))
+            }
+            _ => self.column(tokens),
+        }
+    }
+
     fn direction(&self, column: &str, value: &[Token]) -> Option<Ordering> {
         let sql = self.sql;
         let (read, rest) =
-            self.column(&value[value.iter().position(|token| !token.is_punct(sql, b'('))?..])?;
+            self.summand(&value[value.iter().position(|token| !token.is_punct(sql, b'('))?..])?;
         let is_prefix =
             |token: &Token| matches!(token.text(sql), b"+" | b"-" | b"(") || token.is_word(sql, "CAST");
         let (prefix, rest) = rest.split_at(rest.iter().position(|token| !is_prefix(token))?);
@@ -155,6 +173,8 @@ mod tests {
             ("at = f(?, 1), s.n = N + ?", Less),
             ("n = n - ('-1.5'::numeric)", Greater),
             ("n = n + 0", Equal),
+            (r#""n" = COALESCE("stock"."n", 0) + $1"#, Greater),
+            ("`n` = (ifnull(`n`, 0) - 1)", Less),
         ] {
             assert_eq!(last_direction(list), Some(direction), "{list}");
         }
@@ -175,6 +195,9 @@ mod tests {
             "n = n - $3",
             "n = n(-1)",
             "n = greatest(n - 1, 0)",
+            "n = greatest(n, 0) - 1",
+            "n = coalesce(n, 5) - 1",
+            "n = coalesce(m, 0) - 1",
             "n = o.n - 1 FROM o",
             "(n) = (n - 1)",
             "n = n - (SELECT 1)",

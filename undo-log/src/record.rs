@@ -11,9 +11,10 @@ mod decimal;
 mod effects;
 #[cfg(test)]
 mod tests;
+mod version;
 
 pub use adapt::Dropped;
-pub use counters::CounterTable;
+pub use counters::{CounterTable, DeclaredColumns};
 pub use effects::Effect;
 
 use crate::table::{Column, Row, Table};

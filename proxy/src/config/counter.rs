@@ -15,6 +15,8 @@ pub struct Counter {
     /// Columns that the same UPDATE may set.
     #[serde(default)]
     pub ignore_columns: Vec<String>,
+    /// The number or time that the application's optimistic locks compare. It is ignored too, and an undo advances it.
+    pub version_column: Option<String>,
 }
 
 /// The updates that share their lock.
@@ -33,10 +35,16 @@ impl Direction {
     }
 }
 
+impl Counter {
+    /// The columns that its updates may set, and whose values no undo restores.
+    pub fn ignored(&self) -> impl Iterator<Item = &str> {
+        self.ignore_columns.iter().chain(&self.version_column).map(String::as_str)
+    }
+}
+
 pub(super) fn check(counters: &[Counter]) -> Result<(), String> {
-    for (at, Counter { table, column, ignore_columns, .. }) in counters.iter().enumerate() {
-        let mut names =
-            table.splitn(2, '.').chain([column.as_str()]).chain(ignore_columns.iter().map(String::as_str));
+    for (at, counter @ Counter { table, column, .. }) in counters.iter().enumerate() {
+        let mut names = table.splitn(2, '.').chain([column.as_str()]).chain(counter.ignored());
         if let Some(name) = names.find(|name| !is_name(name)) {
             return Err(format!("counter: {name:?} is not a name; write it without quotes or wildcards"));
         }
@@ -49,11 +57,11 @@ pub(super) fn check(counters: &[Counter]) -> Result<(), String> {
         if counters
             .iter()
             .filter(same_table)
-            .flat_map(|other| &other.ignore_columns)
+            .flat_map(Counter::ignored)
             .any(|name| name.eq_ignore_ascii_case(column))
         {
             return Err(format!(
-                "counter: {table}.{column} is also in ignore_columns, so it would not be undone"
+                "counter: {table}.{column} is also in ignore_columns or the version_column, so it would not be undone"
             ));
         }
     }
@@ -71,12 +79,16 @@ mod tests {
             column: column.into(),
             shared: Direction::Both,
             ignore_columns: vec!["at".into()],
+            version_column: Some("version".into()),
         };
         let beside = |table, column| check(&[counter("stock", "n"), counter(table, column)]);
         assert_eq!((beside("stock", "sold"), beside("other", "n")), (Ok(()), Ok(())));
-        for (table, column, error) in
-            [("shop.stock", "N", "twice"), ("stock", "at", "ignore_columns"), ("*", "n", "not a name")]
-        {
+        for (table, column, error) in [
+            ("shop.stock", "N", "twice"),
+            ("stock", "at", "ignore_columns"),
+            ("stock", "version", "version_column"),
+            ("*", "n", "not a name"),
+        ] {
             assert!(beside(table, column).unwrap_err().contains(error), "{error}");
         }
     }

@@ -178,6 +178,16 @@ impl Reservations {
         self.closure = Some(closure);
     }
 
+    /// Whether one of these keys is in a table with declared counters.
+    pub fn may_be_counter(&self, locks: &Locks) -> bool {
+        locks.exclusive.iter().any(|key| self.counters.covers(&key.table))
+    }
+
+    /// Whether the local transaction has reserved this key for a counter update.
+    pub fn has_counter(&self, key: &LockKey) -> bool {
+        self.kept.locks.counter.contains(key) || self.expected.locks.counter.contains(key)
+    }
+
     /// The keys that were reserved for the running statements.
     pub fn expected(&self) -> &Locks {
         &self.expected.locks

@@ -18,7 +18,7 @@ use super::{
     reservations::{MAX_KEYS, Reservations},
     undecided::UndecidedRows,
 };
-use atone_protocol::{TxStatus, Xid, failpoint};
+use atone_protocol::{TxStatus, Xid, failpoint, undecided::Scope};
 use atone_undo_log::table::Intent;
 use std::{collections::BTreeSet, time::Duration};
 
@@ -29,6 +29,9 @@ const MAX_ROUNDS: usize = 4;
 const MAX_ROUNDS_WITH_LIMIT: usize = 1_000;
 /// The most rounds that follow no wait, but only an undo.
 const MAX_RESTARTS: usize = 3;
+
+/// The most keys of a branch that are searched for a counter lock.
+const MAX_COUNTER_KEYS: u32 = 100;
 
 /// How a statement waits for keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,6 +105,11 @@ impl LockMode {
         }
     }
 
+    /// Whether a statement in this mode must see if its row matches, when that row has counters.
+    pub fn may_spare_counter(self, intent: Intent) -> bool {
+        self == Self::Exclusive && intent != Intent::Insert
+    }
+
     /// Turns the locks of a write into those of this mode.
     pub fn applied_to(self, mut locks: Locks) -> Locks {
         match self {
@@ -114,6 +122,22 @@ impl LockMode {
 }
 
 impl RowWait<'_> {
+    /// Whether the statement's transaction has a counter lock on the row that it names. No change can be hidden there, so if the row
+    /// does not match, it needs no exclusive lock. Two transactions that asked for one would deadlock.
+    async fn shares_its_row(&self, reservations: &Reservations) -> bool {
+        let keys = &self.given.exclusive;
+        if !self.mode.may_spare_counter(self.intent) || !reservations.may_be_counter(&self.given) {
+            return false;
+        } else if keys.iter().any(|key| reservations.has_counter(key)) {
+            return true;
+        }
+        let Some(xid) = self.xid else { return false };
+        let tables = Scope::Tables(self.given.tables().into_iter().map(str::to_owned).collect());
+        let listed = Box::pin(self.undecided.list(None, tables, None, MAX_COUNTER_KEYS)).await;
+        let mut own = listed.iter().flat_map(|listed| &listed.branches).filter(|branch| branch.xid == xid);
+        own.any(|branch| branch.shared.iter().any(|key| keys.contains(key)))
+    }
+
     /// Whether it writes or references more rows than it can reserve, and global transactions seem to write those too. Where that is
     /// not known, a DELETE is taken to remove old rows.
     async fn is_large<W: Waiter>(&self, waiter: &mut W, locks: &Locks) -> Result<bool, W::Stop> {
@@ -140,7 +164,9 @@ impl RowWait<'_> {
             let mut locks = Locks::default();
             if !self.is_nowait {
                 locks = waiter.read_keys().await?;
-                locks.extend(&self.given);
+                if !locks.is_empty() || !self.shares_its_row(waiter.reservations()).await {
+                    locks.extend(&self.given);
+                }
             }
             failpoint::reach("proxy.after_read_keys").await;
             if round == 1 && self.xid.is_none() && self.is_large(waiter, &locks).await? {

@@ -7,7 +7,7 @@ use super::{
     Signer,
     rows::{keeps_keys, keys_of, place_rows},
 };
-use crate::backend::{Backend, BackendError, Entry, KeyedRows, Tx};
+use crate::backend::{Backend, BackendError, DeclaredCounters, Entry, KeyedRows, Tx};
 use atone_protocol::planted::{Bug, planted};
 use atone_undo_log::{
     record::{Shape, UndoRecord},
@@ -47,9 +47,9 @@ pub(super) async fn undo(
     tx: &mut Tx,
     signer: Signer<'_>,
     record: UndoRecord,
-    entries: &[Arc<Entry>],
+    (entries, counters): (&[Arc<Entry>], &DeclaredCounters),
 ) -> Result<bool, BackendError> {
-    match attempt(tx, signer, record, entries).await {
+    match attempt(tx, signer, record, (entries, counters)).await {
         Err(error) if error.refusal().is_some() || (error.is_server_error() && !error.is_lock_wait()) => {
             Ok(false)
         }
@@ -61,7 +61,7 @@ async fn attempt(
     tx: &mut Tx,
     signer: Signer<'_>,
     mut record: UndoRecord,
-    entries: &[Arc<Entry>],
+    (entries, counters): (&[Arc<Entry>], &DeclaredCounters),
 ) -> Result<bool, BackendError> {
     let tables = Vec::from_iter(entries.iter().flat_map(|entry| entry.table.clone()));
     let wanted = Vec::from_iter(entries.iter().zip(&tables).enumerate().map(|(at, (entry, table))| {
@@ -71,7 +71,8 @@ async fn attempt(
     if planted(Bug::CounterRestoresImage) {
         record = as_found(&record, &current);
     }
-    let (Ok(()), Verdict::Undo(steps)) = (record.rebase(&current), reverse(&record, &tables, &current))
+    let (Ok(()), Verdict::Undo(steps)) =
+        (record.rebase(&current, |at| counters.for_undo(&entries[at])), reverse(&record, &tables, &current))
     else {
         return Ok(false);
     };

@@ -5,7 +5,7 @@ use super::{Signer, restore::adapt_table, rows::rows_of};
 use crate::backend::{Backend, BackendError, Tx};
 use atone_protocol::{InspectedColumn, InspectedRow, Inspection};
 use atone_undo_log::{
-    record::{Dropped, UndoRecord},
+    record::{DeclaredColumns, Dropped, UndoRecord},
     table::{ColumnKind, Row},
 };
 use std::{mem::size_of, sync::Arc};
@@ -29,12 +29,13 @@ pub(super) async fn inspect(
 ) -> Result<(Inspection, Arc<str>), BackendError> {
     let mut tx = backend.begin_reading().await?;
     let primary = tx.primary().clone();
-    let inspection = inspect_in(&mut tx, signer, rows.min(MAX_ROWS) as usize, all).await?;
+    let inspection = inspect_in(backend, &mut tx, signer, rows.min(MAX_ROWS) as usize, all).await?;
     tx.rollback().await?;
     Ok((inspection, primary))
 }
 
 async fn inspect_in(
+    backend: &Backend,
     tx: &mut Tx,
     signer: Signer<'_>,
     rows: usize,
@@ -53,9 +54,13 @@ async fn inspect_in(
     };
     let mut current = vec![None; record.rows.len()];
     let mut known = Vec::with_capacity(record.tables.len());
+    let mut declared = vec![DeclaredColumns::default(); record.tables.len()];
     for at in 0..record.tables.len() {
         let read = match adapt_table(tx, &mut record, at, Dropped::Refuse).await? {
-            Ok(entry) => rows_of(tx, &record, (at, &entry), &mut current).await?,
+            Ok(entry) => {
+                declared[at] = backend.counters().for_undo(&entry);
+                rows_of(tx, &record, (at, &entry), &mut current).await?
+            }
             Err(why) => Err(why),
         };
         known.push(read.is_ok());
@@ -64,7 +69,7 @@ async fn inspect_in(
             inspection.trouble += &format!("{and}{why}");
         }
     }
-    if let Err(why) = record.rebase(&current) {
+    if let Err(why) = record.rebase(&current, |at| declared[at].clone()) {
         inspection.trouble = why;
     }
     add_rows(tx, &record, &current, &known, &mut inspection, (rows, all)).await?;

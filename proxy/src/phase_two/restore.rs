@@ -7,7 +7,7 @@ use super::{
     guard::{self, Probe},
     rows::rows_of,
 };
-use crate::backend::{Backend, BackendError, Entry, Tx};
+use crate::backend::{Backend, BackendError, DeclaredCounters, Entry, Tx};
 use atone_protocol::failpoint;
 use atone_undo_log::{
     record::{Dropped, UndoRecord},
@@ -87,9 +87,14 @@ async fn attempt(
     if mode != Mode::Keep {
         let record = signer.decode(tx.parts(xid, branch).await?).map_err(Stop::Blocked)?;
         if may_batch && let Some(entries) = batched::entries(backend, &record).await {
-            return Ok(batched::undo(tx, signer, record, &entries).await?);
+            return Ok(batched::undo(tx, signer, record, (&entries, backend.counters())).await?);
         }
-        Box::pin(Undo { tx, unchecked: BTreeSet::new() }.run(record, mode == Mode::Forced)).await?;
+        Box::pin(Undo { tx, unchecked: BTreeSet::new() }.run(
+            record,
+            backend.counters(),
+            mode == Mode::Forced,
+        ))
+        .await?;
     }
     tx.mark_undone(xid, branch).await?;
     Ok(true)
@@ -139,7 +144,12 @@ pub(super) struct Undo<'a> {
 }
 
 impl Undo<'_> {
-    async fn run(&mut self, mut record: UndoRecord, forced: bool) -> Result<(), Stop> {
+    async fn run(
+        &mut self,
+        mut record: UndoRecord,
+        counters: &DeclaredCounters,
+        forced: bool,
+    ) -> Result<(), Stop> {
         let dropped = if forced { Dropped::Skip } else { Dropped::Refuse };
         let entries = self.entries(&mut record, dropped).await?;
         let tables: Vec<Table> = entries.iter().filter_map(|e| e.table.as_ref().ok().cloned()).collect();
@@ -152,7 +162,7 @@ impl Undo<'_> {
                 return Err(Stop::Failed(BackendError::Timeout(entry.name.clone())));
             }
         }
-        record.rebase(&current).map_err(Stop::Blocked)?;
+        record.rebase(&current, |at| counters.for_undo(&entries[at])).map_err(Stop::Blocked)?;
         if forced {
             record = as_found(&record, &current);
         }

@@ -34,6 +34,8 @@ impl<L: Local> PhaseOne<'_, L> {
         by_key: bool,
     ) -> Result<CommitOutcome, CommitError> {
         let (xid, id, mut registered) = (self.xid, branch.id, false);
+        // Its row locks last until the decision, and would hold up the undo of the others that add to the same counters.
+        branch.counter_rows.clear();
         if let Err(error) = self.register_xa(&mut branch, by_key, &mut registered).await {
             self.local.roll_back_local_transaction().await;
             if registered {

@@ -5,6 +5,7 @@ use atone_tests::servers::Kind;
 use atone_tests::session::{ServerError, Session, mysql_error, pg_error};
 use atone_tests::{api::atone, tier};
 use mysql_async::prelude::Queryable;
+use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 const TAKE: &str = "UPDATE stock SET n = n - 1 WHERE id = 1";
 const LEFT: &str = "SELECT n FROM stock WHERE id = 1";
@@ -245,5 +246,221 @@ async fn atone_check_rejects_what_cannot_be_a_counter() {
         let app = &mut shop.app().await;
         undecided(app, TAKE).await;
         assert!(is_locked(app.query(TAKE).await), "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_later_statement_that_changes_no_compared_column_keeps_the_shared_lock() {
+    for kind in kinds() {
+        let shop = start(kind).await;
+        let app = &mut shop.app().await;
+        let other = undecided(app, TAKE).await;
+        for later in [
+            "UPDATE stock SET price = 0 WHERE id = 1 AND n = 0",
+            "DELETE FROM stock WHERE id = 1 AND sku = 'a' AND n < 0",
+            "UPDATE stock SET buyer = 'one' WHERE id = 1",
+        ] {
+            let app = &mut pooled(&shop).await;
+            for statements in [format!("{TAKE}; {later}"), format!("BEGIN; {TAKE}; {later}; COMMIT")] {
+                let xid = undecided(app, &statements).await;
+                assert_eq!(decide(app, "rollback", &xid).await, "rolled_back", "{kind:?}: {statements}");
+            }
+            run(app, &format!("BEGIN; {TAKE}; {later}; COMMIT")).await;
+        }
+        // Another transaction must wait, because the undo would make its row match.
+        let app = &mut pooled(&shop).await;
+        run(
+            app,
+            if kind.is_postgres() { "SET atone.lock_wait = 50" } else { "SET @atone_lock_wait_ms = 50" },
+        )
+        .await;
+        assert!(is_locked(app.query("UPDATE stock SET price = 0 WHERE id = 1 AND n = 97").await), "{kind:?}");
+        assert_eq!(decide(app, "rollback", &other).await, "rolled_back");
+        let (before, touch) =
+            (run(app, "SELECT * FROM stock").await, undecided(app, "UPDATE stock SET buyer = 'two'").await);
+        assert_eq!(decide(app, "rollback", &touch).await, "rolled_back");
+        assert_eq!(
+            (run(app, "SELECT * FROM stock").await, &*run(app, LEFT).await),
+            (before, "97"),
+            "{kind:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_optimistic_lock_notices_the_undo_of_a_counter_update() {
+    for kind in kinds() {
+        let mut shop = Shop::start(kind).await;
+        let mut versions = vec![
+            ("INT", ", ver = ver + 1"),
+            ("TIMESTAMP(0) NULL", ", ver = now()"),
+            ("TIMESTAMP(6) NULL", ", ver = now()"),
+        ];
+        versions.extend((!kind.is_postgres()).then_some(("DATETIME(3) ON UPDATE CURRENT_TIMESTAMP(3)", "")));
+        let mut declarations = declaration("unnamed", "n", "decrease", &["ver"]);
+        run(&mut shop.direct().await, "CREATE TABLE unnamed (id INT PRIMARY KEY, n INT, ver INT); INSERT INTO unnamed VALUES (1, 50, 1)").await;
+        for (at, (definition, assignment)) in versions.iter().enumerate() {
+            let first = if at == 0 { "1" } else { "NULL" };
+            let create = format!(
+                "CREATE TABLE w{at} (id INT PRIMARY KEY, n INT, ver {definition}); INSERT INTO w{at} VALUES (1, 50, {first})"
+            );
+            run(&mut shop.direct().await, &create).await;
+            declarations += &declaration(&format!("w{at}"), "n", "decrease", &[]);
+            declarations += if assignment.is_empty() { "" } else { "version_column = \"ver\"\n" };
+        }
+        shop.restart_with(&declarations);
+        let app = &mut shop.app().await;
+        for (at, (definition, assignment)) in versions.iter().enumerate() {
+            let buy = format!("UPDATE w{at} SET n = n - 1{assignment} WHERE id = 1");
+            let (first, second) = (undecided(app, &buy).await, undecided(app, &buy).await);
+            let seen = run(app, &format!("SELECT ver FROM w{at}")).await;
+            assert_eq!(decide(app, "commit", &second).await, "committed");
+            assert_eq!(decide(app, "rollback", &first).await, "rolled_back", "{kind:?}: {definition}");
+            run(app, &format!("UPDATE w{at} SET n = 58 WHERE id = 1 AND ver = '{seen}'")).await;
+            assert_eq!(
+                run(app, &format!("SELECT n FROM w{at} WHERE ver > '{seen}'")).await,
+                "49",
+                "{kind:?}: {definition}"
+            );
+        }
+        // The undo would not advance a column that is merely ignored, so this is no counter update.
+        let buy = "UPDATE unnamed SET n = n - 1, ver = ver + 1 WHERE id = 1";
+        undecided(app, buy).await;
+        assert!(is_locked(app.query(buy).await), "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn declarations_may_change_while_updates_are_undecided() {
+    for kind in kinds() {
+        let mut shop = start(kind).await;
+        let (first, second) =
+            (undecided(&mut shop.app().await, TAKE).await, undecided(&mut shop.app().await, TAKE).await);
+        shop.restart_with(
+            &(declaration("stock", "n", "decrease", &[]) + &declaration("stock", "price", "increase", &[])),
+        );
+        let app = &mut shop.app().await;
+        let raise = undecided(app, "UPDATE stock SET price = price + 1 WHERE id = 1").await;
+        assert_eq!(decide(app, "rollback", &first).await, "rolled_back", "{kind:?}");
+        assert_eq!(decide(app, "rollback", &raise).await, "rolled_back", "{kind:?}");
+        shop.restart_with("");
+        let app = &mut shop.app().await;
+        assert_eq!(decide(app, "rollback", &second).await, "rolled_back", "{kind:?}");
+        assert_eq!(run(app, "SELECT n, price FROM stock").await, "100 5", "{kind:?}");
+    }
+}
+
+/// Once prepared, it would keep the row locked, and the other update could not be undone.
+#[tokio::test]
+async fn an_xa_branch_does_not_share_a_counter() {
+    for kind in kinds() {
+        let mut shop = start(kind).await;
+        let uncapturable = match kind.is_postgres() {
+            true => "ALTER TABLE t ENABLE ROW LEVEL SECURITY",
+            false => "CREATE TRIGGER low BEFORE INSERT ON t FOR EACH ROW SET NEW.s = LOWER(NEW.s)",
+        };
+        run(&mut shop.direct().await, uncapturable).await;
+        shop.restart_with(&format!("mode = \"auto\"\n{}", declaration("stock", "n", "decrease", &[])));
+        let app = &mut shop.app().await;
+        let first = undecided(app, TAKE).await;
+        undecided(app, &format!("BEGIN; {TAKE}; INSERT INTO t (id) VALUES (3)")).await;
+        assert!(is_locked(app.query("COMMIT").await), "{kind:?}");
+        assert_eq!(
+            (&*decide(app, "rollback", &first).await, &*run(app, LEFT).await),
+            ("rolled_back", "100"),
+            "{kind:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_counter_that_is_null_counts_from_zero() {
+    for kind in kinds() {
+        let shop = start(kind).await;
+        let app = &mut shop.app().await;
+        let add = "UPDATE stock SET revenue = COALESCE(stock.revenue, 0) + 1.25 WHERE id = 1";
+        run(app, "UPDATE stock SET revenue = NULL").await;
+        let lone = undecided(app, add).await;
+        assert_eq!(decide(app, "rollback", &lone).await, "rolled_back");
+        assert_eq!(run(app, "SELECT count(revenue) FROM stock").await, "0", "{kind:?}");
+        let (first, second) = (undecided(app, add).await, undecided(app, add).await);
+        assert_eq!(
+            (&*decide(app, "rollback", &first).await, &*decide(app, "commit", &second).await),
+            ("rolled_back", "committed")
+        );
+        assert_eq!(run(app, "SELECT revenue FROM stock").await, "1.25", "{kind:?}");
+    }
+}
+
+/// A seeded order on one row of a table: its statements, and its decision unless it is local.
+fn seeded_order(rng: &mut StdRng, table: &str) -> (String, Option<&'static str>) {
+    let (id, amount) = (rng.random_range(1..=2), rng.random_range(1..=5));
+    let update = |assignments: &str, condition: &str| {
+        format!("UPDATE {table} SET {assignments} WHERE id = {id}{condition}")
+    };
+    let adding = [
+        update(&format!("n = n - {amount}, sold = sold + {amount}"), &format!(" AND n >= {amount}")),
+        update("sold = COALESCE(sold, 0) + 1, ver = COALESCE(ver, 0) + 1, at = now()", ""),
+    ];
+    let following = [
+        update("at = now()", ""),
+        update("price = 0", " AND n = 0"),
+        update("n = n - 1", ""),
+        "SELECT 1".to_owned(),
+    ];
+    let statements = match rng.random_range(0..8) {
+        0 => update(&format!("n = n + {amount}, price = price + 1"), ""),
+        1 => format!("BEGIN; SELECT n FROM {table} WHERE id = {id} FOR UPDATE; {}; COMMIT", adding[0]),
+        shape => {
+            let both = format!("{}; {}", adding.choose(rng).unwrap(), following.choose(rng).unwrap());
+            if shape % 2 == 0 { both } else { format!("BEGIN; {both}; COMMIT") }
+        }
+    };
+    (statements, *[None, Some("rollback"), Some("commit"), Some("commit")].choose(rng).unwrap())
+}
+
+/// The orders commute, so both tables must end equal. No statement may fail.
+#[tokio::test]
+async fn a_declaration_adds_no_error_and_changes_no_result() {
+    for kind in kinds() {
+        let mut shop = Shop::start(kind).await;
+        for table in ["declared", "plain"] {
+            let create = format!(
+                "CREATE TABLE {table} (id INT PRIMARY KEY, n INT, sold INT, price INT, ver INT, at TIMESTAMP(6) NULL); \
+                 INSERT INTO {table} (id, n, sold, price) VALUES (1, 90000, 0, 5), (2, 90000, 0, 5)"
+            );
+            run(&mut shop.direct().await, &create).await;
+        }
+        let counter =
+            |column, shared| declaration("declared", column, shared, &["at"]) + "version_column = \"ver\"\n";
+        shop.restart_with(&(counter("n", "decrease") + &counter("sold", "increase")));
+        let (shop, mut results) = (&shop, Vec::new());
+        for table in ["declared", "plain"] {
+            let work = async |seed| {
+                let (session, rng) = (&mut pooled(shop).await, &mut StdRng::seed_from_u64(seed));
+                for _ in 0..tier::pick(10, 150) {
+                    match seeded_order(rng, table) {
+                        (statements, None) => drop(run(session, &statements).await),
+                        (statements, Some(decision)) => {
+                            let xid = undecided(session, &statements).await;
+                            let status = decide(session, decision, &xid).await;
+                            assert!(
+                                ["committed", "rolled_back"].contains(&&*status),
+                                "{kind:?}: {statements}: {status}"
+                            );
+                        }
+                    }
+                }
+            };
+            futures_util::future::join_all((0..8).map(&work)).await;
+            results.push(
+                run(
+                    &mut pooled(shop).await,
+                    &format!("SELECT n, sold, price FROM {table} ORDER BY id FOR UPDATE"),
+                )
+                .await,
+            );
+        }
+        assert_eq!(results[0], results[1], "{kind:?}");
     }
 }

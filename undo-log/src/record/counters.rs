@@ -1,6 +1,6 @@
 //! The undo of counter updates, which other transactions may have followed with their own.
 
-use super::{UndoRecord, decimal::without_change};
+use super::{Shape, UndoRecord, decimal::without_change, version::next_version};
 use crate::table::Row;
 use std::collections::BTreeSet;
 
@@ -17,52 +17,89 @@ pub struct CounterTable {
     pub rows: BTreeSet<u32>,
 }
 
+/// What is declared for a table at the time of an undo. It may differ from the record.
+#[derive(Debug, Clone, Default)]
+pub struct DeclaredColumns {
+    /// Those that other counter updates may have changed.
+    pub shared: Vec<String>,
+    /// Those that optimistic locks compare.
+    pub versions: Vec<String>,
+}
+
+/// The indexes of a table's columns, by their part in the undo of a counter update.
+struct Places {
+    counters: Vec<usize>,
+    ignored: Vec<usize>,
+    shared: Vec<usize>,
+    versions: Vec<usize>,
+}
+
 impl UndoRecord {
     /// Rewrites the images as if the branch's counter updates had come last. `current` are its rows now. An ordinary undo
-    /// then subtracts what the branch added, and still notices changes to other columns.
-    pub fn rebase(&mut self, current: &[Option<Row>]) -> Result<(), String> {
+    /// then subtracts what the branch added, and still notices changes to other columns. `declared` takes the index of a table.
+    pub fn rebase(
+        &mut self,
+        current: &[Option<Row>],
+        declared: impl Fn(usize) -> DeclaredColumns,
+    ) -> Result<(), String> {
         for counters in std::mem::take(&mut self.counters) {
-            let shape = &self.tables[counters.table as usize];
-            let places = |names: &[String]| {
-                Vec::from_iter((0..shape.columns.len()).filter(|at| names.contains(&shape.columns[*at].name)))
-            };
-            let (columns, ignored) = (places(&counters.columns), places(&counters.ignored));
-            let copy = |to: &mut Row, from: &Row, places: &[usize]| {
-                places.iter().for_each(|at| to.0[*at].clone_from(&from.0[*at]))
-            };
-            for (row, now) in self.rows.iter_mut().zip(current).filter(|(row, _)| row.table == counters.table)
-            {
-                if let (Some(after), Some(now)) = (&mut row.after, now) {
-                    copy(after, now, &ignored);
-                }
-            }
+            let (shape, now) = (&self.tables[counters.table as usize], declared(counters.table as usize));
+            let [columns, ignored, shared, versions] =
+                [&counters.columns, &counters.ignored, &now.shared, &now.versions].map(|names| {
+                    Vec::from_iter(
+                        (0..shape.columns.len()).filter(|at| names.contains(&shape.columns[*at].name)),
+                    )
+                });
+            let places = Places { counters: columns, ignored, shared, versions };
             let mut seen = BTreeSet::new();
             self.changes.retain(|change| !counters.rows.contains(&change.row) || seen.insert(change.row));
             for change in self.changes.iter_mut().filter(|change| counters.rows.contains(&change.row)) {
                 let (row, now) = (&mut self.rows[change.row as usize], &current[change.row as usize]);
-                let (Some(before), Some(after), Some(now)) = (&mut change.before, &mut row.after, now) else {
-                    continue;
-                };
-                copy(before, now, &ignored);
-                for &at in &columns {
-                    let column = &shape.columns[at];
-                    before.0[at] = match (&now.0[at], &before.0[at], &after.0[at]) {
-                        (now, before, after) if before == after => now.clone(),
-                        (Some(now), Some(before), Some(after)) if now != after => {
-                            let unfit = || {
-                                format!(
-                                    "the counter {} of {}.{} row {} would be out of range",
-                                    column.name, shape.schema, shape.name, row.shown
-                                )
-                            };
-                            Some(without_change(&column.kind, [now, before, after]).ok_or_else(unfit)?)
-                        }
-                        // It is as the branch left it, or a dirty write has set it to NULL.
-                        _ => continue,
-                    };
-                    copy(after, now, &[at]);
+                if let (Some(before), Some(after), Some(now)) = (&mut change.before, &mut row.after, now) {
+                    places.rebase(shape, [before, after], now).map_err(|column| {
+                        format!(
+                            "the counter {column} of {}.{} row {} would be out of range",
+                            shape.schema, shape.name, row.shown
+                        )
+                    })?;
                 }
             }
+            for (row, now) in self.rows.iter_mut().zip(current).filter(|(row, _)| row.table == counters.table)
+            {
+                if let (Some(after), Some(now)) = (&mut row.after, now) {
+                    places.ignored.iter().for_each(|at| after.0[*at].clone_from(&now.0[*at]));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Places {
+    /// Rebases the images of one row. The error is the name of a counter whose value would not fit.
+    fn rebase<'s>(&self, shape: &'s Shape, [before, after]: [&mut Row; 2], now: &Row) -> Result<(), &'s str> {
+        let adds = self.counters.iter().any(|at| before.0[*at] != after.0[*at]);
+        // It has set only ignored columns, and nobody has built on that.
+        if !adds && after == now {
+            return Ok(());
+        }
+        for (at, column) in shape.columns.iter().enumerate() {
+            let (old, new, now) = (before.0[at].as_deref(), after.0[at].as_deref(), now.0[at].as_deref());
+            let is_counter = self.counters.contains(&at);
+            let restored = match new {
+                _ if self.ignored.contains(&at)
+                    || old == new && (is_counter || self.shared.contains(&at)) =>
+                {
+                    let version = now.filter(|_| adds && self.versions.contains(&at));
+                    version.and_then(|now| next_version(&column.kind, now)).or(now.map(Vec::from))
+                }
+                Some(new) if is_counter && now != Some(new) => {
+                    Some(without_change(&column.kind, [now, old], new).ok_or(&*column.name)?)
+                }
+                // It is as the branch left it, or is compared as usual.
+                Some(_) | None => continue,
+            };
+            (before.0[at], after.0[at]) = (restored, now.map(Vec::from));
         }
         Ok(())
     }

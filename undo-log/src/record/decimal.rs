@@ -10,10 +10,15 @@ use bigdecimal::{
 const BASE: u16 = 10_000;
 const NEGATIVE: u16 = 0x4000;
 
-/// `now - (after - before)`. `None` if one is no finite number, or the result does not fit its type.
-pub(super) fn without_change(kind: &ColumnKind, [now, before, after]: [&[u8]; 3]) -> Option<Vec<u8>> {
+/// `now - (after - before)`. NULL counts as 0. `None` if one is no finite number, or the result does not fit its type.
+pub(super) fn without_change(
+    kind: &ColumnKind,
+    [now, before]: [Option<&[u8]>; 2],
+    after: &[u8],
+) -> Option<Vec<u8>> {
     let sum = |read: fn(&[u8]) -> Option<BigDecimal>| {
-        let terms = [read(now)?, read(before)?, read(after)?];
+        let number = |value: Option<&[u8]>| value.map_or(Some(BigDecimal::default()), read);
+        let terms = [number(now)?, number(before)?, read(after)?];
         let scale = terms.iter().map(BigDecimal::fractional_digit_count).max()?;
         let [now, before, after] = terms;
         Some((now + before - after).with_scale(scale))
@@ -25,7 +30,7 @@ pub(super) fn without_change(kind: &ColumnKind, [now, before, after]: [&[u8]; 3]
                 sum(|bytes| Some(BigInt::from_signed_bytes_be(bytes).into()))?.into_bigint_and_exponent();
             let bytes = units.to_signed_bytes_be();
             let fill = if units.sign() == Sign::Minus { 0xff } else { 0 };
-            Some([vec![fill; now.len().checked_sub(bytes.len())?], bytes].concat())
+            Some([vec![fill; after.len().checked_sub(bytes.len())?], bytes].concat())
         }
         _ => Some(sum(from_text)?.to_plain_string().into_bytes()),
     }
@@ -85,17 +90,22 @@ mod tests {
             (["0.25", "1.00", "1.30"], "-0.05"),
             (["-0.50", "1.00", "0.50"], "0.00"),
         ] {
-            assert_eq!(without_change(&ColumnKind::Number, values.map(str::as_bytes)), Some(result.into()));
+            let [now, before, after] = values.map(str::as_bytes);
+            assert_eq!(
+                without_change(&ColumnKind::Number, [Some(now), Some(before)], after),
+                Some(result.into())
+            );
         }
     }
 
     #[test]
     fn a_binary_integer_does_not_wrap() {
         let undo = |values: [i16; 3]| {
-            let values = values.map(i16::to_be_bytes);
+            let [now, before, after] = values.map(i16::to_be_bytes);
             without_change(
                 &ColumnKind::Postgres("pg_catalog.int2".into()),
-                values.each_ref().map(|value| &value[..]),
+                [Some(&now), Some(&before)],
+                &after,
             )
         };
         assert_eq!((undo([0, 1, 2]), undo([i16::MAX, 2, 1])), (Some(vec![0xff, 0xff]), None));

@@ -5,12 +5,17 @@ use crate::config::{Counter, Direction, WriteRules};
 use atone_undo_log::{
     counter::Assignment,
     mysql::sql::identifier,
+    record::DeclaredColumns,
     table::{ColumnKind, Table},
 };
 use std::sync::Arc;
 
-const MYSQL_TYPES: [&str; 6] = ["tinyint", "smallint", "mediumint", "int", "bigint", "decimal"];
-const POSTGRES_TYPES: [&str; 4] = ["int2", "int4", "int8", "numeric"];
+/// Names of types, on MySQL and on PostgreSQL.
+type Types = [&'static str; 2];
+
+const COUNTER_TYPES: Types = ["tinyint smallint mediumint int bigint decimal", "int2 int4 int8 numeric"];
+const VERSION_TYPES: Types =
+    ["tinyint smallint mediumint int bigint datetime timestamp", "int2 int4 int8 timestamp timestamptz"];
 
 /// The declarations of one database.
 #[derive(Debug, Clone, Default)]
@@ -21,6 +26,8 @@ pub struct DeclaredCounters(Arc<[Counter]>);
 pub struct CounterColumns {
     pub counters: Vec<(String, Direction)>,
     pub ignored: Vec<String>,
+    /// Those of the ignored columns that an undo advances.
+    versions: Vec<String>,
 }
 
 impl DeclaredCounters {
@@ -39,25 +46,37 @@ impl DeclaredCounters {
         declared.filter_map(|counter| CounterColumns::resolve(counter, entry).ok()).reduce(|mut all, more| {
             all.counters.extend(more.counters);
             all.ignored.extend(more.ignored);
+            all.versions.extend(more.versions);
             all
         })
     }
 
-    /// Whether an UPDATE with this SET list takes counter locks.
+    /// What an undo in this table must know of them.
+    pub fn for_undo(&self, entry: &Entry) -> DeclaredColumns {
+        let CounterColumns { counters, ignored, versions } = self.of(entry).unwrap_or_default();
+        DeclaredColumns {
+            shared: counters.into_iter().map(|(name, _)| name).chain(ignored).collect(),
+            versions,
+        }
+    }
+
+    /// Whether an UPDATE with this SET list takes counter locks. So does one that sets only ignored columns, as an ORM's touch does.
     pub fn is_counter_update(
         &self,
         entry: &Entry,
         assignments: impl FnOnce() -> Option<Vec<Assignment>>,
     ) -> bool {
         let (Some(columns), Ok(table)) = (self.of(entry), &entry.table) else { return false };
-        let is_ignored =
-            |one: &Assignment| spelled(table, &one.column).is_ok_and(|name| columns.ignored.contains(&name));
+        // A column that is added to may be a version. An optimistic lock would not notice an undo that leaves it alone.
+        let is_ignored = |one: &Assignment| {
+            let allowed = if one.direction.is_some() { &columns.versions } else { &columns.ignored };
+            spelled(table, &one.column).is_ok_and(|name| allowed.contains(&name))
+        };
         let adds = |one: &Assignment| {
             let (Ok(name), Some(change)) = (spelled(table, &one.column), one.direction) else { return false };
             columns.counters.iter().any(|(counter, shared)| *counter == name && shared.covers(change))
         };
-        assignments()
-            .is_some_and(|all| all.iter().any(adds) && all.iter().all(|one| adds(one) || is_ignored(one)))
+        assignments().is_some_and(|all| all.iter().all(|one| adds(one) || is_ignored(one)))
     }
 }
 
@@ -73,11 +92,19 @@ impl CounterColumns {
         }
         let name = spelled(table, &counter.column)?;
         let mut ignored: Vec<String> =
-            counter.ignore_columns.iter().map(|name| spelled(table, name)).collect::<Result<_, _>>()?;
+            counter.ignored().map(|name| spelled(table, name)).collect::<Result<_, _>>()?;
         let timestamps = table.columns.iter().filter(|column| {
             column.kind.is_temporal() && definition(entry, &column.name).contains(" ON UPDATE ")
         });
-        ignored.extend(timestamps.map(|column| column.name.clone()));
+        let mut versions = Vec::from_iter(timestamps.map(|column| column.name.clone()));
+        if let Some(name) = &counter.version_column {
+            let name = spelled(table, name)?;
+            if !has_type(entry, table, &name, &VERSION_TYPES) {
+                return Err(format!("its version column {name} is neither an integer nor a timestamp"));
+            }
+            versions.push(name);
+        }
+        ignored.extend(versions.iter().cloned());
         // On PostgreSQL it is not known which columns an expression reads.
         if entry.postgres.layout.is_some()
             && table.derived.iter().flat_map(|index| index.names()).any(|part| table.column(part).is_none())
@@ -95,20 +122,23 @@ impl CounterColumns {
         if entry.related_by_check.contains(&name) {
             return Err(format!("a CHECK constraint relates {name} to another column"));
         }
-        let is_exact = match table.column(&name).map(|at| &table.columns[at].kind) {
-            Some(ColumnKind::Postgres(kind)) => kind
-                .strip_prefix("pg_catalog.")
-                .is_some_and(|kind| POSTGRES_TYPES.contains(&kind.trim_matches('"'))),
-            _ => {
-                let definition = definition(entry, &name);
-                MYSQL_TYPES.iter().any(|kind| definition.starts_with(kind))
-                    && !definition.contains(" zerofill")
-            }
-        };
-        if !is_exact {
+        if !has_type(entry, table, &name, &COUNTER_TYPES) {
             return Err(format!("{name} is not a plain integer or decimal column"));
         }
-        Ok(Self { counters: vec![(name, counter.shared)], ignored })
+        Ok(Self { counters: vec![(name, counter.shared)], ignored, versions })
+    }
+}
+
+fn has_type(entry: &Entry, table: &Table, column: &str, [mysql, postgres]: &Types) -> bool {
+    match table.column(column).map(|at| &table.columns[at].kind) {
+        Some(ColumnKind::Postgres(kind)) => {
+            let kind = kind.strip_prefix("pg_catalog.").unwrap_or_default().trim_matches('"');
+            postgres.split(' ').any(|listed| listed == kind)
+        }
+        _ => {
+            let definition = definition(entry, column);
+            mysql.split(' ').any(|listed| definition.starts_with(listed)) && !definition.contains(" zerofill")
+        }
     }
 }
 

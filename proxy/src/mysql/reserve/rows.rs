@@ -136,13 +136,15 @@ impl Waiting<'_> {
         let Expected { rows, tables, settings, statement: (sql, literals), .. } = self.expected;
         let (given, mode) =
             (self.given.locks.clone(), LockMode::of(rows.intent, self.expected.is_counter_update));
-        if rows.complete {
+        if rows.complete
+            && !(mode.may_spare_counter(rows.intent) && self.tx.reservations.may_be_counter(&given))
+        {
             return self.reserve(mode.applied_to(given), Wait::Visible).await.map(drop);
         }
         let is_use_of = |path: &[String], table: &Table| {
             path.last().is_some_and(|name| name.eq_ignore_ascii_case(&table.name))
         };
-        let conditions = match self.given.names_rows || rows.selected.is_some() {
+        let conditions = match rows.complete || self.given.names_rows || rows.selected.is_some() {
             true => Chosen::default(),
             false => Chosen::new(
                 conditions(sql, settings.mode, literals).as_ref(),

@@ -109,13 +109,15 @@ async fn find_and_wait(
         Waiting { link, txn, expected: &expected, tables: &tables, begun, has_limit: false, polls: false };
     let conditions = match named {
         Named::All | Named::UniqueKey if is_nowait => return Ok(false),
-        Named::All => {
+        Named::All
+            if !(mode.may_spare_counter(rows.intent) && waiting.txn.reservations.may_be_counter(&given)) =>
+        {
             if waiting.reserve(mode.applied_to(given), Wait::Visible).await? {
                 Box::pin(waiting.before_next_round(&BTreeSet::new())).await?;
             }
             return Ok(false);
         }
-        Named::UniqueKey => Chosen::default(),
+        Named::All | Named::UniqueKey => Chosen::default(),
         Named::Nothing => {
             let is_use_of = |path: &[String], table: &Table| path.last() == Some(&table.name);
             Chosen::new(execution.statement.conditions(), tables.iter().flatten(), is_use_of)
