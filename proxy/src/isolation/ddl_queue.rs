@@ -156,6 +156,11 @@ pub struct Mentioned {
 }
 
 impl Mentioned {
+    /// Whether the session's local transaction is older than the closure.
+    pub fn was_closed_during(&self, session: &Activity) -> bool {
+        session.is_in_transaction_since(self.since)
+    }
+
     /// Its schema and its own name.
     pub fn parts(&self) -> (&str, &str) {
         self.table.split_once('.').unwrap_or_default()
@@ -200,16 +205,15 @@ impl DdlWatch {
     }
 }
 
-/// The keys that a statement on these tables must wait for. A local transaction that is older than the DDL goes on, and the
-/// DDL waits for it: it may hold the table's lock in the database already.
+/// The keys that a statement on these tables must wait for. Where its local transaction `is_ahead` of the DDL, because it may hold
+/// the table's lock in the database already, it goes on, and the DDL waits for it.
 pub fn keys_to_await(
     tables: Vec<Mentioned>,
     xid: Xid,
-    session: &Activity,
+    is_ahead: impl Fn(&Mentioned) -> bool,
     reservations: &mut Reservations,
 ) -> Locks {
-    let (later, earlier): (Vec<_>, Vec<_>) =
-        tables.into_iter().partition(|table| session.is_in_transaction_since(table.since));
+    let (later, earlier): (Vec<_>, Vec<_>) = tables.into_iter().partition(is_ahead);
     let keys = |tables: Vec<Mentioned>| Locks {
         shared: tables.iter().map(|one| LockKey::fence(&one.table, false)).collect(),
         ..Locks::default()

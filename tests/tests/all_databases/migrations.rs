@@ -1,15 +1,17 @@
 //! Schema changes beside global transactions: undo records survive additive ones, and others wait in the lock queue.
 
+mod matrix;
+mod queue;
+mod tools;
+mod traffic;
+
 use crate::shop::{Shop, kinds, pooled, run};
 use atone_tests::servers::Kind;
 use atone_tests::servers::database::SERVICE;
-use atone_tests::session::{ServerError, Session};
 use atone_tests::{install::apt, tier, wait::until};
 use serde_json::json;
-use std::cell::Cell;
-use std::time::Duration;
+use traffic::{Traffic, WRITERS};
 
-const WRITERS: usize = 8;
 const ROWS: &str = "SELECT id, v, s FROM t ORDER BY id";
 
 fn retype(kind: Kind, column: &str, to: &str) -> String {
@@ -20,74 +22,29 @@ fn retype(kind: Kind, column: &str, to: &str) -> String {
     }
 }
 
-/// One tagged global transaction, which adds 1 to the sum of `v`. Writers use the forms of different frameworks.
-async fn order(session: &mut Session, writer: usize, round: usize) -> Result<bool, ServerError> {
-    let xid = session.query("SELECT atone_create()").await?.concat().concat();
+/// Adds 1 to the sum of `v`. Writers use the forms of different frameworks.
+fn order(writer: usize, round: usize) -> String {
     let (row, new) = (100 + writer * 4 + round % 4, 1_000 + round * WRITERS + writer);
     let update = format!("UPDATE t SET v = v + 1 WHERE id = {row}");
-    let statements = match writer % 4 {
+    match writer % 4 {
         0 | 1 => update,
         2 => format!("BEGIN; SELECT v FROM t WHERE id = {row}; {update}; COMMIT"),
         _ => format!("BEGIN; INSERT INTO t (id, v) VALUES ({new}, 1); COMMIT"),
-    };
-    for statement in statements.split("; ") {
-        let tagged = format!("{statement} /*atone_xid='{xid}'*/");
-        if writer < WRITERS / 2 || !statement.contains(' ') {
-            session.query(&tagged).await?;
-        } else {
-            session.execute(&tagged).await?;
-        }
     }
-    // The call to the next service.
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    let commits = !(round + writer).is_multiple_of(3);
-    session.query(&format!("SELECT atone_{}('{xid}')", if commits { "commit" } else { "rollback" })).await?;
-    Ok(commits)
 }
 
-/// Runs `migrate` beside the writers. It gets the number of their finished transactions.
-async fn under_traffic(shop: &Shop, migrate: impl AsyncFnOnce(&Cell<usize>)) {
+/// Runs `migrate` beside the writers.
+async fn under_traffic(shop: &Shop, migrate: impl AsyncFnOnce(&Traffic<'_>)) {
     let rows = Vec::from_iter((100..tier::pick(200, 1_000)).map(|id| format!("({id}, 0)"))).join(", ");
     run(&mut shop.direct().await, &format!("INSERT INTO t (id, v) VALUES {rows}")).await;
-    let (is_over, finished, committed) = (&Cell::new(false), &Cell::new(0), &Cell::new(0));
-    let write = |writer| async move {
-        let mut session = pooled(shop).await;
-        for round in (0..).take_while(|_| !is_over.get()) {
-            match order(&mut session, writer, round).await {
-                Ok(commits) => committed.set(committed.get() + usize::from(commits)),
-                // The server itself fails a transaction that has read the table, and writes it behind waiting DDL.
-                Err((code, why)) if code == "1213" && !why.starts_with("atone") => {
-                    drop(session.query("ROLLBACK").await)
-                }
-                Err(error) => panic!("{:?}, writer {writer}: {error:?}", shop.kind),
-            }
-            finished.set(finished.get() + 1);
-        }
-    };
-    let migrating = async {
-        await_traffic(finished).await;
-        migrate(finished).await;
-        await_traffic(finished).await;
-        is_over.set(true);
-    };
-    tokio::join!(futures_util::future::join_all((0..WRITERS).map(write)), migrating);
-    let api = shop.proxy.coordinator_api();
-    until("all rollbacks are done", async || {
-        let locks = api.locks("").unwrap();
-        if locks.is_empty() { Ok(()) } else { Err(locks) }
-    })
-    .await;
+    let traffic = Traffic::new(shop, 3, order);
+    let committed = traffic.beside(migrate(&traffic)).await;
     assert_eq!(
         run(&mut shop.direct().await, "SELECT sum(v) - 30 FROM t").await,
-        committed.get().to_string(),
+        committed.to_string(),
         "{:?}",
         shop.kind
     );
-}
-
-async fn await_traffic(finished: &Cell<usize>) {
-    let wanted = finished.get() + WRITERS;
-    until("the writers go on", async || (finished.get() >= wanted).then_some(()).ok_or("not yet")).await;
 }
 
 #[tokio::test]
@@ -105,10 +62,10 @@ async fn migrations_succeed_under_global_writers() {
             "ALTER TABLE t RENAME COLUMN b TO c".to_owned(),
             "ALTER TABLE t DROP COLUMN a, DROP COLUMN c".to_owned(),
         ];
-        under_traffic(&shop, async |finished| {
+        under_traffic(&shop, async |traffic| {
             for migration in migrations.iter().cycle().take(tier::pick(8, 40)) {
                 run(&mut migrator, migration).await;
-                await_traffic(finished).await;
+                traffic.go_on().await;
             }
         })
         .await;

@@ -20,6 +20,19 @@ const RELATED: &str = "WITH t AS (SELECT c.oid FROM unnest($1) r LEFT JOIN pg_in
     SELECT ARRAY(TABLE t), ARRAY(SELECT conrelid FROM pg_constraint WHERE confrelid IN (TABLE t)), \
     ARRAY(SELECT confrelid FROM pg_constraint WHERE conrelid IN (TABLE t) AND contype = 'f')";
 
+/// The tables that lock keys name so.
+const NAMED: &str = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+    WHERE c.relkind IN ('r', 'p') AND n.nspname || '.' || c.relname = ANY ($1)";
+
+/// The transactions that have read or written one of the tables `$1`, or any table if there are none. Those that wait for the
+/// session `$2` are left out.
+const USERS: &str = "SELECT DISTINCT l.virtualtransaction FROM pg_locks l JOIN pg_class c ON c.oid = l.relation \
+    JOIN pg_namespace n ON n.oid = c.relnamespace \
+    WHERE l.granted AND l.mode IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock') AND l.pid <> $2 \
+    AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+    AND c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
+    AND (cardinality($1) = 0 OR n.nspname || '.' || c.relname = ANY ($1)) AND $2 <> ALL (pg_blocking_pids(l.pid))";
+
 /// Tables and their neighbours by foreign keys, as lock keys name them.
 #[derive(Debug, Default)]
 pub struct Family {
@@ -45,6 +58,28 @@ impl Postgres {
             }
         }
         Ok(true)
+    }
+
+    /// The ids of the open transactions that use these tables, or any if there are none, and could end before that of `session`.
+    pub async fn transactions_using(
+        &self,
+        tables: &[&str],
+        session: u64,
+    ) -> Result<BTreeSet<String>, BackendError> {
+        let ((mut connection, _), session) =
+            (self.query_connection().await?, i32::try_from(session).unwrap_or_default());
+        let rows = connection.query(USERS, &[(&tables, Type::TEXT_ARRAY), (&session, Type::INT4)]).await?;
+        connection.finish(rows.iter().map(|row| row.try_get(0)).collect())
+    }
+
+    /// These tables, as lock keys name them, with their neighbours.
+    pub async fn family_named(&self, tables: &BTreeSet<String>) -> Result<Family, BackendError> {
+        let oids: Vec<u32> = {
+            let ((mut session, _), tables) = (self.query_connection().await?, Vec::from_iter(tables));
+            let rows = session.query(NAMED, &[(&tables, Type::TEXT_ARRAY)]).await?;
+            session.finish(rows.iter().map(|row| row.try_get(0)).collect())?
+        };
+        self.family_of(&oids).await
     }
 
     /// The tables of these relations, with their neighbours.

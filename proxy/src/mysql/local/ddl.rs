@@ -6,7 +6,12 @@
 use super::check::check_so_far;
 use crate::{
     backend::{Reach, Tables},
-    isolation::{closure::OPTIONAL_WAIT, ddl_queue::QueuedDdl, fence::Victim, lock_check::LockRequest},
+    isolation::{
+        closure::{Closure, OPTIONAL_WAIT, Users},
+        ddl_queue::QueuedDdl,
+        fence::Victim,
+        lock_check::LockRequest,
+    },
     mysql::{
         link::{Command, End, Link, QueryResult, ServerConnection},
         transaction::Transaction,
@@ -22,11 +27,12 @@ use atone_undo_log::{
 };
 use std::collections::BTreeSet;
 
-/// Tables that exist, and those that reference them, as lock keys name them.
+/// Tables that exist, and their neighbours by foreign keys, as lock keys name them.
 #[derive(Default)]
 struct Affected {
     tables: BTreeSet<String>,
     children: BTreeSet<String>,
+    parents: BTreeSet<String>,
 }
 
 impl Affected {
@@ -38,6 +44,7 @@ impl Affected {
                 Ok(Some(entry)) => {
                     affected.tables.insert(entry.name.clone());
                     affected.children.extend(entry.children());
+                    affected.parents.extend(entry.parents.iter().cloned());
                 }
                 Ok(None) => {}
                 // The catalog is unreachable. The name as written is usually the canonical one.
@@ -45,6 +52,20 @@ impl Affected {
             }
         }
         Ok(affected)
+    }
+
+    /// An ALTER TABLE that copies its table locks the parents at its end. It would deadlock with a transaction that has written one
+    /// and waits for the table. So the parents are closed for as long as that one would wait.
+    async fn close_parents(&self, link: &Link) -> Option<Closure> {
+        let parents = Vec::from_iter(self.parents.difference(&self.tables).map(String::as_str));
+        let (site, wait) = ((link.resource.backend.name(), link.server.id()), link.lock_wait());
+        let closure =
+            (!parents.is_empty()).then(|| Closure::new(&link.resource.coordinator, site, parents.clone()))?;
+        closure.reopen_in(wait);
+        if let Err(error) = closure.drain(parents, Users::Open, wait.min(OPTIONAL_WAIT)).await {
+            tracing::debug!(%error, "DDL runs while local transactions are open on its parents");
+        }
+        Some(closure)
     }
 
     fn queue(self, link: &Link) -> QueuedDdl {
@@ -77,6 +98,7 @@ pub async fn run_ddl(
             Err(failure) => link.fail(&failure).await,
         };
     }
+    let _parents = if is_additive { None } else { affected.close_parents(link).await };
     let (mut queued, interrupt) = (affected.queue(link), link.interrupter());
     if is_additive {
         tokio::select! {

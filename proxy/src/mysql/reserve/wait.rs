@@ -121,7 +121,12 @@ pub async fn await_ddl(link: &mut Link, tx: &mut Transaction, text: &[u8], write
     }
     let settings = link.settings().await?;
     tables.retain(|table| table.is_qualified || settings.schema.as_deref() == Some(table.parts().0));
-    let keys = keys_to_await(tables, xid, tx.binding.activity(), &mut tx.reservations);
+    let keys = keys_to_await(
+        tables,
+        xid,
+        |table| table.was_closed_during(tx.binding.activity()),
+        &mut tx.reservations,
+    );
     // A refusal means that the transaction has ended, which the statement finds out itself.
     Box::pin(await_keys_of(link, tx, Some(xid), keys.clone(), Instant::now())).await?;
     tx.reservations.enter_tables(xid, keys);

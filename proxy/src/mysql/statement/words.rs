@@ -92,15 +92,12 @@ pub fn inspection(text: &[u8], open: bool) -> Inspection {
     }
     let begins = starts_with(text, &["BEGIN"]) && text.len() < 12;
     // Most CREATE statements touch no existing table.
-    let replaces =
-        |w: &[u8]| [&b"OR"[..], b"UNIQUE", b"TRIGGER"].iter().any(|word| w.eq_ignore_ascii_case(word));
-    let may_replace = creates
-        && skip_comments(text)
-            .split(u8::is_ascii_whitespace)
-            .filter(|w| !w.is_empty())
-            .take(DEFINER)
-            .any(replaces);
-    if (starts_with(text, &QUIET) || begins || text.trim_ascii().is_empty()) && !open && !may_replace {
+    let alters = |w: &[u8]| {
+        [&b"OR"[..], b"UNIQUE", b"INDEX", b"TRIGGER"].iter().any(|word| w.eq_ignore_ascii_case(word))
+    };
+    let words = skip_comments(text).split(u8::is_ascii_whitespace).filter(|w| !w.is_empty());
+    let may_alter = creates && (words.take(DEFINER).any(alters) || mentions(text, b"REFERENCES"));
+    if (starts_with(text, &QUIET) || begins || text.trim_ascii().is_empty()) && !open && !may_alter {
         Inspection::None
     } else {
         Inspection::Full

@@ -14,7 +14,7 @@ use crate::postgres::{
     transaction::Transaction,
 };
 use crate::{
-    backend::{Family, Follow, Reach},
+    backend::{Follow, Reach},
     isolation::{ddl_queue::raise_fence, fence::Fence},
     txn::ClientError,
     wire::{
@@ -142,7 +142,7 @@ impl Fences {
         match (need, reach) {
             (Need::Turn | Need::Fence(Follow::Parts | Follow::Schemas), Reach::Tables(tables)) => {
                 let wanted = Wanted {
-                    family: Family { tables: tables.written, ..Family::default() },
+                    family: backend.family_named(&tables.written).await?,
                     kind: if need == Need::Turn { Kind::Online } else { Kind::ChangesParts },
                     is_alone: !link.block.is_explicit(),
                     reaches_further: false,

@@ -4,7 +4,7 @@
 //! therefore not wait for a global transaction that needs one of those tables. So a migration first closes the whole database: the
 //! present global transactions finish, and new ones wait briefly.
 
-use crate::postgres::link::Link;
+use crate::postgres::{catalog::backend_of, link::Link};
 use crate::{
     backend::{Family, Reach},
     isolation::{
@@ -15,7 +15,10 @@ use crate::{
     resource::Resource,
 };
 use atone_protocol::{CallError, FENCE};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// How often the server is asked whether the open transactions have ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What DDL does to its tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,7 +75,16 @@ impl Turns {
         if tables.is_empty() {
             return Ok(true);
         }
-        let mut queued = QueuedDdl::new(resource.fence_site(Reach::only(tables), link.server.id), children);
+        let mut queued =
+            QueuedDdl::new(resource.fence_site(Reach::only(tables.clone()), link.server.id), children);
+        // Additive DDL in a longer transaction has waited for the whole database.
+        if kind != Kind::Additive || is_alone {
+            let names = Vec::from_iter(tables.iter().map(String::as_str));
+            tokio::select! {
+                () = await_open_transactions(link, &names, wait.min(BRIEF_CLOSURE)) => {}
+                () = &mut cancelled => return Ok(false),
+            }
+        }
         let stop = (session.interrupt(), Victim::Transaction);
         let taken = match kind {
             Kind::Additive if is_alone => tokio::select! {
@@ -106,8 +118,10 @@ impl Turns {
         }
         let closure = Closure::new(&resource.coordinator, (resource.backend.name(), link.server.id), [FENCE]);
         let closure = self.database.insert(closure);
-        let limit = if wanted.is_computed { BRIEF_CLOSURE } else { OPTIONAL_WAIT };
-        if let Err(error) = closure.drain([FENCE], Users::All, wait.min(limit)).await {
+        let limit = wait.min(if wanted.is_computed { BRIEF_CLOSURE } else { OPTIONAL_WAIT });
+        let begun = Instant::now();
+        await_open_transactions(link, &[], limit).await;
+        if let Err(error) = closure.drain([FENCE], Users::All, limit.saturating_sub(begun.elapsed())).await {
             tracing::debug!(%error, "a migration starts while rows have global locks");
         }
         closure.reopen_in(BRIEF_CLOSURE);
@@ -135,6 +149,26 @@ impl Turns {
             queued.end().await;
         }
         self.database = None;
+    }
+}
+
+/// Waits for the transactions that have locks on these tables now, or on any if there are none. The coordinator does not know those
+/// that have only read so far. The statement would wait for them behind its fence, where their later writes would deadlock.
+async fn await_open_transactions(link: &Link, tables: &[&str], limit: Duration) {
+    let users = async || {
+        backend_of(&link.resource).transactions_using(tables, link.server.id).await.unwrap_or_default()
+    };
+    let ended = async {
+        // The other proxies learn of the closure meanwhile.
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let mut open = users().await;
+        while !open.is_empty() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            open = &open & &users().await;
+        }
+    };
+    if tokio::time::timeout(limit, ended).await.is_err() {
+        tracing::debug!("DDL starts while transactions that use its tables are open");
     }
 }
 

@@ -4,7 +4,8 @@ use crate::postgres::{
     catalog::backend_of,
     link::{Link, Stop},
     reserve::{await_keys, resolve_name},
-    round_trip::Place,
+    round_trip::{Place, side_query},
+    statement::Param,
     transaction::Transaction,
 };
 use crate::{
@@ -12,9 +13,14 @@ use crate::{
     txn::tag,
     wire::postgres::{Message, subject},
 };
-use atone_protocol::Xid;
+use atone_protocol::{FENCE, Xid, reservations::MAX_WAIT};
 use atone_undo_log::postgres::quote;
-use std::time::Instant;
+use std::{collections::BTreeSet, time::Instant};
+
+/// Returns a row if the session has a lock on one of the tables in the lines of `$1`.
+const HAS_LOCK: &str = "SELECT 1 FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = coalesce(pg_catalog.pg_partition_root(l.relation), l.relation) \
+    JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE l.pid = pg_catalog.pg_backend_pid() \
+    AND pg_catalog.concat(n.nspname, '.', c.relname) = ANY (pg_catalog.string_to_array($1, E'\\n'))";
 
 /// In a global transaction, waits for queued DDL on the tables of a Query, Parse or Bind. A read in a block waits too, because its
 /// table lock would hold the DDL up.
@@ -31,8 +37,16 @@ pub async fn await_ddl(link: &mut Link, txn: &mut Transaction, message: &Message
     // A Parse takes the table's lock, but does not join.
     let tagged = || Some(tag::read(&link.settings.carried_by(subject(tag, body)), &[]).ok()??.xid);
     let Some(xid) = txn.binding.joined().or_else(tagged) else { return Ok(()) };
-    let tables = link.resource.ddl.mentioned_in(link.statements.text_of(tag, body));
-    Box::pin(await_tables(link, txn, xid, tables)).await
+    // During a wait for the whole database, a migration closes further tables.
+    let mut awaited = BTreeSet::new();
+    loop {
+        let mut tables = link.resource.ddl.mentioned_in(link.statements.text_of(tag, body));
+        tables.retain(|one| awaited.insert(one.table.clone()));
+        if tables.is_empty() {
+            return Ok(());
+        }
+        Box::pin(await_tables(link, txn, xid, tables)).await?;
+    }
 }
 
 async fn await_tables(
@@ -56,9 +70,18 @@ async fn await_tables(
             tables.push(one);
         }
     }
-    let keys = keys_to_await(tables, xid, txn.binding.activity(), &mut txn.reservations);
-    await_keys(link, txn, Some(xid), keys.clone(), (Instant::now(), |timeout| timeout), place).await?;
+    let mut has_lock = false;
+    if tables.iter().any(|table| table.was_closed_during(txn.binding.activity())) {
+        let closed = Vec::from_iter(link.resource.ddl.closed.list().into_keys()).join("\n");
+        has_lock = !side_query(link, txn, place, HAS_LOCK, &[Param::text(&closed)], 1).await?.is_empty();
+    }
+    let is_ahead =
+        |one: &Mentioned| one.was_closed_during(txn.binding.activity()) && (has_lock || one.table == FENCE);
+    let keys = keys_to_await(tables, xid, is_ahead, &mut txn.reservations);
+    // The server would make it wait for the table's lock without a limit, unless the session has set one.
+    let default = link.resource.lock_wait;
+    let limit = |timeout| if timeout < default { timeout } else { MAX_WAIT };
+    await_keys(link, txn, Some(xid), keys.clone(), (Instant::now(), limit), place).await?;
     txn.reservations.enter_tables(xid, keys);
-    link.resource.ddl.refresh();
     Ok(())
 }

@@ -1,0 +1,1 @@
+CREATE INDEX by_state ON purchase (state);

@@ -1,0 +1,1 @@
+ALTER TABLE purchase ADD CONSTRAINT of_customer FOREIGN KEY (customer_id) REFERENCES customer (id);

@@ -1,0 +1,1 @@
+CREATE UNIQUE INDEX one_email ON customer (email);

@@ -1,0 +1,2 @@
+ALTER TABLE customer ALTER name TYPE VARCHAR(100);
+ALTER TABLE purchase ALTER amount TYPE BIGINT;

@@ -1,0 +1,1 @@
+CREATE UNIQUE INDEX CONCURRENTLY one_email ON customer (email);
