@@ -97,13 +97,15 @@ impl NestedDdl {
             ["alter", "drop", "truncate", "create"].into_iter().flat_map(|word| lower.match_indices(word));
         for (at, _) in starts.filter(|(at, _)| !lower[..*at].ends_with(in_name)) {
             let statement = body[at..].split(';').next().unwrap_or_default();
-            let is_computed = statement.contains('%') || statement.contains("||");
+            let literal = statement.split('%').next().and_then(|s| s.split("||").next()).unwrap_or_default();
+            let is_computed = literal.len() < statement.len();
             let statement = statement.replace(['\'', '$', '%', '|'], " ");
             let Some(ddl) = Ddl::read(&statement).filter(|_| !(is_computed && has_temporary)) else {
                 continue;
             };
             let found = found.get_or_insert_default();
-            found.relations.extend(ddl.relations.into_iter().map(str::to_owned));
+            let written_out = ddl.relations.into_iter().filter(|name| literal.contains(name));
+            found.relations.extend(written_out.map(str::to_owned));
             found.reaches_further |= is_computed;
         }
         found
@@ -146,8 +148,9 @@ mod tests {
                 Some(("s.t p u", false)),
             ),
             ("BEGIN EXECUTE 'DROP TABLE old'; END", Some(("old", false))),
-            ("BEGIN EXECUTE format('DROP TABLE %I', name); END", Some(("I", true))),
-            ("BEGIN EXECUTE 'TRUNCATE ' || name; END", Some(("name", true))),
+            ("BEGIN EXECUTE format('DROP TABLE %s', name); END", Some(("", true))),
+            ("BEGIN EXECUTE format('ALTER TABLE t DROP %I', name); END", Some(("t", true))),
+            ("BEGIN EXECUTE 'TRUNCATE ' || name; END", Some(("", true))),
             ("BEGIN CREATE TEMP TABLE x (a int); EXECUTE 'DROP TABLE ' || name; END", None),
             ("BEGIN UPDATE t SET dropped = true, truncated = false; CREATE TABLE n (a int); END", None),
         ] {
