@@ -3,6 +3,7 @@ import { ApiError, get, hasToken, messageOf, setToken, user } from "./api.js";
 import { el, note } from "./dom.js";
 import audit from "./pages/audit.js";
 import cluster from "./pages/cluster.js";
+import coverage from "./pages/coverage.js";
 import locks from "./pages/locks.js";
 import messages from "./pages/messages.js";
 import overview from "./pages/overview.js";
@@ -21,6 +22,7 @@ const PAGES = [
   ["transactions", "Transactions", transactions],
   ["locks", "Locks", locks],
   ["sessions", "Sessions", sessions],
+  ["coverage", "Coverage", coverage],
   ["messages", "Messages", messages],
   ["cluster", "Cluster", cluster],
   ["audit", "Audit log", audit],

@@ -7,6 +7,7 @@ mod branches;
 mod callbacks;
 mod cluster;
 mod console;
+mod coverage;
 mod filter;
 mod forward;
 mod health;
@@ -144,6 +145,7 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         | Answer::Accepted
         | Answer::Lease(_)
         | Answer::Reserved { .. }
+        | Answer::Retryable(_)
         | Answer::Undecided(_)
         | Answer::Status(..)) => {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))
@@ -198,6 +200,9 @@ fn leader_routes() -> Vec<Route> {
         Route::get("/v1/sessions", "list_sessions", activity::sessions)
             .query(activity::SESSIONS_QUERY)
             .reply::<api::Sessions>(&[200]),
+        Route::get("/v1/coverage", "coverage", coverage::report)
+            .query(coverage::QUERY)
+            .reply::<api::Coverage>(&[200]),
         Route::post("/v1/sessions/{resource}/{connection}/kill", "kill_session", activity::kill)
             .body::<api::DecideBody>()
             .reply::<api::Killed>(&[200]),

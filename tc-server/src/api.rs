@@ -2,9 +2,11 @@
 //!
 //! Field names are released. The doc comments become the document's descriptions.
 
+mod coverage;
 mod requests;
 mod responses;
 mod rows;
 
+pub use coverage::*;
 pub use requests::*;
 pub use responses::*;

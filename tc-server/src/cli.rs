@@ -3,6 +3,7 @@
 mod activity;
 mod certs;
 mod cluster;
+mod coverage;
 mod doctor;
 mod files;
 mod http;
@@ -99,6 +100,8 @@ enum Command {
     /// List and end the proxies' client sessions.
     #[command(subcommand)]
     Sessions(activity::Sessions),
+    /// List writes with and without an xid, to find those that a rollback would miss.
+    Coverage(coverage::Coverage),
     /// List and retry undelivered messages.
     #[command(subcommand)]
     Messages(messages::Messages),
@@ -180,6 +183,9 @@ enum Tx {
     },
     /// Begin a global transaction and print its xid.
     Begin {
+        /// Let a write that fails because of Atone prevent the commit, unless it is repeated.
+        #[arg(long)]
+        strict: bool,
         /// A label for the transaction.
         #[arg(long)]
         name: Option<String>,
@@ -406,9 +412,10 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
             let rows = rows::fetch(&server, &mut answer, *rows, *all);
             answer.show(|details| table::transaction(details, &rows))
         }
-        Command::Tx(Tx::Begin { name, timeout_ms, tenant, who }) => {
+        Command::Tx(Tx::Begin { name, strict, timeout_ms, tenant, who }) => {
             let [name, tenant] = [name, tenant].map(|text| text.clone().unwrap_or_default());
-            let body = api::BeginBody { name, timeout_ms: *timeout_ms, tenant, by: who.name() };
+            let body =
+                api::BeginBody { strict: *strict, name, timeout_ms: *timeout_ms, tenant, by: who.name() };
             server.post("/v1/transactions", &body)?.show(table::begun)
         }
         Command::Tx(Tx::Commit { xid, who }) => {
@@ -436,6 +443,7 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
         Command::Primary(command) => command.run(&server)?,
         Command::Seata(command) => command.run(&server)?,
         Command::Locks(command) => command.run(&server)?,
+        Command::Coverage(command) => command.run(&server)?,
         Command::Sessions(command) => command.run(&server)?,
     };
     Ok(Output { text: if arguments.json { format!("{json:#}\n") } else { text }, blocked })

@@ -32,7 +32,7 @@ pub use locks::wait::{Actor, Wait, WaitKind};
 pub use observations::Sample;
 pub use operators::{
     counts::{ProxyInfo, Waiting},
-    sessions::Sessions,
+    sessions::FromProxies,
 };
 pub use origins::{Finished, Record};
 pub use proxies::{SessionId, TaskTarget};

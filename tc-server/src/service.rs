@@ -6,14 +6,16 @@ use crate::drain::Spawner;
 use crate::leader::{LeaderRef, SessionId};
 use crate::raft::{ApiRequest, ApiResponse, PeerMessage, PeerReply, PeerRequest, decode, encode};
 use crate::seata::Seata;
-use crate::state::{FIRST_UPGRADE, TOPOLOGY_FORMAT};
+use crate::state::{FAILED_WRITES_FORMAT, FIRST_UPGRADE, TOPOLOGY_FORMAT};
 use atone_protocol::client::InProcess;
 use atone_protocol::messages::{Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
 use atone_protocol::wire::peers_server::Peers;
 use atone_protocol::wire::{self, CoordinatorMessage};
-use atone_protocol::{BLOCKED, LEADER, LOG, OLDEST, Refusal, SIGNED_UNDO, VERDICTS, VERSION, convert};
+use atone_protocol::{
+    BLOCKED, LEADER, LOG, OLDEST, Refusal, SIGNED_UNDO, VERDICTS, VERSION, WRITE_REPORTS, convert,
+};
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::{BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
@@ -153,7 +155,11 @@ impl Service {
             tracing::error!(proxy, "proxy refused: {why}");
             return Err(Status::failed_precondition(why));
         }
-        let format = if version >= VERDICTS { TOPOLOGY_FORMAT } else { FIRST_UPGRADE };
+        let format = match version {
+            WRITE_REPORTS.. => FAILED_WRITES_FORMAT,
+            VERDICTS.. => TOPOLOGY_FORMAT,
+            _ => FIRST_UPGRADE,
+        };
         if version >= SIGNED_UNDO
             && let Err(why) = leader.require_format(format).await
         {
@@ -287,8 +293,11 @@ impl Session {
                 leader.report_committed(xid, branch, &resource, &primary);
             }
             Ok(FromProxy::Changes(changes)) => leader.report_changes(changes),
+            Ok(FromProxy::WritesCommitted(committed)) => leader.report_writes(committed),
+            Ok(FromProxy::Coverage(list)) => leader.report_coverage(self.connected.id, list),
             Ok(FromProxy::Hold(reserve)) => leader.hold(self.connected.id, &reserve),
             Ok(FromProxy::Release(tickets)) => leader.release(self.connected.id, &tickets),
+            Ok(FromProxy::Unconfirmed((xid, branch))) => leader.report_unconfirmed(xid, branch),
             Ok(FromProxy::Completed(key)) => leader.report_completed(key),
             Ok(FromProxy::OpenBranches(list)) => leader.report_open_branches(self.connected.id, list),
             Ok(FromProxy::RowLockWait(stuck)) => leader.report_row_wait(self.connected.id, stuck),

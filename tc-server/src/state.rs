@@ -8,6 +8,7 @@ mod apply;
 mod callbacks;
 mod enlistment;
 mod entry;
+mod failed_writes;
 mod fences;
 mod in_doubt;
 mod key;
@@ -28,6 +29,7 @@ mod view;
 pub use callbacks::{Callback, CallbackData, Kind, NewSaga, SagaId, Step, StoredKinds};
 pub use enlistment::{EnlistedTable, Enlistment, EnlistmentChange, Enlistments};
 pub use entry::{Command, Effects, Entry, Reply, Resolution};
+pub use failed_writes::{FAILED_WRITES_FORMAT, FailedWrites};
 pub use in_doubt::IN_DOUBT;
 pub use key::{Key, Keys};
 pub use locks::{Hold, Lock, Locks};
@@ -47,7 +49,7 @@ use std::sync::Arc;
 pub type Millis = u64;
 
 /// The newest format of log and snapshot.
-pub const FORMAT: u8 = 6;
+pub const FORMAT: u8 = 7;
 /// The first format that is switched on by [`Entry::Upgrade`].
 pub const FIRST_UPGRADE: u8 = 5;
 
@@ -109,6 +111,9 @@ pub struct State {
     /// Snapshots store it after the topology.
     #[serde(skip_serializing)]
     callback_data: CallbackData,
+    /// Snapshots store them after the callback data.
+    #[serde(skip_serializing)]
+    failed_writes: FailedWrites,
 }
 
 impl State {
@@ -181,6 +186,7 @@ impl State {
             enlistments: self.enlistments.clone(),
             topology: self.topology.clone(),
             callback_data: self.callback_data.clone(),
+            failed_writes: self.failed_writes.clone(),
         }
     }
 
@@ -195,6 +201,11 @@ impl State {
             &self.topology,
             &self.callback_data,
         );
-        crc32fast::hash(&postcard::to_stdvec(&all).unwrap_or_default())
+        let mut bytes = postcard::to_stdvec(&all).unwrap_or_default();
+        // Nodes of an older release must compute the same checksum.
+        if !self.failed_writes.is_empty() {
+            bytes = postcard::to_extend(&self.failed_writes, bytes).unwrap_or_default();
+        }
+        crc32fast::hash(&bytes)
     }
 }

@@ -33,9 +33,9 @@ impl Control {
 /// The operation of a [`Control`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Function {
-    /// `atone_begin([name[, timeout_ms]])`
+    /// `atone_begin([name[, timeout_ms[, options]]])`
     Begin,
-    /// `atone_create([name[, timeout_ms]])`
+    /// `atone_create([name[, timeout_ms[, options]]])`
     Create,
     /// `atone_xid()`
     Xid,
@@ -87,7 +87,7 @@ impl Function {
     /// Whether it accepts this number of arguments.
     pub(crate) fn accepts(self, arguments: usize) -> bool {
         match self {
-            Self::Begin | Self::Create => arguments <= 2,
+            Self::Begin | Self::Create => arguments <= 3,
             Self::Xid | Self::Leave => arguments == 0,
             Self::Join | Self::JoinLocal | Self::SetXid | Self::Barrier => arguments == 1,
             Self::Tcc => matches!(arguments, 3..=5),

@@ -23,6 +23,7 @@ pub mod postgres;
 pub mod record;
 pub mod redact;
 pub mod reverse;
+pub mod shape;
 pub mod table;
 pub mod token;
 mod unsupported;

@@ -7,6 +7,7 @@
 mod closed_tables;
 mod connection;
 mod enlistment;
+mod failed_writes;
 mod in_process;
 mod log_position;
 mod open_branches;
@@ -18,6 +19,7 @@ mod undecided;
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::convert::{proxy_to_wire, request_to_wire};
+use crate::coverage::CoverageEntry;
 use crate::messages::{
     Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Register, Request, Resource, RowLockWait,
     Task, TaskId, TaskOutcome, UndoMark,
@@ -98,6 +100,9 @@ pub struct Client {
 /// Answers an operator's request for sessions. It runs in the connection's task, so it must not block.
 pub type SessionHandler = Box<dyn Fn(&SessionRequest) -> Vec<SessionInfo> + Send + Sync>;
 
+/// Like [`SessionHandler`], for a request for coverage.
+pub type CoverageHandler = Box<dyn Fn() -> Vec<CoverageEntry> + Send + Sync>;
+
 /// The phase-two tasks assigned to this proxy.
 pub struct Tasks(mpsc::Receiver<Task>);
 
@@ -147,6 +152,7 @@ struct Shared {
     verifier: OnceLock<LogVerifier>,
     in_process: OnceLock<InProcess>,
     sessions: OnceLock<SessionHandler>,
+    coverage: OnceLock<CoverageHandler>,
     outbox: OnceLock<targets::OutboxHandler>,
     /// The databases' check of the current leader's log has passed.
     verified: AtomicBool,
@@ -208,6 +214,7 @@ impl Client {
             verifier: OnceLock::new(),
             in_process: OnceLock::new(),
             sessions: OnceLock::new(),
+            coverage: OnceLock::new(),
             outbox: OnceLock::new(),
             verified: AtomicBool::new(false),
             repeated: Default::default(),
@@ -284,6 +291,11 @@ impl Client {
         }
     }
 
+    /// Reports that phase one of a branch has ended without [`Self::report_committed`], so a commit need not wait for that.
+    pub fn report_unconfirmed(&self, xid: Xid, branch: BranchId) {
+        let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Unconfirmed((xid, branch)))));
+    }
+
     /// Describes a branch or a begin for operators. It is not awaited, and is dropped unless the queue has room to spare.
     pub fn report_details(&self, details: Details) {
         if self.connected() && self.queue.capacity() > QUEUE / 2 {
@@ -294,6 +306,11 @@ impl Client {
     /// Sets what lists and ends sessions. Without it, the proxy has none.
     pub fn set_session_handler(&self, handler: SessionHandler) {
         let _ = self.shared.sessions.set(handler);
+    }
+
+    /// Sets what lists the counted writes. Without it, the proxy has none.
+    pub fn set_coverage_handler(&self, handler: CoverageHandler) {
+        let _ = self.shared.coverage.set(handler);
     }
 
     /// Commits. Returns `Committed`, or a refusal with the actual outcome.
@@ -403,10 +420,15 @@ impl Client {
     }
 
     async fn call(&self, request: Request, budget: Duration) -> Result<Answer, CallError> {
-        // A decision is worth waiting for, and nothing waits for the report of a failed branch.
-        if !self.connected()
-            && !matches!(request, Request::Commit { .. } | Request::Rollback { .. } | Request::Failed { .. })
-        {
+        // A decision is worth waiting for, and the report of a failure must arrive.
+        let outlasts_outage = matches!(
+            request,
+            Request::Commit { .. }
+                | Request::Rollback { .. }
+                | Request::Failed { .. }
+                | Request::WritesFailed(_)
+        );
+        if !self.connected() && !outlasts_outage {
             self.fail_in_outage().await?;
         }
         let body = request_to_wire(request);

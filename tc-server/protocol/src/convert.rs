@@ -144,6 +144,8 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
         Request::Failed { xid, branch } => {
             Body::Failed(wire::Failed { xid: xid.to_string(), branch: branch.as_u64() })
         }
+        Request::WritesFailed(failed) => Body::WritesFailed(failed.into()),
+        Request::IsRetryable { xid } => Body::IsRetryable(wire::StatusOf { xid: xid.to_string() }),
         Request::Commit { xid, by } => Body::Commit(wire::Commit { xid: xid.to_string(), by }),
         Request::Rollback { xid, reason, by, wait } => {
             Body::Rollback(wire::Rollback { xid: xid.to_string(), reason, by, wait_ms: ms(wait) })
@@ -167,10 +169,13 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
             (0, Body::BranchReport(wire::BranchReport { xid: xid.to_string(), branch, resource, primary }))
         }
         FromProxy::Changes(changes) => (0, Body::BranchChanges(changes.into())),
+        FromProxy::WritesCommitted(committed) => (0, Body::WritesCommitted(committed.into())),
+        FromProxy::Coverage(list) => (0, Body::CoverageList(list)),
         FromProxy::Hold(reserve) => (0, Body::Hold(reserve.into())),
         FromProxy::Release(tickets) => {
             (0, Body::Release(wire::Release { tickets: tickets.iter().map(|ticket| ticket.0).collect() }))
         }
+        FromProxy::Unconfirmed(key) => (0, Body::Unconfirmed(key.into())),
         FromProxy::Completed(key) => (0, Body::Completed(key.into())),
         FromProxy::OpenBranches(list) => (0, Body::OpenBranches(list.into())),
         FromProxy::Primary(resource) => (0, Body::Primary(resource.into())),
@@ -242,12 +247,17 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::Details(details) => return activity::details(details).map(FromProxy::Details),
         Body::SessionList(l) => return Ok(FromProxy::Sessions(l.request, activity::sessions(l.sessions)?)),
         Body::OutboxList(list) => return Ok(FromProxy::Outbox(list)),
+        Body::CoverageList(list) => return Ok(FromProxy::Coverage(list)),
+        Body::WritesCommitted(writes) => {
+            return failed_writes::committed(writes).map(FromProxy::WritesCommitted);
+        }
         Body::GiveUp(given_up) => return Ok(FromProxy::GiveUp(given_up.request)),
         Body::BranchChanges(changes) => return undecided::changes(changes).map(FromProxy::Changes),
         Body::Hold(reserve) => return reservations::reserve(reserve).map(FromProxy::Hold),
         Body::Release(release) => {
             return Ok(FromProxy::Release(release.tickets.into_iter().map(Ticket).collect()));
         }
+        Body::Unconfirmed(key) => return open_branches::key(Some(key)).map(FromProxy::Unconfirmed),
         Body::Completed(key) => return open_branches::key(Some(key)).map(FromProxy::Completed),
         Body::OpenBranches(list) => return open_branches::list(list).map(FromProxy::OpenBranches),
         Body::Primary(s) => return Ok(FromProxy::Primary(s.into())),
@@ -310,6 +320,8 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         }),
         Body::ListUndecided(request) => Request::ListUndecided(undecided::request(request)?),
         Body::Failed(f) => Request::Failed { xid: xid(&f.xid)?, branch: BranchId::new(f.branch) },
+        Body::WritesFailed(failed) => Request::WritesFailed(failed_writes::failed(failed)?),
+        Body::IsRetryable(s) => Request::IsRetryable { xid: xid(&s.xid)? },
         Body::Commit(c) => Request::Commit { xid: xid(&c.xid)?, by: c.by },
         Body::Rollback(r) => Request::Rollback {
             xid: xid(&r.xid)?,
@@ -334,6 +346,7 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::Done => answer::Body::Done(wire::Done {}),
         Answer::Reserved { waited } => answer::Body::ReservedAfterWait(waited),
         Answer::Undecided(undecided) => answer::Body::Undecided(undecided.into()),
+        Answer::Retryable(is_retryable) => answer::Body::Retryable(is_retryable),
         Answer::Accepted => answer::Body::Accepted(wire::Done {}),
         Answer::Lease(lease) => answer::Body::Lease(lease.into()),
         Answer::ReadChecked { mark, again } => {
@@ -380,6 +393,7 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
         answer::Body::Done(_) => Answer::Done,
         answer::Body::ReservedAfterWait(waited) => Answer::Reserved { waited },
         answer::Body::Undecided(list) => Answer::Undecided(undecided::answer(list)?),
+        answer::Body::Retryable(is_retryable) => Answer::Retryable(is_retryable),
         answer::Body::Accepted(_) => Answer::Accepted,
         answer::Body::Lease(lease) => Answer::Lease(lease.into()),
         answer::Body::ReadChecked(r) => {
@@ -417,6 +431,7 @@ pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
         ToProxy::DdlNotice(resource, tables) => {
             coordinator_message::Body::DdlNotice(wire::DdlNotice { resource, tables })
         }
+        ToProxy::Coverage(request) => coordinator_message::Body::CoverageRequest(request),
         ToProxy::Verdict(verdict) => coordinator_message::Body::Verdict(verdict.into()),
         ToProxy::Outbox(request) => coordinator_message::Body::OutboxRequest(request.into()),
         ToProxy::Sessions(request) => coordinator_message::Body::SessionRequest(request.into()),
@@ -502,6 +517,7 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
 
 mod activity;
 mod enlistment;
+mod failed_writes;
 mod inspection;
 mod open_branches;
 mod primaries;

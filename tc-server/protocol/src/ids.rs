@@ -6,6 +6,8 @@ use ulid::Ulid;
 
 /// The id of a global transaction: 48 bits of Unix milliseconds, then 80 random bits. Xids sort by begin time
 /// and cannot be guessed. The text form is a ULID: 26 characters of Crockford's base 32.
+///
+/// In a strict transaction the first ten of those bits are set. So a proxy knows it for one without the coordinator.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Xid(u128);
 
@@ -44,11 +46,27 @@ pub struct ParseIdError {
 const LENGTH: usize = ulid::ULID_LEN;
 /// The length of the prefix that errors show: the time and 20 random bits.
 const PREFIX_LENGTH: usize = 14;
+/// The two characters after the time. They are part of the prefix, so the secret is no shorter.
+const STRICT: u128 = 0x3ff << 70;
 
 impl Xid {
     /// Builds an xid from the begin time in Unix milliseconds and the low 80 bits of `random`.
     pub fn new(now_ms: u64, random: u128) -> Self {
         Self(Ulid::from_parts(now_ms, random).0)
+    }
+
+    /// The same xid for a transaction that is strict, or is not.
+    pub fn with_strictness(self, is_strict: bool) -> Self {
+        match (is_strict, self.is_strict()) {
+            (true, _) => Self(self.0 | STRICT),
+            (false, true) => Self(self.0 & !STRICT),
+            (false, false) => self,
+        }
+    }
+
+    /// Whether a [failed write](crate::failed_writes) prevents its commit.
+    pub fn is_strict(self) -> bool {
+        self.0 & STRICT == STRICT
     }
 
     /// The begin time in Unix milliseconds.

@@ -8,7 +8,9 @@ pub mod activity;
 pub mod address;
 pub mod client;
 pub mod convert;
+pub mod coverage;
 pub mod enlistment;
+pub mod failed_writes;
 pub mod failpoint;
 mod ids;
 mod inspection;
@@ -54,6 +56,9 @@ pub const BLOCKED: &str = "atone-blocked";
 
 /// The protocol version, which a proxy sends in its hello.
 pub const VERSION: u32 = 12;
+
+/// The first protocol version whose proxies report failed writes, coverage, and the end of each local commit.
+pub const WRITE_REPORTS: u32 = 12;
 
 /// The first protocol version whose proxies report open branches and take verdicts on their servers.
 pub const VERDICTS: u32 = 11;

@@ -1,7 +1,9 @@
 //! The messages between proxy and coordinator as domain types. `convert` encodes them.
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
+use crate::coverage::CoverageList;
 use crate::enlistment::{EnlistmentRequest, Lease};
+use crate::failed_writes::{WritesCommitted, WritesFailed};
 use crate::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use crate::primaries::{Evidence, Verdict};
 use crate::reservations::{Reserve, Ticket};
@@ -166,6 +168,8 @@ pub enum ToProxy {
     DeadlockRequest(DeadlockRequest),
     /// An operator's request for client sessions.
     Sessions(SessionRequest),
+    /// An operator's request for coverage, with the id to reply under.
+    Coverage(u64),
     /// An operator's request for undelivered messages.
     Outbox(OutboxRequest),
     /// Whether the proxy's server is the primary.
@@ -229,6 +233,13 @@ pub enum Request {
         /// The branch.
         branch: BranchId,
     },
+    /// Records failed writes.
+    WritesFailed(WritesFailed),
+    /// Queries whether the transaction's work may succeed in a new one.
+    IsRetryable {
+        /// The transaction.
+        xid: Xid,
+    },
     /// Commits the transaction.
     Commit {
         /// The transaction.
@@ -285,6 +296,10 @@ pub enum FromProxy {
     },
     /// What a locally committed branch has changed.
     Changes(BranchChanges),
+    /// What a local transaction has written before its commit.
+    WritesCommitted(WritesCommitted),
+    /// Phase one of a registered branch has ended without a branch report.
+    Unconfirmed((Xid, BranchId)),
     /// An open branch has committed, or has written nothing.
     Completed(OpenKey),
     /// Reserves keys at once, because the session has their row locks.
@@ -303,6 +318,8 @@ pub enum FromProxy {
     Details(Details),
     /// The reply to the [`SessionRequest`] with this id.
     Sessions(u64, Vec<SessionInfo>),
+    /// The reply to [`ToProxy::Coverage`].
+    Coverage(CoverageList),
     /// The reply to an [`OutboxRequest`].
     Outbox(OutboxList),
     /// Cancels the request with this id.
@@ -344,6 +361,8 @@ pub enum Answer {
         /// Others had them first, and may have changed their rows.
         waited: bool,
     },
+    /// The answer to [`Request::IsRetryable`].
+    Retryable(bool),
     /// The undecided branches.
     Undecided(Undecided),
     /// A lease on the enlisted tables.

@@ -6,7 +6,7 @@ use super::transactions::{JsonResult, body, xid};
 use super::{ApiError, SharedAdmin, limit, parameters, show};
 use crate::api::{self, DecideBody};
 use crate::audit::time;
-use crate::leader::{Actor, Sample, Sessions, Wait};
+use crate::leader::{Actor, FromProxies, Sample, Wait};
 use atone_protocol::activity::SessionInfo;
 use axum::Json;
 use axum::body::Bytes;
@@ -49,7 +49,7 @@ pub(super) async fn sessions(
     let limit = limit(&parameters, 1_000)?;
     let bound = parameters.get("xid").map(|text| xid(&admin, text)).transpose()?;
     let is = |name: &str, value: &str| parameters.get(name).is_none_or(|wanted| wanted == value);
-    let Sessions { mut found, missing } = leader.sessions(None).await;
+    let FromProxies { mut found, missing } = leader.sessions(None).await;
     found.retain(|one| is("database", &one.resource) && is("account", &one.origin.account));
     found.retain(|one| bound.is_none() || one.xid == bound);
     found.sort_by_cached_key(|one| {
@@ -94,7 +94,7 @@ pub(super) async fn kill(
     let DecideBody { reason, by } = body(&bytes)?;
     let event = event(&format!("kill session {resource} {id}"), String::new(), (&by, &reason), &principal)?;
     let act = async {
-        let Sessions { found, missing } = leader.sessions(Some((resource.clone(), id))).await;
+        let FromProxies { found, missing } = leader.sessions(Some((resource.clone(), id))).await;
         match (found.first(), missing.first()) {
             (Some(killed), _) => {
                 Ok(api::Killed { status: "killed".to_owned(), session: session(killed, &[]) })

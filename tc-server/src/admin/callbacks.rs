@@ -84,7 +84,10 @@ pub(super) async fn saga(
         backward: compensate,
         payload: payload(value).into(),
     });
-    let (new, name) = (Xid::new(wall_ms(), rand::random()), name.or_else(|| id.clone()).unwrap_or_default());
+    let (new, name) = (
+        Xid::new(wall_ms(), rand::random()).with_strictness(false),
+        name.or_else(|| id.clone()).unwrap_or_default(),
+    );
     let saga = Saga {
         xid: new,
         name,

@@ -34,6 +34,7 @@ const FILES: &[(&str, &str)] = files![
     "pages/rows.js",
     "pages/locks.js",
     "pages/sessions.js",
+    "pages/coverage.js",
     "pages/messages.js",
     "pages/cluster.js",
     "pages/audit.js"

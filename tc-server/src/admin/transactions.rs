@@ -53,13 +53,13 @@ pub(super) async fn begin(
     bytes: Bytes,
 ) -> Result<(StatusCode, Json<api::Begun>), ApiError> {
     let leader = admin.leader()?;
-    let BeginBody { name, timeout_ms, tenant, by } = body(&bytes)?;
+    let BeginBody { name, timeout_ms, strict, tenant, by } = body(&bytes)?;
     let timeout_ms = timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS);
     if !(1..=MAX_TIMEOUT_MS).contains(&timeout_ms) {
         return Err(ApiError::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
     }
     let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
-    let xid = Xid::new(wall_ms(), rand::random());
+    let xid = Xid::new(wall_ms(), rand::random()).with_strictness(strict);
     let timeout = Duration::from_millis(timeout_ms);
     let act = async {
         let request = Request::Begin { xid, name: name.clone(), timeout };

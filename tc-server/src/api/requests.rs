@@ -14,6 +14,9 @@ use serde_json::value::RawValue;
 pub struct BeginBody {
     pub name: String,
     pub timeout_ms: Option<u64>,
+    /// A write that fails because of Atone prevents the commit, unless it is repeated.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub strict: bool,
     pub tenant: String,
     /// The name for the audit log.
     pub by: String,

@@ -1,7 +1,7 @@
 //! `atone locks` and `atone sessions`: who holds what, and who waits.
 
 use super::http::{CallError, Server, segment};
-use super::table::{cell, duration, table};
+use super::table::{cell, duration, missing_proxies, table};
 use super::{Shown, Who};
 use crate::api;
 use clap::Subcommand;
@@ -223,10 +223,7 @@ fn sessions(answer: &api::Sessions) -> String {
             ("statement", |session| cell(&session.origin.statements.last().cloned())),
         ],
     );
-    let missing = answer.missing_proxies.iter();
-    let missing = missing
-        .map(|proxy| format!("incomplete: proxy {} did not reply, or runs an older release\n", cell(proxy)));
-    text + &missing.collect::<String>()
+    text + &missing_proxies(&answer.missing_proxies)
 }
 
 fn killed(answer: &api::Killed) -> String {

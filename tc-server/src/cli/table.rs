@@ -308,6 +308,12 @@ pub(super) fn delivery_problems(problems: &[api::DeliveryProblem]) -> String {
     format!("\nDELIVERY problems; see atone messages list and atone tx show\n{rows}")
 }
 
+/// A line for each proxy that a list lacks.
+pub(super) fn missing_proxies(names: &[String]) -> String {
+    let line = |proxy| format!("incomplete: proxy {} did not reply, or runs an older release\n", cell(proxy));
+    names.iter().map(line).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -145,6 +145,7 @@ impl Leader {
         self.with(|state, memory| {
             let Some(tx) = state.transaction(xid).filter(|tx| tx.decision.is_none()) else { return };
             if tx.registered().any(|(id, b)| id == branch && b.resource == resource) {
+                memory.proxies.end_phase_one((xid, branch));
                 memory.proxies.record_commit(xid, branch, resource, primary);
                 memory.notify(xid);
             }

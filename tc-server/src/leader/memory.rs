@@ -18,7 +18,9 @@ use super::{
 };
 use crate::state::{Branch, BranchStatus, Entry, Kind, Lock, State, Transaction};
 use atone_protocol::{DeadlockRequest, FENCE, Task, TaskId, TaskKind, TxStatus, UndoKey, Xid};
-use atone_protocol::{activity::SessionInfo, messages::ToProxy, targets::OutboxList};
+use atone_protocol::{
+    activity::SessionInfo, coverage::CoverageEntry, messages::ToProxy, targets::OutboxList,
+};
 use changes::Changes;
 use inspections::Inspections;
 use jobs::{Jobs, Phase, wanted};
@@ -42,6 +44,7 @@ pub(super) struct Memory {
     pub jobs: Jobs,
     pub inspections: Inspections,
     pub session_requests: Replies<Vec<SessionInfo>>,
+    pub coverage_requests: Replies<Vec<CoverageEntry>>,
     pub outbox_requests: Replies<OutboxList>,
     /// Transactions in which calls to targets have become due.
     pub calling: BTreeSet<Xid>,
@@ -119,6 +122,7 @@ impl Memory {
             jobs: Jobs::new(seed),
             inspections: Inspections::default(),
             session_requests: Replies::default(),
+            coverage_requests: Replies::default(),
             outbox_requests: Replies::default(),
             calling: BTreeSet::new(),
             committing: BTreeMap::new(),

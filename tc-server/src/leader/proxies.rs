@@ -6,7 +6,7 @@ use crate::state::{Branch, Topology, Transaction};
 use atone_protocol::messages::ToProxy;
 use atone_protocol::primaries::Verdict;
 use atone_protocol::targets::Backlog;
-use atone_protocol::{BranchId, Lineage, Resource, SIGNED_UNDO, TaskId, VERDICTS, Xid};
+use atone_protocol::{BranchId, Lineage, Resource, SIGNED_UNDO, TaskId, VERDICTS, WRITE_REPORTS, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use succession::Succession;
@@ -91,6 +91,8 @@ pub(super) struct Proxies {
     /// Branches reported as locally committed, with their database's round. A later round voids them even if the same
     /// server stays: it may have been rebuilt from another in between.
     branch_reports: BTreeMap<(Xid, BranchId), u64>,
+    /// The branches that are between their Register and their report, each with the stream of its proxy.
+    in_phase_one: BTreeMap<(Xid, BranchId), SessionId>,
 }
 
 impl Proxies {
@@ -179,6 +181,7 @@ impl Proxies {
 
     pub fn disconnect(&mut self, id: SessionId) -> Option<Session> {
         self.databases.values_mut().for_each(|database| drop(database.views.remove(&id)));
+        self.in_phase_one.retain(|_, stream| *stream != id);
         self.sessions.remove(&id)
     }
 
@@ -205,13 +208,31 @@ impl Proxies {
         self.databases.get(resource).is_some_and(|database| report == Some(&database.round))
     }
 
+    /// A session registers this branch. An older proxy may never say what has become of it.
+    pub fn begin_phase_one(&mut self, stream: SessionId, branch: (Xid, BranchId)) {
+        if self.sessions.get(&stream).is_some_and(|session| session.version >= WRITE_REPORTS) {
+            self.in_phase_one.insert(branch, stream);
+        }
+    }
+
+    pub fn end_phase_one(&mut self, branch: (Xid, BranchId)) {
+        self.in_phase_one.remove(&branch);
+    }
+
+    /// Whether a live session is about to commit this branch, and to report that.
+    pub fn is_in_phase_one(&self, branch: (Xid, BranchId)) -> bool {
+        self.in_phase_one.contains_key(&branch)
+    }
+
     /// Drops the branch reports of a decided transaction.
     pub fn drop_branch_reports(&mut self, xid: Xid) {
         let first = (xid, BranchId::new(0));
         let last = (xid, BranchId::new(u64::MAX));
-        let gone: Vec<_> = self.branch_reports.range(first..=last).map(|(key, _)| *key).collect();
+        let all = self.branch_reports.range(first..=last).map(|(key, _)| *key);
+        let gone: Vec<_> = all.chain(self.in_phase_one.range(first..=last).map(|(key, _)| *key)).collect();
         for key in gone {
             self.branch_reports.remove(&key);
+            self.in_phase_one.remove(&key);
         }
     }
 

@@ -4,6 +4,7 @@ pub(super) mod begin;
 pub(super) mod callbacks;
 pub(super) mod commit;
 pub(super) mod enlistment;
+pub(super) mod failed_writes;
 pub(super) mod open_requests;
 pub(super) mod reads;
 pub(super) mod reserve;
@@ -167,6 +168,10 @@ impl Leader {
                     }
                 });
                 answer
+            }
+            Request::WritesFailed(failed) => self.writes_failed(failed).await,
+            Request::IsRetryable { xid } => {
+                Answer::Retryable(self.node.read(|state| state.is_retryable(xid)))
             }
             Request::Commit { xid, by } => self.commit(xid, &by).await,
             Request::Rollback { xid, reason, by, wait } => self.rollback(xid, reason, &by, wait).await,

@@ -1,9 +1,9 @@
 //! The part of a request that depends on the stream it came on: its proxy's open branches and reservations, and its proxy's server.
 
 use super::{Leader, SessionId};
-use atone_protocol::Xid;
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::targets::TargetRequest;
+use atone_protocol::{BranchId, Xid};
 use std::sync::Arc;
 
 impl Leader {
@@ -37,7 +37,14 @@ impl Leader {
             {
                 return refusal;
             }
+            // A commit may see the branch before this request has its answer.
+            let committing =
+                phase_one_of(&request).filter(|(xid, _)| !leader.is_foreign(&tenant, Some(*xid)));
+            committing.into_iter().for_each(|branch| leader.memory().proxies.begin_phase_one(stream, branch));
             let answer = leader.answer_for(&tenant, request).await;
+            if let Some((xid, branch)) = committing.filter(|_| !matches!(answer, Answer::Registered(_))) {
+                leader.report_unconfirmed(xid, branch);
+            }
             if let (Answer::Registered(_), Some((xid, resource, Some(session)))) = (&answer, branch) {
                 leader.memory().open.set_registered(xid, &resource, session);
             }
@@ -58,4 +65,13 @@ fn registration(request: &Request) -> Option<(Xid, String, Option<u64>)> {
         TargetRequest::Messages { xid, resource, .. } => Some((*xid, resource.clone(), None)),
         TargetRequest::Tcc(_) | TargetRequest::Policy(_) | TargetRequest::Deliver(_) => None,
     }
+}
+
+/// The branch of a request that precedes a local commit or prepare.
+fn phase_one_of(request: &Request) -> Option<(Xid, BranchId)> {
+    if let Request::Target(TargetRequest::Xa { xid, branch, .. }) = request {
+        return Some((*xid, *branch));
+    }
+    let Request::Register(register) = request else { return None };
+    register.undo_key.map(|_| (register.xid, register.branch))
 }

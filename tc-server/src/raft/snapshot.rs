@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// The snapshot format. Version 2 added shared locks and resolutions and dropped the stored lock table.
 /// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records,
 /// the kinds of branches and the enlisted tables. Version 6 added the pivot of a saga, the topology, headers and
-/// the ids of forgotten sagas.
+/// the ids of forgotten sagas, and version 7 failed writes.
 const VERSION: u8 = FORMAT;
 /// The format that is written until the cluster is upgraded, because a snapshot may be sent to an older node.
 const PREVIOUS: u8 = 4;
@@ -70,12 +70,17 @@ impl Image {
             additions.map_or((PREVIOUS, Vec::new()), |bytes| (self.state.format(), bytes));
         // Empty sections at the end are left out.
         let (origins, kinds) = (self.state.origins(), self.state.kinds());
-        let callback_data = Some(self.state.callback_data()).filter(|data| **data != CallbackData::default());
+        let failed_writes = Some(self.state.all_failed_writes()).filter(|all| !all.is_empty());
+        let callback_data = Some(self.state.callback_data())
+            .filter(|data| failed_writes.is_some() || **data != CallbackData::default());
         if callback_data.is_some() || *self.state.topology() != Topology::default() {
             let sections = (origins, kinds, self.state.enlistments(), self.state.topology());
             additions = postcard::to_extend(&sections, additions)?;
             if let Some(data) = callback_data {
                 additions = postcard::to_extend(data, additions)?;
+            }
+            if let Some(all) = failed_writes {
+                additions = postcard::to_extend(all, additions)?;
             }
         } else if !self.state.enlistments().is_empty() {
             additions = postcard::to_extend(&(origins, kinds, self.state.enlistments()), additions)?;
@@ -114,6 +119,7 @@ impl Image {
                     image.state.add_enlistments(section(&mut rest)?);
                     image.state.add_topology(section(&mut rest)?);
                     image.state.add_callback_data(section(&mut rest)?);
+                    image.state.add_failed_writes(section(&mut rest)?);
                     Ok(image)
                 },
             ),

@@ -102,7 +102,7 @@ impl Handler<'_> {
         let timeout =
             u64::try_from(timeout_ms).map_err(|_| format!("the timeout of {timeout_ms} ms is negative"))?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let xid = Xid::new(now.as_millis() as u64, rand::random());
+        let xid = Xid::new(now.as_millis() as u64, rand::random()).with_strictness(false);
         self.call(SeataCall::Begin {
             xid,
             name: names::label(name),

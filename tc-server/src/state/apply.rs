@@ -6,7 +6,7 @@ use super::{
     AHEAD_MS, Command, Decision, Effects, Entry, EventKind, HORIZON_MS, KEEP_MS, MAX_TIMEOUT_MS, Millis,
     Reply, State, Transaction,
 };
-use atone_protocol::{Refusal, Xid};
+use atone_protocol::{Refusal, Xid, failed_writes::WritesFailed};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -31,6 +31,7 @@ impl State {
             | Entry::Rollback { xid, .. }
             | Entry::RollbackBy { xid, .. }
             | Entry::Failed { xid, .. }
+            | Entry::WritesFailed(WritesFailed { xid, .. })
                 if self.is_in_doubt(xid) =>
             {
                 invalid(super::IN_DOUBT)
@@ -67,8 +68,13 @@ impl State {
             }
             Entry::Failed { xid, branch } => {
                 self.expire(xid, &mut effects);
-                self.failed(xid, branch, &mut effects)
+                self.failed(xid, branch, false, &mut effects)
             }
+            Entry::WritesFailed(failed) => {
+                self.expire(failed.xid, &mut effects);
+                self.writes_failed(failed, &mut effects)
+            }
+            Entry::WritesRepeated(committed) => self.writes_repeated(&committed),
             Entry::Commit { xid, branches } => {
                 self.expire(xid, &mut effects);
                 self.commit(xid, &branches, "", &mut effects)
@@ -177,6 +183,7 @@ impl State {
         while let Some((at, xid)) = self.next_to_forget(self.clock) {
             self.expiries.remove(&(at, xid));
             let tx = self.transactions.remove(&xid);
+            self.failed_writes.remove(&xid);
             tx.iter().for_each(|tx| self.forget_saga(xid, tx));
             let committed = tx.map(|tx| tx.decision == Some(Decision::Commit));
             effects.forgotten.push(xid);

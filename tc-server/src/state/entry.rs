@@ -6,6 +6,7 @@ use super::{
     Callback, EnlistmentChange, Key, Keys, Kind, Millis, NewSaga, SeataRegister, SeataReport, TopologyChange,
 };
 use atone_protocol::activity::Origin;
+use atone_protocol::failed_writes::{WritesCommitted, WritesFailed};
 use atone_protocol::targets::Headers;
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use serde::{Deserialize, Serialize};
@@ -269,6 +270,10 @@ pub enum Entry {
     SeataRegister(Xid, BranchId, SeataRegister),
     /// Changes such a branch.
     SeataReport(Xid, BranchId, SeataReport),
+    /// Records failed writes. Unlike `Failed`, it lets the transaction commit once they are repeated.
+    WritesFailed(WritesFailed),
+    /// Removes the failed writes that these repeat.
+    WritesRepeated(WritesCommitted),
 }
 
 /// How an operator ends a branch that cannot finish by itself.

@@ -109,7 +109,14 @@ impl State {
         Reply::Done
     }
 
-    pub(super) fn failed(&mut self, xid: Xid, branch: BranchId, effects: &mut Effects) -> Reply {
+    /// Unless its writes are `tracked` as failed ones, the transaction becomes rollback-only.
+    pub(super) fn failed(
+        &mut self,
+        xid: Xid,
+        branch: BranchId,
+        tracked: bool,
+        effects: &mut Effects,
+    ) -> Reply {
         let forward_only = self.is_forward_only(xid);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         match tx.decision {
@@ -150,7 +157,7 @@ impl State {
         };
         tx.record_event(self.clock, EventKind::Failed, Some(branch), "");
         // The service has seen the failure, and its action is called again.
-        if !forward_only {
+        if !forward_only && !tracked {
             tx.rollback_only.get_or_insert(reason);
         }
         release(&mut self.locks, xid, tx, branch, effects);

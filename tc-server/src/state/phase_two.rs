@@ -18,13 +18,14 @@ impl State {
         if self.outcomes.committed(xid) == Some(true) {
             return self.status_reply(xid);
         }
+        let unrepeated = self.unrepeated(xid);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         match &tx.decision {
             None => {}
             Some(Decision::Commit) => return Reply::Status(TxStatus::Committed, String::new()),
             Some(Decision::Rollback(_)) => return finished(tx),
         }
-        if let Some(reason) = tx.rollback_only.clone() {
+        if let Some(reason) = tx.rollback_only.clone().or(unrepeated) {
             self.decide_rollback(xid, reason.clone(), "", effects);
             return Reply::Refused(Refusal::RollbackOnly { reason });
         }
@@ -153,6 +154,7 @@ impl State {
             branches.into_iter().for_each(|id| release(&mut self.locks, xid, tx, id, effects));
         }
         self.deadlines.remove(&(tx.deadline_at, xid));
+        self.shrink_failed_writes(xid);
         self.totals.rolled_back += 1;
         effects.decided.push(xid);
         self.finish_if_done(xid);

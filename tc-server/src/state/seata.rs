@@ -89,7 +89,20 @@ impl Transaction {
         let next = if commits { sequences.min() } else { sequences.max() };
         open.filter(move |(_, branch, ordered)| !ordered || Some(branch.sequence) == next)
             .filter(|(_, branch, _)| branch.status == BranchStatus::Registered)
+            .filter(move |(_, branch, _)| commits || self.is_next_to_undo(branch))
             .map(|(id, ..)| Step::Seata(id))
+    }
+
+    /// Whether no newer AT branch of the other origin, Seata's client or a proxy, is still to be undone. The two name
+    /// their resources differently, so they may share a database, and the newer branch may refer to rows of the older.
+    pub fn is_next_to_undo(&self, branch: &Branch) -> bool {
+        let is_of_seata = |branch: &Branch| match branch.seata() {
+            Some(seata) => (seata.mode == SeataMode::At).then_some(true),
+            None => (branch.kind == Kind::At).then_some(false),
+        };
+        let Some(own) = is_of_seata(branch) else { return true };
+        let mut newer = self.branches.values().filter(|other| other.sequence > branch.sequence);
+        !newer.any(|other| other.status.is_open() && is_of_seata(other) == Some(!own))
     }
 
     /// When to reduce it to its outcome, if that is early. A commit of Seata's branches has no statements or sessions to

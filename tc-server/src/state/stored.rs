@@ -108,6 +108,7 @@ impl From<StateV4> for State {
             enlistments: BTreeMap::new(),
             topology: super::Topology::default(),
             callback_data: super::CallbackData::default(),
+            failed_writes: BTreeMap::new(),
         }
     }
 }

@@ -5,6 +5,7 @@ mod blocked_rollbacks;
 mod cluster;
 mod common;
 mod enlistment;
+mod failed_writes;
 mod fences;
 mod http_api;
 mod in_doubt;

@@ -48,6 +48,24 @@ fn confirms_go_oldest_first_and_rollbacks_newest_first_and_xa_at_once() {
 }
 
 #[test]
+fn branches_of_seatas_client_and_of_a_proxy_are_undone_newest_first() {
+    let (xid, [oldest, of_proxy, newest]) = (Xid::new(T0, 1), [1, 9, 2].map(BranchId::new));
+    let mut entries = transaction(xid, &[At, At]);
+    entries.insert(3, Entry::Register { xid, branch: of_proxy, resource: "db".into(), keys: vec![key(9)] });
+    entries.push(Entry::Rollback { xid, reason: String::new() });
+    let mut state = image(&[Command { at: T0, entries }]).state;
+    for (done, steps, proxy_is_next) in [
+        (newest, vec![Step::Seata(newest)], false),
+        (of_proxy, vec![], true),
+        (oldest, vec![Step::Seata(oldest)], true),
+    ] {
+        let tx = state.transaction(xid).unwrap();
+        assert_eq!((tx.steps(), tx.is_next_to_undo(tx.branch(of_proxy).unwrap())), (steps, proxy_is_next));
+        state.apply(T0, Entry::Done { xid, branches: vec![done] });
+    }
+}
+
+#[test]
 fn under_load_a_commit_keeps_only_its_outcome_and_a_rollback_everything() {
     let (xid, branches) = (|number| Xid::new(T0, number), || vec![BranchId::new(1)]);
     let mut entries = Vec::new();

@@ -65,6 +65,8 @@ pub enum Bug {
     ReplyBeforeOpen,
     /// A proxy does not give a new leader its open branches.
     OpenBranchForgotten,
+    /// A client gets the error of a failed write before the coordinator has logged it.
+    ErrorBeforeLogged,
     /// The proxy of a copy claims that its address led to the primary before.
     CopyClaimsSuccession,
     /// The undo of a counter update writes its before image back.
@@ -152,6 +154,7 @@ pub const BUGS: &[(&str, Bug)] = &[
     ("enlisted_not_recorded", Bug::EnlistedNotRecorded),
     ("reply_before_open", Bug::ReplyBeforeOpen),
     ("open_branch_forgotten", Bug::OpenBranchForgotten),
+    ("error_before_logged", Bug::ErrorBeforeLogged),
     ("copy_claims_succession", Bug::CopyClaimsSuccession),
     ("counter_restores_image", Bug::CounterRestoresImage),
     ("counter_unmarked", Bug::CounterUnmarked),

@@ -4,7 +4,8 @@
 //! It checks atomicity, that decisions are final, that no write overwrites undecided data, that no undo blocks, that
 //! undo restores exactly, that undecided writes hold their locks, that checked reads see only committed data, that
 //! replies to clients are true, that a guard stops its branch, that undo records match the writes, that replicas agree,
-//! and that all work finishes. The checks of TCC branches, sagas and messages are in `targets`.
+//! that no strict transaction commits without a failed write, and that all work finishes.
+//! The checks of TCC branches, sagas and messages are in `targets`.
 
 use crate::begins::Begins;
 use crate::coordinators::Coordinators;
@@ -39,6 +40,8 @@ struct Memory {
     acknowledged: BTreeMap<Branch, Vec<(usize, usize)>>,
     /// Clients were told that these are not, and never will be.
     failed: BTreeSet<Branch>,
+    /// The databases in which a strict transaction's last write has failed.
+    unrepeated: BTreeSet<(Xid, usize)>,
     /// A guard was committed for these branches.
     guarded: BTreeSet<Branch>,
     /// The XA branches that were prepared.
@@ -133,6 +136,14 @@ impl Checker {
         {
             self.env.violate(|| format!("{by} was reported as failed, and is committed"));
         }
+    }
+
+    /// A client has the outcome of a write. Unless it `has_failed`, it may have repeated an earlier one.
+    pub fn write_ended(&self, xid: Xid, database: usize, has_failed: bool) {
+        match has_failed && xid.is_strict() {
+            true => self.memory().unrepeated.insert((xid, database)),
+            false => self.memory().unrepeated.remove(&(xid, database)),
+        };
     }
 
     /// Checks a committed undo row. A branch's record must match the changes in `rows`.
@@ -298,6 +309,9 @@ impl Checker {
 
     fn all_are_committed(&self, xid: Xid, branches: &[Branch]) {
         self.env.log(|| format!("{} is committed, {} branches", brief(xid), branches.len()));
+        if self.memory().unrepeated.iter().any(|(failed, _)| *failed == xid) {
+            self.env.violate(|| format!("{} is committed without a failed write", brief(xid)));
+        }
         for (xid, branch) in branches {
             let by = Writer::Branch(*xid, *branch);
             let there = |db: Arc<Database>| {

@@ -169,7 +169,7 @@ impl CoordinatorClient {
                             break;
                         }
                     }
-                    Some(ToProxy::DeadlockRequest(_) | ToProxy::Sessions(_) | ToProxy::Outbox(_) | ToProxy::DdlNotice(..)) => {}
+                    Some(ToProxy::DeadlockRequest(_) | ToProxy::Sessions(_) | ToProxy::Coverage(_) | ToProxy::Outbox(_) | ToProxy::DdlNotice(..)) => {}
                     None => break,
                 },
                 () = sleep(Duration::from_millis(200)) => {

@@ -100,7 +100,7 @@ impl Env {
 
     /// A new xid or message id.
     pub fn new_xid(&self) -> Xid {
-        Xid::new(EPOCH + self.age().as_millis() as u64, self.random(0..=u128::MAX))
+        Xid::new(EPOCH + self.age().as_millis() as u64, self.random(0..=u128::MAX)).with_strictness(false)
     }
 
     /// Whether this bug is planted.

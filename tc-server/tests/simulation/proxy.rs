@@ -2,6 +2,7 @@
 //! `txn` and `phase_two` modules, and talks to the real coordinators.
 
 mod enlistment;
+mod failed_writes;
 mod local;
 mod open_branch;
 mod outbox;
@@ -107,6 +108,7 @@ impl Proxy {
                     }
                     ToProxy::DeadlockRequest(_)
                     | ToProxy::Sessions(_)
+                    | ToProxy::Coverage(_)
                     | ToProxy::Outbox(_)
                     | ToProxy::DdlNotice(..) => {}
                 }
@@ -190,10 +192,15 @@ impl Proxy {
     /// Runs an AT or an XA branch that writes these rows, and sometimes publishes a message.
     pub async fn branch(&self, of: Branch, database: usize, rows: &[usize]) -> Ended {
         let mut reservations = Reservations::new(self, Some(of.0), of.1.as_u64());
-        match self.write_rows(of, database, rows, &mut reservations).await {
+        let ended = match self.write_rows(of, database, rows, &mut reservations).await {
             Some(written) => self.phase_one(of, database, written).await,
             None => Ended::Failed,
+        };
+        drop(reservations);
+        if ended == Ended::Failed && of.0.is_strict() {
+            self.write_failed(of.0, database).await;
         }
+        ended
     }
 
     /// The statements of a branch. `None`: one has failed.
@@ -263,7 +270,7 @@ impl Proxy {
         }
         match self.call(register, BUDGET + LOCK_WAIT).await {
             Some(Answer::Registered(_)) => {}
-            answer => return self.give_up(connection, of, answer).await,
+            answer => return self.give_up(connection, (of, database), answer).await,
         }
         self.stall().await;
         if self.env.has(Bug::ReportBeforeCommit) {
@@ -274,11 +281,16 @@ impl Proxy {
     }
 
     /// Ends a branch after this answer to its Register.
-    async fn give_up(&self, connection: Connection, of: Branch, answer: Option<Answer>) -> Ended {
+    async fn give_up(
+        &self,
+        connection: Connection,
+        (of, database): (Branch, usize),
+        answer: Option<Answer>,
+    ) -> Ended {
         connection.roll_back().await;
         // Without a reply, the branch may still be registered.
         if answer.is_none() {
-            self.failed(of).await;
+            self.failed(of, database).await;
         }
         Ended::Failed
     }
@@ -345,16 +357,17 @@ impl Proxy {
             }
             Err(Refused::No) => {
                 connection.roll_back().await;
-                self.failed(of).await;
+                self.failed(of, database).await;
                 Ended::Failed
             }
             Err(Refused::Lost) if self.env.has(Bug::DoubtIsFailure) => {
-                self.failed(of).await;
+                self.failed(of, database).await;
                 Ended::Failed
             }
             Err(Refused::Lost) => {
                 let epoch = connection.epoch;
                 drop(connection);
+                self.client.send(move |leader, _| leader.report_unconfirmed(of.0, of.1));
                 self.resolve_in_doubt(of, (database, is_xa), epoch).await
             }
         }
@@ -379,7 +392,7 @@ impl Proxy {
                         None => continue,
                     }
                     if now == epoch {
-                        self.failed(of).await;
+                        self.failed(of, database).await;
                     }
                     return Ended::Failed;
                 }
@@ -391,13 +404,8 @@ impl Proxy {
 
     fn report_commit(&self, (xid, branch): Branch, database: usize, epoch: u64) {
         let (name, primary) = (self.databases[database].name(), self.primary(epoch));
+        self.report_writes((xid, branch), database);
         self.client.send(move |leader, _| leader.report_committed(xid, branch, &name, &primary));
-    }
-
-    /// Reports that the branch failed.
-    async fn failed(&self, (xid, branch): Branch) {
-        self.checker.reports((xid, branch));
-        self.call(Request::Failed { xid, branch }, BUDGET).await;
     }
 
     /// The guard insert. Returns whether the branch is committed, and on which primary.

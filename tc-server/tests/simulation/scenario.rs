@@ -265,7 +265,8 @@ impl Scenario {
 
     /// Runs one global transaction.
     async fn global_transaction(&self) {
-        let (xid, timeout, proxy) = (self.env.new_xid(), self.env.ms(1_000..8_000), self.proxy());
+        let xid = self.env.new_xid().with_strictness(self.env.with_percent(30));
+        let (timeout, proxy) = (self.env.ms(1_000..8_000), self.proxy());
         let beginner = Arc::clone(&proxy);
         if through(&proxy, async move { beginner.begin(xid, timeout).await }).await != Some(true) {
             return;
@@ -289,6 +290,7 @@ impl Scenario {
             // A service responds, and commits afterwards.
             let (proxy, (responded, response)) = (self.proxy(), oneshot::channel());
             let (of, row) = ((xid, proxy.new_branch_id()), (self.env.random(0..DATABASES), self.any_row()));
+            self.checker.write_ended(xid, row.0, false);
             Arc::clone(&proxy).run(async move { proxy.late_branch(of, row, responded).await });
             let _ = response.await;
         }
@@ -354,6 +356,7 @@ impl Scenario {
             let branch = async move { writer.branch((xid, id), database, &rows).await };
             let ended = through(&proxy, branch).await;
             self.env.log(|| format!("{} writes {wrote:?}: {ended:?}", Writer::Branch(xid, id)));
+            self.checker.write_ended(xid, database, ended == Some(Ended::Failed));
             match ended {
                 Some(Ended::Committed) => {
                     self.checker.branch_committed((xid, id), wrote);

@@ -207,11 +207,6 @@ impl Tokens<'_> {
         let Some(mut first) = self.tokens.iter().position(|t| !t.is_punct(self.sql, b'(')) else {
             return Class::Empty;
         };
-        let notifies =
-            |at: usize| self.name(at).is_some_and(|n| n == "pg_notify") && self.is_punct(at + 1, b'(');
-        if (0..self.tokens.len()).any(notifies) {
-            return unsupported("pg_notify()");
-        }
         if let Some(control) = self.control() {
             return control.map_or_else(Class::Unsupported, Class::Control);
         }
@@ -259,7 +254,7 @@ impl Tokens<'_> {
                 .name(1 + usize::from(self.is(1, "SAVEPOINT")))
                 .map_or_else(|| unsupported("RELEASE without a name"), Class::Release),
             "RESET" if self.is(1, "ALL") => Class::ResetAll,
-            "SET" | "RESET" | "DEALLOCATE" | "UNLISTEN" | "LISTEN" => Class::Session,
+            "SET" | "RESET" | "DEALLOCATE" | "UNLISTEN" | "LISTEN" | "NOTIFY" => Class::Session,
             // The service account must be able to read the before images.
             "LOCK" if !self.has("MODE") || self.has("ACCESS") && self.has("EXCLUSIVE") => unsupported(
                 "LOCK TABLE in ACCESS EXCLUSIVE MODE, which keeps the proxy from reading the table,",
@@ -270,7 +265,7 @@ impl Tokens<'_> {
             "DISCARD" => COUNTED,
             "PREPARE" if self.is(1, "TRANSACTION") => unsupported("PREPARE TRANSACTION"),
             "PREPARE" => Class::Session,
-            "NOTIFY" | "TRUNCATE" => unsupported(verb),
+            "TRUNCATE" => unsupported(verb),
             other => unsupported(format!(
                 "{}, which cannot be undone,",
                 other.chars().take(32).collect::<String>()

@@ -6,6 +6,7 @@
 use super::{ClientOptions, LogPosition, MAX_REQUEST, RetryReason, Shared};
 use crate::activity::SessionRequest;
 use crate::convert::{answer_from_wire, interrupt_from_wire, proxy_to_wire, query_from_wire, task_from_wire};
+use crate::coverage::CoverageList;
 use crate::messages::{Answer, DeadlockRequest, FromProxy, Resource, Task, TaskOutcome};
 use crate::tls;
 use crate::wire::coordinator_client::CoordinatorClient;
@@ -429,7 +430,14 @@ async fn read(
                 }
                 Some(coordinator_message::Body::Interrupt(victim)) => interrupt_from_wire(victim).map(ask),
                 Some(coordinator_message::Body::SessionRequest(request)) => {
-                    answer_sessions(&request.into(), shared, frames);
+                    let request = SessionRequest::from(request);
+                    let sessions = shared.sessions.get().map(|handler| handler(&request)).unwrap_or_default();
+                    reply(FromProxy::Sessions(request.id, sessions), frames);
+                    Ok(())
+                }
+                Some(coordinator_message::Body::CoverageRequest(request)) => {
+                    let entries = shared.coverage.get().map(|handler| handler()).unwrap_or_default();
+                    reply(FromProxy::Coverage(CoverageList { request, entries }), frames);
                     Ok(())
                 }
                 Some(coordinator_message::Body::OutboxRequest(request)) => {
@@ -473,10 +481,8 @@ fn deliver(waiting: &Calls, id: u64, answer: Answer) {
 }
 
 /// If the reply finds no room, the coordinator reports this proxy as missing.
-fn answer_sessions(request: &SessionRequest, shared: &Shared, frames: &mpsc::Sender<wire::FromProxy>) {
-    let sessions = shared.sessions.get().map(|handler| handler(request)).unwrap_or_default();
-    let reply = proxy_to_wire(FromProxy::Sessions(request.id, sessions));
-    let _ = frames.try_send(wire::FromProxy { messages: vec![reply] });
+fn reply(message: FromProxy, frames: &mpsc::Sender<wire::FromProxy>) {
+    let _ = frames.try_send(wire::FromProxy { messages: vec![proxy_to_wire(message)] });
 }
 
 /// Queues a task for the proxy. A full queue must not delay the answers that follow.

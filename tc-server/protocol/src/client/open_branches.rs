@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How long the end of a branch is sent again. No transaction stays undecided for longer.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) struct Registry {
     reporter: u64,

@@ -25,7 +25,7 @@ pub(in crate::leader) type Position = u64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Waiting,
-    /// It waits only for global locks and granted reservations.
+    /// It waits only for global locks and granted reservations, and then precedes earlier ones.
     First,
     /// It waits only for global locks.
     Overtaking,
@@ -275,6 +275,13 @@ impl Reservations {
                 break;
             }
         }
+        if found.is_empty() {
+            let is_next = |(other, _): &(&Position, &bool)| {
+                self.all[other].stage == Stage::First && self.blockers(**other, held).next().is_none()
+            };
+            let later = queue.waiting.range(position..).filter(is_next).filter_map(conflicting);
+            found.extend(later.map(|(other, _)| Blocker::Waiting(other)));
+        }
         found
     }
 
@@ -420,10 +427,20 @@ impl Reservations {
     }
 
     /// Fails the reservation with which the first member of a cycle waits for the second. Returns whether there is one.
+    ///
+    /// The member that waits for the victim goes first in its queue. Those ahead of it probably take their locks in the
+    /// victim's order, and each would form the same cycle again.
     pub fn fail_victim(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
         let [victim, next, ..] = cycle else { return false };
         let Some((position, _)) = self.edge(victim, next, held) else { return false };
         let Some(refusal) = self.lock_conflict(position, held, |_| true) else { return false };
+        let survivor =
+            cycle.last().and_then(|last| self.edge(last, victim, held)).map(|(survivor, _)| survivor);
+        if let Some(survivor) = survivor.and_then(|at| self.all.get_mut(&at))
+            && survivor.stage == Stage::Waiting
+        {
+            survivor.stage = Stage::First;
+        }
         self.all[&position].wakeup.fail(with_cycle(refusal, cycle));
         self.remove(position, held);
         true

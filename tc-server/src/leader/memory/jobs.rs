@@ -84,6 +84,7 @@ pub(in crate::leader) fn wanted(
         Some(Decision::Rollback(_)) => newest_of_each_resource(tx)
             .into_iter()
             .filter(after_xa)
+            .filter(|(_, branch)| tx.is_next_to_undo(branch))
             .filter_map(|(id, b)| Some((id, (undo(b.status)?, target(b)))))
             .chain(of(Kind::Xa).map(task(TaskKind::RollBackXa)))
             .chain(of(Kind::Messages).filter(after_xa).map(task(TaskKind::Discard)))

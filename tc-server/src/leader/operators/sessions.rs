@@ -1,54 +1,89 @@
-//! Asks the proxies for their client sessions, or to end one. The leader stores nothing about them.
+//! Asks the proxies for their client sessions or their coverage, or to end a session. The leader stores nothing about them.
 
-use crate::leader::{Leader, proxies::SessionId};
-use atone_protocol::SESSION_REQUESTS;
+use crate::leader::memory::{Memory, replies::Replies};
+use crate::leader::{
+    Leader,
+    proxies::{Session, SessionId},
+};
 use atone_protocol::activity::{SessionInfo, SessionRequest};
+use atone_protocol::coverage::{CoverageEntry, CoverageList};
 use atone_protocol::messages::ToProxy;
+use atone_protocol::{SESSION_REQUESTS, WRITE_REPORTS};
 use futures_util::future::join_all;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a proxy may take.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The replies of all proxies.
-#[derive(Default)]
-pub struct Sessions {
-    pub found: Vec<SessionInfo>,
+pub struct FromProxies<T> {
+    pub found: Vec<T>,
     /// The proxies that did not reply, or whose release cannot.
     pub missing: Vec<String>,
 }
 
-impl Leader {
-    /// Lists the sessions of all proxies. With `kill`, ends the one with this resource and connection id, and lists
-    /// only that.
-    pub async fn sessions(&self, kill: Option<(String, u64)>) -> Sessions {
-        let mut replies = Vec::new();
-        {
-            let memory = &mut *self.memory();
-            let requests = &mut memory.session_requests;
-            let number = requests.begin();
-            for (id, proxy) in &memory.proxies.sessions {
-                if kill.as_ref().is_some_and(|(resource, _)| !proxy.resources.contains_key(resource)) {
-                    continue;
-                }
-                let request = ToProxy::Sessions(SessionRequest { id: number, kill: kill.clone() });
-                let replied = requests
-                    .expect(*id, proxy.version >= SESSION_REQUESTS && proxy.outbox.try_send(request).is_ok());
-                let name = proxy.name.clone();
-                replies.push(async move { (name, tokio::time::timeout(TIMEOUT, replied).await) });
-            }
-        }
-        let mut all = Sessions::default();
+/// Sends a request to the proxies for which `request` returns one. Those older than `version` count as missing. `name`
+/// gets each item with the name of its proxy.
+fn query<T, R: Fn(u64, &Session) -> Option<ToProxy>>(
+    (proxies, requests): (&BTreeMap<SessionId, Session>, &mut Replies<Vec<T>>),
+    version: u32,
+    request: R,
+    name: fn(&mut T, &str),
+) -> impl Future<Output = FromProxies<T>> + use<T, R> {
+    let (number, mut replies) = (requests.begin(), Vec::new());
+    for (id, proxy) in proxies {
+        let Some(request) = request(number, proxy) else { continue };
+        let replied =
+            requests.expect(*id, proxy.version >= version && proxy.outbox.try_send(request).is_ok());
+        let name = proxy.name.clone();
+        replies.push(async move { (name, tokio::time::timeout(TIMEOUT, replied).await) });
+    }
+    async move {
+        let mut all = FromProxies { found: Vec::new(), missing: Vec::new() };
         for (proxy, reply) in join_all(replies).await {
             match reply {
                 Ok(Ok(mut found)) => {
-                    found.iter_mut().for_each(|session| session.origin.proxy.clone_from(&proxy));
+                    found.iter_mut().for_each(|item| name(item, &proxy));
                     all.found.append(&mut found);
                 }
                 Ok(Err(_)) | Err(_) => all.missing.push(proxy),
             }
         }
         all
+    }
+}
+
+impl Leader {
+    /// Lists the sessions of all proxies. With `kill`, ends the one with this resource and connection id, and lists
+    /// only that.
+    pub async fn sessions(&self, kill: Option<(String, u64)>) -> FromProxies<SessionInfo> {
+        let request = |id, proxy: &Session| {
+            let is_concerned =
+                kill.as_ref().is_none_or(|(resource, _)| proxy.resources.contains_key(resource));
+            is_concerned.then(|| ToProxy::Sessions(SessionRequest { id, kill: kill.clone() }))
+        };
+        let replies = {
+            let Memory { proxies, session_requests, .. } = &mut *self.memory();
+            let name = |session: &mut SessionInfo, proxy: &str| proxy.clone_into(&mut session.origin.proxy);
+            query((&proxies.sessions, session_requests), SESSION_REQUESTS, request, name)
+        };
+        replies.await
+    }
+
+    /// Lists the writes that the proxies have counted.
+    pub async fn coverage(&self) -> FromProxies<CoverageEntry> {
+        let replies = {
+            let Memory { proxies, coverage_requests, .. } = &mut *self.memory();
+            let request = |id, _: &Session| Some(ToProxy::Coverage(id));
+            query((&proxies.sessions, coverage_requests), WRITE_REPORTS, request, |_, _| {})
+        };
+        replies.await
+    }
+
+    /// Handles a proxy's reply.
+    pub fn report_coverage(&self, proxy: SessionId, list: CoverageList) {
+        self.memory().coverage_requests.deliver(proxy, list.request, list.entries);
     }
 
     /// Handles a proxy's reply.

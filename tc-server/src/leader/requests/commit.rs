@@ -15,6 +15,8 @@ const PHASE_TWO: Duration = Duration::from_secs(3);
 /// How long to wait for open branches before rolling back, and for unreported ones before answering that the outcome is
 /// unknown.
 const RESOLVE: Duration = Duration::from_secs(10);
+/// How much of that time a live session gets to report its branch. The rest is for the guard insert.
+const PHASE_ONE: Duration = Duration::from_secs(5);
 
 /// While this guard lives, the transaction's unreported branches get Resolve tasks.
 struct Committing {
@@ -72,6 +74,8 @@ enum Known {
     Absent,
     /// A branch is open, or may be. Holds the reason for a rollback.
     Open(String),
+    /// A live session is about to commit a registered branch.
+    InPhaseOne,
     /// The unresolved branches, each with its resource and the reason for the delay.
     Unknown(Vec<(BranchId, String, String)>),
 }
@@ -126,7 +130,8 @@ impl Leader {
     ) -> Answer {
         let mut asking: Option<Committing> = None;
         loop {
-            let unknown = match self.known(xid) {
+            let guard_at = deadline - (RESOLVE - PHASE_ONE);
+            let unknown = match self.known(xid, Instant::now() < guard_at) {
                 Known::All(branches) => {
                     failpoint::reach("tc.before_decide").await;
                     let entry = match self.decider(by) {
@@ -167,6 +172,11 @@ impl Leader {
                         answer => answer,
                     };
                 }
+                Known::InPhaseOne => {
+                    asking = None;
+                    let _ = tokio::time::timeout_at(guard_at, watch.changed()).await;
+                    continue;
+                }
                 Known::Unknown(unknown) => unknown,
             };
             match &asking {
@@ -183,7 +193,7 @@ impl Leader {
         }
     }
 
-    fn known(&self, xid: Xid) -> Known {
+    fn known(&self, xid: Xid, awaits_reports: bool) -> Known {
         self.with(|state, memory| {
             let Some(tx) = state.transaction(xid) else {
                 // Its begin may be logged just before the commit.
@@ -200,6 +210,9 @@ impl Leader {
             }
             if let Some(reason) = memory.open.request_commit(xid, &tx.tenant) {
                 return Known::Open(reason);
+            }
+            if awaits_reports && tx.registered().any(|(id, _)| memory.proxies.is_in_phase_one((xid, id))) {
+                return Known::InPhaseOne;
             }
             let is_committed = |id, resource: &str| memory.proxies.is_committed(xid, id, resource);
             let unknown: Vec<_> = tx

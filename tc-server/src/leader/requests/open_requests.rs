@@ -5,7 +5,7 @@ use crate::leader::{Leader, memory::open_branches::LATE_BEGIN, proxies::SessionI
 use crate::state::{Entry, Reporter, TOPOLOGY_FORMAT, TopologyChange};
 use atone_protocol::messages::Answer;
 use atone_protocol::open_branches::{OpenBranches, OpenKey};
-use atone_protocol::{Refusal, Xid};
+use atone_protocol::{BranchId, Refusal, Xid};
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -39,6 +39,13 @@ impl Leader {
         let mut memory = self.memory();
         memory.open.remove(key);
         memory.notify(key.0);
+    }
+
+    /// No session will report this branch as committed, so a commit resolves it by the guard insert.
+    pub fn report_unconfirmed(&self, xid: Xid, branch: BranchId) {
+        let mut memory = self.memory();
+        memory.proxies.end_phase_one((xid, branch));
+        memory.notify(xid);
     }
 
     /// Answers once every later leader would wait for this branch, which is in the table already.

@@ -5,6 +5,10 @@ use crate::leader::Leader;
 use atone_protocol::messages::{Answer, FromProxy, Request};
 use atone_protocol::{Refusal, TxStatus, Xid};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// A holder that has done nothing for this long is called idle.
+const IDLE: Duration = Duration::from_secs(1);
 
 impl Leader {
     /// Answers a tenant's request.
@@ -21,7 +25,7 @@ impl Leader {
     }
 
     /// Tells a waiter why the holder's rollback is blocked, as far as that concerns the table that it waits for. It may
-    /// have no rights on the others.
+    /// have no rights on the others. After a timeout, tells it if the holder is idle.
     pub(in crate::leader) fn explain_conflict(&self, tenant: &str, mut answer: Answer) -> Answer {
         if let Answer::Refused(Refusal::Conflict {
             key,
@@ -38,8 +42,34 @@ impl Leader {
                 let named = |cause: &&str| cause.split([' ', ':']).any(|word| word == key.table);
                 causes.find(named).unwrap_or("one of its branches cannot be undone").into()
             });
+        } else if let Answer::Refused(Refusal::Conflict {
+            holder,
+            holder_status: TxStatus::Active,
+            deadlock,
+            blocked,
+            ..
+        }) = &mut answer
+            && deadlock.is_empty()
+            && let Some(idle) = self.idle_time(*holder)
+        {
+            let seconds = idle.as_secs();
+            *blocked =
+                format!("idle for {seconds} s; it may be waiting for a connection that the waiters hold")
+                    .into();
         }
         answer
+    }
+
+    /// For how long a transaction has neither written nor waited for a lock, if that is long.
+    fn idle_time(&self, xid: Xid) -> Option<Duration> {
+        let last = self.node.read(|state| Some(state.transaction(xid)?.timeline.last()?.at))?;
+        let idle = Duration::from_millis(self.now().saturating_sub(last));
+        // The lists are searched only for a holder that is slow.
+        let is_busy = || {
+            !self.open_branches(xid).is_empty()
+                || self.waits().iter().any(|wait| wait.waiter.xid == Some(xid))
+        };
+        (idle >= IDLE && !is_busy()).then_some(idle)
     }
 
     /// Whether this message concerns another tenant's transaction.
@@ -68,12 +98,14 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         Request::Check(check) => check.xid,
         Request::CheckRead(check) => check.xid,
         Request::ListUndecided(request) => request.xid,
+        Request::WritesFailed(failed) => Some(failed.xid),
         Request::Enlistment(_) => None,
         // An open branch counts only in a transaction of its proxy's tenant.
         Request::Open(_) | Request::Close { .. } => None,
         Request::Begin { xid, .. }
         | Request::PipelinedBegin { xid, .. }
         | Request::Failed { xid, .. }
+        | Request::IsRetryable { xid }
         | Request::Commit { xid, .. }
         | Request::Rollback { xid, .. }
         | Request::StatusOf { xid } => Some(*xid),
@@ -84,9 +116,10 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
 fn xid_of_message(message: &FromProxy) -> Option<Xid> {
     match message {
         FromProxy::Request(_, request) => xid_of_request(request),
-        FromProxy::BranchReport { xid, .. } => Some(*xid),
+        FromProxy::BranchReport { xid, .. } | FromProxy::Unconfirmed((xid, _)) => Some(*xid),
         FromProxy::RowLockWait(stuck) => stuck.xid,
         FromProxy::Changes(changes) => Some(changes.xid),
+        FromProxy::WritesCommitted(committed) => Some(committed.xid),
         FromProxy::Hold(reserve) => reserve.xid,
         FromProxy::Bound(bound) => bound.xid,
         FromProxy::Details(details) => Some(details.xid),
@@ -96,6 +129,7 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
         | FromProxy::GiveUp(_)
         | FromProxy::Release(_)
         | FromProxy::Sessions(..)
+        | FromProxy::Coverage(_)
         | FromProxy::Outbox(_)
         | FromProxy::Primary(_)
         | FromProxy::Report { .. } => None,

@@ -35,7 +35,7 @@ impl Proxy {
             TargetRequest::Xa { xid: of.0, branch: of.1, resource, lineage, session: of.1.as_u64() };
         let answer = self.call(Request::Target(register), BUDGET).await;
         if !matches!(answer, Some(Answer::Registered(_))) {
-            return self.give_up(connection, of, answer).await;
+            return self.give_up(connection, (of, database), answer).await;
         }
         self.stall().await;
         let prepared = connection.prepare_with(of, images).await;

@@ -163,7 +163,7 @@ mod tests {
         for sql in [
             "SELECT 1, atone_begin()",
             "SELECT atone_begin() + 1",
-            "SELECT atone_begin(1,2,3)",
+            "SELECT atone_begin(1,2,3,4)",
             "SELECT atone_begin('a' 'b')",
             "SELECT atone_begin('a',)",
             "SELECT atone_join()",

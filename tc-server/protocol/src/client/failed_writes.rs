@@ -1,0 +1,30 @@
+//! The client's calls for failed writes and their repetitions.
+
+use super::{CallError, Client, Outgoing, TIMEOUT, open_branches::CLOSE_TIMEOUT};
+use crate::Xid;
+use crate::convert::proxy_to_wire;
+use crate::failed_writes::{WritesCommitted, WritesFailed};
+use crate::messages::{Answer, FromProxy, Request};
+
+impl Client {
+    /// Returns once these writes can no longer be left out of a commit. During an outage that may take minutes.
+    pub async fn writes_failed(&self, failed: WritesFailed) {
+        let xid = failed.xid;
+        if let Err(error) = self.call(Request::WritesFailed(failed), CLOSE_TIMEOUT).await {
+            tracing::debug!(%xid, %error, "failed writes were not recorded");
+        }
+    }
+
+    /// Reports writes that may be repetitions. It is not awaited.
+    pub fn report_writes(&self, committed: WritesCommitted) {
+        let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::WritesCommitted(committed))));
+    }
+
+    /// Whether a transaction is wholly undone, and had writes that failed only because of other transactions.
+    pub async fn is_retryable(&self, xid: Xid) -> Result<bool, CallError> {
+        match self.call(Request::IsRetryable { xid }, TIMEOUT).await? {
+            Answer::Retryable(is_retryable) => Ok(is_retryable),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+}

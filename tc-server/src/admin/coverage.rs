@@ -1,0 +1,70 @@
+//! The coverage report: the writes of all proxies by table, with and without an xid.
+
+use super::transactions::JsonResult;
+use super::{SharedAdmin, limit, parameters};
+use crate::api;
+use crate::leader::FromProxies;
+use atone_protocol::{activity::truncate, coverage::CoverageEntry, enlistment::enlisted_name};
+use axum::Json;
+use axum::extract::{RawQuery, State as Shared};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+pub(super) const QUERY: &[&str] = &["database", "table", "account", "limit"];
+
+pub(super) async fn report(
+    Shared(admin): Shared<SharedAdmin>,
+    RawQuery(query): RawQuery,
+) -> JsonResult<api::Coverage> {
+    let leader = admin.leader()?;
+    let parameters = parameters(query, QUERY)?;
+    let limit = limit(&parameters, 100)?;
+    let is = |name: &str, value: &str| parameters.get(name).is_none_or(|wanted| wanted == value);
+    let table = parameters.get("table").map(|name| enlisted_name(name));
+    let FromProxies { mut found, missing } = leader.coverage().await;
+    found.retain(|entry| is("database", &entry.resource) && is("account", &entry.account));
+    found.retain(|entry| table.as_ref().is_none_or(|table| *table == entry.table));
+    let mut tables = by_table(found);
+    // A proxy without a lease also counts writes to tables that no global transaction uses.
+    leader.node().read(|state| {
+        tables.retain(|table| {
+            let is_enlisted = state
+                .enlistments()
+                .get(&table.resource)
+                .is_some_and(|set| set.tables.contains_key(&table.table));
+            is_enlisted || table.counts.tagged > 0 || table.counts.refused > 0
+        });
+    });
+    tables.iter_mut().for_each(|table| table.statements.truncate(limit));
+    Ok(Json(api::Coverage { tables, missing_proxies: missing }))
+}
+
+/// Adds up the entries of all proxies. What is not protected comes first.
+fn by_table(entries: Vec<CoverageEntry>) -> Vec<api::TableCoverage> {
+    let mut tables: BTreeMap<_, (api::WriteCounts, BTreeMap<_, api::StatementCoverage>)> = BTreeMap::new();
+    for CoverageEntry { resource, table, account, statement, tagged, untagged, refused, idle_ms } in entries {
+        let (total, statements) = tables.entry((truncate(resource), truncate(table))).or_default();
+        let one = statements.entry((truncate(account), truncate(statement))).or_insert_with_key(
+            |(account, statement)| api::StatementCoverage {
+                account: account.clone(),
+                statement: statement.clone(),
+                idle_ms,
+                ..Default::default()
+            },
+        );
+        one.idle_ms = one.idle_ms.min(idle_ms);
+        for counts in [total, &mut one.counts] {
+            counts.tagged = counts.tagged.saturating_add(tagged);
+            counts.untagged = counts.untagged.saturating_add(untagged);
+            counts.refused = counts.refused.saturating_add(refused);
+        }
+    }
+    let rank = |counts: &api::WriteCounts| Reverse((counts.untagged, counts.refused, counts.tagged));
+    let mut tables = Vec::from_iter(tables.into_iter().map(|((resource, table), (counts, statements))| {
+        let mut statements: Vec<_> = statements.into_values().collect();
+        statements.sort_by_key(|statement| rank(&statement.counts));
+        api::TableCoverage { resource, table, counts, statements }
+    }));
+    tables.sort_by_key(|table| rank(&table.counts));
+    tables
+}

@@ -1,0 +1,67 @@
+//! `atone coverage`: which writes run in global transactions, and which do not.
+
+use super::Shown;
+use super::http::{CallError, Server};
+use super::table::{cell, duration, missing_proxies, table};
+use crate::api;
+use clap::Args;
+
+#[derive(Debug, Args)]
+pub(super) struct Coverage {
+    /// Only in this database (the name in the proxy's configuration).
+    #[arg(long)]
+    database: Option<String>,
+    /// Only of this table.
+    #[arg(long)]
+    table: Option<String>,
+    /// Only of this database account.
+    #[arg(long)]
+    account: Option<String>,
+    /// Maximum number of statements for each table.
+    #[arg(long, default_value_t = 100)]
+    limit: u32,
+}
+
+impl Coverage {
+    pub(super) fn run(&self, server: &Server) -> Result<Shown, CallError> {
+        let limit = self.limit.to_string();
+        let query = [
+            ("database", self.database.as_deref()),
+            ("table", self.table.as_deref()),
+            ("account", self.account.as_deref()),
+            ("limit", Some(limit.as_str())),
+        ];
+        Ok(server.get("/v1/coverage", &query)?.show(report))
+    }
+}
+
+fn report(answer: &api::Coverage) -> String {
+    let rows = answer.tables.iter().flat_map(|table| table.statements.iter().map(move |one| (table, one)));
+    let text = table(
+        &Vec::from_iter(rows),
+        "no global transaction has written",
+        &[
+            ("resource", |(table, _)| cell(&table.resource)),
+            ("table", |(table, _)| cell(&table.table)),
+            ("account", |(_, one)| cell(&one.account)),
+            ("untagged", |(_, one)| cell(&one.counts.untagged)),
+            ("refused", |(_, one)| cell(&one.counts.refused)),
+            ("tagged", |(_, one)| cell(&one.counts.tagged)),
+            ("last", |(_, one)| format!("{} ago", duration(one.idle_ms))),
+            (
+                "statement",
+                |(_, one)| if one.statement.is_empty() { "(others)".into() } else { cell(&one.statement) },
+            ),
+        ],
+    );
+    let unprotected = answer.tables.iter().filter(|table| table.counts.untagged > 0).count();
+    let summary = match unprotected {
+        _ if answer.tables.is_empty() => String::new(),
+        0 => "no table has untagged writes\n".to_owned(),
+        _ => format!(
+            "{unprotected} of {} tables have untagged writes, which no rollback undoes\n",
+            answer.tables.len()
+        ),
+    };
+    text + &summary + &missing_proxies(&answer.missing_proxies)
+}

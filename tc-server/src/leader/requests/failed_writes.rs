@@ -1,0 +1,37 @@
+//! Logs the failed writes that proxies report, and their repetitions.
+
+use crate::leader::{Leader, memory::open_branches::LATE_BEGIN};
+use crate::state::{Entry, FAILED_WRITES_FORMAT};
+use atone_protocol::failed_writes::{WritesCommitted, WritesFailed};
+use atone_protocol::messages::Answer;
+use atone_protocol::{Refusal, TxStatus};
+
+impl Leader {
+    pub(super) async fn writes_failed(&self, failed: WritesFailed) -> Answer {
+        let xid = failed.xid;
+        let (status, is_accepted) =
+            self.node.read(|state| (state.status(xid), self.accepted.tenant_of(xid).is_some()));
+        match status {
+            Some((TxStatus::Active, _)) => {}
+            Some(_) => return Answer::Done,
+            None if is_accepted => {}
+            // A proxy may still bring its begin, and the transaction would commit without these writes.
+            None if u128::from(xid.begun_ms().abs_diff(self.now())) < LATE_BEGIN.as_millis() => {
+                return Answer::Unavailable(Refusal::Unknown.to_string());
+            }
+            None => {}
+        }
+        self.propose_in(FAILED_WRITES_FORMAT, Entry::WritesFailed(failed)).await
+    }
+
+    /// Logs a repetition ahead of any later commit.
+    pub fn report_writes(&self, committed: WritesCommitted) {
+        let repeats = self.node.read(|state| {
+            state.failed_writes(committed.xid).any(|write| committed.writes.contains(&write.id))
+        });
+        if repeats {
+            // If it is not logged, the transaction rolls back.
+            drop(self.proposer.propose_later(Entry::WritesRepeated(committed)));
+        }
+    }
+}

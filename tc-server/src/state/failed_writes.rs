@@ -1,0 +1,111 @@
+//! The failed writes of transactions. While one has not been repeated, a commit rolls back.
+
+use super::{Branch, Effects, EventKind, Key, Kind, Reply, State};
+use atone_protocol::failed_writes::{Cause, FailedWrite, MAX_WRITES, WritesCommitted, WritesFailed};
+use atone_protocol::{TxStatus, Xid};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The first format with failed writes.
+pub const FAILED_WRITES_FORMAT: u8 = 7;
+
+/// By transaction, each with the sequence number of the first branch that can repeat it. No list is empty.
+pub type FailedWrites = BTreeMap<Xid, Vec<(FailedWrite, u64)>>;
+
+fn describe(FailedWrite { resource, statement, cause, .. }: &FailedWrite) -> String {
+    format!("a write on {resource} failed ({}) and was not repeated: {statement}", cause.as_str())
+}
+
+impl State {
+    /// All failed writes, for a snapshot.
+    pub fn all_failed_writes(&self) -> &FailedWrites {
+        &self.failed_writes
+    }
+
+    /// Completes a state that was read from a snapshot.
+    pub fn add_failed_writes(&mut self, all: FailedWrites) {
+        self.failed_writes = all;
+    }
+
+    /// The writes that have not been repeated. After a rollback, only one of each cause is retained.
+    pub fn failed_writes(&self, xid: Xid) -> impl Iterator<Item = &FailedWrite> + Clone {
+        self.failed_writes.get(&xid).into_iter().flatten().map(|(write, _)| write)
+    }
+
+    /// Whether the transaction is wholly undone, and a new attempt may get further.
+    pub fn is_retryable(&self, xid: Xid) -> bool {
+        let mut causes = self.failed_writes(xid).map(|write| write.cause);
+        self.transaction(xid).is_some_and(|tx| tx.status() == TxStatus::RolledBack)
+            && causes.clone().any(Cause::is_contention)
+            && causes.all(|cause| cause != Cause::Refused)
+    }
+
+    /// Why the transaction cannot commit now, if a failed write is the reason.
+    pub(super) fn unrepeated(&self, xid: Xid) -> Option<String> {
+        self.failed_writes(xid).next().map(describe)
+    }
+
+    pub(super) fn writes_failed(&mut self, failed: WritesFailed, effects: &mut Effects) -> Reply {
+        let WritesFailed { xid, branch, writes } = failed;
+        let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
+        // A saga's step is called again, or fails, as a whole.
+        let is_tracked = tx.decision.is_none() && tx.saga_steps().next().is_none();
+        let next = tx.next_sequence;
+        if let Some(branch) = branch {
+            let reply = self.failed(xid, branch, is_tracked && !writes.is_empty(), effects);
+            if reply != Reply::Done {
+                return reply;
+            }
+        }
+        let mut is_first = true;
+        for write in writes.into_iter().filter(|_| is_tracked) {
+            let known = self.failed_writes.entry(xid).or_default();
+            if let Some((_, first)) = known.iter_mut().find(|(known, _)| *known == write) {
+                *first = next;
+                continue;
+            }
+            let reason = describe(&write);
+            if known.len() >= MAX_WRITES {
+                return self.set_rollback_only(xid, reason);
+            }
+            if let Some(tx) = self.transactions.get_mut(&xid).filter(|_| std::mem::take(&mut is_first)) {
+                let detail = format!("{} on {}: {}", write.cause.as_str(), write.resource, write.statement);
+                Arc::make_mut(tx).record_event(self.clock, EventKind::Failed, None, &detail);
+            }
+            known.push((write, next));
+        }
+        Reply::Done
+    }
+
+    pub(super) fn writes_repeated(&mut self, committed: &WritesCommitted) -> Reply {
+        let WritesCommitted { xid, branch, resource, writes } = committed;
+        let (Some(tx), Some(failed)) = (self.transactions.get(xid), self.failed_writes.get_mut(xid)) else {
+            return Reply::Done;
+        };
+        // An XA branch has no keys.
+        let has_locked = |key: Key| {
+            let locks = |branch: &Branch| branch.kind == Kind::Xa || branch.needs(&key);
+            tx.registered().any(|(_, branch)| branch.resource == *resource && locks(branch))
+        };
+        // The report of an earlier branch may come late, through another proxy.
+        let sequence = branch.map_or(u64::MAX, |id| tx.branch(id).map_or(0, |branch| branch.sequence));
+        let is_repeated = |(write, first): &(FailedWrite, u64)| {
+            write.resource == *resource
+                && sequence >= *first
+                && writes.contains(&write.id)
+                && write.key.clone().map(Key::from).is_none_or(has_locked)
+        };
+        failed.retain(|write| tx.decision.is_some() || !is_repeated(write));
+        if failed.is_empty() {
+            self.failed_writes.remove(xid);
+        }
+        Reply::Done
+    }
+
+    /// Drops what [`Self::is_retryable`] does not need, because a finished transaction is retained for long.
+    pub(super) fn shrink_failed_writes(&mut self, xid: Xid) {
+        let Some(failed) = self.failed_writes.get_mut(&xid) else { return };
+        failed.sort_by_key(|(write, _)| write.cause as u8);
+        failed.dedup_by_key(|(write, _)| write.cause);
+    }
+}
