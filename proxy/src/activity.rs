@@ -93,6 +93,10 @@ impl Activity {
         self.state().origin.account = truncate(String::from_utf8_lossy(name).into_owned());
     }
 
+    pub fn account(&self) -> String {
+        self.state().origin.account.clone()
+    }
+
     /// Records what the session does next, and in which global transaction.
     pub fn set_phase(&self, phase: Phase, xid: Option<Xid>) {
         let mut state = self.state();

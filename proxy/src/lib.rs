@@ -13,7 +13,7 @@
 //! | `outbox` | Delivery of the messages in an outbox |
 //! | `phase_two` | Undo, clean-up and inspection of branches |
 //! | `backend` | The service account: catalog, undo table, primary |
-//! | `activity` | What each session is doing, for operators |
+//! | `activity`, `write_counts` | What each session is doing, and which writes have an xid, for operators |
 //! | `net`, `wire` | Sockets and protocol codecs |
 
 // The compiler follows a session's nested futures to prove that they are `Send`.
@@ -36,6 +36,7 @@ mod resource;
 mod tasks;
 mod txn;
 mod wire;
+mod write_counts;
 
 pub use app::{check::run as check_tables, doctor::run as doctor, recovery::run as recover, run};
 pub use config::{Config, Flags};

@@ -67,6 +67,15 @@ try {
   await sees("waiting");
   assert(await button("Kill").first().isDisabled());
   await screenshot("sessions");
+  await open("Coverage");
+  await sees("tables have untagged writes");
+  const untagged = page.getByRole("row").filter({ hasText: "DELETE FROM item WHERE id = (SELECT ? AS `<img src=x>`)" });
+  assert.deepEqual((await untagged.getByRole("cell").allTextContents()).slice(0, 3), ["1", "0", "0"]);
+  assert.equal(await page.locator("main img").count(), 0);
+  await sees("UPDATE item SET note = ? WHERE id = ?");
+  await screenshot("coverage");
+  await page.getByLabel("Table").fill("nothing");
+  await sees("no write matches");
   await open("Messages");
   const message = page.getByRole("row").filter({ hasText: MARKUP });
   await message.getByText("HTTP 500").waitFor();

@@ -67,6 +67,9 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     for listed in &coverage.unknown_excluded {
         lines.push(format!("note  database '{name}': exclude_tables: no table is named {listed}"));
     }
+    for listed in &coverage.unknown_required {
+        lines.push(format!("note  database '{name}': require_xid: no table is named {listed}"));
+    }
     for Suggestion { table, reason } in &coverage.suggested_excluded {
         lines.push(format!("note  database '{name}': add {table} to exclude_tables: {reason}"));
     }

@@ -58,6 +58,10 @@ impl Coordinators {
         client.set_session_handler(Box::new(move |request| {
             sessions.answer(request, |resource| own.borrow().contains_key(resource))
         }));
+        let own = now.clone();
+        client.set_coverage_handler(Box::new(move || {
+            own.borrow().values().flat_map(|backend| backend.write_counts().list(backend.name())).collect()
+        }));
         let (coordinator, own) = (client.downgrade(), now.clone());
         client.set_outbox_handler(Box::new(move |request| {
             if let Some(coordinator) = coordinator() {

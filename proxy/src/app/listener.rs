@@ -214,9 +214,11 @@ impl Listener {
         let (request, arrival) = entry.request(client, origin).await?;
         let applicant = match request {
             Request::Session(applicant) => applicant,
-            Request::Cancel(key) => {
+            Request::Cancel(key, mut client) => {
                 let owner = self.shared.sibling(entry, |frontend| frontend.cancels.knows(&key));
                 owner.as_ref().map_or(entry, |(_, frontend)| frontend).cancels.forward(&key).await;
+                // libpq reports an error unless TLS is shut down.
+                client.close().await;
                 return None;
             }
         };

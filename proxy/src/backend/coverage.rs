@@ -30,6 +30,8 @@ pub struct Coverage {
     pub excluded: Vec<String>,
     /// Its entries that name no table.
     pub unknown_excluded: Vec<String>,
+    /// The entries of `require_xid` that name no table.
+    pub unknown_required: Vec<String>,
     /// Tables of well-known libraries that belong in it.
     pub suggested_excluded: Vec<Suggestion>,
     /// PostgreSQL: tables whose triggers' writes are found by scans.
@@ -92,7 +94,7 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
     let by_name: BTreeMap<&str, &Entry> = entries.iter().map(|entry| (entry.name.as_str(), entry)).collect();
     let catalog = Catalog { by_name, dialect: account.dialect, rules };
     let names = || catalog.by_name.keys();
-    let is_unknown = |listed: &&String| !names().any(|name| WriteRules::names(listed, name));
+    let is_unknown = |listed: &&str| !names().any(|name| WriteRules::names(listed, name));
     let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
     Ok(Coverage {
         tables: entries.len(),
@@ -110,7 +112,14 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
             .filter(|name| !rules.excludes(name))
             .filter_map(|name| Suggestion::of(name))
             .collect(),
-        unknown_excluded: rules.excluded().iter().filter(is_unknown).cloned().collect(),
+        unknown_excluded: rules
+            .excluded()
+            .iter()
+            .map(String::as_str)
+            .filter(is_unknown)
+            .map(str::to_owned)
+            .collect(),
+        unknown_required: rules.required_tables().filter(is_unknown).map(str::to_owned).collect(),
     })
 }
 

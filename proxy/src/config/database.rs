@@ -37,9 +37,9 @@ pub struct Database {
     /// What becomes of a write whose trace names a committed transaction.
     #[serde(default)]
     late_writes: LateWrites,
-    /// Accounts whose writes outside global transactions are refused.
+    /// Accounts and tables whose writes outside global transactions are refused.
     #[serde(default)]
-    require_xid: Vec<String>,
+    require_xid: Vec<super::write_rules::Required>,
     /// Tables that are never locked or undone.
     #[serde(default)]
     exclude_tables: Vec<String>,
@@ -292,7 +292,7 @@ impl Database {
         WriteRules {
             refuse_all: self.local_writes == Some(LocalWrites::Refuse),
             refuses_late_writes: self.late_writes == LateWrites::Refuse,
-            accounts: self.require_xid.clone(),
+            required: self.require_xid.clone(),
             excluded: self.exclude_tables.clone(),
             counters: self.counters.clone(),
         }

@@ -27,6 +27,20 @@ pub struct Gateway {
     /// The largest response that is held back until the decision.
     #[serde(default = "default_max_response")]
     pub max_response_bytes: usize,
+    /// A write that fails because of Atone prevents the commit, unless the application repeats it.
+    #[serde(default = "default_strict")]
+    pub strict: bool,
+    /// What the JSON body of a successful response must say, for a commit.
+    #[serde(default)]
+    pub success: Vec<Success>,
+    /// How often a request is sent again after it was undone because of a deadlock or lock timeout.
+    #[serde(default)]
+    pub retries: u8,
+    /// The largest request body that is kept for a retry.
+    #[serde(default = "default_max_retry")]
+    pub max_retry_bytes: usize,
+    /// The most requests that are in a transaction at once. Further ones wait.
+    pub max_concurrency: Option<u32>,
     /// The most client connections. Further ones wait in the listen backlog.
     #[serde(default = "default_max_connections")]
     pub max_connections: u32,
@@ -39,6 +53,14 @@ pub struct Gateway {
 
 fn default_timeout() -> u64 {
     30_000
+}
+
+fn default_strict() -> bool {
+    true
+}
+
+fn default_max_retry() -> usize {
+    1 << 20
 }
 
 fn default_max_response() -> usize {
@@ -71,10 +93,48 @@ impl Gateway {
         if self.max_connections == 0 {
             return wrong("max_connections: must be at least 1");
         }
+        if self.max_concurrency == Some(0) {
+            return wrong("max_concurrency: must be at least 1; leave it out for no limit");
+        }
+        if self.retries > 10 {
+            return wrong("retries: must be 0 to 10");
+        }
+        if self.retries > 0 && !self.strict {
+            return wrong("retries: needs strict = true, which records the deadlocks and lock timeouts");
+        }
+        if let Some(why) = self.success.iter().find_map(Success::problem) {
+            return wrong(&format!("success: {why}"));
+        }
         if self.upstream.is_at(self.listen) {
             return wrong("upstream: is the gateway's own address; give the application's");
         }
         self.tenant(None).map(drop)
+    }
+}
+
+/// A condition on a response's JSON body.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Success {
+    /// A JSON pointer (RFC 6901).
+    pub pointer: String,
+    /// The values there that mean success.
+    #[serde(default)]
+    pub values: Vec<serde_json::Value>,
+    /// Or there must be no value.
+    #[serde(default)]
+    pub absent: bool,
+    /// The requests that it applies to. Empty: all.
+    #[serde(default)]
+    pub routes: Vec<Route>,
+}
+
+impl Success {
+    fn problem(&self) -> Option<&'static str> {
+        if !self.pointer.starts_with('/') {
+            return Some("pointer must start with /, as in \"/code\"");
+        }
+        (self.absent != self.values.is_empty()).then_some("give either values = […] or absent = true")
     }
 }
 
@@ -262,6 +322,12 @@ mod tests {
             ("upstream = 'app:3000'", "host:port"),
             ("upstream = 'http://localhost:8080'", "own address"),
             ("timeout_ms = 0", "timeout_ms"),
+            ("max_concurrency = 0", "max_concurrency"),
+            ("retries = 1\nstrict = false", "needs strict"),
+            ("success = [{ pointer = 'code', values = [0] }]", "must start with /"),
+            ("success = [{ pointer = '/code' }]", "either values"),
+            ("success = [{ pointer = '/code', values = [0], absent = true }]", "either values"),
+            ("success = [{ pointer = '/code', value = 0 }]", "unknown field"),
             ("time_out = 1", "unknown field"),
         ] {
             assert!(error(keys).unwrap_err().contains(expected), "{keys}: {:?}", error(keys));

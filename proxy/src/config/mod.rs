@@ -15,7 +15,7 @@ pub use atone_protocol::address::Networks;
 pub use counter::{Counter, Direction};
 pub use database::{Access, Account, Database, Dialect, Mode, OwnerPolicy};
 pub use flags::Flags;
-pub use gateway::Gateway;
+pub use gateway::{Gateway, Success};
 pub use server_tls::{ServerTls, SslMode};
 pub use write_rules::WriteRules;
 

@@ -1,6 +1,7 @@
 //! Which writes need a global transaction, and which tables stay outside all of them.
 
 use super::counter::{self, Counter};
+use serde::Deserialize;
 
 /// The rules of one database.
 #[derive(Debug, Clone, Default)]
@@ -10,10 +11,43 @@ pub struct WriteRules {
     /// `late_writes = "refuse"`.
     pub refuses_late_writes: bool,
     /// `require_xid`.
-    pub(super) accounts: Vec<String>,
+    pub(super) required: Vec<Required>,
     /// `exclude_tables`.
     pub(super) excluded: Vec<String>,
     pub counters: Vec<Counter>,
+}
+
+/// An entry of `require_xid`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(untagged, expecting = "expected an account, or { table = \"name\" } with an optional account")]
+pub(super) enum Required {
+    /// All writes of an account.
+    Account(String),
+    Table(RequiredTable),
+}
+
+/// The writes to a table, by one account or by all.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RequiredTable {
+    table: String,
+    account: Option<String>,
+}
+
+impl Required {
+    fn account(&self) -> Option<&str> {
+        match self {
+            Self::Account(account) => Some(account),
+            Self::Table(table) => table.account.as_deref(),
+        }
+    }
+
+    fn table(&self) -> Option<&str> {
+        match self {
+            Self::Account(_) => None,
+            Self::Table(table) => Some(&table.table),
+        }
+    }
 }
 
 pub(super) fn is_name(name: &str) -> bool {
@@ -23,15 +57,17 @@ pub(super) fn is_name(name: &str) -> bool {
 impl WriteRules {
     pub(super) fn check(&self) -> Result<(), String> {
         counter::check(&self.counters)?;
-        if let Some(table) = self.excluded.iter().find(|table| !table.splitn(2, '.').all(is_name)) {
+        let excluded = self.excluded.iter().map(|table| ("exclude_tables", table.as_str()));
+        let mut tables = excluded.chain(self.required_tables().map(|table| ("require_xid", table)));
+        if let Some((key, table)) = tables.find(|(_, table)| !table.splitn(2, '.').all(is_name)) {
             return Err(format!(
-                "exclude_tables: {table:?} is not a name; write table or schema.table, without quotes or wildcards"
+                "{key}: {table:?} is not a name; write table or schema.table, without quotes or wildcards"
             ));
         }
-        let is_account = |account: &&String| {
+        let is_account = |account: &&str| {
             is_name(account.rsplit_once('@').map_or(account, |(user, _)| user)) && !account.contains('\'')
         };
-        match self.accounts.iter().find(|account| !is_account(account)) {
+        match self.required.iter().filter_map(Required::account).find(|account| !is_account(account)) {
             Some(account) => Err(format!(
                 "require_xid: {account:?} is not an account name; for all accounts, set local_writes = \"refuse\""
             )),
@@ -39,14 +75,32 @@ impl WriteRules {
         }
     }
 
-    /// Whether any account needs an xid to write.
+    /// Whether any account needs an xid for any write.
     pub fn may_require_xid(&self) -> bool {
-        self.refuse_all || !self.accounts.is_empty()
+        self.refuse_all || !self.required.is_empty()
     }
 
-    /// Whether this account needs an xid to write.
+    /// Whether this account needs an xid for all its writes.
     pub fn requires_xid(&self, account: &str) -> bool {
-        self.refuse_all || self.accounts.iter().any(|listed| listed == account)
+        self.refuse_all
+            || self.required.iter().any(|one| one.table().is_none() && one.account() == Some(account))
+    }
+
+    /// The tables that `require_xid` names, as it lists them.
+    pub fn required_tables(&self) -> impl Iterator<Item = &str> {
+        self.required.iter().filter_map(Required::table)
+    }
+
+    /// Those that concern this account.
+    pub fn tables_required_of<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a str> {
+        let own =
+            self.required.iter().filter(move |one| one.account().is_none_or(|listed| listed == account));
+        own.filter_map(Required::table)
+    }
+
+    /// Whether `require_xid` names `schema.table`, for any account.
+    pub fn may_require_xid_in(&self, table: &str) -> bool {
+        self.required_tables().any(|listed| Self::names(listed, table))
     }
 
     /// The tables as the configuration lists them.
@@ -60,7 +114,7 @@ impl WriteRules {
             || !table.starts_with("atone.") && self.excluded.iter().any(|listed| Self::names(listed, table))
     }
 
-    /// Whether an entry of `exclude_tables` means `schema.table`.
+    /// Whether a listed table means `schema.table`.
     pub fn names(listed: &str, table: &str) -> bool {
         listed == table || table.split_once('.').is_some_and(|(_, name)| name == listed)
     }
@@ -72,7 +126,8 @@ mod tests {
 
     fn rules(accounts: &[&str], excluded: &[&str]) -> WriteRules {
         let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        WriteRules { accounts: owned(accounts), excluded: owned(excluded), ..WriteRules::default() }
+        let required = accounts.iter().map(|account| Required::Account((*account).to_owned())).collect();
+        WriteRules { required, excluded: owned(excluded), ..WriteRules::default() }
     }
 
     #[test]

@@ -4,14 +4,18 @@
 //! |---|---|
 //! | `listener` | Accepts HTTP/1.1 and HTTP/2 connections |
 //! | `transaction` | Begins, forwards and decides |
+//! | `verdict` | Reads success or failure from a response |
+//! | `replay` | Keeps a request for a retry |
 //! | `carriers` | The headers that carry an xid |
 //! | `upstream` | Forwards a request to the application |
 
 mod carriers;
 mod grpc_web;
 mod listener;
+mod replay;
 mod transaction;
 mod upstream;
+mod verdict;
 
 pub use listener::serve;
 
@@ -28,6 +32,7 @@ use axum::{
 use hyper::{Request, StatusCode};
 use serde_json::json;
 use std::{net::SocketAddr, sync::Arc};
+use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 use upstream::Upstream;
 
@@ -37,6 +42,8 @@ pub struct Gateway {
     upstream: Upstream,
     coordinator: Client,
     metrics: Arc<GatewayMetrics>,
+    /// `max_concurrency`.
+    turns: Semaphore,
     /// Its connections and undecided transactions, which a shutdown waits for.
     work: TaskTracker,
 }
@@ -48,7 +55,9 @@ impl Gateway {
         metrics: Arc<GatewayMetrics>,
         work: TaskTracker,
     ) -> Self {
-        Self { upstream: Upstream::new(&config), config, coordinator, metrics, work }
+        let turns =
+            Semaphore::new(config.max_concurrency.map_or(Semaphore::MAX_PERMITS, |limit| limit as usize));
+        Self { upstream: Upstream::new(&config), turns, config, coordinator, metrics, work }
     }
 
     async fn handle(self: Arc<Self>, client: SocketAddr, mut request: Request<Body>) -> Response {

@@ -1,10 +1,7 @@
 //! One request in its own global transaction. The client gets no response before the decision.
 
-use super::{
-    Gateway, carriers, error,
-    upstream::{Complete, Failure},
-};
-use crate::{ids, metrics::gateway::Outcome, tasks};
+use super::{Gateway, carriers, error, replay::Replay, upstream::Failure, verdict::failure_of};
+use crate::{config::Success, ids, metrics::gateway::Outcome, tasks};
 use atone_protocol::{
     CallError, Refusal, TxStatus, Xid,
     activity::{Details, Origin},
@@ -28,6 +25,8 @@ use tokio::sync::oneshot;
 
 /// How long a response waits for the undo, so that the client's next request finds the old rows.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
+/// A retry ranks as old as its first attempt, up to this age, so that it is not the deadlock victim again.
+const MAX_SENIORITY: Duration = Duration::from_secs(20);
 const STATUS: HeaderName = HeaderName::from_static("atone-status");
 /// Who decides, in the transaction's timeline.
 const DECIDER: &str = "the gateway";
@@ -39,11 +38,13 @@ pub async fn run(
     client: SocketAddr,
     request: Request<Body>,
 ) -> Response {
-    let (done, response) = oneshot::channel();
+    let (mut done, response) = oneshot::channel();
     let work = gateway.work.clone();
     let task = async move {
         let started = Instant::now();
-        let (outcome, response) = transact(&gateway, &name, client, request).await;
+        let Some((outcome, response)) = serve(&gateway, &name, client, request, &mut done).await else {
+            return gateway.metrics.count(Outcome::NotBegun);
+        };
         gateway.metrics.count(outcome);
         gateway.metrics.transactions.observe(started.elapsed());
         // Nobody listens if the client has gone.
@@ -53,26 +54,84 @@ pub async fn run(
     response.await.unwrap_or_else(|_| error(StatusCode::INTERNAL_SERVER_ERROR, "the gateway failed"))
 }
 
-async fn transact(
+/// Queues the request, and runs its attempts. `None`: the client has gone before the first.
+async fn serve(
     gateway: &Gateway,
     name: &str,
     client: SocketAddr,
+    request: Request<Body>,
+    done: &mut oneshot::Sender<Response>,
+) -> Option<(Outcome, Response)> {
+    let config = &gateway.config;
+    let applies = |rule: &&Success| {
+        rule.routes.is_empty()
+            || rule.routes.iter().any(|route| route.matches(request.method(), request.uri().path()))
+    };
+    let rules = Vec::from_iter(config.success.iter().filter(applies).cloned());
+    let admit = async {
+        let request = match config.retries {
+            0 => Replay::once(request),
+            _ => Replay::read(request, config.max_retry_bytes).await.ok()?,
+        };
+        Some((request, gateway.turns.acquire().await.ok()?))
+    };
+    let admitted = tokio::select! {
+        biased;
+        admitted = tokio::time::timeout(Duration::from_millis(config.timeout_ms), admit) => admitted,
+        () = done.closed() => return None,
+    };
+    let (mut request, _turn) = match admitted {
+        Ok(Some(admitted)) => admitted,
+        Ok(None) => {
+            return Some(not_begun(StatusCode::BAD_REQUEST, "the request's body is incomplete", ids::xid()));
+        }
+        Err(_) => {
+            let text = "the request did not get its turn, or its body did not arrive, within timeout_ms; it was not forwarded";
+            return Some(not_begun(StatusCode::SERVICE_UNAVAILABLE, text, ids::xid()));
+        }
+    };
+    let (first, mut retries) = (Instant::now(), config.retries);
+    loop {
+        let xid = ids::xid_of_age(first.elapsed().min(MAX_SENIORITY)).with_strictness(config.strict);
+        let (outcome, response) = transact(gateway, (xid, name), client, request.request(), &rules).await;
+        let may_retry = matches!(outcome, Outcome::RolledBack | Outcome::CommitRefused)
+            && retries > 0
+            && request.is_repeatable()
+            && !done.is_closed();
+        if !may_retry || gateway.coordinator.is_retryable(xid).await != Ok(true) {
+            return Some((outcome, response));
+        }
+        retries -= 1;
+        gateway.metrics.retries.inc();
+    }
+}
+
+fn not_begun(code: StatusCode, text: &str, xid: Xid) -> (Outcome, Response) {
+    (Outcome::NotBegun, failed(code, text, xid, "not_begun"))
+}
+
+/// One attempt.
+async fn transact(
+    gateway: &Gateway,
+    (xid, name): (Xid, &str),
+    client: SocketAddr,
     mut request: Request<Body>,
+    rules: &[Success],
 ) -> (Outcome, Response) {
-    let (xid, timeout) = (ids::xid(), Duration::from_millis(gateway.config.timeout_ms));
+    let timeout = Duration::from_millis(gateway.config.timeout_ms);
     let deadline = tokio::time::Instant::now() + timeout;
     carriers::put_xid(request.headers_mut(), xid);
     if let Err(error) = gateway.coordinator.begin_pipelined(xid, name, timeout).await {
         tracing::warn!(%error, "the gateway cannot begin a global transaction");
         let text = "cannot begin a global transaction; the request was not forwarded";
-        return (Outcome::NotBegun, failed(StatusCode::SERVICE_UNAVAILABLE, text, xid, "not_begun"));
+        return not_begun(StatusCode::SERVICE_UNAVAILABLE, text, xid);
     }
     let traceparent = request.headers()[carriers::TRACEPARENT].to_str().unwrap_or_default().to_owned();
     let origin = Origin { client: client.to_string(), traceparent, ..Origin::default() };
     gateway.coordinator.report_details(Details { xid, branch: None, origin, elapsed: Duration::ZERO });
     let fetch = gateway.upstream.fetch(request, gateway.config.max_response_bytes);
     match tokio::time::timeout_at(deadline, fetch).await.unwrap_or(Err(Failure::Timeout)) {
-        Ok(complete) => match failure_of(&complete) {
+        Ok(mut complete) => match failure_of(&mut complete, rules, gateway.config.max_response_bytes).await {
             None => commit(gateway, xid, complete.response).await,
             Some(reason) => {
                 let status = roll_back(gateway, xid, &reason).await;
@@ -85,16 +144,6 @@ async fn transact(
             (Outcome::UpstreamFailed, failed(failure.status(), &reason, xid, status))
         }
     }
-}
-
-/// The reason for a rollback, if the response reports a failure.
-fn failure_of(Complete { response, grpc_status }: &Complete) -> Option<String> {
-    let status = response.status();
-    if !status.is_success() && !status.is_redirection() {
-        return Some(format!("the upstream answered {}", status.as_u16()));
-    }
-    let code = grpc_status.as_ref().filter(|code| *code != "0")?;
-    Some(format!("the upstream answered with gRPC status {}", code.to_str().unwrap_or("?")))
 }
 
 async fn commit(gateway: &Gateway, xid: Xid, response: Response) -> (Outcome, Response) {

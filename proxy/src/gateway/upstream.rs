@@ -6,6 +6,7 @@ use axum::{
     body::{Body, HttpBody},
     response::Response,
 };
+use bytes::Bytes;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::{
     HeaderMap, Method, Request, StatusCode, Uri, Version,
@@ -63,6 +64,8 @@ pub struct Complete {
     pub response: Response,
     /// A gRPC call reports its result here, under the HTTP status 200.
     pub grpc_status: Option<HeaderValue>,
+    /// The same bytes as in the response, unless that has trailers.
+    pub body: Option<Bytes>,
 }
 
 impl Upstream {
@@ -166,17 +169,22 @@ impl Upstream {
             .chain([&head.headers])
             .find_map(|fields| fields.get("grpc-status"))
             .cloned();
-        let body =
-            if grpc_status.is_none() && head.status.is_success() && grpc_web::is_grpc_web(&head.headers) {
-                let body = body.to_bytes();
-                grpc_status = Some(grpc_web::status(&head.headers, &body).ok_or(Failure::NoStatus)?);
-                body.into()
-            } else if body.trailers().is_some() {
-                Body::new(body)
-            } else {
-                body.to_bytes().into()
-            };
-        Ok(Complete { response: Response::from_parts(head, body), grpc_status })
+        if body.trailers().is_some() && (grpc_status.is_some() || !grpc_web::is_grpc_web(&head.headers)) {
+            return Ok(Complete {
+                response: Response::from_parts(head, Body::new(body)),
+                grpc_status,
+                body: None,
+            });
+        }
+        let body = body.to_bytes();
+        if grpc_status.is_none() && head.status.is_success() && grpc_web::is_grpc_web(&head.headers) {
+            grpc_status = Some(grpc_web::status(&head.headers, &body).ok_or(Failure::NoStatus)?);
+        }
+        Ok(Complete {
+            response: Response::from_parts(head, body.clone().into()),
+            grpc_status,
+            body: Some(body),
+        })
     }
 
     async fn send(

@@ -85,6 +85,15 @@ impl Enlistment {
         state.is_leased() && !state.tables.contains(&enlisted_name(table))
     }
 
+    /// Whether a table is enlisted, by its [`enlisted_name`]. `None`: this proxy has neither enlisted it nor a lease.
+    pub fn has(&self, name: &str) -> Option<bool> {
+        if self.requested.peek(name).is_some_and(|at| at.elapsed() < RETIRE_AFTER) {
+            return Some(true);
+        }
+        let state = self.state();
+        state.tables.contains(name).then_some(true).or(state.is_leased().then_some(false))
+    }
+
     /// Lets a statement run unchecked, if it reaches no enlisted table.
     pub fn admit(self: &Arc<Self>, reach: Neighborhood) -> Option<Unchecked> {
         let mut state = self.state();

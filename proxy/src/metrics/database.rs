@@ -108,6 +108,9 @@ pub struct DatabaseMetrics {
     pub whole: Latency,
     /// Writes that ran as local ones, because their trace named a committed transaction.
     pub late_writes: Counter,
+    /// Writes outside global transactions to enlisted tables.
+    pub untagged_writes: Counter,
+    pub refused_statements: Counter,
     ended: [Counter; OUTCOMES.len()],
     tasks: [Latency; KINDS.len()],
     again: [Counter; RETRY_REASONS.len()],
@@ -194,6 +197,16 @@ parts.map(|(part, latency)| (of(database, "part", part), latency)) }));
         "atone_proxy_late_writes_total",
         "Writes that ran as local writes because their trace named a committed transaction",
         per_database(|metrics| Some(metrics.late_writes.get())),
+    );
+    scrape.counters(
+        "atone_proxy_untagged_writes_total",
+        "Writes outside global transactions to tables that global transactions use",
+        per_database(|metrics| Some(metrics.untagged_writes.get())),
+    );
+    scrape.counters(
+        "atone_proxy_refused_statements_total",
+        "Statements refused because they cannot be undone, or lack a required xid",
+        per_database(|metrics| Some(metrics.refused_statements.get())),
     );
     scrape.gauges(
         "atone_proxy_database_reached",

@@ -32,7 +32,8 @@ const OUTCOMES: [&str; 8] = [
 #[derive(Default)]
 pub struct GatewayMetrics {
     requests: [Counter; OUTCOMES.len()],
-    /// From begin to the decision.
+    pub retries: Counter,
+    /// From the arrival to the decision.
     pub transactions: Latency,
 }
 
@@ -50,6 +51,13 @@ pub fn render(scrape: &mut Scrape, gateways: &[(SocketAddr, Arc<GatewayMetrics>)
         })
     });
     scrape.counters("atone_proxy_gateway_requests_total", "HTTP requests to a gateway, by outcome", requests);
+    scrape.counters(
+        "atone_proxy_gateway_retries_total",
+        "Requests sent again after a deadlock or lock timeout",
+        gateways
+            .iter()
+            .map(|(address, one)| (labels(&[("gateway", &address.to_string())]), one.retries.get())),
+    );
     scrape.histograms(
         "atone_proxy_gateway_seconds",
         "Duration of a gateway's requests that run in a global transaction",

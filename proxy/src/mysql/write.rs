@@ -21,6 +21,8 @@ pub async fn run_write(link: &mut Link, tx: &mut Transaction, statement: &Statem
         sole = statement.trimmed(mode);
     } else if let Some(_running) = admit_unchecked(link, statement).await {
         return link.relay(&statement.command).await.map(drop);
+    } else {
+        tx.binding.write_log.writes(false);
     }
     let statement @ Statement { text, command, .. } = sole.as_ref().unwrap_or(statement);
     let params = link.params_of(command);

@@ -9,7 +9,8 @@ use crate::wire::{
     postgres::{self, message::Message},
 };
 use bytes::{Buf, Bytes, BytesMut};
-use std::{io, time::Duration};
+use futures_util::future::BoxFuture;
+use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::oneshot,
@@ -33,8 +34,14 @@ pub struct Packets {
     pub(super) wanted: usize,
     /// A stack of capture buffers. If it is not empty, writes go to the last one instead of the stream.
     held: Vec<Held>,
-    /// The next write waits for this.
-    gate: Option<oneshot::Receiver<Result<(), Vec<u8>>>>,
+    /// The next write waits for these.
+    gates: VecDeque<oneshot::Receiver<Result<(), Vec<u8>>>>,
+    hook: Option<Arc<dyn WriteHook>>,
+}
+
+/// Work that must be done before the peer gets any further bytes.
+pub trait WriteHook: Send + Sync {
+    fn take_pending(&self) -> Option<BoxFuture<'static, ()>>;
 }
 
 /// Writes that are held back.
@@ -72,7 +79,8 @@ impl Packets {
             unflushed: false,
             wanted: 0,
             held: Vec::new(),
-            gate: None,
+            gates: VecDeque::new(),
+            hook: None,
         }
     }
 
@@ -143,6 +151,11 @@ impl Packets {
         self.buffer[range].fill(byte);
     }
 
+    /// Replaces the buffered bytes from this offset on.
+    pub fn replace(&mut self, at: usize, bytes: &[u8]) {
+        self.buffer[at..at + bytes.len()].copy_from_slice(bytes);
+    }
+
     /// Consumes buffered bytes.
     pub fn take(&mut self, length: usize) -> Bytes {
         self.buffer.split_to(length).freeze()
@@ -201,28 +214,38 @@ impl Packets {
             held.add(bytes);
             return Ok(());
         }
-        if self.gate.is_some() {
+        while !self.gates.is_empty() {
             Box::pin(self.pass_gate()).await?;
+        }
+        self.write_now(bytes).await
+    }
+
+    async fn write_now(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if let Some(pending) = self.hook.as_ref().and_then(|hook| hook.take_pending()) {
+            pending.await;
         }
         self.stream.write_all(bytes).await?;
         self.stream.flush().await
+    }
+
+    pub fn set_hook(&mut self, hook: Arc<dyn WriteHook>) {
+        self.hook = Some(hook);
     }
 
     /// Makes the next write wait for the returned sender. If that sends `Err`, the peer gets those bytes instead, and the
     /// stream is closed.
     pub fn gate(&mut self) -> oneshot::Sender<Result<(), Vec<u8>>> {
         let (sender, receiver) = oneshot::channel();
-        self.gate = Some(receiver);
+        self.gates.push_back(receiver);
         sender
     }
 
     async fn pass_gate(&mut self) -> io::Result<()> {
-        let Some(gate) = &mut self.gate else { return Ok(()) };
+        let Some(gate) = self.gates.front_mut() else { return Ok(()) };
         let passed = gate.await.unwrap_or(Err(Vec::new()));
-        self.gate = None;
+        self.gates.pop_front();
         let Err(last) = passed else { return Ok(()) };
-        self.stream.write_all(&last).await?;
-        self.stream.flush().await?;
+        self.write_now(&last).await?;
         self.close().await;
         Err(io::ErrorKind::ConnectionAborted.into())
     }

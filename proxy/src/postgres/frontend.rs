@@ -42,7 +42,7 @@ impl Frontend {
             }
         };
         let request = match self.in_time(read_request(&self.route, client)).await? {
-            Request::Cancel(key) => self.route.allows(origin).then_some(Request::Cancel(key))?,
+            cancel @ Request::Cancel(..) => self.route.allows(origin).then_some(cancel)?,
             Request::Session(applicant) => Request::Session(self.screen(applicant, origin).await?),
         };
         Some((request, ticket))

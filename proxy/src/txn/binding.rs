@@ -1,6 +1,6 @@
 //! The binding of a session, or of its open local transaction, to a global transaction.
 
-use super::{ClientError, Retry, open_branch::OpenBranch, tag::Tag};
+use super::{ClientError, Retry, WriteLog, open_branch::OpenBranch, tag::Tag};
 use crate::{
     activity::{Activity, Phase},
     backend::{Lane, MAX_SIGNALLED},
@@ -39,6 +39,7 @@ pub struct Binding {
     /// Of the running write.
     pub retry: Retry,
     pub open_branch: OpenBranch,
+    pub write_log: Arc<WriteLog>,
 }
 
 /// How long a binding lasts.
@@ -61,8 +62,10 @@ struct Bound {
 impl Binding {
     pub fn new(resource: Arc<Resource>, connection: u64) -> Self {
         let activity = Activity::new(resource.backend.name(), connection);
+        let write_log = WriteLog::new(resource.clone(), activity.clone());
         Self {
-            open_branch: OpenBranch::new(resource.clone(), connection),
+            open_branch: OpenBranch::new(resource.clone(), connection, write_log.clone()),
+            write_log,
             resource,
             connection,
             activity,

@@ -74,8 +74,8 @@ pub async fn execute<S: ControlSession>(
     let argument = |at: usize| arguments.get(at).and_then(Option::as_deref);
     let xid = match function {
         Function::Xid => session.binding().joined(),
-        Function::Create => Some(create(session.binding(), argument(0), argument(1)).await?),
-        Function::Begin => Some(begin(session, argument(0), argument(1)).await?),
+        Function::Create => Some(create(session.binding(), std::array::from_fn(argument)).await?),
+        Function::Begin => Some(begin(session, std::array::from_fn(argument)).await?),
         Function::SetXid if argument(0).is_none_or(str::is_empty) => leave(session)?,
         Function::Join | Function::SetXid => Some(join(session, argument(0), Scope::Session).await?),
         Function::JoinLocal if !session.in_local_transaction() => {
@@ -111,8 +111,7 @@ pub async fn confirm_primary(resource: &Resource, server: &str) -> Result<(), Cl
 
 async fn begin<S: ControlSession>(
     session: &mut S,
-    name: Option<&str>,
-    timeout: Option<&str>,
+    arguments: [Option<&str>; 3],
 ) -> Result<Xid, ControlError<S::End>> {
     if let Some(bound) = session.binding().joined() {
         let message =
@@ -120,14 +119,14 @@ async fn begin<S: ControlSession>(
         return Err(ClientError::misuse(message).into());
     }
     session.prepare_to_enter().await?;
-    let xid = create(session.binding(), name, timeout).await?;
+    let xid = create(session.binding(), arguments).await?;
     session.binding().bind(xid, Scope::Session);
     Ok(xid)
 }
 
 /// Begins a global transaction and binds nothing.
-async fn create(binding: &Binding, name: Option<&str>, timeout: Option<&str>) -> Result<Xid, ClientError> {
-    let (timeout, xid) = (parse_timeout(timeout)?, ids::xid());
+async fn create(binding: &Binding, [name, timeout, options]: [Option<&str>; 3]) -> Result<Xid, ClientError> {
+    let (timeout, xid) = (parse_timeout(timeout)?, ids::xid().with_strictness(is_strict(options)?));
     let begun = binding.resource().coordinator.begin_pipelined(xid, name.unwrap_or_default(), timeout).await;
     begun.map_err(|error| match &error {
         CallError::Unavailable(cause) => ClientError::not_executed(cause),
@@ -218,6 +217,14 @@ async fn decide<S: ControlSession>(
 
 fn parse_xid(text: Option<&str>) -> Result<Xid, ClientError> {
     text.unwrap_or_default().parse::<Xid>().map_err(|error| ClientError::misuse(error.to_string()))
+}
+
+fn is_strict(options: Option<&str>) -> Result<bool, ClientError> {
+    match options.unwrap_or_default().trim() {
+        "" => Ok(false),
+        option if option.eq_ignore_ascii_case("strict") => Ok(true),
+        _ => Err(ClientError::misuse("the third argument must be 'strict', '' or NULL")),
+    }
 }
 
 fn parse_timeout(milliseconds: Option<&str>) -> Result<Duration, ClientError> {

@@ -6,6 +6,9 @@ use atone_protocol::{BranchId, LockKey};
 use atone_undo_log::table::Captured;
 use std::collections::BTreeSet;
 
+/// The index name of the key that marks a table with counter locks.
+pub(super) const COUNTER_MARK: &str = "counter update";
+
 impl Change {
     /// Its row, if it may be an update that keeps the key.
     pub(super) fn updated_row(&self) -> Option<&Captured> {
@@ -58,7 +61,7 @@ impl Locks {
     pub(super) fn mark_counter_tables(&mut self, branch: BranchId) {
         self.exclusive.extend(self.counter.iter().map(|key| LockKey {
             table: key.table.clone(),
-            index: "counter update".into(),
+            index: COUNTER_MARK.into(),
             key: branch.as_u64().to_be_bytes().into(),
             shown: format!("branch {branch}"),
         }));

@@ -7,7 +7,7 @@ use crate::{
     backend::BackendError,
     isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT},
 };
-use atone_protocol::{CallError, Refusal, TxStatus, Xid};
+use atone_protocol::{CallError, LockKey, Refusal, TxStatus, Xid};
 use atone_undo_log::Unsupported;
 
 /// What went wrong. The kind decides the error code, and so whether a driver retries.
@@ -61,17 +61,23 @@ pub enum ErrorKind {
 pub struct ClientError {
     kind: ErrorKind,
     message: String,
+    /// The locked row that has caused it.
+    key: Option<Box<LockKey>>,
 }
 
 const RETRY: &str = "the local transaction was rolled back; retry it";
 
 impl ClientError {
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into() }
+        Self { kind, message: message.into(), key: None }
     }
 
     pub fn kind(&self) -> ErrorKind {
         self.kind
+    }
+
+    pub fn key(&self) -> Option<&LockKey> {
+        self.key.as_deref()
     }
 
     /// Appends a sentence that says why the proxy could not avoid the error.
@@ -383,8 +389,8 @@ impl ClientError {
 
     /// The error for a lock conflict; `None` for any other refusal.
     fn conflict(refusal: &Refusal, advice: &str) -> Option<Self> {
-        let Refusal::Conflict { deadlock, holder_status, .. } = refusal else { return None };
-        Some(if !deadlock.is_empty() {
+        let Refusal::Conflict { deadlock, holder_status, key, .. } = refusal else { return None };
+        let error = if !deadlock.is_empty() {
             Self::new(ErrorKind::Deadlock, format!("{refusal}; {advice}"))
         } else if *holder_status == TxStatus::Blocked {
             let message = format!(
@@ -395,6 +401,7 @@ impl ClientError {
             Self::new(ErrorKind::Retry, format!("{refusal}; {advice}"))
         } else {
             Self::new(ErrorKind::LockTimeout, format!("lock wait timeout: {refusal}; {advice}"))
-        })
+        };
+        Some(Self { key: Some(Box::new(key.clone())), ..error })
     }
 }

@@ -14,6 +14,7 @@ mod phase_one;
 mod retry;
 pub mod tag;
 mod undo_record;
+mod write_log;
 pub mod xa;
 
 pub use binding::{Binding, Scope};
@@ -21,3 +22,4 @@ pub use branch::{AfterImages, BRANCH_BYTES, Branch, Change, PostgresBranch, size
 pub use error::{ClientError, ErrorKind};
 pub use phase_one::{CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, ServerError, UndoRows};
 pub use retry::Retry;
+pub use write_log::{Sql, WriteLog};

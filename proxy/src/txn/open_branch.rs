@@ -3,7 +3,7 @@
 //! The request travels beside the first write, and the client's reply waits for the answer. So does the reply to a rollback:
 //! a commit that the client requests next must not find the branch open.
 
-use super::{ClientError, CommitError, CommitOutcome, ErrorKind};
+use super::{ClientError, CommitError, CommitOutcome, ErrorKind, WriteLog};
 use crate::{ids, net::Packets, resource::Resource, tasks};
 use atone_protocol::{
     Client, Xid,
@@ -22,6 +22,7 @@ type Gate = oneshot::Sender<Result<(), Vec<u8>>>;
 pub struct OpenBranch {
     resource: Arc<Resource>,
     session: u64,
+    write_log: Arc<WriteLog>,
     end: Option<oneshot::Sender<(BranchEnd, Option<Gate>)>>,
     /// The local transaction has written, or has run a statement whose writes are not known before its commit.
     pub has_written: bool,
@@ -29,8 +30,8 @@ pub struct OpenBranch {
 }
 
 impl OpenBranch {
-    pub(super) fn new(resource: Arc<Resource>, session: u64) -> Self {
-        Self { resource, session, end: None, has_written: false, has_published: false }
+    pub(super) fn new(resource: Arc<Resource>, session: u64, write_log: Arc<WriteLog>) -> Self {
+        Self { resource, session, write_log, end: None, has_written: false, has_published: false }
     }
 
     /// Opens the branch, unless it is open. If that fails, the client gets an error from `encode`, and the session ends.
@@ -51,13 +52,16 @@ impl OpenBranch {
         };
         let (gate, (end, ended)) = (client.gate(), oneshot::channel());
         self.end = Some(end);
+        let write_log = self.write_log.clone();
         tasks::spawn("open branch", async move {
             if let Err(error) = coordinator.open_branch(branch).await {
                 let message = format!(
                     "cannot write in global transaction {xid}, so the local transaction was rolled back. Reconnect and retry. Cause: {error}"
                 );
+                let error = ClientError::new(ErrorKind::Unavailable, message);
+                write_log.failed(&error);
                 // Nobody listens if the session has ended.
-                let _ = gate.send(Err(encode(&ClientError::new(ErrorKind::Unavailable, message))));
+                let _ = gate.send(Err(encode(&error)));
                 return coordinator.close_branch(key, BranchEnd::Completed).await;
             }
             let _ = gate.send(Ok(()));
@@ -69,6 +73,10 @@ impl OpenBranch {
     /// Follows a statement. `continues`: the local transaction is still open. `writes`: it holds writes, or may.
     pub fn after_statement(&mut self, continues: bool, writes: bool, client: &mut Packets) {
         self.has_written |= writes && self.end.is_some();
+        if !continues {
+            // A commit has been reported by now.
+            self.write_log.rolled_back();
+        }
         if !self.has_written && !self.has_published {
             self.complete();
         } else if !continues {
@@ -90,6 +98,7 @@ impl OpenBranch {
 
     /// The local transaction has rolled back, or is about to.
     pub fn roll_back(&mut self, client: &mut Packets) {
+        self.write_log.rolled_back();
         let gate = (self.end.is_some() && self.resource.coordinator.connected()).then(|| client.gate());
         self.finish(BranchEnd::RolledBack, gate);
     }

@@ -3,7 +3,7 @@
 //! The order must hold: after images, Register applied, undo record in the same local transaction, COMMIT,
 //! branch report. The first two steps run concurrently if all lock keys are known in advance.
 
-use super::{AfterImages, branch::Branch, undo_record::record};
+use super::{AfterImages, WriteLog, branch::Branch, undo_record::record};
 use crate::{
     activity::Activity,
     backend::{Backend, BackendError, XaName},
@@ -188,9 +188,10 @@ pub struct PhaseOne<'a, L> {
     /// The database's id of the session's connection.
     pub session: u64,
     pub activity: &'a Activity,
+    pub write_log: &'a WriteLog,
 }
 
-impl<L: Local> PhaseOne<'_, L> {
+impl<'a, L: Local> PhaseOne<'a, L> {
     /// Commits the branch. After an error the local transaction is rolled back, unless the connection was
     /// lost.
     pub async fn commit_branch(&mut self, branch: Branch) -> Result<CommitOutcome, CommitError> {
@@ -218,6 +219,7 @@ impl<L: Local> PhaseOne<'_, L> {
             Ok(record) => self.commit(id, key, &record).await,
             Err(CommitError::Call(error))
                 if self.inherited
+                    && !locks.tables().into_iter().any(|table| self.rules.may_require_xid_in(table))
                     && matches!(
                         *error,
                         CallError::Refused(Refusal::Finished { status: TxStatus::Committed, .. })
@@ -231,7 +233,7 @@ impl<L: Local> PhaseOne<'_, L> {
             Err(error) => {
                 self.local.roll_back_local_transaction().await;
                 if registered {
-                    self.report_failed(id);
+                    self.report_failed(id).await;
                 }
                 Err(error)
             }
@@ -266,14 +268,8 @@ impl<L: Local> PhaseOne<'_, L> {
         Err(error)
     }
 
-    /// Reports in the background. If the report is lost, the guard insert resolves the branch.
-    pub(super) fn report_failed(&self, id: BranchId) {
-        let (coordinator, xid) = (self.coordinator.clone(), self.xid);
-        crate::tasks::spawn("report a failed branch", async move {
-            if let Err(error) = coordinator.failed(xid, id).await {
-                tracing::debug!(%xid, branch = %id, %error, "cannot report a failed branch");
-            }
-        });
+    pub(super) fn report_failed(&self, id: BranchId) -> impl Future<Output = ()> + Send + use<'a, L> {
+        Box::pin(self.write_log.branch_failed(self.xid, id))
     }
 
     /// Reads the images and registers the branch, concurrently if the keys are known. `late` gets the keys for
@@ -377,7 +373,7 @@ impl<L: Local> PhaseOne<'_, L> {
         let parts: Vec<&[u8]> = bytes.chunks(self.local.part_limit().clamp(1024, PART_LIMIT)).collect();
         if largest > self.local.row_limit() || parts.len() > PARTS_LIMIT {
             self.local.roll_back_local_transaction().await;
-            self.report_failed(id);
+            self.report_failed(id).await;
             return Err(CommitError::TooLarge);
         }
         let outcome = self.end(UndoRows { xid: self.xid, branch: id, parts, prepare: None }).await?;
@@ -402,17 +398,24 @@ impl<L: Local> PhaseOne<'_, L> {
                 self.report_committed(id, self.primary);
                 Ok(CommitOutcome::Committed(answer))
             }
-            Ok(CommitAttempt::Unconfirmed(answer)) => Ok(CommitOutcome::Committed(answer)),
+            Ok(CommitAttempt::Unconfirmed(answer)) => {
+                self.write_log.committed(Some(id));
+                self.coordinator.report_unconfirmed(self.xid, id);
+                Ok(CommitOutcome::Committed(answer))
+            }
             Ok(CommitAttempt::Refused(error)) => {
                 self.local.roll_back_local_transaction().await;
-                self.report_failed(id);
+                self.report_failed(id).await;
                 Err(Box::pin(self.explain(error)).await)
             }
             Ok(CommitAttempt::LostBefore) => {
-                self.report_failed(id);
+                self.report_failed(id).await;
                 Err(CommitError::Lost)
             }
-            Ok(CommitAttempt::InDoubt) | Err(_) => self.resolve_in_doubt(id, undo.prepare.is_some()).await,
+            Ok(CommitAttempt::InDoubt) | Err(_) => {
+                self.coordinator.report_unconfirmed(self.xid, id);
+                self.resolve_in_doubt(id, undo.prepare.is_some()).await
+            }
         }
     }
 
@@ -429,6 +432,7 @@ impl<L: Local> PhaseOne<'_, L> {
 
     /// The report is valid only for the server that acknowledged the COMMIT.
     fn report_committed(&self, id: BranchId, primary: &str) {
+        self.write_log.committed(Some(id));
         self.coordinator.report_committed(self.xid, id, self.backend.name(), primary);
     }
 
@@ -464,7 +468,7 @@ impl<L: Local> PhaseOne<'_, L> {
                     }
                     // If the primary has changed, the coordinator resolves the branch there itself.
                     if *primary == *self.primary {
-                        self.report_failed(id);
+                        self.report_failed(id).await;
                     }
                     return Err(CommitError::LostUncommitted);
                 }

@@ -10,8 +10,8 @@ use super::{
     Binding, ClientError, Scope,
     control::{ControlError, ControlSession},
 };
-use atone_protocol::Xid;
-use atone_undo_log::carrier::Carried;
+use atone_protocol::{Xid, activity::TraceParent};
+use atone_undo_log::carrier::{self, Carried};
 
 /// The xid that a statement carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +19,37 @@ pub struct Tag {
     pub xid: Xid,
     /// It came only in `tracestate` or `baggage`.
     pub inherited: bool,
+}
+
+/// What remains of a prepared statement's comments when it shares the server's statement with others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Comments {
+    pub tag: Tag,
+    trace: Option<TraceParent>,
+}
+
+impl Comments {
+    /// `None` unless the text has a valid tag, and concerns Atone in no other way.
+    pub fn of(text: &[u8], carried: &Carried) -> Option<Self> {
+        let tag = read(carried, &[])
+            .ok()
+            .flatten()
+            .filter(|_| !carried.names_atone && carried.settings.is_empty())?;
+        let trace =
+            carrier::traceparent(text).and_then(|trace| TraceParent::parse(std::str::from_utf8(trace).ok()?));
+        Some(Self { tag, trace })
+    }
+
+    /// What the whole text has carried.
+    pub fn carried(self) -> Carried {
+        let traceparent = self.trace.map(|trace| trace.to_string().into_bytes());
+        Carried {
+            tags: vec![self.tag.xid.to_string()],
+            explicit: !self.tag.inherited,
+            traceparent,
+            ..Carried::default()
+        }
+    }
 }
 
 /// The tag of a statement. `assigned`: its values for `atone.xid`.

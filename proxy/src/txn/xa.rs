@@ -39,7 +39,7 @@ impl<L: Local> PhaseOne<'_, L> {
         if let Err(error) = self.register_xa(&mut branch, by_key, &mut registered).await {
             self.local.roll_back_local_transaction().await;
             if registered {
-                self.report_failed(id);
+                self.report_failed(id).await;
             }
             return Err(error);
         }

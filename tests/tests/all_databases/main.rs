@@ -12,6 +12,7 @@ mod late_tags;
 mod lock_waits;
 mod migrations;
 mod orms;
+mod requests;
 mod rights;
 mod schema_changes;
 mod shop;

@@ -70,6 +70,8 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
     }
     target.until("/events", 2).await;
     target.answer("/events", 200);
+    session.enlist(&["item"]).await.unwrap();
+    run(&mut session, "DELETE FROM item WHERE id = (SELECT 2 AS `<img src=x>`)").await;
     let xid = run(&mut session, &format!("SELECT atone_begin('order {MARKUP}')")).await;
     run(&mut session, "UPDATE item SET note = 'sold' WHERE id = 1").await;
     run(&mut direct, &format!("UPDATE shop.item SET note = '{MARKUP}'")).await;

@@ -18,6 +18,7 @@ mod embedded;
 mod everyday;
 mod examples;
 mod gateway;
+mod gateway_decisions;
 mod harness;
 mod kubernetes;
 mod late_database;

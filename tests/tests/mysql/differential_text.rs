@@ -60,6 +60,14 @@ pub const TEXT: &[(&str, &str)] = &[
          Q SELECT SQL_CALC_FOUND_ROWS id FROM t ORDER BY id LIMIT 1\nQ SELECT FOUND_ROWS()\nQ UPDATE t SET v = 1\nQ SELECT ROW_COUNT()\nQ SELECT ROW_COUNT()
          Q DELETE FROM c\nQ SELECT LAST_INSERT_ID() AS l, ROW_COUNT() r\nQ DELETE FROM c WHERE id = 5\nQ SELECT ROW_COUNT(); BEGIN\nQ SELECT ROW_COUNT();\nQ INSERT INTO t (v) VALUES (8)\nQ UPDATE t SET v = 2\nQ SHOW WARNINGS\nQ SELECT ROW_COUNT()",
     ),
+    (
+        "counts inside statements",
+        "Q SELECT id FROM t ORDER BY id\nQ INSERT INTO t (v) VALUES (30); SELECT id FROM t WHERE ROW_COUNT() = 1 AND id = LAST_INSERT_ID()
+         Q UPDATE t SET v = 1 WHERE id < 3\nQ SELECT ROW_COUNT() + 1, IF(ROW_COUNT() = 2, 'two', 'no') AS how, 7, ROW_COUNT() FROM t WHERE id = 1
+         Q UPDATE t SET v = 2 WHERE id < 3\nQ INSERT INTO c VALUES (ROW_COUNT() + 5, 1)\nQ SET @n = ROW_COUNT()\nQ SELECT @n, ROW_COUNT()
+         Q SELECT SQL_CALC_FOUND_ROWS id FROM t ORDER BY id LIMIT 1\nQ INSERT INTO c VALUES (20, 1)\nQ SELECT id FROM t WHERE id = FOUND_ROWS()
+         Q BEGIN\nQ DELETE FROM c WHERE id > 1\nQ UPDATE t SET v = ROW_COUNT() WHERE id = 3\nQ SELECT v * ROW_COUNT() FROM t WHERE id = 3\nQ COMMIT",
+    ),
     // FOUND_ROWS() is omitted: before the first SELECT it varies between MariaDB connections.
     ("counts before anything", "Q SELECT ROW_COUNT(), LAST_INSERT_ID()"),
     (

@@ -117,8 +117,6 @@ async fn simple_queries_inside() {
         let refused = [
             ("notices", "CALL or DO"),
             ("cursors", "WITH HOLD"),
-            ("notifications", "NOTIFY"),
-            ("notifications of a transaction", "pg_notify()"),
             ("writes and what they return", "TRUNCATE"),
             ("definitions", "CREATE"),
             ("two phases", "PREPARE TRANSACTION"),
@@ -217,7 +215,6 @@ async fn local_writes_inside() {
             ("names that are used again", "something is left"),
             ("two phases of a writer", "PREPARE TRANSACTION"),
             ("other settings of the session", "client_encoding is not UTF8"),
-            ("functions over the protocol among writes", "NOTIFY"),
         ];
         differential_global(kind, &sessions, &refused).await;
     }

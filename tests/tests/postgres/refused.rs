@@ -57,7 +57,6 @@ async fn definitions_and_other_verbs() {
         "GRANT SELECT ON t TO PUBLIC",
         "TRUNCATE c",
         "COPY t FROM PROGRAM 'true'",
-        "NOTIFY chan, 'x'",
         "EXPLAIN ANALYZE CREATE TABLE made AS SELECT 1",
         "REFRESH MATERIALIZED VIEW mv",
         "REINDEX TABLE t",

@@ -77,7 +77,7 @@ async fn misuse() {
             "SELECT atone_rollback()",
             "SELECT atone_join('nonsense')",
             "SELECT atone_join()",
-            "SELECT atone_begin(1, 2, 3)",
+            "SELECT atone_begin(1, 2, 3, 4)",
             "SELECT atone_begin('x', -1)",
             "SELECT atone_begin('x', 'y')",
             "SELECT atone_begin() FROM t",

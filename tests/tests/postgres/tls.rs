@@ -7,7 +7,7 @@ use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// Whether the server connection uses TLS, or psql's error.
@@ -53,6 +53,22 @@ async fn each_leg_by_itself() {
             if on { Ok("t".into()) } else { Err(true) }
         );
     }
+}
+
+/// From release 17 on, libpq encrypts a cancel request, and fails unless TLS is shut down.
+#[tokio::test]
+async fn tls_is_shut_down_after_a_cancel_request() {
+    let server = Database::start_with_options(Kind::Pg15, &["ssl=on"]).unwrap();
+    let proxy = Proxy::start_with(Profile::Debug, None, &[&server], &with_tls(&server)).unwrap();
+    let address = format!("127.0.0.1:{}", proxy.port(Kind::Pg15));
+    let mut client = Command::new("openssl");
+    client.args(["s_client", "-quiet", "-msg", "-starttls", "postgres", "-connect", &address]);
+    let mut client =
+        client.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let request = [16, 80_877_102, 1, 2].map(u32::to_be_bytes).concat();
+    client.stdin.take().unwrap().write_all(&request).unwrap();
+    let log = String::from_utf8_lossy(&client.wait_with_output().unwrap().stdout).into_owned();
+    assert!(log.lines().any(|line| line.starts_with("<<<") && line.contains("close_notify")), "{log}");
 }
 
 /// An SSLRequest is answered before further input is read. Direct TLS also works.

@@ -34,7 +34,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "isolation outbox",
             "phase_two",
             "backend",
-            "net metrics activity",
+            "net metrics activity write_counts",
             "wire config ids tasks",
         ],
     ),

@@ -19,6 +19,7 @@ use crate::{
     config::{Account, Database, Dialect, Mode},
     metrics::database::DatabaseMetrics,
     tasks,
+    write_counts::WriteCounts,
 };
 use atone_protocol::{Client, Lineage};
 use std::{
@@ -50,6 +51,7 @@ pub struct Backend {
     probe_requested: Notify,
     usage: Usage,
     metrics: DatabaseMetrics,
+    write_counts: WriteCounts,
     /// `atone.coordinators` has not been read successfully yet.
     unverified: AtomicBool,
     messaging: Messaging,
@@ -86,6 +88,7 @@ impl Backend {
             probe_requested: Notify::new(),
             usage: Usage::default(),
             metrics: DatabaseMetrics::default(),
+            write_counts: WriteCounts::default(),
             unverified: AtomicBool::new(false),
             messaging: Messaging::new(config),
             counters: DeclaredCounters::new(config.write_rules().counters),
@@ -182,6 +185,10 @@ impl Backend {
 
     pub fn metrics(&self) -> &DatabaseMetrics {
         &self.metrics
+    }
+
+    pub fn write_counts(&self) -> &WriteCounts {
+        &self.write_counts
     }
 
     /// PostgreSQL: the database that is protected.

@@ -41,6 +41,7 @@ pub async fn run_commit(link: &mut Link, tx: &mut Transaction, statement: &State
     }
     let Some(branch) = tx.branch.take() else {
         if tx.relay(link, command).await? {
+            tx.binding.write_log.committed(None);
             tx.binding.open_branch.complete();
         }
         return Ok(());
@@ -106,7 +107,7 @@ pub async fn commit_relayed(
         }
         // The error either replaces the buffered reply or ends the rows already sent.
         (Err(failure), Some(_)) => link.fail(failure).await?,
-        (Err(failure), None) => link.send_last_packet(&failure.payload(), end.sequence).await?,
+        (Err(failure), None) => link.send_last_packet(&link.error_payload(failure), end.sequence).await?,
     }
     committed.check_connection()
 }
@@ -137,6 +138,7 @@ pub async fn commit_branch(
     };
     let mut phase_one = PhaseOne {
         activity: binding.activity(),
+        write_log: &binding.write_log,
         inherited: binding.inherited,
         local: &mut local,
         backend: &resource.backend,

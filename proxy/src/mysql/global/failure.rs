@@ -25,13 +25,13 @@ pub async fn stop_write(
 ) -> Result<Attempt, End> {
     let (payload, failed) = match (stopped, link.server.interrupts.deadlock_handled()) {
         (WriteError::End(end), _) => return Err(end),
-        (WriteError::Refused(failure), _) => (failure.payload(), None),
+        (WriteError::Refused(failure), _) => (link.error_payload(&failure), None),
         (WriteError::Aborted(failure), _)
         | (WriteError::Server(_) | WriteError::Failed(_), Some(failure)) => {
             if !autocommit {
                 link.state.transaction_aborted(failure.clone());
             }
-            (failure.payload(), None)
+            (link.error_payload(&failure), None)
         }
         (WriteError::Server(error) | WriteError::Failed(error), None) => {
             (error.payload.to_vec(), Some(error.code))

@@ -116,7 +116,8 @@ async fn lock_and_read(
             // The rows were already sent, so the error ends the result set.
             tx.roll_back(link).await?;
             link.state.transaction_aborted(failure.clone());
-            return Ok(link.client.send(&failure.payload(), end.sequence).await?);
+            let payload = link.error_payload(&failure);
+            return Ok(link.client.send(&payload, end.sequence).await?);
         }
         return tx.abort(link, failure, autocommit).await;
     }

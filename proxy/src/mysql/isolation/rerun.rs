@@ -85,6 +85,7 @@ impl Restart {
                 QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
             }
         }
+        link.write_log.retrying();
         Ok(true)
     }
 }

@@ -3,6 +3,7 @@
 use super::{
     command::{Command, End, Stop},
     diagnostics::{Diagnostics, DiagnosticsArea},
+    handles::Resolved,
     isolation_level::IsolationLevel,
     prepared::Statements,
     relay::{Relayed, await_whole, relay_reply, reply_but_end, stream_command},
@@ -24,7 +25,7 @@ use crate::{
     },
     net::{Packet, Packets},
     resource::Resource,
-    txn::ClientError,
+    txn::{ClientError, WriteLog},
     wire::mysql::{
         capability, changes, command,
         greeting::Answer,
@@ -60,6 +61,7 @@ pub struct Link {
     pub statements: Statements,
     pub diagnostics: DiagnosticsArea,
     pub transaction_start: TransactionStart,
+    pub write_log: Arc<WriteLog>,
 }
 
 /// A COM_STMT_EXECUTE that may or may not reach the server.
@@ -72,11 +74,13 @@ impl Link {
     /// `answer` is the client's handshake response, and `status` that of the server's OK.
     pub fn new(
         frontend: Arc<Frontend>,
-        client: Packets,
+        mut client: Packets,
         server: ServerConnection,
         answer: Answer,
         status: u16,
+        write_log: Arc<WriteLog>,
     ) -> Self {
+        client.set_hook(write_log.clone());
         let schema = answer.schema.map(|schema| String::from_utf8_lossy(&schema).into_owned());
         Self {
             resource: frontend.resource.clone(),
@@ -89,7 +93,27 @@ impl Link {
             statements: Statements::default(),
             diagnostics: DiagnosticsArea::default(),
             transaction_start: TransactionStart::default(),
+            write_log,
         }
+    }
+
+    /// If the arriving command names a handle of a shared statement, makes it name the server's statement.
+    pub async fn resolve_handle(&mut self, length: usize) -> Result<(), End> {
+        const NAMED: usize = packet::HEADER + 5;
+        if !self.statements.has_handles() || packet::HEADER + length < NAMED {
+            return Ok(());
+        }
+        self.client.fill_to(NAMED).await?;
+        let head = &self.client.arrived()[packet::HEADER..NAMED];
+        let Some(Resolved { id, needs_reset }) = self.statements.resolve(head, self.mysql.is_mariadb())
+        else {
+            return Ok(());
+        };
+        self.client.replace(packet::HEADER + 1, &id.to_le_bytes());
+        if let Some(id) = needs_reset {
+            self.server.run(&Command::new([&[command::STMT_RESET], &id.to_le_bytes()[..]].concat())).await?;
+        }
+        Ok(())
     }
 
     /// Reads a command of at most `limit` bytes, whose first frame has this `length`.
@@ -400,7 +424,14 @@ impl Link {
     pub async fn fail(&mut self, failure: &ClientError) -> Result<(), End> {
         tracing::debug!(connection = self.server.id(), resource = self.resource.backend.name(), %failure, "refused");
         self.diagnostics.command_refused();
-        self.send_reply(&failure.payload()).await
+        let payload = self.error_payload(failure);
+        self.send_reply(&payload).await
+    }
+
+    /// The ERR payload of an error that the client gets next. The running write counts as failed.
+    pub fn error_payload(&self, failure: &ClientError) -> Vec<u8> {
+        self.write_log.failed(failure);
+        failure.payload()
     }
 
     /// Sends the error of a failed step, or ends the session.

@@ -64,6 +64,11 @@ impl DiagnosticsArea {
         self.on_refusal = Some(previous);
     }
 
+    /// The saved ROW_COUNT() of the statement before the current command.
+    pub(super) fn previous_rows(&self) -> Option<i64> {
+        self.on_refusal.as_ref()?.rows
+    }
+
     /// The proxy refused the current command, which leaves the previous diagnostics in place.
     pub(super) fn command_refused(&mut self) {
         self.saved = self.on_refusal.take();

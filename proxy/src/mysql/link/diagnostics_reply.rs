@@ -62,6 +62,12 @@ fn select_item(text: &[u8], item: &[Token]) -> Option<Item> {
     named.then_some(found)
 }
 
+/// Whether a text selects nothing but diagnostic values.
+pub(super) fn asks_only_diagnostics(text: &[u8]) -> bool {
+    let any = Diagnostics { rows: Some(0), found: Some(0), reply: None };
+    any.parse_query(text, false).is_some()
+}
+
 /// Starts a command. Returns true if it has asked for the previous statement's diagnostics, and has its reply.
 pub async fn reply_from_diagnostics(link: &mut Link, command: &Command) -> Result<bool, End> {
     let saved = link.diagnostics.begin_command();

@@ -6,7 +6,7 @@
 use crate::{
     isolation::interrupt::InterruptGate,
     mysql::error::INTERRUPTED,
-    txn::{ClientError, ServerError, xa::PreparedWait},
+    txn::{ClientError, ServerError, WriteLog, xa::PreparedWait},
 };
 use bytes::Bytes;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// The period in which the running statement may be interrupted.
 #[derive(Default)]
 pub struct Interrupts {
-    gate: Option<Arc<InterruptGate>>,
+    gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
     /// Watches the running statement for a wait on a prepared branch.
     prepared_wait: Option<Arc<PreparedWait>>,
     /// The client's error, if the statement was interrupted as a deadlock victim.
@@ -23,7 +23,11 @@ pub struct Interrupts {
 
 impl Interrupts {
     /// A statement begins that the monitor may interrupt through this gate.
-    pub fn gate_opened(&mut self, gate: Arc<InterruptGate>, prepared_wait: Option<Arc<PreparedWait>>) {
+    pub fn gate_opened(
+        &mut self,
+        gate: (Arc<InterruptGate>, Arc<WriteLog>),
+        prepared_wait: Option<Arc<PreparedWait>>,
+    ) {
         (self.gate, self.prepared_wait) = (Some(gate), prepared_wait);
     }
 
@@ -43,10 +47,11 @@ impl Interrupts {
     /// Replaces the error of an interrupted deadlock victim with a deadlock error.
     pub(super) async fn translate_error(&mut self, code: u16, payload: Bytes) -> ServerError {
         if code == INTERRUPTED
-            && let Some(gate) = &self.gate
+            && let Some((gate, write_log)) = &self.gate
             && let Some(cycle) = gate.cycle().await
         {
             let failure = self.deadlock.insert(PreparedWait::error(self.prepared_wait.as_ref(), &cycle));
+            write_log.failed(failure);
             return ServerError { code: failure.code(), payload: failure.payload().into() };
         }
         ServerError { code, payload }
@@ -54,7 +59,7 @@ impl Interrupts {
 
     /// Ends the period. Returns whether an interrupt may have missed the statement.
     pub(super) async fn close_gate(&mut self) -> bool {
-        let Some(gate) = self.gate.take() else { return false };
+        let Some((gate, _)) = self.gate.take() else { return false };
         let has_hit = self.deadlock.take().is_some();
         gate.close().await && !has_hit
     }

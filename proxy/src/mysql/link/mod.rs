@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `ProtocolState` | Status flags, table locks, and errors that have or may have ended the transaction |
 //! | `SessionSettings` | Whether `sql_mode`, character sets and the like may have changed |
-//! | `Statements` | Prepared statements |
+//! | `Statements`, `Handles` | Prepared statements, and the ids of those that share one |
 //! | `DiagnosticsArea`, `FoundRows`, `StateTracker` | What the client must see of its own last statement |
 //! | `TransactionStart` | How the open transaction began |
 //! | `MultiOption`, `Interrupts` | The multi-statement option; KILL QUERY for a deadlock victim |
@@ -22,6 +22,7 @@ mod control_result;
 mod diagnostics;
 mod diagnostics_reply;
 mod found_rows;
+mod handles;
 mod interrupt;
 mod isolation_level;
 mod multi_option;
@@ -29,6 +30,7 @@ mod opened_tables;
 mod prepared;
 mod relay;
 mod result_set;
+mod row_counts;
 mod server;
 mod server_errors;
 mod session_settings;
@@ -51,7 +53,8 @@ pub use diagnostics_reply::reply_from_diagnostics;
 pub use found_rows::FOUND_ROWS_QUERY;
 pub use isolation_level::IsolationLevel;
 pub use relay::{Relayed, await_whole, reply_but_end};
-pub use result_set::{QueryResult, TextRow, edit_statuses, end_packet};
+pub use result_set::{QueryResult, TextRow, edit_statuses, edit_statuses_of, end_packet};
+pub use row_counts::{pin_row_counts, with_pinned_counts};
 pub use server::{ROLLBACK, ServerConnection, show_create};
 pub use server_errors::{raise_again, report_failure};
 pub use settings_query::{send_between, settings_query, store_settings};

@@ -3,9 +3,15 @@
 //! An execution names its statement only by an id, may omit the types that an earlier one sent, and may have had parameters
 //! sent ahead as long data. The proxy keeps all three, because it needs the values to capture a write.
 
-use super::{command::Command, session_settings::Epochs};
+use super::{
+    command::Command,
+    handles::{Handles, Resolved},
+    session_settings::Epochs,
+};
+use crate::txn::tag::Comments;
 use crate::wire::mysql::{
     command,
+    packet::HEADER,
     params::{self, Param, ParamType},
 };
 use atone_undo_log::{carrier::Carried, control::Control};
@@ -21,9 +27,21 @@ const MAX_NAMES: usize = 1000;
 /// An id that no statement has.
 const NO_STATEMENT: u32 = u32::MAX - 1;
 
+/// The commands that name a statement.
+const NAMING: [u8; 6] = [
+    command::STMT_EXECUTE,
+    command::STMT_BULK_EXECUTE,
+    command::STMT_SEND_LONG_DATA,
+    command::STMT_RESET,
+    command::STMT_FETCH,
+    command::STMT_CLOSE,
+];
+
 #[derive(Default)]
 pub struct Statements {
+    /// By the server's id. A shared one has the tag and the types of the handle that has used it last.
     known: HashMap<u32, Prepared>,
+    handles: Handles,
     long_data: usize,
     /// The last statement prepared, unless that failed.
     last: Option<u32>,
@@ -61,6 +79,72 @@ impl Statements {
         self.last = Some(id);
         self.known
             .insert(id, Prepared { text, params, control, carried, long, reading, ..Prepared::default() });
+    }
+
+    pub(super) fn has_handles(&self) -> bool {
+        !self.handles.is_empty()
+    }
+
+    /// Whether this id is one of the proxy's.
+    pub fn is_handle(&self, id: u32) -> bool {
+        self.handles.get(id).is_some()
+    }
+
+    pub fn has_room_for_handle(&self) -> bool {
+        !self.handles.is_full()
+    }
+
+    /// The statement that a tagged text can share, and the epochs at which it was prepared.
+    pub fn find_shared(&self, text: &[u8], comments: Comments) -> Option<(u32, Epochs)> {
+        let id = self.handles.find(text, comments)?;
+        Some((id, self.known.get(&id)?.reading))
+    }
+
+    /// Lets later texts share a statement that has just been prepared, with this reply.
+    pub fn share(&mut self, id: u32, text: &[u8], reply: Vec<u8>, comments: Comments) {
+        self.handles.share(id, Bytes::copy_from_slice(text), reply, comments);
+    }
+
+    /// Gives a shared statement a new handle. Returns the reply to the client's COM_STMT_PREPARE.
+    pub fn add_handle(&mut self, id: u32, comments: Comments) -> Option<Vec<u8>> {
+        let (handle, reply) = self.handles.add(id, comments)?;
+        let mut reply = reply.to_vec();
+        reply.get_mut(HEADER + 1..HEADER + 5)?.copy_from_slice(&handle.to_le_bytes());
+        self.last = Some(handle);
+        Some(reply)
+    }
+
+    /// Hands a shared statement to the handle that a command names. `None`: it names none.
+    pub(super) fn resolve(&mut self, head: &[u8], is_mariadb: bool) -> Option<Resolved> {
+        let named = params::statement_id(head).filter(|_| NAMING.contains(&head[0]))?;
+        let handle = if named == u32::MAX && is_mariadb { self.last? } else { named };
+        let id = self.handles.get(handle)?.statement;
+        let (user, unknown) = (self.handles.user(id)?, Resolved { id: NO_STATEMENT, needs_reset: None });
+        match head[0] {
+            command::STMT_CLOSE => {
+                return Some(if self.handles.remove(handle) { Resolved { id, ..unknown } } else { unknown });
+            }
+            _ if user == handle => return Some(Resolved { id, ..unknown }),
+            // Another handle has closed its cursor.
+            command::STMT_FETCH => return Some(unknown),
+            _ => {}
+        }
+        let statement = [&head[..1], &id.to_le_bytes()].concat();
+        let needs_reset = self.sent_ahead(&statement).then_some(id);
+        if needs_reset.is_some() {
+            // It cannot be executed without its long data.
+            self.handles.remove(user);
+            self.forget_long_data(&statement);
+        }
+        let prepared = self.known.get_mut(&id)?;
+        if let Some(user) = self.handles.get_mut(user) {
+            user.types = std::mem::take(&mut prepared.types).into();
+        }
+        let own = self.handles.get_mut(handle)?;
+        (prepared.types, prepared.types_unsent) = (std::mem::take(&mut own.types).into(), true);
+        prepared.carried = own.comments.carried();
+        self.handles.set_user(id, handle);
+        Some(Resolved { id, needs_reset })
     }
 
     /// The client has prepared a statement whose text is too large to keep.
@@ -114,16 +198,8 @@ impl Statements {
 
     /// Resolves the id -1, which on MariaDB means the last prepared statement.
     pub fn numbered(&self, command: Command) -> Command {
-        let names = [
-            command::STMT_EXECUTE,
-            command::STMT_BULK_EXECUTE,
-            command::STMT_SEND_LONG_DATA,
-            command::STMT_RESET,
-            command::STMT_FETCH,
-            command::STMT_CLOSE,
-        ];
         match (params::statement_id(&command.payload), self.last) {
-            (Some(u32::MAX), Some(last)) if names.contains(&command.code()) => {
+            (Some(u32::MAX), Some(last)) if NAMING.contains(&command.code()) => {
                 let payload = [&command.payload[..1], &last.to_le_bytes(), &command.payload[5..]].concat();
                 Command::new(payload)
             }

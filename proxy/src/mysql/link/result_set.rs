@@ -165,7 +165,17 @@ pub fn end_packet(end: &[u8], deprecate_eof: bool) -> Option<OkPacket> {
 
 /// Changes the status flags in a whole buffered reply, and returns its outcome. `None` if it is malformed.
 pub fn edit_statuses(reply: &mut [u8], capabilities: u32, edit: impl Fn(u16) -> u16) -> Option<Outcome> {
-    let mut tracker = Tracker::new(Expect::Results, capabilities);
+    edit_statuses_of(Expect::Results, reply, capabilities, edit)
+}
+
+/// Like [`edit_statuses`], for any kind of reply.
+pub fn edit_statuses_of(
+    expect: Expect,
+    reply: &mut [u8],
+    capabilities: u32,
+    edit: impl Fn(u16) -> u16,
+) -> Option<Outcome> {
+    let mut tracker = Tracker::new(expect, capabilities);
     let progress = tracker.advance(reply);
     for at in tracker.statuses {
         let status = reply[at..].first_chunk_mut()?;

@@ -29,7 +29,7 @@ pub struct ParseContext {
 }
 
 /// Counters of possible setting changes. A prepared statement keeps the meaning it had at its epochs.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Epochs {
     /// Incremented when the default schema or `sql_mode` may have changed.
     pub context: u64,
@@ -212,7 +212,7 @@ impl SessionSettings {
     }
 
     /// Whether `sql`, prepared at `then`, would mean the same if it were prepared under `now`.
-    pub(super) fn means_the_same(&self, sql: &[u8], then: Epochs, now: &Settings) -> bool {
+    pub fn means_the_same(&self, sql: &[u8], then: Epochs, now: &Settings) -> bool {
         // Non-ASCII bytes may be other characters now, and may hide quotes.
         if then.charset != self.epochs.charset && !sql.is_ascii() {
             return false;

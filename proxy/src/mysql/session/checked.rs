@@ -70,6 +70,7 @@ impl Session {
                 (_, Err(failure)) => break failure,
             }
             round += 1;
+            tx.binding.write_log.retrying();
             if let Some(restart) = restart {
                 if !restart.run(link).await? {
                     break ClientError::undone(SETTING, false);

@@ -13,7 +13,7 @@ use crate::{
     isolation::interrupt::InterruptGate,
     mysql::{
         global::{read_in_global, refuse_unknown, run_bulk, run_commit, run_in_xa},
-        link::{Command, End, reply_from_diagnostics},
+        link::{Command, End, pin_row_counts, reply_from_diagnostics},
         local::{
             lock_in_local, read_in_local, run_committing, run_ddl, run_fenced, run_oversized, run_unanalysed,
             run_xa_end,
@@ -24,7 +24,7 @@ use crate::{
         transaction::Reading,
         write::run_write,
     },
-    txn::{ClientError, xa::PreparedWait},
+    txn::{ClientError, Sql, xa::PreparedWait},
     wire::{
         mysql::{command, scan::Effect},
         text::mentions_atone,
@@ -58,9 +58,13 @@ impl Session {
         if reply_from_diagnostics(&mut self.link, &command).await? {
             return Ok(());
         }
+        pin_row_counts(&mut self.link, &mut command).await?;
         let execution = self.link.begin_execution(&mut command);
         let statement = &self.statement_of(command);
-        let command = &statement.command;
+        let (command, tagged) =
+            (&statement.command, self.tags.xid.as_ref().ok().and_then(|tag| Some(tag.as_ref()?.xid)));
+        let sql = Sql::MySql(statement.text.clone(), self.link.settings.mode());
+        self.tx.binding.write_log.statement_begun(self.tx.binding.joined().or(tagged), sql);
         match self.before_statement(statement).await {
             Ok(role) => {
                 match self.before_route(statement).await {
@@ -78,6 +82,7 @@ impl Session {
         } else if command.code() == command::STMT_BULK_EXECUTE && self.tx.scope() == Scope::Local {
             self.link.statements.forget_long_data(&command.payload);
         }
+        self.tx.binding.write_log.statement_ended();
         self.link.command_answered();
         Ok(())
     }
@@ -130,7 +135,7 @@ impl Session {
                 (Arc::new(InterruptGate::new(self.link.interrupter())), self.link.resource.clone());
             let (id, wait) = (self.link.server.id(), PreparedWait::new(&resource.backend, &gate));
             let _running = resource.monitor.begin(id, xid, gate.clone());
-            self.link.server.interrupts.gate_opened(gate, wait.clone());
+            self.link.server.interrupts.gate_opened((gate, self.tx.binding.write_log.clone()), wait.clone());
             let watch = PreparedWait::watch(wait, &resource.backend, (id, xid), self.link.lock_wait());
             let run = async {
                 self.follow(route, statement).await?;
@@ -153,6 +158,9 @@ impl Session {
         let Statement { text, command, .. } = statement;
         let (link, tx) = (&mut self.link, &mut self.tx);
         let is_global = tx.scope() == Scope::Global;
+        if matches!(route, Route::Unparsed | Route::Fenced) {
+            tx.binding.write_log.writes(false);
+        }
         match route {
             Route::Relay(_) => tx.relay(link, command).await.map(drop),
             Route::Read(_) if is_global => read_in_global(link, tx, statement, false).await,

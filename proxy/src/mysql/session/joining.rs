@@ -1,17 +1,19 @@
 //! Starts and ends the binding of one local transaction, and applies the database's write rules, around each
 //! statement.
 
-use super::{Session, tags::requires_xid};
+use super::{
+    Session,
+    required_xid::{missing_xid, sole_table},
+};
 use crate::{
     mysql::{
         link::{End, Link, Stop},
-        plan::{Planner, calls_writers},
+        plan::calls_writers,
         reserve::release_if_ended,
         statement::{Body, Role, Statement, may_lock, role_of},
     },
-    txn::{Branch, ClientError, tag},
+    txn::{Branch, tag},
 };
-use atone_undo_log::mysql::analyze::sole_target;
 
 impl Session {
     /// Joins the statement's local transaction if a tag calls for it. After an error the statement must not run.
@@ -47,8 +49,8 @@ impl Session {
             unbound && role == Role::Read && (joins || self.link.resource.rules.may_require_xid());
         let writes = role == Role::Write || checks_calls && read_may_write(&mut self.link, text).await?;
         if !joins {
-            if writes && requires_xid(&mut self.link).await? {
-                return Err(ClientError::xid_required(None).into());
+            if writes && let Some(failure) = missing_xid(&mut self.link, statement).await? {
+                return Err(failure.into());
             }
             self.may_have_written |= role >= Role::Other;
             return Ok(role);
@@ -57,7 +59,7 @@ impl Session {
         let enters = writes
             || role == Role::Other
             || role == Role::Read && (self.reads.are_checked() || may_lock(text));
-        let requires_xid = unbound && enters && requires_xid(&mut self.link).await?;
+        let requires_xid = unbound && enters && missing_xid(&mut self.link, statement).await?.is_some();
         tag::follow(self, tag, enters, requires_xid).await?;
         self.may_have_written |= role >= Role::Other && !self.tx.binding.is_bound();
         Ok(role)
@@ -71,6 +73,14 @@ impl Session {
         }
         release_if_ended(&self.link, &mut self.tx);
         let continues = self.tx.branch.is_some() || self.link.state.in_transaction();
+        if !continues
+            && role != Role::Rollback
+            && self.link.state.autocommits()
+            && self.link.state.aborted().is_none()
+        {
+            // A write that changes no row has no phase one.
+            self.tx.binding.write_log.committed(None);
+        }
         let writes = self.tx.branch.as_ref().is_some_and(Branch::has_writes);
         self.tx.binding.open_branch.after_statement(continues, writes, &mut self.link.client);
         // A killed ROLLBACK leaves the branch open, and an aborted transaction lasts until the client ends it.
@@ -105,14 +115,5 @@ async fn writes_excluded_table(link: &mut Link, text: &[u8]) -> Result<bool, End
     if link.state.aborted().is_some() || !link.resource.rules.excluded().iter().any(listed) {
         return Ok(false);
     }
-    let (settings, mysql) = (link.settings().await?, link.mysql.clone());
-    let target = sole_target(text, settings.mode).filter(|_| settings.readable(text));
-    let Some(target) = target else { return Ok(false) };
-    let Some(schema) = target.schema.as_ref().or(settings.schema.as_ref()) else { return Ok(false) };
-    let Ok(Some(entry)) = mysql.table(schema, &target.name).await else { return Ok(false) };
-    let planner = Planner::new(&mysql, &settings);
-    Ok(link.resource.rules.excludes(&entry.name)
-        && entry.triggers.is_empty()
-        && entry.cascades.is_empty()
-        && planner.refuse_writers(text).await.is_ok())
+    Ok(sole_table(link, text).await?.is_some_and(|table| link.resource.rules.excludes(&table)))
 }

@@ -12,6 +12,7 @@ mod joining;
 mod multi_statement;
 mod prepare;
 mod read_committed;
+mod required_xid;
 mod reset;
 mod routing;
 mod tags;
@@ -66,7 +67,7 @@ impl Session {
         let server = ServerConnection::new(database, answer.capabilities, number, frontend.resource.max_rows);
         Self {
             tags: Tags::new(attributes, server.has_attributes()),
-            link: Link::new(frontend, client, server, answer, status),
+            link: Link::new(frontend, client, server, answer, status, tx.binding.write_log.clone()),
             tx,
             may_have_written: false,
             reads: Reads::default(),
@@ -118,6 +119,7 @@ impl Session {
         self.tx.binding.show(Phase::Active);
         let Some((length, _)) = packet::header(self.link.client.arrived()) else { return Ok(()) };
         self.link.settings.take_effect();
+        self.link.resolve_handle(length).await?;
         let mut limit = STATEMENT_LIMIT;
         if length >= WHOLE_COMMAND
             && !self.tx.binding.is_bound()

@@ -1,5 +1,6 @@
 //! Reads the xid tags of a command: its comments and its query attributes.
 
+use super::required_xid::{Required, required};
 use crate::{
     mysql::link::{Command, End, Link, STATEMENT_LIMIT, await_whole},
     net::Packets,
@@ -8,13 +9,17 @@ use crate::{
         mysql::{
             attributes, command,
             packet::{self, HEADER, MAX_PAYLOAD},
+            scan::may_be_multi_statement,
         },
         text::{may_carry_xid, mentions_atone},
     },
 };
 use atone_undo_log::{
     carrier::{self, Carried},
-    mysql::sql::SqlMode,
+    mysql::{
+        analyze::split,
+        sql::{SqlMode, is_unconditional},
+    },
 };
 
 /// No tag's key is longer, so this much around a frame boundary shows one that is split.
@@ -99,7 +104,9 @@ pub async fn read_tags(
         }
         None => Err(ClientError::misuse("the statement's query attributes are malformed")),
     };
-    Ok(plain.map_or(command, Command::new))
+    let command = plain.map_or(command, Command::new);
+    let is_tagged = command.is_query() && matches!(tags.xid, Ok(Some(_)));
+    Ok(is_tagged.then(|| without_terminator(link, &command)).flatten().unwrap_or(command))
 }
 
 /// What a text carries. The session's settings are queried only if they may decide where a string ends.
@@ -134,7 +141,7 @@ pub async fn inspect_large(link: &mut Link, binding: &Binding, tags: &Tags) -> R
     let tagged = may_carry_xid(frames)
         || boundaries.any(|at| may_carry_xid(&seam(at)))
         || executes && !link.statements.carried(&frames[HEADER..]).tags.is_empty();
-    if tagged || binding.joined().is_some() || requires_xid(link).await? {
+    if tagged || binding.joined().is_some() || !matches!(required(link).await?, Required::Nothing) {
         if size <= STATEMENT_LIMIT {
             return Ok(LargeCommand::Inspected);
         }
@@ -159,12 +166,12 @@ pub fn blank_attributes(client: &mut Packets, tags: &Tags) {
     }
 }
 
-/// Whether the session's account needs an xid to write.
-pub async fn requires_xid(link: &mut Link) -> Result<bool, End> {
-    if !link.resource.rules.may_require_xid() {
-        return Ok(false);
-    }
-    let (settings, rules) = (link.settings().await?, &link.resource.rules);
-    let user = settings.account.rsplit_once('@').map_or("", |(user, _)| user);
-    Ok(rules.requires_xid(user) || rules.requires_xid(&settings.account))
+/// The query without the semicolon between its statement and its tag, which would make it a multi-statement.
+fn without_terminator(link: &Link, command: &Command) -> Option<Command> {
+    let (text, mode) =
+        (link.text_of(command).filter(|text| may_be_multi_statement(text))?, link.settings.mode());
+    let [one] = &split(&text, mode).ok().filter(|_| is_unconditional(&text, mode))?[..] else { return None };
+    let (statement, rest) = text.split_at(one.end);
+    let comments = rest.trim_ascii_start().strip_prefix(b";")?;
+    Some(command.with_text(&text, &[statement, b" ", comments].concat()))
 }

@@ -12,4 +12,4 @@ pub mod trailing_tag;
 
 pub use control::{answer_bind, placeholder, run_control};
 pub use relayed::{Relaying, relaying, writes_unchecked};
-pub use tags::{join_by_tag, release_binding};
+pub use tags::{join_by_tag, note_refused, release_binding};

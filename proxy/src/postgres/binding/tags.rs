@@ -68,6 +68,18 @@ pub fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends: bool) 
     }
 }
 
+/// Records the statement of a message that is refused before it runs, with the xid of its tag.
+pub fn note_refused(link: &Link, txn: &Transaction, message: &Message) {
+    let (tag, body) = (message.tag, message.body());
+    let carried = match tag {
+        b'Q' | b'P' => link.settings.carried_by(subject(tag, body)),
+        b'B' => link.statements.carried(subject(tag, body)).unwrap_or_default(),
+        _ => return,
+    };
+    let tagged = tag::read(&carried, &[]).ok().flatten().map(|tag| tag.xid);
+    txn.statement_begun(link, link.statements.text_of(tag, body), tagged);
+}
+
 /// Whether the server would answer a Parse or Bind with 25P02, which does not say why the transaction has ended.
 fn fails_in_failed_block(link: &Link, tag: u8, body: &[u8]) -> bool {
     let fails = |class: &Class| {
@@ -95,9 +107,13 @@ async fn join_bind(link: &mut Link, txn: &mut Transaction, body: &[u8], isolated
     let Some(statement) = link.statements.get(subject(b'B', body)) else {
         return follow_tag(link, txn, None, true).await;
     };
-    let trailing =
-        if trailing_tag::may_follow(&statement) { trailing_tag::await_next(link).await? } else { None };
-    let carried = trailing.as_ref().unwrap_or(statement.carried());
+    let own = link.statements.carried(subject(b'B', body)).unwrap_or_default();
+    own.traceparent.iter().for_each(|trace| txn.binding.activity().note_trace(trace));
+    let later = match trailing_tag::may_follow(txn, &statement, &own) {
+        true => trailing_tag::await_next(link).await?,
+        false => None,
+    };
+    let carried = &later.unwrap_or(own);
     let untagged = carried.tags.is_empty() && carried.settings.is_empty();
     // Nothing may keep a client from rolling back.
     if untagged && !txn.binding.is_local()

@@ -1,36 +1,35 @@
-//! Finds a tag that follows its statement's semicolon. pgJDBC splits `UPDATE …; /*tag*/` into two statements, and sends
-//! both before one Sync.
+//! Finds a tag that comes later in its statement's batch. pgJDBC splits a text at its semicolons, and sends the parts before
+//! one Sync. A comment at the end of that text then stands alone, or with only the last statement.
 
 use crate::postgres::{
     link::{End, Link},
-    statement::Statement,
+    statement::{Statement, moves_block, starts_with},
+    transaction::Transaction,
 };
 use crate::wire::{
-    postgres::{HEADER, header},
-    text::fields,
+    postgres::{HEADER, header, subject},
+    text::may_carry_xid,
 };
 use atone_undo_log::{
     carrier::Carried,
-    postgres::{Class, Counted, stream},
+    postgres::{Class, Counted},
 };
 
-/// No longer message is looked at.
-const MAX_LENGTH: usize = 16 << 10;
-
-/// Describe and Execute, and then the comment.
-const MAX_MESSAGES: usize = 4;
+/// No more of a batch is looked at. pgJDBC sends a Sync after a few hundred statements.
+const MAX_LOOKAHEAD: usize = 1 << 20;
 
 enum Next {
-    /// The client waits for no reply yet, so more will arrive.
-    Incomplete,
+    /// The client waits for no reply yet, so more will arrive after this many bytes.
+    Incomplete(usize),
     Other,
-    Comment(Carried),
+    Tag(Carried),
 }
 
-/// Whether the statement has no tag, and one after it would come too late.
-pub fn may_follow(statement: &Statement) -> bool {
-    let carried = statement.carried();
-    carried.tags.is_empty()
+/// Whether the statement has no tag, and is the first write of its local transaction, so that a later tag would come too late.
+pub fn may_follow(txn: &Transaction, statement: &Statement, carried: &Carried) -> bool {
+    let is_first = !txn.binding.is_bound() && !txn.unchecked.any() && !txn.writes.may_have_written();
+    is_first
+        && carried.tags.is_empty()
         && carried.settings.is_empty()
         && matches!(
             statement.class(),
@@ -39,41 +38,50 @@ pub fn may_follow(statement: &Statement) -> bool {
 }
 
 /// Whether a Bind must be intercepted for such a tag. `rest` is what has arrived after it.
-pub fn is_possible(link: &Link, bind: &[u8], rest: &[u8]) -> bool {
-    let statement = || link.statements.get(fields(bind).nth(1)?);
-    !matches!(next(link, rest), Next::Other) && statement().is_some_and(|statement| may_follow(&statement))
+pub fn is_possible(link: &Link, txn: &Transaction, bind: &[u8], rest: &[u8]) -> bool {
+    let statement = link.statements.get(subject(b'B', bind));
+    statement.is_some_and(|statement| may_follow(txn, &statement, statement.carried()))
+        && !matches!(next(link, rest, 0), Next::Other)
 }
 
-/// What the comment carries that follows the Bind which has just been read.
+/// What the first tagged text carries that follows the Bind which has just been read.
 pub async fn await_next(link: &mut Link) -> Result<Option<Carried>, End> {
+    let mut seen = 0;
     while !link.replay.is_pending() {
-        match next(link, link.client.arrived()) {
-            Next::Comment(carried) => return Ok(Some(carried)),
-            Next::Incomplete if link.client.fill().await? => {}
-            Next::Incomplete | Next::Other => break,
+        match next(link, link.client.arrived(), seen) {
+            Next::Tag(carried) => return Ok(Some(carried)),
+            Next::Incomplete(at) if link.client.fill().await? => seen = at,
+            Next::Incomplete(_) | Next::Other => break,
         }
     }
     Ok(None)
 }
 
-fn next(link: &Link, mut rest: &[u8]) -> Next {
-    for _ in 0..MAX_MESSAGES {
-        let Some(head) = header(rest) else { return Next::Incomplete };
-        let Ok((tag @ (b'D' | b'E' | b'P' | b'B'), length @ ..=MAX_LENGTH)) = head else { break };
-        let Some(body) = rest.get(HEADER..length) else { return Next::Incomplete };
-        rest = &rest[length..];
-        let subject = fields(body).nth(1).unwrap_or_default();
-        let is_comment = |text: &[u8]| stream(text, true).next().is_none();
+/// Searches the messages from offset `at` on, up to the end of the batch or of the local transaction.
+fn next(link: &Link, arrived: &[u8], mut at: usize) -> Next {
+    loop {
+        let Some(head) = header(&arrived[at..]) else { return Next::Incomplete(at) };
+        let (tag, end) = match head {
+            Ok((tag @ (b'D' | b'E' | b'P' | b'B' | b'C'), length)) if at + length <= MAX_LOOKAHEAD => {
+                (tag, at + length)
+            }
+            Ok(_) | Err(_) => return Next::Other,
+        };
+        let Some(body) = arrived.get(at + HEADER..end) else { return Next::Incomplete(at) };
+        at = end;
+        let subject = subject(tag, body);
         let carried = match tag {
-            b'P' => is_comment(subject).then(|| link.settings.carried_by(subject)),
-            b'B' => link
-                .statements
-                .get(subject)
-                .filter(|bound| is_comment(bound.text.as_bytes()))
-                .map(|bound| bound.carried().clone()),
+            b'P' => may_carry_xid(subject).then(|| link.settings.carried_by(subject)),
+            // The unnamed statement may just have been replaced.
+            b'B' if !subject.is_empty() => link.statements.carried(subject),
             _ => continue,
         };
-        return carried.filter(|carried| !carried.tags.is_empty()).map_or(Next::Other, Next::Comment);
+        let text = link.statements.text_of(tag, body);
+        // COPY waits for the server before its Sync.
+        if moves_block(text) || starts_with(text, "COPY") {
+            return Next::Other;
+        } else if let Some(carried) = carried.filter(|carried| !carried.tags.is_empty()) {
+            return Next::Tag(carried);
+        }
     }
-    Next::Other
 }

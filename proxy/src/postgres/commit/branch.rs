@@ -66,6 +66,7 @@ pub async fn commit_branch(
         session,
         inherited: txn.binding.inherited,
         activity: txn.binding.activity(),
+        write_log: &txn.binding.write_log,
     };
     let outcome = Box::pin(phase_one.commit_branch(branch)).await;
     let (prepared_at, mut reply) = (local.prepared_at, Vec::new());
@@ -84,7 +85,7 @@ pub async fn commit_branch(
             if !lost {
                 link.run_into(&mut queued, &mut reply).await?;
             }
-            reply.extend(commit_error_response(Some(xid), error));
+            reply.extend(commit_error_response(link, Some(xid), error));
             return Ok(Committed::No(FailedCommit { response: reply, lost, by_database }));
         }
     }

@@ -38,11 +38,11 @@ pub fn commit_action(link: &Link) -> ReplyAction {
 }
 
 /// The ErrorResponse for a failed local commit. The server's own error is passed on unchanged.
-pub fn commit_error_response(xid: Option<Xid>, error: CommitError) -> Vec<u8> {
+pub fn commit_error_response(link: &Link, xid: Option<Xid>, error: CommitError) -> Vec<u8> {
     if let CommitError::Database(error) = error {
         return error.payload.to_vec();
     }
-    ClientError::commit_failed(xid, &error).response()
+    link.error_response(&ClientError::commit_failed(xid, &error))
 }
 
 /// Runs `pipeline`, followed by the client's COMMIT or the Sync that commits.

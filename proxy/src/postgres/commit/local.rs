@@ -56,7 +56,7 @@ pub async fn commit_checked(
         let lost =
             link.run_into(&mut queued, &mut response).await.is_err() || matches!(error, CommitError::Lost);
         roll_back(link).await;
-        response.extend(commit_error_response(None, error));
+        response.extend(commit_error_response(link, None, error));
         return Ok(failed(response, lost, false));
     }
     Ok(match finish(link, queued, commit).await? {

@@ -4,8 +4,8 @@ use crate::postgres::{
     commit::{Committed, FailedCommit, commit_action, commit_writes, fire_deferred, queue_proof},
     link::{End, Expected, Link, ReplyAction, Stop},
     round_trip::{
-        check_before, check_counters, count_what_is_deferred, expects_counts, queue_counts, send, send_last,
-        send_statements,
+        check_before, check_counters, count_what_is_deferred, expects_counts, query_after_queue,
+        queue_counts, send, send_last, send_statements,
     },
     transaction::Transaction,
 };
@@ -68,7 +68,10 @@ async fn commit_unwritten(
     if !link.skips() {
         match link.block.has_failed() {
             true => txn.binding.open_branch.roll_back(&mut link.client),
-            false => txn.binding.open_branch.complete(),
+            false => {
+                txn.binding.write_log.committed(None);
+                txn.binding.open_branch.complete();
+            }
         }
         link.block.ended(chain);
         link.portals.transaction_ended();
@@ -117,6 +120,9 @@ pub async fn run_rollback(
     chain: bool,
 ) -> Result<(), Stop> {
     send_statements(link, txn).await?;
+    if has_only_read(link, txn).await? {
+        txn.binding.open_branch.complete();
+    }
     link.proceed()?;
     txn.discard(link);
     txn.targets.reverted();
@@ -124,6 +130,18 @@ pub async fn run_rollback(
     link.block.abort_acknowledged();
     link.block.ended(chain);
     Ok(send_last(link, txn).await?)
+}
+
+/// Whether an open branch has written nothing after all. Its rollback must then not fail a commit that waits for it.
+async fn has_only_read(link: &mut Link, txn: &mut Transaction) -> Result<bool, End> {
+    const UNWRITTEN: &str = "SELECT 1 WHERE pg_catalog.txid_current_if_assigned() IS NULL";
+    let (open, has_rows) =
+        (&txn.binding.open_branch, txn.writes.branch.as_ref().is_some_and(Branch::has_writes));
+    if !open.has_written || has_rows || !link.can_run() {
+        return Ok(false);
+    }
+    let held = query_after_queue(link, txn, UNWRITTEN, ReplyAction::KeepWithHeld).await?;
+    Ok(held.query_results.first().is_some_and(|rows| !rows.is_empty()))
 }
 
 /// Runs SAVEPOINT or RELEASE, and then `follows` it in the branch. Earlier changes must be counted now, to separate them from later ones.

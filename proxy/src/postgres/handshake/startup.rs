@@ -18,8 +18,8 @@ const HANDSHAKE: u8 = 0x16;
 
 /// What a new connection asks for.
 pub enum Request {
-    /// To cancel the statement of the session with this key.
-    Cancel(Vec<u8>),
+    /// To cancel the statement of the session with this key. The client waits until its connection is closed.
+    Cancel(Vec<u8>, Box<Packets>),
     Session(Box<Applicant>),
 }
 
@@ -72,7 +72,9 @@ pub async fn read_request(route: &Route, client: TcpStream) -> io::Result<Option
                 client = tls.accept_postgres(client.into_tcp()?).await?;
             }
             (Some(First::Tls | First::Gss), _) => client.write(b"N").await?,
-            (Some(First::Cancel), _) => return Ok(Some(Request::Cancel(packet[8..].to_vec()))),
+            (Some(First::Cancel), _) => {
+                return Ok(Some(Request::Cancel(packet[8..].to_vec(), Box::new(client))));
+            }
             (Some(First::Session(startup)), _) => {
                 let binds = |text: &str| text.to_ascii_lowercase().contains("atone.xid");
                 if startup

@@ -226,7 +226,7 @@ impl Claim {
                 Ok(()) => locks.extend(&Locks::of(&unknown, Some(&after))),
                 Err(CommitError::Lost) => return Err(End::Done.into()),
                 Err(error @ (CommitError::Database(_) | CommitError::Unsupported(..))) => {
-                    return Err(Stop::Server(commit_error_response(txn.binding.xid(), error).into()));
+                    return Err(Stop::Server(commit_error_response(link, txn.binding.xid(), error).into()));
                 }
                 // The commit decides.
                 Err(_) => {}

@@ -14,6 +14,7 @@ use crate::{
         text::fields,
     },
 };
+use atone_protocol::enlistment::enlisted_name;
 use atone_undo_log::{
     postgres::{Class, Hidden, classify_either_way, stream},
     token::Kind,
@@ -106,6 +107,9 @@ fn admit_unchecked(
         return None;
     }
     let reach = backend.neighborhood(&name)?;
+    if settings.required_tables.iter().any(|listed| reach.contains(&enlisted_name(listed))) {
+        return None;
+    }
     let plain =
         |class: &Class| matches!(class, Class::Write(write) if !write.calls && write.table.end == end);
     let harmless = || {

@@ -25,13 +25,14 @@ mod rewind;
 mod run_result;
 mod server;
 mod settings;
+mod shared;
 mod statements;
 
 use super::statement::{Execution, STRINGS, Statement, Strings};
 use crate::{
     net::Packets,
     resource::Resource,
-    txn::ClientError,
+    txn::{ClientError, WriteLog},
     wire::postgres::{Bind, HEADER, LIMIT, header, parameter},
 };
 use batch::Batch;
@@ -55,6 +56,7 @@ pub use rewind::Rewind;
 pub use run_result::{CapturedRow, Completion, Held, RunResult};
 pub use server::ServerConnection;
 pub use settings::{SessionSettings, fit};
+pub use shared::Prepared;
 pub use statements::Statements;
 use std::{io, sync::Arc, time::Duration};
 
@@ -77,17 +79,20 @@ pub struct Link {
     pub pipeline: Pipeline,
     pub reply: Reply,
     pub replay: Replay,
+    write_log: Arc<WriteLog>,
 }
 
 impl Link {
     /// `status` comes from the first ReadyForQuery.
     pub fn new(
         resource: Arc<Resource>,
-        client: Packets,
+        mut client: Packets,
         server: ServerConnection,
         settings: SessionSettings,
         status: u8,
+        write_log: Arc<WriteLog>,
     ) -> Self {
+        client.set_hook(write_log.clone());
         let mut statements = Statements::default();
         statements.reported(STRINGS, settings.get(STRINGS).unwrap_or("on"));
         Self {
@@ -103,6 +108,7 @@ impl Link {
             server,
             settings,
             statements,
+            write_log,
         }
     }
 
@@ -185,6 +191,18 @@ impl Link {
         if !self.block.is_open() {
             self.portals.transaction_ended();
         }
+    }
+
+    /// The ErrorResponse of an error that the client gets next. The running write counts as failed.
+    pub fn error_response(&self, failure: &ClientError) -> Vec<u8> {
+        self.write_log.failed(failure);
+        failure.response()
+    }
+
+    /// Like [`Self::fail`], with one of the proxy's own errors.
+    pub fn refuse(&mut self, failure: &ClientError) {
+        let response = self.error_response(failure);
+        self.fail(&response);
     }
 
     /// Replies with an error that the server has raised or will never see. The rest of the batch is skipped.

@@ -11,7 +11,7 @@ use crate::postgres::statement::{Param, QUERY};
 use crate::{
     isolation::interrupt::InterruptGate,
     net::Packets,
-    txn::xa::PreparedWait,
+    txn::{WriteLog, xa::PreparedWait},
     wire::postgres::{Bind, Fault, LIMIT, Message, build},
 };
 use bytes::BytesMut;
@@ -55,7 +55,7 @@ pub struct Pipeline {
     /// Notices are forwarded immediately.
     prompt: bool,
     /// Set while the running statement may be interrupted.
-    gate: Option<Arc<InterruptGate>>,
+    gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
     /// Watches the running statement for a wait on a prepared branch.
     prepared_wait: Option<Arc<PreparedWait>>,
 }
@@ -91,13 +91,13 @@ impl Pipeline {
     }
 
     /// Begins the period in which the deadlock monitor may interrupt the statement.
-    pub fn open_gate(&mut self, gate: Arc<InterruptGate>, wait: Option<Arc<PreparedWait>>) {
+    pub fn open_gate(&mut self, gate: (Arc<InterruptGate>, Arc<WriteLog>), wait: Option<Arc<PreparedWait>>) {
         (self.gate, self.prepared_wait) = (Some(gate), wait);
     }
 
     /// Ends that period. A late cancel cannot hit the next statement: the backend gets it first, and discards it while idle.
     pub async fn close_gate(&mut self) {
-        if let Some(gate) = self.gate.take() {
+        if let Some((gate, _)) = self.gate.take() {
             gate.close().await;
         }
     }
@@ -181,6 +181,12 @@ impl Pipeline {
     pub fn confirm_statement(&mut self, name: &str) {
         frontend::describe(b'S', name, &mut self.out).expect(VALID_NAME);
         self.awaited.push_back((Expected::DescribeStatement, ReplyAction::DropUnlessError));
+    }
+
+    /// Describes a statement for the client.
+    pub fn describe_statement(&mut self, name: &str) {
+        frontend::describe(b'S', name, &mut self.out).expect(VALID_NAME);
+        self.awaited.push_back((Expected::DescribeStatement, ReplyAction::Pass));
     }
 
     /// Describes a portal.
@@ -334,13 +340,16 @@ impl Pipeline {
     /// Replaces the error of a cancelled deadlock victim with a deadlock error.
     async fn translate_error(&self, error: Message) -> Message {
         match &self.gate {
-            Some(gate) if Fault::read(error.body()).state == CANCELLED => match gate.cycle().await {
-                Some(cycle) => {
-                    let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
-                    Message { tag: b'E', frame: failure.response().into() }
+            Some((gate, write_log)) if Fault::read(error.body()).state == CANCELLED => {
+                match gate.cycle().await {
+                    Some(cycle) => {
+                        let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
+                        write_log.failed(&failure);
+                        Message { tag: b'E', frame: failure.response().into() }
+                    }
+                    None => error,
                 }
-                None => error,
-            },
+            }
             _ => error,
         }
     }

@@ -23,6 +23,8 @@ pub struct SessionSettings {
     pub checks_writes: bool,
     /// They are refused instead.
     pub requires_xid: bool,
+    /// Or only to write these tables, as the configuration lists them.
+    pub required_tables: Vec<String>,
     /// The last value seen of `atone.lock_wait`.
     pub lock_wait: Option<Duration>,
 }
@@ -31,7 +33,16 @@ impl SessionSettings {
     /// `checks_writes`: the database or the account is configured to check local writes.
     pub fn new(fit: Result<(), String>, checks_writes: bool, parameters: BTreeMap<String, String>) -> Self {
         let (account, checks_writes) = (String::new(), checks_writes && fit.is_ok());
-        Self { account, parameters, fit, checks_writes, requires_xid: false, lock_wait: None, recoded: false }
+        Self {
+            account,
+            parameters,
+            fit,
+            checks_writes,
+            requires_xid: false,
+            required_tables: Vec::new(),
+            lock_wait: None,
+            recoded: false,
+        }
     }
 
     /// The last reported value of a setting.

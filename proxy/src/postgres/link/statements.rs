@@ -3,15 +3,22 @@
 //! A Parse or Close takes effect here when it is sent, because later messages of the pipeline depend on it. If it fails or is
 //! skipped after an error, the statement that had its name comes back.
 
-use super::own_statements::{OwnKey, OwnStatements};
+use super::{
+    own_statements::{OwnKey, OwnStatements},
+    shared::{Handles, Prepared},
+};
 use crate::postgres::statement::{
     STRINGS, Statement, Strings, changes_names, may_lock, may_write, moves_block,
 };
+use crate::txn::tag::Comments;
 use crate::wire::{
     postgres::{Bind, Parse, subject},
     text::{fields, mentions, mentions_atone},
 };
-use atone_undo_log::postgres::{Class, Hidden, prepared_names, prepares_read};
+use atone_undo_log::{
+    carrier::Carried,
+    postgres::{Class, Hidden, prepared_names, prepares_read},
+};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
@@ -29,6 +36,8 @@ pub struct Statements {
     pub own: OwnStatements,
     parsed: BTreeMap<Vec<u8>, Arc<Statement>>,
     order: VecDeque<Vec<u8>>,
+    /// The names that stand for a shared statement. That is in `parsed`, under the server's name for it.
+    handles: Handles,
     /// Names prepared with SQL's PREPARE, and whether each was always a read.
     by_sql: BTreeMap<String, bool>,
     /// The texts of those reads.
@@ -51,13 +60,64 @@ pub struct Statements {
 
 impl Statements {
     pub fn get(&self, name: &[u8]) -> Option<Arc<Statement>> {
-        self.parsed.get(name).cloned()
+        self.parsed.get(self.on_server(name)).cloned()
+    }
+
+    /// The name under which the server knows a statement.
+    pub fn on_server<'a>(&'a self, name: &'a [u8]) -> &'a [u8] {
+        self.handles.get(name).map_or(name, |(shared, _)| shared.as_bytes())
+    }
+
+    pub fn has_handles(&self) -> bool {
+        !self.handles.is_empty()
+    }
+
+    pub fn is_handle(&self, name: &[u8]) -> bool {
+        self.handles.get(name).is_some()
+    }
+
+    /// What the text of a statement has carried.
+    pub fn carried(&self, name: &[u8]) -> Option<Carried> {
+        match self.handles.get(name) {
+            Some((_, comments)) => Some(comments.carried()),
+            None => Some(self.parsed.get(name)?.carried().clone()),
+        }
+    }
+
+    /// Whether this name can become a handle. If it is in use, the server must say so.
+    pub fn may_share(&self, name: &[u8]) -> bool {
+        !name.is_empty() && !self.parsed.contains_key(name) && !self.handles.is_full() && !self.may_escape
+    }
+
+    /// Records a Parse whose text is without its tag, and makes its name a handle.
+    pub fn share(&mut self, parse: Parse, comments: Comments, is_late: bool) -> Prepared {
+        let key = (parse.text.trim_ascii_start().to_vec(), parse.types.clone());
+        let prepared = self.handles.add(&parse.name, key, comments);
+        // The client's name is closed again if it does not get its reply.
+        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(&parse.name).into_owned()));
+        match &prepared {
+            Prepared::Already => self.unanswered.push_back(None),
+            Prepared::NotYet(name) => {
+                self.parse_sent(Parse { name: name.as_bytes().to_vec(), ..parse }, Strings::Standard, false);
+            }
+        }
+        prepared
+    }
+
+    /// Removes a handle. Returns the statement to close, if it was its last.
+    pub fn remove_handle(&mut self, name: &[u8]) -> Option<Arc<str>> {
+        self.handles.remove(name).inspect(|shared| self.remove(shared.as_bytes()))
+    }
+
+    /// The shared statements may be outdated or gone.
+    pub fn stop_sharing(&mut self) {
+        self.handles.stop_sharing();
     }
 
     /// A statement's text, whether it was prepared by the protocol or in SQL.
     pub fn text(&self, name: &[u8]) -> Option<&[u8]> {
         let by_sql = || self.texts.get(std::str::from_utf8(name).ok()?).map(Vec::as_slice);
-        self.parsed.get(name).map(|statement| statement.text.as_bytes()).or_else(by_sql)
+        self.parsed.get(self.on_server(name)).map(|statement| statement.text.as_bytes()).or_else(by_sql)
     }
 
     /// The SQL of a Query or Parse, or that of the statement which a Bind names.
@@ -92,7 +152,7 @@ impl Statements {
         match tag {
             b'Q' => may_write(body.strip_suffix(&[0]).unwrap_or(body)),
             b'P' => fields(body).nth(1).is_some_and(concerns),
-            _ => fields(body).nth(1).is_some_and(|name| match self.parsed.get(name) {
+            _ => fields(body).nth(1).is_some_and(|name| match self.parsed.get(self.on_server(name)) {
                 Some(statement) => concerns(statement.text.as_bytes()),
                 // A statement prepared in SQL can be bound by the protocol too.
                 None => {
@@ -107,7 +167,9 @@ impl Statements {
     pub fn changes_names(&self, tag: u8, body: &[u8]) -> bool {
         match tag {
             b'B' => {
-                let named = || fields(body).nth(1).is_some_and(|name| self.name_changers.contains(name));
+                let named = || {
+                    fields(body).nth(1).is_some_and(|name| self.name_changers.contains(self.on_server(name)))
+                };
                 !self.name_changers.is_empty() && named()
             }
             _ => changes_names(body),
@@ -133,7 +195,7 @@ impl Statements {
 
     /// Sets a statement's hidden side effects.
     pub fn hides(&mut self, name: &[u8], hidden: Hidden) {
-        if let Some(statement) = self.parsed.get(name) {
+        if let Some(statement) = self.get(name) {
             statement.hides(hidden);
         } else if let Ok(name) = std::str::from_utf8(name) {
             self.by_sql.entry(name.into()).and_modify(|reads| *reads &= hidden == Hidden::default());
@@ -150,6 +212,11 @@ impl Statements {
     pub fn observe_text(&mut self, text: &[u8]) {
         let text = text.strip_suffix(&[0]).unwrap_or(text);
         self.may_escape |= mentions(text, STRINGS.as_bytes());
+        if self.has_handles()
+            && (mentions(text, b"DISCARD") || mentions(text, b"DEALLOCATE") && mentions(text, b" ALL"))
+        {
+            self.stop_sharing();
+        }
         if mentions(text, b"PREPARE") {
             let Some(names) = prepared_names(text) else { return self.forget_all() };
             let reads = prepares_read(text) && self.texts.len() < CAPACITY;
@@ -173,6 +240,7 @@ impl Statements {
         self.parsed.clear();
         self.by_sql.clear();
         self.texts.clear();
+        self.handles.stop_sharing();
         self.own.forget_all();
     }
 
@@ -218,6 +286,9 @@ impl Statements {
     /// The first `done` unanswered Parse and Close messages have succeeded. After an `error`, the rest did not.
     pub fn names_answered(&mut self, done: usize, error: bool) {
         self.unanswered.drain(..done.min(self.unanswered.len()));
+        if error || self.unanswered.is_empty() {
+            self.handles.answered(error);
+        }
         if error {
             self.undo_skipped(self.unanswered.len());
         }
@@ -239,6 +310,8 @@ impl Statements {
     }
 
     pub fn synchronized(&mut self) {
+        // A Parse that is still unanswered was skipped.
+        self.handles.answered(true);
         self.parsed_late.clear();
         self.unanswered.clear();
     }
@@ -248,7 +321,8 @@ impl Statements {
         *self = Self { may_escape: self.may_escape, ..Self::default() };
     }
 
-    fn remember(&mut self, name: Vec<u8>, statement: Arc<Statement>) {
+    /// The server has this statement under this name.
+    pub fn remember(&mut self, name: Vec<u8>, statement: Arc<Statement>) {
         if mentions_atone(statement.text.as_bytes()) && matches!(statement.class(), Class::Control(_)) {
             self.controls.insert(name.clone());
         }

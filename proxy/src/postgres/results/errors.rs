@@ -22,10 +22,14 @@ pub const UNCOUNTED: &str = "a session whose track_counts is off";
 pub fn explain_error(link: &mut Link, txn: &mut Transaction, ran: &RunResult, in_rewritten: bool) {
     let Some((error, is_forwarded)) = &ran.error else { return };
     let fault = Fault::read(error.body());
+    // The plan of a shared statement is outdated, or the statement is gone.
+    if [NOT_SUPPORTED, "26000", "42"].iter().any(|state| fault.state.starts_with(state)) {
+        link.statements.stop_sharing();
+    }
     if *is_forwarded {
         if let Some(what) = uncapturable(&fault).filter(|_| in_rewritten && txn.binding.is_bound()) {
             link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.frame.len()));
-            link.reply.bytes.extend(ClientError::unprotected(what).response());
+            return link.refuse(&ClientError::unprotected(what));
         }
         return link.recovery.failed();
     }
@@ -42,12 +46,12 @@ pub fn explain_error(link: &mut Link, txn: &mut Transaction, ran: &RunResult, in
     match disproof.or_else(|| says_uncounted(&fault.message).then(|| ClientError::unprotected(UNCOUNTED))) {
         Some(failure) => {
             link.reply.bytes.truncate(ran.last_complete.unwrap_or(usize::MAX));
-            link.fail(&failure.response());
+            link.refuse(&failure);
         }
         None => {
             let what = format!("an internal query of the proxy failed: {} ({})", fault.message, fault.state);
             link.statements.own.forget_all();
-            link.fail(&ClientError::internal(&what).response());
+            link.refuse(&ClientError::internal(&what));
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::postgres::{
 };
 use crate::{
     backend::{BackendError, Entry, UNDO_LOG},
+    config::WriteRules,
     txn::ClientError,
 };
 use atone_undo_log::{
@@ -150,8 +151,12 @@ async fn shared_table(
     if let (Some(branch), None) = (&mut writes.branch, &entry) {
         branch.postgres.takes_tables |= branch.postgres.links;
     }
+    let is_listed =
+        |table: &str| link.settings.required_tables.iter().any(|listed| WriteRules::names(listed, table));
     match entry.filter(|entry| !link.resource.rules.excludes(&entry.name)) {
-        Some(entry) if link.settings.requires_xid => Err(ClientError::xid_required(Some(&entry.name))),
+        Some(entry) if link.settings.requires_xid || is_listed(&entry.name) => {
+            Err(ClientError::xid_required(Some(&entry.name)))
+        }
         entry => Ok(entry),
     }
 }

@@ -70,7 +70,7 @@ pub async fn record_results(
         Err((at, failure)) => {
             // The server is skipping already.
             link.reply.bytes.truncate(at);
-            link.fail(&failure.response());
+            link.refuse(&failure);
             return Ok(Outcome::default());
         }
     };
@@ -92,7 +92,8 @@ pub async fn record_results(
 }
 
 async fn reject(link: &mut Link, txn: &mut Transaction, (at, failure): Rejection) -> Result<Outcome, End> {
-    txn.fail_at(link, at, &failure.response()).await.map(|()| Outcome::default())
+    let response = link.error_response(&failure);
+    txn.fail_at(link, at, &response).await.map(|()| Outcome::default())
 }
 
 /// Brings the link up to date: its reply, its statements, and the rows that each portal still has.

@@ -54,15 +54,19 @@ pub async fn report(link: &mut Link, txn: &mut Transaction, stop: Stop) -> Resul
     let response = match stop {
         Stop::Skipped => return Ok(()),
         Stop::End(end) => return Err(end),
-        Stop::Server(response) => response,
+        Stop::Server(response) => Ok(response),
         Stop::Refused(failure) => {
             let xid = txn.binding.xid().map(tracing::field::display);
             tracing::debug!(xid, resource = %link.resource.backend.name(), %failure, "refused");
-            failure.response().into()
+            Err(failure)
         }
     };
     send(link, txn).await?;
-    if link.skips() { Ok(()) } else { txn.fail_at(link, usize::MAX, &response).await }
+    if link.skips() {
+        return Ok(());
+    }
+    let response = response.unwrap_or_else(|failure| link.error_response(&failure).into());
+    txn.fail_at(link, usize::MAX, &response).await
 }
 
 /// Rolls the local transaction back. An implicit one must be made to fail, since a Sync would commit it.

@@ -34,6 +34,7 @@ impl Session {
     /// Runs one statement, from an Execute or a simple Query.
     pub(super) async fn run_statement(&mut self, execution: &Execution) -> Result<(), End> {
         let (link, statement) = (&mut self.link, &execution.statement);
+        self.txn.statement_begun(link, statement.text.as_bytes(), None);
         let is_new = link.portals.unfetched(&execution.bind.portal).is_none();
         link.block.statement_received(if is_new { statement.text.as_bytes() } else { b"" });
         if !execution.is_simple() {

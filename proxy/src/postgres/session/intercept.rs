@@ -5,25 +5,25 @@
 //! trip with the proxy's own queries. A branch commits at the client's COMMIT, or at the Sync that ends an
 //! implicit transaction.
 
-use super::{Session, sync::abort_for_global_rollback};
+use super::{
+    Session,
+    prepared::{on_bind, on_close, on_describe_statement, on_parse, unshare_named},
+    sync::abort_for_global_rollback,
+};
 use crate::postgres::{
-    binding::{answer_bind, join_by_tag, placeholder, release_binding, writes_unchecked},
-    capture::withhold_bind,
+    binding::{join_by_tag, note_refused, release_binding, writes_unchecked},
     ddl::await_ddl,
-    isolation::resolve_bound_side_effects,
-    link::{Delivery, End, Expected, Link, MALFORMED, ReplyAction, Stop},
-    round_trip::{count_planning, report, send},
+    link::{End, Expected, Link, Stop},
+    round_trip::{report, send},
     statement::{Query, Scope, Strings},
-    transaction::Transaction,
 };
 use crate::{
     activity::Phase,
     isolation::interrupt::InterruptGate,
     txn::{ClientError, Retry, xa::PreparedWait},
-    wire::postgres::{Bind, LIMIT, Message, Parse, Reader, subject},
+    wire::postgres::{LIMIT, Message, subject},
 };
 use atone_protocol::Xid;
-use atone_undo_log::{Unsupported, control::Function, postgres::Class};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -126,7 +126,7 @@ impl Session {
         }
         let ends = matches!(joined, Ok(true));
         match (joined, txn.binding.xid()) {
-            (Err(stop), _) => self.refuse_message(tag, stop).await?,
+            (Err(stop), _) => self.refuse_message(message, stop).await?,
             (Ok(_), Some(xid)) => self.on_global_message(xid, message, query).await?,
             (Ok(_), None) => self.on_message(message, query).await?,
         }
@@ -146,7 +146,7 @@ impl Session {
         let resource = self.link.resource.clone();
         let running = resource.monitor.begin(self.link.server.id, xid, gate.clone());
         let wait = PreparedWait::new(&resource.backend, &gate);
-        self.link.pipeline.open_gate(gate, wait.clone());
+        self.link.pipeline.open_gate((gate, self.txn.binding.write_log.clone()), wait.clone());
         let watch =
             PreparedWait::watch(wait, &resource.backend, (self.link.server.id, xid), self.link.lock_wait());
         tokio::select! {
@@ -181,7 +181,7 @@ impl Session {
             }
             return if matches!(tag, b'Q' | b'F' | b'S') { self.on_sync().await } else { Ok(()) };
         } else if let Err(stop) = self.admit(message).await {
-            return self.refuse_message(tag, stop).await;
+            return self.refuse_message(message, stop).await;
         }
         let Self { link, txn, .. } = self;
         link.batch.message_received(tag);
@@ -190,14 +190,15 @@ impl Session {
             link.portals.closed(b"");
         }
         link.portals.take_stale().iter().for_each(|portal| link.pipeline.close(b'P', portal));
+        if matches!(tag, b'Q' | b'P') {
+            unshare_named(link, subject(tag, body));
+        }
         match (tag, query) {
             (_, Some(query)) => self.on_query(message, query).await?,
             (b'P', _) => on_parse(link, txn, message).await?,
             (b'B', _) => on_bind(link, txn, message)?,
             (b'D', _) if body == b"P\0" && link.portals.is_withheld(b"") => {}
-            (b'D', _) if body.starts_with(b"S") => {
-                link.pipeline.pass(&message.frame, Expected::DescribeStatement)
-            }
+            (b'D', _) if body.starts_with(b"S") => on_describe_statement(link, message),
             (b'D', _) => link.pipeline.pass(&message.frame, Expected::DescribePortal),
             (b'C', _) => on_close(link, message)?,
             (b'E', _) => self.on_execute(message).await?,
@@ -232,7 +233,9 @@ impl Session {
     }
 
     /// Sends an error. A Query or FunctionCall also gets its ReadyForQuery, unless it is skipped after an earlier message's error.
-    pub(super) async fn refuse_message(&mut self, tag: u8, stop: Stop) -> Result<(), End> {
+    pub(super) async fn refuse_message(&mut self, message: &Message, stop: Stop) -> Result<(), End> {
+        let tag = message.tag;
+        note_refused(&self.link, &self.txn, message);
         let is_skipped = matches!(stop, Stop::Skipped) && (tag != b'Q' || self.link.batch.has_begun());
         report(&mut self.link, &mut self.txn, stop).await?;
         if matches!(tag, b'Q' | b'F') && !is_skipped { self.on_sync().await } else { Ok(()) }
@@ -251,58 +254,10 @@ impl Session {
             }
             Scope::Local | Scope::Global => unsupported_message(message.tag),
         };
-        self.refuse_message(message.tag, failure.into()).await
+        self.refuse_message(message, failure.into()).await
     }
 }
 
 fn unsupported_message(tag: u8) -> ClientError {
     ClientError::unprotected(format!("protocol message '{}'", tag.escape_ascii()))
-}
-
-async fn on_parse(link: &mut Link, txn: &mut Transaction, message: &Message) -> Result<(), End> {
-    let parse = Parse::read(message.body()).ok_or_else(|| link.violated(MALFORMED))?;
-    let (name, strings) = (String::from_utf8_lossy(&parse.name).into_owned(), link.string_syntax());
-    let statement = link.statements.parse_sent(parse, strings, link.batch.has_executed());
-    match statement.as_deref().map(|statement| (statement.class(), &statement.types)) {
-        Some((Class::Control(control), types)) if control.function != Function::SetXid => {
-            let (text, types) = placeholder(control, types);
-            link.pipeline.parse(&name, text.as_bytes(), &types, ReplyAction::Pass);
-        }
-        Some((Class::Unsupported(what @ Unsupported::Control(_)), _)) => {
-            report(link, txn, ClientError::unsupported(what).into()).await?
-        }
-        _ => link.pipeline.pass(&message.frame, Expected::Parse),
-    }
-    Ok(())
-}
-
-fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message) -> Result<(), End> {
-    let bind = Bind::read(message.body()).ok_or_else(|| link.violated(MALFORMED))?;
-    resolve_bound_side_effects(link, txn, &bind.statement);
-    let statement = link.statements.get(&bind.statement);
-    let delivery = statement.as_ref().and_then(|statement| {
-        count_planning(link, txn, statement);
-        withhold_bind(link, txn, statement, &bind).or_else(|| answer_bind(link, txn, statement, &bind))
-    });
-    let delivery = delivery.unwrap_or(Delivery::Sent);
-    match delivery {
-        Delivery::Sent => link.pipeline.pass(&message.frame, Expected::Bind),
-        Delivery::Withheld { .. } => {
-            link.pipeline.confirm_statement(&String::from_utf8_lossy(&bind.statement))
-        }
-        Delivery::Answered => {}
-    }
-    link.portals.bound(bind, statement, delivery, link.resource.marks.known());
-    Ok(())
-}
-
-fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
-    let mut reader = Reader(message.body());
-    let (kind, name) = reader.byte().zip(reader.text()).ok_or_else(|| link.violated(MALFORMED))?;
-    if kind == b'P' {
-        link.portals.closed(name);
-    }
-    link.statements.close_sent((kind == b'S').then_some(name));
-    link.pipeline.pass(&message.frame, Expected::Close);
-    Ok(())
 }

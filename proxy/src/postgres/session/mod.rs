@@ -6,6 +6,7 @@
 
 mod dispatch;
 mod intercept;
+mod prepared;
 mod query;
 mod relaying;
 mod rerun;
@@ -59,11 +60,19 @@ impl Session {
         txn.binding.activity().set_account(account.as_bytes());
         let (fit, requires_xid) =
             (fit(resource.backend.database(), &startup), resource.rules.requires_xid(&account));
-        let mut settings = SessionSettings::new(fit, resource.checks_writes || requires_xid, parameters);
+        let required = Vec::from_iter(resource.rules.tables_required_of(&account).map(str::to_owned));
+        let mut settings = SessionSettings::new(
+            fit,
+            resource.checks_writes || requires_xid || !required.is_empty(),
+            parameters,
+        );
+        settings.required_tables = required;
         (settings.account, settings.requires_xid, settings.lock_wait) =
             (account, requires_xid, given.lock_wait);
-        let (link, reads) =
-            (Link::new(resource, client, server, settings, status), Reads::new(&startup, given.isolated));
+        let (link, reads) = (
+            Link::new(resource, client, server, settings, status, txn.binding.write_log.clone()),
+            Reads::new(&startup, given.isolated),
+        );
         Self { link, txn, relay: Relay::default(), fences: Fences::default(), reads }
     }
 

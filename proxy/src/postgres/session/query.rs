@@ -38,7 +38,7 @@ impl Session {
         match self.intercepts(&mut query).await {
             Ok(true) => {}
             Ok(false) => return self.relay(message).await,
-            Err(stop) => return self.refuse_message(message.tag, stop).await,
+            Err(stop) => return self.refuse_message(message, stop).await,
         }
         if query.statements.len() == 1
             || Box::pin(check_syntax(&mut self.link, &query.raw, &query.parts)).await?

@@ -1,6 +1,6 @@
 //! Relays messages as bytes in both directions, and stops at the first one that the proxy must intercept.
 
-use super::Session;
+use super::{Session, prepared::concerns_handle};
 use crate::postgres::{
     binding::{Relaying, relaying, trailing_tag, writes_unchecked},
     isolation::{Passage, Reads, may_have_side_effects, passage_of},
@@ -59,12 +59,15 @@ impl Session {
                 return Ok(true);
             }
             let body = arrived.get(HEADER..length).filter(|_| length <= SCAN_LIMIT);
-            if body.is_none() && (has_sql || tag == b'C' && length <= SCAN_LIMIT) {
+            let names_statement = matches!(tag, b'C' | b'D') && length <= SCAN_LIMIT;
+            if body.is_none() && (has_sql || names_statement) {
                 link.client.want(relay.client.free() + length);
                 break;
             }
             let body = body.unwrap_or_default();
-            if has_sql {
+            if (has_sql || names_statement) && concerns_handle(link, tag, body) {
+                return Ok(true);
+            } else if has_sql {
                 if !admit_to_relay(link, txn, (relay, reads), (tag, body), &arrived[length..]) {
                     return Ok(true);
                 }
@@ -180,7 +183,7 @@ fn admit_to_relay(
     };
     let admitted = match passage {
         Passage::Intercept => return false,
-        _ if tag == b'B' && trailing_tag::is_possible(link, body, rest) => return false,
+        _ if tag == b'B' && trailing_tag::is_possible(link, txn, body, rest) => return false,
         Passage::Pass => None,
         Passage::Write(admitted) => Some(admitted),
     };

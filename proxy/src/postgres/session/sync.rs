@@ -134,6 +134,11 @@ impl Session {
     /// Ends the batch, and sends the client its replies and ReadyForQuery.
     async fn ready(&mut self, status: Option<u8>) -> Result<(), End> {
         let Self { link, txn, .. } = self;
+        if status == Some(IDLE) && !link.skips() {
+            // A write that changes no row has no phase one.
+            txn.binding.write_log.committed(None);
+        }
+        txn.binding.write_log.statement_ended();
         link.synchronized(status);
         txn.synchronized(link);
         build::ready(&mut link.reply.bytes, link.block.status());
@@ -164,6 +169,7 @@ impl Session {
             Err(Stop::Skipped | Stop::Refused(_) | Stop::Server(_)) => return Ok(false),
             Err(Stop::End(end)) => return Err(end),
         }
+        txn.binding.write_log.retrying();
         link.synchronized(status);
         txn.synchronized(link);
         Ok(true)
@@ -182,7 +188,8 @@ fn retract_results(link: &mut Link, error: &[u8]) {
     for name in
         link.statements.take_parsed_late().skip(parses(error)).take(dropped).filter(|name| !name.is_empty())
     {
-        link.pipeline.close(b'S', &name);
+        let shared = link.statements.remove_handle(name.as_bytes());
+        link.pipeline.close(b'S', shared.as_deref().unwrap_or(&name));
         link.statements.remove(name.as_bytes());
     }
 }

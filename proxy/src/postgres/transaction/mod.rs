@@ -22,8 +22,10 @@ use crate::{
         reservations::Reservations,
     },
     net::Packets,
-    txn::{Binding, ClientError},
+    txn::{Binding, ClientError, Sql},
 };
+use atone_protocol::Xid;
+use bytes::Bytes;
 pub use counters::{BASELINE, COUNTS, Counters, Counts, PROOF, UncapturedChange, disproved, says_uncounted};
 pub use marks::{MARK, MARK_BASELINE, Marks, mark_class};
 pub use name_cache::NameCache;
@@ -76,8 +78,15 @@ impl Transaction {
         link.block.is_at_start() && !self.writes.may_have_written()
     }
 
-    /// Records a write or locking read for operators, if the session is in a global transaction.
+    /// A statement has arrived, perhaps with a tag.
+    pub fn statement_begun(&self, link: &Link, text: &[u8], tagged: Option<Xid>) {
+        let sql = Sql::Postgres(Bytes::copy_from_slice(text), link.settings.standard_strings());
+        self.binding.write_log.statement_begun(self.binding.joined().or(tagged), sql);
+    }
+
+    /// Records a write or locking read.
     pub fn show_statement(&self, link: &Link, text: &str) {
+        self.binding.write_log.writes(self.binding.is_bound());
         if let Some(xid) = self.binding.xid() {
             let tokens = atone_undo_log::postgres::stream(text.as_bytes(), link.settings.standard_strings());
             self.binding.activity().note_statement(xid, text.as_bytes(), tokens);

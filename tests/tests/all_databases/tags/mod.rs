@@ -40,7 +40,10 @@ async fn on(kind: Kind) {
         a_failed_autocommit_statement_frees_its_connection(&shop).await;
         match kind.is_postgres() {
             true => pipelines::check(&shop).await,
-            false => attributes::check(&shop).await,
+            false => {
+                attributes::check(&shop).await;
+                a_tag_after_a_semicolon_leaves_prepared_statements_valid(&shop).await;
+            }
         }
     }
     rules::check(&mut shop).await;
@@ -58,6 +61,22 @@ async fn a_failed_autocommit_statement_frees_its_connection(shop: &Shop) {
         run(&mut app, &[&(insert(3) + &tag(&next)), &insert(4)]).await;
         assert_eq!(survivors(shop, &next).await, "4", "{sql}");
     }
+}
+
+/// Sequelize ends each statement with a semicolon. A multi-statement may change any setting.
+async fn a_tag_after_a_semicolon_leaves_prepared_statements_valid(shop: &Shop) {
+    let (mut app, cached) = (crate::shop::pooled(shop).await, "UPDATE t SET s = 'cached' WHERE id = 3");
+    let xid = create(&mut app).await;
+    app.execute(cached).await.unwrap();
+    for sql in
+        ["START TRANSACTION", "SELECT v FROM t", "UPDATE t SET v = v WHERE id = 1", "COMMIT"].repeat(70)
+    {
+        run(&mut app, &[&format!("{sql}; {}", tag(&xid))]).await;
+    }
+    run(&mut app, &["BEGIN", &format!("{}; {}", insert(3), tag(&xid))]).await;
+    app.execute(cached).await.unwrap();
+    run(&mut app, &["COMMIT"]).await;
+    assert_eq!(survivors(shop, &xid).await, "");
 }
 
 /// Runs statements that must succeed.

@@ -31,6 +31,9 @@ pub async fn check(shop: &Shop) {
             "{begin}P - SELECT set_config($1, $2, true)\nB - - atone.xid | {xid}\nE - 0\n{}{commit}S",
             plain(15)
         ),
+        // The JDBC driver splits a text at its semicolons, and its tag goes with the last part.
+        format!("{begin}{}{}{}S\n{commit}S", plain(20), plain(21), tagged(22)),
+        format!("{begin}{}{commit}{}S", plain(104), tagged(23)),
     ];
     let connect = async || {
         Ok(Raw::connect(shop.proxy.port(shop.kind), APP, SHOP, &[("search_path", "shop")]).await?.gathering())
@@ -40,7 +43,7 @@ pub async fn check(shop: &Shop) {
         assert!(!log.iter().any(|line| line.starts_with("  E")), "{log:#?}");
     }
     let late = [
-        format!("{}{}S", plain(16), tagged(17)),
+        format!("{}H\n{}S", plain(16), tagged(17)),
         format!(
             "q SELECT 1\nq BEGIN\nq {}\nq {} {}\nq COMMIT\n{}",
             insert(18),
@@ -53,6 +56,6 @@ pub async fn check(shop: &Shop) {
         let log = play(&script, connect).await.unwrap();
         assert!(log.iter().any(|line| line.contains("already written")), "{log:#?}");
     }
-    assert_eq!(shop.totals().await, "12 30");
-    assert_eq!(survivors(shop, &xid).await, "100 101 102 103");
+    assert_eq!(shop.totals().await, "17 30");
+    assert_eq!(survivors(shop, &xid).await, "100 101 102 103 104");
 }

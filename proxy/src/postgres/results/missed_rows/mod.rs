@@ -79,7 +79,9 @@ pub async fn check(
             Ok(()) => continue,
             Err(Stop::Skipped) => {}
             Err(Stop::End(end)) => return Err(end),
-            Err(Stop::Refused(error)) => txn.fail_at(link, completion.offset, &error.response()).await?,
+            Err(Stop::Refused(error)) => {
+                txn.fail_at(link, completion.offset, &link.error_response(&error)).await?
+            }
             Err(Stop::Server(error)) if queries::syncs(link) => {
                 txn.fail_at(link, completion.offset, &error).await?
             }

@@ -1,0 +1,55 @@
+//! Keeps a request, so that it can be sent again.
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use hyper::{Request, body::Frame, http::request::Parts};
+
+pub struct Replay {
+    head: Parts,
+    body: Kept,
+}
+
+enum Kept {
+    Whole(Bytes),
+    /// It is streamed, and so can be sent only once.
+    Once(Option<Body>),
+}
+
+impl Replay {
+    /// A request that is sent only once.
+    pub fn once(request: Request<Body>) -> Self {
+        let (head, body) = request.into_parts();
+        Self { head, body: Kept::Once(Some(body)) }
+    }
+
+    /// Reads the body, unless it exceeds `limit` bytes or has trailers.
+    pub async fn read(request: Request<Body>, limit: usize) -> Result<Self, axum::Error> {
+        let ((head, mut body), mut read) = (request.into_parts(), Vec::new());
+        while let Some(frame) = body.frame().await.transpose()? {
+            match frame.data_ref().filter(|data| read.len() + data.len() <= limit) {
+                Some(data) => read.extend_from_slice(data),
+                None => {
+                    let first = stream::iter([Ok(Frame::data(read.into())), Ok(frame)]);
+                    let whole = Body::new(StreamBody::new(first.chain(BodyStream::new(body))));
+                    return Ok(Self { head, body: Kept::Once(Some(whole)) });
+                }
+            }
+        }
+        Ok(Self { head, body: Kept::Whole(read.into()) })
+    }
+
+    pub fn is_repeatable(&self) -> bool {
+        matches!(self.body, Kept::Whole(_))
+    }
+
+    /// The request for the next attempt.
+    pub fn request(&mut self) -> Request<Body> {
+        let body = match &mut self.body {
+            Kept::Whole(bytes) => bytes.clone().into(),
+            Kept::Once(body) => body.take().unwrap_or_default(),
+        };
+        Request::from_parts(self.head.clone(), body)
+    }
+}

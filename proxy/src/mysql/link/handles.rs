@@ -1,0 +1,119 @@
+//! The handles of prepared statements that differ only in their tags. They share one statement on the server.
+//!
+//! A driver that caches statements by their text prepares each anew for every global transaction. The proxy answers that
+//! itself, with an id of its own, and keeps only the tag and the parameter types under it.
+
+use crate::{txn::tag::Comments, wire::mysql::params::ParamType};
+use bytes::Bytes;
+use std::{collections::HashMap, ops::Range};
+
+/// The server counts its own ids from 1. Drivers read them as signed numbers.
+const IDS: Range<u32> = 0x7000_0000..0x7fff_0000;
+/// Further statements are prepared on the server, whose own limit is usually lower.
+const MAX_HANDLES: usize = 1 << 16;
+
+/// What a command's handle stands for.
+pub struct Resolved {
+    /// The id to send to the server.
+    pub id: u32,
+    /// This statement must first drop the long data of another handle.
+    pub needs_reset: Option<u32>,
+}
+
+pub(super) struct Handle {
+    /// The server's id.
+    pub statement: u32,
+    pub comments: Comments,
+    /// Those of its last execution, while another handle has the statement.
+    pub types: Box<[ParamType]>,
+}
+
+struct Shared {
+    text: Bytes,
+    /// The server's reply to its COM_STMT_PREPARE.
+    reply: Vec<u8>,
+    handles: usize,
+    /// The handle that has used it last.
+    user: u32,
+    /// Those of its newest handle.
+    newest: Comments,
+}
+
+#[derive(Default)]
+pub(super) struct Handles {
+    issued: u32,
+    handles: HashMap<u32, Handle>,
+    /// By the server's id.
+    shared: HashMap<u32, Shared>,
+    /// The statement that new handles of each text get.
+    by_text: HashMap<Bytes, u32>,
+}
+
+impl Handles {
+    pub fn is_empty(&self) -> bool {
+        self.handles.is_empty()
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.handles.len() >= MAX_HANDLES
+    }
+
+    pub fn get(&self, handle: u32) -> Option<&Handle> {
+        self.handles.get(&handle)
+    }
+
+    pub fn get_mut(&mut self, handle: u32) -> Option<&mut Handle> {
+        self.handles.get_mut(&handle)
+    }
+
+    /// The statement for a new handle. A text that comes again with the same tag gets a new one: the client may want two
+    /// cursors, or the columns of a table that has changed.
+    pub fn find(&self, text: &[u8], comments: Comments) -> Option<u32> {
+        let statement = *self.by_text.get(text)?;
+        (self.shared.get(&statement)?.newest.tag != comments.tag).then_some(statement)
+    }
+
+    /// The server has prepared a statement, which is about to get its first handle.
+    pub fn share(&mut self, statement: u32, text: Bytes, reply: Vec<u8>, newest: Comments) {
+        self.by_text.insert(text.clone(), statement);
+        self.shared.insert(statement, Shared { text, reply, handles: 0, user: 0, newest });
+    }
+
+    /// Adds a handle. Returns it, and the server's reply.
+    pub fn add(&mut self, statement: u32, comments: Comments) -> Option<(u32, &[u8])> {
+        let shared = self.shared.get_mut(&statement)?;
+        (shared.handles, shared.newest) = (shared.handles + 1, comments);
+        let handle = loop {
+            self.issued = (self.issued + 1) % IDS.len() as u32;
+            if !self.handles.contains_key(&(IDS.start + self.issued)) {
+                break IDS.start + self.issued;
+            }
+        };
+        self.handles.insert(handle, Handle { statement, comments, types: Box::default() });
+        Some((handle, &shared.reply))
+    }
+
+    /// The handle that has used a statement last.
+    pub fn user(&self, statement: u32) -> Option<u32> {
+        Some(self.shared.get(&statement)?.user)
+    }
+
+    pub fn set_user(&mut self, statement: u32, handle: u32) {
+        self.shared.entry(statement).and_modify(|shared| shared.user = handle);
+    }
+
+    /// Removes a handle. Returns whether it was the last of its statement.
+    pub fn remove(&mut self, handle: u32) -> bool {
+        let Some(Handle { statement, .. }) = self.handles.remove(&handle) else { return false };
+        let Some(shared) = self.shared.get_mut(&statement) else { return false };
+        shared.handles -= 1;
+        if shared.handles > 0 {
+            return false;
+        }
+        if self.by_text.get(&shared.text) == Some(&statement) {
+            self.by_text.remove(&shared.text);
+        }
+        self.shared.remove(&statement);
+        true
+    }
+}

@@ -1,0 +1,67 @@
+//! `require_xid`: whether a write may run outside a global transaction.
+
+use crate::{
+    backend::Reach,
+    config::WriteRules,
+    mysql::{
+        link::{End, Link},
+        plan::{Planner, reach_of},
+        statement::Statement,
+    },
+    txn::ClientError,
+};
+use atone_undo_log::mysql::analyze::sole_target;
+
+/// What the session's account may write only with an xid.
+pub enum Required {
+    Nothing,
+    /// As the configuration lists them.
+    Tables(Vec<String>),
+    Everything,
+}
+
+pub async fn required(link: &mut Link) -> Result<Required, End> {
+    if !link.resource.rules.may_require_xid() {
+        return Ok(Required::Nothing);
+    }
+    let (settings, rules) = (link.settings().await?, &link.resource.rules);
+    let names = [settings.account.rsplit_once('@').map_or("", |(user, _)| user), &settings.account];
+    let tables =
+        Vec::from_iter(names.iter().flat_map(|name| rules.tables_required_of(name)).map(str::to_owned));
+    Ok(match names.iter().any(|name| rules.requires_xid(name)) {
+        true => Required::Everything,
+        false if tables.is_empty() => Required::Nothing,
+        false => Required::Tables(tables),
+    })
+}
+
+/// The error for this write, if it needs an xid. Through a join, trigger or routine it may write any table that it reaches.
+pub async fn missing_xid(link: &mut Link, statement: &Statement) -> Result<Option<ClientError>, End> {
+    let listed = match required(link).await? {
+        Required::Nothing => return Ok(None),
+        Required::Everything => return Ok(Some(ClientError::xid_required(None))),
+        Required::Tables(listed) => listed,
+    };
+    let written = match sole_table(link, &statement.text).await? {
+        Some(table) => [table].into(),
+        None => match reach_of(link, statement).await? {
+            Reach::Tables(tables) => tables.written,
+            Reach::Everything => return Ok(Some(ClientError::xid_required(None))),
+        },
+    };
+    let table = written.iter().find(|table| listed.iter().any(|listed| WriteRules::names(listed, table)));
+    Ok(table.map(|table| ClientError::xid_required(Some(table))))
+}
+
+/// The table of a write that changes no other by a trigger, cascade or function.
+pub async fn sole_table(link: &mut Link, text: &[u8]) -> Result<Option<String>, End> {
+    let (settings, mysql) = (link.settings().await?, link.mysql.clone());
+    let target = sole_target(text, settings.mode).filter(|_| settings.readable(text));
+    let Some(target) = target else { return Ok(None) };
+    let Some(schema) = target.schema.as_ref().or(settings.schema.as_ref()) else { return Ok(None) };
+    let Ok(Some(entry)) = mysql.table(schema, &target.name).await else { return Ok(None) };
+    let is_sole = entry.triggers.is_empty()
+        && entry.cascades.is_empty()
+        && Planner::new(&mysql, &settings).refuse_writers(text).await.is_ok();
+    Ok(is_sole.then(|| entry.name.clone()))
+}

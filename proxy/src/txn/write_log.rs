@@ -1,0 +1,232 @@
+//! The writes of a session's local transaction, by their shapes. It reports those that fail because of Atone, so that an
+//! application which swallows the error cannot commit without them, and those that commit, which may be repetitions.
+//!
+//! An error may cost the local transaction its earlier writes too, so they are reported with it. If they survive, their
+//! commit withdraws them again.
+
+use super::{ClientError, ErrorKind, counter_updates::COUNTER_MARK};
+use crate::{activity::Activity, net::WriteHook, resource::Resource, tasks, write_counts::Counted};
+use atone_protocol::{
+    BranchId, LockKey, Xid,
+    activity::truncate,
+    enlistment::enlisted_name,
+    failed_writes::{Cause, FailedWrite, MAX_WRITES, WriteId, WritesCommitted, WritesFailed},
+};
+use atone_undo_log::{
+    mysql::{self, sql::SqlMode},
+    postgres,
+    shape::Shape,
+};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+use tokio::sync::oneshot;
+
+/// How long the error of a failed branch waits for the coordinator, so that a repetition does not overtake the report.
+const REPORT_WAIT: Duration = Duration::from_secs(1);
+
+/// A statement's text, with what its dialect needs to lex it.
+pub enum Sql {
+    MySql(Bytes, SqlMode),
+    /// With `standard_conforming_strings`.
+    Postgres(Bytes, bool),
+}
+
+impl Sql {
+    fn shape(&self) -> Shape {
+        match self {
+            Self::MySql(text, mode) => Shape::of(text, mysql::sql::stream(text, *mode)),
+            Self::Postgres(text, standard) => Shape::of(text, postgres::stream(text, *standard)),
+        }
+    }
+}
+
+/// Shared by the parts of one session.
+pub struct WriteLog {
+    resource: Arc<Resource>,
+    activity: Arc<Activity>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    xid: Option<Xid>,
+    /// The client's current statement. Most are never lexed here.
+    running: Option<Sql>,
+    /// Its id and text, if it has begun to write.
+    writing: Option<(WriteId, String)>,
+    /// What the coordinator must know before the client gets its error.
+    unreported: Option<WritesFailed>,
+    /// The distinct writes and locking reads of the local transaction.
+    writes: Vec<(WriteId, String)>,
+    /// The local transaction was rolled back. The proxy may still run its current statement again.
+    is_rolled_back: bool,
+}
+
+impl State {
+    fn add_running(&mut self) {
+        let is_new = |write: &&(WriteId, String)| self.writes.iter().all(|(known, _)| *known != write.0);
+        let new = self.writing.as_ref().filter(is_new).filter(|_| self.writes.len() < MAX_WRITES);
+        self.writes.extend(new.cloned());
+    }
+}
+
+/// What a failed write is recorded with. `None`: the client has caused the error, or the coordinator resolves the branch.
+fn cause_of(kind: ErrorKind) -> Option<Cause> {
+    match kind {
+        ErrorKind::Deadlock => Some(Cause::Deadlock),
+        ErrorKind::LockTimeout => Some(Cause::LockTimeout),
+        ErrorKind::Retry | ErrorKind::TableChanged => Some(Cause::Conflict),
+        ErrorKind::Unsupported
+        | ErrorKind::TransactionTooLarge
+        | ErrorKind::ResultTooLarge
+        | ErrorKind::AccessDenied
+        | ErrorKind::InvalidState
+        | ErrorKind::InvalidValue => Some(Cause::Refused),
+        ErrorKind::Finished
+        | ErrorKind::Unavailable
+        | ErrorKind::NotPrimary
+        | ErrorKind::Server(_)
+        | ErrorKind::Internal => Some(Cause::Error),
+        ErrorKind::Cancelled
+        | ErrorKind::InDoubt
+        | ErrorKind::Authentication
+        | ErrorKind::Shutdown
+        | ErrorKind::Protocol => None,
+    }
+}
+
+/// Whether a repetition of the write will lock this key, unless it writes other rows.
+fn is_own_row(key: &LockKey, shape: &Shape) -> bool {
+    !key.is_fence() && key.index != COUNTER_MARK && enlisted_name(&key.table) == shape.table
+}
+
+impl WriteLog {
+    pub(super) fn new(resource: Arc<Resource>, activity: Arc<Activity>) -> Arc<Self> {
+        Arc::new(Self { resource, activity, state: Mutex::default() })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A statement has arrived, with this xid in its tag or its session.
+    pub fn statement_begun(&self, xid: Option<Xid>, sql: Sql) {
+        let mut state = self.state();
+        if std::mem::take(&mut state.is_rolled_back) || state.xid != xid {
+            state.writes.clear();
+        }
+        (state.xid, state.running, state.writing) = (xid, Some(sql), None);
+    }
+
+    /// The client has its reply, so the text is no longer needed.
+    pub fn statement_ended(&self) {
+        let mut state = self.state();
+        (state.running, state.writing) = (None, None);
+    }
+
+    /// The statement is about to write or lock rows, in a global transaction or not.
+    pub fn writes(&self, is_global: bool) {
+        let (mut state, backend) = (self.state(), &self.resource.backend);
+        let Some(shape) = state.running.as_ref().filter(|_| state.writing.is_none()).map(Sql::shape) else {
+            return;
+        };
+        if !shape.table.is_empty() {
+            let is_enlisted = if is_global { None } else { self.resource.enlistment.has(&shape.table) };
+            backend.metrics().untagged_writes.inc_by((is_enlisted == Some(true)).into());
+            if is_enlisted != Some(false) {
+                let how = if is_global { Counted::Tagged } else { Counted::Untagged };
+                backend.write_counts().count(&self.activity.account(), &shape, how);
+            }
+        }
+        if is_global {
+            state.writing = Some((shape.id(), shape.text));
+            state.add_running();
+        }
+    }
+
+    /// The local transaction has committed, as this branch if it has one.
+    pub fn committed(&self, branch: Option<BranchId>) {
+        let mut state = self.state();
+        let mut writes = Vec::from_iter(std::mem::take(&mut state.writes).into_iter().map(|(id, _)| id));
+        if std::mem::take(&mut state.is_rolled_back) {
+            writes.retain(|id| state.writing.as_ref().is_some_and(|(running, _)| running == id));
+        }
+        if let Some(xid) = state.xid.filter(|_| !writes.is_empty()) {
+            let resource = self.resource.backend.name().to_owned();
+            self.resource.coordinator.report_writes(WritesCommitted { xid, branch, resource, writes });
+        }
+    }
+
+    /// The local transaction has rolled back, or is about to.
+    pub fn rolled_back(&self) {
+        self.state().is_rolled_back = true;
+    }
+
+    /// The client is to get this error. It gets nothing more before the coordinator knows.
+    pub fn failed(&self, error: &ClientError) {
+        let (Some(cause), mut state) = (cause_of(error.kind()), self.state()) else { return };
+        // A read is refused as unsupported if it may write.
+        let counts = |shape: &Shape| shape.writes || error.kind() == ErrorKind::Unsupported;
+        let shape = state.running.as_ref().map(Sql::shape).filter(counts);
+        if let Some(shape) = &shape {
+            let failed = shape.id();
+            state.writes.retain(|(id, _)| *id != failed);
+            if cause == Cause::Refused {
+                self.resource.backend.metrics().refused_statements.inc();
+                self.resource.backend.write_counts().count(&self.activity.account(), shape, Counted::Refused);
+            }
+        }
+        let is_exempt = cause != Cause::Refused && shape.as_ref().is_some_and(|shape| shape.is_nowait);
+        let Some(xid) = state.xid.filter(|xid| xid.is_strict() && !is_exempt) else { return };
+        let own = shape.map(|shape| FailedWrite {
+            key: error.key().filter(|key| is_own_row(key, &shape)).cloned(),
+            ..self.failed_write(&(shape.id(), shape.text), cause)
+        });
+        let earlier = state.writes.iter().map(|write| self.failed_write(write, cause));
+        let writes = Vec::from_iter(own.into_iter().chain(earlier));
+        if !writes.is_empty() {
+            state.unreported.get_or_insert(WritesFailed { xid, branch: None, writes });
+        }
+    }
+
+    /// The proxy runs the statement again, and the client does not get its error.
+    pub fn retrying(&self) {
+        let mut state = self.state();
+        state.unreported = None;
+        state.add_running();
+    }
+
+    /// Reports a registered branch that will never commit. If the report is lost, the guard insert resolves the branch.
+    pub(super) async fn branch_failed(&self, xid: Xid, branch: BranchId) {
+        let writes = {
+            let mut state = self.state();
+            state.is_rolled_back = true;
+            state.writes.iter().map(|write| self.failed_write(write, Cause::CommitFailed)).collect()
+        };
+        let (coordinator, (done, reported)) = (self.resource.coordinator.clone(), oneshot::channel());
+        tasks::spawn("report a failed branch", async move {
+            coordinator.writes_failed(WritesFailed { xid, branch: Some(branch), writes }).await;
+            // Nobody listens after the wait.
+            let _ = done.send(());
+        });
+        if self.resource.coordinator.connected() {
+            let _ = tokio::time::timeout(REPORT_WAIT, reported).await;
+        }
+    }
+
+    fn failed_write(&self, (id, text): &(WriteId, String), cause: Cause) -> FailedWrite {
+        let resource = self.resource.backend.name().to_owned();
+        FailedWrite { resource, id: *id, statement: truncate(text.clone()), key: None, cause }
+    }
+}
+
+impl WriteHook for WriteLog {
+    fn take_pending(&self) -> Option<BoxFuture<'static, ()>> {
+        let (failed, coordinator) = (self.state().unreported.take()?, self.resource.coordinator.clone());
+        Some(Box::pin(async move { coordinator.writes_failed(failed).await }))
+    }
+}
