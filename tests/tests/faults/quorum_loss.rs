@@ -44,6 +44,8 @@ async fn without_a_quorum_only_global_transactions_fail() {
     let mut open = accounts().await.unwrap();
     let xid = wait::until("a transaction is begun", async || sql::begin(&mut open).await).await;
     open.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
+    let mut failing = accounts().await.unwrap();
+    let incomplete = sql::begin(&mut failing).await.unwrap();
 
     let leads = wait::until("somebody leads", async || leader(&coordinators).ok_or("nobody")).await;
     let others: Vec<usize> = (0..3).filter(|one| *one != leads).collect();
@@ -66,7 +68,7 @@ async fn without_a_quorum_only_global_transactions_fail() {
         let (code, why) = sql::error_of(&mut other, refused).await;
         assert!(code != 0 && why.contains("coordinator"), "{refused}: {code} {why}");
     }
-    let (code, why) = sql::error_of(&mut open, "UPDATE t SET v = 12 WHERE id = 1").await;
+    let (code, why) = sql::error_of(&mut failing, "UPDATE t SET v = 22 WHERE id = 2").await;
     assert!(code != 0 && why.contains("coordinator"), "{code} {why}");
     let (code, why) = sql::error_of(&mut open, "SELECT atone_commit()").await;
     assert!(code != 0 && why.contains("unknown"), "{code} {why}");
@@ -82,6 +84,9 @@ async fn without_a_quorum_only_global_transactions_fail() {
         sql::one(&mut any, &format!("SELECT atone_commit('{xid}')")).await.map_err(|error| error.to_string())
     });
     assert_eq!(ended.await.as_deref(), Some("committed"));
+    // The report of the failed branch has outlasted the outage.
+    let (code, why) = sql::error_of(&mut failing, &format!("SELECT atone_commit('{incomplete}')")).await;
+    assert!(code == 1792 && why.contains("was not repeated"), "{code} {why}");
     wait::until("all writes go on", async || other.query_drop("UPDATE t SET v = 21 WHERE id = 2").await)
         .await;
     assert_eq!(sql::one(&mut maria, values).await.unwrap().as_deref(), Some("11,21"));

@@ -215,6 +215,7 @@ async fn local_writes_inside() {
             ("names that are used again", "something is left"),
             ("two phases of a writer", "PREPARE TRANSACTION"),
             ("other settings of the session", "client_encoding is not UTF8"),
+            ("functions over the protocol among writes", "it is a system catalog"),
         ];
         differential_global(kind, &sessions, &refused).await;
     }

@@ -43,7 +43,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
         &[
             "lib",
             "reverse",
-            "carrier counter display redact",
+            "carrier counter display redact shape",
             "mysql postgres",
             "alter condition record",
             "table",

@@ -67,10 +67,12 @@ pub fn with_pinned_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
         else {
             continue;
         };
+        // MariaDB takes a cast's width from its argument, and an unset variable has no limit.
+        let count = format!("CAST(CAST({variable} AS CHAR(19)) AS SIGNED)");
         // In a result the call stays, for its type and its warning. It is never evaluated.
         let new = match first.is_word(text, "SELECT") {
-            true => format!("IFNULL(CAST({variable} AS SIGNED), {function}())"),
-            false => format!("CAST({variable} AS SIGNED)"),
+            true => format!("IFNULL({count}, {function}())"),
+            false => count,
         };
         let is_pinned = mentions(text, variable.as_bytes());
         edits.extend(
@@ -150,7 +152,11 @@ mod tests {
 
     fn pinned(text: &str) -> Option<String> {
         let pinned = String::from_utf8(with_pinned_counts(text.as_bytes(), SqlMode::default())?).unwrap();
-        Some(pinned.replace("CAST(@`proxy row count` AS SIGNED)", "R").replace("IFNULL(R, ROW_COUNT())", "R"))
+        Some(
+            pinned
+                .replace("CAST(CAST(@`proxy row count` AS CHAR(19)) AS SIGNED)", "R")
+                .replace("IFNULL(R, ROW_COUNT())", "R"),
+        )
     }
 
     #[test]

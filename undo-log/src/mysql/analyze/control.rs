@@ -74,7 +74,7 @@ fn function(sql: &[u8], mode: SqlMode, tokens: &[Token], at: usize) -> Result<Co
     let mut arguments = Vec::new();
     let mut params = 0;
     for (place, token) in tokens[at + 2..close].iter().enumerate() {
-        if place % 2 == 0 && token.kind == Kind::String && known.carries_data() {
+        if place % 2 == 0 && token.kind == Kind::String {
             let text = content(token.text(sql), mode).and_then(|bytes| String::from_utf8(bytes).ok());
             arguments.push(Argument::Text(text.ok_or_else(wrong)?));
         } else if place % 2 == 0 {
@@ -122,7 +122,7 @@ fn argument(sql: &[u8], token: &Token, params: &mut usize) -> Option<Argument> {
     }
 }
 
-/// A string literal without escapes; xids and names need none.
+/// A string literal without escapes; xids and aliases need none.
 fn string(text: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(text).ok()?;
     let inner = text.get(1..text.len() - 1)?;
@@ -150,6 +150,7 @@ mod tests {
             read("select ATONE_BEGIN('o', 500) as x;"),
             control(Function::Begin, &[text("o"), text("500")], Some("x"))
         );
+        assert_eq!(read(r"SELECT atone_create('it\'s')"), control(Function::Create, &[text("it's")], None));
         assert_eq!(read("SELECT atone_join(?)"), control(Function::Join, &[Argument::Param(0)], None));
         assert_eq!(read("SELECT atone_xid() FROM dual"), control(Function::Xid, &[], None));
         assert_eq!(read("SET @atone_xid = 'abc'"), control(Function::SetXid, &[text("abc")], None));
