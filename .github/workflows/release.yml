@@ -33,8 +33,30 @@ jobs:
           name: ${{ matrix.runner }}
           path: atone-*.tar.gz
 
+  clients:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - name: Build
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          mkdir packages
+          mvn --batch-mode --file clients/java/pom.xml package
+          cp clients/java/*/target/atone-*-"$version".jar packages
+          for module in parent:. core:atone-core spring-boot-starter:atone-spring-boot-starter; do
+            cp "clients/java/${module#*:}/pom.xml" "packages/atone-${module%:*}-$version.pom"
+          done
+          python3 -m pip wheel --no-deps --wheel-dir packages ./clients/python
+          npm pack --pack-destination packages ./clients/node
+          git archive --prefix "atone-go-$version/" --output "packages/atone-go-$version.tar.gz" HEAD:clients/go
+          ls "packages/atone_client-$version"-*.whl "packages/atone-client-$version.tgz"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: clients
+          path: packages/*
+
   draft:
-    needs: build
+    needs: [build, clients]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -47,5 +69,5 @@ jobs:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
-          sha256sum atone-*.tar.gz > SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." atone-*.tar.gz SHA256SUMS
+          sha256sum atone* > SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." atone* SHA256SUMS

@@ -4,16 +4,18 @@ import os
 from collections.abc import Iterator
 from typing import Annotated
 
+import atone.asgi
+import atone.sqlalchemy
 import uvicorn
-from fastapi import Depends, FastAPI, Header, HTTPException
+from fastapi import Depends, FastAPI, HTTPException
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-import atone  # noqa: F401  (registers the hook)
-
 port = os.environ.get("POSTGRES_PORT", "15432")
 engine = create_engine(f"postgresql+psycopg://app:app-password@127.0.0.1:{port}/shop", pool_size=4, max_overflow=0)
+atone.sqlalchemy.instrument(engine)
 app = FastAPI()
+app.add_middleware(atone.asgi.ParticipantMiddleware)
 
 
 class Base(DeclarativeBase):
@@ -35,10 +37,8 @@ class Visit(Base):
     seat: Mapped[int]
 
 
-def get_session(
-    atone_xid: Annotated[str | None, Header()] = None, tx_xid: Annotated[str | None, Header(alias="TX_XID")] = None
-) -> Iterator[Session]:
-    with Session(engine, info={"xid": atone_xid or tx_xid}) as session:
+def get_session() -> Iterator[Session]:
+    with Session(engine) as session:
         yield session
         # FastAPI runs this after it has sent the response. The gateway's commit waits for it.
         session.commit()

@@ -8,9 +8,12 @@ require (
 )
 
 require (
+	atone.example/atone v0.0.0
 	filippo.io/edwards25519 v1.1.0 // indirect
 	github.com/go-sql-driver/mysql v1.8.1 // indirect
 	github.com/jinzhu/inflection v1.0.0 // indirect
 	github.com/jinzhu/now v1.1.5 // indirect
 	golang.org/x/text v0.20.0 // indirect
 )
+
+replace atone.example/atone => ../../clients/go

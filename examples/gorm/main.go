@@ -3,13 +3,13 @@ package main
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"log"
 	"net/http"
 	"os"
 	"strconv"
 
+	"atone.example/atone"
 	"gorm.io/driver/mysql"
 	"gorm.io/gorm"
 	"gorm.io/gorm/clause"
@@ -64,8 +64,7 @@ func handler(db *gorm.DB, act func(*gorm.DB, int, string) error) http.HandlerFun
 			http.Error(w, "seat must be a number", http.StatusBadRequest)
 			return
 		}
-		ctx := context.WithValue(r.Context(), xidKey{}, cmp.Or(r.Header.Get("Atone-Xid"), r.Header.Get("TX_XID")))
-		switch err := act(db.WithContext(ctx), number, r.FormValue("card")); {
+		switch err := act(db.WithContext(r.Context()), number, r.FormValue("card")); {
 		case err == nil:
 			w.WriteHeader(http.StatusCreated)
 		case errors.Is(err, errTaken):
@@ -80,17 +79,18 @@ func handler(db *gorm.DB, act func(*gorm.DB, int, string) error) http.HandlerFun
 
 func main() {
 	dsn := "app:app-password@tcp(127.0.0.1:" + cmp.Or(os.Getenv("MYSQL_PORT"), "13306") + ")/shop"
-	db, err := gorm.Open(mysql.Open(dsn), &gorm.Config{NamingStrategy: schema.NamingStrategy{SingularTable: true}})
+	client, err := atone.Open("mysql", dsn)
 	if err != nil {
 		log.Fatal(err)
 	}
-	pool, err := db.DB()
-	if err = errors.Join(err, useAtone(db)); err != nil {
+	client.DB.SetMaxOpenConns(4)
+	client.DB.SetMaxIdleConns(4)
+	config := &gorm.Config{NamingStrategy: schema.NamingStrategy{SingularTable: true}}
+	db, err := gorm.Open(mysql.New(mysql.Config{Conn: client.DB}), config)
+	if err != nil {
 		log.Fatal(err)
 	}
-	pool.SetMaxOpenConns(4)
-	pool.SetMaxIdleConns(4)
 	http.Handle("POST /bookings", handler(db, book))
 	http.Handle("POST /visits", handler(db, visit))
-	log.Fatal(http.ListenAndServe("127.0.0.1:"+cmp.Or(os.Getenv("PORT"), "3000"), nil))
+	log.Fatal(http.ListenAndServe("127.0.0.1:"+cmp.Or(os.Getenv("PORT"), "3000"), client.Participant(http.DefaultServeMux)))
 }

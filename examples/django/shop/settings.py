@@ -1,11 +1,11 @@
-"""Settings. Only the port and the middleware are there for Atone."""
+"""Settings. Only the port, the first application and the middleware are there for Atone."""
 
 import os
 
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 ROOT_URLCONF = "shop.views"
-INSTALLED_APPS = ["shop"]
-MIDDLEWARE = ["shop.atone.middleware"]
+INSTALLED_APPS = ["atone.django", "shop"]
+MIDDLEWARE = ["atone.django.ParticipantMiddleware"]
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 DATABASES = {
     "default": {

@@ -12,6 +12,11 @@
   <version>0</version>
   <dependencies>
     <dependency>
+      <groupId>atone</groupId>
+      <artifactId>atone-core</artifactId>
+      <version>0.4.0</version>
+    </dependency>
+    <dependency>
       <groupId>org.flowable</groupId>
       <artifactId>flowable-engine</artifactId>
       <version>7.2.0</version>

@@ -1,4 +1,4 @@
-"""The settings of Oscar's installation guide. Only the first middleware is there for Atone."""
+"""The settings of Oscar's installation guide. Only the last application and the first middleware are Atone's."""
 
 import os
 import sys
@@ -16,11 +16,11 @@ SITE_ID = 1
 ROOT_URLCONF = "store"
 STATIC_URL = "/static/"
 MEDIA_ROOT = os.getcwd()
-INSTALLED_APPS = [*oscar.INSTALLED_APPS, "sorl.thumbnail"]
+INSTALLED_APPS = [*oscar.INSTALLED_APPS, "sorl.thumbnail", "atone.django"]
 EMAIL_BACKEND = "django.core.mail.backends.dummy.EmailBackend"
 HAYSTACK_CONNECTIONS = {"default": {"ENGINE": "haystack.backends.simple_backend.SimpleEngine"}}
 MIDDLEWARE = [
-    "shop.atone.middleware",  # From examples/django.
+    "atone.django.ParticipantMiddleware",
     "store.report_errors",
     "store.pay_or_fail",
     "django.contrib.sessions.middleware.SessionMiddleware",

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// What builds and linters leave in an example's directory.
-const GENERATED: [&str; 5] = ["target", "node_modules", "__pycache__", ".venv", ".mypy_cache"];
+const GENERATED: [&str; 7] =
+    [".ruff_cache", ".pytest_cache", "target", "node_modules", "__pycache__", ".venv", ".mypy_cache"];
 
 /// The directory of an example in the repository. An absolute path stands for itself.
 pub fn folder(example: &str) -> PathBuf {
@@ -27,25 +28,44 @@ fn sources(dir: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// Copies a directory of the repository into the cache and builds it there, once for each version of its files.
-pub fn built(from: &Path, build: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
-    let (mut files, mut hasher) = (Vec::new(), DefaultHasher::new());
+/// The client packages, each with the text by which an application's manifest depends on it.
+const CLIENTS: [(&str, &str); 4] = [
+    ("clients/java", "<groupId>atone</groupId>"),
+    ("clients/python", "../clients/python"),
+    ("clients/node", "../clients/node"),
+    ("clients/go", "../clients/go"),
+];
+
+/// Copies a directory of the repository into the cache and builds it there, once for each version of its files. The
+/// client packages that it depends on keep their place beside it. `build` gets the directory, and the root of the copy.
+fn built_in_tree(from: &Path, build: impl FnOnce(&Path, &Path) -> Result<()>) -> Result<PathBuf> {
+    let (root, mut files, mut hasher) = (workspace(), Vec::new(), DefaultHasher::new());
     sources(from, &mut files)?;
+    let texts: String = files.iter().filter_map(|file| std::fs::read_to_string(file).ok()).collect();
+    for (client, _) in CLIENTS.iter().filter(|(_, dependency)| texts.contains(dependency)) {
+        sources(&root.join(client), &mut files)?;
+    }
     files.sort();
-    let relative = |file: &PathBuf| file.strip_prefix(from).expect("it was found there").to_owned();
+    let relative = |file: &Path| file.strip_prefix(&root).expect("it lies in the repository").to_owned();
     for file in &files {
         (relative(file), std::fs::read(file).or_fail(file.display())?).hash(&mut hasher);
     }
     let name = from.file_name().or_fail("a directory has a name")?.to_string_lossy();
-    once(&format!("example-{name}-{:016x}", hasher.finish()), |dir| {
+    let copy = once(&format!("example-{name}-{:016x}", hasher.finish()), |dir| {
         step(&format!("building {}", from.display()));
         for file in &files {
             let copy = dir.join(relative(file));
             std::fs::create_dir_all(copy.parent().unwrap_or(dir)).or_fail(copy.display())?;
             std::fs::copy(file, &copy).or_fail(copy.display())?;
         }
-        build(dir)
-    })
+        build(&dir.join(relative(from)), dir)
+    })?;
+    Ok(copy.join(relative(from)))
+}
+
+/// Copies a directory of the repository into the cache and builds it there, once for each version of its files.
+fn built(from: &Path, build: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+    built_in_tree(from, |dir, _| build(dir))
 }
 
 /// The command that runs a Python example.
@@ -95,13 +115,20 @@ pub fn go(example: &str) -> Result<Command> {
 /// The command that runs a jar of a Maven example. With `agent`, it runs under the OpenTelemetry agent.
 pub fn java(example: &str, jar: &str, agent: bool) -> Result<Command> {
     let (java, maven) = (program("java", &["default-jdk-headless"])?, program("mvn", &["maven"])?);
-    let dir = built(&folder(example), |dir| {
-        let mut package = Command::new(maven);
-        package.args(["--quiet", "--batch-mode", "-Dmaven.test.skip", "package"]);
-        // Keep the downloads out of the user's own Maven repository, and two builds out of each other's downloads.
-        package.arg(format!("-Dmaven.repo.local={}", cache().join("maven").display()));
-        let _lock = super::lock("maven")?;
-        run(package.current_dir(dir)).map(drop)
+    let build = |dir: &Path, goal| {
+        let mut command = Command::new(&maven);
+        command.args(["--quiet", "--batch-mode", "-Dmaven.test.skip", goal]);
+        // Keep the downloads out of the user's own Maven repository.
+        command.arg(format!("-Dmaven.repo.local={}", cache().join("maven").display()));
+        run(command.current_dir(dir)).map(drop)
+    };
+    let dir = built_in_tree(&folder(example), |dir, root| {
+        // Keep two builds out of each other's downloads.
+        let (_lock, client) = (super::lock("maven")?, root.join("clients/java"));
+        if client.exists() {
+            build(&client, "install")?;
+        }
+        build(dir, "package")
     })?;
     let mut command = Command::new(java);
     // A short run gains nothing from the optimising compiler.

@@ -92,9 +92,7 @@ async fn oscar(kind: Kind) {
     let media = TempDir::new("oscar").unwrap();
     let command = || {
         let mut command = examples::python(&folder("oscar")).unwrap();
-        command.env("PYTHONPATH", examples::folder("django")).current_dir(media.join("."));
-        // Keep bytecode out of the example's directory.
-        command.env("PYTHONDONTWRITEBYTECODE", "1");
+        command.current_dir(media.join("."));
         command
     };
     let books = &[
@@ -157,15 +155,4 @@ async fn flowable_on_postgres() {
 #[ignore = "full tier"]
 async fn flowable_on_mysql() {
     flowable(Kind::MySql).await;
-}
-
-#[test]
-fn the_guide_shows_the_hooks_that_run_with_flowable() {
-    let guide = std::fs::read_to_string(workspace().join("docs/application-guide.md")).unwrap();
-    for class in ["Atone", "AtoneInterceptor"] {
-        let path = folder(&format!("flowable/src/main/java/orders/{class}.java"));
-        let file = std::fs::read_to_string(&path).unwrap();
-        let (_imports, code) = file.split_once("/**").unwrap();
-        assert!(guide.contains(code), "the guide differs from {path}");
-    }
 }

@@ -1,9 +1,9 @@
-//! The applications in `examples/` under load behind the gateway, and the guide that shows their hooks.
+//! The applications in `examples/` under load behind the gateway.
 
 use crate::deployment::{admin, run};
 use atone_tests::api::Api;
 use atone_tests::install::examples::{self, folder};
-use atone_tests::servers::binaries::{Profile, workspace};
+use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Database, Kind, Proxy, ports};
@@ -18,7 +18,7 @@ const WORKERS: usize = 16;
 const BOOKINGS: u32 = 1000;
 /// A JVM under the OpenTelemetry agent starts slowly on a busy machine.
 const START_ATTEMPTS: usize = 5;
-const HOOK_HEADERS: &[&str] = &["Atone-Xid", "TX_XID"];
+const HEADERS: &[&str] = &["Atone-Xid", "TX_XID"];
 /// WSGI servers drop headers with an underscore.
 const WSGI_HEADERS: &[&str] = &["Atone-Xid"];
 
@@ -146,56 +146,34 @@ async fn python_with_the_opentelemetry_sql_commenter() {
 
 #[tokio::test]
 #[ignore = "full tier"]
-async fn spring_with_a_hook() {
-    check(&[Kind::Pg15], HOOK_HEADERS, vec![examples::java("spring", "target/shop.jar", false).unwrap()])
+async fn spring_with_the_package() {
+    check(&[Kind::Pg15], HEADERS, vec![examples::java("spring", "target/shop.jar", false).unwrap()])
         .await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
-async fn django_with_a_hook() {
+async fn django_with_the_package() {
     check(&[Kind::Pg15], WSGI_HEADERS, vec![examples::python("django").unwrap()]).await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
-async fn sqlalchemy_with_a_hook() {
-    check(&[Kind::MySql], WSGI_HEADERS, vec![examples::python("sqlalchemy").unwrap()]).await;
-}
-
-#[tokio::test]
-#[ignore = "full tier"]
 async fn fastapi_that_commits_after_its_response() {
-    check(&[Kind::Pg15], HOOK_HEADERS, vec![examples::python("fastapi").unwrap()]).await;
+    check(&[Kind::Pg15], HEADERS, vec![examples::python("fastapi").unwrap()]).await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
-async fn gorm_with_a_hook() {
-    check(&[Kind::Maria], HOOK_HEADERS, vec![examples::go("gorm").unwrap()]).await;
+async fn gorm_with_the_package() {
+    check(&[Kind::Maria], HEADERS, vec![examples::go("gorm").unwrap()]).await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
-async fn node_postgres_with_a_hook() {
-    check(&[Kind::Pg15], HOOK_HEADERS, vec![examples::node(&folder("node-postgres"), "app.js").unwrap()])
+async fn node_postgres_with_the_package() {
+    check(&[Kind::Pg15], HEADERS, vec![examples::node(&folder("node-postgres"), "app.js").unwrap()])
         .await;
-}
-
-/// In the guide, each code block that follows a link to an example's file must be the end of that file.
-#[test]
-fn the_guide_shows_the_hooks_as_they_are() {
-    let guide = std::fs::read_to_string(workspace().join("docs/application-guide.md")).unwrap();
-    let hooks = guide.split("\n## ").find(|section| section.starts_with("With a hook")).unwrap();
-    let sections: Vec<_> = hooks.split("\n### ").skip(1).collect();
-    assert_eq!(sections.len(), 5);
-    for section in sections {
-        let path = section.split("](../examples/").nth(1).and_then(|rest| rest.split(')').next()).unwrap();
-        let (_language, code) = section.split("```").nth(1).and_then(|block| block.split_once('\n')).unwrap();
-        let file = std::fs::read_to_string(folder(path)).unwrap();
-        let before = file.strip_suffix(code).unwrap_or_else(|| panic!("the guide differs from {path}"));
-        assert!(before.ends_with("\n\n"), "the guide shows a fragment of {path}");
-    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod applications;
 mod blog;
 mod brokers;
+mod clients;
 mod command_line;
 mod connection_limits;
 mod console;

@@ -1,5 +1,7 @@
 package orders;
 
+import atone.Atone;
+import atone.AtoneDataSource;
 import com.alibaba.druid.pool.DruidDataSource;
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
@@ -15,7 +17,7 @@ import org.flowable.engine.impl.cfg.StandaloneProcessEngineConfiguration;
 /**
  * Serves an order process, and runs its users. See tests/applications/README.md for the arguments.
  */
-public record App(ProcessEngine engine, Books books) {
+public record App(ProcessEngine engine, Books books, Atone atone) {
   static final int PLANNED_FAILURE = 418;
   private static final int USERS = 8;
   private static final int PRODUCTS = 3;
@@ -29,7 +31,9 @@ public record App(ProcessEngine engine, Books books) {
             });
     boolean direct = args[0].equals("direct");
     var pool = pool(args[1], args[2]);
-    var app = new App(engine(pool, direct), new Books(pool));
+    var decisions = pool(args[1], args[2]);
+    var books = new Books(new AtoneDataSource(pool));
+    var app = new App(engine(pool, direct), books, new Atone(() -> decisions));
     if (direct) {
       app.books.create();
       app.engine
@@ -85,8 +89,8 @@ public record App(ProcessEngine engine, Books books) {
     boolean fails = Boolean.parseBoolean(exchange.getRequestHeaders().getFirst("Fail"));
     var uri = exchange.getRequestURI();
     int status = PLANNED_FAILURE;
-    Atone.XID.set(xid);
-    try {
+    try (var participant = xid == null ? null : atone.join(xid);
+        var entered = participant == null ? null : participant.enter()) {
       if (!fails) {
         status = serve(uri.getPath(), uri.getQuery()) ? 200 : 404;
       } else if (xid != null) {
@@ -96,8 +100,6 @@ public record App(ProcessEngine engine, Books books) {
     } catch (Exception error) {
       Errors.print("FAILED", uri.toString(), error);
       status = 500;
-    } finally {
-      Atone.XID.remove();
     }
     exchange.sendResponseHeaders(status, -1);
     exchange.close();

@@ -10,7 +10,7 @@ import org.apache.ibatis.session.SqlSessionFactory;
 import org.apache.ibatis.session.SqlSessionFactoryBuilder;
 import org.apache.ibatis.transaction.jdbc.JdbcTransactionFactory;
 
-/** The shop's own table. Its writes leave the trace, so that only the hooks tag them. */
+/** The shop's own table. Its writes leave the trace, so that only the package covers them. */
 final class Books {
   interface Products {
     @Update("UPDATE product SET sold = sold + 1 WHERE id = #{id}")
@@ -23,7 +23,6 @@ final class Books {
   Books(DataSource pool) {
     var configuration =
         new Configuration(new Environment("shop", new JdbcTransactionFactory(), pool));
-    configuration.addInterceptor(new AtoneInterceptor());
     configuration.addMapper(Products.class);
     this.pool = pool;
     this.sessions = new SqlSessionFactoryBuilder().build(configuration);
@@ -49,7 +48,7 @@ final class Books {
     String sql = "UPDATE product SET paid = paid + 1 WHERE id = ?";
     try (var untraced = Context.root().makeCurrent();
         var connection = pool.getConnection();
-        var statement = connection.prepareStatement(Atone.tag(sql))) {
+        var statement = connection.prepareStatement(sql)) {
       statement.setInt(1, product);
       statement.executeUpdate();
     }

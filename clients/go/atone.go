@@ -1,0 +1,129 @@
+// Package atone gives database/sql, and so GORM, sqlc and sqlx, global transactions through the Atone proxy.
+//
+// A transaction travels in a [context.Context]. A statement without that context is an ordinary local one.
+package atone
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"time"
+)
+
+const (
+	defaultTimeout = 60 * time.Second
+	maxBackoff     = 100 * time.Millisecond
+	decisionPool   = 10
+)
+
+// Client is a pool whose statements join the global transaction of their context. It also begins and decides those.
+type Client struct {
+	// DB is the application's pool.
+	DB *sql.DB
+	// It has a pool of its own: sessions that wait for a transaction's locks may hold all of the application's.
+	control control
+}
+
+// Open is like [sql.Open]. The data source must lead to the proxy.
+func Open(driverName, dataSource string) (*Client, error) {
+	plain, err := sql.Open(driverName, dataSource)
+	if err != nil {
+		return nil, err
+	}
+	defer plain.Close()
+	opener, ok := plain.Driver().(driver.DriverContext)
+	if !ok {
+		return New(namedConnector{plain.Driver(), dataSource}), nil
+	}
+	connector, err := opener.OpenConnector(dataSource)
+	if err != nil {
+		return nil, err
+	}
+	return New(connector), nil
+}
+
+// New is like [sql.OpenDB]. The connector must lead to the proxy.
+func New(connector driver.Connector) *Client {
+	client := &Client{DB: sql.OpenDB(Connector(connector)), control: control{db: sql.OpenDB(connector)}}
+	client.control.db.SetMaxOpenConns(decisionPool)
+	client.control.db.SetMaxIdleConns(decisionPool)
+	return client
+}
+
+// Close closes the client's pools.
+func (c *Client) Close() error {
+	return errors.Join(c.DB.Close(), c.control.db.Close())
+}
+
+// Options describe a new global transaction.
+type Options struct {
+	// Name is what operators see.
+	Name string
+	// Timeout is at most 10 minutes. The default is 60 s.
+	Timeout time.Duration
+	// Retries is how often the work runs again after a deadlock or a lock timeout.
+	Retries int
+}
+
+// Transaction runs the work in the context's global transaction, or else in a new one. That commits if the work
+// returns nil, and rolls back on an error or a panic. A commit that fails returns [ErrRolledBack] or an
+// [OutcomeUnknownError].
+func (c *Client) Transaction(ctx context.Context, options Options, work func(context.Context) error) error {
+	if outer := current(ctx); outer != nil {
+		return nested(ctx, outer, work)
+	}
+	for attempt := 0; ; attempt++ {
+		xid, err := c.control.create(ctx, options.Name, cmp.Or(options.Timeout, defaultTimeout))
+		if err != nil {
+			return fmt.Errorf("atone: cannot begin a global transaction: %w", err)
+		}
+		s, err := newScope(xid, true)
+		if err != nil {
+			return err
+		}
+		isUndone, err := c.run(ctx, s, work)
+		if err == nil {
+			s.committed()
+			return nil
+		}
+		if !isUndone || !s.hasConflict.Load() || attempt >= options.Retries {
+			return err
+		}
+		time.Sleep(rand.N(maxBackoff * time.Duration(attempt+1)))
+	}
+}
+
+func (c *Client) run(ctx context.Context, s *scope, work func(context.Context) error) (isUndone bool, err error) {
+	mayHaveCommitted := false
+	defer func() {
+		s.hasEnded.Store(true)
+		isUndone = !mayHaveCommitted && c.control.rollback(s.xid)
+	}()
+	err = work(enter(ctx, s))
+	s.hasEnded.Store(true)
+	// An error may also come while rows are read.
+	s.observe(err)
+	if failure := s.nestedFailure.Load(); err == nil && failure != nil {
+		err = fmt.Errorf("%w: a nested block has failed after it had written: %w", ErrRolledBack, *failure)
+	}
+	if err == nil {
+		err = c.control.commit(s.xid)
+		mayHaveCommitted = !errors.Is(err, ErrRolledBack)
+	}
+	return false, err
+}
+
+func nested(ctx context.Context, s *scope, work func(context.Context) error) error {
+	before, err := s.writes.Load(), errors.New("it has panicked")
+	defer func() {
+		if s.observe(err); err != nil && s.writes.Load() > before {
+			s.nestedFailure.Store(&err)
+		}
+	}()
+	err = work(ctx)
+	return err
+}

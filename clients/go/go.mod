@@ -1,0 +1,3 @@
+module atone.example/atone
+
+go 1.22

@@ -1,0 +1,91 @@
+package atone;
+
+import java.lang.System.Logger.Level;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.Collections;
+import java.util.function.Supplier;
+import javax.sql.DataSource;
+
+/** Begins and decides global transactions, with Atone's SQL functions. */
+record Control(Supplier<DataSource> source) {
+  private static final Duration REPEAT_FOR = Duration.ofSeconds(10);
+  private static final long REPEAT_PAUSE_MS = 250;
+  private static final String FINISHED = "25006";
+
+  String create(String name, Duration timeout) {
+    try {
+      return call("atone_create", name, String.valueOf(timeout.toMillis()), "strict");
+    } catch (SQLException error) {
+      throw new AtoneException("cannot begin a global transaction: " + error.getMessage(), error);
+    }
+  }
+
+  void commit(String xid) {
+    try {
+      decide("atone_commit", xid);
+    } catch (SQLException error) {
+      throw FINISHED.equals(error.getSQLState())
+          ? new AtoneException.RolledBack(error)
+          : new AtoneException.OutcomeUnknown(xid, error);
+    }
+  }
+
+  /** Returns whether everything is undone. If Atone cannot be reached, the timeout undoes it. */
+  boolean rollback(String xid) {
+    try {
+      return decide("atone_rollback", xid).equals("rolled_back");
+    } catch (SQLException error) {
+      // The message may contain the xid.
+      System.getLogger("atone")
+          .log(Level.WARNING, "a global rollback failed with SQLSTATE {0}", error.getSQLState());
+      return false;
+    }
+  }
+
+  /** Both decisions are idempotent, so they are repeated until there is an answer. */
+  private String decide(String function, String xid) throws SQLException {
+    long start = System.nanoTime();
+    while (true) {
+      try {
+        return call(function, xid);
+      } catch (SQLException error) {
+        if (FINISHED.equals(error.getSQLState())
+            || error instanceof NotAtoneException
+            || System.nanoTime() - start > REPEAT_FOR.toNanos()
+            || !pause(REPEAT_PAUSE_MS)) {
+          throw error;
+        }
+      }
+    }
+  }
+
+  /** Returns false if the thread is interrupted. */
+  static boolean pause(long milliseconds) {
+    try {
+      Thread.sleep(milliseconds);
+      return true;
+    } catch (InterruptedException interrupted) {
+      Thread.currentThread().interrupt();
+      return false;
+    }
+  }
+
+  private String call(String function, String... arguments) throws SQLException {
+    String marks = String.join(", ", Collections.nCopies(arguments.length, "?"));
+    try (var outside = Scope.enter(null);
+        var connection = source.get().getConnection();
+        var statement = connection.prepareStatement("SELECT " + function + "(" + marks + ")")) {
+      connection.setAutoCommit(true);
+      for (int at = 0; at < arguments.length; at++) {
+        statement.setString(at + 1, arguments[at]);
+      }
+      try (var row = statement.executeQuery()) {
+        row.next();
+        return row.getString(1);
+      }
+    } catch (SQLException error) {
+      throw NotAtoneException.explain(error);
+    }
+  }
+}

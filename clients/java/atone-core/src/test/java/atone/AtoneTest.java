@@ -1,0 +1,132 @@
+package atone;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.net.URI;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Locale;
+import javax.sql.DataSource;
+import org.apache.seata.core.context.RootContext;
+import org.junit.jupiter.api.Test;
+
+class AtoneTest {
+  private static final String XID = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
+
+  private final List<String> sent = new ArrayList<>();
+  private boolean autocommits = true;
+  private final DataSource driver = (DataSource) recorder(DataSource.class, null);
+  private final DataSource source = new AtoneDataSource(driver);
+  private final Atone atone = new Atone(() -> driver);
+
+  /** A driver that records its statements. One that starts with FAIL is a deadlock's victim. */
+  private Object recorder(Class<?> type, String prepared) {
+    return ConnectionHandler.proxy(
+        type,
+        (proxy, method, arguments) -> {
+          String name = method.getName();
+          String text = arguments != null && arguments[0] instanceof String own ? own : prepared;
+          if (name.startsWith("execute")) {
+            sent.add(
+                text.replace(Sql.tag("", XID), " @").replaceAll("SELECT atone_(\\w+).*", "$1"));
+            if (text.startsWith("FAIL")) {
+              throw new SQLException("deadlock", "40001");
+            }
+          } else if (name.equals("setAutoCommit")) {
+            autocommits = (Boolean) arguments[0];
+          } else if (name.equals("setInt")) {
+            sent.add("= " + arguments[1]);
+          } else if (type == ResultSet.class && name.equals("getString")) {
+            return text.contains("rollback") ? "rolled_back" : XID;
+          }
+          Class<?> result = method.getReturnType();
+          if (result == boolean.class) {
+            return name.equals("getAutoCommit") && autocommits;
+          }
+          return result.isInterface() ? recorder(result, text) : result == int.class ? 0 : null;
+        });
+  }
+
+  private boolean run(String text) throws SQLException {
+    return source.getConnection().createStatement().execute(text);
+  }
+
+  @Test
+  void statementsAreClassifiedAndTagged() throws Exception {
+    var lines = Files.readAllLines(Path.of("../../statements.tsv"));
+    for (String line : lines.subList(1, lines.size())) {
+      var row = line.replace("\\n@", "\n/*atone_xid='X'*/").replace("\\n", "\n").split("\t");
+      assertEquals(row[0], Sql.of(row[1]).name().toLowerCase(Locale.ROOT), line);
+      assertEquals(row[2], Sql.tag(row[1], "X"));
+    }
+  }
+
+  @Test
+  void aLocalTransactionJoinsOnceAndAgainAfterAnError() throws Exception {
+    var connection = new AtoneDataSource(source).getConnection();
+    var statement = connection.createStatement();
+    try (var entered = atone.join(XID).enter()) {
+      connection.setAutoCommit(false);
+      statement.execute("A");
+      assertThrows(SQLException.class, () -> statement.execute("FAIL"));
+      statement.execute("B");
+      connection.commit();
+      statement.execute("C");
+    }
+    assertEquals(List.of("join_local", "A", "FAIL", "join_local", "B", "join_local", "C"), sent);
+  }
+
+  @Test
+  void aReusedStatementKeepsItsParametersButNotItsTag() throws Exception {
+    var statement = source.getConnection().prepareStatement("A");
+    statement.setInt(1, 7);
+    atone.transaction("test", statement::execute);
+    statement.execute();
+    assertEquals(List.of("= 7", "create", "= 7", "xid", "A @", "commit", "= 7", "A"), sent);
+    statement.addBatch();
+    assertThrows(SQLException.class, () -> atone.transaction("test", statement::executeBatch));
+  }
+
+  @Test
+  void onlyAConflictIsRetried() {
+    var texts = new ArrayList<>(List.of("FAIL"));
+    var minute = Duration.ofMinutes(1);
+    assertThrows(
+        IndexOutOfBoundsException.class,
+        () -> atone.transaction("test", minute, 5, () -> run(texts.remove(0))));
+    assertEquals(List.of("create", "xid", "FAIL @", "rollback", "create", "rollback"), sent);
+  }
+
+  @Test
+  void seatasContextIsASource() throws Exception {
+    RootContext.XID.set(XID);
+    try {
+      atone.transaction("test", () -> run("A"));
+      run("B");
+      Atone.detached(() -> run("C"));
+    } finally {
+      RootContext.XID.remove();
+    }
+    assertEquals(List.of("xid", "A @", "xid", "B @", "C"), sent);
+  }
+
+  @Test
+  void onlyListedHostsMatch() {
+    var hosts = new Hosts(List.of("my_stock", "pay:443", "*.svc", "[::1]:8080"));
+    for (String url : "http://MY_STOCK:81 https://pay http://a.svc http://[::1]:8080".split(" ")) {
+      assertTrue(hosts.contains(URI.create(url)), url);
+    }
+    for (String url : "http://pay http://my_stock.example http://xsvc http://a.svc@b".split(" ")) {
+      assertFalse(hosts.contains(URI.create(url)), url);
+    }
+    assertThrows(IllegalArgumentException.class, () -> new Hosts(List.of("http://stock")));
+  }
+}

@@ -1,0 +1,81 @@
+package atone.spring;
+
+import com.zaxxer.hikari.HikariDataSource;
+import java.util.function.Supplier;
+import javax.sql.DataSource;
+import org.springframework.aop.framework.AopProxyUtils;
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.boot.jdbc.DataSourceBuilder;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+
+/**
+ * The connections that begin and decide transactions. A commit cannot use the application's pool,
+ * because sessions that wait for its locks may hold all of that.
+ */
+final class DecisionPool implements Supplier<DataSource>, AutoCloseable {
+  private static final int SIZE = 10;
+  private static final long CONNECTION_TIMEOUT_MS = 5000;
+
+  private final AtoneProperties.Datasource configured;
+  private final ObjectProvider<DataSource> application;
+  private HikariDataSource pool;
+
+  DecisionPool(AtoneProperties.Datasource configured, ObjectProvider<DataSource> application) {
+    this.configured = configured;
+    this.application = application;
+  }
+
+  @Override
+  public synchronized DataSource get() {
+    if (pool == null) {
+      pool = configured.url() == null ? like(application.getIfUnique()) : new HikariDataSource();
+      if (configured.url() != null) {
+        pool.setJdbcUrl(configured.url());
+      }
+      if (configured.username() != null) {
+        pool.setUsername(configured.username());
+        pool.setPassword(configured.password());
+      }
+      pool.setPoolName("atone");
+      pool.setMaximumPoolSize(SIZE);
+      pool.setMinimumIdle(0);
+      pool.setConnectionTimeout(CONNECTION_TIMEOUT_MS);
+      pool.setAutoCommit(true);
+    }
+    return pool;
+  }
+
+  private static HikariDataSource like(Object source) {
+    Object target = source == null ? null : AopProxyUtils.getSingletonTarget(source);
+    if (target != null) {
+      return like(target);
+    } else if (source instanceof AbstractRoutingDataSource routing) {
+      var any = routing.getResolvedDataSources().values().stream().findFirst().orElse(null);
+      var standard = routing.getResolvedDefaultDataSource();
+      return like(standard == null ? any : standard);
+    } else if (source instanceof DelegatingDataSource delegating) {
+      return like(delegating.getTargetDataSource());
+    } else if (source instanceof HikariDataSource hikari) {
+      var copy = new HikariDataSource();
+      hikari.copyStateTo(copy);
+      return copy;
+    }
+    try {
+      return DataSourceBuilder.derivedFrom((DataSource) source)
+          .type(HikariDataSource.class)
+          .build();
+    } catch (RuntimeException error) {
+      throw new IllegalStateException(
+          "cannot read the proxy's URL from the primary DataSource; set atone.datasource.url",
+          error);
+    }
+  }
+
+  @Override
+  public synchronized void close() {
+    if (pool != null) {
+      pool.close();
+    }
+  }
+}

@@ -1,0 +1,82 @@
+package atone.spring;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import com.zaxxer.hikari.HikariDataSource;
+import org.junit.jupiter.api.Test;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.boot.autoconfigure.AutoConfigurations;
+import org.springframework.boot.autoconfigure.aop.AopAutoConfiguration;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.transaction.IllegalTransactionStateException;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+class AtoneAutoConfigurationTest {
+  private final ApplicationContextRunner runner =
+      new ApplicationContextRunner()
+          .withConfiguration(
+              AutoConfigurations.of(AopAutoConfiguration.class, AtoneAutoConfiguration.class));
+
+  static class Orders {
+    @AtoneTransactional
+    public void place() {}
+  }
+
+  @Test
+  void aServiceIsNoParticipantUnlessItSaysSo() {
+    runner.run(context -> assertThat(context).doesNotHaveBean(ParticipantFilter.class));
+    runner
+        .withPropertyValues("atone.participant=true")
+        .run(context -> assertThat(context).hasSingleBean(ParticipantFilter.class));
+  }
+
+  @Test
+  void wrongPropertiesStopTheStart() {
+    for (String wrong : new String[] {"atone.partisipant=true", "atone.forward-to=http://stock"}) {
+      runner.withPropertyValues(wrong).run(context -> assertThat(context).hasFailed());
+    }
+  }
+
+  @Test
+  void dataSourcesKeepTheirClassAndCanBeExcluded() {
+    runner
+        .withBean("orders", HikariDataSource.class)
+        .withBean("reports", HikariDataSource.class)
+        .withPropertyValues("atone.excluded-data-sources=reports")
+        .run(
+            context -> {
+              assertThat(context.getBean("orders", HikariDataSource.class))
+                  .matches(AopUtils::isAopProxy);
+              assertThat(AopUtils.isAopProxy(context.getBean("reports"))).isFalse();
+            });
+  }
+
+  @Test
+  void decisionsHaveAPoolOfTheirOwnAtThePrimarysUrl() {
+    runner
+        .withBean(DriverManagerDataSource.class, "jdbc:other://proxy", "app", "secret")
+        .run(
+            context -> {
+              var pool = (HikariDataSource) context.getBean(DecisionPool.class).get();
+              assertThat(pool.getJdbcUrl() + pool.getPassword())
+                  .isEqualTo("jdbc:other://proxysecret");
+            });
+  }
+
+  @Test
+  void aGlobalTransactionCannotBeginInsideALocalOne() {
+    TransactionSynchronizationManager.setActualTransactionActive(true);
+    try {
+      runner
+          .withBean(Orders.class)
+          .run(
+              context ->
+                  assertThatThrownBy(context.getBean(Orders.class)::place)
+                      .isInstanceOf(IllegalTransactionStateException.class));
+    } finally {
+      TransactionSynchronizationManager.clear();
+    }
+  }
+}

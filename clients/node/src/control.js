@@ -1,0 +1,85 @@
+// Begins and decides global transactions, with Atone's SQL functions.
+const { setTimeout: sleep } = require("node:timers/promises");
+const { FINISHED, NotAtoneError, OutcomeUnknownError, RolledBackError, explain, hasCode } = require("./errors.js");
+const { detached } = require("./scope.js");
+
+const REPEAT_MS = 10_000;
+const REPEAT_PAUSE_MS = 250;
+
+class Control {
+  #pool;
+
+  /** @param {any} pool */
+  constructor(pool) {
+    if (typeof pool?.query !== "function") throw new TypeError("Atone needs a pool of pg or mysql2");
+    this.#pool = pool.promise?.() ?? pool;
+  }
+
+  /**
+   * @param {string} name
+   * @param {number} timeoutMs
+   */
+  create(name, timeoutMs) {
+    return this.#call("atone_create", name, String(timeoutMs), "strict");
+  }
+
+  /** @param {string} xid */
+  async commit(xid) {
+    try {
+      await this.#decide("atone_commit", xid);
+    } catch (cause) {
+      if (!hasCode(cause, FINISHED)) throw new OutcomeUnknownError(xid, cause);
+      throw new RolledBackError("the commit was refused, and the global transaction was rolled back", { cause });
+    }
+  }
+
+  /**
+   * Resolves to whether everything is undone. If Atone cannot be reached, the timeout undoes it.
+   * @param {string} xid
+   */
+  async rollback(xid) {
+    try {
+      return (await this.#decide("atone_rollback", xid)) === "rolled_back";
+    } catch (error) {
+      // The message may contain the xid.
+      process.emitWarning(`a global rollback failed with ${Object(error).code}`, "AtoneWarning");
+      return false;
+    }
+  }
+
+  /**
+   * Both decisions are idempotent, so they are repeated until there is an answer.
+   * @param {string} name
+   * @param {string} xid
+   */
+  async #decide(name, xid) {
+    const deadline = performance.now() + REPEAT_MS;
+    while (true) {
+      try {
+        return await this.#call(name, xid);
+      } catch (error) {
+        if (error instanceof NotAtoneError || hasCode(error, FINISHED) || performance.now() > deadline) throw error;
+      }
+      await sleep(REPEAT_PAUSE_MS);
+    }
+  }
+
+  /**
+   * @param {string} name
+   * @param {string[]} values
+   * @returns {Promise<string>}
+   */
+  async #call(name, ...values) {
+    const isMysql = "execute" in this.#pool;
+    const marks = values.map((_, at) => (isMysql ? "?" : `$${at + 1}`));
+    try {
+      const sql = `SELECT ${name}(${marks.join(", ")})`;
+      const result = await detached(() => this.#pool[isMysql ? "execute" : "query"](sql, values));
+      return String(Object.values((isMysql ? result[0] : result.rows)[0])[0]);
+    } catch (error) {
+      throw explain(error);
+    }
+  }
+}
+
+exports.Control = Control;

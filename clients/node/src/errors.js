@@ -1,0 +1,62 @@
+// The package's errors, and the meaning of the drivers'.
+
+/** MySQL's error numbers, and PostgreSQL's SQLSTATEs. */
+const CONFLICT = [1205, 1213, "40001", "40P01", "55P03"];
+const FINISHED = [1792, "25006"];
+/** MySQL looks for a stored function: 1046 without a schema, and 1370 without the right. */
+const UNKNOWN_FUNCTION = [1305, 1046, 1370, "42883"];
+
+class AtoneError extends Error {
+  name = this.constructor.name;
+}
+
+class RolledBackError extends AtoneError {}
+
+class OutcomeUnknownError extends AtoneError {
+  #xid;
+
+  /**
+   * @param {string} xid
+   * @param {unknown} cause
+   */
+  constructor(xid, cause) {
+    super("the outcome of the global transaction is unknown", { cause });
+    this.#xid = xid;
+  }
+
+  /** A getter, so that logging the error does not show it. */
+  get xid() {
+    return this.#xid;
+  }
+}
+
+class NotAtoneError extends AtoneError {}
+
+/**
+ * @param {any} error
+ * @param {(number | string)[]} codes
+ */
+function hasCode(error, codes) {
+  return codes.includes(error?.errno) || codes.includes(error?.code);
+}
+
+/**
+ * Explains the error of a call to one of Atone's functions, if the server does not know it.
+ * @param {unknown} cause
+ */
+function explain(cause) {
+  const message =
+    "this connection does not lead to the Atone proxy, so its writes could not be undone; point its URL at the proxy";
+  return hasCode(cause, UNKNOWN_FUNCTION) ? new NotAtoneError(message, { cause }) : cause;
+}
+
+module.exports = {
+  AtoneError,
+  CONFLICT,
+  FINISHED,
+  NotAtoneError,
+  OutcomeUnknownError,
+  RolledBackError,
+  explain,
+  hasCode,
+};

@@ -1,0 +1,77 @@
+// A request in its caller's transaction. If it fails after it has written, it rolls that transaction back, so that the
+// caller's fallback cannot commit half of it.
+const { Scope, carry, enter } = require("./scope.js");
+
+/** @typedef {import("node:http").IncomingMessage} Request */
+
+/** @type {WeakSet<Request>} */
+const failed = new WeakSet();
+
+/**
+ * Records an error, whatever status it is answered with.
+ * @param {Request} request
+ */
+function fail(request) {
+  failed.add(request);
+}
+
+/**
+ * @param {import("./control.js").Control} control
+ * @param {Request} request
+ * @param {import("node:http").ServerResponse} response
+ * @param {() => void} next
+ */
+function participate(control, request, response, next) {
+  const xid = request.headers["atone-xid"] ?? request.headers.tx_xid;
+  if (xid === undefined) return enter(undefined, next);
+  let scope;
+  try {
+    scope = new Scope(String(xid));
+  } catch (malformed) {
+    response.writeHead(400, { "Content-Type": "text/plain" }).end(Object(malformed).message);
+    return;
+  }
+  guard(control, scope, request, response);
+  enter(scope, () => {
+    // A body's events come from the socket's context.
+    request.emit = carry(request.emit);
+    next();
+  });
+}
+
+/**
+ * Holds the response back until a rollback is decided, since the caller could otherwise commit. The scope ends with the
+ * response, and not when the client disconnects: the handler's further writes would escape.
+ * @param {import("./control.js").Control} control
+ * @param {import("./scope.js").Scope} scope
+ * @param {Request} request
+ * @param {any} response
+ */
+function guard(control, scope, request, response) {
+  /** @type {Promise<unknown> | undefined} */
+  let rollback;
+  let isHeld = false;
+  const writeHead = response.writeHead.bind(response);
+  response.writeHead = (/** @type {unknown[]} */ ...args) => {
+    if (scope.hasConflict) response.setHeader("Atone-Conflict", "true");
+    return writeHead(...args);
+  };
+  for (const name of ["flushHeaders", "write", "end"]) {
+    const send = response[name].bind(response);
+    response[name] = (/** @type {unknown[]} */ ...args) => {
+      scope.hasEnded ||= name === "end";
+      const hasFailed = response.statusCode >= 500 || failed.has(request);
+      if (!rollback && ((hasFailed && scope.writes > 0) || scope.nestedFailure)) {
+        isHeld = true;
+        rollback = control.rollback(scope.xid).then(() => {
+          isHeld = false;
+        });
+      }
+      if (!isHeld) return send(...args);
+      rollback?.then(() => send(...args)).catch((error) => response.destroy(error));
+      return name === "end" ? response : true;
+    };
+  }
+}
+
+module.exports = { fail, participate };

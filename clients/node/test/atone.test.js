@@ -1,0 +1,84 @@
+const assert = require("node:assert/strict");
+const { readFileSync } = require("node:fs");
+const { test } = require("node:test");
+const { setImmediate: tick } = require("node:timers/promises");
+const { Atone, NotAtoneError, RolledBackError, instrumentFetch, instrumentPg, onCommit } = require("atone-client");
+const { kindOf, tagged } = require("../src/sql.js");
+
+const XID = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
+
+/** A driver like `pg` that records its statements. `errors` has the SQLSTATE for each that starts with a key. */
+function setUp(errors = {}) {
+  const sent = [];
+  async function query(config) {
+    const text = (config.text ?? config).replace(tagged("", XID), " @").replace(/^SELECT atone_(\w+).*/, "$1");
+    sent.push(text);
+    await tick();
+    const code = errors[text.split(" ")[0]]?.shift();
+    if (code) throw Object.assign(new Error(text), { code });
+    return { rows: [[text === "rollback" ? "rolled_back" : XID]] };
+  }
+  const [Client, Pool] = [class {}, class {}].map((type) => {
+    Object.assign(type.prototype, { query, connect() {} });
+    return type;
+  });
+  instrumentPg({ Client, Pool });
+  return { sent, client: new Client(), atone: new Atone({ query }) };
+}
+
+test("statements are classified and tagged", () => {
+  for (const line of readFileSync(`${__dirname}/../../statements.tsv`, "utf8").trim().split("\n").slice(1)) {
+    const [kind, text, withTag] = line.replace("\\n@", "\n/*atone_xid='X'*/").replaceAll("\\n", "\n").split("\t");
+    assert.deepEqual([kindOf(text), tagged(text, "X")], [kind, withTag]);
+  }
+});
+
+test("a local transaction joins once, and is tagged where it may have ended", async () => {
+  const { sent, client, atone } = setUp({ FAIL: ["23505"] });
+  let later;
+  await atone.transaction("test", async () => {
+    for (const text of ["BEGIN", "A"]) await client.query(text);
+    await Promise.allSettled([client.query("FAIL"), client.query("B")]);
+    for (const text of ["C", "COMMIT", "D"]) await client.query(text);
+    later = tick().then(() => client.query("E"));
+  });
+  await later;
+  assert.deepEqual(sent, ["create", "xid", "BEGIN @", "A", "FAIL", "B @", "C @", "COMMIT", "D @", "commit", "E"]);
+});
+
+test("nothing is sent to a database that is not Atone", async () => {
+  const { sent, client, atone } = setUp({ xid: ["42883"] });
+  const work = () => Promise.all([client.query("A"), client.query("B")]);
+  await assert.rejects(atone.transaction("test", work), NotAtoneError);
+  assert.deepEqual(sent, ["create", "xid", "rollback"]);
+});
+
+test("only a conflict is retried", async () => {
+  const { sent, client, atone } = setUp({ A: ["40P01", "23505"] });
+  await assert.rejects(
+    atone.transaction({ retries: 5 }, () => client.query("A")),
+    { code: "23505" },
+  );
+  assert.deepEqual(sent, ["create", "xid", "A @", "rollback", "create", "A @", "rollback"]);
+});
+
+test("a commit is repeated until it has an answer", async () => {
+  const { sent, atone } = setUp({ commit: ["08007", "25006"] });
+  await assert.rejects(
+    atone.transaction("test", () => onCommit(() => sent.push("action"))),
+    RolledBackError,
+  );
+  assert.deepEqual(sent, ["create", "commit", "commit", "rollback"]);
+});
+
+test("wrong options are errors", async () => {
+  await assert.rejects(
+    setUp().atone.transaction({ timeout: 30 }, () => {}),
+    /unknown option: timeout/,
+  );
+  assert.throws(() => instrumentFetch(["http://stock"]), TypeError);
+});
+
+test("import and require give the same module", async () => {
+  assert.equal((await import("atone-client")).Atone, Atone);
+});

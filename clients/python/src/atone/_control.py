@@ -1,0 +1,98 @@
+"""Begins and decides global transactions, with Atone's SQL functions.
+
+The logic is written once, as coroutines. For a synchronous caller they never suspend, and `complete` runs them.
+"""
+
+import abc
+import asyncio
+import logging
+import time
+from collections.abc import Coroutine
+from typing import Any, TypeVar, cast
+
+from ._errors import FINISHED, UNKNOWN_FUNCTION, AtoneError, NotAtone, OutcomeUnknown, RolledBack, has_code
+from ._scope import detached
+
+T = TypeVar("T")
+
+REPEAT_SECONDS = 10.0
+REPEAT_PAUSE_SECONDS = 0.25
+
+
+class Database(abc.ABC):
+    """Connections to the proxy."""
+
+    @abc.abstractmethod
+    def call(self, function: str, *arguments: str) -> str:
+        """Runs one of Atone's functions in autocommit."""
+
+    async def acall(self, function: str, *arguments: str) -> str:
+        return await asyncio.to_thread(self.call, function, *arguments)
+
+
+databases: list[Database] = []
+"""The first one serves to begin and decide."""
+
+
+def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return cast(T, stop.value)
+    coroutine.close()
+    raise AtoneError("an asynchronous on_commit action needs `async with` or an async function")
+
+
+class Control:
+    def __init__(self, *, is_async: bool) -> None:
+        self._is_async = is_async
+
+    async def create(self, name: str, timeout: float) -> str:
+        return await self._call("atone_create", name, str(round(timeout * 1000)), "strict")
+
+    async def commit(self, xid: str) -> None:
+        try:
+            await self._decide("atone_commit", xid)
+        except Exception as error:
+            if has_code(error, FINISHED):
+                raise RolledBack("the commit was refused, and the global transaction was rolled back") from error
+            raise OutcomeUnknown(xid) from error
+
+    async def rollback(self, xid: str) -> bool:
+        """Returns whether everything is undone. If Atone cannot be reached, the timeout undoes it."""
+        try:
+            return await self._decide("atone_rollback", xid) == "rolled_back"
+        except Exception as error:
+            # The message may contain the xid.
+            logging.getLogger("atone").warning("a global rollback failed with %s", type(error).__name__)
+            return False
+
+    async def pause(self, seconds: float) -> None:
+        if self._is_async:
+            await asyncio.sleep(seconds)
+        else:
+            time.sleep(seconds)
+
+    async def _decide(self, function: str, xid: str) -> str:
+        """Both decisions are idempotent, so they are repeated until there is an answer."""
+        deadline = time.monotonic() + REPEAT_SECONDS
+        while True:
+            try:
+                return await self._call(function, xid)
+            except Exception as error:
+                if isinstance(error, AtoneError) or has_code(error, FINISHED) or time.monotonic() > deadline:
+                    raise
+            await self.pause(REPEAT_PAUSE_SECONDS)
+
+    async def _call(self, function: str, *arguments: str) -> str:
+        if not databases:
+            raise AtoneError('no database: add "atone.django" to INSTALLED_APPS, or call atone.sqlalchemy.instrument')
+        try:
+            with detached():
+                if self._is_async:
+                    return await databases[0].acall(function, *arguments)
+                return databases[0].call(function, *arguments)
+        except Exception as error:
+            if has_code(error, UNKNOWN_FUNCTION):
+                raise NotAtone from error
+            raise

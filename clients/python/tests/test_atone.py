@@ -1,0 +1,91 @@
+import asyncio
+import pathlib
+
+import pytest
+
+import atone
+from atone import _control, _http, _session, _sql
+
+XID = "01ARZ3NDEKTSV4RRFFQ69G5FAV"
+STATEMENTS = (pathlib.Path(__file__).parents[2] / "statements.tsv").read_text().splitlines()[1:]
+
+
+class Recorder(_control.Database):
+    def __init__(self):
+        self.calls, self.commit_errors = [], []
+
+    def call(self, function, *arguments):
+        self.calls.append(function.removeprefix("atone_"))
+        if function == "atone_commit" and self.commit_errors:
+            raise self.commit_errors.pop()
+        return "rolled_back" if function == "atone_rollback" else XID
+
+
+@pytest.fixture
+def database(monkeypatch):
+    monkeypatch.setattr(_control, "databases", [recorder := Recorder()])
+    monkeypatch.setattr(_control, "REPEAT_PAUSE_SECONDS", 0)
+    return recorder
+
+
+@pytest.mark.parametrize("line", STATEMENTS)
+def test_statements_are_classified_and_tagged(line):
+    kind, text, tagged = line.replace("\\n@", "\n/*atone_xid='X'*/").replace("\\n", "\n").split("\t")
+    assert (_sql.kind_of(text).name.lower(), _sql.tagged(text, "X")) == (kind, tagged)
+
+
+def test_a_local_transaction_joins_once_and_again_after_an_error(database):
+    session = _session.Session()
+    with atone.transaction():
+        assert [session.prepare(text, False, database.call) for text in ("SET a = 1", "A", "B")] == [
+            "SET a = 1",
+            "A",
+            "B",
+        ]
+        session.failed(ValueError())
+        session.prepare("C", False, database.call)
+        assert XID in session.prepare("D", True, database.call)
+    assert session.prepare("E", True, database.call) == "E"
+    assert database.calls == ["create", "join_local", "join_local", "commit"]
+
+
+def test_only_a_conflict_is_retried(database):
+    errors = [ValueError(1062), ValueError(1213)]
+
+    @atone.transaction(retries=5)
+    def work():
+        _session.Session().failed(errors[-1])
+        raise errors.pop()
+
+    with pytest.raises(ValueError, match="1062"):
+        work()
+    assert database.calls == ["create", "rollback"] * 2
+
+
+def test_a_commit_is_repeated_until_it_has_an_answer(database):
+    database.commit_errors = [ValueError(1792), ValueError(1105), OSError()]
+    with pytest.raises(atone.RolledBack), atone.transaction():
+        atone.on_commit(lambda: database.calls.append("action"))
+    assert database.calls == ["create", "commit", "commit", "commit", "rollback"]
+
+
+def test_a_cancelled_task_rolls_back(database):
+    with pytest.raises(asyncio.TimeoutError):
+        asyncio.run(asyncio.wait_for(atone.transaction()(asyncio.sleep)(60), 0.5))
+    assert database.calls == ["create", "rollback"]
+
+
+def test_a_with_block_cannot_be_retried(database):
+    with pytest.raises(TypeError), atone.transaction(retries=1):
+        pass
+    assert database.calls == []
+
+
+def test_only_listed_hosts_get_the_xid(database):
+    hosts = _http.Hosts(["stock", "pay:443", "*.svc", "[::1]:8080"])
+    listed = ["http://STOCK:81", "https://pay", "http://a.b.svc", "http://[::1]:8080"]
+    others = ["http://pay", "http://stock.example", "http://xsvc", "http://stock@other"]
+    with atone.transaction():
+        assert [url for url in listed + others if hosts.headers(url)] == listed
+    with pytest.raises(ValueError):
+        _http.Hosts(["http://stock"])

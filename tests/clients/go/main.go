@@ -1,0 +1,178 @@
+// The conformance service for net/http, database/sql and GORM.
+package main
+
+import (
+	"bytes"
+	"context"
+	"database/sql"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net/http"
+	"os"
+	"strings"
+	"sync"
+	"time"
+
+	"atone.example/atone"
+	_ "github.com/jackc/pgx/v5/stdlib"
+	"gorm.io/driver/mysql"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+)
+
+type step struct {
+	Op     string `json:"op"`
+	Text   string `json:"text"`
+	Number int    `json:"number"`
+	Steps  []step `json:"steps"`
+}
+
+type entry struct{ ID int }
+
+func (entry) TableName() string { return "entry" }
+
+var (
+	isPostgres    = os.Getenv("FAMILY") == "postgres"
+	proxy, direct = open("PROXY_PORT"), open("DIRECT_PORT")
+	mark          = map[bool]string{true: "$1", false: "?"}[isPostgres]
+	insert        = "INSERT INTO entry (id) VALUES (" + mark + ")"
+	reused        = sync.OnceValue(func() *sql.Stmt { return must(proxy.DB.Prepare(insert)) })
+	client        = http.Client{Transport: must(atone.Transport(nil, "127.0.0.1"))}
+	orm           *gorm.DB
+)
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+func open(port string) *atone.Client {
+	driver, source := "mysql", "app:app-password@tcp(127.0.0.1:%s)/shop"
+	if isPostgres {
+		driver, source = "pgx", "postgres://app:app-password@127.0.0.1:%s/shop?sslmode=disable"
+	}
+	opened := must(atone.Open(driver, fmt.Sprintf(source, os.Getenv(port))))
+	opened.DB.SetMaxOpenConns(4)
+	opened.DB.SetMaxIdleConns(4)
+	return opened
+}
+
+// local runs a statement in a local transaction. Only its BEGIN has the context.
+func local(ctx context.Context, db *sql.DB, text string, id int, end func(*sql.Tx) error) error {
+	tx, err := db.BeginTx(ctx, nil)
+	if err != nil {
+		return err
+	}
+	if _, err := tx.Exec(text, id); err != nil {
+		return errors.Join(err, tx.Rollback())
+	}
+	return end(tx)
+}
+
+func write(ctx context.Context, db *sql.DB, way string, id int) (err error) {
+	switch way {
+	case "orm":
+		err = orm.WithContext(ctx).Create(&entry{id}).Error
+	case "local":
+		err = local(ctx, db, insert, id, (*sql.Tx).Commit)
+	case "reused":
+		_, err = reused().ExecContext(ctx, id)
+	default:
+		_, err = db.ExecContext(ctx, insert, id)
+	}
+	return err
+}
+
+func call(ctx context.Context, url string, steps []step) error {
+	request := must(http.NewRequestWithContext(ctx, "POST", url, bytes.NewReader(must(json.Marshal(steps)))))
+	request.Header.Set("Content-Type", "application/json")
+	response, err := client.Do(request)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	if body, err := io.ReadAll(response.Body); err != nil || response.StatusCode >= 400 {
+		return fmt.Errorf("%s %v", body, err)
+	}
+	return nil
+}
+
+func run(ctx context.Context, steps []step, status *int) (err error) {
+	for _, one := range steps {
+		rest := func(ctx context.Context) error { return run(ctx, one.Steps, status) }
+		switch one.Op {
+		case "write":
+			err = write(ctx, proxy.DB, one.Text, one.Number)
+		case "bypass":
+			err = write(ctx, direct.DB, one.Text, one.Number)
+		case "abort":
+			err = local(ctx, proxy.DB, insert, one.Number, (*sql.Tx).Rollback)
+		case "add":
+			err = local(ctx, proxy.DB, "UPDATE account SET n = n + 1 WHERE id = "+mark, one.Number, (*sql.Tx).Commit)
+		case "transaction":
+			err = proxy.Transaction(ctx, atone.Options{Name: "it's conformance", Retries: one.Number}, rest)
+		case "detached":
+			err = rest(atone.Detached(ctx))
+		case "on_commit":
+			err = atone.OnCommit(ctx, func() { _ = rest(ctx) })
+		case "carried":
+			done := make(chan error)
+			go func() { done <- rest(ctx) }()
+			err = <-done
+		case "later":
+			time.AfterFunc(300*time.Millisecond, func() { _ = rest(context.WithoutCancel(ctx)) })
+		case "try":
+			_ = rest(ctx)
+		case "call":
+			err = call(ctx, strings.Fields(one.Text)[1], one.Steps)
+		case "sleep":
+			time.Sleep(time.Duration(one.Number) * time.Millisecond)
+		case "status":
+			*status = one.Number
+		default:
+			err = errors.New("planned")
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func kindOf(err error) string {
+	var unknown *atone.OutcomeUnknownError
+	switch {
+	case errors.Is(err, atone.ErrRolledBack):
+		return "rolled_back"
+	case errors.As(err, &unknown):
+		return "unknown"
+	case errors.Is(err, atone.ErrNotAtone):
+		return "not_atone"
+	}
+	return "other"
+}
+
+func main() {
+	dialect := mysql.New(mysql.Config{Conn: proxy.DB})
+	if isPostgres {
+		dialect = postgres.New(postgres.Config{Conn: proxy.DB})
+	}
+	orm = must(gorm.Open(dialect, &gorm.Config{Logger: logger.Discard}))
+	http.HandleFunc("POST /run", func(w http.ResponseWriter, r *http.Request) {
+		var steps []step
+		status := http.StatusOK
+		err := json.NewDecoder(r.Body).Decode(&steps)
+		if err = errors.Join(err, run(r.Context(), steps, &status)); err != nil {
+			http.Error(w, kindOf(err)+" "+err.Error(), http.StatusInternalServerError)
+			return
+		}
+		w.WriteHeader(status)
+	})
+	log.Fatal(http.ListenAndServe("127.0.0.1:"+os.Getenv("PORT"), proxy.Participant(http.DefaultServeMux)))
+}

@@ -1,0 +1,97 @@
+"""Django, with two databases behind the proxy."""
+
+import json
+
+import pymysql
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.db import connections, models, transaction
+from django.http import Http404, HttpResponse
+from django.urls import path
+from steps import DIRECT_PORT, IS_POSTGRES, PROXY_PORT, Script, describe, serve
+
+pymysql.version_info = (2, 2, 7, "final", 0)
+pymysql.install_as_MySQLdb()
+
+
+def database(port):
+    options = {"sslmode": "disable", "server_side_binding": True, "prepare_threshold": 1}
+    return {
+        "ENGINE": "django.db.backends." + ("postgresql" if IS_POSTGRES else "mysql"),
+        "OPTIONS": options if IS_POSTGRES else {"ssl_disabled": True},
+        "HOST": "127.0.0.1",
+        "PORT": port,
+        "NAME": "shop",
+        "USER": "app",
+        "PASSWORD": "app-password",
+        "CONN_MAX_AGE": None,
+    }
+
+
+settings.configure(
+    ALLOWED_HOSTS=["127.0.0.1"],
+    ROOT_URLCONF=__name__,
+    SECRET_KEY="only for tests",
+    INSTALLED_APPS=["atone.django"],
+    MIDDLEWARE=["atone.django.ParticipantMiddleware"],
+    DATABASES={"default": database(PROXY_PORT), "second": database(PROXY_PORT), "direct": database(DIRECT_PORT)},
+)
+application = get_wsgi_application()
+
+
+class Entry(models.Model):
+    id = models.BigIntegerField(primary_key=True)
+
+    class Meta:
+        app_label, db_table = "shop", "entry"
+
+
+class DjangoScript(Script):
+    def write(self, way, number):
+        match way:
+            case "orm":
+                with transaction.atomic():
+                    Entry.objects.filter(id=number).first()
+                    with transaction.atomic():
+                        Entry.objects.create(id=number)
+            case "second":
+                with transaction.atomic(using="second"):
+                    Entry.objects.using("second").create(id=number)
+            case "autocommit":
+                Entry.objects.create(id=number)
+            case "batch":
+                with connections["default"].cursor() as cursor:
+                    cursor.executemany("INSERT INTO entry (id) VALUES (%s);", [[number]])
+
+    def abort(self, _, number):
+        with transaction.atomic():
+            Entry.objects.create(id=number)
+            transaction.set_rollback(True)
+
+    def bypass(self, way, number):
+        if way != "local":
+            return Entry.objects.using("direct").create(id=number)
+        with transaction.atomic(using="direct"):
+            Entry.objects.using("direct").create(id=number)
+
+    def add(self, _, number):
+        with transaction.atomic(), connections["default"].cursor() as cursor:
+            cursor.execute("UPDATE account SET n = n + 1 WHERE id = %s", [number])
+
+    def failure(self, text):
+        return Http404() if text == "handled" else RuntimeError("planned")
+
+
+def run(request):
+    script = DjangoScript()
+    try:
+        script.run(json.loads(request.body))
+    except Http404:
+        raise
+    except Exception as error:
+        return HttpResponse(describe(error), status=500)
+    return HttpResponse(status=script.status)
+
+
+urlpatterns = [path("run", run)]
+serve(application)

@@ -1,0 +1,93 @@
+"""FastAPI over ASGI, with asynchronous SQLAlchemy."""
+
+import asyncio
+import contextlib
+
+import atone
+import atone.asgi
+import atone.sqlalchemy
+import httpx
+import uvicorn
+from fastapi import BackgroundTasks, FastAPI, Request
+from fastapi.responses import PlainTextResponse
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from steps import DIRECT_PORT, IS_POSTGRES, PORT, PROXY_PORT, describe
+from tables import ADD, INSERT, POOL, Entry
+
+DRIVER, QUERY = ("postgresql+asyncpg", "ssl=disable") if IS_POSTGRES else ("mysql+aiomysql", "")
+engine, direct = (
+    create_async_engine(f"{DRIVER}://app:app-password@127.0.0.1:{port}/shop?{QUERY}", **POOL)
+    for port in (PROXY_PORT, DIRECT_PORT)
+)
+atone.sqlalchemy.instrument(engine)
+atone.sqlalchemy.instrument(direct)
+client = httpx.AsyncClient(follow_redirects=True, timeout=60)
+app = FastAPI()
+app.add_middleware(atone.asgi.ParticipantMiddleware)
+app.add_exception_handler(Exception, lambda _, error: PlainTextResponse(describe(error), 500))
+
+
+class Script:
+    status = 200
+
+    def __init__(self, background):
+        self.background = background
+
+    async def run(self, steps):
+        for step in steps:
+            await self.step(**step)
+
+    async def step(self, op, text, number, steps):
+        match op:
+            case "write" if text == "orm":
+                async with AsyncSession(engine) as session, session.begin():
+                    session.add(Entry(id=number))
+            case "write" | "bypass":
+                level = "READ COMMITTED" if text == "local" else "AUTOCOMMIT"
+                async with (
+                    (engine if op == "write" else direct).execution_options(isolation_level=level).begin() as one
+                ):
+                    await one.execute(INSERT, {"id": number})
+            case "abort":
+                async with engine.connect() as connection:
+                    await connection.execute(INSERT, {"id": number})
+            case "add":
+                async with engine.begin() as connection:
+                    await connection.execute(ADD, {"id": number})
+            case "transaction" if number:
+                await atone.transaction(retries=number)(self.run)(steps)
+            case "transaction":
+                async with atone.transaction("conformance"):
+                    await self.run(steps)
+            case "detached":
+                with atone.detached():
+                    await self.run(steps)
+            case "on_commit":
+                atone.on_commit(lambda: self.run(steps))
+            case "carried":
+                await asyncio.create_task(self.run(steps))
+            case "later":
+                self.background.add_task(asyncio.sleep, 0.3)
+                self.background.add_task(self.run, steps)
+            case "try":
+                with contextlib.suppress(Exception):
+                    await self.run(steps)
+            case "call":
+                (await client.post(text.split()[1], json=steps)).raise_for_status()
+            case "sleep":
+                await asyncio.sleep(number / 1000)
+            case "status":
+                self.status = number
+            case _:
+                raise RuntimeError("planned")
+
+
+@app.post("/run")
+async def run(request: Request, background: BackgroundTasks):
+    script = Script(background)
+    await script.run(await request.json())
+    return PlainTextResponse("", script.status)
+
+
+# After an exception, uvicorn closes the connection without saying so.
+uvicorn.run(app, host="127.0.0.1", port=PORT, log_level="critical", headers=[("Connection", "close")])

@@ -1,0 +1,56 @@
+"""Flask over WSGI, with SQLAlchemy."""
+
+import atone.sqlalchemy
+import atone.wsgi
+from flask import Flask, request
+from sqlalchemy import create_engine
+from sqlalchemy.orm import Session
+from steps import DIRECT_PORT, IS_POSTGRES, PROXY_PORT, Script, describe, serve
+from tables import ADD, INSERT, POOL, Entry
+
+DRIVER, QUERY = ("postgresql+psycopg", "sslmode=disable") if IS_POSTGRES else ("mysql+pymysql", "ssl_disabled=true")
+engine, direct = (
+    create_engine(f"{DRIVER}://app:app-password@127.0.0.1:{port}/shop?{QUERY}", **POOL)
+    for port in (PROXY_PORT, DIRECT_PORT)
+)
+atone.sqlalchemy.instrument(engine)
+atone.sqlalchemy.instrument(direct)
+app = Flask(__name__)
+
+
+def insert(engine, way, number):
+    with engine.execution_options(isolation_level="READ COMMITTED" if way == "local" else "AUTOCOMMIT").begin() as one:
+        one.execute(INSERT, [{"id": number}])
+
+
+class FlaskScript(Script):
+    def write(self, way, number):
+        if way != "orm":
+            return insert(engine, way, number)
+        with Session(engine) as session:
+            session.get(Entry, number)
+            session.commit()
+            session.add(Entry(id=number))
+            session.commit()
+
+    def abort(self, _, number):
+        with engine.connect() as connection:
+            connection.execute(INSERT, {"id": number})
+
+    def bypass(self, way, number):
+        insert(direct, way, number)
+
+    def add(self, _, number):
+        with engine.begin() as connection:
+            connection.execute(ADD, {"id": number})
+
+
+@app.post("/run")
+def run():
+    script = FlaskScript()
+    script.run(request.json)
+    return "", script.status
+
+
+app.register_error_handler(Exception, lambda error: (describe(error), 500))
+serve(atone.wsgi.ParticipantMiddleware(app))

@@ -1,0 +1,76 @@
+"""What the synchronous services share."""
+
+import contextlib
+import contextvars
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import atone
+import atone.httpx
+import atone.requests
+import httpx
+import requests
+import waitress
+
+PORT, PROXY_PORT, DIRECT_PORT = (int(os.environ[name]) for name in ("PORT", "PROXY_PORT", "DIRECT_PORT"))
+IS_POSTGRES = os.environ["FAMILY"] == "postgres"
+KINDS = {atone.RolledBack: "rolled_back", atone.OutcomeUnknown: "unknown", atone.NotAtone: "not_atone"}
+
+atone.requests.instrument(["127.0.0.1"])
+atone.httpx.instrument(["127.0.0.1"])
+clients = {"requests": requests, "httpx": httpx.Client(follow_redirects=True)}
+workers = ThreadPoolExecutor(2)
+
+
+def describe(error):
+    return f"{KINDS.get(type(error), 'other')} {error!r} {error.__cause__!r}"
+
+
+class Script:
+    """A subclass has the steps that use the database."""
+
+    status = 200
+
+    def run(self, steps):
+        for step in steps:
+            self.step(**step)
+
+    def step(self, op, text, number, steps):
+        match op:
+            case "write" | "abort" | "bypass" | "add":
+                getattr(self, op)(text, number)
+            case "transaction" if number:
+                atone.transaction("conformance", retries=number)(self.run)(steps)
+            case "transaction":
+                with atone.transaction("it's conformance", timeout=30):
+                    self.run(steps)
+            case "detached":
+                with atone.detached():
+                    self.run(steps)
+            case "on_commit":
+                atone.on_commit(lambda: self.run(steps))
+            case "carried":
+                workers.submit(atone.carry(self.run), steps).result()
+            case "later":
+                threading.Timer(0.3, contextvars.copy_context().run, [self.run, steps]).start()
+            case "try":
+                with contextlib.suppress(Exception):
+                    self.run(steps)
+            case "call":
+                client, url = text.split()
+                clients[client].post(url, json=steps, timeout=60).raise_for_status()
+            case "sleep":
+                time.sleep(number / 1000)
+            case "status":
+                self.status = number
+            case _:
+                raise self.failure(text)
+
+    def failure(self, text):
+        return RuntimeError("planned")
+
+
+def serve(app):
+    waitress.serve(app, host="127.0.0.1", port=PORT, threads=24)

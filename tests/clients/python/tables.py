@@ -1,0 +1,17 @@
+"""What the services with SQLAlchemy share."""
+
+from sqlalchemy import BigInteger, text
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+INSERT = text("INSERT INTO entry (id) VALUES (:id)")
+ADD = text("UPDATE account SET n = n + 1 WHERE id = :id")
+POOL = {"pool_size": 4, "max_overflow": 0}
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Entry(Base):
+    __tablename__ = "entry"
+    id: Mapped[int] = mapped_column(BigInteger, primary_key=True)

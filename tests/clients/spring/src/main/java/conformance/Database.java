@@ -1,0 +1,80 @@
+package conformance;
+
+import jakarta.persistence.EntityManager;
+import java.sql.PreparedStatement;
+import java.sql.SQLException;
+import java.util.List;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.stereotype.Component;
+import org.springframework.transaction.interceptor.TransactionAspectSupport;
+
+/** The steps that use the database. */
+@Component
+class Database {
+  private static final String INSERT = "INSERT INTO entry (id) VALUES (?)";
+
+  private final Blocks blocks;
+  private final JdbcTemplate jdbc;
+  private final EntityManager jpa;
+  private final Entries mybatis;
+  private PreparedStatement reused;
+
+  Database(Blocks blocks, JdbcTemplate jdbc, EntityManager jpa, Entries mybatis) {
+    this.blocks = blocks;
+    this.jdbc = jdbc;
+    this.jpa = jpa;
+    this.mybatis = mybatis;
+  }
+
+  void write(String way, long id) {
+    switch (way) {
+      case "jpa" -> blocks.local(() -> jpa.persist(new Entry(id)));
+      case "mybatis" -> blocks.local(() -> write("mybatis-autocommit", id));
+      case "mybatis-autocommit" -> mybatis.insert(new Entry(id));
+      case "local" -> blocks.local(() -> jdbc.update(INSERT, id));
+      case "second" -> routed("second", "local", id);
+      case "autocommit" -> jdbc.update(INSERT, id);
+      case "batch" -> jdbc.batchUpdate(INSERT + ";", List.<Object[]>of(new Object[] {id}));
+      case "texts" ->
+          jdbc.batchUpdate(INSERT.replace("?", "" + id), "DELETE FROM entry WHERE id = 0");
+      case "reused" -> reuse(id);
+      default -> throw new IllegalArgumentException(way);
+    }
+  }
+
+  void routed(String target, String way, long id) {
+    App.ROUTE.set(target);
+    try {
+      write(way, id);
+    } finally {
+      App.ROUTE.remove();
+    }
+  }
+
+  void abort(long id) {
+    blocks.local(
+        () -> {
+          jdbc.update(INSERT, id);
+          TransactionAspectSupport.currentTransactionStatus().setRollbackOnly();
+        });
+  }
+
+  void add(long id) {
+    blocks.local(() -> jdbc.update("UPDATE account SET n = n + 1 WHERE id = ?", id));
+  }
+
+  /** The second parameter is set only once. */
+  private synchronized void reuse(long id) {
+    try {
+      if (reused == null) {
+        var connection = jdbc.getDataSource().getConnection();
+        reused = connection.prepareStatement("INSERT INTO entry (id, tenant_id) VALUES (?, ?)");
+        reused.setInt(2, 7);
+      }
+      reused.setLong(1, id);
+      reused.executeUpdate();
+    } catch (SQLException error) {
+      throw new IllegalStateException(error);
+    }
+  }
+}

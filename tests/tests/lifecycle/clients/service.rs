@@ -1,0 +1,234 @@
+//! Starts the conformance services, and sends them steps.
+
+use super::peers::Relay;
+use crate::deployment::{admin, run};
+use atone_tests::api::Api;
+use atone_tests::install::examples;
+use atone_tests::servers::binaries::{Profile, workspace};
+use atone_tests::servers::process::Process;
+use atone_tests::servers::temp_dir::TempDir;
+use atone_tests::servers::{Database, Kind, Proxy, ports};
+use atone_tests::session::Session;
+use atone_tests::{Result, wait};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::net::TcpStream;
+use std::process::Command;
+use std::sync::Mutex;
+use std::time::Duration;
+
+/// A JVM starts slowly on a busy machine.
+const START_ATTEMPTS: usize = 5;
+
+/// A service, and what it can do.
+pub struct Package {
+    command: fn() -> Result<Command>,
+    /// Its ways to write in a local transaction, and in autocommit.
+    pub local: &'static [&'static str],
+    autocommit: &'static [&'static str],
+    pub clients: &'static [&'static str],
+    /// The package sees an error that the framework answers with a status below 500.
+    pub sees_handled_errors: bool,
+    /// WSGI servers drop headers with an underscore.
+    pub takes_seata_header: bool,
+}
+
+fn folder(language: &str) -> String {
+    workspace().join("tests/clients").join(language).display().to_string()
+}
+
+pub static SPRING: Package = Package {
+    command: || examples::java(&folder("spring"), "target/app.jar", false),
+    local: &["jpa", "mybatis", "local", "second"],
+    autocommit: &["autocommit", "mybatis-autocommit", "batch", "texts", "reused"],
+    clients: &["feign", "template", "built", "client"],
+    sees_handled_errors: true,
+    takes_seata_header: true,
+};
+pub static DJANGO: Package = Package {
+    command: || examples::python_script(&folder("python"), "django_app.py"),
+    local: &["orm", "second"],
+    autocommit: &["autocommit", "batch"],
+    clients: &["requests", "httpx"],
+    sees_handled_errors: true,
+    takes_seata_header: false,
+};
+pub static FLASK: Package = Package {
+    command: || examples::python_script(&folder("python"), "flask_app.py"),
+    local: &["orm", "local"],
+    autocommit: &["autocommit"],
+    sees_handled_errors: false,
+    ..DJANGO
+};
+pub static FASTAPI: Package = Package {
+    command: || examples::python_script(&folder("python"), "fastapi_app.py"),
+    clients: &["httpx"],
+    takes_seata_header: true,
+    ..FLASK
+};
+pub static SEQUELIZE: Package = Package {
+    command: || examples::node(folder("node").as_ref(), "sequelize.cjs"),
+    local: &["orm", "prepared"],
+    autocommit: &["autocommit", "callbacks", "reused"],
+    clients: &["fetch"],
+    ..SPRING
+};
+pub static TYPEORM: Package =
+    Package { command: || examples::node(folder("node").as_ref(), "typeorm.mjs"), ..SEQUELIZE };
+pub static GO: Package = Package {
+    command: || examples::go(&folder("go")),
+    local: &["orm", "local"],
+    autocommit: &["autocommit", "reused"],
+    clients: &["client"],
+    ..FASTAPI
+};
+
+impl Package {
+    pub fn ways(&self) -> impl Iterator<Item = &'static str> + Clone {
+        self.local.iter().chain(self.autocommit).copied()
+    }
+}
+
+pub fn leaf(op: &str, text: &str, number: usize) -> Value {
+    json!({ "op": op, "text": text, "number": number, "steps": [] })
+}
+
+pub fn nest(op: &str, steps: Vec<Value>) -> Value {
+    json!({ "op": op, "text": "", "number": 0, "steps": steps })
+}
+
+pub fn block(retries: usize, steps: Vec<Value>) -> Value {
+    json!({ "op": "transaction", "text": "", "number": retries, "steps": steps })
+}
+
+pub fn call(client: &str, url: &str, steps: Vec<Value>) -> Value {
+    json!({ "op": "call", "text": format!("{client} {url}"), "number": 0, "steps": steps })
+}
+
+/// A proxy and its databases.
+pub struct Stack {
+    pub api: Api,
+    direct: Vec<Session>,
+    proxy: Proxy,
+    databases: Vec<Database>,
+}
+
+pub struct Books {
+    pub entries: BTreeSet<usize>,
+    /// The sum of the accounts.
+    pub total: usize,
+}
+
+impl Stack {
+    pub async fn start(kinds: &[Kind]) -> Self {
+        let databases: Vec<_> = kinds.iter().map(|kind| Database::lease(*kind).unwrap()).collect();
+        let accounts = Vec::from_iter((1..=80).map(|id| format!("({id}, 0)"))).join(", ");
+        let tables = format!(
+            "CREATE TABLE entry (id BIGINT PRIMARY KEY, tenant_id INT); \
+             CREATE TABLE account (id INT PRIMARY KEY, n INT); INSERT INTO account VALUES {accounts}"
+        );
+        let mut direct = Vec::new();
+        for database in &databases {
+            let script = match database.kind().is_postgres() {
+                true => format!("{tables}; GRANT ALL ON entry, account TO app"),
+                false => format!("CREATE DATABASE shop; USE shop; {tables}"),
+            };
+            let mut session = admin(database).await;
+            run(&mut session, &script).await;
+            direct.push(session);
+        }
+        let proxy = Proxy::start(Profile::Debug, None, &Vec::from_iter(&databases)).unwrap();
+        Self { api: proxy.coordinator_api(), direct, proxy, databases }
+    }
+
+    fn index(&self, kind: Kind) -> usize {
+        self.databases.iter().position(|database| database.kind() == kind).unwrap()
+    }
+
+    pub fn serve(&self, package: &'static Package, kind: Kind) -> Service {
+        let (mut command, logs) = ((package.command)().unwrap(), TempDir::new("service").unwrap());
+        let (port, relay) = (ports::free(), Relay::start(kind, self.proxy.port(kind)));
+        let direct = self.databases[self.index(kind)].port();
+        command.env("FAMILY", if kind.is_postgres() { "postgres" } else { "mysql" });
+        let ports = [("PORT", port), ("PROXY_PORT", relay.port), ("DIRECT_PORT", direct)];
+        command.envs(ports.map(|(name, port)| (name, port.to_string())));
+        let mut process = Process::start("service", &mut command, &logs.join("log")).unwrap();
+        let mut listens = || process.until("listening", || TcpStream::connect(("127.0.0.1", port)).ok());
+        (1..START_ATTEMPTS).find_map(|_| listens().ok()).unwrap_or_else(|| listens().unwrap());
+        let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
+        // A server may close an idle connection just as it is used again.
+        let config =
+            config.max_idle_age(Duration::from_secs(1)).timeout_global(Some(Duration::from_secs(90)));
+        Service { package, kind, relay, port, agent: config.build().into(), process, _logs: logs }
+    }
+
+    pub async fn entries(&mut self, kind: Kind) -> BTreeSet<usize> {
+        let at = self.index(kind);
+        let rows = self.direct[at].query("SELECT id FROM entry").await.unwrap();
+        rows.concat().iter().map(|id| id.parse().unwrap()).collect()
+    }
+
+    /// Waits until all is decided, and then reads and resets the tables.
+    pub async fn take_books(&mut self, kind: Kind) -> Books {
+        wait::until("no lock is held", async || {
+            let locks = self.api.locks("").unwrap();
+            if locks.is_empty() { Ok(()) } else { Err(locks) }
+        })
+        .await;
+        let (entries, at) = (self.entries(kind).await, self.index(kind));
+        let total = run(&mut self.direct[at], "SELECT sum(n) FROM account").await.parse().unwrap();
+        run(&mut self.direct[at], "DELETE FROM entry; UPDATE account SET n = 0").await;
+        Books { entries, total }
+    }
+
+    /// Checks that `atone coverage` has seen tagged writes, and no others.
+    pub fn assert_all_tagged(&self) {
+        let page = self.api.get("/v1/coverage").unwrap().1;
+        let tables = page["tables"].as_array().unwrap();
+        let is_tagged =
+            |table: &Value| table["untagged"] == 0 && table["refused"] == 0 && table["tagged"] != 0;
+        assert!(!tables.is_empty() && tables.iter().all(is_tagged), "{page}");
+    }
+}
+
+/// The status and the body.
+pub type Reply = (u16, String);
+
+pub struct Service {
+    pub package: &'static Package,
+    pub kind: Kind,
+    pub relay: Relay,
+    pub process: Process,
+    port: u16,
+    agent: ureq::Agent,
+    _logs: TempDir,
+}
+
+impl Service {
+    pub fn url(&self) -> String {
+        format!("http://127.0.0.1:{}/run", self.port)
+    }
+
+    pub fn send(&self, header: Option<(&str, &str)>, steps: &[Value]) -> Reply {
+        let request = self.agent.post(self.url()).header("Content-Type", "application/json");
+        let request = header.into_iter().fold(request, |request, (name, xid)| request.header(name, xid));
+        let mut response = request.send(json!(steps).to_string()).unwrap();
+        (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
+    }
+
+    /// Sends requests, each with its xid if it has one, from this many users.
+    pub fn run_all(&self, users: usize, requests: Vec<(Option<String>, Vec<Value>)>) -> Vec<Reply> {
+        let (queue, replies) = (Mutex::new(requests.into_iter().enumerate()), Mutex::new(Vec::new()));
+        let next = || queue.lock().unwrap().next();
+        let user = || {
+            while let Some((at, (xid, steps))) = next() {
+                let reply = self.send(xid.as_deref().map(|xid| ("Atone-Xid", xid)), &steps);
+                replies.lock().unwrap().push((at, reply));
+            }
+        };
+        std::thread::scope(|scope| (0..users).for_each(|_| drop(scope.spawn(user))));
+        let mut replies = replies.into_inner().unwrap();
+        replies.sort();
+        replies.into_iter().map(|(_, reply)| reply).collect()
+    }
+}
