@@ -231,7 +231,12 @@ impl Suite<'_> {
     async fn a_commit_is_repeated(&mut self) {
         assert_ok(&[self.run(&[block(0, vec![write(1), self.call_peer("/outage/2")])])]);
         self.expect("a short outage", [1], 0).await;
-        assert_fails(self.run(&[block(0, vec![self.call_peer("/outage/60")])]), "unknown");
         self.xids.extend(self.peers.take().into_iter().filter_map(|(_, xid)| xid));
+        let reply = wait::until("a block begins on a healthy connection", async || {
+            let (reply, called) =
+                (self.run(&[block(0, vec![self.call_peer("/outage/60")])]), self.peers.take());
+            if called.is_empty() { Err(reply) } else { Ok(reply) }
+        });
+        assert_fails(reply.await, "unknown");
     }
 }

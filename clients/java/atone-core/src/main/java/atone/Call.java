@@ -34,8 +34,9 @@ record Call(Method method, Object[] arguments) {
     };
   }
 
+  /** Another wrapper may lie below, as with a routing source and its targets. It must not act. */
   Object on(Object target) throws Throwable {
-    try {
+    try (var outside = Scope.current() == null ? null : Scope.enter(null)) {
       return method.invoke(target, arguments);
     } catch (InvocationTargetException error) {
       throw error.getCause();

@@ -67,7 +67,7 @@ final class ConnectionHandler implements InvocationHandler {
 
   /** Runs a statement, which has the tag of {@link #tagFor}. */
   Object execute(Scope scope, Sql kind, Atone.Work<Object, Throwable> statement) throws Throwable {
-    // Another wrapper may lie below, as with a routing source and its targets.
+    // The join and the probe must pass a wrapper below unchanged.
     try (var outside = Scope.enter(null)) {
       switch (kind) {
         case BEGIN, COMMIT, MIXED -> end(0);

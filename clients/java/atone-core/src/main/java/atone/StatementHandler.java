@@ -126,9 +126,7 @@ final class StatementHandler implements InvocationHandler {
   }
 
   private void create(String xid) throws Throwable {
-    try (var outside = Scope.enter(null)) {
-      target = (Statement) creation.tagged(xid).on(connection.target);
-    }
+    target = (Statement) creation.tagged(xid).on(connection.target);
     tag = xid;
     if (xid != null) {
       // No later transaction has this text.

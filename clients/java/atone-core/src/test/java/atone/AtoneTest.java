@@ -86,7 +86,7 @@ class AtoneTest {
 
   @Test
   void aReusedStatementKeepsItsParametersButNotItsTag() throws Exception {
-    var statement = source.getConnection().prepareStatement("A");
+    var statement = new AtoneDataSource(source).getConnection().prepareStatement("A");
     statement.setInt(1, 7);
     atone.transaction("test", statement::execute);
     statement.execute();
