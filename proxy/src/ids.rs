@@ -1,17 +1,12 @@
 //! Generates ids from the clock and random numbers.
 
 use atone_protocol::{BranchId, Lineage, UndoKey, Xid};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-/// A new global transaction id.
-pub fn xid() -> Xid {
-    xid_of_age(Duration::ZERO)
-}
-
-/// A new id that ranks like one which began this long ago. The youngest transaction of a deadlock is its victim.
-pub fn xid_of_age(age: Duration) -> Xid {
+/// A new id for a message, which sorts by this host's time. Xids come from the coordinator's client.
+pub fn message() -> Xid {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Xid::new(now.saturating_sub(age).as_millis() as u64, rand::random()).with_strictness(false)
+    Xid::new(now.as_millis() as u64, rand::random())
 }
 
 /// A new database identity.

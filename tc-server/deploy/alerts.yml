@@ -9,6 +9,19 @@ groups:
         annotations:
           summary: "{{ $value }} rollbacks are blocked and hold their locks."
           description: "Run atone health, then atone tx show and atone tx resolve."
+      - alert: AtoneCommitsLost
+        expr: sum(atone_losses_unacknowledged) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A database went back in time, and committed transactions are half-done."
+          description: "Run atone lost list and atone lost show, reconcile, and then run atone lost ack."
+      - alert: AtoneTransactionsStalled
+        expr: sum(atone_transactions_stalled) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Commits or rollbacks have been waiting for a database."
+          description: "Run atone health. It names the session in their way."
       - alert: AtoneNoLeader
         expr: absent(atone_raft_leader == 1)
         for: 1m

@@ -11,6 +11,7 @@ mod coverage;
 mod filter;
 mod forward;
 mod health;
+mod losses;
 mod metrics;
 mod openapi;
 mod primaries;
@@ -58,6 +59,19 @@ pub struct AdminState {
 }
 
 type SharedAdmin = Arc<AdminState>;
+
+impl AdminState {
+    /// The leader's problems, with those of its audit logs.
+    fn problems(&self, leader: &LeaderRef) -> Vec<api::Problem> {
+        let failures = [&self.audit, &self.requests].into_iter().filter_map(|log| log.failure());
+        let problem = |why| api::Problem {
+            kind: "audit_log".to_owned(),
+            message: format!("{why}; requests that must be audited are refused"),
+            ..api::Problem::default()
+        };
+        leader.problems().into_iter().chain(failures.map(problem)).collect()
+    }
+}
 
 impl AdminState {
     /// The leader. [`redirect_to_leader`] has already handled requests that reached another node.
@@ -206,6 +220,11 @@ fn leader_routes() -> Vec<Route> {
         Route::post("/v1/sessions/{resource}/{connection}/kill", "kill_session", activity::kill)
             .body::<api::DecideBody>()
             .reply::<api::Killed>(&[200]),
+        Route::get("/v1/losses", "list_losses", losses::list).reply::<api::Losses>(&[200]),
+        Route::get("/v1/losses/{loss}", "show_loss", losses::show).reply::<api::LossDetails>(&[200]),
+        Route::post("/v1/losses/{loss}/ack", "acknowledge_loss", losses::acknowledge)
+            .body::<api::DecideBody>()
+            .reply::<api::Loss>(&[200]),
         Route::post("/v1/resources/{resource}/primary", "set_primary", primaries::set)
             .body::<api::PrimaryBody>()
             .reply::<api::Primary>(&[200]),

@@ -3,10 +3,12 @@
 //! Field names are released. The doc comments become the document's descriptions.
 
 mod coverage;
+mod losses;
 mod requests;
 mod responses;
 mod rows;
 
 pub use coverage::*;
+pub use losses::*;
 pub use requests::*;
 pub use responses::*;

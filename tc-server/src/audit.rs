@@ -42,6 +42,8 @@ pub(crate) struct Audit {
     most: u64,
     /// Serializes writers.
     write_lock: Mutex<()>,
+    /// Why the last write failed, if it did.
+    failure: Mutex<Option<String>>,
 }
 
 /// A recorded action in progress. Dropping it records that the client did not wait.
@@ -58,7 +60,7 @@ impl Audit {
     }
 
     fn with_limit(path: PathBuf, most: u64) -> Arc<Self> {
-        Arc::new(Self { path, most, write_lock: Mutex::default() })
+        Arc::new(Self { path, most, write_lock: Mutex::default(), failure: Mutex::default() })
     }
 
     /// The file's path, for messages.
@@ -83,8 +85,21 @@ impl Audit {
         Ok(PendingEvent { audit: Arc::clone(self), line, ended: false })
     }
 
-    /// Appends and syncs a line. A partial write is truncated away.
+    /// Why the last write failed, if it did.
+    pub fn failure(&self) -> Option<String> {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     fn append(&self, line: &Value) -> io::Result<()> {
+        let written = self.write(line);
+        let failure =
+            written.as_ref().err().map(|error| format!("cannot write {}: {error}", self.path.display()));
+        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+        written
+    }
+
+    /// Appends and syncs a line. A partial write is truncated away.
+    fn write(&self, line: &Value) -> io::Result<()> {
         let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let text = format!("{line}\n");
         let open = || OpenOptions::new().create(true).read(true).append(true).open(&self.path);

@@ -7,6 +7,7 @@ mod coverage;
 mod doctor;
 mod files;
 mod http;
+mod lost;
 mod messages;
 mod primary;
 pub mod recovery;
@@ -105,6 +106,9 @@ enum Command {
     /// List and retry undelivered messages.
     #[command(subcommand)]
     Messages(messages::Messages),
+    /// List the transactions that a database has lost in a failover or a restore.
+    #[command(subcommand)]
+    Lost(lost::Lost),
     /// Name the server that has replaced a database's primary.
     #[command(subcommand)]
     Primary(primary::Primary),
@@ -440,6 +444,7 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
             server.post(&path(xid, "decide"), &body)?.show(table::decided)
         }
         Command::Messages(command) => command.run(&server)?,
+        Command::Lost(command) => command.run(&server)?,
         Command::Primary(command) => command.run(&server)?,
         Command::Seata(command) => command.run(&server)?,
         Command::Locks(command) => command.run(&server)?,

@@ -1,10 +1,13 @@
-//! The leader's clock: wall time, but never behind the log and never standing still.
+//! The cluster's clock. It starts from the wall clock, and then advances by monotonic time. It is never behind the log.
 //!
-//! Otherwise one entry stamped by a clock that was a day ahead would stop all timeouts for a day.
+//! A step of the wall clock therefore times nothing out. If the log is ahead nevertheless, it stays so: xids take their time
+//! from it, and operators are shown times by the wall clock.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
+
+const MAX_IGNORED_SKEW_MS: u64 = 5_000;
 
 /// The wall clock in Unix milliseconds.
 pub(crate) fn wall_ms() -> u64 {
@@ -15,6 +18,8 @@ pub(crate) fn wall_ms() -> u64 {
 /// A monotonic clock that advances at least as fast as real time.
 pub struct Clock {
     wall: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// The wall clock at the start.
+    started: (u64, Instant),
     last: Mutex<(u64, Instant)>,
 }
 
@@ -27,12 +32,27 @@ impl Default for Clock {
 impl Clock {
     /// A clock based on `wall`, which returns Unix milliseconds and may jump.
     pub fn by(wall: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
-        Self { wall: Box::new(wall), last: Mutex::new((0, Instant::now())) }
+        Self {
+            started: (wall(), Instant::now()),
+            wall: Box::new(wall),
+            last: Mutex::new((0, Instant::now())),
+        }
     }
 
     /// The time in Unix milliseconds. It may be ahead of the wall clock.
     pub fn now(&self) -> u64 {
-        self.at_least((self.wall)())
+        self.at_least(self.local())
+    }
+
+    /// This host's opinion. Either reading may be wrong, and only a time that is too late could not be taken back.
+    pub fn local(&self) -> u64 {
+        (self.wall)().min(self.started.0.saturating_add(self.started.1.elapsed().as_millis() as u64))
+    }
+
+    /// How far [`Self::now`] is ahead of the wall clock, in milliseconds; 0 if they nearly agree.
+    pub fn skew(&self) -> i64 {
+        let skew = self.now().wrapping_sub((self.wall)()) as i64;
+        if skew.unsigned_abs() > MAX_IGNORED_SKEW_MS { skew } else { 0 }
     }
 
     /// Advances the clock to at least `ms`, and returns the time.
@@ -50,6 +70,19 @@ impl Clock {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn it_follows_no_step_of_the_wall_clock() {
+        use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+        static WALL: AtomicU64 = AtomicU64::new(1_000_000);
+        let clock = Clock::by(|| WALL.load(Relaxed));
+        assert_eq!(clock.now(), 1_000_000);
+        for (second, wall, skew) in [(1, 9_001_000, -8_000_000), (2, 2_000, 1_000_000), (3, 1_003_000, 0)] {
+            tokio::time::advance(std::time::Duration::from_secs(1)).await;
+            WALL.store(wall, Relaxed);
+            assert_eq!((clock.now(), clock.skew()), (1_000_000 + 1_000 * second, skew));
+        }
+    }
 
     #[test]
     fn it_never_goes_back() {

@@ -194,6 +194,12 @@ impl Cluster {
         Ok(())
     }
 
+    /// The cluster's time, as far as this node knows it.
+    pub fn time(&self) -> u64 {
+        let logged = || self.node().map_or(0, |node| node.read(|state| state.clock()));
+        self.leader().map_or_else(|| self.environment.clock.local().max(logged()), |leader| leader.now())
+    }
+
     /// Runs a `Leader` each time this node is elected.
     async fn lead(self: Arc<Self>, node: Arc<Node>, spawner: Spawner) {
         loop {

@@ -199,7 +199,12 @@ impl Leader {
         let _ = self.term.clone().changed().await;
     }
 
-    /// Unix time in milliseconds.
+    /// How far [`Self::now`] is ahead of this host's wall clock, in milliseconds.
+    pub fn clock_skew(&self) -> i64 {
+        self.clock.skew()
+    }
+
+    /// The cluster's time in Unix milliseconds.
     pub fn now(&self) -> u64 {
         self.clock.now()
     }

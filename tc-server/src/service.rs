@@ -119,6 +119,9 @@ impl Coordinator for Service {
     }
 }
 
+/// How often a stream looks for changed members.
+const MEMBER_CHECK: Duration = Duration::from_secs(1);
+
 type Inbound = BoxStream<'static, Result<wire::FromProxy, Status>>;
 
 impl Service {
@@ -185,7 +188,9 @@ impl Service {
         let blocked = leader
             .node()
             .read(|state| state.blocked_rollbacks().filter(|(_, tx)| *tx.tenant == *tenant).count());
+        let clock = leader.now();
         let session = Session {
+            members: Vec::new(),
             connected: Connected { leader, id, proxy },
             tenant,
             pending: FuturesUnordered::new(),
@@ -199,6 +204,7 @@ impl Service {
         if let Ok(log) = log.parse() {
             response.metadata_mut().insert(LOG, log);
         }
+        response.metadata_mut().insert(atone_protocol::CLOCK, clock.into());
         response.metadata_mut().insert(BLOCKED, blocked.into());
         Ok(response)
     }
@@ -220,6 +226,8 @@ impl Drop for Connected {
 
 struct Session {
     connected: Connected,
+    /// The nodes' addresses, as the proxy knows them.
+    members: Vec<String>,
     /// The tenant of this stream.
     tenant: Arc<str>,
     pending: FuturesUnordered<Abortable<BoxFuture<'static, CoordinatorMessage>>>,
@@ -238,8 +246,15 @@ impl Session {
                 return;
             }
         }
+        let mut member_check = tokio::time::interval(MEMBER_CHECK);
         loop {
             let first = tokio::select! {
+                _ = member_check.tick() => {
+                    if self.send_members().await.is_err() {
+                        return;
+                    }
+                    continue;
+                }
                 frame = inbound.try_next(), if self.pending.len() < MAX_PENDING => {
                     let Ok(Some(frame)) = frame else { return };
                     for message in frame.messages {
@@ -270,6 +285,23 @@ impl Session {
         }
     }
 
+    /// Tells the proxy of changed members, so that it still finds the cluster when all configured nodes are gone.
+    async fn send_members(&mut self) -> Result<(), ()> {
+        let members = self.connected.leader.node().members();
+        let members = Vec::from_iter(members.into_iter().map(|member| member.address));
+        // A single node may not know the address under which it is reached.
+        if members == self.members || members.len() == 1 && self.members.is_empty() {
+            return Ok(());
+        }
+        self.members.clone_from(&members);
+        self.frames.send(Ok(wire::ToProxy { members, ..self.frame(Vec::new()) })).await.map_err(drop)
+    }
+
+    fn frame(&self, messages: Vec<CoordinatorMessage>) -> wire::ToProxy {
+        let leader = &self.connected.leader;
+        wire::ToProxy { messages, applied: leader.applied(), clock_ms: leader.now(), members: Vec::new() }
+    }
+
     /// Handles a message, in order of arrival. A request is started; anything else takes effect at once.
     fn take(&mut self, message: wire::ProxyMessage) -> Result<(), Status> {
         let (id, leader) = (message.id, &self.connected.leader);
@@ -294,6 +326,7 @@ impl Session {
             }
             Ok(FromProxy::Changes(changes)) => leader.report_changes(changes),
             Ok(FromProxy::WritesCommitted(committed)) => leader.report_writes(committed),
+            Ok(FromProxy::Contents(contents)) => leader.report_contents(self.connected.id, contents),
             Ok(FromProxy::Coverage(list)) => leader.report_coverage(self.connected.id, list),
             Ok(FromProxy::Hold(reserve)) => leader.hold(self.connected.id, &reserve),
             Ok(FromProxy::Release(tickets)) => leader.release(self.connected.id, &tickets),
@@ -344,7 +377,7 @@ impl Session {
         {
             messages.push(convert::push_to_wire(reply));
         }
-        wire::ToProxy { messages, applied: self.connected.leader.applied() }
+        self.frame(messages)
     }
 }
 

@@ -13,6 +13,7 @@ mod fences;
 mod in_doubt;
 mod key;
 mod locks;
+mod losses;
 mod outcomes;
 mod phase_one;
 mod phase_two;
@@ -33,6 +34,7 @@ pub use failed_writes::{FAILED_WRITES_FORMAT, FailedWrites};
 pub use in_doubt::IN_DOUBT;
 pub use key::{Key, Keys};
 pub use locks::{Hold, Lock, Locks};
+pub use losses::{BranchCopy, LOSSES_FORMAT, Loss, Losses, LostTransaction};
 pub use seata::{SEATA_FORMAT, SeataBranch, SeataClient, SeataMode, SeataRegister, SeataReport};
 pub use stored::{Additions, LoggedOrigins, StateV1, StateV2, StateV3};
 pub use topology::{Primary, Reporter, TOPOLOGY_FORMAT, Topology, TopologyChange};
@@ -114,6 +116,9 @@ pub struct State {
     /// Snapshots store them after the callback data.
     #[serde(skip_serializing)]
     failed_writes: FailedWrites,
+    /// Snapshots store them after the failed writes.
+    #[serde(skip_serializing)]
+    losses: Losses,
 }
 
 impl State {
@@ -187,6 +192,7 @@ impl State {
             topology: self.topology.clone(),
             callback_data: self.callback_data.clone(),
             failed_writes: self.failed_writes.clone(),
+            losses: self.losses.clone(),
         }
     }
 
@@ -205,6 +211,9 @@ impl State {
         // Nodes of an older release must compute the same checksum.
         if !self.failed_writes.is_empty() {
             bytes = postcard::to_extend(&self.failed_writes, bytes).unwrap_or_default();
+        }
+        if self.losses != Losses::default() {
+            bytes = postcard::to_extend(&self.losses, bytes).unwrap_or_default();
         }
         crc32fast::hash(&bytes)
     }

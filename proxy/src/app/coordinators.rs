@@ -167,7 +167,11 @@ fn announced(backends: &Backends) -> Vec<Announced> {
         primary: backend.primary_info().primary.to_string(),
         lineage: Some(backend.lineage()),
         address: backend.address(),
-        evidence: Evidence { unusable: backend.primary_info().refused.is_some(), ..Evidence::default() },
+        evidence: Evidence {
+            unusable: backend.primary_info().refused.is_some(),
+            reads_contents: true,
+            ..Evidence::default()
+        },
     };
     backends.values().map(announced).collect()
 }

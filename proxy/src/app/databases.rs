@@ -413,7 +413,10 @@ impl Databases {
         keep_running("catalog monitor", &stop, move || watch_catalog(served.clone()));
         let (served, client) = (backend.clone(), connection.client.clone());
         // The task name is released: the health page counts panics by it.
-        keep_running("outbox", &stop, move || crate::outbox::run(served.clone(), client.clone()));
+        keep_running("outbox", &stop, move || {
+            let (served, client) = (served.clone(), client.clone());
+            async move { served.on_each_primary(|| crate::outbox::run(served.clone(), client.clone())).await }
+        });
         if shared.embedded && !backend.is_read_only() {
             let (served, mut claim) = (backend.clone(), ready.claim.take());
             keep_running("embedded coordinator claim", &stop, move || keep(served.clone(), claim.take()));

@@ -17,8 +17,7 @@ use tokio::{
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most that is read of that page.
 const PAGE_LIMIT: u64 = 1 << 20;
-/// With more clock skew, timelines are misleading, and eventually the coordinator refuses xids from its
-/// future.
+/// With more clock skew, logs and timelines are misleading.
 const MAX_CLOCK_SKEW_S: u64 = 5;
 
 /// Prints one line per check. Returns true if none failed.

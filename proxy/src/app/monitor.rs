@@ -14,6 +14,9 @@ use std::{
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The same, while no global transaction uses the database.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// The bounds of the work that follows probes.
+const MAX_RUNNING: usize = 4;
+const AFTER_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Connections that break together cause one probe.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
@@ -35,7 +38,7 @@ pub async fn watch_catalog(backend: Arc<Backend>) {
 /// Probes the primary every second, after a broken connection and at the coordinator's request. A probe
 /// opens a connection, so most are skipped while the database is idle.
 pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<DeadlockMonitor>) {
-    let (mut last, mut round) = (Instant::now(), 0);
+    let (mut last, mut round, mut running) = (Instant::now(), 0, tokio::task::JoinSet::new());
     loop {
         backend.close_idle();
         let requested = async {
@@ -63,6 +66,32 @@ pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<Dea
         backend.set_probe_failure(failure);
         if backend.probe_failure().is_some() {
             tokio::time::sleep(RETRY_PAUSE).await;
+        } else if !backend.is_read_only() && backend.primary_info().refused.is_none() {
+            let is_needed = backend.is_used() || sessions.has_bound_sessions();
+            while running.try_join_next().is_some() {}
+            if running.len() < MAX_RUNNING {
+                running.spawn(after_probe(backend.clone(), coordinator.clone(), is_needed));
+            }
         }
     }
+}
+
+/// It runs beside the probes, because pooled connections may hang with their server.
+async fn after_probe(backend: Arc<Backend>, coordinator: Client, is_needed: bool) {
+    let work = async {
+        if coordinator.connected()
+            && matches!(coordinator.standing(backend.name()), None | Some(Standing::Undecided(_)))
+        {
+            match backend.contents().await {
+                Ok(contents) => coordinator.report_contents(contents),
+                Err(error) => {
+                    tracing::warn!(resource = backend.name(), %error, "cannot read what the server has kept")
+                }
+            }
+        }
+        if is_needed {
+            backend.keep_connections().await;
+        }
+    };
+    let _ = tokio::time::timeout(AFTER_PROBE_TIMEOUT, backend.on_this_primary(work)).await;
 }

@@ -87,6 +87,19 @@ impl BackendError {
         }
     }
 
+    /// The server, or the account, has no connection left.
+    pub fn is_too_many_connections(&self) -> bool {
+        match self {
+            Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
+                [1040, 1203, 1226].contains(&error.code)
+            }
+            Self::Database { source: Cause::Postgres(error), .. } => {
+                error.code().is_some_and(|code| code.code() == "53300")
+            }
+            _ => false,
+        }
+    }
+
     /// A unique or foreign key violation, which a different order of steps may avoid.
     pub fn is_order_dependent(&self) -> bool {
         match self {

@@ -13,6 +13,13 @@ pub enum Finding {
 }
 
 impl Finding {
+    /// How a database replicates, if it does.
+    pub(super) fn of_standbys(name: &str, standbys: u64, is_synchronous: bool) -> Option<Self> {
+        let risk = "its standbys are asynchronous: a failover can leave committed transactions half-done; atone lost lists them";
+        (standbys > 0)
+            .then(|| Self::unless(name, is_synchronous, "commits wait for a synchronous standby", risk))
+    }
+
     /// The finding for a required check.
     pub(super) fn of(name: &str, checked: Result<(), BackendError>, fine: &str) -> Self {
         match checked {

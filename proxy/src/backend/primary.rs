@@ -79,6 +79,9 @@ pub(super) trait Server: Sync {
         before: &PrimaryInfo,
     ) -> impl Future<Output = Result<PrimaryInfo, BackendError>> + Send;
 
+    /// Whether a pooled connection finds this server writable. It stands in for a probe at `max_connections`.
+    fn is_still_primary(&self, known: &PrimaryInfo) -> impl Future<Output = bool> + Send;
+
     /// Creates empty pools for this server.
     fn pools(&self, primary: &Arc<str>) -> Self::Pools;
 
@@ -114,7 +117,12 @@ pub(super) trait Server: Sync {
                 return Ok(before);
             }
             let round = primary.coordinator.get().map_or(0, |(coordinator, _)| coordinator.probe_round(name));
-            let primary_info = self.probe_server(&before).await?;
+            let primary_info = match self.probe_server(&before).await {
+                Err(error) if error.is_too_many_connections() && self.is_still_primary(&before).await => {
+                    before.clone()
+                }
+                probed => probed?,
+            };
             if let Some((coordinator, address)) = primary.coordinator.get() {
                 // Report first, so that any request based on a new primary is ordered after the report.
                 coordinator.report_primary(Resource {
@@ -123,9 +131,9 @@ pub(super) trait Server: Sync {
                     lineage: None,
                     address: address.clone(),
                     evidence: Evidence {
-                        history: Vec::new(),
                         unusable: primary_info.refused.is_some(),
                         round,
+                        ..Evidence::default()
                     },
                 });
             }

@@ -37,6 +37,9 @@ pub struct Database {
     /// What becomes of a write whose trace names a committed transaction.
     #[serde(default)]
     late_writes: LateWrites,
+    /// What becomes of global transactions while a loss of commits is not acknowledged.
+    #[serde(default)]
+    after_lost_commits: AfterLostCommits,
     /// Accounts and tables whose writes outside global transactions are refused.
     #[serde(default)]
     require_xid: Vec<super::write_rules::Required>,
@@ -131,6 +134,14 @@ enum LateWrites {
     #[default]
     Local,
     /// It fails.
+    Refuse,
+}
+
+#[derive(Debug, Default, Deserialize, Clone, Copy, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+enum AfterLostCommits {
+    #[default]
+    Serve,
     Refuse,
 }
 
@@ -291,6 +302,7 @@ impl Database {
     pub fn write_rules(&self) -> WriteRules {
         WriteRules {
             refuse_all: self.local_writes == Some(LocalWrites::Refuse),
+            refuses_after_loss: self.after_lost_commits == AfterLostCommits::Refuse,
             refuses_late_writes: self.late_writes == LateWrites::Refuse,
             required: self.require_xid.clone(),
             excluded: self.exclude_tables.clone(),

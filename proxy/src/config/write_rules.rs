@@ -10,6 +10,8 @@ pub struct WriteRules {
     pub(super) refuse_all: bool,
     /// `late_writes = "refuse"`.
     pub refuses_late_writes: bool,
+    /// `after_lost_commits = "refuse"`.
+    pub refuses_after_loss: bool,
     /// `require_xid`.
     pub(super) required: Vec<Required>,
     /// `exclude_tables`.

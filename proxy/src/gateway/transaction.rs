@@ -1,7 +1,7 @@
 //! One request in its own global transaction. The client gets no response before the decision.
 
 use super::{Gateway, carriers, error, replay::Replay, upstream::Failure, verdict::failure_of};
-use crate::{config::Success, ids, metrics::gateway::Outcome, tasks};
+use crate::{config::Success, metrics::gateway::Outcome, tasks};
 use atone_protocol::{
     CallError, Refusal, TxStatus, Xid,
     activity::{Details, Origin},
@@ -83,16 +83,24 @@ async fn serve(
     let (mut request, _turn) = match admitted {
         Ok(Some(admitted)) => admitted,
         Ok(None) => {
-            return Some(not_begun(StatusCode::BAD_REQUEST, "the request's body is incomplete", ids::xid()));
+            return Some(not_begun(
+                StatusCode::BAD_REQUEST,
+                "the request's body is incomplete",
+                gateway.coordinator.new_xid(Duration::ZERO, false),
+            ));
         }
         Err(_) => {
             let text = "the request did not get its turn, or its body did not arrive, within timeout_ms; it was not forwarded";
-            return Some(not_begun(StatusCode::SERVICE_UNAVAILABLE, text, ids::xid()));
+            return Some(not_begun(
+                StatusCode::SERVICE_UNAVAILABLE,
+                text,
+                gateway.coordinator.new_xid(Duration::ZERO, false),
+            ));
         }
     };
     let (first, mut retries) = (Instant::now(), config.retries);
     loop {
-        let xid = ids::xid_of_age(first.elapsed().min(MAX_SENIORITY)).with_strictness(config.strict);
+        let xid = gateway.coordinator.new_xid(first.elapsed().min(MAX_SENIORITY), config.strict);
         let (outcome, response) = transact(gateway, (xid, name), client, request.request(), &rules).await;
         let may_retry = matches!(outcome, Outcome::RolledBack | Outcome::CommitRefused)
             && retries > 0

@@ -140,7 +140,7 @@ impl FenceSite {
         if backend.is_read_only() {
             return Err(read_only(backend));
         }
-        let (xid, branch) = (ids::xid(), ids::branch());
+        let (xid, branch) = (coordinator.new_xid(Duration::ZERO, false), ids::branch());
         coordinator.begin(xid, &format!("fence of connection {}", self.session), LEASE).await?;
         let shared = match &self.reach {
             Reach::Tables(Tables { written, referred }) => {

@@ -17,17 +17,8 @@ pub(super) async fn forget(
     backend: &Backend,
     branches: &[(Xid, BranchId)],
 ) -> Result<Arc<str>, BackendError> {
-    let (deleted, primary) = backend.delete_records(branches).await?;
-    if deleted < branches.len() as u64 {
-        // Normal when a task is repeated after a lost report. Otherwise the database lost a durable commit.
-        tracing::warn!(
-            resource = backend.name(),
-            asked = branches.len(),
-            found = deleted,
-            "fewer undo records than committed branches: tasks were repeated, or the database lost a commit"
-        );
-    }
-    Ok(primary)
+    backend.advance_progress().await?;
+    Ok(backend.delete_records(branches).await?.1)
 }
 
 /// Waits until the records of the transactions that are committed now have been deleted, by any proxy.

@@ -1,7 +1,7 @@
 //! Background tasks of one database: deleting the undo records of committed branches, sweeping guards and
 //! undone records, counting undo rows, and recording the coordinator's log position.
 
-use super::{LIMIT, forget, in_flight::InFlight, on_this_primary, runner::retry_reason, sweep::sweep};
+use super::{LIMIT, forget, in_flight::InFlight, runner::retry_reason, sweep::sweep};
 use crate::{
     backend::{Backend, BackendError, RETRY_PAUSE},
     tasks::needs_restart,
@@ -48,11 +48,15 @@ impl Maintenance {
             while needs_restart("undo record deletion", delete(&served, &client, &mut waiting)).await {}
         });
         let served = backend.clone();
-        tasks.spawn(async move { while needs_restart("undo row count", count_loop(&served)).await {} });
+        tasks.spawn(async move {
+            while needs_restart("undo row count", served.on_each_primary(|| count_loop(&served))).await {}
+        });
         let (served, client) = (backend.clone(), coordinator.clone());
-        tasks.spawn(
-            async move { while needs_restart("undo table sweep", sweep_loop(&served, &client)).await {} },
-        );
+        tasks.spawn(async move {
+            while needs_restart("undo table sweep", served.on_each_primary(|| sweep_loop(&served, &client)))
+                .await
+            {}
+        });
         let (served, client) = (backend.clone(), coordinator.clone());
         tasks.spawn(async move {
             while needs_restart("log position record", record_position_loop(&served, &client)).await {}
@@ -60,7 +64,12 @@ impl Maintenance {
         if backend.mode().may_prepare() {
             let (served, client) = (backend.clone(), coordinator.clone());
             tasks.spawn(async move {
-                while needs_restart("XA sweep", super::xa::sweep_loop(&served, &client)).await {}
+                while needs_restart(
+                    "XA sweep",
+                    served.on_each_primary(|| super::xa::sweep_loop(&served, &client)),
+                )
+                .await
+                {}
             });
         }
         Self { backend, in_flight: InFlight::new(MAX_CONCURRENT), deletions, _tasks: tasks }
@@ -91,7 +100,7 @@ async fn delete(backend: &Backend, coordinator: &Client, waiting: &mut mpsc::Rec
         }
         let branches: Vec<(Xid, BranchId)> = batch.iter().map(|d| (d.1, d.2)).collect();
         let begun = Instant::now();
-        let forgotten = on_this_primary(backend, forget::forget(backend, &branches)).await;
+        let forgotten = backend.on_this_primary(forget::forget(backend, &branches)).await;
         let result = forgotten.unwrap_or_else(|| Err(BackendError::Timeout(backend.name().to_owned())));
         backend.metrics().task(TaskKind::Forget, begun, result.as_ref().map(drop).map_err(retry_reason));
         for (task, _, _) in batch.drain(..) {

@@ -48,7 +48,9 @@ impl<'a> StoredBranch<'a> {
         let (backend, mode) = (self.backend, if overwrite { Mode::Forced } else { Mode::Checked });
         if self.is_prepared {
             backend.finish_prepared(self.xid, self.id, false).await?;
-        } else if let (Restored::Blocked(why), _) = restore(backend, self.signer(), mode).await? {
+        } else if let (Restored::Blocked(why), _) =
+            restore(backend, self.signer(), mode, &mut Vec::new()).await?
+        {
             return Ok(Some(why));
         }
         backend.sweep(&[self.xid]).await?;

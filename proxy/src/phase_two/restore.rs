@@ -23,6 +23,9 @@ use std::{
 /// After a lock wait this long, the table definitions may have changed.
 const RECHECK_AFTER: Duration = Duration::from_millis(50);
 
+/// Half of the lock timeout of service connections.
+const LOOK_AFTER: Duration = Duration::from_millis(1500);
+
 /// How a branch is undone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
@@ -55,17 +58,30 @@ impl From<BackendError> for Stop {
     }
 }
 
-/// Undoes the branch, and returns the primary's identity. After an error, retry later.
+/// Undoes the branch, and returns the primary's identity. After an error, retry later. `blockers` gets the sessions that
+/// it has waited for.
 pub(super) async fn restore(
     backend: &Backend,
     signer: Signer<'_>,
     mode: Mode,
+    blockers: &mut Vec<u64>,
 ) -> Result<(Restored, Arc<str>), BackendError> {
     let mut may_batch = mode == Mode::Checked;
     loop {
         let mut tx = backend.begin().await?;
-        let primary = tx.primary().clone();
-        match Box::pin(attempt(backend, &mut tx, signer, mode, std::mem::take(&mut may_batch))).await {
+        let (primary, session) = (tx.primary().clone(), tx.session());
+        let look_for_blockers = async {
+            tokio::time::sleep(LOOK_AFTER).await;
+            let waits = Box::pin(backend.row_lock_waits()).await.unwrap_or_default();
+            blockers
+                .extend(waits.into_iter().filter(|(waiter, _)| *waiter == session).map(|(_, holder)| holder));
+            std::future::pending().await
+        };
+        let attempted = tokio::select! {
+            attempted = Box::pin(attempt(backend, &mut tx, signer, mode, std::mem::take(&mut may_batch))) => attempted,
+            never = look_for_blockers => never,
+        };
+        match attempted {
             Ok(false) => tx.rollback().await?,
             undone => return Ok((finish(tx, undone.map(drop)).await?, primary)),
         }

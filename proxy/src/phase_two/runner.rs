@@ -6,7 +6,6 @@ use super::{
     guard::{Probe, resolve},
     inspect,
     maintenance::Maintenance,
-    on_this_primary,
     restore::{Mode, Restored, restore},
     xa,
 };
@@ -112,7 +111,7 @@ impl Runner {
                 coordinator.report(id, outcome, &primary);
             };
             let perform = async move {
-                let done = on_this_primary(&backend, contained(perform(&backend, &task))).await;
+                let done = backend.on_this_primary(contained(perform(&backend, &task))).await;
                 done.unwrap_or_else(|| {
                     backend.metrics().task(kind, begun, Err(RetryReason::NotPrimary));
                     (TaskOutcome::Retry("the primary changed during the task".into()), "".into())
@@ -147,8 +146,9 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
         key: undo_key.map_or(SigningKey::Unsigned, SigningKey::Known),
     };
     let begun = Instant::now();
-    let undo = async |mode| {
-        let (restored, primary) = restore(backend, signer, mode).await?;
+    let mut blockers = Vec::new();
+    let mut undo = async |mode| {
+        let (restored, primary) = restore(backend, signer, mode, &mut blockers).await?;
         let outcome = match restored {
             Restored::Done => TaskOutcome::Done,
             Restored::Blocked(why) => {
@@ -190,8 +190,11 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
     };
     backend.metrics().task(task.kind, begun, result.as_ref().map(drop).map_err(retry_reason));
     result.unwrap_or_else(|error| {
-        tracing::warn!(%xid, %branch, resource = backend.name(), %error, "phase two failed; will retry");
-        (TaskOutcome::Retry(error.to_string()), "".into())
+        let blockers =
+            blockers.iter().map(|session| format!("connection {session} holds a lock that the undo needs; "));
+        let error = format!("{}{error}", blockers.collect::<String>());
+        tracing::warn!(%xid, %branch, resource = backend.name(), error, "phase two failed; will retry");
+        (TaskOutcome::Retry(error), "".into())
     })
 }
 

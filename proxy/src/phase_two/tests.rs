@@ -87,7 +87,7 @@ impl World {
             resource: "",
             key: super::SigningKey::Unsigned,
         };
-        restore(&self.backend, signer, mode).await.unwrap().0
+        restore(&self.backend, signer, mode, &mut Vec::new()).await.unwrap().0
     }
 
     async fn blocked(&self, number: u64) -> String {

@@ -36,6 +36,8 @@ pub struct Binding {
     committed: Option<Xid>,
     /// The targets and lanes of the messages that the open local transaction has published.
     published: Mutex<Vec<(String, Lane)>>,
+    /// Its server is no longer the primary. The session is closed once it is idle, so that its pool replaces it.
+    pub is_stranded: bool,
     /// Of the running write.
     pub retry: Retry,
     pub open_branch: OpenBranch,
@@ -72,6 +74,7 @@ impl Binding {
             bound: None,
             tag: None,
             inherited: false,
+            is_stranded: false,
             committed: None,
             published: Mutex::default(),
             retry: Retry::default(),
@@ -208,8 +211,12 @@ impl Binding {
         }
     }
 
-    /// Waits for `stop`, and then for as long as the session is bound to an undecided transaction.
+    /// Waits for `stop`, and then for as long as the session is bound to an undecided transaction. A stranded one
+    /// does not wait.
     pub async fn may_close(&self, stop: &CancellationToken) {
+        if self.is_stranded {
+            return;
+        }
         stop.cancelled().await;
         while let Some(xid) = self.xid()
             && let Ok(Some((TxStatus::Active, _))) = Box::pin(self.resource.coordinator.status(xid)).await

@@ -1,7 +1,6 @@
 //! Control operations: begin, create, join, leave, commit and rollback, for both protocols.
 
 use super::{Binding, ClientError, ErrorKind, Scope, messaging};
-use crate::{ids, resource::Resource};
 use atone_protocol::{CallError, Refusal, TxStatus, Xid, primaries::Standing};
 use atone_undo_log::control::Function;
 use std::time::Duration;
@@ -98,10 +97,19 @@ pub async fn execute<S: ControlSession>(
     Ok(xid.map(|xid| xid.to_string()))
 }
 
-/// Checks that the session's `server` is the primary. Register would refuse a copy again.
-pub async fn confirm_primary(resource: &Resource, server: &str) -> Result<(), ClientError> {
-    if !resource.backend.is_primary(server).await.map_err(|error| ClientError::backend(&error))? {
+/// Checks that the session's `server` is the primary, and takes global transactions. Register would refuse a copy again.
+pub async fn confirm_primary(binding: &mut Binding, server: &str) -> Result<(), ClientError> {
+    let is_primary = binding.resource().backend.is_primary(server).await;
+    if !is_primary.map_err(|error| ClientError::backend(&error))? {
+        binding.is_stranded = true;
         return Err(ClientError::not_primary());
+    }
+    let (resource, name) = (binding.resource(), binding.resource().backend.name());
+    if resource.rules.refuses_after_loss && resource.coordinator.has_lost_commits(name) {
+        let why = format!(
+            "database '{name}' has lost commits, and takes no global transaction before `atone lost ack`"
+        );
+        return Err(ClientError::new(ErrorKind::Unavailable, why));
     }
     if let Some(Standing::Refused(why)) = resource.coordinator.standing(resource.backend.name()) {
         return Err(ClientError::new(ErrorKind::Unavailable, why));
@@ -126,7 +134,8 @@ async fn begin<S: ControlSession>(
 
 /// Begins a global transaction and binds nothing.
 async fn create(binding: &Binding, [name, timeout, options]: [Option<&str>; 3]) -> Result<Xid, ClientError> {
-    let (timeout, xid) = (parse_timeout(timeout)?, ids::xid().with_strictness(is_strict(options)?));
+    let timeout = parse_timeout(timeout)?;
+    let xid = binding.resource().coordinator.new_xid(Duration::ZERO, is_strict(options)?);
     let begun = binding.resource().coordinator.begin_pipelined(xid, name.unwrap_or_default(), timeout).await;
     begun.map_err(|error| match &error {
         CallError::Unavailable(cause) => ClientError::not_executed(cause),

@@ -133,7 +133,7 @@ pub(super) async fn publish<S: ControlSession>(
         };
         coordinator.add_branch(branch).await.map_err(|error| failed(Some(xid), &error))?;
     }
-    let id = ids::xid().to_string();
+    let id = ids::message().to_string();
     let message = Message {
         id,
         target: target.to_owned(),

@@ -1,4 +1,4 @@
-// Rates, blocked rollbacks, delivery problems, the oldest transactions and the hottest rows.
+// Rates, blocked rollbacks, other problems, the oldest transactions and the hottest rows.
 import { get } from "../api.js";
 import { series } from "../charts.js";
 import { duration, el, section, table, xidLink } from "../dom.js";
@@ -46,10 +46,19 @@ const PROBLEM = [
   ["Last error", (problem) => problem.error ?? "", "text"],
 ];
 
+/** @type {Record<string, string>} */
+const ALARM_NAMES = { lost_commits: "Lost commits", stalled: "Stalled", clock_skew: "Clock skew", audit_log: "Audit log" };
+/** @type {import("../dom.js").Column[]} */
+const ALARM = [
+  ["Problem", (problem) => ALARM_NAMES[problem.kind] ?? problem.kind],
+  ["Where", (problem) => (problem.xid ? xidLink(problem.xid) : (problem.resource ?? ""))],
+  ["Details", (problem) => problem.message, "text"],
+];
+
 /** @returns {import("../dom.js").Page} */
 export default function overview() {
   async function load() {
-    const { now, history, blocked, oldest, hot_rows, delivery_problems = [] } = await get("overview");
+    const { now, history, blocked, oldest, hot_rows, delivery_problems = [], problems = [] } = await get("overview");
     const charts = CHARTS.map(([title, field]) =>
       series(
         title,
@@ -61,6 +70,7 @@ export default function overview() {
     return [
       el("div", { class: "charts" }, charts),
       now.blocked > 0 && el("section", { class: "alarm" }, el("h2", {}, `Blocked rollbacks: ${now.blocked}`), stuck),
+      problems.length > 0 && el("section", { class: "alarm" }, el("h2", {}, "Problems"), table(problems, ALARM, "")),
       delivery_problems.length > 0 &&
         el("section", { class: "alarm" }, el("h2", {}, "Delivery problems"), table(delivery_problems, PROBLEM, "")),
       section("Oldest active transactions", table(oldest, TRANSACTION, "No transaction is active.")),

@@ -5,6 +5,7 @@
 //! proxy, not this module, decides what an outcome means to a session.
 
 mod closed_tables;
+mod cluster;
 mod connection;
 mod enlistment;
 mod failed_writes;
@@ -143,6 +144,7 @@ struct Shared {
     ids: AtomicU64,
     calls: Semaphore,
     primaries: Primaries,
+    learned: cluster::Learned,
     closed_tables: closed_tables::Registry,
     open_branches: open_branches::Registry,
     /// Signalled when the stream must be reopened with a new hello.
@@ -211,6 +213,7 @@ impl Client {
             reconnect: Notify::new(),
             closed_tables: closed_tables::Registry::default(),
             log: Mutex::default(),
+            learned: cluster::Learned::default(),
             verifier: OnceLock::new(),
             in_process: OnceLock::new(),
             sessions: OnceLock::new(),

@@ -170,6 +170,7 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
         }
         FromProxy::Changes(changes) => (0, Body::BranchChanges(changes.into())),
         FromProxy::WritesCommitted(committed) => (0, Body::WritesCommitted(committed.into())),
+        FromProxy::Contents(contents) => (0, Body::Contents(contents.into())),
         FromProxy::Coverage(list) => (0, Body::CoverageList(list)),
         FromProxy::Hold(reserve) => (0, Body::Hold(reserve.into())),
         FromProxy::Release(tickets) => {
@@ -247,6 +248,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::Details(details) => return activity::details(details).map(FromProxy::Details),
         Body::SessionList(l) => return Ok(FromProxy::Sessions(l.request, activity::sessions(l.sessions)?)),
         Body::OutboxList(list) => return Ok(FromProxy::Outbox(list)),
+        Body::Contents(contents) => return Ok(FromProxy::Contents(contents.into())),
         Body::CoverageList(list) => return Ok(FromProxy::Coverage(list)),
         Body::WritesCommitted(writes) => {
             return failed_writes::committed(writes).map(FromProxy::WritesCommitted);

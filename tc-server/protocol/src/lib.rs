@@ -54,6 +54,9 @@ pub const LOG: &str = "atone-log";
 /// opens.
 pub const BLOCKED: &str = "atone-blocked";
 
+/// The gRPC metadata key under which the leader returns the cluster's time when a stream opens.
+pub const CLOCK: &str = "atone-clock";
+
 /// The protocol version, which a proxy sends in its hello.
 pub const VERSION: u32 = 12;
 

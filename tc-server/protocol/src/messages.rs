@@ -320,6 +320,8 @@ pub enum FromProxy {
     Sessions(u64, Vec<SessionInfo>),
     /// The reply to [`ToProxy::Coverage`].
     Coverage(CoverageList),
+    /// What a server that may become the primary has kept.
+    Contents(crate::primaries::Contents),
     /// The reply to an [`OutboxRequest`].
     Outbox(OutboxList),
     /// Cancels the request with this id.

@@ -1,5 +1,8 @@
 //! What proxies and the leader exchange to tell a database's primary from its replicas and copies.
 
+use crate::{BranchId, Xid};
+use serde::{Deserialize, Serialize};
+
 /// What a proxy knows about the server at its address, besides the identity.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Evidence {
@@ -9,6 +12,23 @@ pub struct Evidence {
     pub unusable: bool,
     /// The last [`Standing::Undecided`] received before the probe began.
     pub round: u64,
+    /// The proxy reports the [`Contents`] of a server that may become the primary. Sent only in a hello.
+    pub reads_contents: bool,
+}
+
+/// What a server has kept, before any task has run on it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contents {
+    /// The resource name.
+    pub resource: String,
+    /// The server's identity.
+    pub server: String,
+    /// The start of that identity, which a restart does not change.
+    pub machine: String,
+    /// It has every branch whose transaction had committed by this time. `None` if it has no such record.
+    pub progress: Option<u64>,
+    /// The branches that have an undo record or are prepared.
+    pub branches: Vec<(Xid, BranchId)>,
 }
 
 /// The leader's verdict on the server that a proxy has reported.
@@ -20,6 +40,8 @@ pub struct Verdict {
     pub server: String,
     /// Whether it is the primary.
     pub standing: Standing,
+    /// The database has lost commits, and no operator has acknowledged that.
+    pub lost_commits: bool,
 }
 
 /// Whether a server is the primary.

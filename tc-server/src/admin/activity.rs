@@ -5,7 +5,6 @@ use super::audit::{audited, event};
 use super::transactions::{JsonResult, body, xid};
 use super::{ApiError, SharedAdmin, limit, parameters, show};
 use crate::api::{self, DecideBody};
-use crate::audit::time;
 use crate::leader::{Actor, FromProxies, Sample, Wait};
 use atone_protocol::activity::SessionInfo;
 use axum::Json;
@@ -28,7 +27,7 @@ pub(super) async fn waits(
     let limit = limit(&parameters(query, WAITS_QUERY)?, 1_000)?;
     let mut waits = leader.waits();
     waits.truncate(limit);
-    let now = leader.now();
+    let now = show::Now::of(&leader);
     let transactions = leader.read_origins(|state, origins| {
         let actors = waits.iter().flat_map(|wait| wait.blockers.iter().chain([&wait.waiter]));
         let xids: std::collections::BTreeSet<_> = actors.filter_map(|actor| actor.xid).collect();
@@ -118,9 +117,9 @@ pub(super) async fn overview(
 ) -> JsonResult<api::Overview> {
     let leader = admin.leader()?;
     parameters(query, &[])?;
-    let (samples, now) = (leader.samples(), leader.sample());
+    let (samples, now, clock) = (leader.samples(), leader.sample(), show::Now::of(&leader));
     let (blocked_count, blocked, oldest) = leader.read_origins(|state, origins| {
-        let summary = |(xid, tx)| show::summary(xid, tx, origins.of(xid), now.at);
+        let summary = |(xid, tx)| show::summary(xid, tx, origins.of(xid), clock);
         let mut active: Vec<_> = state.active().collect();
         active.sort_unstable_by_key(|(xid, _)| *xid);
         let blocked: Vec<_> = state.blocked_rollbacks().take(TOP).map(summary).collect();
@@ -140,27 +139,28 @@ pub(super) async fn overview(
     });
     let start = samples.get(samples.len().saturating_sub(RATE_WINDOW)).unwrap_or(&now);
     let current = api::Current {
-        interval: interval(start, &now),
+        interval: interval(start, &now, clock),
         blocked: blocked_count,
         proxies: leader.counts().proxies,
     };
     Ok(Json(api::Overview {
         now: current,
-        history: samples.windows(2).map(|pair| interval(&pair[0], &pair[1])).collect(),
+        history: samples.windows(2).map(|pair| interval(&pair[0], &pair[1], clock)).collect(),
         blocked,
         oldest,
         hot_rows: hot.collect(),
         delivery_problems: leader.delivery_problems(),
+        problems: admin.problems(&leader),
     }))
 }
 
 /// The rates between two samples, and the counts at the second.
-fn interval(from: &Sample, to: &Sample) -> api::Interval {
+fn interval(from: &Sample, to: &Sample, clock: show::Now) -> api::Interval {
     let seconds = to.at.saturating_sub(from.at).max(1) as f64 / 1000.0;
     let rate =
         |of: fn(&Sample) -> u64| (of(to).saturating_sub(of(from)) as f64 / seconds * 10.0).round() / 10.0;
     api::Interval {
-        at: time(to.at),
+        at: clock.time(to.at),
         commits_per_s: rate(|sample| sample.totals.committed),
         rollbacks_per_s: rate(|sample| sample.totals.rolled_back),
         timeouts_per_s: rate(|sample| sample.totals.timed_out),

@@ -5,7 +5,6 @@ use super::audit::{audited, event};
 use super::transactions::{JsonResult, body, xid};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters};
 use crate::api::{self, BranchBody, RetryBody, SagaBody, StepBody};
-use crate::clock::wall_ms;
 use crate::leader::{LeaderRef, Saga};
 use crate::state::{CALLBACK_FORMAT, Callback, DEFAULT_TIMEOUT_MS, MAX_SAGA_TIMEOUT_MS, State};
 use atone_protocol::messages::{Answer, Request};
@@ -85,7 +84,7 @@ pub(super) async fn saga(
         payload: payload(value).into(),
     });
     let (new, name) = (
-        Xid::new(wall_ms(), rand::random()).with_strictness(false),
+        Xid::new(leader.now(), rand::random()).with_strictness(false),
         name.or_else(|| id.clone()).unwrap_or_default(),
     );
     let saga = Saga {

@@ -69,6 +69,7 @@ pub(super) async fn health(
             body.proxies = Some(leader.proxies().into_iter().map(proxy).collect());
             body.refused_servers = Some(leader.refused_servers());
             body.delivery_problems = Some(leader.delivery_problems());
+            body.problems = Some(admin.problems(&leader));
         }
         (None, Some((id, address))) => {
             match Caller(&principal, &headers)
@@ -79,6 +80,7 @@ pub(super) async fn health(
                     body.proxies = page.proxies;
                     body.refused_servers = page.refused_servers;
                     body.delivery_problems = page.delivery_problems;
+                    body.problems = page.problems;
                 }
                 Ok(_) => body.proxies_unknown = Some("the leader has just changed".to_owned()),
                 Err(why) => body.proxies_unknown = Some(format!("cannot ask the leader: {why}")),

@@ -77,7 +77,21 @@ fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
     });
     let counts = leader.counts();
     let failing = leader.failing_targets().iter().map(|problem| problem.count as usize).sum();
+    let problems = leader.problems();
+    let count = |kind| problems.iter().filter(|problem| problem.kind == kind).count();
+    let skew = (leader.clock_skew().unsigned_abs() / 1000) as usize;
     for (name, help, value) in [
+        (
+            "atone_losses_unacknowledged",
+            "Databases that went back in time and need an operator",
+            count("lost_commits"),
+        ),
+        (
+            "atone_transactions_stalled",
+            "Commits and rollbacks that have waited for 10 s, up to 20",
+            count("stalled"),
+        ),
+        ("atone_clock_skew_seconds", "Difference of the leader's wall clock from the cluster's clock", skew),
         ("atone_transactions_active", "Undecided global transactions", active),
         ("atone_transactions_unfinished", "Decided global transactions still in phase two", unfinished),
         ("atone_transactions_blocked", "Blocked rollbacks that need an operator", blocked),

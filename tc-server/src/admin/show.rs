@@ -1,31 +1,48 @@
 //! Converts transactions, locks and waits to their API types.
 
 use crate::api;
-use crate::audit::time;
 use crate::leader::{Actor, LeaderRef, Record, Wait, WaitKind, Waiting};
 use crate::state::{Branch, Kind, LockRow, Millis, Transaction};
 use atone_protocol::activity::Origin;
 use atone_protocol::{BranchId, Xid};
 use std::collections::BTreeSet;
 
-fn transaction(xid: Xid, tx: &Transaction, record: &Record, now: Millis) -> api::Transaction {
+/// The leader's clock at one moment.
+#[derive(Clone, Copy)]
+pub(super) struct Now {
+    pub at: Millis,
+    skew: i64,
+}
+
+impl Now {
+    pub fn of(leader: &LeaderRef) -> Self {
+        Self { at: leader.now(), skew: leader.clock_skew() }
+    }
+
+    /// A time of the log, by the wall clock.
+    pub fn time(self, at: Millis) -> String {
+        crate::audit::time(at.saturating_add_signed(-self.skew))
+    }
+}
+
+fn transaction(xid: Xid, tx: &Transaction, record: &Record, now: Now) -> api::Transaction {
     let accounts = record.origins(tx).map(|origin| &origin.account).filter(|account| !account.is_empty());
     api::Transaction {
         xid: xid.to_string(),
         name: tx.name.clone(),
         status: tx.status().as_str().to_owned(),
         reason: tx.explanation().to_owned(),
-        age_ms: now.saturating_sub(tx.begun_at),
-        duration_ms: tx.finished_at.unwrap_or(now).saturating_sub(tx.begun_at),
+        age_ms: now.at.saturating_sub(tx.begun_at),
+        duration_ms: tx.finished_at.unwrap_or(now.at).saturating_sub(tx.begun_at),
         accounts: accounts.collect::<BTreeSet<_>>().into_iter().cloned().collect(),
-        begun_at: time(tx.begun_at),
-        deadline_at: time(tx.deadline_at),
+        begun_at: now.time(tx.begun_at),
+        deadline_at: now.time(tx.deadline_at),
         tenant: tx.tenant.clone(),
     }
 }
 
 /// One row of the transaction list.
-pub(super) fn summary(xid: Xid, tx: &Transaction, record: &Record, now: Millis) -> api::TransactionSummary {
+pub(super) fn summary(xid: Xid, tx: &Transaction, record: &Record, now: Now) -> api::TransactionSummary {
     api::TransactionSummary {
         transaction: transaction(xid, tx, record, now),
         branches: tx.branches.len(),
@@ -39,12 +56,12 @@ pub(super) fn details(
     tx: &Transaction,
     locks: &[LockRow<'_>],
     record: &Record,
-    now: Millis,
+    now: Now,
 ) -> api::TransactionDetails {
     let mut branches: Vec<_> = tx.branches.iter().collect();
     branches.sort_by_key(|(id, branch)| (branch.sequence, **id));
     let timeline = tx.timeline.iter().map(|event| api::Event {
-        at: time(event.at),
+        at: now.time(event.at),
         event: event.kind.as_str().to_owned(),
         detail: event.detail.clone(),
         branch: event.branch.map(|branch| branch.to_string()),
@@ -53,12 +70,12 @@ pub(super) fn details(
         resource: wait.resource.clone(),
         table: wait.table.clone(),
         key: wait.key.clone(),
-        at: time(wait.started_at),
+        at: now.time(wait.started_at),
         waited_ms: wait.ended_at.saturating_sub(wait.started_at),
     });
     api::TransactionDetails {
         transaction: transaction(xid, tx, record, now),
-        branches: branches.into_iter().map(|(id, one)| branch(*id, one, record)).collect(),
+        branches: branches.into_iter().map(|(id, one)| branch(*id, one, record, now)).collect(),
         locks: locks.iter().map(lock).collect(),
         timeline: timeline.collect(),
         waits: waits.collect(),
@@ -67,7 +84,7 @@ pub(super) fn details(
     }
 }
 
-fn branch(id: BranchId, branch: &Branch, record: &Record) -> api::Branch {
+fn branch(id: BranchId, branch: &Branch, record: &Record, now: Now) -> api::Branch {
     let calls = record.calls.get(&id);
     let common = api::Branch {
         branch: id.to_string(),
@@ -77,8 +94,8 @@ fn branch(id: BranchId, branch: &Branch, record: &Record) -> api::Branch {
         status: branch.status.as_str().to_owned(),
         reason: branch.reason.clone(),
         keys: branch.registered_keys,
-        registered_at: time(branch.registered_at),
-        started_at: record.run(id).map(|run| time(run.started_at)),
+        registered_at: now.time(branch.registered_at),
+        started_at: record.run(id).map(|run| now.time(run.started_at)),
         lineage: branch.lineage.map(|lineage| lineage.to_string()),
         origin: record.origin(id, branch).map(origin),
         operation: calls.map(|calls| calls.operation.as_str().to_owned()),
@@ -164,13 +181,13 @@ fn lock(row: &LockRow<'_>) -> api::Lock {
 }
 
 /// A lock with its holder and waiters.
-pub(super) fn held_lock(row: &LockRow<'_>, waiting: &Waiting<'_>, waits: &[Wait]) -> api::HeldLock {
+pub(super) fn held_lock(row: &LockRow<'_>, waiting: &Waiting<'_>, waits: &[Wait], now: Now) -> api::HeldLock {
     let waiters = waits.iter().filter(|wait| wait.blockers.iter().any(|by| by.xid == Some(row.xid)));
     api::HeldLock {
         lock: lock(row),
         xid: row.xid.to_string(),
         branch: row.branch.to_string(),
-        since: time(row.since),
+        since: now.time(row.since),
         waiting: waiting.of(row.resource, &row.key.to_lock_key()),
         waiters: waiters.map(waiter).collect(),
     }

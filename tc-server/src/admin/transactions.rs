@@ -5,7 +5,6 @@ use super::audit::{audited, event};
 use super::filter::{self, Filter};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters, show, status};
 use crate::api::{self, BeginBody, DecideBody};
-use crate::clock::wall_ms;
 use crate::state::{DEFAULT_TIMEOUT_MS, Key, LockRow, MAX_TIMEOUT_MS, State, Transaction};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::tls::Peer;
@@ -59,7 +58,7 @@ pub(super) async fn begin(
         return Err(ApiError::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
     }
     let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
-    let xid = Xid::new(wall_ms(), rand::random()).with_strictness(strict);
+    let xid = Xid::new(leader.now(), rand::random()).with_strictness(strict);
     let timeout = Duration::from_millis(timeout_ms);
     let act = async {
         let request = Request::Begin { xid, name: name.clone(), timeout };
@@ -94,8 +93,8 @@ pub(super) async fn list(
 ) -> JsonResult<api::Transactions> {
     let leader = admin.leader()?;
     let parameters = parameters(query, &filter::PARAMETERS)?;
-    let now = leader.now();
-    let filter = Filter::new(&parameters, now)?;
+    let now = show::Now::of(&leader);
+    let filter = Filter::new(&parameters, now.at)?;
     let limit = limit(&parameters, 100)?;
     let wanted = parameters.get("status").map(|text| status(text)).transpose()?;
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
@@ -159,7 +158,7 @@ pub(super) async fn show(
     let leader = admin.leader()?;
     let xid = xid(&admin, &text)?;
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
-    let now = leader.now();
+    let now = show::Now::of(&leader);
     let page = leader.read_origins(|state, origins| {
         match state.transaction(xid) {
             Some(tx) => {
@@ -262,6 +261,7 @@ pub(super) async fn locks(
     for wait in leader.waits() {
         waiters.entry(wait.lock.clone()).or_default().push(wait);
     }
+    let now = show::Now::of(&leader);
     let rows: Vec<_> = leader.read_locks(|state, waiting| {
         let rows: Box<dyn Iterator<Item = LockRow<'_>>> = match holder {
             Some(xid) => {
@@ -271,7 +271,12 @@ pub(super) async fn locks(
         };
         rows.take(limit)
             .map(|row| {
-                show::held_lock(&row, &waiting, waiters.get(&Some(row.lock())).map_or(&[], Vec::as_slice))
+                show::held_lock(
+                    &row,
+                    &waiting,
+                    waiters.get(&Some(row.lock())).map_or(&[], Vec::as_slice),
+                    now,
+                )
             })
             .collect()
     });

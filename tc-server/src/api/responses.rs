@@ -403,6 +403,19 @@ pub struct Overview {
     pub oldest: Vec<TransactionSummary>,
     pub hot_rows: Vec<HotRow>,
     pub delivery_problems: Vec<DeliveryProblem>,
+    pub problems: Vec<Problem>,
+}
+
+/// Something that needs an operator's attention.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Problem {
+    /// `lost_commits`, `stalled`, `clock_skew` or `audit_log`.
+    pub kind: String,
+    pub resource: Option<String>,
+    pub xid: Option<String>,
+    /// What is wrong, and what to do.
+    pub message: String,
 }
 
 /// Calls or messages that do not reach their target.
@@ -576,6 +589,8 @@ pub struct Health {
     pub refused_servers: Option<Vec<RefusedServer>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delivery_problems: Option<Vec<DeliveryProblem>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problems: Option<Vec<Problem>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxies: Option<Vec<Proxy>>,
     /// Why the proxies cannot be listed.

@@ -260,6 +260,7 @@ pub(super) fn health(answer: &api::Health, cluster: Option<&api::Cluster>) -> St
     for refused in answer.refused_servers.iter().flatten() {
         text += &format!("\nREFUSED for proxy {}: {}\n", cell(&refused.proxy), cell(&refused.reason));
     }
+    text += &problems(answer.problems.as_deref().unwrap_or_default());
     text += &delivery_problems(answer.delivery_problems.as_deref().unwrap_or_default());
     if let Some(cluster) = cluster {
         text += "\nnodes\n";
@@ -285,6 +286,13 @@ pub(super) fn health(answer: &api::Health, cluster: Option<&api::Cluster>) -> St
         None => text,
         why => text + &format!("unknown: {}\n", cell(why)),
     }
+}
+
+pub(super) fn problems(problems: &[api::Problem]) -> String {
+    let line = |one: &api::Problem| {
+        format!("\n{}: {}\n", cell(&one.kind).replace('_', " ").to_uppercase(), cell(&one.message))
+    };
+    problems.iter().map(line).collect()
 }
 
 /// Empty if there are none.

@@ -1,7 +1,7 @@
 //! `atone top`: the overview, redrawn in place.
 
 use super::http::{CallError, Server};
-use super::table::{cell, delivery_problems, duration, table};
+use super::table::{cell, delivery_problems, duration, problems, table};
 use crate::api;
 use std::io::{self, Write};
 use std::time::Duration;
@@ -47,6 +47,7 @@ pub(super) fn screen(answer: &api::Overview) -> String {
     chart("commits", |interval| interval.commits_per_s);
     chart("rollbacks", |interval| interval.rollbacks_per_s);
     chart("lock waits", |interval| interval.waits_per_s);
+    text += &problems(first(&answer.problems));
     text += &delivery_problems(first(&answer.delivery_problems));
     text += "\nblocked rollbacks\n";
     text += &table(

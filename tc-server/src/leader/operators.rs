@@ -5,4 +5,5 @@ pub(super) mod counts;
 pub(super) mod delivery_problems;
 pub(super) mod inspect;
 pub(super) mod outboxes;
+pub(super) mod problems;
 pub(super) mod sessions;

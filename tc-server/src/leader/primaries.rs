@@ -1,10 +1,11 @@
 //! Logs each database's primary, keeps branches off its other servers, and shows them to operators.
 
-use super::{Leader, SessionId, proxies::succession::ROUND};
+use super::proxies::succession::{ROUND, Succession};
+use super::{Leader, SessionId};
 use crate::api;
-use crate::state::{Entry, TOPOLOGY_FORMAT, TopologyChange};
+use crate::state::{Entry, LOSSES_FORMAT, State, TOPOLOGY_FORMAT, TopologyChange};
 use atone_protocol::messages::Answer;
-use atone_protocol::primaries::Standing;
+use atone_protocol::primaries::{Contents, Standing};
 use atone_protocol::{Refusal, Resource};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -14,7 +15,49 @@ const DECIDE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a request waits for a round.
 const ROUND_WAIT: Duration = ROUND.saturating_add(Duration::from_secs(1));
 
+/// The entries that bring the log up to date. A successor is logged only together with what it has kept.
+fn changes_to_log(state: &State, database: &mut Succession) -> Vec<Entry> {
+    let (mut entries, old) = (Vec::new(), &database.logged.server);
+    if !old.is_empty() && *old != database.primary.server && state.format() >= LOSSES_FORMAT {
+        match database.contents() {
+            Err(()) => return entries,
+            Ok(Some(kept))
+                if kept.server != database.chosen && state.is_stale_primary(database.lineage, kept) =>
+            {
+                database.refuse_successor();
+            }
+            Ok(kept) => entries.extend(kept.map(|kept| Entry::Succession(database.lineage, kept.clone()))),
+        }
+    }
+    if database.logged != database.primary {
+        let change =
+            TopologyChange::Primary(database.name.clone(), database.lineage, database.primary.clone());
+        entries.push(Entry::Topology(change));
+    }
+    entries
+}
+
 impl Leader {
+    /// Handles what a proxy has read from a server that may become the primary.
+    pub fn report_contents(&self, id: SessionId, contents: Contents) {
+        if let Some(database) = self.memory().proxies.databases.get_mut(&contents.resource) {
+            database.report_contents(id, contents);
+        }
+        self.primary_reported.notify_one();
+    }
+
+    /// Waits while changes that came back with a failover are undone again. A write could be based on them.
+    pub(super) async fn await_repairs(&self, resource: &str) -> Result<(), Answer> {
+        let is_over = || (!self.node.read(|state| state.is_repairing(resource))).then_some(());
+        let over = match is_over() {
+            None => Box::pin(self.await_round(is_over)).await,
+            over => over,
+        };
+        over.ok_or_else(|| {
+            Answer::Unavailable(format!("'{resource}' has gone back in time, and is being repaired"))
+        })
+    }
+
     /// Handles the result of a proxy's probe.
     pub fn report_primary(&self, id: SessionId, resource: Resource) {
         if let Some(database) = self.memory().proxies.databases.get_mut(&resource.name) {
@@ -36,15 +79,11 @@ impl Leader {
                         true => state.topology().primaries.get(&key).cloned().unwrap_or_default(),
                         false => database.primary.clone(),
                     };
-                    if database.logged != database.primary {
-                        entries.push(Entry::Topology(TopologyChange::Primary(
-                            key.0,
-                            key.1,
-                            database.primary.clone(),
-                        )));
-                    }
+                    entries.extend(changes_to_log(state, database));
                 }
-                if entries.is_empty() && memory.proxies.send_verdicts() {
+                let has_lost =
+                    |resource: &str| state.open_losses().any(|(_, loss)| loss.resource == resource);
+                if entries.is_empty() && memory.proxies.send_verdicts(has_lost) {
                     memory.notify_all();
                     self.inbox.wake.notify_one();
                 }

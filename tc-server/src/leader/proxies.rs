@@ -157,7 +157,7 @@ impl Proxies {
     }
 
     /// Sends each proxy the verdicts that it lacks. Returns whether any has changed.
-    pub fn send_verdicts(&mut self) -> bool {
+    pub fn send_verdicts(&mut self, has_lost_commits: impl Fn(&str) -> bool) -> bool {
         let mut changed = false;
         for (id, session) in &mut self.sessions {
             for (name, served) in &mut session.resources {
@@ -167,6 +167,7 @@ impl Proxies {
                     resource: name.clone(),
                     server: view.server.clone(),
                     standing: database.standing(view),
+                    lost_commits: has_lost_commits(name),
                 };
                 if served.verdict.as_ref() != Some(&verdict)
                     && (session.version < VERDICTS
@@ -213,6 +214,11 @@ impl Proxies {
         if self.sessions.get(&stream).is_some_and(|session| session.version >= WRITE_REPORTS) {
             self.in_phase_one.insert(branch, stream);
         }
+    }
+
+    /// The branches whose sessions are committing them.
+    pub fn in_phase_one(&self) -> impl Iterator<Item = (Xid, BranchId)> {
+        self.in_phase_one.keys().copied()
     }
 
     pub fn end_phase_one(&mut self, branch: (Xid, BranchId)) {

@@ -37,6 +37,15 @@ impl Leader {
             {
                 return refusal;
             }
+            let written = match &request {
+                Request::Check(check) => Some(&check.resource),
+                _ => branch.as_ref().map(|(_, resource, _)| resource),
+            };
+            if let Some(resource) = written
+                && let Err(refusal) = leader.await_repairs(resource).await
+            {
+                return refusal;
+            }
             // A commit may see the branch before this request has its answer.
             let committing =
                 phase_one_of(&request).filter(|(xid, _)| !leader.is_foreign(&tenant, Some(*xid)));

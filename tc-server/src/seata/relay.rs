@@ -56,6 +56,11 @@ pub struct Seata {
 }
 
 impl Seata {
+    /// A time for a new xid.
+    pub(super) fn now(&self) -> u64 {
+        self.cluster.time()
+    }
+
     pub fn new(cluster: &Arc<Cluster>) -> Arc<Self> {
         let (clients, refused_connections, requests) = Default::default();
         let seata = Arc::new(Self { cluster: Arc::clone(cluster), clients, refused_connections, requests });

@@ -9,7 +9,7 @@ use crate::state::{SeataBranch, SeataMode, SeataRegister, SeataReport};
 use atone_protocol::targets::check_payload;
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Seata's `GlobalStatus`.
 mod status {
@@ -101,8 +101,7 @@ impl Handler<'_> {
     async fn begin(&self, timeout_ms: i32, name: &str) -> Result<String, CallError> {
         let timeout =
             u64::try_from(timeout_ms).map_err(|_| format!("the timeout of {timeout_ms} ms is negative"))?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let xid = Xid::new(now.as_millis() as u64, rand::random()).with_strictness(false);
+        let xid = Xid::new(self.seata.now(), rand::random()).with_strictness(false);
         self.call(SeataCall::Begin {
             xid,
             name: names::label(name),

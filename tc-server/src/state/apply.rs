@@ -116,6 +116,8 @@ impl State {
             }
             Entry::Enlistment { resource, change } => self.change_enlistment(resource, change),
             Entry::Declined { xid, branch, reason } => self.declined(xid, branch, reason, &mut effects),
+            Entry::Succession(lineage, contents) => self.succeed(lineage, &contents, &mut effects),
+            Entry::AcknowledgeLoss(number, by) => self.acknowledge_loss(number, by),
             Entry::Topology(change) => self.change_topology(change),
             Entry::RollbackOnly { xid, reason } => self.set_rollback_only(xid, reason),
             Entry::SeataRegister(xid, branch, new) => {
@@ -184,7 +186,10 @@ impl State {
             self.expiries.remove(&(at, xid));
             let tx = self.transactions.remove(&xid);
             self.failed_writes.remove(&xid);
-            tx.iter().for_each(|tx| self.forget_saga(xid, tx));
+            if let Some(tx) = &tx {
+                self.forget_saga(xid, tx);
+                self.forget_commit(xid, tx);
+            }
             let committed = tx.map(|tx| tx.decision == Some(Decision::Commit));
             effects.forgotten.push(xid);
             match committed.filter(|_| !past_horizon(xid, self.clock)) {

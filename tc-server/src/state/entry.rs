@@ -274,6 +274,10 @@ pub enum Entry {
     WritesFailed(WritesFailed),
     /// Removes the failed writes that these repeat.
     WritesRepeated(WritesCommitted),
+    /// Compares the next primary of the database with this lineage to what has been decided. It precedes the change of the topology.
+    Succession(Option<Lineage>, atone_protocol::primaries::Contents),
+    /// An operator acknowledges the loss with this number.
+    AcknowledgeLoss(u64, String),
 }
 
 /// How an operator ends a branch that cannot finish by itself.

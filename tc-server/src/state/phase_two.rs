@@ -93,7 +93,11 @@ impl State {
                     branch.reason.clear();
                 }
                 tx.record_event(self.clock, EventKind::BranchDone, Some(*id), "");
+                // The record may come back with a failover, and must then be undone again.
+                let keeps_key = self.format >= super::LOSSES_FORMAT && tx.decision != Some(Decision::Commit);
+                let key = tx.branch(*id).and_then(|branch| branch.undo_key).filter(|_| keeps_key);
                 release(&mut self.locks, xid, tx, *id, effects);
+                tx.branches.entry(*id).and_modify(|branch| branch.undo_key = key);
             }
         }
         effects.moved.push(xid);

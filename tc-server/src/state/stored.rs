@@ -109,6 +109,7 @@ impl From<StateV4> for State {
             topology: super::Topology::default(),
             callback_data: super::CallbackData::default(),
             failed_writes: BTreeMap::new(),
+            losses: super::Losses::default(),
         }
     }
 }

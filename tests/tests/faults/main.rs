@@ -5,4 +5,6 @@ mod crash_mysql;
 mod crash_postgres;
 mod failover_mysql;
 mod failover_postgres;
+mod lost_commits;
 mod quorum_loss;
+mod self_healing;

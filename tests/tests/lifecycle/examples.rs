@@ -147,8 +147,7 @@ async fn python_with_the_opentelemetry_sql_commenter() {
 #[tokio::test]
 #[ignore = "full tier"]
 async fn spring_with_the_package() {
-    check(&[Kind::Pg15], HEADERS, vec![examples::java("spring", "target/shop.jar", false).unwrap()])
-        .await;
+    check(&[Kind::Pg15], HEADERS, vec![examples::java("spring", "target/shop.jar", false).unwrap()]).await;
 }
 
 #[tokio::test]
@@ -172,8 +171,7 @@ async fn gorm_with_the_package() {
 #[tokio::test]
 #[ignore = "full tier"]
 async fn node_postgres_with_the_package() {
-    check(&[Kind::Pg15], HEADERS, vec![examples::node(&folder("node-postgres"), "app.js").unwrap()])
-        .await;
+    check(&[Kind::Pg15], HEADERS, vec![examples::node(&folder("node-postgres"), "app.js").unwrap()]).await;
 }
 
 #[test]

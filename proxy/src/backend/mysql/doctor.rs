@@ -71,6 +71,15 @@ impl MySql {
                 "it offers no TLS: session traffic to it is not encrypted",
             ),
         ];
+        let replicas =
+            "SELECT COUNT(*) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%'";
+        let replicas: Option<u64> = conn.query_first(replicas).await.unwrap_or_default();
+        let waits = conn
+            .query("SHOW GLOBAL STATUS WHERE variable_name REGEXP '^Rpl_semi_sync_(master|source)_status$'")
+            .await;
+        let is_synchronous =
+            waits.unwrap_or_default().iter().any(|(_, value): &(String, String)| value == "ON");
+        found.extend(Finding::of_standbys(name, replicas.unwrap_or_default(), is_synchronous));
         found.extend(privileges::examine(&mut conn, name).await?);
         if account.mode.may_prepare() {
             let checked = super::xa::check(&mut conn, name, settings.is_mariadb()).await;

@@ -34,6 +34,8 @@ pub(in crate::backend) const SYNTAX: Syntax = Syntax {
         name VARBINARY(768) NOT NULL PRIMARY KEY,
         used_at DATETIME NOT NULL
     ) ENGINE = InnoDB ROW_FORMAT = DYNAMIC",
+    create_progress: "CREATE TABLE IF NOT EXISTS atone.progress (one INT PRIMARY KEY, time_ms BIGINT NOT NULL) ENGINE = InnoDB",
+    advance_progress: "ON DUPLICATE KEY UPDATE time_ms = GREATEST(time_ms, {time})",
     renew_enlisted: "ON DUPLICATE KEY UPDATE used_at = now()",
     create_barrier: "CREATE TABLE IF NOT EXISTS atone.barrier (
         token VARBINARY(128) NOT NULL PRIMARY KEY,

@@ -106,6 +106,13 @@ impl Server for MySql {
         primary_info
     }
 
+    async fn is_still_primary(&self, known: &PrimaryInfo) -> bool {
+        let check = async {
+            writable(&mut self.primary.connections().queries.get_conn().await.ok()?, &self.name).await.ok()
+        };
+        known.refused.is_none() && matches!(tokio::time::timeout(CONNECT_TIMEOUT, check).await, Ok(Some(())))
+    }
+
     fn pools(&self, primary: &Arc<str>) -> Pools {
         Pools::new(&self.connector.get().options(), *self.limits.get(), self.mariadb, primary)
     }

@@ -24,6 +24,11 @@ const TABLES: &str = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid 
     AND n.nspname <> 'atone' AND NOT EXISTS (SELECT FROM pg_depend d \
         WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')";
 
+/// The number of physical standbys, and whether a commit waits for one.
+const STANDBYS: &str = "SELECT count(*), current_setting('synchronous_standby_names') <> '' \
+    AND current_setting('synchronous_commit') NOT IN ('off', 'local') FROM pg_stat_replication r \
+    WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = r.pid AND slot_type = 'logical')";
+
 impl Postgres {
     /// Describes every table, without serving the database.
     pub(in crate::backend) async fn all_tables(
@@ -87,6 +92,11 @@ impl Postgres {
                 "it offers no TLS: session traffic to it is not encrypted",
             ),
         ];
+        if let Ok(row) = client.query_typed_one(STANDBYS, &[]).await {
+            let (standbys, is_synchronous): (i64, bool) =
+                (row.try_get(0).map_err(database)?, row.try_get(1).map_err(database)?);
+            found.extend(Finding::of_standbys(name, standbys.unsigned_abs(), is_synchronous));
+        }
         found.push(IdentityQuery::choose(&client).await.map_err(database)?.examine(name));
         found.push(match Publications::read(&client, name).await {
             Ok(publications) => publications.examine(name, account.allow_publication),

@@ -267,6 +267,11 @@ impl Postgres {
         self.catalog.forget();
     }
 
+    /// Opens a connection for transactions, or renews an idle one.
+    pub(super) async fn keep_connection(&self) -> Result<(), BackendError> {
+        self.connection().await.map(drop)
+    }
+
     pub(super) fn close_idle(&self) {
         let pools = self.primary.connections();
         [pools.transactions, pools.queries, pools.holds].iter().for_each(pool::Pool::close_idle);

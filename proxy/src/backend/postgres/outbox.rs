@@ -38,6 +38,9 @@ pub(in crate::backend) const SYNTAX: Syntax = Syntax {
             ON atone.outbox TO PUBLIC",
     create_enlisted: "CREATE TABLE atone.enlisted (name text PRIMARY KEY, used_at timestamptz NOT NULL); \
         REVOKE ALL ON atone.enlisted FROM PUBLIC",
+    create_progress: "CREATE TABLE atone.progress (one int PRIMARY KEY, time_ms bigint NOT NULL); \
+        REVOKE ALL ON atone.progress FROM PUBLIC",
+    advance_progress: "ON CONFLICT (one) DO UPDATE SET time_ms = greatest(progress.time_ms, {time})",
     renew_enlisted: "ON CONFLICT (name) DO UPDATE SET used_at = now()",
     create_barrier: "CREATE TABLE atone.barrier (token varchar(128) PRIMARY KEY, created_at bigint NOT NULL); \
         CREATE INDEX ON atone.barrier (created_at); \

@@ -55,6 +55,13 @@ impl Server for Postgres {
         Ok(PrimaryInfo { primary: identity.name, alias: Some(identity.current), refused })
     }
 
+    async fn is_still_primary(&self, known: &PrimaryInfo) -> bool {
+        // A server cannot become a standby without a restart, which would end the connection.
+        let check = async { self.primary.connections().queries.get().await?.run("SELECT 1").await };
+        known.refused.is_none()
+            && matches!(tokio::time::timeout(super::CONNECT_TIMEOUT, check).await, Ok(Ok(())))
+    }
+
     fn pools(&self, primary: &Arc<str>) -> Pools {
         Pools::new(&self.name, &self.connector.get(), *self.limits.get(), (self.identity_query, primary))
     }

@@ -5,6 +5,7 @@ pub mod coordinators;
 pub mod enlisted;
 pub mod outbox;
 pub mod portable;
+pub mod progress;
 pub mod recovery;
 pub mod tx;
 pub mod usage;
@@ -47,6 +48,7 @@ pub struct Backend {
     /// Why the last probe failed.
     probe_failure: Mutex<Option<Arc<BackendError>>>,
     enlisted: enlisted::Enlisted,
+    progress: progress::Progress,
     /// Signals that the primary should be probed.
     probe_requested: Notify,
     usage: Usage,
@@ -85,6 +87,7 @@ impl Backend {
             account: Reloadable::new(account),
             probe_failure: Mutex::default(),
             enlisted: Default::default(),
+            progress: Default::default(),
             probe_requested: Notify::new(),
             usage: Usage::default(),
             metrics: DatabaseMetrics::default(),
@@ -102,6 +105,7 @@ impl Backend {
         let finish = async {
             backend.check_xa().await?;
             backend.create_enlisted_table().await;
+            backend.create_progress_table().await;
             backend.create_messaging_tables().await
         };
         if let Err(error) = Box::pin(finish).await {
@@ -236,6 +240,7 @@ impl Backend {
 
     /// Reports each new primary to this coordinator before the proxy uses it.
     pub fn announce_to(&self, coordinator: Client) {
+        let _ = self.progress.coordinator.set(coordinator.clone());
         match &self.side {
             Side::MySql(mysql) => mysql.primary().announce_to(coordinator, self.address()),
             Side::Postgres(postgres) => postgres.primary().announce_to(coordinator, self.address()),
@@ -335,6 +340,11 @@ impl Backend {
         }
     }
 
+    /// Whether global transactions have used the database in the last seconds, or have undo records there.
+    pub fn is_used(&self) -> bool {
+        self.usage.is_used()
+    }
+
     /// Requests a probe, because a broken connection may mean a failover.
     pub fn request_probe(&self) {
         self.probe_requested.notify_one();
@@ -367,6 +377,33 @@ impl Backend {
             Side::MySql(mysql) => self.row_lock_waits.run(mysql.row_lock_waits()).await,
             Side::Postgres(postgres) => self.row_lock_waits.run(postgres.row_lock_waits()).await,
         }
+    }
+
+    /// Opens or renews a connection for undos. Applications may take all others of the server meanwhile.
+    pub async fn keep_connections(&self) {
+        let _ = match &self.side {
+            Side::MySql(mysql) => mysql.connection().await.map(drop),
+            Side::Postgres(postgres) => postgres.keep_connection().await,
+        };
+    }
+
+    /// Runs `work`, or returns None if the primary changes first. The old server may never reply.
+    pub async fn on_this_primary<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let begun_on = self.primary_info().primary;
+        let replaced = async {
+            while self.primary_info().primary == begun_on {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
+        tokio::select! {
+            done = work => Some(done),
+            () = replaced => None,
+        }
+    }
+
+    /// Runs a background task, and starts it again on each new primary.
+    pub async fn on_each_primary<F: Future<Output = ()>>(&self, start: impl Fn() -> F) {
+        while self.on_this_primary(start()).await.is_none() {}
     }
 
     /// Closes the pooled connections that have been idle for too long.

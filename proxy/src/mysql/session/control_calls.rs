@@ -76,7 +76,7 @@ impl ControlSession for Session {
         self.tx.writes.clear();
         let account = self.link.settings().await?.account.clone();
         let identity = self.link.server.identity().cloned().unwrap_or_default();
-        crate::txn::control::confirm_primary(&self.link.resource, &identity).await?;
+        crate::txn::control::confirm_primary(&mut self.tx.binding, &identity).await?;
         Ok(self.link.mysql.allow_undo(&account).await.map_err(|error| ClientError::backend(&error))?)
     }
 

@@ -71,7 +71,7 @@ impl ControlSession for ControlCall<'_> {
                 Box::pin(self.link.resource.backend.name_of_server(&self.link.server.reported_identity))
                     .await;
         }
-        Ok(control::confirm_primary(&self.link.resource, &self.link.server.identity).await?)
+        Ok(control::confirm_primary(&mut self.txn.binding, &self.link.server.identity).await?)
     }
 
     async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, ControlError<End>> {

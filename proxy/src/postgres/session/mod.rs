@@ -96,6 +96,9 @@ impl Session {
         };
         match end {
             End::Done => {}
+            End::Stopping if self.txn.binding.is_stranded => {
+                self.link.reply.bytes.extend(ClientError::not_primary().fatal_response());
+            }
             End::Stopping => self.link.reply.bytes.extend(ClientError::stopping().fatal_response()),
             End::Broken(error) => {
                 tracing::debug!(resource = %self.link.resource.backend.name(), %error, "session ended with an I/O error");

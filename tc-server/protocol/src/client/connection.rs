@@ -11,7 +11,7 @@ use crate::messages::{Answer, DeadlockRequest, FromProxy, Resource, Task, TaskOu
 use crate::tls;
 use crate::wire::coordinator_client::CoordinatorClient;
 use crate::wire::{self, coordinator_message, proxy_message::Body};
-use crate::{LEADER, LOG, VERSION};
+use crate::{CLOCK, LEADER, LOG, VERSION};
 use prost::Message;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -141,14 +141,13 @@ impl Connection {
     pub(super) async fn run(&mut self) {
         // An earlier run may have panicked while it was connected.
         self.shared.connected.store(false, Ordering::Release);
-        let addresses = self.options.coordinators.clone();
         let mut backoff = Backoff::default();
         // The last error logged for each address.
         let mut logged = BTreeMap::new();
         let mut failed = BTreeMap::new();
         loop {
             let (mut hops, mut taken) = (0, false);
-            let mut rest: VecDeque<String> = addresses.iter().cloned().collect();
+            let mut rest = VecDeque::from(self.shared.learned.addresses(&self.options.coordinators));
             while let Some(address) = rest.pop_front() {
                 let why = match self.run_stream(&address, &mut backoff, &mut logged).await {
                     End::NoClient => return,
@@ -267,7 +266,12 @@ impl Connection {
         match tokio::time::timeout(2 * CONNECT, session).await {
             Ok(Ok(response)) => {
                 let (metadata, frames, _) = response.into_parts();
-                self.verify_log(&metadata).await.map_or(Ok(frames), |why| Err(End::Rejected(why)))
+                let clock = metadata.get(CLOCK).and_then(|clock| clock.to_str().ok()?.parse().ok());
+                if let Some(why) = self.verify_log(&metadata).await {
+                    return Err(End::Rejected(why));
+                }
+                self.shared.learned.update(clock.unwrap_or_default(), Vec::new());
+                Ok(frames)
             }
             Ok(Err(status)) => match status.metadata().get(LEADER).and_then(|leader| leader.to_str().ok()) {
                 Some(leader) => Err(End::Redirect(leader.to_owned())),
@@ -416,6 +420,7 @@ async fn read(
         if let Some(log) = shared.log().as_mut() {
             log.entry = log.entry.max(frame.applied);
         }
+        shared.learned.update(frame.clock_ms, frame.members);
         for message in frame.messages {
             let handled = match message.body {
                 Some(coordinator_message::Body::Answer(answer)) => {

@@ -136,6 +136,19 @@ impl Client {
         }
     }
 
+    /// Reports what a server has kept. If the report is dropped, the next probe repeats it.
+    pub fn report_contents(&self, contents: crate::primaries::Contents) {
+        let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Contents(contents))));
+    }
+
+    /// Whether the database has lost commits, and no operator has acknowledged that.
+    pub fn has_lost_commits(&self, resource: &str) -> bool {
+        let all = self.shared.primaries.served();
+        all.get(resource)
+            .and_then(|served| served.verdict.as_ref())
+            .is_some_and(|verdict| verdict.lost_commits)
+    }
+
     /// The leader's verdict on the server that the last probe found, if there is one yet.
     pub fn standing(&self, resource: &str) -> Option<Standing> {
         let all = self.shared.primaries.served();

@@ -1,42 +1,58 @@
 //! Conversion of the messages about a database's servers.
 
 use super::number;
-use crate::primaries::{Evidence, Standing, Verdict};
-use crate::{Lineage, Resource, wire};
+use crate::primaries::{Contents, Evidence, Standing, Verdict};
+use crate::{BranchId, Lineage, Resource, wire};
 
 impl From<Resource> for wire::Resource {
     fn from(Resource { name, primary, lineage, address, evidence }: Resource) -> Self {
-        let Evidence { history, unusable, round } = evidence;
-        Self { name, primary, lineage: number(lineage), address, history, unusable, round }
+        let Evidence { history, unusable, round, reads_contents } = evidence;
+        Self { name, primary, lineage: number(lineage), address, history, unusable, round, reads_contents }
     }
 }
 
 impl From<wire::Resource> for Resource {
     fn from(resource: wire::Resource) -> Self {
-        let wire::Resource { name, primary, lineage, address, history, unusable, round } = resource;
-        let evidence = Evidence { history, unusable, round };
+        let wire::Resource { name, primary, lineage, address, history, unusable, round, reads_contents } =
+            resource;
+        let evidence = Evidence { history, unusable, round, reads_contents };
         Self { name, primary, lineage: Lineage::new(lineage), address, evidence }
     }
 }
 
 impl From<Verdict> for wire::Verdict {
-    fn from(Verdict { resource, server, standing }: Verdict) -> Self {
+    fn from(Verdict { resource, server, standing, lost_commits }: Verdict) -> Self {
         let (refusal, round) = match standing {
             Standing::Primary => (String::new(), None),
             Standing::Undecided(round) => (String::new(), Some(round)),
             Standing::Refused(why) => (why, None),
         };
-        Self { resource, server, refusal, round }
+        Self { resource, server, refusal, round, lost_commits }
     }
 }
 
 impl From<wire::Verdict> for Verdict {
-    fn from(wire::Verdict { resource, server, refusal, round }: wire::Verdict) -> Self {
+    fn from(wire::Verdict { resource, server, refusal, round, lost_commits }: wire::Verdict) -> Self {
         let standing = match round {
             Some(round) => Standing::Undecided(round),
             None if refusal.is_empty() => Standing::Primary,
             None => Standing::Refused(refusal),
         };
-        Self { resource, server, standing }
+        Self { resource, server, standing, lost_commits }
+    }
+}
+
+impl From<Contents> for wire::Contents {
+    fn from(Contents { resource, server, machine, progress, branches }: Contents) -> Self {
+        let key =
+            |(xid, id): (crate::Xid, BranchId)| wire::BranchKey { xid: xid.to_string(), id: id.as_u64() };
+        Self { resource, server, machine, progress, branches: branches.into_iter().map(key).collect() }
+    }
+}
+
+impl From<wire::Contents> for Contents {
+    fn from(wire::Contents { resource, server, machine, progress, branches }: wire::Contents) -> Self {
+        let key = |key: wire::BranchKey| Some((key.xid.parse().ok()?, BranchId::new(key.id)));
+        Self { resource, server, machine, progress, branches: branches.into_iter().filter_map(key).collect() }
     }
 }

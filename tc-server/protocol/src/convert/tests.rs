@@ -22,6 +22,7 @@ fn keys() -> impl Strategy<Value = Vec<LockKey>> {
 fn resource() -> impl Strategy<Value = Resource> {
     (".*", ".*", any::<u64>(), ".*").prop_map(|(name, primary, lineage, address)| Resource {
         evidence: crate::primaries::Evidence {
+            reads_contents: true,
             history: vec![primary.clone()],
             unusable: lineage % 2 == 0,
             round: lineage,

@@ -38,6 +38,7 @@ pub(in crate::leader) struct Job {
     pub phase: Phase,
     pub last: Option<SessionId>,
     pub due: Option<Instant>,
+    pub created: Instant,
     /// Why it was postponed, for `atone tx show`.
     pub why: String,
     backoff: Duration,
@@ -150,7 +151,18 @@ impl Jobs {
             // Random, so that no later leader reuses it: a late report must not match another task.
             let id = TaskId(self.rng.random());
             let (phase, backoff, why) = (Phase::Queued, BACKOFF, String::new());
-            let job = Job { id, kind, target, phase, last: None, due: None, why, backoff, place: None };
+            let job = Job {
+                id,
+                created: Instant::now(),
+                kind,
+                target,
+                phase,
+                last: None,
+                due: None,
+                why,
+                backoff,
+                place: None,
+            };
             self.table.insert((xid, branch), job);
             self.ids.insert(id, (xid, branch));
             self.requeue((xid, branch));

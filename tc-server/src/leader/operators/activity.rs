@@ -165,11 +165,12 @@ impl Leader {
         Sample { at: self.now(), totals, active, locks, waiters, waits: self.activity().ended_waits() }
     }
 
-    /// Takes samples, and logs origins and delivery problems, forever.
+    /// Takes samples, and logs origins and problems, forever.
     pub async fn observe(&self) {
-        let mut problems = BTreeSet::new();
+        let (mut deliveries, mut problems) = (BTreeSet::new(), BTreeSet::new());
         loop {
-            self.log_delivery_problems(&mut problems);
+            self.log_delivery_problems(&mut deliveries);
+            self.log_problems(&mut problems);
             let sample = self.sample();
             self.activity().add_sample(sample);
             let entries = self.read_origins(|state, origins| origins.to_log(state, sample.at));

@@ -6,7 +6,7 @@
 
 use super::SessionId;
 use crate::state::Primary;
-use atone_protocol::primaries::Standing;
+use atone_protocol::primaries::{Contents, Standing};
 use atone_protocol::{Lineage, Resource};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,6 +35,9 @@ pub(in crate::leader) struct View {
     follows_primary: bool,
     /// The address led to a copy before, which may only have restarted.
     follows_copy: bool,
+    reads_contents: bool,
+    /// What the server had during the current round.
+    contents: Option<Contents>,
 }
 
 pub(in crate::leader) struct Succession {
@@ -50,6 +53,8 @@ pub(in crate::leader) struct Succession {
     contested: Option<Instant>,
     /// A proxy has reported the primary to this leader.
     reported: bool,
+    /// The server that an operator has chosen.
+    pub chosen: String,
 }
 
 impl Succession {
@@ -65,6 +70,7 @@ impl Succession {
             round,
             contested: None,
             reported: false,
+            chosen: String::new(),
         }
     }
 
@@ -86,6 +92,8 @@ impl Succession {
             answered: false,
             follows_primary,
             follows_copy,
+            reads_contents: evidence.reads_contents,
+            contents: None,
         };
         if follows_primary || self.is_candidate(&view) {
             self.start_round();
@@ -130,16 +138,47 @@ impl Succession {
             ));
         }
         view.follows_primary = view.server != self.primary.server;
-        let server = view.server.clone();
+        self.chosen.clone_from(&view.server);
         self.decide();
-        Ok(server)
+        Ok(self.chosen.clone())
+    }
+
+    pub fn report_contents(&mut self, id: SessionId, contents: Contents) {
+        let is_wanted = !self.is_settled();
+        if let Some(view) = self.views.get_mut(&id).filter(|view| is_wanted && view.server == contents.server)
+        {
+            view.contents = Some(contents);
+        }
+    }
+
+    /// What the successor has kept. `Err`: a proxy has yet to read it. `Ok(None)`: only older proxies reach it.
+    pub fn contents(&self) -> Result<Option<&Contents>, ()> {
+        let views = || self.views.values().filter(|view| view.server == self.primary.server);
+        let mut reports = views().filter_map(|view| view.contents.as_ref());
+        match reports.find(|contents| contents.server == self.primary.server) {
+            None if views().all(|view| view.reads_contents) => Err(()),
+            contents => Ok(contents),
+        }
+    }
+
+    /// Takes a succession back before it is logged. The successor counts as a copy.
+    pub fn refuse_successor(&mut self) {
+        let copy = std::mem::replace(&mut self.primary, self.logged.clone()).server;
+        tracing::error!(
+            resource = self.name,
+            server = copy,
+            "a former primary lacks its successor's commits, and is refused"
+        );
+        self.views.values_mut().filter(|view| view.server == copy).for_each(|view| view.follows_copy = true);
+        self.primary.copies.push(copy);
+        self.primary.copies.drain(..self.primary.copies.len().saturating_sub(MAX_KEPT));
     }
 
     /// A running round starts again, because a probe that is under way may predate the news.
     fn start_round(&mut self) {
         self.contested.get_or_insert_with(Instant::now);
         self.round = self.round.wrapping_add(1);
-        self.views.values_mut().for_each(|view| view.answered = false);
+        self.views.values_mut().for_each(|view| (view.answered, view.contents) = (false, None));
     }
 
     fn is_candidate(&self, view: &View) -> bool {

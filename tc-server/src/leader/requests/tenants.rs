@@ -130,6 +130,7 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
         | FromProxy::Release(_)
         | FromProxy::Sessions(..)
         | FromProxy::Coverage(_)
+        | FromProxy::Contents(_)
         | FromProxy::Outbox(_)
         | FromProxy::Primary(_)
         | FromProxy::Report { .. } => None,

@@ -38,7 +38,7 @@ impl Proxy {
             name,
             primary,
             lineage,
-            evidence: Evidence { history, unusable: false, round },
+            evidence: Evidence { history, round, ..Evidence::default() },
         }
     }
 

@@ -1,0 +1,104 @@
+//! The handlers for databases that have lost commits.
+
+use super::access::Principal;
+use super::audit::{audited, event};
+use super::show::Now;
+use super::transactions::{JsonResult, body};
+use super::{ApiError, SharedAdmin};
+use crate::api;
+use crate::leader::LeaderRef;
+use crate::state::{BranchCopy, Entry, Loss, LostTransaction};
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::{Path, State as Shared};
+use axum::http::StatusCode;
+use std::sync::Arc;
+
+fn summary(number: u64, loss: &Loss, now: Now) -> api::Loss {
+    api::Loss {
+        loss: number,
+        resource: loss.resource.clone(),
+        server: loss.server.clone(),
+        since: now.time(loss.since),
+        noticed_at: now.time(loss.noticed_at),
+        incomplete: loss.is_incomplete,
+        lost_count: loss.transactions.len(),
+        returned_count: loss.returned.len(),
+        acknowledged_by: loss.acknowledged_by.clone(),
+    }
+}
+
+fn find(leader: &LeaderRef, number: &str) -> Result<(u64, Arc<Loss>), ApiError> {
+    let found =
+        |number| Some((number, leader.node().read(|state| state.losses().all.get(&number).cloned())?));
+    let missing = || ApiError::new(StatusCode::NOT_FOUND, "no such loss; atone lost list shows them");
+    number.parse().ok().and_then(found).ok_or_else(missing)
+}
+
+pub(super) async fn list(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::Losses> {
+    let leader = admin.leader()?;
+    let (all, now) = (leader.node().read(|state| state.losses().all.clone()), Now::of(&leader));
+    Ok(Json(api::Losses {
+        losses: all.iter().rev().map(|(number, loss)| summary(*number, loss, now)).collect(),
+    }))
+}
+
+pub(super) async fn show(
+    Shared(admin): Shared<SharedAdmin>,
+    Path(number): Path<String>,
+) -> JsonResult<api::LossDetails> {
+    let leader = admin.leader()?;
+    let ((number, loss), now) = (find(&leader, &number)?, Now::of(&leader));
+    let lost = |one: &LostTransaction| {
+        let branch = |copy: &BranchCopy| api::LostBranch {
+            branch: copy.id.to_string(),
+            resource: copy.resource.clone(),
+            kind: copy.kind.clone(),
+            lost: copy.is_lost,
+            keys: copy.keys,
+            statements: leader.read_origins(|state, origins| {
+                let branch = state.transaction(one.xid).and_then(|tx| tx.branch(copy.id));
+                let origin = branch.and_then(|branch| origins.of(one.xid).origin(copy.id, branch));
+                origin.map(|origin| origin.statements.clone()).unwrap_or_default()
+            }),
+        };
+        api::LostTransaction {
+            xid: one.xid.to_string(),
+            name: one.name.clone(),
+            committed_at: now.time(one.committed_at),
+            branches: one.branches.iter().map(branch).collect(),
+        }
+    };
+    let returned = loss.returned.iter().map(|(xid, is_reopened)| {
+        let status = leader
+            .node()
+            .read(|state| state.status(*xid))
+            .map_or("rolled_back", |(status, _)| status.as_str());
+        api::ReturnedTransaction {
+            xid: xid.to_string(),
+            status: if *is_reopened { status } else { "orphan" }.to_owned(),
+        }
+    });
+    Ok(Json(api::LossDetails {
+        summary: summary(number, &loss, now),
+        lost: loss.transactions.iter().map(lost).collect(),
+        returned: returned.collect(),
+    }))
+}
+
+pub(super) async fn acknowledge(
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
+    Path(text): Path<String>,
+    bytes: Bytes,
+) -> JsonResult<api::Loss> {
+    let (leader, api::DecideBody { by, reason }) = (admin.leader()?, body(&bytes)?);
+    let (number, _) = find(&leader, &text)?;
+    let event = event(&format!("acknowledge loss {number}"), String::new(), (&by, &reason), &principal)?;
+    let act = async {
+        let logged = leader.proposer().propose(Entry::AcknowledgeLoss(number, principal.who(&by))).await;
+        logged.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why.to_string()))?;
+        Ok(summary(number, &find(&leader, &text)?.1, Now::of(&leader)))
+    };
+    Ok(Json(audited(&admin.audit, event, act, |_| "acknowledged".to_owned()).await?))
+}

@@ -1,0 +1,77 @@
+//! Databases that have gone back in time.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The losses, newest first.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Losses {
+    pub losses: Vec<Loss>,
+}
+
+/// A new primary that lacked commits.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Loss {
+    /// Its number.
+    pub loss: u64,
+    pub resource: String,
+    /// The new primary's identity.
+    pub server: String,
+    /// It has every global transaction that had committed by then.
+    pub since: String,
+    pub noticed_at: String,
+    /// The loss is older than what was retained, so further transactions are affected.
+    pub incomplete: bool,
+    pub lost_count: usize,
+    pub returned_count: usize,
+    /// Null until an operator acknowledges it.
+    pub acknowledged_by: Option<String>,
+}
+
+/// A loss with its transactions.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct LossDetails {
+    #[serde(flatten)]
+    pub summary: Loss,
+    /// The committed transactions that have lost a branch.
+    pub lost: Vec<LostTransaction>,
+    /// The rolled-back transactions whose changes came back.
+    pub returned: Vec<ReturnedTransaction>,
+}
+
+/// A committed transaction that is half-done.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct LostTransaction {
+    pub xid: String,
+    pub name: String,
+    pub committed_at: String,
+    pub branches: Vec<LostBranch>,
+}
+
+/// One of its branches, on any database.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct LostBranch {
+    pub branch: String,
+    pub resource: String,
+    pub kind: String,
+    /// The new primary lacks it. For messages: it may.
+    pub lost: bool,
+    /// The number of its locks.
+    pub keys: u64,
+    /// Its first writes without their literals, while the leader still has them.
+    pub statements: Vec<String>,
+}
+
+/// A rolled-back transaction whose changes came back.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ReturnedTransaction {
+    pub xid: String,
+    /// `rolled_back` once it is undone again, `rolling_back`, `blocked`, or `orphan` if `atone orphans` must undo it.
+    pub status: String,
+}

@@ -1,0 +1,117 @@
+//! What needs an operator's attention, besides blocked rollbacks and deliveries.
+
+use crate::api::Problem;
+use crate::leader::Leader;
+use atone_protocol::{BranchId, TaskKind, Xid};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A commit or rollback is stalled once it has waited this long.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+/// The most stalled transactions that are listed.
+const MAX_STALLED: usize = 20;
+
+/// The kind, database and transaction of each problem that is in the log.
+pub(in crate::leader) type Logged = BTreeSet<(String, Option<String>, Option<String>)>;
+
+impl Leader {
+    /// All current problems.
+    pub fn problems(&self) -> Vec<Problem> {
+        self.losses().into_iter().chain(self.stalled()).chain(self.clock_problem()).collect()
+    }
+
+    /// Logs the problems that have begun since the last call.
+    pub(in crate::leader) fn log_problems(&self, logged: &mut Logged) {
+        let before = std::mem::take(logged);
+        for Problem { kind, resource, xid, message } in self.problems() {
+            let key = (kind, resource, xid);
+            if !before.contains(&key) {
+                tracing::warn!(kind = key.0, resource = key.1, xid = key.2, "{message}");
+            }
+            logged.insert(key);
+        }
+    }
+
+    fn losses(&self) -> Vec<Problem> {
+        self.node.read(|state| {
+            let problems = state.open_losses().map(|(number, loss)| Problem {
+                kind: "lost_commits".to_owned(),
+                resource: Some(loss.resource.clone()),
+                xid: None,
+                message: format!(
+                    "'{}' went back in time: {}{} committed transactions have lost a branch, and {} rolled-back ones came \
+                     back; run: atone lost show {number}",
+                    loss.resource,
+                    if loss.is_incomplete { "at least " } else { "" },
+                    loss.transactions.len(),
+                    loss.returned.len()
+                ),
+            });
+            problems.collect()
+        })
+    }
+
+    /// One problem for each transaction, oldest first.
+    fn stalled(&self) -> Vec<Problem> {
+        let (jobs, committing): (Vec<_>, Vec<_>) = {
+            let memory = self.memory();
+            // Nobody waits for the deletion of an undo record.
+            let jobs = memory.jobs.table.iter().filter(|(_, job)| job.kind != TaskKind::Forget);
+            let jobs =
+                jobs.map(|(key, job)| (*key, job.created.elapsed())).filter(|(_, age)| *age >= STALLED_AFTER);
+            (jobs.take(MAX_STALLED).collect(), memory.proxies.in_phase_one().collect())
+        };
+        let explain = |((xid, id), age): ((Xid, BranchId), Duration)| {
+            (
+                xid,
+                id,
+                age,
+                self.delay_reason(xid, id).unwrap_or_else(|| "its proxy has not reported yet".to_owned()),
+            )
+        };
+        let (jobs, now) = (Vec::from_iter(jobs.into_iter().map(explain)), self.now());
+        self.read_origins(|state, origins| {
+            let in_commit = committing.into_iter().filter_map(|(xid, id)| {
+                let branch = state.transaction(xid)?.branch(id)?;
+                let age = Duration::from_millis(now.saturating_sub(branch.registered_at));
+                let session = origins
+                    .of(xid)
+                    .origin(id, branch)
+                    .map(|origin| format!("connection {}", origin.connection));
+                let session = session.unwrap_or_else(|| "its session".to_owned());
+                let why = format!(
+                    "{session} is still in COMMIT; the database may be waiting for a synchronous standby"
+                );
+                (age >= STALLED_AFTER).then_some((xid, id, age, why))
+            });
+            let mut found = BTreeMap::new();
+            for (xid, id, age, why) in in_commit.chain(jobs) {
+                let Some((tx, branch)) = state.transaction(xid).and_then(|tx| Some((tx, tx.branch(id)?)))
+                else {
+                    continue;
+                };
+                let (status, resource) = (tx.status().as_str(), &branch.resource);
+                let message =
+                    format!("{xid} ({status}) has waited {} s on '{resource}': {why}", age.as_secs());
+                let (resource, named) = (Some(resource.clone()), Some(xid.to_string()));
+                found.entry(xid).or_insert(Problem {
+                    kind: "stalled".to_owned(),
+                    resource,
+                    xid: named,
+                    message,
+                });
+            }
+            found.into_values().take(MAX_STALLED).collect()
+        })
+    }
+
+    fn clock_problem(&self) -> Option<Problem> {
+        let skew = Some(self.clock_skew()).filter(|skew| *skew != 0)?;
+        let message = format!(
+            "the wall clock of the leader's host is {} s {} the cluster's clock; transactions are not affected. Check NTP",
+            skew.unsigned_abs() / 1000,
+            if skew > 0 { "behind" } else { "ahead of" }
+        );
+        Some(Problem { kind: "clock_skew".to_owned(), message, ..Problem::default() })
+    }
+}

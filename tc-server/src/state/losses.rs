@@ -1,0 +1,253 @@
+//! Databases that go back in time, by an asynchronous failover or a restore.
+//!
+//! Before a proxy deletes undo records, it writes the cluster's time into `atone.progress`. A server keeps a prefix of its
+//! commits, so it has every branch whose transaction had committed by the time that it finds there. Each later branch still has
+//! its undo record, or it is lost.
+
+use super::{BranchStatus, Decision, Effects, EventKind, Kind, Millis, Reply, State, Transaction};
+use atone_protocol::primaries::Contents;
+use atone_protocol::{BranchId, Lineage, TxStatus, Xid};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The first format with losses.
+pub const LOSSES_FORMAT: u8 = 7;
+/// The most former primaries of a database, and the most acknowledged losses, that are kept.
+const MAX_KEPT: usize = 16;
+
+/// All that concerns lost commits.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Losses {
+    /// By their number, from 1.
+    pub all: BTreeMap<u64, Arc<Loss>>,
+    /// By resource name.
+    databases: BTreeMap<String, History>,
+    /// The rolled-back transactions that are being undone again.
+    repairs: BTreeSet<Xid>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct History {
+    /// Each former primary on another machine than its successor, and when it was replaced.
+    former: Vec<(String, Millis)>,
+    /// The last commit with a branch here that is no longer retained.
+    forgotten: Millis,
+}
+
+/// What a new primary lacked.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Loss {
+    /// The database.
+    pub resource: String,
+    /// The new primary.
+    pub server: String,
+    /// It has all that had committed by then.
+    pub since: Millis,
+    /// When it became the primary.
+    pub noticed_at: Millis,
+    /// Commits after `since` were no longer retained, so the list lacks them.
+    pub is_incomplete: bool,
+    /// The committed transactions that have lost a branch.
+    pub transactions: Vec<LostTransaction>,
+    /// The rolled-back transactions whose changes came back, each with whether it could be undone again.
+    pub returned: BTreeMap<Xid, bool>,
+    /// The operator who has acknowledged it.
+    pub acknowledged_by: Option<String>,
+}
+
+/// A committed transaction that is half-done. It is a copy, because a loss outlasts the retention.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct LostTransaction {
+    /// Its id.
+    pub xid: Xid,
+    /// Its name.
+    pub name: String,
+    /// The time of its decision.
+    pub committed_at: Millis,
+    /// All its branches.
+    pub branches: Vec<BranchCopy>,
+}
+
+/// A branch of a [`LostTransaction`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct BranchCopy {
+    /// Its id.
+    pub id: BranchId,
+    /// Its database or target.
+    pub resource: String,
+    /// Its kind, as operators see it.
+    pub kind: String,
+    /// The number of its locks.
+    pub keys: u64,
+    /// Whether the new primary lacks it.
+    pub is_lost: bool,
+}
+
+fn committed_at(tx: &Transaction) -> Option<Millis> {
+    let commit = || tx.timeline.iter().find(|event| event.kind == EventKind::Commit).map(|event| event.at);
+    // A full timeline has no room for the event.
+    (tx.decision == Some(Decision::Commit)).then(|| commit().or(tx.finished_at).unwrap_or(tx.deadline_at))
+}
+
+impl State {
+    /// The losses.
+    pub fn losses(&self) -> &Losses {
+        &self.losses
+    }
+
+    /// Completes a state that was read from a snapshot.
+    pub fn add_losses(&mut self, losses: Losses) {
+        self.losses = losses;
+    }
+
+    /// The losses that no operator has acknowledged, with their numbers.
+    pub fn open_losses(&self) -> impl Iterator<Item = (u64, &Loss)> {
+        let all = self.losses.all.iter().map(|(number, loss)| (*number, loss.as_ref()));
+        all.filter(|(_, loss)| loss.acknowledged_by.is_none())
+    }
+
+    /// Whether changes that came back are being undone there. Their keys are not known, so all writers must wait.
+    pub fn is_repairing(&self, resource: &str) -> bool {
+        let repairs = self.losses.repairs.iter().filter_map(|xid| self.transaction(*xid));
+        repairs
+            .filter(|tx| !tx.is_blocked())
+            .flat_map(Transaction::registered)
+            .any(|(_, one)| one.resource == resource)
+    }
+
+    /// Whether this is a former primary that has come back without any commit of its successor.
+    pub fn is_stale_primary(&self, lineage: Option<Lineage>, contents: &Contents) -> bool {
+        let former = self.losses.databases.get(&contents.resource).into_iter().flat_map(|one| &one.former);
+        let replaced = former.rev().find(|(server, _)| server.starts_with(&contents.machine));
+        replaced.zip(contents.progress).is_some_and(|((_, at), progress)| progress < *at) && {
+            let loss = self.compare(lineage, contents);
+            loss.is_incomplete || !loss.transactions.is_empty()
+        }
+    }
+
+    /// The committed transactions that a server lacks, and that no earlier loss names.
+    fn compare(&self, lineage: Option<Lineage>, contents: &Contents) -> Loss {
+        let (resource, server) = (contents.resource.clone(), contents.server.clone());
+        let mut loss = Loss { resource, server, noticed_at: self.clock, ..Loss::default() };
+        let Some(since) = contents.progress else { return loss };
+        let earlier = || self.losses.all.values().filter(|one| one.resource == contents.resource);
+        // A loss covers everything up to its own time.
+        let covered =
+            earlier().filter(|one| one.since <= since).map(|one| one.noticed_at).fold(since, Millis::max);
+        let (kept, mut is_proven) = (BTreeSet::from_iter(&contents.branches), false);
+        for (xid, tx) in self.transactions() {
+            let Some(committed_at) = committed_at(tx).filter(|at| *at > covered) else { continue };
+            let mut branches = Vec::new();
+            for (id, branch) in tx.branches.iter().filter(|(_, one)| one.status != BranchStatus::Failed) {
+                let is_here = branch.resource == contents.resource
+                    && branch.lineage.is_none_or(|own| Some(own) == lineage);
+                let has_record = matches!(branch.kind, Kind::At | Kind::Xa);
+                // Messages leave no trace, so they count as lost if anything else is.
+                let is_lost =
+                    is_here && (has_record && !kept.contains(&(xid, *id)) || branch.kind == Kind::Messages);
+                is_proven |= is_lost && has_record;
+                let (resource, kind) = (branch.resource.clone(), branch.kind.as_str().to_owned());
+                branches.push(BranchCopy {
+                    id: *id,
+                    resource,
+                    kind,
+                    keys: branch.registered_keys as u64,
+                    is_lost,
+                });
+            }
+            if branches.iter().any(|branch| branch.is_lost) {
+                loss.transactions.push(LostTransaction {
+                    xid,
+                    name: tx.name.clone(),
+                    committed_at,
+                    branches,
+                });
+            }
+        }
+        loss.is_incomplete =
+            self.losses.databases.get(&loss.resource).is_some_and(|one| one.forgotten > covered);
+        if !is_proven && !loss.is_incomplete {
+            loss.transactions.clear();
+        }
+        Loss { since, ..loss }
+    }
+
+    /// Records what a database's next primary lacks, and repeats the phase two that it has lost.
+    pub(super) fn succeed(
+        &mut self,
+        lineage: Option<Lineage>,
+        contents: &Contents,
+        effects: &mut Effects,
+    ) -> Reply {
+        let primary = self.topology.primaries.get(&(contents.resource.clone(), lineage));
+        let Some(old) = primary.map(|one| one.server.clone()).filter(|old| *old != contents.server) else {
+            return Reply::Done;
+        };
+        let mut loss = self.compare(lineage, contents);
+        for (xid, branch) in &contents.branches {
+            let was_undone = match self.transaction(*xid) {
+                Some(tx) if tx.branch(*branch).is_none_or(|one| one.status != BranchStatus::Done) => continue,
+                Some(tx) => tx.decision != Some(Decision::Commit),
+                None => self.status(*xid).is_some_and(|(status, _)| status == TxStatus::RolledBack),
+            };
+            let is_reopened = self.reopen(*xid, *branch, effects);
+            if was_undone {
+                *loss.returned.entry(*xid).or_insert(true) &= is_reopened;
+                self.losses.repairs.extend(is_reopened.then_some(*xid));
+            }
+        }
+        let former = &mut self.losses.databases.entry(loss.resource.clone()).or_default().former;
+        former.retain(|(server, _)| !server.starts_with(&contents.machine));
+        former.extend((!old.starts_with(&contents.machine)).then_some((old, self.clock)));
+        former.drain(..former.len().saturating_sub(MAX_KEPT));
+        if loss.is_incomplete || !loss.transactions.is_empty() || !loss.returned.is_empty() {
+            let number = self.losses.all.keys().next_back().map_or(1, |last| last + 1);
+            self.losses.all.insert(number, Arc::new(loss));
+        }
+        Reply::Done
+    }
+
+    /// Makes a finished branch wait for its phase two again. False if that is not possible.
+    fn reopen(&mut self, xid: Xid, id: BranchId, effects: &mut Effects) -> bool {
+        let Some(tx) = self.transactions.get_mut(&xid).map(Arc::make_mut) else { return false };
+        let is_committed = tx.decision == Some(Decision::Commit);
+        let Some(branch) = tx.branches.get_mut(&id) else { return false };
+        if !is_committed && branch.kind == Kind::At && branch.undo_key.is_none() {
+            return false;
+        }
+        branch.status = BranchStatus::Registered;
+        tx.record_event(self.clock, EventKind::Retry, Some(id), "its database has gone back in time");
+        if tx.finished_at.take().is_some() {
+            self.expiries.retain(|(_, other)| *other != xid);
+        }
+        self.unfinished.insert(xid);
+        effects.moved.push(xid);
+        true
+    }
+
+    pub(super) fn acknowledge_loss(&mut self, number: u64, by: String) -> Reply {
+        let Some(loss) = self.losses.all.get_mut(&number) else {
+            return super::apply::invalid("no such loss");
+        };
+        Arc::make_mut(loss).acknowledged_by.get_or_insert(by);
+        let acknowledged = self.losses.all.iter().rev().filter(|(_, loss)| loss.acknowledged_by.is_some());
+        if let Some(oldest) = acknowledged.map(|(number, _)| *number).nth(MAX_KEPT) {
+            self.losses.all.remove(&oldest);
+        }
+        Reply::Done
+    }
+
+    /// Called when a transaction's retention ends.
+    pub(super) fn forget_commit(&mut self, xid: Xid, tx: &Transaction) {
+        self.losses.repairs.remove(&xid);
+        let Some(at) = committed_at(tx).filter(|_| self.format >= LOSSES_FORMAT) else { return };
+        let has_record = |branch: &&super::Branch| {
+            matches!(branch.kind, Kind::At | Kind::Xa) && branch.status == BranchStatus::Done
+        };
+        for branch in tx.branches.values().map(AsRef::as_ref).filter(has_record) {
+            let history = self.losses.databases.entry(branch.resource.clone()).or_default();
+            history.forgotten = history.forgotten.max(at);
+        }
+    }
+}
