@@ -43,12 +43,15 @@ struct Rendered {
 pub struct ControlResults(Vec<Rendered>);
 
 /// Sends one value as a result set, in text or binary format.
+///
+/// `has_joined`: the reply says that a local transaction is open, even if the server has none yet. A driver that trusts the flag
+/// would otherwise skip its ROLLBACK after an error, and leave an aborted transaction in its pool.
 pub async fn send_control_result(
     link: &mut Link,
     control_results: &mut ControlResults,
     value: Option<&str>,
     column: &str,
-    binary: bool,
+    (binary, has_joined): (bool, bool),
 ) -> Result<(), End> {
     let query = || {
         let value = value.map_or("NULL".to_owned(), |value| format!("'{value}'"));
@@ -58,7 +61,7 @@ pub async fn send_control_result(
     let is_plain =
         link.server.tracked.is_quiet() && !link.state.is_tracked() && link.state.unverified_error().is_none();
     let settings = link.settings.current().cloned().filter(|known| is_plain && known.unreadable.is_none());
-    if settings.is_none() && !binary {
+    if settings.is_none() && !binary && !has_joined {
         return link.relay(&Command::new(link.server.query_payload(&query()))).await.map(drop);
     }
     let shape =
@@ -74,6 +77,10 @@ pub async fn send_control_result(
         }
         None => render(link, control_results, &query(), shape, settings).await?,
     };
+    // The flags have the same place in an EOF packet and in the OK packet that replaces it.
+    if let (true, Some([0xfe, _, _, flags, ..])) = (has_joined, packets.last_mut().map(Vec::as_mut_slice)) {
+        *flags |= crate::wire::mysql::capability::IN_TRANS as u8;
+    }
     if let (true, [.., row, end]) = (binary, &mut packets[..])
         && end.first() != Some(&ERROR)
     {

@@ -31,7 +31,14 @@ impl Session {
             }
             Ok(result) => {
                 let (value, column, binary) = (result.as_deref(), control.column_name(), !command.is_query());
-                send_control_result(&mut self.link, &mut self.control_results, value, column, binary).await
+                send_control_result(
+                    &mut self.link,
+                    &mut self.control_results,
+                    value,
+                    column,
+                    (binary, control.function == Function::JoinLocal),
+                )
+                .await
             }
         }
     }
