@@ -129,8 +129,12 @@ final class StatementHandler implements InvocationHandler {
     target = (Statement) creation.tagged(xid).on(connection.target);
     tag = xid;
     if (xid != null) {
-      // No later transaction has this text.
-      target.setPoolable(false);
+      try {
+        // No later transaction has this text.
+        target.setPoolable(false);
+      } catch (SQLException unsupported) {
+        // It is only a hint, which Druid rejects.
+      }
     }
   }
 }
