@@ -27,7 +27,7 @@ async fn health_names_leader_and_proxies() {
         "protocol": atone_protocol::VERSION, "tasks": 0 }]);
     assert_eq!(code, 200);
     let expected = json!({ "status": "ready", "node_id": 1, "leader": 1, "proxies": proxies, "blocked": 0,
-        "blocked_rollbacks": [], "refused_servers": [], "delivery_problems": [] });
+        "blocked_rollbacks": [], "refused_servers": [], "delivery_problems": [], "problems": [] });
     assert_eq!(page, expected);
     running.stop().await;
 }

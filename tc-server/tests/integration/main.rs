@@ -12,6 +12,7 @@ mod in_doubt;
 mod lineages;
 mod lock_waits;
 mod long_sagas;
+mod losses;
 mod phases;
 mod process;
 mod read_checks;

@@ -2,7 +2,7 @@
 //! answered from the log, every leader does.
 
 use crate::database::brief;
-use crate::environment::Env;
+use crate::environment::{Env, MAX_START_SKEW_MS};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::{Refusal, Xid};
 use atone_tc_server::parts::LeaderRef;
@@ -34,6 +34,9 @@ impl Begins {
 
     /// Checks an answer that a proxy has received.
     pub fn observe(&self, request: &Request, answer: &Answer, leader: &LeaderRef) {
+        if leader.now() > self.env.time() + MAX_START_SKEW_MS.unsigned_abs() + CLOCK_JUMP_MS {
+            self.env.violate(|| "the cluster's clock has followed a step of a wall clock".to_owned());
+        }
         let xid = match (request, answer) {
             (Request::PipelinedBegin { xid, .. }, Answer::Accepted) => return self.accepted(*xid, leader),
             (Request::PipelinedBegin { xid, .. } | Request::Begin { xid, .. }, Answer::Done) => {

@@ -67,6 +67,8 @@ pub enum Bug {
     OpenBranchForgotten,
     /// A client gets the error of a failed write before the coordinator has logged it.
     ErrorBeforeLogged,
+    /// The cluster's clock follows each step of a wall clock.
+    ClockFollowsStep,
     /// The proxy of a copy claims that its address led to the primary before.
     CopyClaimsSuccession,
     /// The undo of a counter update writes its before image back.
@@ -155,6 +157,7 @@ pub const BUGS: &[(&str, Bug)] = &[
     ("reply_before_open", Bug::ReplyBeforeOpen),
     ("open_branch_forgotten", Bug::OpenBranchForgotten),
     ("error_before_logged", Bug::ErrorBeforeLogged),
+    ("clock_follows_step", Bug::ClockFollowsStep),
     ("copy_claims_succession", Bug::CopyClaimsSuccession),
     ("counter_restores_image", Bug::CounterRestoresImage),
     ("counter_unmarked", Bug::CounterUnmarked),

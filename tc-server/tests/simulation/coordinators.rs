@@ -2,7 +2,7 @@
 
 use crate::checker::Checker;
 use crate::disk::{SimulatedDisk, cut, reboot};
-use crate::environment::{EPOCH, Env, Place, while_alive};
+use crate::environment::{Env, MAX_START_SKEW_MS, Place, while_alive};
 use crate::targets::{self, Targets};
 use atone_tc_server::Config;
 use atone_tc_server::parts::{
@@ -124,9 +124,15 @@ impl Coordinators {
         disk: Arc<SimulatedDisk>,
     ) -> Environment {
         let (env, skew) = (Arc::clone(&self.env), Arc::clone(&self.nodes[node].skew));
+        let has_started = std::sync::atomic::AtomicBool::new(false);
         let clock = Clock::by(move || {
-            let now = EPOCH + env.age().as_millis() as u64;
-            now.saturating_add_signed(skew.load(Ordering::Relaxed))
+            let skew = skew.load(Ordering::Relaxed);
+            match has_started.swap(true, Ordering::Relaxed) {
+                true => env.time().saturating_add_signed(skew),
+                // Monotonic time from this start never limits the wall clock.
+                false if env.has(crate::bugs::Bug::ClockFollowsStep) => u64::MAX,
+                false => env.time().saturating_add_signed(skew.clamp(-MAX_START_SKEW_MS, MAX_START_SKEW_MS)),
+            }
         });
         let (me, alive) = (Arc::downgrade(self), alive.clone());
         let peers = Peers::by(move |address: String, bytes: Vec<u8>| {

@@ -98,9 +98,14 @@ impl Env {
         Duration::from_millis(self.random(range))
     }
 
+    /// The true time in Unix milliseconds.
+    pub fn time(&self) -> u64 {
+        EPOCH + self.age().as_millis() as u64
+    }
+
     /// A new xid or message id.
     pub fn new_xid(&self) -> Xid {
-        Xid::new(EPOCH + self.age().as_millis() as u64, self.random(0..=u128::MAX)).with_strictness(false)
+        Xid::new(self.time(), self.random(0..=u128::MAX)).with_strictness(false)
     }
 
     /// Whether this bug is planted.
@@ -197,3 +202,6 @@ impl Env {
         (record.lines, record.hash.clone().finalize())
     }
 }
+
+/// How wrong a node's clock can be at its start. The models of proxies do not follow the cluster's time.
+pub const MAX_START_SKEW_MS: i64 = 20 * 60_000;

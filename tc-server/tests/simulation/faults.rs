@@ -97,7 +97,12 @@ async fn inject_one(scenario: &Arc<Scenario>, fault: u32) {
             running.disk.slow(false);
         }
         56..62 => {
-            let ahead = if env.with_percent(10) { 20 * 60_000 } else { env.random(-8_000..8_000) };
+            let ahead = match env.random(0..10) {
+                0 => crate::environment::MAX_START_SKEW_MS,
+                1..4 => 86_400_000,
+                4 => -86_400_000,
+                _ => env.random(-8_000..8_000),
+            };
             env.log(|| format!("the clock of node {} is {ahead} ms ahead", node + 1));
             scenario.coordinators.set_clock(node, ahead);
         }
