@@ -46,7 +46,7 @@ fn built_in_tree(from: &Path, build: impl FnOnce(&Path, &Path) -> Result<()>) ->
         sources(&root.join(client), &mut files)?;
     }
     files.sort();
-    let relative = |file: &Path| file.strip_prefix(&root).expect("it lies in the repository").to_owned();
+    let relative = |file: &Path| file.strip_prefix(root).expect("it lies in the repository").to_owned();
     for file in &files {
         (relative(file), std::fs::read(file).or_fail(file.display())?).hash(&mut hasher);
     }
