@@ -148,13 +148,7 @@ impl State {
                     is_here && (has_record && !kept.contains(&(xid, *id)) || branch.kind == Kind::Messages);
                 is_proven |= is_lost && has_record;
                 let (resource, kind) = (branch.resource.clone(), branch.kind.as_str().to_owned());
-                branches.push(BranchCopy {
-                    id: *id,
-                    resource,
-                    kind,
-                    keys: branch.registered_keys as u64,
-                    is_lost,
-                });
+                branches.push(BranchCopy { id: *id, resource, kind, keys: branch.registered_keys, is_lost });
             }
             if branches.iter().any(|branch| branch.is_lost) {
                 loss.transactions.push(LostTransaction {

@@ -101,11 +101,14 @@ fn next_message(kind: Kind, bytes: &[u8]) -> Option<(usize, Option<&[u8]>)> {
     Some((message.len(), message[5..].split(|byte| *byte == 0).nth(1).filter(|_| a == b'P')))
 }
 
+/// A request's path and xid.
+type Seen = (String, Option<String>);
+
 /// Two HTTP servers, of which a service may forward the xid only to the first.
 pub struct Peers {
     pub listed: String,
     pub other: String,
-    seen: Arc<Mutex<Vec<(String, Option<String>)>>>,
+    seen: Arc<Mutex<Vec<Seen>>>,
 }
 
 impl Peers {
@@ -137,7 +140,7 @@ impl Peers {
     }
 
     /// The paths and xids of the requests since the last call.
-    pub fn take(&self) -> Vec<(String, Option<String>)> {
+    pub fn take(&self) -> Vec<Seen> {
         std::mem::take(&mut self.seen.lock().unwrap())
     }
 }
