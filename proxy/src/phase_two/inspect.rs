@@ -55,10 +55,10 @@ async fn inspect_in(
     let mut current = vec![None; record.rows.len()];
     let mut known = Vec::with_capacity(record.tables.len());
     let mut declared = vec![DeclaredColumns::default(); record.tables.len()];
-    for at in 0..record.tables.len() {
+    for (at, declared) in declared.iter_mut().enumerate() {
         let read = match adapt_table(tx, &mut record, at, Dropped::Refuse).await? {
             Ok(entry) => {
-                declared[at] = backend.counters().for_undo(&entry);
+                *declared = backend.counters().for_undo(&entry);
                 rows_of(tx, &record, (at, &entry), &mut current).await?
             }
             Err(why) => Err(why),

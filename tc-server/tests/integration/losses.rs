@@ -42,7 +42,7 @@ fn history() -> Vec<Command> {
                 resource: "orders".into(),
                 lineage: None,
                 undo_key: UndoKey(std::array::from_fn(|_| 7)),
-                keys: [key].into_iter().map(Into::into).collect(),
+                keys: [key].into_iter().collect(),
                 shared: Default::default(),
             },
             if second == 4 {

@@ -63,7 +63,7 @@ pub async fn execute_global(
     let attempt = loop {
         let (opened_before, mut branch) = (tx.branch.is_some(), tx.take_branch());
         let ran = match &mut claim {
-            None => Some(capture_and_run(link, &mut branch, job).await),
+            None => Some(Box::pin(capture_and_run(link, &mut branch, job)).await),
             Some(claim) => Box::pin(claim.run(link, tx, &mut branch, job)).await.transpose(),
         };
         let attempt = match ran {
@@ -74,7 +74,7 @@ pub async fn execute_global(
                 }
                 Box::pin(run_uncaptured(link, tx, statement)).await.map(|()| Attempt::Answered)?
             }
-            Some(ran) => finish_write(link, tx, branch, ran, opened_before, autocommit).await?,
+            Some(ran) => Box::pin(finish_write(link, tx, branch, ran, opened_before, autocommit)).await?,
             None => Attempt::Repeat,
         };
         if attempt != Attempt::Repeat
