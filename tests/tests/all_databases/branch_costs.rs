@@ -24,7 +24,8 @@ async fn round_trips(counter: &RoundTripCounter, connection: usize, session: &mu
     for statement in BRANCH {
         if statement.contains(' ') {
             session.execute(&format!("/*atone_xid='{xid}'*/ {statement}")).await.unwrap();
-            commands += 2;
+            // The proxy answers MySQL's prepare of a text that it knows under another tag.
+            commands += if matches!(session, Session::Postgres(_)) { 2 } else { 1 };
         } else {
             run(session, statement).await;
             commands += 1;
@@ -80,7 +81,7 @@ async fn postgres_plans_a_tagged_write_once_and_reuses_its_statement() {
         for _ in 0..11 {
             tagged_write(session, "UPDATE t SET v = v + 1 WHERE id = $1").await;
         }
-        assert_eq!(run(session, "SELECT generic_plans + custom_plans FROM pg_prepared_statements WHERE statement LIKE 'UPDATE t%'").await, "10");
+        assert_eq!(run(session, "SELECT generic_plans + custom_plans FROM pg_prepared_statements WHERE ltrim(statement) LIKE 'UPDATE t%'").await, "10");
         // The planner evaluates an immutable function.
         run(session, "CREATE SEQUENCE plans; CREATE FUNCTION planned() RETURNS int IMMUTABLE LANGUAGE sql AS $$SELECT nextval('plans')$$").await;
         tagged_write(session, "UPDATE t SET v = planned() WHERE id = $1").await;

@@ -41,7 +41,8 @@ pub const BINARY: &[(&str, &str)] = &[
     ("a reset of the session", "P a SELECT 1\nE a\nreset\nE a\nP b SELECT 2\nE b\nuser app app-password $SCHEMA\nE b\nP c SELECT 3\nE c"),
     ("another schema", "P a SELECT COUNT(*) FROM t\nD information_schema\nE a\nP b SELECT COUNT(*) FROM t\nD $SCHEMA\nE a\nP b SELECT COUNT(*) FROM t\nE b"),
     ("empty and short commands", "x 17\nx 1700\nx 1a\nx 1c\nQ SELECT 1"),
-    ("counts inside statements", "P a SELECT id, ROW_COUNT() + 1 FROM t WHERE ROW_COUNT() = 1 AND id = LAST_INSERT_ID()\nP b INSERT INTO t (v) VALUES (?)\nE b 5\nE a\nE a\nQ BEGIN\nE b 6\nE a\nQ COMMIT"),
+    // MySQL evaluates a condition without columns, such as `ROW_COUNT() = 1`, once and for all when it prepares.
+    ("counts inside statements", "P a SELECT id, ROW_COUNT() + 1 FROM t WHERE ROW_COUNT() = SIGN(id) AND id = LAST_INSERT_ID()\nP b INSERT INTO t (v) VALUES (?)\nE b 5\nE a\nE a\nQ BEGIN\nE b 6\nE a\nQ COMMIT"),
     ("many statements", "P a SELECT 1\nP b SELECT 2\nP c SELECT 3\nP d SELECT ?\nE d 4\nE c\nE b\nE a\nC b\nP e SELECT 5\nE e\nC a\nC c\nC d\nC e\nP f SELECT 6\nE f"),
     ("many rows", "P a WITH RECURSIVE n (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 1000) SELECT n, REPEAT('x', n % 50), NULL, n / 7 FROM n\nE a\nO a\nF a 400\nF a 400\nF a 400"),
     ("two sessions", "P a SELECT v FROM t WHERE id = 1\n2 P a UPDATE t SET v = ? WHERE id = 1\nE a\n2 E a 77\nE a\n2 C a\nE a"),

@@ -3,7 +3,7 @@
 use super::planning::reusable;
 use crate::postgres::{
     catalog::entry_of,
-    link::{ADDED_COLUMNS, Delivery, Link, OwnKey, OwnPortal, ReplyAction, Rewind, own_name},
+    link::{ADDED_COLUMNS, Delivery, Link, OwnKey, OwnPortal, ReplyAction, Rewind, is_own_name, own_name},
     planted,
     reserve::enlist_targets,
     results::{key_parts, queue_target, uncounted_target},
@@ -146,7 +146,9 @@ impl<'a> Plan<'a> {
             }
             return (QUERY.to_owned(), true);
         }
-        let is_one_off = bind.statement.is_empty() || !statement.carried().tags.is_empty();
+        // A shared statement, which has one of the proxy's names, is closed with its last handle.
+        let is_one_off =
+            bind.statement.is_empty() || is_own_name(&bind.statement) || !statement.carried().tags.is_empty();
         let reused = self
             .target
             .as_ref()

@@ -43,7 +43,7 @@ pub use columns::{ADDED_COLUMNS, unhex};
 pub use connector::connect;
 pub use end::{End, MALFORMED, Stop, invalid};
 pub use own_statements::OwnKey;
-pub use pipeline::{Pipeline, own_name};
+pub use pipeline::{Pipeline, is_own_name, own_name};
 use portals::Portals;
 pub use portals::{Delivery, OwnPortal};
 use postgres_protocol::message::frontend;

@@ -43,6 +43,10 @@ pub fn own_name() -> String {
     format!("atone {}", USED.fetch_add(1, Relaxed))
 }
 
+pub fn is_own_name(name: &[u8]) -> bool {
+    name.starts_with(b"atone ")
+}
+
 /// Unsent messages and expected replies.
 #[derive(Default)]
 pub struct Pipeline {
