@@ -9,7 +9,7 @@ pub mod drivers;
 pub mod examples;
 mod servers;
 
-pub use servers::{Installation, pgbouncer, release, server};
+pub use servers::{Installation, patroni, pgbouncer, release, server};
 
 use crate::{Context, Failure, Result};
 use std::fs::{self, File};

@@ -11,6 +11,7 @@ pub mod forwarder;
 mod logs;
 mod mysql;
 pub mod network;
+pub mod patroni;
 pub mod pgbouncer;
 mod pool;
 pub mod ports;

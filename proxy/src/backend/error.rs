@@ -70,6 +70,14 @@ pub enum Cause {
 }
 
 impl BackendError {
+    /// Fails if one server is wanted, and a connection has reached another.
+    pub(super) fn require_server(name: &str, wanted: Option<&str>, reached: &str) -> Result<(), Self> {
+        match wanted {
+            Some(wanted) if wanted != reached => Err(Self::ServerChanged(name.to_owned())),
+            Some(_) | None => Ok(()),
+        }
+    }
+
     pub(super) fn database(name: &str, source: impl Into<Cause>) -> Self {
         Self::Database { name: name.to_owned(), source: source.into() }
     }

@@ -124,6 +124,18 @@ pub fn pgbouncer() -> Result<PathBuf> {
     Ok(debian::unpack("pgbouncer", &packages)?.join("sbin/pgbouncer"))
 }
 
+/// Finds or installs Patroni and etcd. Returns their directory.
+pub fn patroni() -> Result<PathBuf> {
+    let bin = conda_forge("patroni", "ATONE_PATRONI_BIN", &["etcd", "python=3.12", "pip"])?;
+    let _lock = lock("patroni")?;
+    if !bin.join("patroni").is_file() {
+        step("installing Patroni");
+        let packages = ["patroni[etcd3]==4.1.6", "psycopg[binary]==3.3.11"];
+        run(Command::new(bin.join("python")).args(["-m", "pip", "install", "--quiet"]).args(packages))?;
+    }
+    Ok(bin)
+}
+
 /// The program directory that `variable` names, or else that of a conda environment in the cache.
 fn conda_forge(name: &str, variable: &str, packages: &[&str]) -> Result<PathBuf> {
     if let Some(bin) = env::var_os(variable) {

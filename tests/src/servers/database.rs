@@ -5,7 +5,7 @@ use super::process::Process;
 use super::temp_dir::TempDir;
 use super::{mysql, pool, ports, postgres};
 use crate::install::{self, Installation};
-use crate::{Result, tier};
+use crate::{Context, Result, tier};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -137,9 +137,10 @@ impl Launch {
         if self.kind.is_postgres() { postgres::spawn(self) } else { mysql::spawn(self) }
     }
 
-    /// Starts the server on a copy of this data directory.
-    fn start_from(self, data: &Path) -> Result<Server> {
+    /// Starts the server on a copy of this data directory, with these empty files added.
+    fn start_from(self, data: &Path, files: &[&str]) -> Result<Server> {
         copy(data, &self.data())?;
+        files.iter().try_for_each(|file| std::fs::write(self.data().join(file), "").or_fail(file))?;
         // This file holds MySQL's `server_uuid`. Each copy must generate its own.
         let _ = std::fs::remove_file(self.data().join("auto.cnf"));
         Ok(Server { process: self.spawn()?, launch: self })
@@ -159,7 +160,7 @@ impl Launch {
             };
             copy(&dir.join("data"), &cached.join("data"))
         })?;
-        self.start_from(&template.join("data"))
+        self.start_from(&template.join("data"), &[])
     }
 }
 
@@ -271,8 +272,15 @@ impl Database {
     /// Starts a second server on a copy of this server's data. This server restarts for the copy. Its later commits are
     /// missing from the copy, as they would be after a failover that loses them.
     pub fn fork(&mut self) -> Result<Self> {
+        self.fork_with(&[], &[])
+    }
+
+    /// Like [`Self::fork`]. The copy gets these options, and these empty files in its data directory.
+    pub fn fork_with(&mut self, options: &[&str], files: &[&str]) -> Result<Self> {
         self.stop()?;
-        let copy = self.server().launch.sibling()?.start_from(&self.server().launch.data());
+        let mut launch = self.server().launch.sibling()?;
+        launch.options.extend(options.iter().map(|option| (*option).to_owned()));
+        let copy = launch.start_from(&self.server().launch.data(), files);
         self.respawn()?;
         copy.map(Self::unpooled)
     }

@@ -69,6 +69,10 @@ pub(super) fn initialise(launch: Launch) -> Result<TempDir> {
 fn unprivileged(launch: &Launch, program: &str) -> Command {
     let mut command = Command::new(launch.installation.server.with_file_name(program));
     command.current_dir(launch.dir.path());
+    as_server_user(command)
+}
+
+pub(super) fn as_server_user(mut command: Command) -> Command {
     if install::is_root() {
         command.uid(NOBODY).gid(NOBODY);
     }
@@ -121,7 +125,7 @@ fn create_certificate(data: &Path) -> Result<()> {
 }
 
 /// Gives a file or directory to the user that runs the server.
-fn hand_over(path: &Path) -> Result<()> {
+pub(super) fn hand_over(path: &Path) -> Result<()> {
     if !install::is_root() {
         return Ok(());
     }

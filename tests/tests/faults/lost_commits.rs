@@ -143,7 +143,7 @@ async fn the_lost_transactions_are_named(kind: Kind) {
         json!([loss["returned"], loss["incomplete"]]),
         json!([[{ "xid": undone, "status": "rolled_back" }], false])
     );
-    assert!(stack.cli(&["lost", "show", "1"]).contains(&lost));
+    assert!(stack.cli(&["lost", "show", "1"]).contains(&lost) && stack.coordinator.log().contains(&lost));
 
     stack.cli(&["lost", "ack", "1", "--reason", "reconciled"]);
     assert!(stack.cli(&["audit"]).contains("acknowledge loss 1") && !stack.cli(&["health"]).contains("LOST"));
@@ -175,4 +175,21 @@ async fn on_mariadb() {
 #[tokio::test]
 async fn on_postgres() {
     the_lost_transactions_are_named(Kind::Pg15).await;
+}
+
+/// The deletion of an undo record is the first to reach the new primary.
+#[tokio::test]
+async fn phase_two_does_not_cover_up_a_loss() {
+    let mut stack = Stack::start(Database::lease(Kind::Pg15).unwrap(), "").await;
+    stack.proxy.restart_with_hold_at("proxy.before_progress").unwrap();
+    stack.finish(&stack.write(1).await, true).await;
+    let standby = stack.database.fork().unwrap();
+    let lost = stack.write(2).await;
+    stack.proxy.hold();
+    assert_eq!(stack.coordinator.api().commit(&lost).unwrap().0, 200);
+    stack.proxy.await_held(1).await;
+    stack.address.fail_over(standby.port());
+    stack.proxy.release();
+    stack.finish(&stack.write(3).await, true).await;
+    assert_eq!(stack.json(&["lost", "show", "1"])["lost"][0]["xid"], lost);
 }

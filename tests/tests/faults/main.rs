@@ -7,4 +7,6 @@ mod failover_mysql;
 mod failover_postgres;
 mod lost_commits;
 mod quorum_loss;
+mod replication;
 mod self_healing;
+mod tellers;

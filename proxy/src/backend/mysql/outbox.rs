@@ -90,9 +90,14 @@ impl MySql {
         .await
     }
 
-    pub(in crate::backend) async fn change(&self, sql: &str) -> Result<u64, BackendError> {
+    pub(in crate::backend) async fn change(
+        &self,
+        server: Option<&str>,
+        sql: &str,
+    ) -> Result<u64, BackendError> {
         self.in_time(async {
-            let (mut conn, _) = self.write_connection().await?;
+            let (mut conn, primary) = self.write_connection().await?;
+            BackendError::require_server(&self.name, server, &primary)?;
             conn.query_drop(sql).await.map_err(|error| self.wrap(error))?;
             Ok(conn.affected_rows())
         })

@@ -67,8 +67,13 @@ impl Postgres {
         self.change_schema(MIGRATION, allow_publication).await
     }
 
-    async fn simple(&self, sql: &str) -> Result<(Vec<SimpleQueryMessage>, Arc<str>), BackendError> {
+    async fn simple(
+        &self,
+        server: Option<&str>,
+        sql: &str,
+    ) -> Result<(Vec<SimpleQueryMessage>, Arc<str>), BackendError> {
         let (mut session, primary) = self.query_connection().await?;
+        BackendError::require_server(&self.name, server, &primary)?;
         let answer = tokio::time::timeout(TIMEOUT, session.ask().simple_query(sql)).await;
         let answer = answer.map_err(|_| BackendError::Timeout(self.name.clone()))?;
         Ok((session.finish(answer)?, primary))
@@ -78,7 +83,7 @@ impl Postgres {
         &self,
         sql: &str,
     ) -> Result<(Vec<Vec<String>>, Arc<str>), BackendError> {
-        let (messages, primary) = self.simple(sql).await?;
+        let (messages, primary) = self.simple(None, sql).await?;
         let rows = messages.iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => {
                 Some((0..row.len()).map(|at| row.get(at).unwrap_or_default().to_owned()).collect())
@@ -88,8 +93,12 @@ impl Postgres {
         Ok((rows.collect(), primary))
     }
 
-    pub(in crate::backend) async fn change(&self, sql: &str) -> Result<u64, BackendError> {
-        match self.simple(sql).await?.0.last() {
+    pub(in crate::backend) async fn change(
+        &self,
+        server: Option<&str>,
+        sql: &str,
+    ) -> Result<u64, BackendError> {
+        match self.simple(server, sql).await?.0.last() {
             Some(SimpleQueryMessage::CommandComplete(rows)) => Ok(*rows),
             _ => Ok(0),
         }

@@ -47,9 +47,14 @@ impl Backend {
 
     /// Returns the number of changed rows.
     pub(super) async fn change(&self, sql: &str) -> Result<u64, BackendError> {
+        self.change_on(None, sql).await
+    }
+
+    /// Like [`Self::change`], but fails if the address has led to another server than this one.
+    pub(super) async fn change_on(&self, server: Option<&str>, sql: &str) -> Result<u64, BackendError> {
         match &self.side {
-            Side::MySql(mysql) => Box::pin(mysql.change(sql)).await,
-            Side::Postgres(postgres) => Box::pin(postgres.change(sql)).await,
+            Side::MySql(mysql) => Box::pin(mysql.change(server, sql)).await,
+            Side::Postgres(postgres) => Box::pin(postgres.change(server, sql)).await,
         }
     }
 
@@ -67,7 +72,7 @@ impl Backend {
             return Ok(());
         }
         let created = match &self.side {
-            Side::MySql(mysql) => mysql.change(create).await.map(drop),
+            Side::MySql(mysql) => mysql.change(None, create).await.map(drop),
             Side::Postgres(postgres) => {
                 postgres.change_schema(create, self.account().allow_publication).await
             }

@@ -5,7 +5,7 @@
 
 use super::{Backend, Side};
 use crate::backend::BackendError;
-use atone_protocol::{Client, primaries::Contents, primaries::Standing};
+use atone_protocol::{Client, failpoint, primaries::Contents, primaries::Standing};
 use std::sync::{OnceLock, atomic::AtomicU64, atomic::Ordering::Relaxed};
 use tokio::sync::Mutex;
 
@@ -39,14 +39,19 @@ impl Backend {
         let Some(coordinator) = coordinator.get().filter(|_| exists.get().is_some()) else { return Ok(()) };
         let before = begun.load(Relaxed);
         let mut written = written.lock().await;
-        // A new primary must show its own time until the coordinator has compared it.
-        if *written > before || coordinator.standing(&self.name) != Some(Standing::Primary) {
+        // A new primary must keep its own time and its records until the coordinator has compared them.
+        let server = self.primary_info().primary;
+        if coordinator.standing(&self.name) != Some(Standing::Primary) {
+            return Err(BackendError::ServerChanged(self.name.clone()));
+        } else if *written > before {
             return Ok(());
         }
+        failpoint::reach("proxy.before_progress").await;
         let number = begun.fetch_add(1, Relaxed) + 1;
         if let Some(time) = coordinator.cluster_time() {
             let advance = self.syntax().advance_progress.replace("{time}", &time.to_string());
-            self.change(&format!("INSERT INTO {TABLE} VALUES (1, {time}) {advance}")).await?;
+            self.change_on(Some(&server), &format!("INSERT INTO {TABLE} VALUES (1, {time}) {advance}"))
+                .await?;
         }
         *written = number;
         Ok(())

@@ -10,6 +10,9 @@ use std::time::Duration;
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The most stalled transactions that are listed.
 const MAX_STALLED: usize = 20;
+/// The most half-done transactions that the log names.
+const MAX_LOGGED: usize = 1000;
+const LOST_COMMITS: &str = "lost_commits";
 
 /// The kind, database and transaction of each problem that is in the log.
 pub(in crate::leader) type Logged = BTreeSet<(String, Option<String>, Option<String>)>;
@@ -27,15 +30,28 @@ impl Leader {
             let key = (kind, resource, xid);
             if !before.contains(&key) {
                 tracing::warn!(kind = key.0, resource = key.1, xid = key.2, "{message}");
+                if key.0 == LOST_COMMITS {
+                    self.log_half_done(key.1.as_deref());
+                }
             }
             logged.insert(key);
+        }
+    }
+
+    fn log_half_done(&self, resource: Option<&str>) {
+        let lost: Vec<_> = self.node.read(|state| {
+            let losses = state.open_losses().filter(|(_, loss)| Some(&*loss.resource) == resource);
+            losses.flat_map(|(_, loss)| &loss.transactions).take(MAX_LOGGED).map(|tx| tx.xid).collect()
+        });
+        for xid in lost {
+            tracing::warn!(resource, %xid, "a committed transaction has lost a branch");
         }
     }
 
     fn losses(&self) -> Vec<Problem> {
         self.node.read(|state| {
             let problems = state.open_losses().map(|(number, loss)| Problem {
-                kind: "lost_commits".to_owned(),
+                kind: LOST_COMMITS.to_owned(),
                 resource: Some(loss.resource.clone()),
                 xid: None,
                 message: format!(
