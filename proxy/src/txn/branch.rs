@@ -1,5 +1,6 @@
 //! The write set of a local transaction: its changes in order, and its savepoints.
 
+use super::locked_images::LockedImages;
 use crate::{
     backend::{Entry, Version},
     isolation::lock_check::LockRequest,
@@ -46,6 +47,7 @@ pub struct Branch {
     pub(super) counter_changes: BTreeSet<usize>,
     /// The rows that got no other change, by table index and canonical key.
     pub(super) counter_rows: BTreeSet<(usize, Vec<u8>)>,
+    pub(super) locked_images: LockedImages,
     savepoints: Vec<(String, usize)>,
 }
 
@@ -84,6 +86,8 @@ pub struct PostgresBranch {
     pub links: bool,
     /// The schema versions that the session has read under its table locks, by OID.
     pub versions: BTreeMap<u32, Version>,
+    /// The OID that each name of a self-contained write has been confirmed to mean, under the same locks.
+    pub names: BTreeMap<String, u32>,
     /// The number of statements that have returned rows.
     statements: usize,
 }
@@ -155,6 +159,7 @@ impl Branch {
             postgres: PostgresBranch::default(),
             counter_changes: BTreeSet::new(),
             counter_rows: BTreeSet::new(),
+            locked_images: LockedImages::default(),
             savepoints: Vec::new(),
         }
     }
@@ -366,6 +371,8 @@ impl Branch {
         self.changes.truncate(changes);
         self.counter_changes.retain(|at| *at < changes);
         self.postgres.versions.clear();
+        self.postgres.names.clear();
+        self.locked_images = LockedImages::default();
     }
 
     /// PostgreSQL's SAVEPOINT: a later one with the same name hides this one until it is released.

@@ -6,6 +6,7 @@ mod branch;
 pub mod control;
 mod counter_updates;
 mod error;
+mod locked_images;
 mod locks;
 pub mod messaging;
 mod open_branch;

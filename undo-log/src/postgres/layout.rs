@@ -374,16 +374,20 @@ pub const FOLD: &str = "SELECT pg_catalog.lower(v COLLATE pg_catalog.\"default\"
 /// The query that reads rows by key: `keys` of them, each key's values as parameters in turn, cast to the columns' types.
 /// Its columns are the table or partition of the row, and the row in binary form.
 pub fn before_images(table: &Table, keys: usize) -> String {
-    format!("SELECT t.tableoid, pg_catalog.record_send(t.*) {}", rows_by_key(table, keys))
+    images_after(0, table, keys)
+}
+
+/// Like [`before_images`], in a statement in which this many parameters precede it.
+pub fn images_after(params: usize, table: &Table, keys: usize) -> String {
+    format!("SELECT t.tableoid, pg_catalog.record_send(t.*) {}", rows_by_key(params, table, keys))
 }
 
 /// The query that locks the rows with these keys with SKIP LOCKED, and reads no data. `strength` follows FOR.
 pub fn hold_rows(table: &Table, keys: usize, strength: &str) -> String {
-    format!("SELECT {} FOR {strength} SKIP LOCKED", rows_by_key(table, keys))
+    format!("SELECT {} FOR {strength} SKIP LOCKED", rows_by_key(0, table, keys))
 }
 
-fn rows_by_key(table: &Table, keys: usize) -> String {
-    let mut number = 0;
+fn rows_by_key(mut number: usize, table: &Table, keys: usize) -> String {
     let mut row = || {
         let parts: Vec<String> = table
             .key

@@ -45,7 +45,7 @@ pub use expected::{Argument, ExpectedRows};
 pub use folds::{Folds, IndexNames};
 pub use index_values::{IndexValues, KeyParts, index_value, is_index_value};
 pub(crate) use layout::target;
-pub use layout::{FOLD, Field, Layout, before_images, equals, hold_rows, quote};
+pub use layout::{FOLD, Field, Layout, before_images, equals, hold_rows, images_after, quote};
 pub use lexer::{stream, tokens, word_bytes};
 pub use locking::Locking;
 pub use matching::Matching;

@@ -198,7 +198,8 @@ impl Tx {
     }
 
     pub async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
-        self.session.batch(&[mark_undone(&xid.to_string(), &signed(branch))]).await.map(drop)
+        let (sql, xid, branch) = (format!("WITH {MARK_UNDONE} SELECT"), xid.to_string(), signed(branch));
+        self.session.batch(&[Request::new(sql, vec![text(&xid), number(&branch)])]).await.map(drop)
     }
 
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
@@ -440,13 +441,9 @@ impl Tx {
     }
 }
 
-pub(super) fn mark_undone<'a>(xid: &'a String, branch: &'a i64) -> Request<'a> {
-    let sql = format!(
-        "WITH rest AS (DELETE FROM {UNDO_LOG} WHERE xid = $1 AND branch_id = $2 AND part > 0) \
-         UPDATE {UNDO_LOG} SET status = 'UNDONE', record = '' WHERE xid = $1 AND branch_id = $2 AND part = 0"
-    );
-    Request::new(sql, vec![text(xid), number(branch)])
-}
+/// The parts of a WITH clause that mark the record of the xid `$1` and the branch `$2` as undone.
+pub(super) const MARK_UNDONE: &str = "rest AS (DELETE FROM atone.undo_log WHERE xid = $1 AND branch_id = $2 AND part > 0), \
+    marked AS (UPDATE atone.undo_log SET status = 'UNDONE', record = '' WHERE xid = $1 AND branch_id = $2 AND part = 0)";
 
 pub(super) fn text(value: &String) -> (&(dyn ToSql + Sync), Type) {
     (value, Type::TEXT)

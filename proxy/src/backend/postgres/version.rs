@@ -5,17 +5,39 @@ use crate::backend::{BackendError, Entry, Version};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use tokio_postgres::{Error, Row, types::Type};
 
+/// The row versions of the rows of a small catalog that belong to `pg_class c`. The last condition is never evaluated. It makes
+/// the planner expect each row to be costly, so that it uses the index and does not scan the catalog.
+macro_rules! xmins {
+    ($catalog:literal, $column:literal) => {
+        concat!(
+            "ARRAY(SELECT xmin FROM pg_catalog.",
+            $catalog,
+            " WHERE ",
+            $column,
+            " = c.oid AND (",
+            $column,
+            " <> 0 OR pg_catalog.to_tsvector(",
+            $column,
+            "::pg_catalog.text) IS NULL))"
+        )
+    };
+}
+
 /// The version of `pg_class c` alone. A foreign key of another table shows as triggers.
 macro_rules! version_of_c {
     () => {
-        "pg_catalog.concat(c.xmin, c.relhassubclass, c.relhastriggers, c.relhasrules, \
-        ARRAY(SELECT xmin FROM pg_catalog.pg_namespace WHERE oid = c.relnamespace), \
-        ARRAY(SELECT xmin FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0), \
-        ARRAY(SELECT xmin FROM pg_catalog.pg_attrdef WHERE adrelid = c.oid), \
-        ARRAY(SELECT xmin FROM pg_catalog.pg_constraint WHERE conrelid = c.oid), \
-        CASE WHEN c.relhasindex THEN ARRAY(SELECT xmin FROM pg_catalog.pg_index WHERE indrelid = c.oid) END, \
-        CASE WHEN c.relhastriggers THEN ARRAY(SELECT xmin FROM pg_catalog.pg_trigger WHERE tgrelid = c.oid) END, \
-        CASE WHEN c.relhasrules THEN ARRAY(SELECT xmin FROM pg_catalog.pg_rewrite WHERE ev_class = c.oid) END)"
+        concat!(
+            "pg_catalog.concat(c.xmin, c.relhassubclass, c.relhastriggers, c.relhasrules, \
+                c.relnamespace::pg_catalog.regnamespace, \
+                (SELECT pg_catalog.concat(pg_catalog.array_agg(xmin), CASE WHEN pg_catalog.bool_or(atthasdef) THEN ",
+            xmins!("pg_attrdef", "adrelid"),
+            " END) FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0), ",
+            xmins!("pg_constraint", "conrelid"),
+            ", CASE WHEN c.relhasindex THEN ", xmins!("pg_index", "indrelid"),
+            " END, CASE WHEN c.relhastriggers THEN ", xmins!("pg_trigger", "tgrelid"),
+            " END, CASE WHEN c.relhasrules THEN ", xmins!("pg_rewrite", "ev_class"),
+            " END)"
+        )
     };
 }
 
@@ -37,10 +59,16 @@ macro_rules! version_of {
     };
 }
 
-pub(super) const QUERY: &str = concat!("SELECT ", version_of!("$1"));
-/// The same for a table without partitions or ancestors.
-pub(super) const SIMPLE_QUERY: &str =
-    concat!("SELECT ", version_of_c!(), " FROM pg_class c WHERE c.oid = $1");
+pub(super) const QUERY: &str = concat!("SELECT $1, ", version_of!("$1"));
+/// The OID and version of each of the tables named in `$1`. It aborts the transaction unless all are simple.
+pub(super) const OF_SIMPLE: &str = concat!(
+    "SELECT c.oid, ",
+    version_of_c!(),
+    ", 1 / ",
+    t_is_simple!(),
+    "::int4 FROM unnest($1) n (name), \
+        LATERAL (SELECT *, xmin FROM pg_class WHERE oid = to_regclass(n.name) OFFSET 0) c, LATERAL (SELECT c.*) t"
+);
 
 /// For an application's session: the table that a name means, its version, and the lock wait. At a higher isolation
 /// level the session would see an old catalog.
@@ -78,7 +106,7 @@ pub(super) fn read(row: &Row, column: usize) -> Result<Option<Version>, Error> {
 impl Session {
     pub(super) async fn schema_version(&mut self, oid: u32) -> Result<Option<Version>, BackendError> {
         let rows = self.batch(&[Request::new(QUERY, vec![(&oid, Type::OID)])]).await?.concat();
-        self.finish(rows.first().map_or(Ok(None), |row| read(row, 0)))
+        self.finish(rows.first().map_or(Ok(None), |row| read(row, 1)))
     }
 }
 

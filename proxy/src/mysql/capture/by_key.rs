@@ -1,12 +1,12 @@
 //! Captures an UPDATE or DELETE of one row in the round trip that runs it.
 //!
 //! The before image, the statement and, in autocommit, the after image form one multi-statement, which stops at its first
-//! error.
+//! error. If a locking read has taken the before image already, the statement runs alone.
 
 use super::{
     batch::Batch,
     job::{Job, Ran},
-    steps::{before_images, verify_count},
+    steps::{before_images, refuse_too_large, rows_matched, send_write, verify_count},
     write_error::{WriteError, aborted, table_of},
 };
 use crate::{
@@ -106,6 +106,29 @@ pub async fn capture_by_key(
         payload
     };
     Ok(Some(Ran { payload, ok: last, returned: None, diagnostics: None }))
+}
+
+/// Runs a write whose before image a locking read has taken. `None`: there is no such image, and nothing has happened.
+pub async fn capture_locked_row(
+    link: &mut Link,
+    branch: &mut Branch,
+    table: usize,
+    job: Job<'_>,
+) -> Result<Option<Ran>, WriteError> {
+    let (plan, write) = (job.plan, &job.plan.write);
+    let is_plain = plan.key_change.is_none() && write.stable && link.settings.is_real_table(&plan.entry.name);
+    let key = plan.named.as_ref().filter(|_| is_plain);
+    let Some(row) = key.and_then(|key| branch.take_image(table, key)) else { return Ok(None) };
+    refuse_too_large(&link.resource, branch, 1, row.row.size())?;
+    let ran = send_write(link, job, None, false).await?;
+    // The rest of its condition may not hold.
+    let captured = Vec::from_iter((rows_matched(&link.server, write.verb, &ran.ok) > 0).then_some(row));
+    verify_count(&link.server, plan, captured.len(), &ran.ok)?;
+    branch.mysql.locked = Some(Instant::now());
+    branch.relinked |=
+        write.verb == Verb::Update && table_of(&plan.entry)?.assigns_references(&write.assigned);
+    branch.captured(table, captured, write.verb == Verb::Delete);
+    Ok(Some(ran))
 }
 
 async fn start_over(server: &mut ServerConnection, job: Job<'_>) -> Result<Option<Ran>, WriteError> {

@@ -2,7 +2,7 @@
 //! compares the row counts.
 
 use super::{
-    by_key::{capture_by_key, captures_by_key},
+    by_key::{capture_by_key, capture_locked_row, captures_by_key},
     computed_keys::{
         keys_are_taken, plan_move, read_inserted, read_moved, resolved_keys, save_diagnostics,
         with_generated_keys,
@@ -33,6 +33,9 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
     if plan.image.is_some() {
         // This write may change rows that were inserted earlier.
         images::read_inserts(&mut link.server, branch, Some(table)).await?;
+    }
+    if let Some(ran) = capture_locked_row(link, branch, table, job).await? {
+        return Ok(ran);
     }
     if captures_by_key(link, branch, description, job)
         && let Some(ran) = capture_by_key(link, branch, job).await?

@@ -27,23 +27,54 @@ pub async fn read_inserts(
 struct Lookup {
     table: usize,
     queries: Vec<String>,
-    /// For an INSERT, the index of its change and its row count.
-    insert: Option<(usize, usize)>,
+    /// The INSERTs whose rows they read, each with the index of its change and its row count.
+    inserts: Vec<(usize, usize)>,
 }
 
 fn description(branch: &Branch, table: usize) -> Result<&Table, CommitError> {
     branch.description(table).ok_or(CommitError::Malformed("an unknown table"))
 }
 
+/// One lookup for each table, unless it has very many new rows.
 fn inserted_rows(branch: &Branch, table: Option<usize>) -> Result<Vec<Lookup>, CommitError> {
-    let lookup = |(at, table, keys): (_, _, Vec<_>)| {
-        Ok(Lookup {
-            table,
-            queries: capture::image_of_inserts(description(branch, table)?, &keys),
-            insert: Some((at, keys.len())),
-        })
-    };
-    branch.unread(table).into_iter().map(lookup).collect()
+    let (mut unread, mut lookups) = (branch.unread(table), Vec::new());
+    unread.sort_by_key(|(_, table, _)| *table);
+    for mut rest in unread.chunk_by(|one, next| one.1 == next.1) {
+        let (table, description) = (rest[0].1, description(branch, rest[0].1)?);
+        while !rest.is_empty() {
+            let count = capture::inserts_at_once(description, rest.iter().map(|(.., keys)| &keys[..]));
+            let now;
+            (now, rest) = rest.split_at(count.max(1));
+            let queries = match &Vec::from_iter(now.iter().map(|(.., keys)| &keys[..]))[..] {
+                [keys] => capture::image_of_inserts(description, keys),
+                several => vec![capture::image_of_several(description, several)],
+            };
+            let inserts = now.iter().map(|(at, _, keys)| (*at, keys.len())).collect();
+            lookups.push(Lookup { table, queries, inserts });
+        }
+    }
+    Ok(lookups)
+}
+
+/// Divides the rows of a lookup among its INSERTs. If it has several, each row ends with the position of its own.
+fn by_insert(
+    table: &Table,
+    results: Vec<QueryResult>,
+    inserts: usize,
+) -> Result<Vec<Vec<Captured>>, CommitError> {
+    let (mut results, mut positions) = (results, Vec::new());
+    if inserts < 2 {
+        return Ok(vec![decode(table, results)?]);
+    } else if let [QueryResult::Rows(rows)] = &mut results[..] {
+        let position = |value: Vec<u8>| std::str::from_utf8(&value).ok()?.parse::<usize>().ok();
+        positions.extend(rows.iter_mut().map(|row| row.pop().flatten().and_then(position)));
+    }
+    let mut divided = vec![Vec::new(); inserts];
+    for (row, position) in decode(table, results)?.into_iter().zip(positions) {
+        let own = position.and_then(|at| divided.get_mut(at));
+        own.ok_or(CommitError::Malformed("an inserted row belongs to no INSERT"))?.push(row);
+    }
+    Ok(divided)
 }
 
 /// Runs the lookups, several in one round trip, and gives the inserts their images.
@@ -61,24 +92,23 @@ async fn read_and_resolve(
             (branch.mysql.opened, counts_opens) = (opened, false);
         }
         let mut results = results.into_iter();
-        for Lookup { table, queries, insert } in lookups {
-            let description = description(branch, *table)?;
-            let rows = match decode(description, results.by_ref().take(queries.len()).collect()) {
+        for Lookup { table, queries, inserts } in lookups {
+            let (description, own) =
+                (description(branch, *table)?, results.by_ref().take(queries.len()).collect());
+            let divided = match by_insert(description, own, inserts.len()) {
                 Err(CommitError::Database(error)) if error.code == DENIED => {
-                    read(server, description, &without_update_lock(queries)).await?
+                    by_insert(description, server.query(&without_update_lock(queries)).await?, inserts.len())?
                 }
-                rows => rows?,
+                divided => divided?,
             };
-            bytes += size(&rows);
-            fits(bytes)?;
-            match *insert {
-                Some((_, count)) if rows.len() != count => {
-                    return Err(CommitError::NotFound(description.full_name(), count, rows.len()));
-                }
-                Some((at, _)) => branch.resolve(at, rows.clone()),
-                None => {}
+            let mut counts = inserts.iter().zip(&divided).map(|((_, count), rows)| (*count, rows.len()));
+            if let Some((count, found)) = counts.find(|(count, found)| count != found) {
+                return Err(CommitError::NotFound(description.full_name(), count, found));
             }
-            after.extend(rows.into_iter().map(|row| ((*table, row.key.bytes.clone()), row)));
+            bytes += divided.iter().map(|rows| size(rows)).sum::<usize>();
+            fits(bytes)?;
+            inserts.iter().zip(&divided).for_each(|((at, _), rows)| branch.resolve(*at, rows.clone()));
+            after.extend(divided.into_iter().flatten().map(|row| ((*table, row.key.bytes.clone()), row)));
         }
     }
     Ok(after)
@@ -121,7 +151,7 @@ pub async fn read_after_images(
         let damaged = CommitError::Malformed("a key that does not match the column's type");
         let queries = capture::image_of_rows(description, &capture::keys_of(description, rows.into_values()))
             .ok_or(damaged)?;
-        lookups.push(Lookup { table, queries, insert: None });
+        lookups.push(Lookup { table, queries, inserts: Vec::new() });
     }
     read_and_resolve(server, branch, lookups, counts_opens).await
 }

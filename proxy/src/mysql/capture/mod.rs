@@ -30,6 +30,7 @@ use crate::{
     txn::Branch,
 };
 pub use altered::recapture;
+use atone_undo_log::mysql::analyze::Verb;
 pub use batch::{KeyedOutcome, Seen};
 use computed_keys::abort_after_write;
 pub use computed_keys::{resolved_keys, save_diagnostics};
@@ -50,6 +51,9 @@ pub async fn capture_and_run(link: &mut Link, branch: &mut Branch, job: Job<'_>)
     for entry in job.plan.targets().iter().map(|target| &target.entry).chain([&job.plan.entry]) {
         let table = branch.table(entry);
         branch.assumed_columns.extend(job.plan.assumes_columns().then_some(table));
+    }
+    if job.plan.write.verb == Verb::Update && !link.mysql.is_mariadb() {
+        link.server.found.will_be_replaced();
     }
     let (ran, compared) = match &job.plan.method {
         Method::Direct => (capture_directly(link, branch, job).await?, Ok(())),

@@ -81,7 +81,7 @@ async fn lock_and_read(
         return Ok(());
     }
     let max_rows = link.resource.max_rows.saturating_sub(tx.branch.as_ref().map_or(0, Branch::rows));
-    let taken = match lock_and_wait(link, tx, (&read, settings, reserved), Some(max_rows)).await {
+    let mut taken = match lock_and_wait(link, tx, (&read, settings, reserved), Some(max_rows)).await {
         Ok(Some(taken)) => taken,
         Ok(None) => return Ok(()),
         Err(LockFailure::End(end)) => return Err(end),
@@ -101,6 +101,7 @@ async fn lock_and_read(
         let branch = tx.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
         let (table, key, shared) = (branch.table(entry), row.key.clone(), !read.locking.exclusive);
         branch.changes.push(Change::Locked { table, key, shared });
+        taken.image.take().into_iter().for_each(|image| branch.keep_image(table, image));
     }
     if autocommit {
         link.client.hold();

@@ -20,9 +20,9 @@ use atone_undo_log::{
     Unsupported,
     mysql::{
         analyze::{Locking, Locks, locks, nested_locks, with_inner_clause},
-        capture::LockingRead,
+        capture::{ExpectedRows, LockingRead},
     },
-    table::{Captured, Table},
+    table::{Captured, ColumnKind, Table},
 };
 use bytes::Bytes;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -42,6 +42,8 @@ pub struct Read<'a> {
     pub tables: Result<Vec<(Arc<Entry>, Table)>, Reach>,
     /// Tables that cannot be protected, whose rows are never locked globally.
     pub keyless: BTreeSet<String>,
+    /// The key query also takes the whole image of its one row, which is likely to be written next.
+    pub takes_image: bool,
 }
 
 /// Whether the text reliably shows what the read locks.
@@ -116,7 +118,21 @@ pub async fn analyze_read<'a>(
             Err(_) => return Ok(Err(unclear())),
         }
     }
-    Ok(Ok(Some(Read { xid, statement, sql, locking, literals, tables, keyless })))
+    let mut read = Read { xid, statement, sql, locking, literals, tables, keyless, takes_image: false };
+    read.takes_image = global && !link.state.autocommits() && locks_one_row(link, &read, settings);
+    Ok(Ok(Some(read)))
+}
+
+/// Whether a read locks one row exclusively, by its key, and a write could use that row's image as it is.
+fn locks_one_row(link: &Link, read: &Read<'_>, settings: &Settings) -> bool {
+    let (Ok([(entry, _)]), Some(queries)) = (read.tables.as_deref(), read.queries()) else { return false };
+    // JSON needs a check of its own.
+    let is_plain = |table: &Table| table.columns.iter().all(|column| column.kind != ColumnKind::Json);
+    read.locking.exclusive
+        && !read.locking.skips
+        && entry.protectable().is_ok_and(is_plain)
+        && link.settings.is_real_table(&entry.name)
+        && ExpectedRows::of_read(queries, settings.mode).complete
 }
 
 /// Writes the session's `sql_select_limit` into a read, so that only the rows which it returns are locked.
@@ -210,4 +226,6 @@ pub struct LockedRows {
     pub count: u64,
     /// Tables whose rows are too many or cannot be identified.
     pub whole: BTreeSet<String>,
+    /// The whole image of the only row, if the read takes it.
+    pub image: Option<Captured>,
 }

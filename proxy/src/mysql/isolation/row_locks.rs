@@ -47,21 +47,12 @@ pub async fn lock_rows(
     passed: &[(Arc<Entry>, Captured)],
 ) -> Result<LockedRows, LockFailure> {
     let tables = read.tables.as_deref().unwrap_or_default();
-    let Some(query) = read.keys(passed) else {
-        return Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into()));
-    };
-    let mut queries = vec![query];
-    if autocommit {
-        queries.insert(0, "BEGIN".into());
-    }
-    let mut results = link.server.query(&queries).await.map_err(End::Broken)?;
-    let keys = results.pop();
-    match results.pop() {
-        Some(QueryResult::Error(error)) => return Err(LockFailure::Server(error)),
-        Some(QueryResult::Ok(ok, _)) => link.state.server_replied(ok.status),
-        _ => {}
-    }
     let mut taken = LockedRows::default();
+    link.server.found.will_be_replaced();
+    let keys = match keys_with_image(link, read, &mut taken).await? {
+        None => query_keys(link, read, autocommit, passed).await?,
+        keys => keys,
+    };
     let rows = match keys {
         Some(QueryResult::Rows(rows)) => rows,
         Some(QueryResult::Error(error)) if LOCKED.contains(&error.code) => {
@@ -99,4 +90,48 @@ pub async fn lock_rows(
         return Err(LockFailure::Refused(ClientError::too_large(&what)));
     }
     Ok(taken)
+}
+
+async fn query_keys(
+    link: &mut Link,
+    read: &Read<'_>,
+    autocommit: bool,
+    passed: &[(Arc<Entry>, Captured)],
+) -> Result<Option<QueryResult>, LockFailure> {
+    let Some(query) = read.keys(passed) else {
+        return Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into()));
+    };
+    let queries = Vec::from_iter(autocommit.then(|| "BEGIN".into()).into_iter().chain([query]));
+    let mut results = link.server.query(&queries).await.map_err(End::Broken)?;
+    let keys = results.pop();
+    match results.pop() {
+        Some(QueryResult::Error(error)) => return Err(LockFailure::Server(error)),
+        Some(QueryResult::Ok(ok, _)) => link.state.server_replied(ok.status),
+        _ => {}
+    }
+    Ok(keys)
+}
+
+/// The result of the key query of a read that takes its row's image. `None`: it takes none, or may not read all columns.
+async fn keys_with_image(
+    link: &mut Link,
+    read: &Read<'_>,
+    taken: &mut LockedRows,
+) -> Result<Option<QueryResult>, End> {
+    let table = read.tables.iter().flatten().find_map(|(entry, _)| entry.table.as_ref().ok());
+    let Some(table) = table.filter(|_| read.takes_image) else { return Ok(None) };
+    let Some(query) = read.queries().and_then(|queries| queries.images_and_keys(table)) else {
+        return Ok(None);
+    };
+    Ok(match link.server.query_one(&query).await? {
+        QueryResult::Rows(mut rows) => {
+            for row in &mut rows {
+                let keys = row.split_off(capture::widths_of_keys(table).min(row.len()));
+                taken.image = capture::decode(table, std::mem::replace(row, keys));
+            }
+            Some(QueryResult::Rows(rows))
+        }
+        QueryResult::Error(error) if LOCKED.contains(&error.code) => Some(QueryResult::Error(error)),
+        QueryResult::Error(_) | QueryResult::Ok(..) | QueryResult::TooMany => None,
+    })
 }

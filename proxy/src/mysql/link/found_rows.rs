@@ -24,6 +24,11 @@ impl FoundRows {
         self.0 = None;
     }
 
+    /// Queries of the proxy precede a statement of the client that sets the value, so the old one need not be saved.
+    pub fn will_be_replaced(&mut self) {
+        self.0.get_or_insert(0);
+    }
+
     /// The client's statement has found this many rows, and queries of the proxy follow it.
     pub fn client_found(&mut self, rows: u64) {
         self.0 = Some(rows.cast_signed());

@@ -6,7 +6,7 @@ use crate::postgres::{
     link::{ADDED_COLUMNS, Delivery, Link, OwnKey, OwnPortal, ReplyAction, Rewind, is_own_name, own_name},
     planted,
     reserve::enlist_targets,
-    results::{key_parts, queue_target, uncounted_target},
+    results::{key_parts, only_locks, queue_target, uncounted_target},
     round_trip::begin_counting,
     statement::{Execution, QUERY},
     transaction::{Running, Transaction},
@@ -30,6 +30,8 @@ pub struct Plan<'a> {
     reads: usize,
     /// Its predicted table, if it is expected to need no row counters.
     target: Option<Arc<Entry>>,
+    /// It is a locking read that needs none.
+    only_locks: bool,
     delivery: Delivery,
 }
 
@@ -74,8 +76,9 @@ impl<'a> Plan<'a> {
         let kept = if is_write { link.resource.max_rows.min(LOCAL_ROWS) } else { link.resource.max_rows };
         link.pipeline.max_captured = txn.checks_local_writes(link).then_some(kept);
         let target = uncounted_target(&link.resource, txn, statement).await;
+        let only_locks = only_locks(&link.resource, txn, statement).await;
         let delivery = link.portals.take_delivery(&execution.bind.portal);
-        Ok(Self { execution, sql, entries, limit, reads, target, delivery })
+        Ok(Self { execution, sql, entries, limit, reads, target, only_locks, delivery })
     }
 
     /// Queues its messages, after the savepoint of `rewind` if there is one. `rerun` is stored in [`Running`].
@@ -109,10 +112,9 @@ impl<'a> Plan<'a> {
         if !stays_prepared {
             link.pipeline.close(b'S', &name);
         }
-        if let Some(target) = &self.target {
-            queue_target(link, &txn.writes, statement.tables()[0], target);
-        }
-        let (entries, uncounted) = (self.entries.clone(), self.target.is_some());
+        let uncounted =
+            self.target.as_ref().map(|target| queue_target(link, &txn.writes, statement.tables()[0], target));
+        let entries = self.entries.clone();
         txn.writes.running.push(Running { execution: execution.clone(), entries, uncounted, rerun });
     }
 
@@ -122,7 +124,7 @@ impl<'a> Plan<'a> {
         let calls = self.execution.statement.calls();
         let is_contained = matches!(&self.entries[..], [Some(entry)] if entry.postgres.self_contained && entry.postgres.layout.is_some());
         let is_counted = match txn.binding.is_bound() {
-            true => self.target.is_none(),
+            true => self.target.is_none() && !self.only_locks,
             false => calls || self.reads == 0 && (!is_contained || txn.targets.sets_lock_wait()),
         };
         if is_counted {

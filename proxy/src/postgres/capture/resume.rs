@@ -26,7 +26,7 @@ pub async fn resume(link: &mut Link, txn: &mut Transaction, execution: &Executio
         txn.writes.running.push(Running {
             execution: execution.clone(),
             entries,
-            uncounted: false,
+            uncounted: None,
             rerun: Err(AFTER_ERROR),
         });
     } else if let Some(unfetched) = link.portals.unfetched(name) {

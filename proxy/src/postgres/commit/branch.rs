@@ -26,12 +26,19 @@ const PART_LIMIT: usize = 4 << 20;
 const ROW_LIMIT: usize = 256 << 20;
 
 /// Turns `synchronous_commit` on. A crash must not lose a commit that other branches rely on.
-const DURABLE: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'on', true) \
-    WHERE pg_catalog.current_setting('synchronous_commit') = 'off'";
+macro_rules! durable {
+    () => {
+        "CASE pg_catalog.current_setting('synchronous_commit') WHEN 'off' \
+            THEN pg_catalog.set_config('synchronous_commit', 'on', true) END"
+    };
+}
 
-/// Inserts one part of an undo record.
-const INSERT_UNDO: &str = "INSERT INTO atone.undo_log (xid, branch_id, part, parts, status, record) VALUES ($1::pg_catalog.text, \
-    $2::pg_catalog.int8, $3::pg_catalog.int2, $4::pg_catalog.int2, 'NORMAL', $5::pg_catalog.bytea)";
+/// Inserts one part of an undo record, and makes the commit durable.
+const INSERT_UNDO: &str = concat!(
+    "INSERT INTO atone.undo_log (xid, branch_id, part, parts, status, record) VALUES ($1::pg_catalog.text, \
+    $2::pg_catalog.int8, $3::pg_catalog.int2, $4::pg_catalog.int2, 'NORMAL', $5::pg_catalog.bytea) RETURNING ",
+    durable!()
+);
 
 /// A local transaction that is about to commit as a branch.
 struct LocalCommit<'a> {
@@ -149,7 +156,9 @@ impl Local for LocalCommit<'_> {
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         // The Parse and Bind of the client's COMMIT wait behind the undo record.
         let (queued, link) = (self.link.pipeline.split(), &mut *self.link);
-        link.queue_prepared(DURABLE, Vec::new(), ReplyAction::Drop);
+        if undo.parts.is_empty() {
+            link.queue_prepared(concat!("SELECT ", durable!()), Vec::new(), ReplyAction::Drop);
+        }
         if undo.prepare.is_some() {
             link.queue_prepared(
                 MARK,

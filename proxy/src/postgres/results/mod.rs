@@ -17,7 +17,7 @@ mod uncounted;
 use super::{
     link::{End, Held, Link, RunResult},
     statement::is_counter_update,
-    transaction::{AFTER_ERROR, Running, Transaction},
+    transaction::{AFTER_ERROR, Running, Transaction, Uncounted},
 };
 use crate::{txn::ClientError, wire::postgres::Rows};
 use atone_undo_log::postgres::{Class, Verb, Write};
@@ -29,8 +29,8 @@ use locked_rows::check_locked_rows;
 use returned::Returned;
 pub use returned::{key_parts, keys_of};
 use rows::record_rows;
-use uncounted::{confirm_target, names_target};
-pub use uncounted::{queue_target, uncounted_target};
+use uncounted::{confirm_target, mispredicted, names_target};
+pub use uncounted::{only_locks, queue_target, uncounted_target};
 
 /// What a round trip leaves for the stage that has started it.
 #[derive(Default)]
@@ -135,6 +135,11 @@ async fn capture_rows(
             Returned { rows, count, overflow: ran.overflow.remove(&number).unwrap_or_default(), requested };
         match running.execution.statement.class() {
             Class::Locking(Some(locking)) => {
+                if let ([name], Some(row), true) =
+                    (&running.execution.statement.tables()[..], returned.rows.first(), txn.binding.is_bound())
+                {
+                    txn.targets.written.insert((*name).to_owned(), row.target);
+                }
                 let rerun = if ran.error.is_some() { Err(AFTER_ERROR) } else { running.rerun };
                 locked = check_locked_rows(link, txn, locking, &returned, rerun)
                     .await
@@ -172,7 +177,12 @@ async fn record_write(
     let first = txn.writes.branch.as_ref().map_or(0, |branch| branch.changes.len());
     if txn.checks_local_writes(link) {
         record_keys(link, &mut txn.writes, write, &returned).await?;
-    } else if running.uncounted {
+    } else if let Some(Uncounted::Confirmed(oid)) = running.uncounted {
+        if rows.iter().any(|row| row.target != oid) {
+            return Err(mispredicted(txn, name));
+        }
+        record_rows(link, txn, write, rows).await?;
+    } else if running.uncounted.is_some() {
         // Only an error, which undoes the write, comes between it and this result.
         let Some(target) = targets.next() else { return Ok(()) };
         confirm_target(link, txn, (write, name), &target, !rows.is_empty()).await?;

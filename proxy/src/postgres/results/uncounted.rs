@@ -2,13 +2,14 @@
 //! and grow with the number of tables.
 //!
 //! The statement must be self-contained, and its table must have no code. The session's last write to the same name
-//! predicts the table. A query after the write confirms it, and reads its schema version for phase one.
+//! predicts the table. A query after a branch's first write to the name confirms it, and reads its schema version for phase
+//! one. A locking read of such tables needs no counters either.
 
 use crate::postgres::{
-    catalog::{FIRST_USER_OID, backend_of, entry_of},
+    catalog::{FIRST_USER_OID, backend_of, entry_of, side_effects_of},
     link::{Link, ReplyAction},
     statement::Statement,
-    transaction::{Transaction, WriteSet},
+    transaction::{Transaction, Uncounted, WriteSet},
 };
 use crate::{
     backend::{Entry, VERSIONED_TARGET, Version},
@@ -47,18 +48,42 @@ pub async fn uncounted_target(
     entry_of(resource, oid).await.ok()?.filter(|entry| returns_all(resource, write, entry))
 }
 
-/// Queues the query for the table that a write has named.
-pub fn queue_target(link: &mut Link, writes: &WriteSet, name: &str, predicted: &Entry) {
-    let versions = writes.branch.as_ref().map(|branch| &branch.postgres.versions);
-    let is_read = versions
-        .zip(predicted.postgres.layout.as_ref())
-        .is_some_and(|(versions, layout)| versions.contains_key(&layout.oid));
+/// Whether a locking read in a global transaction is expected to write nothing, like a plain SELECT.
+pub async fn only_locks(resource: &Resource, txn: &Transaction, statement: &Statement) -> bool {
+    let is_harmless = matches!(statement.class(), Class::Locking(Some(_)))
+        && txn.binding.is_local()
+        && !statement.calls()
+        && !side_effects_of(resource, statement.text.as_bytes()).writes;
+    for name in statement.tables().into_iter().filter(|_| is_harmless) {
+        let entry = entry_of(resource, txn.targets.written.get(name).copied()).await;
+        if !entry.is_ok_and(|entry| entry.is_some_and(|entry| entry.postgres.self_contained)) {
+            return false;
+        }
+    }
+    is_harmless
+}
+
+/// Queues the query for the table that a write has named, unless the branch has confirmed that name.
+pub fn queue_target(link: &mut Link, writes: &WriteSet, name: &str, predicted: &Entry) -> Uncounted {
+    let confirmed = writes.branch.as_ref().and_then(|branch| branch.postgres.names.get(name).copied());
+    if let Some(oid) =
+        confirmed.filter(|oid| predicted.postgres.layout.as_ref().is_some_and(|one| one.oid == *oid))
+    {
+        return Uncounted::Confirmed(oid);
+    }
     let is_queued = writes
         .running
         .last()
-        .is_some_and(|last| last.uncounted && last.execution.statement.tables() == [name]);
-    let query = if is_read || is_queued { TARGET } else { VERSIONED_TARGET };
+        .is_some_and(|last| last.uncounted.is_some() && last.execution.statement.tables() == [name]);
+    let query = if is_queued { TARGET } else { VERSIONED_TARGET };
     link.queue_prepared(query, vec![Some(name.into())], ReplyAction::Keep);
+    Uncounted::Queried
+}
+
+/// The error for a write that has reached another table than was predicted.
+pub fn mispredicted(txn: &mut Transaction, name: &str) -> ClientError {
+    txn.targets.written.clear();
+    ClientError::commit_failed(txn.binding.xid(), &CommitError::Changed(name.to_owned()))
 }
 
 /// Fails if the write needed the counters after all. `returned`: it has rows, so phase one will check its table.
@@ -80,13 +105,13 @@ pub async fn confirm_target(
             || backend.changed(&[entry], &versions).await.map_err(|e| ClientError::backend(&e))?.is_none())
     {
         if returned {
-            txn.writes.open_branch().postgres.versions.append(&mut versions);
+            let branch = &mut txn.writes.open_branch().postgres;
+            branch.versions.append(&mut versions);
+            branch.names.insert(name.to_owned(), oid);
         }
         return Ok(());
     }
-    txn.targets.written.clear();
-    let changed = CommitError::Changed(name.to_owned());
-    Err(ClientError::commit_failed(txn.binding.xid(), &changed))
+    Err(mispredicted(txn, name))
 }
 
 /// Whether RETURNING shows every change that this write makes to this table, and it can change no other.

@@ -32,7 +32,7 @@ pub use name_cache::NameCache;
 use std::time::Duration;
 pub use targets::{Prediction, Target, Targets, may_be_plain};
 pub use unchecked::UncheckedWrites;
-pub use write_set::{MissedRows, PendingCheck, Running, WriteSet};
+pub use write_set::{MissedRows, PendingCheck, Running, Uncounted, WriteSet};
 
 /// Why a statement cannot be taken back. Only SKIP LOCKED shows these to the client.
 pub const AFTER_ERROR: &str = "SKIP LOCKED cannot skip it after an error";

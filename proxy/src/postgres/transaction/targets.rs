@@ -66,7 +66,7 @@ pub struct Targets {
     /// The key for the shared cache.
     context: NameContext,
     known: Cache<String, (Target, Instant)>,
-    /// The table that each name meant when the session last wrote it in a global transaction.
+    /// The table that each name meant when the session last wrote or locked it in a global transaction.
     pub written: Cache<String, u32>,
     /// That may be true only until the transaction ends.
     written_expires: bool,

@@ -18,10 +18,19 @@ pub struct Running {
     pub execution: Execution,
     /// The tables for which only keys are returned.
     pub entries: Vec<Option<Arc<Entry>>>,
-    /// It runs without the row counters.
-    pub uncounted: bool,
+    /// Set for a write that runs without the row counters.
+    pub uncounted: Option<Uncounted>,
     /// Whether this locking read will run again if it meets a global lock, or why it cannot.
     pub rerun: Result<(), &'static str>,
+}
+
+/// How the table of a write without row counters is confirmed.
+#[derive(Clone, Copy)]
+pub enum Uncounted {
+    /// By a query after it.
+    Queried,
+    /// An earlier write has shown that its name means this OID.
+    Confirmed(u32),
 }
 
 /// A queued statement that is checked for missed rows once it has run.

@@ -14,7 +14,7 @@ const MAX_STALLED: usize = 20;
 const MAX_LOGGED: usize = 1000;
 const LOST_COMMITS: &str = "lost_commits";
 
-/// The kind, database and transaction of each problem that is in the log.
+/// The kind, database and transaction or loss of each problem that is in the log.
 pub(in crate::leader) type Logged = BTreeSet<(String, Option<String>, Option<String>)>;
 
 impl Leader {
@@ -27,9 +27,11 @@ impl Leader {
     pub(in crate::leader) fn log_problems(&self, logged: &mut Logged) {
         let before = std::mem::take(logged);
         for Problem { kind, resource, xid, message } in self.problems() {
-            let key = (kind, resource, xid);
+            // A database may have several losses.
+            let which = if kind == LOST_COMMITS { Some(message.clone()) } else { xid.clone() };
+            let key = (kind, resource, which);
             if !before.contains(&key) {
-                tracing::warn!(kind = key.0, resource = key.1, xid = key.2, "{message}");
+                tracing::warn!(kind = key.0, resource = key.1, xid, "{message}");
                 if key.0 == LOST_COMMITS {
                     self.log_half_done(key.1.as_deref());
                 }
@@ -41,7 +43,7 @@ impl Leader {
     fn log_half_done(&self, resource: Option<&str>) {
         let lost: Vec<_> = self.node.read(|state| {
             let losses = state.open_losses().filter(|(_, loss)| Some(&*loss.resource) == resource);
-            losses.flat_map(|(_, loss)| &loss.transactions).take(MAX_LOGGED).map(|tx| tx.xid).collect()
+            losses.flat_map(|(_, loss)| loss.transactions.iter().take(MAX_LOGGED)).map(|tx| tx.xid).collect()
         });
         for xid in lost {
             tracing::warn!(resource, %xid, "a committed transaction has lost a branch");

@@ -3,7 +3,7 @@
 
 use super::{
     key,
-    query::{ALL_ROWS, image_of, splice_at},
+    query::{ALL_ROWS, image_of, select_list, splice_at},
     whole_row::rows_condition,
 };
 use crate::{
@@ -74,6 +74,11 @@ impl LockingRead<'_> {
             list.join(", "),
             self.text(self.locking.from, edits, &conditions, behind)
         ))
+    }
+
+    /// The query of [`Self::keys`] for a read of this one table, with the whole image of each row first.
+    pub fn images_and_keys(&self, table: &Table) -> Option<String> {
+        Some(format!("SELECT {},{}", select_list(table), self.keys(&[])?.strip_prefix("SELECT")?))
     }
 
     /// The number of tables, without those that only the read around a derived table locks.

@@ -27,8 +27,9 @@ pub use locking_read::{LockingRead, widths_of_keys};
 pub use matching_images::{MatchingImages, calls, conditions, routine};
 pub(crate) use query::where_key;
 pub use query::{
-    ALL_ROWS, computed, decode, generated_keys, hold_rows, image_of_inserts, image_of_rows, image_of_write,
-    image_without_lock, keys_of, lock_matching, on_captured_rows,
+    ALL_ROWS, computed, decode, generated_keys, hold_rows, image_of_inserts, image_of_rows, image_of_several,
+    image_of_write, image_without_lock, inserts_at_once, is_named_by, keys_of, lock_matching,
+    on_captured_rows,
 };
 pub use whole_row::Scope;
 pub(crate) use whole_row::{is_row, rows_condition};

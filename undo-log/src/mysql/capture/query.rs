@@ -186,17 +186,55 @@ fn literals_of_keys(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<Vec<Stri
 
 /// Locks and reads rows by key literals.
 pub fn image_of_inserts(table: &Table, keys: &[Vec<String>]) -> Vec<String> {
-    let query = |keys: &[Vec<String>]| {
-        format!(
-            "SELECT {} FROM {}.{} FORCE INDEX ({}) WHERE {} {ALL_ROWS} FOR UPDATE",
-            select_list(table),
-            identifier(&table.schema),
-            identifier(&table.name),
-            identifier(&table.key.name),
-            condition(table, keys)
-        )
+    keys.chunks(ROWS_PER_QUERY).map(|keys| by_keys(table, &select_list(table), keys)).collect()
+}
+
+/// The most INSERTs whose rows one query reads. Each row is compared with the keys of all of them.
+const INSERTS_PER_QUERY: usize = 64;
+
+/// How many of the first INSERTs, given by their keys, [`image_of_several`] can read. One or none: use [`image_of_inserts`].
+pub fn inserts_at_once<'k>(table: &Table, inserts: impl Iterator<Item = &'k [Vec<String>]>) -> usize {
+    // If the key's index has all the columns, the server may scan and lock the whole table for several keys.
+    let most = if table.columns.len() == table.key.parts.len() { 1 } else { INSERTS_PER_QUERY };
+    let rows = inserts.take(most).scan(0, |rows, keys| {
+        *rows += keys.len();
+        Some(*rows)
+    });
+    rows.take_while(|rows| *rows <= ROWS_PER_QUERY).count()
+}
+
+/// Locks and reads the rows of several INSERTs. A last column has the position of each row's INSERT.
+pub fn image_of_several(table: &Table, inserts: &[&[Vec<String>]]) -> String {
+    let mut list = select_list(table) + ", CAST(CASE";
+    for (at, keys) in inserts.iter().enumerate() {
+        let _ = write!(list, " WHEN {} THEN {at}", condition(table, keys));
+    }
+    by_keys(table, &(list + " END AS BINARY)"), &inserts.concat())
+}
+
+fn by_keys(table: &Table, list: &str, keys: &[Vec<String>]) -> String {
+    let (name, index) = (name_of(table), identifier(&table.key.name));
+    format!(
+        "SELECT {list} FROM {name} FORCE INDEX ({index}) WHERE {} {ALL_ROWS} FOR UPDATE",
+        condition(table, keys)
+    )
+}
+
+/// Whether these key literals spell exactly the row's own key. They may name the row although they do not.
+pub fn is_named_by(table: &Table, row: &Row, key: &[String]) -> bool {
+    let spells = |(part, literal): (&KeyPart, &String)| {
+        let (kind, Some(value)) = (&table.columns[part.column].kind, &row.0[part.column]) else {
+            return false;
+        };
+        let extends_ascii =
+            |charset: &str| ["utf8", "latin1", "ascii"].iter().any(|name| charset.starts_with(name));
+        let is_text =
+            matches!(kind, ColumnKind::Char(charset) | ColumnKind::Text(charset) if extends_ascii(charset));
+        let quoted = literal.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
+        is_text && quoted.is_some_and(|text| text.as_bytes() == value)
+            || kind.literal(value).as_ref() == Some(literal)
     };
-    keys.chunks(ROWS_PER_QUERY).map(query).collect()
+    key.len() == table.key.parts.len() && table.key.parts.iter().zip(key).all(spells)
 }
 
 /// Locks the rows with these keys with SKIP LOCKED, and reads no data. `created` is the output of SHOW CREATE TABLE. None if
