@@ -12,7 +12,8 @@ use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-const SOURCES: [&str; 3] = ["client/pom.xml", "client/Bench.java", "server/pom.xml"];
+const SOURCES: [&str; 5] =
+    ["client/pom.xml", "client/Bench.java", "client/Tpcc.java", "client/Transaction.java", "server/pom.xml"];
 /// On a busy machine Seata's server needs longer than the harness waits.
 const LONGEST_START: Duration = Duration::from_secs(300);
 
@@ -32,14 +33,14 @@ impl Java {
         }
         let dir = install::once(&format!("seata-{:x}", hasher.finish()), |dir| {
             install::step("installing Seata and compiling the load generator");
-
             for part in ["client", "server"] {
                 install::class_path(&sources.join(part).join("pom.xml"), &dir.join(part))?;
             }
             let jars = fs::read_to_string(dir.join("client")).or_fail("the client's class path")?;
             let mut compile = Command::new(javac);
             compile.args(["-proc:none", "-cp", &jars, "-d"]).arg(dir.join("classes"));
-            run(compile.arg(sources.join("client/Bench.java"))).map(drop)
+            run(compile.arg("-sourcepath").arg(sources.join("client")).arg(sources.join("client/Bench.java")))
+                .map(drop)
         })?;
         Ok(Self { java, dir })
     }

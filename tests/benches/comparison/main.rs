@@ -11,6 +11,7 @@ mod modes;
 mod options;
 mod rollback;
 mod seata;
+mod tpcc;
 
 use atone_tests::servers::{Kind, binaries::binaries, network, temp_dir};
 use atone_tests::{Failure, Result, install};

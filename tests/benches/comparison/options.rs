@@ -17,11 +17,11 @@ parts (default: all)
 
 options
   --cells LIST    for seata: SERVER:WORKLOAD:CLIENTS, such as mysql:update:16,postgres:hot:64
-                  workloads: update, order (SELECT, UPDATE, INSERT), prepared (order, prepared on a MySQL server),
+                  workloads: tpcc, update, order (SELECT, UPDATE, INSERT), prepared (order, prepared on a MySQL server),
                   hot (one row), rollback, call (order on one row, with 20 ms between the branches), counter (call, on a counter)
   --delay MS      for seata: added to each round trip on every link; Atone then has three coordinators
   --modes LIST    for seata: local, xa, seata, seata-sync (flushes its log), atone (tagged statements),
-                  atone-session (atone_join), seata-on-atone (Seata's client and one atone-tc); default: all
+                  atone-session (atone_join; in tpcc, atone_join_local), seata-on-atone (Seata's client and one atone-tc); default: all
   --servers LIST  for cpu, rollback, modes and backlog: mysql, mariadb, postgres, postgres15; default: mysql,postgres
   --seconds N     length of one measurement (3)
   --rounds N      interleaved rounds (3)
@@ -30,12 +30,13 @@ options
   --rows N        for rollback (90000)
   --binaries DIR  use atone-proxy, atone-tc and atone from DIR, and build nothing";
 
-const CELLS: &str = "mysql:update:1,mysql:update:16,mysql:order:16,mysql:prepared:16,mysql:hot:64,mysql:rollback:16,\
+const CELLS: &str = "mysql:tpcc:8,postgres:tpcc:8,mysql:update:1,mysql:update:16,mysql:order:16,mysql:prepared:16,mysql:hot:64,mysql:rollback:16,\
     mysql:call:32,mysql:counter:32,postgres:update:16,postgres:order:16,postgres:rollback:16,postgres15:order:16";
 const SERVERS: [(&str, Kind); 4] =
     [("mysql", Kind::MySql), ("mariadb", Kind::Maria), ("postgres", Kind::Pg18), ("postgres15", Kind::Pg15)];
 const MODES: [&str; 7] = ["local", "xa", "seata", "seata-sync", "seata-on-atone", "atone", "atone-session"];
-const WORKLOADS: [(&str, Workload); 7] = [
+const WORKLOADS: [(&str, Workload); 8] = [
+    ("tpcc", Workload::Tpcc),
     ("prepared", Workload::Prepared),
     ("call", Workload::Call),
     ("counter", Workload::Counter),
@@ -66,6 +67,7 @@ pub enum Part {
 /// `Bench.java` defines these.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Workload {
+    Tpcc,
     Update,
     Order,
     Hot,

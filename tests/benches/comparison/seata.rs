@@ -3,6 +3,7 @@
 use crate::java::{Generator, Java, SeataServer};
 use crate::lab::{ACCOUNTS, Server, cpu_seconds, median, number, run};
 use crate::options::{Cell, Options, Workload};
+use crate::tpcc;
 use atone_tests::servers::database::{APP, Durability};
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy, atone::Section, ports};
 use atone_tests::{Context, Failure, Result};
@@ -33,7 +34,9 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
     let mut servers: Vec<Server> = Vec::new();
     for cell in &options.cells {
         if !servers.iter().any(|server| server.database.kind() == cell.kind) {
-            servers.extend([start_server(cell.kind).await?, start_server(cell.kind).await?]);
+            let mut pair = [start_server(cell.kind).await?, start_server(cell.kind).await?];
+            tpcc::load(&mut pair).await?;
+            servers.extend(pair);
         }
     }
     let section = |server: &Server| {
@@ -62,8 +65,9 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
         options.cells.iter().map(|_| modes.iter().map(|_| Vec::new()).collect()).collect();
     for round in 0..options.rounds {
         for (cell, by_mode) in options.cells.iter().zip(&mut results) {
-            // Waits for a hot row take seconds.
-            let seconds = options.seconds * if cell.workload == Workload::Hot { 2.0 } else { 1.0 };
+            // Waits for a hot row take seconds, and TPC-C has rare transactions.
+            let is_slow = matches!(cell.workload, Workload::Hot | Workload::Tpcc);
+            let seconds = options.seconds * if is_slow { 2.0 } else { 1.0 };
             for turn in 0..modes.len() {
                 let at = (round + turn) % modes.len();
                 if modes[at].runs(cell) {
@@ -176,7 +180,7 @@ impl Mode {
             pair.iter().map(|s| s.database.pid()).collect(),
         ];
         let used = || pids.each_ref().map(|pids| cpu_seconds(pids));
-        let (before, cpu_before) = (totals(pair).await?, used());
+        let (before, orders, cpu_before) = (totals(pair).await?, tpcc::orders(pair).await?, used());
         let answer = self.generator.ask(&format!(
             "{} {:?} {} {ramp} {seconds}",
             cell.pools(),
@@ -194,7 +198,11 @@ impl Mode {
         eprintln!("{cell}, {}: {rate:.0} per second; errors: {}", self.name, answer["errors"]);
 
         let done = answer["done"].as_u64().or_fail("the number of transactions")?;
-        let commits = if cell.workload == Workload::Rollback { 0 } else { done };
+        if cell.workload == Workload::Tpcc {
+            let orders = orders + answer["orders"].as_u64().or_fail("the number of orders")?;
+            tpcc::check(pair, orders).await.or_fail(format!("{cell}, {}", self.name))?;
+        }
+        let commits = if matches!(cell.workload, Workload::Rollback | Workload::Tpcc) { 0 } else { done };
         let added =
             [commits, if matches!(cell.workload, Workload::Update | Workload::Hot) { 0 } else { commits }];
         let expected: Vec<u64> =
@@ -242,24 +250,29 @@ async fn totals(pair: &mut [Server]) -> Result<Vec<u64>> {
 /// Prints the medians of the rounds. `results` has the runs by cell and mode.
 fn report(options: &Options, results: &[Vec<Vec<Run>>]) {
     println!(
-        "\n| cell | mode | per second | / seata | p50, ms | p99, ms | failed | CPU, ms: client | middle | databases |"
+        "\n| cell | mode | per second | / seata | p50, ms | p99, ms | failed | CPU, ms: client | middle | databases | / xa | with the middle |"
     );
-    println!("|---|---|---|---|---|---|---|---|---|---|");
-    let seata = options.modes.iter().position(|mode| *mode == "seata");
+    println!("{}|", "|---".repeat(12));
     for (cell, by_mode) in options.cells.iter().zip(results) {
         for (mode, runs) in options.modes.iter().zip(by_mode).filter(|(_, runs)| !runs.is_empty()) {
             let of = |figure: &dyn Fn(&Run) -> f64| median(runs.iter().map(figure));
             // Each round gives its own ratio, because the machine's other load varies between rounds.
-            let ratio = seata
-                .map(|at| median(runs.iter().zip(&by_mode[at]).map(|(run, seata)| run.rate / seata.rate)));
+            let against = |other: &str, ratio: &dyn Fn(&Run, &Run) -> f64| {
+                let others = options.modes.iter().position(|mode| *mode == other).map(|at| &by_mode[at]);
+                let ratio = others
+                    .map(|others| median(runs.iter().zip(others).map(|(own, other)| ratio(own, other))));
+                ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default()
+            };
             let [client, middle, databases] = [0, 1, 2].map(|at| of(&|run| run.cpu[at]));
             println!(
-                "| {cell} | {mode} | {:.0} | {} | {:.1} | {:.1} | {:.1}% | {client:.2} | {middle:.2} | {databases:.2} |",
+                "| {cell} | {mode} | {:.0} | {} | {:.1} | {:.1} | {:.1}% | {client:.2} | {middle:.2} | {databases:.2} | {} | {} |",
                 of(&|run| run.rate),
-                ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default(),
+                against("seata", &|own, seata| own.rate / seata.rate),
                 of(&|run| run.p50_ms),
                 of(&|run| run.p99_ms),
                 of(&|run| run.failed) * 100.0,
+                against("xa", &|own, xa| own.cpu[2] / xa.cpu[2]),
+                against("xa", &|own, xa| (own.cpu[1] + own.cpu[2]) / xa.cpu[2]),
             );
         }
     }

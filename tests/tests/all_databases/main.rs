@@ -16,6 +16,7 @@ mod requests;
 mod rights;
 mod schema_changes;
 mod shop;
+mod statement_counts;
 mod supported_sql;
 mod table_check;
 mod tags;

@@ -43,6 +43,8 @@ public final class Bench {
   static final int ROWS = 10_000;
 
   enum Workload {
+    /** See {@link Tpcc}. */
+    TPCC,
     /** Two branches of one UPDATE of a random row. */
     UPDATE,
     /** Two branches of BEGIN, SELECT, UPDATE, INSERT, COMMIT. */
@@ -250,12 +252,48 @@ public final class Bench {
       RMClient.init("bench", "default_tx_group");
     }
 
+    static Transaction transaction(DataSource[] db, GlobalTransaction tx) {
+      return new Transaction(db) {
+        @Override
+        Branch branch(int server, boolean writes) throws SQLException {
+          return new Branch(db[server].getConnection()) {
+            private boolean finished;
+
+            @Override
+            void finish() throws SQLException {
+              super.finish();
+              finished = true;
+            }
+
+            @Override
+            public void close() throws SQLException {
+              // Seata must hear of the rollback.
+              try (c) {
+                if (!finished) c.rollback();
+              }
+            }
+          };
+        }
+
+        @Override
+        void end(boolean commits) throws Exception {
+          if (commits) tx.commit();
+          else tx.rollback();
+          expect(commits ? GlobalStatus.Committed : GlobalStatus.Rollbacked, tx.getLocalStatus());
+        }
+      };
+    }
+
     static Mode mode(DataSource[] plain) {
       DataSource[] db = {new DataSourceProxy(plain[0]), new DataSourceProxy(plain[1])};
       return w -> {
         GlobalTransaction tx = GlobalTransactionContext.createNew();
         try {
           tx.begin(60_000, "bench");
+          if (w == Workload.TPCC) {
+            Tpcc.transact(transaction(db, tx));
+            return;
+          }
           try {
             branches(db, w);
           } catch (SQLException e) {
@@ -334,6 +372,8 @@ public final class Bench {
             Map.of(
                 "done",
                 all.done,
+                "orders",
+                Tpcc.NEW_ORDERS.getAndSet(0),
                 "failed",
                 all.errors.values().stream().mapToInt(Integer::intValue).sum(),
                 "errors",
@@ -357,12 +397,20 @@ public final class Bench {
     return new HikariDataSource(c);
   }
 
+  static Mode withTpcc(Mode others, Callable<Transaction> begin) {
+    return w -> {
+      if (w == Workload.TPCC) Tpcc.transact(begin.call());
+      else others.transact(w);
+    };
+  }
+
   static Mode mode(String name, DataSource[] db, boolean postgres) {
     return switch (name) {
-      case "local" -> w -> branches(db, w);
-      case "xa" -> xa(db, postgres);
-      case "atone" -> tagged(db);
-      case "atone-session" -> bound(db);
+      case "local" ->
+          withTpcc(w -> branches(db, w), () -> new Transaction.Held(db, false, postgres));
+      case "xa" -> withTpcc(xa(db, postgres), () -> new Transaction.Held(db, true, postgres));
+      case "atone" -> withTpcc(tagged(db), () -> new Transaction.Global(db, true));
+      case "atone-session" -> withTpcc(bound(db), () -> new Transaction.Global(db, false));
       case "seata", "seata-sync", "seata-on-atone" -> Seata.mode(db);
       default -> throw new IllegalArgumentException(name);
     };

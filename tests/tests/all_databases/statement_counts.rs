@@ -1,0 +1,168 @@
+//! The statements that a server runs for a warm TPC-C New-Order, whose application sends 49, and for an undo.
+
+use crate::shop::{Shop, pooled, run};
+use atone_tests::form::tagged;
+use atone_tests::servers::{Database, Kind, RoundTripCounter};
+use atone_tests::{session::Session, wait};
+
+const TABLES: &str = "CREATE TABLE district (w INT, d INT, next_id INT, PRIMARY KEY (w, d)); \
+    CREATE TABLE orders (d INT, o INT, customer INT, PRIMARY KEY (d, o), UNIQUE (d, customer, o)); \
+    CREATE TABLE new_order (d INT, o INT, PRIMARY KEY (d, o)); \
+    CREATE TABLE line (d INT, o INT, n INT, item INT, PRIMARY KEY (d, o, n)); \
+    CREATE TABLE stock (w INT, item INT, quantity INT, PRIMARY KEY (w, item)); \
+    INSERT INTO district VALUES (1, 1, 1); \
+    INSERT INTO stock VALUES (1,0,0), (1,1,0), (1,2,0), (1,3,0), (1,4,0), (1,5,0), (1,6,0), (1,7,0), (1,8,0), (1,9,0)";
+
+/// The sequential scans of the catalogs that hold a table's definition, in this transaction.
+const CATALOG_SCANS: &str = "SELECT sum(pg_stat_get_xact_numscans(catalog)) \
+    FROM unnest('{pg_class,pg_namespace,pg_attribute,pg_attrdef,pg_constraint,pg_index}'::regclass[]) catalog";
+
+/// The statements of its two branches.
+fn new_order(order: u32) -> [Vec<String>; 2] {
+    let take = |item| {
+        [
+            "SELECT v FROM t WHERE id = 1".to_owned(),
+            format!("SELECT quantity FROM stock WHERE w = 1 AND item = {item} FOR UPDATE"),
+            format!("UPDATE stock SET quantity = {order} WHERE w = 1 AND item = {item}"),
+        ]
+    };
+    let head = [
+        "SELECT v FROM t WHERE id = 1".to_owned(),
+        "SELECT next_id FROM district WHERE w = 1 AND d = 1 FOR UPDATE".to_owned(),
+        format!("UPDATE district SET next_id = {order} WHERE w = 1 AND d = 1"),
+        format!("INSERT INTO orders (d, o, customer) VALUES (1, {order}, 7)"),
+        format!("INSERT INTO new_order (d, o) VALUES (1, {order})"),
+    ];
+    let lines = (0..10).map(|n| format!("INSERT INTO line (d, o, n, item) VALUES (1, {order}, {n}, {n})"));
+    [(0..10).flat_map(take).collect(), head.into_iter().chain(lines).collect()]
+}
+
+/// Runs the branches of a new transaction, with `probe` at the start and the end of each. Returns the xid and its results.
+async fn write(
+    session: &mut Session,
+    branches: &[Vec<String>],
+    probe: Option<&str>,
+) -> (String, Vec<String>) {
+    let (xid, mut probed) = (run(session, "SELECT atone_create()").await, Vec::new());
+    for statements in branches {
+        run(session, "BEGIN").await;
+        for statement in probe.into_iter().chain(statements.iter().map(String::as_str)).chain(probe) {
+            let result = run(session, &tagged(statement, &xid)).await;
+            probed.extend((Some(statement) == probe).then_some(result));
+        }
+        run(session, "COMMIT").await;
+    }
+    (xid, probed)
+}
+
+async fn decide(session: &mut Session, decision: &str, xid: &str) {
+    let status = run(session, &format!("SELECT atone_{decision}('{xid}')")).await;
+    assert!(["committed", "rolled_back"].contains(&&*status), "{status}");
+}
+
+#[tokio::test]
+async fn on_mysql() {
+    let shop = Shop::start(Kind::MySql).await;
+    run(&mut shop.direct().await, TABLES).await;
+    let (session, mut admin) = (&mut pooled(&shop).await, shop.admin().await);
+    let thread = run(session, "SELECT PS_CURRENT_THREAD_ID()").await;
+    let counts = format!(
+        "SELECT SUM(COUNT_STAR), SUM(COUNT_STAR * (EVENT_NAME = 'statement/sql/select')) \
+         FROM performance_schema.events_statements_summary_by_thread_by_event_name WHERE THREAD_ID = {thread}"
+    );
+    let mut sent = Vec::new();
+    for order in 1..=4 {
+        let (xid, _) = write(session, &new_order(order), None).await;
+        // The last order shows that the images are right.
+        decide(session, if order < 4 { "commit" } else { "rollback" }, &xid).await;
+        let row = admin.query(&counts).await.unwrap().concat();
+        sent.push([0, 1].map(|at| row[at].parse::<u32>().unwrap()));
+    }
+    let [all, selects] = [0, 1].map(|at| sent[2][at] - sent[1][at]);
+    // Besides the client's 22: one for each of the 11 locked rows, and one at the commit for each of the 5 tables.
+    assert_eq!(selects, 22 + 11 + 5);
+    assert!(all <= 70, "{all}");
+    let state =
+        "SELECT SUM(quantity), (SELECT next_id FROM district), (SELECT COUNT(*) FROM line) FROM stock";
+    assert_eq!(session.query(state).await.unwrap().concat(), ["30", "3", "30"]);
+}
+
+#[tokio::test]
+async fn on_postgres() {
+    let options = ["log_statement=all", "log_line_prefix=%u %p "];
+    let mut shop = Shop::on(Database::start_with_options(Kind::Pg18, &options).unwrap()).await;
+    run(&mut shop.direct().await, TABLES).await;
+    let counter = RoundTripCounter::to(shop.database().port()).unwrap();
+    shop.restart_at(counter.port(), "");
+    let (connection, mut session) = counter.open_session(async || pooled(&shop).await).await;
+    let (session, mut admin, log) = (&mut session, shop.admin().await, shop.database().dir().join("log"));
+    let logged = || {
+        let text = std::fs::read_to_string(&log).unwrap();
+        Vec::from_iter(text.lines().filter(|line| line.contains(" LOG:  ")).map(str::to_owned))
+    };
+    let by_service = || counter.total() - counter.of_connection(connection);
+    // Background queries can only raise the counts.
+    let (mut statements, mut queries) = (usize::MAX, usize::MAX);
+    for order in 1..100 {
+        let before = (logged().len(), by_service());
+        let (xid, _) = write(session, &new_order(order), None).await;
+        queries = queries.min(by_service() - before.1);
+        statements =
+            statements.min(logged()[before.0..].iter().filter(|line| line.starts_with("app ")).count());
+        decide(session, "commit", &xid).await;
+        if order > 2 && queries == 0 {
+            break;
+        }
+        // The undo records are deleted meanwhile.
+        let left = "SELECT xid FROM atone.undo_log";
+        wait::until(left, async || admin.query(left).await.unwrap().pop().map_or(Ok(()), Err)).await;
+    }
+    // Two undo records, and the version of each table. So the row counters are not read.
+    assert_eq!((statements, queries), (49 + 2 + 5, 0));
+    let (xid, scans) = write(session, &new_order(100), Some(CATALOG_SCANS)).await;
+    assert_eq!((&scans[0], &scans[2]), (&scans[1], &scans[3]));
+    decide(session, "rollback", &xid).await;
+
+    let branch =
+        ["UPDATE t SET v = v + 1 WHERE id = 1", "INSERT INTO line VALUES (2, 2, 2, 2)"].map(str::to_owned);
+    let (xid, _) = write(session, &[branch.to_vec()], None).await;
+    let before = logged().len();
+    decide(session, "rollback", &xid).await;
+    let lines = logged().split_off(before);
+    let begin = lines.iter().position(|line| line.contains("BEGIN; SET LOCAL")).unwrap();
+    let own =
+        lines[begin..].iter().filter(|line| line.split("LOG:").next() == lines[begin].split("LOG:").next());
+    let undo = Vec::from_iter(own.take_while(|line| !line.ends_with("COMMIT")));
+    assert!(undo.len() < 11, "without COMMIT: {undo:#?}");
+}
+
+/// The image that a locking read has taken is used only while it is current.
+#[tokio::test]
+async fn a_locked_row_is_restored_whatever_came_between() {
+    for kind in Kind::mysql_servers() {
+        let shop = Shop::start(kind).await;
+        let session = &mut pooled(&shop).await;
+        run(session, "CREATE TABLE named (id VARCHAR(9) PRIMARY KEY, v INT)").await;
+        run(session, "INSERT INTO named VALUES ('a', 1), ('b', 2)").await;
+        let (lock, add) =
+            ("SELECT v FROM named WHERE id = 'a' FOR UPDATE", "UPDATE named SET v = v + 10 WHERE id = 'a'");
+        let cases: [&[&str]; 6] = [
+            &[add],
+            &[lock, add, add],
+            &[lock, "UPDATE named SET v = 5 WHERE id = 'A'", "DELETE FROM named WHERE id = 'a'"],
+            &[
+                lock,
+                "UPDATE named SET v = 5 WHERE id = 'a' AND v = 0",
+                "UPDATE named SET v = 6 WHERE id = 'b'",
+            ],
+            &["SAVEPOINT s", add, lock, "ROLLBACK TO s", "UPDATE named SET v = 6 WHERE id = 'b'", add],
+            &[lock, "DELETE FROM named WHERE v = 1", "INSERT INTO named VALUES ('a', 7)", add],
+        ];
+        for case in cases {
+            let (xid, _) = write(session, &[case.iter().map(|sql| (*sql).to_owned()).collect()], None).await;
+            decide(session, "rollback", &xid).await;
+            let rows = session.query("SELECT * FROM named ORDER BY id").await.unwrap();
+            assert_eq!(rows.concat(), ["a", "1", "b", "2"], "{case:?}");
+        }
+    }
+}
