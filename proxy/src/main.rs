@@ -58,7 +58,7 @@ async fn run() -> ExitCode {
         eprintln!("atone: {}", error.to_string().replace(char::is_control, " "));
         return ExitCode::FAILURE;
     }
-    log::init(arguments.log, "info,openraft=warn,rskafka=off");
+    log::init(arguments.log, "info,openraft=warn");
     socket::raise_open_file_limit();
     let config =
         arguments.config.as_deref().map_or_else(|| arguments.flags.config(), atone_proxy::Config::load);

@@ -43,7 +43,7 @@ pub mod parts {
     pub use crate::leader::{LeaderRef, Saga, SessionId};
     pub use crate::raft::Environment;
     pub use crate::raft::{Disk, Peers, Writer};
-    pub use crate::targets::{Call, Failure, Target, Targets, Transport};
+    pub use crate::targets::{Call, Failure, Receipt, Target, Targets, Transport};
 }
 
 pub use config::{Config, ConfigError, Otlp, SeataConfig, TargetConfig};

@@ -19,6 +19,22 @@ pub enum RetryReason {
 /// Values of the `reason` label, in the order of [`RetryReason`].
 const RETRY_REASONS: [&str; 3] = ["put off", "no report", "proxy gone"];
 
+/// How a call to a target has ended.
+#[derive(Debug, Clone, Copy)]
+pub enum CallOutcome {
+    /// The target accepted it.
+    Ok,
+    /// It did not.
+    Failed,
+    /// A broker stored the message, but its disk or its replica did not confirm it.
+    Unconfirmed,
+    /// The message was held back for a broker's quota.
+    Throttled,
+}
+
+/// Values of the `outcome` label, in the order of [`CallOutcome`].
+const CALL_OUTCOMES: [&str; 4] = ["ok", "failed", "unconfirmed", "throttled"];
+
 /// This node's metrics. They are kept across changes of leader.
 #[derive(Debug, Default)]
 pub struct NodeMetrics {
@@ -28,8 +44,7 @@ pub struct NodeMetrics {
     pub lock_waits: Latency,
     /// Finished transactions whose trace did not reach the collector.
     pub traces_dropped: Counter,
-    /// Calls to targets that succeeded, and that failed.
-    pub calls: [Counter; 2],
+    calls: [Counter; CALL_OUTCOMES.len()],
     committed: Latency,
     rolled_back: Latency,
     retries: [Counter; RETRY_REASONS.len()],
@@ -54,6 +69,11 @@ impl NodeMetrics {
     /// Counts tasks that will be assigned again.
     pub fn count_retries(&self, reason: RetryReason, tasks: usize) {
         self.retries[reason as usize].inc_by(tasks as u64);
+    }
+
+    /// Counts a call to a target.
+    pub fn count_call(&self, outcome: CallOutcome) {
+        self.calls[outcome as usize].inc();
     }
 
     /// Adds these metrics to a scrape.
@@ -82,7 +102,7 @@ impl NodeMetrics {
         scrape.counters(
             "atone_target_calls_total",
             "Calls to targets for TCC branches, saga steps and messages, by outcome",
-            ["ok", "failed"]
+            CALL_OUTCOMES
                 .iter()
                 .zip(&self.calls)
                 .map(|(outcome, count)| (labels(&[("outcome", outcome)]), count.get())),

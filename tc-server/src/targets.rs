@@ -11,7 +11,7 @@ pub use atone_protocol::targets::Failure;
 pub use http::retry_after;
 
 use crate::config::TargetConfig;
-use atone_protocol::targets::{Headers, Policy};
+use atone_protocol::targets::{FailureKind, Headers, Policy};
 use capacity::Capacity;
 use futures_util::future::{BoxFuture, join_all};
 use std::collections::BTreeMap;
@@ -29,8 +29,8 @@ pub struct Call {
     pub token: String,
     /// The key of a message.
     pub key: String,
-    /// The body.
-    pub payload: Arc<str>,
+    /// The body. `None` is a tombstone, which only a target with [`Policy::takes_null`] gets.
+    pub payload: Option<Arc<[u8]>>,
     /// Further headers.
     pub headers: Headers,
 }
@@ -42,18 +42,32 @@ impl Call {
         (murmur2::murmur2(key.as_bytes(), murmur2::KAFKA_SEED) & 0x7fff_ffff) as usize % count
     }
 
+    fn body(&self) -> &[u8] {
+        self.payload.as_deref().unwrap_or_default()
+    }
+
     fn content_type(&self) -> &'static str {
-        match serde_json::from_str::<serde::de::IgnoredAny>(&self.payload) {
-            Ok(_) => "application/json",
-            Err(_) => "text/plain; charset=utf-8",
+        match str::from_utf8(self.body()).map(serde_json::from_str::<serde::de::IgnoredAny>) {
+            Ok(Ok(_)) => "application/json",
+            Ok(Err(_)) => "text/plain; charset=utf-8",
+            Err(_) => "application/octet-stream",
         }
     }
+}
+
+/// How a target has accepted a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Receipt {
+    /// As durably as it is configured to.
+    Confirmed,
+    /// A broker has stored the message, but its disk or its replica has not confirmed it.
+    Unconfirmed,
 }
 
 /// A way to reach a target.
 pub trait Transport: Send + Sync {
     /// Makes one attempt.
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<(), Failure>>;
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Receipt, Failure>>;
 
     /// Whether it can run a TCC branch or a saga step. A broker cannot, because it does not answer for the service.
     fn has_paths(&self) -> bool;
@@ -82,13 +96,17 @@ impl Target {
     }
 
     /// Makes one attempt, within the target's timeout. The target's own headers take precedence.
-    pub async fn call(&self, call: Call) -> Result<(), Failure> {
+    pub async fn call(&self, call: Call) -> Result<Receipt, Failure> {
+        // The target may have changed since the message was published.
+        if call.payload.is_none() && !self.policy.takes_null {
+            return Err(Failure::new(FailureKind::Permanent, "the payload is NULL, which only Kafka takes"));
+        }
         let mut headers = self.headers.clone();
         call.headers.iter().for_each(|(name, value)| headers.add(name, value));
         self.in_time(self.transport.call(Call { headers, ..call })).await
     }
 
-    async fn in_time(&self, attempt: BoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
+    async fn in_time<T>(&self, attempt: BoxFuture<'_, Result<T, Failure>>) -> Result<T, Failure> {
         tokio::time::timeout(self.policy.timeout, attempt).await.unwrap_or_else(|_| {
             self.transport.reset();
             Err(format!("no answer within {} ms", self.policy.timeout.as_millis()).into())

@@ -30,6 +30,7 @@ const RETRIES: Policy = Policy {
     max_concurrency: 1,
     retry_initial: DELAY,
     retry_max: TIMEOUT,
+    takes_null: false,
 };
 /// The statuses after which OTLP allows a retry.
 const RETRYABLE: [u16; 4] = [429, 502, 503, 504];

@@ -52,7 +52,7 @@ impl Setting {
     pub fn xid(&self, parameter: impl Fn(usize) -> Option<String>) -> Result<Option<String>, &'static str> {
         let text = |argument: &Argument| match argument {
             Argument::Text(text) => Some(text.clone()),
-            Argument::Null => None,
+            Argument::Null | Argument::Bytes(_) | Argument::ByteaParam(_) => None,
             Argument::Param(at) => parameter(*at),
         };
         if !text(&self.name).is_some_and(|name| name.eq_ignore_ascii_case(SETTING)) {
@@ -293,7 +293,7 @@ fn set_config(sql: &[u8], tokens: &[Token]) -> Option<Setting> {
     let name = next().filter(|name| match name {
         Argument::Text(name) => name.eq_ignore_ascii_case(SETTING),
         Argument::Param(_) => true,
-        Argument::Null => false,
+        Argument::Null | Argument::Bytes(_) | Argument::ByteaParam(_) => false,
     })?;
     Some(Setting { at: call.start, name, value: next(), local: next() })
 }

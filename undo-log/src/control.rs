@@ -84,6 +84,11 @@ impl Function {
         matches!(self, Self::Tcc | Self::Barrier | Self::Publish)
     }
 
+    /// Whether the argument at this position may be any bytes. All others are texts.
+    pub fn takes_bytes(self, at: usize) -> bool {
+        self == Self::Publish && at == 2
+    }
+
     /// Whether it accepts this number of arguments.
     pub(crate) fn accepts(self, arguments: usize) -> bool {
         match self {
@@ -102,8 +107,12 @@ impl Function {
 pub enum Argument {
     /// A string or number literal.
     Text(String),
+    /// A binary literal, where the function [takes bytes](Function::takes_bytes).
+    Bytes(Vec<u8>),
     /// NULL.
     Null,
     /// A parameter of a prepared statement, numbered from 0.
     Param(usize),
+    /// PostgreSQL: such a parameter with a cast to `bytea`, where the function takes bytes.
+    ByteaParam(usize),
 }

@@ -1,7 +1,7 @@
 //! Control operations: begin, create, join, leave, commit and rollback, for both protocols.
 
 use super::{Binding, ClientError, ErrorKind, Scope, messaging};
-use atone_protocol::{CallError, Refusal, TxStatus, Xid, primaries::Standing};
+use atone_protocol::{CallError, Refusal, TxStatus, Xid, primaries::Standing, targets::Payload};
 use atone_undo_log::control::Function;
 use std::time::Duration;
 
@@ -17,6 +17,10 @@ pub const ALREADY_WRITTEN: &str = "cannot begin or join: this local transaction 
 /// Why a statement that would bind only itself is refused.
 pub const NOT_OPEN: &str = "cannot join for one local transaction: none is open; send BEGIN first";
 
+/// Why a payload that is an unbound parameter is refused. It must not become a tombstone.
+pub const UNBOUND: &str = "the payload is a parameter without a value";
+const NOT_UTF8: &str = "this argument must be UTF-8 text; only the payload of a message may be binary";
+
 /// Why a control operation failed.
 pub enum ControlError<End> {
     /// The client gets this error, and the session continues.
@@ -28,6 +32,26 @@ pub enum ControlError<End> {
 impl<End> From<ClientError> for ControlError<End> {
     fn from(error: ClientError) -> Self {
         Self::Refused(error)
+    }
+}
+
+/// The value of an argument.
+pub enum Value {
+    Null,
+    Text(String),
+    /// Only where the function [takes bytes](Function::takes_bytes).
+    Bytes(Vec<u8>),
+}
+
+impl Value {
+    /// The value of a text argument. `None` is NULL.
+    pub fn text(function: Function, bytes: Option<Vec<u8>>) -> Result<Self, ClientError> {
+        match bytes.map(String::from_utf8) {
+            None => Ok(Self::Null),
+            Some(Ok(text)) => Ok(Self::Text(text)),
+            Some(Err(_)) if function.carries_data() => Err(ClientError::misuse(NOT_UTF8)),
+            Some(Err(error)) => Ok(Self::Text(String::from_utf8_lossy(error.as_bytes()).into_owned())),
+        }
     }
 }
 
@@ -68,9 +92,12 @@ pub trait ControlSession {
 pub async fn execute<S: ControlSession>(
     session: &mut S,
     function: Function,
-    arguments: &[Option<String>],
+    arguments: &[Value],
 ) -> Result<Option<String>, ControlError<S::End>> {
-    let argument = |at: usize| arguments.get(at).and_then(Option::as_deref);
+    let argument = |at: usize| match arguments.get(at)? {
+        Value::Text(text) => Some(text.as_str()),
+        Value::Null | Value::Bytes(_) => None,
+    };
     let xid = match function {
         Function::Xid => session.binding().joined(),
         Function::Create => Some(create(session.binding(), std::array::from_fn(argument)).await?),
@@ -86,7 +113,12 @@ pub async fn execute<S: ControlSession>(
         }
         Function::Barrier => return Box::pin(messaging::barrier(session, argument(0))).await.map(Some),
         Function::Publish => {
-            return Box::pin(messaging::publish(session, std::array::from_fn(argument))).await.map(Some);
+            let payload = match arguments.get(2) {
+                Some(Value::Text(text)) => Payload::Text(text.clone()),
+                Some(Value::Bytes(bytes)) => Payload::Binary(bytes.clone()),
+                Some(Value::Null) | None => Payload::Null,
+            };
+            return Box::pin(messaging::publish(session, [0, 1, 3].map(argument), payload)).await.map(Some);
         }
         Function::Leave => leave(session)?,
         Function::Commit | Function::Rollback => {

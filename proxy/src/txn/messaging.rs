@@ -9,13 +9,11 @@ use atone_protocol::{
     CallError, Refusal, Xid,
     planted::{Bug, planted},
     targets::{
-        Headers, MAX_KEY, MAX_TOKEN, Message, Operation, TargetRequest, Tcc, check_payload, reversed_token,
+        Headers, MAX_KEY, MAX_TOKEN, Message, Operation, Payload, TargetRequest, Tcc, check_payload,
+        reversed_token,
     },
 };
 use std::time::Duration;
-
-/// Why an argument that is not UTF-8 is refused.
-pub const NOT_UTF8: &str = "the arguments of this function must be UTF-8 text";
 
 /// The longest delay of a message: 365 days.
 const MAX_DELAY_MS: u64 = 365 * 86_400_000;
@@ -95,7 +93,8 @@ pub(super) async fn barrier<S: ControlSession>(
 /// Inserts a message into the outbox, and returns its id.
 pub(super) async fn publish<S: ControlSession>(
     session: &mut S,
-    [target, key, payload, delay]: [Option<&str>; 4],
+    [target, key, delay]: [Option<&str>; 3],
+    payload: Payload,
 ) -> Result<String, ControlError<S::End>> {
     let (resource, xid) = (session.binding().resource().clone(), session.binding().joined());
     let (backend, coordinator) = (&resource.backend, &resource.coordinator);
@@ -105,9 +104,9 @@ pub(super) async fn publish<S: ControlSession>(
         )
         .into());
     }
-    let (target, key, payload) =
-        (required(target, "target")?, key.unwrap_or_default(), required(payload, "payload")?);
-    check_payload(payload.len()).map_err(invalid)?;
+    let (target, key) = (required(target, "target")?, key.unwrap_or_default());
+    let (id, is_null) = (ids::message().to_string(), payload == Payload::Null);
+    let payload = payload.encode(&id).map_err(invalid)?;
     if key.len() > MAX_KEY {
         return Err(invalid(format!("the key of a message has at most {MAX_KEY} bytes")).into());
     }
@@ -118,7 +117,11 @@ pub(super) async fn publish<S: ControlSession>(
         let why = "cannot delay a message until atone.outbox is migrated; see the proxy's log";
         return Err(ClientError::new(ErrorKind::Unavailable, why).into());
     }
-    backend.messaging().policy(coordinator, target).await.map_err(|error| failed(xid, &error))?;
+    let policy =
+        backend.messaging().policy(coordinator, target).await.map_err(|error| failed(xid, &error))?;
+    if is_null && !policy.takes_null {
+        return Err(invalid("the payload is NULL, which only a Kafka target takes").into());
+    }
     let xid = super::tag::unless_late(session.binding()).await;
     if let Some(xid) = xid {
         if session.in_local_transaction() {
@@ -133,12 +136,11 @@ pub(super) async fn publish<S: ControlSession>(
         };
         coordinator.add_branch(branch).await.map_err(|error| failed(Some(xid), &error))?;
     }
-    let id = ids::message().to_string();
     let message = Message {
         id,
         target: target.to_owned(),
         key: key.to_owned(),
-        payload: payload.to_owned(),
+        payload,
         traceparent: session.binding().activity().traceparent(),
         is_retry: None,
     };

@@ -2,9 +2,11 @@
 //! tokens.
 
 mod headers;
+mod payload;
 mod retries;
 
 pub use headers::Headers;
+pub use payload::Payload;
 pub use retries::{Failure, FailureKind, Policy};
 
 use crate::{BranchId, Lineage, Xid};
@@ -93,7 +95,7 @@ pub struct Message {
     pub target: String,
     /// Messages with the same key are delivered in order. It may be empty.
     pub key: String,
-    /// The body.
+    /// The body, as [`Payload::encode`] gives it.
     pub payload: String,
     /// The trace in which it was published, or empty.
     pub traceparent: String,

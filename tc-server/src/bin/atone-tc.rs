@@ -40,7 +40,7 @@ struct Arguments {
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     // openraft logs every failed message to a dead node. Atone logs the changes that matter itself.
-    log::init(arguments.log, "info,openraft=off,rskafka=off");
+    log::init(arguments.log, "info,openraft=off");
     socket::raise_open_file_limit();
     if let Some(file) = arguments.config.as_ref().filter(|_| arguments.check) {
         let found = doctor::check(file);

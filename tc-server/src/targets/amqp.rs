@@ -1,6 +1,6 @@
 //! Publishes to a RabbitMQ exchange. A message counts as delivered once the broker has routed and confirmed it.
 
-use super::{Call, Failure, TOO_LARGE, Transport};
+use super::{Call, Failure, Receipt, TOO_LARGE, Transport};
 use crate::config::TargetConfig;
 use atone_protocol::targets::FailureKind;
 use futures_util::future::BoxFuture;
@@ -83,8 +83,7 @@ impl Amqp {
             .with_headers(headers);
         let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
         let (exchange, key) = (self.exchange.as_str(), self.routing_key.as_deref().unwrap_or(&call.key));
-        let sent =
-            channel.basic_publish(exchange.into(), key.into(), options, call.payload.as_bytes(), properties);
+        let sent = channel.basic_publish(exchange.into(), key.into(), options, call.body(), properties);
         let confirmation = sent.await?.await?;
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(channel);
         Ok(confirmation)
@@ -92,10 +91,10 @@ impl Amqp {
 }
 
 impl Transport for Amqp {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<(), Failure>> {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Receipt, Failure>> {
         Box::pin(async move {
             let why = match self.publish(call).await {
-                Ok(Confirmation::Ack(None)) => return Ok(()),
+                Ok(Confirmation::Ack(None)) => return Ok(Receipt::Confirmed),
                 Ok(Confirmation::Ack(Some(_))) => {
                     "no queue is bound to the exchange for this routing key".to_owned()
                 }

@@ -1,13 +1,14 @@
 //! Calls a target with HTTP POST, over a pool of connections. Redirects are not followed.
 
-use super::{Call, Failure, Transport, settings};
+use super::{Call, Failure, Receipt, Transport, settings};
 use crate::clock::wall_ms;
 use crate::config::TargetConfig;
 use atone_protocol::targets::{FailureKind, Headers};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::BoxFuture;
 use hmac::{Hmac, Mac};
-use http_body_util::{BodyExt, Limited};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Bytes;
 use hyper::header::RETRY_AFTER;
 use hyper::{HeaderMap, Request, StatusCode, Uri};
 use hyper_rustls::HttpsConnector;
@@ -32,7 +33,7 @@ const MIN_SECRET: usize = 6;
 
 pub(super) struct Http {
     connector: HttpsConnector<HttpConnector>,
-    client: Client<HttpsConnector<HttpConnector>, String>,
+    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     url: Uri,
     /// The `Authorization` for a user and password in the URL.
     basic: Option<String>,
@@ -68,19 +69,19 @@ impl Http {
         })
     }
 
-    fn request(&self, call: &Call) -> hyper::http::Result<Request<String>> {
+    fn request(&self, call: &Call) -> hyper::http::Result<Request<Full<Bytes>>> {
         let mut request = match call.path.trim_start_matches('/') {
             "" => Request::post(&self.url),
             path => Request::post(format!("{}/{path}", self.url.to_string().trim_end_matches('/'))),
         };
-        request = request.header("atone-barrier", &call.token).header("content-length", call.payload.len());
+        request = request.header("atone-barrier", &call.token).header("content-length", call.body().len());
         if !call.key.is_empty() {
             request = request.header("atone-key", utf8_percent_encode(&call.key, ESCAPED).to_string());
         }
         if let Some(mut signer) = self.signer.clone() {
             let now = wall_ms() / 1000;
             signer.update(format!("{now}.{}.{}.", call.token, call.path).as_bytes());
-            signer.update(call.payload.as_bytes());
+            signer.update(call.body());
             request =
                 request.header("atone-signature", format!("t={now},v1={:x}", signer.finalize().into_bytes()));
         }
@@ -95,16 +96,16 @@ impl Http {
                 request = request.header(name, value);
             }
         }
-        request.body(call.payload.as_ref().to_owned())
+        request.body(call.body().to_vec().into())
     }
 
-    async fn post(&self, call: Call) -> Result<(), Failure> {
+    async fn post(&self, call: Call) -> Result<Receipt, Failure> {
         let request = self.request(&call).map_err(|error| root_cause(&error))?;
         let (head, body) =
             self.client.request(request).await.map_err(|error| root_cause(&error))?.into_parts();
         let body = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, MAX_RESPONSE).collect()).await;
         let kind = match head.status {
-            status if status.is_success() => return Ok(()),
+            status if status.is_success() => return Ok(Receipt::Confirmed),
             StatusCode::CONFLICT => FailureKind::Declined,
             StatusCode::TOO_EARLY => FailureKind::InProgress,
             _ => FailureKind::Failed,
@@ -120,7 +121,7 @@ impl Http {
 }
 
 impl Transport for Http {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<(), Failure>> {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Receipt, Failure>> {
         Box::pin(self.post(call))
     }
 
@@ -175,6 +176,13 @@ mod tests {
     fn an_excerpt_hides_a_repeated_token() {
         let sent = Headers::from_iter([("Authorization".to_owned(), "Bearer sesame".to_owned())]);
         assert_eq!(excerpt(b"token sesame has expired\n", &sent), "token *** has expired");
+    }
+
+    #[test]
+    fn the_content_type_follows_the_payload() {
+        let of = |body: &[u8]| Call { payload: Some(body.into()), ..Call::default() }.content_type();
+        let types = ["application/json", "text/plain; charset=utf-8", "application/octet-stream"];
+        assert_eq!([of(b"{}"), of(b"{"), of(b"\"\xff\"")], types);
     }
 
     #[test]

@@ -1,143 +1,186 @@
 //! Produces to a Kafka topic. A message counts as delivered once all in-sync replicas have it (`acks=all`).
+//!
+//! The client is our own, and sends each record once, because the outbox retries. rskafka sends a record again whenever a
+//! broker applies a quota, although the broker has stored it. librdkafka would add OpenSSL and a long C build.
+
+mod broker;
+mod codec;
+mod connection;
+mod messages;
+mod sasl;
 
 use super::settings::{self, Destination};
-use super::{Call, Failure, TOO_LARGE, Transport};
+use super::{Call, Failure, Receipt, TOO_LARGE, Transport};
+use crate::clock::wall_ms;
 use crate::config::TargetConfig;
 use atone_protocol::targets::FailureKind;
+use broker::Broker;
+use connection::Connector;
 use futures_util::future::BoxFuture;
-use rskafka::BackoffConfig;
-use rskafka::client::error::{Error, ProtocolError};
-use rskafka::client::partition::{Compression, PartitionClient, UnknownTopicHandling};
-use rskafka::client::{Client, ClientBuilder, Credentials, SaslConfig};
-use rskafka::record::Record;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use messages::{ErrorCode, Metadata, Produced, Record};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
-use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::TlsConnector;
 
-/// How long connections and the number of partitions are used. It equals Java's `metadata.max.age.ms`, and is below the
-/// time after which a broker closes an idle connection.
+/// How long the partitions' leaders are used. It equals Java's `metadata.max.age.ms`.
 const MAX_AGE: Duration = Duration::from_secs(300);
-/// How long a failure to connect is the answer to further calls.
+/// How long a failure to find them is the answer to further calls.
 const FAILURE_AGE: Duration = Duration::from_millis(100);
+/// The longest wait for a bootstrap server before the next one is tried too.
+const MAX_STAGGER: Duration = Duration::from_millis(250);
 
 pub(super) struct Kafka {
-    destination: Destination,
-    tls: Option<Arc<ClientConfig>>,
-    sasl: Option<SaslConfig>,
-    current: Mutex<Arc<Connecting>>,
+    servers: Vec<String>,
+    topic: String,
+    connector: Connector,
+    stagger: Duration,
+    leaders: Mutex<Arc<Lookup>>,
+    /// By address. They outlive a lookup, because their pauses must.
+    brokers: Mutex<BTreeMap<String, Arc<Broker>>>,
 }
 
-/// One attempt to connect, which concurrent calls share, and when it ended.
-type Connecting = OnceCell<(Result<Producer, Failure>, Instant)>;
+/// The address of each partition's leader, if it has one.
+type Leaders = Vec<Option<String>>;
 
-struct Producer {
-    client: Client,
-    /// Each is connected at its first message, so that one without a leader holds up no other.
-    partitions: Vec<OnceCell<PartitionClient>>,
+/// One query for the leaders, which concurrent calls share, and when it ended.
+type Lookup = OnceCell<(Result<Leaders, String>, Instant)>;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Kafka {
     pub(super) fn new(config: &TargetConfig, secret: Option<String>) -> Result<Self, String> {
-        let destination = Destination::new(config, secret)?;
-        let login = destination.login.clone().map(|(user, password)| Credentials::new(user, password));
-        let sasl = match (config.sasl.as_deref().map(str::to_ascii_uppercase).as_deref(), login) {
-            (None, None) => None,
-            (Some("PLAIN"), Some(login)) => Some(SaslConfig::Plain(login)),
-            (Some("SCRAM-SHA-256"), Some(login)) => Some(SaslConfig::ScramSha256(login)),
-            (Some("SCRAM-SHA-512"), Some(login)) => Some(SaslConfig::ScramSha512(login)),
-            (_, Some(_)) => return Err("sasl: must be PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512".into()),
-            (Some(_), None) => {
-                return Err("sasl: needs a user in the URL, and secret_file or secret_env".into());
-            }
+        let Destination { servers, login, topic } = Destination::new(config, secret)?;
+        let login = sasl::Login::new(config.sasl.as_deref(), login)?;
+        let tls = settings::uses_tls(config).then(|| settings::tls(config)).transpose()?;
+        let connector = Connector { tls: tls.map(|tls| TlsConnector::from(Arc::new(tls))), login };
+        // The last server has at least half of the attempt.
+        let stagger = MAX_STAGGER.min(settings::policy(config)?.timeout / 2 / servers.len() as u32);
+        Ok(Self { servers, topic, connector, stagger, leaders: Mutex::default(), brokers: Mutex::default() })
+    }
+
+    /// The first answer of a bootstrap server. With `create`, a broker with `auto.create.topics.enable` creates the topic.
+    async fn query_metadata(&self, create: bool) -> Result<Metadata, String> {
+        let query = async |server: &str| {
+            let metadata =
+                async { self.connector.connect(server).await?.metadata(&self.topic, create).await };
+            metadata.await.map_err(|error| format!("{server}: {error}"))
         };
-        let tls = settings::uses_tls(config).then(|| settings::tls(config)).transpose()?.map(Arc::new);
-        Ok(Self { destination, tls, sasl, current: Mutex::default() })
-    }
-
-    async fn client(&self) -> Result<Client, Failure> {
-        // The outbox retries.
-        let no_retries = BackoffConfig { deadline: Some(Duration::ZERO), ..BackoffConfig::default() };
-        let mut builder = ClientBuilder::new(self.destination.servers.clone())
-            .client_id("atone")
-            .backoff_config(no_retries);
-        if let Some(tls) = &self.tls {
-            builder = builder.tls_config(Arc::clone(tls));
+        let (earlier, later) = self.servers.split_at(rand::random_range(0..self.servers.len()));
+        let (mut untried, mut queries) = (later.iter().chain(earlier), FuturesUnordered::new());
+        let mut why = String::new();
+        loop {
+            queries.extend(untried.next().map(|server| query(server)));
+            match tokio::time::timeout(self.stagger, queries.next()).await {
+                Ok(Some(Ok(metadata))) => return Ok(metadata),
+                Ok(Some(Err(error))) => why = error,
+                Ok(None) => return Err(why),
+                Err(_still_silent) => {}
+            }
         }
-        if let Some(sasl) = &self.sasl {
-            builder = builder.sasl_config(sasl.clone());
+    }
+
+    async fn find_leaders(&self, create: bool) -> Result<Leaders, String> {
+        let Metadata { error, leaders } = self.query_metadata(create).await?;
+        match error {
+            _ if !leaders.is_empty() => Ok(leaders),
+            ErrorCode::NONE
+            | ErrorCode::UNKNOWN_TOPIC_OR_PARTITION
+            | ErrorCode::TOPIC_AUTHORIZATION_FAILED => {
+                Err(format!("topic {} does not exist, or this user may not see it", self.topic))
+            }
+            error => Err(format!("Kafka answered {error} for topic {}", self.topic)),
         }
-        builder.build().await.map_err(failure)
     }
 
-    async fn count_partitions(&self, client: &Client) -> Result<usize, Failure> {
-        let (name, topics) = (&self.destination.topic, client.list_topics().await.map_err(failure)?);
-        let count = topics.iter().find(|topic| topic.name == *name).map(|topic| topic.partitions.len());
-        count
-            .filter(|count| *count > 0)
-            .ok_or_else(|| format!("topic {name} does not exist, or this user may not see it").into())
-    }
-
-    async fn connect(&self) -> Result<Producer, Failure> {
-        let client = self.client().await?;
-        let count = self.count_partitions(&client).await;
-        if count.is_err() {
-            // A broker with `auto.create.topics.enable` now creates it, in time for the next attempt.
-            let _ = client.partition_client(&self.destination.topic, 0, UnknownTopicHandling::Error).await;
-        }
-        Ok(Producer { client, partitions: (0..count?).map(|_| OnceCell::new()).collect() })
-    }
-
-    fn current(&self) -> Arc<Connecting> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.get().is_some_and(|(result, since)| {
+    fn lookup(&self) -> Arc<Lookup> {
+        let mut lookup = lock(&self.leaders);
+        if lookup.get().is_some_and(|(result, since)| {
             since.elapsed() > if result.is_ok() { MAX_AGE } else { FAILURE_AGE }
         }) {
-            *current = Arc::default();
+            *lookup = Arc::default();
         }
-        Arc::clone(&current)
+        Arc::clone(&lookup)
     }
 
-    async fn produce(&self, call: Call) -> Result<(), Failure> {
-        let current = self.current();
-        let (producer, _) = current.get_or_init(|| async { (self.connect().await, Instant::now()) }).await;
-        let Producer { client, partitions } = producer.as_ref().map_err(Failure::clone)?;
-        let index = call.partition(partitions.len());
-        let open =
-            || client.partition_client(&self.destination.topic, index as i32, UnknownTopicHandling::Error);
-        let produced = match partitions[index].get_or_try_init(open).await {
-            Ok(partition) => partition.produce(vec![record(&call)], Compression::NoCompression).await,
-            Err(error) => Err(error),
+    /// Starts a new lookup, unless another call has done so.
+    fn forget(&self, stale: &Arc<Lookup>) {
+        let mut lookup = lock(&self.leaders);
+        if Arc::ptr_eq(&lookup, stale) {
+            *lookup = Arc::default();
+        }
+    }
+
+    async fn refresh(&self) -> (Result<Leaders, String>, Instant) {
+        let found = self.find_leaders(true).await;
+        if let Ok(leaders) = &found {
+            lock(&self.brokers).retain(|address, _| leaders.iter().flatten().any(|leader| leader == address));
+        }
+        (found, Instant::now())
+    }
+
+    async fn produce(&self, call: Call) -> Result<Receipt, Failure> {
+        let lookup = self.lookup();
+        let (leaders, _) = lookup.get_or_init(|| self.refresh()).await;
+        let sent = self.send(leaders.as_ref().map_err(String::clone)?, &call).await;
+        if sent.as_ref().is_err_and(|failure| failure.kind == FailureKind::Failed) {
+            // The partition may have another leader.
+            self.forget(&lookup);
+        }
+        sent
+    }
+
+    async fn send(&self, leaders: &Leaders, call: &Call) -> Result<Receipt, Failure> {
+        let partition = partition(leaders, call);
+        let leader = leaders[partition].as_ref();
+        let leader =
+            leader.ok_or_else(|| format!("partition {partition} of {} has no leader", self.topic))?;
+        let broker = Arc::clone(
+            lock(&self.brokers).entry(leader.clone()).or_insert_with(|| Arc::new(Broker::new(leader))),
+        );
+        let record = Record {
+            key: (!call.key.is_empty()).then_some(call.key.as_bytes()),
+            value: call.payload.as_deref(),
+            headers: call.headers.iter().chain([("Atone-Barrier", call.token.as_str())]).collect(),
+            timestamp_ms: wall_ms() as i64,
         };
-        // The brokers or the partitions' leaders may have changed.
-        produced.map(drop).map_err(failure).inspect_err(|_| self.reset())
+        let request = || messages::produce(&self.topic, partition as i32, &record);
+        outcome(broker.produce(&self.connector, request).await?)
     }
 }
 
-fn record(call: &Call) -> Record {
-    let headers = call.headers.iter().chain([("Atone-Barrier", call.token.as_str())]);
-    Record {
-        key: (!call.key.is_empty()).then(|| call.key.as_str().into()),
-        value: Some(call.payload.as_bytes().to_vec()),
-        headers: headers.map(|(name, value)| (name.to_owned(), value.into())).collect(),
-        timestamp: SystemTime::now().into(),
+/// A message without a key avoids the partitions that have no leader.
+fn partition(leaders: &Leaders, call: &Call) -> usize {
+    if call.key.is_empty() {
+        let available = Vec::from_iter((0..leaders.len()).filter(|at| leaders[*at].is_some()));
+        if !available.is_empty() {
+            return available[call.partition(available.len())];
+        }
     }
+    call.partition(leaders.len())
 }
 
-fn failure(error: Error) -> Failure {
+fn outcome(Produced { error, reason, .. }: Produced) -> Result<Receipt, Failure> {
+    let permanent = |why: String| Err(Failure::new(FailureKind::Permanent, why));
     match error {
-        Error::ServerError {
-            protocol_error: ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge,
-            ..
-        } => Failure::new(FailureKind::Permanent, format!("{TOO_LARGE}: see the topic's max.message.bytes")),
-        Error::ServerError { protocol_error, .. } => format!("Kafka answered {protocol_error}").into(),
-        // The cause comes after the words about retries.
-        error => error.to_string().rsplit("Source: ").next().unwrap_or_default().to_owned().into(),
+        ErrorCode::NONE => Ok(Receipt::Confirmed),
+        ErrorCode::MESSAGE_TOO_LARGE | ErrorCode::RECORD_LIST_TOO_LARGE => {
+            permanent(format!("{TOO_LARGE}: see the topic's max.message.bytes"))
+        }
+        ErrorCode::INVALID_RECORD => permanent(format!(
+            "Kafka answered {error}: {:.200}",
+            reason.as_deref().unwrap_or("if the topic is compacted, the message needs a key")
+        )),
+        error => Err(format!("Kafka answered {error}").into()),
     }
 }
 
 impl Transport for Kafka {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<(), Failure>> {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Receipt, Failure>> {
         Box::pin(self.produce(call))
     }
 
@@ -146,10 +189,25 @@ impl Transport for Kafka {
     }
 
     fn probe(&self) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async { self.count_partitions(&self.client().await?).await.map(drop) })
+        Box::pin(async { Ok(self.find_leaders(false).await.map(drop)?) })
     }
 
     fn reset(&self) {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::default();
+        *lock(&self.leaders) = Arc::default();
+        lock(&self.brokers).values().for_each(|broker| broker.disconnect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_key_waits_for_a_partition_without_a_leader() {
+        let leaders = vec![None, Some("b".to_owned()), None];
+        let keyed = |n: u8| partition(&leaders, &Call { key: n.to_string(), ..Call::default() });
+        let keyless = |n: u8| partition(&leaders, &Call { token: n.to_string(), ..Call::default() });
+        assert!((0..20).any(|n| keyed(n) != 1));
+        assert!((0..20).all(|n| keyless(n) == 1));
     }
 }

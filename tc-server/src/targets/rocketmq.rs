@@ -1,28 +1,27 @@
-//! Sends to a RocketMQ topic. A message counts as delivered once the broker has stored it, as durably as it is configured to.
+//! Sends to a RocketMQ topic. A message counts as delivered once the broker has stored it.
 
 mod remoting;
+mod route;
 
 use super::settings::Destination;
-use super::{Call, Failure, TOO_LARGE, Transport};
+use super::{Call, Failure, Receipt, TOO_LARGE, Transport};
 use crate::clock::wall_ms;
 use crate::config::TargetConfig;
 use atone_protocol::targets::FailureKind;
 use futures_util::future::{BoxFuture, select_ok};
 use remoting::{Remoting, Response};
-use serde::Deserialize;
-use std::collections::BTreeMap;
+use route::{Route, RouteData};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 const SEND_MESSAGE: i32 = 10;
 const GET_ROUTE: i32 = 105;
 const SUCCESS: i32 = 0;
+const FLUSH_DISK_TIMEOUT: i32 = 10;
+const SLAVE_NOT_AVAILABLE: i32 = 11;
+const FLUSH_SLAVE_TIMEOUT: i32 = 12;
 const MESSAGE_ILLEGAL: i32 = 13;
 const TOPIC_NOT_EXIST: i32 = 17;
-/// The bit of a queue's permissions that allows writes.
-const WRITABLE: u8 = 2;
-/// The id of the master among the brokers of one name.
-const MASTER: &str = "0";
 /// How long a route is used, as by the Java client.
 const ROUTE_TTL: Duration = Duration::from_secs(30);
 
@@ -32,53 +31,16 @@ pub(super) struct RocketMq {
     route: Mutex<Route>,
 }
 
-/// The topic's queues. A broker that has disappeared keeps its place, because its keys must not move to other queues.
-#[derive(Default)]
-struct Route {
-    /// The master's address and the number of writable queues, by broker name.
-    brokers: BTreeMap<String, (String, u16)>,
-    loaded: Option<Instant>,
+/// A message on its way to a broker. A timeout drops it, which marks the broker as failed too.
+struct Attempt<'a> {
+    target: &'a RocketMq,
+    broker: &'a str,
+    has_failed: bool,
 }
 
-/// A name server's answer.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct RouteData {
-    broker_datas: Vec<BrokerData>,
-    queue_datas: Vec<QueueData>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct BrokerData {
-    broker_name: String,
-    broker_addrs: BTreeMap<String, String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct QueueData {
-    broker_name: String,
-    write_queue_nums: u16,
-    perm: u8,
-}
-
-impl Route {
-    fn update(&mut self, data: RouteData) {
-        for queues in data.queue_datas {
-            let broker = data.broker_datas.iter().find(|broker| broker.broker_name == queues.broker_name);
-            let Some(master) = broker.and_then(|broker| broker.broker_addrs.get(MASTER)) else { continue };
-            let count = if queues.perm & WRITABLE == 0 { 0 } else { queues.write_queue_nums };
-            self.brokers.insert(queues.broker_name, (master.clone(), count));
-        }
-    }
-
-    /// The broker's address and the queue for a message.
-    fn queue(&self, call: &Call) -> Option<(String, u16)> {
-        let mut queues =
-            self.brokers.values().flat_map(|(address, count)| (0..*count).map(move |queue| (address, queue)));
-        let index = call.partition(queues.clone().count().max(1));
-        queues.nth(index).map(|(address, queue)| (address.clone(), queue))
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        self.target.route().record(self.broker, self.has_failed);
     }
 }
 
@@ -99,7 +61,7 @@ impl RocketMq {
             .request(server, GET_ROUTE, &[("topic", topic), ("acceptStandardJsonOnly", "true")], &[])
             .await?;
         match response.code {
-            SUCCESS => serde_json::from_slice(&response.body)
+            SUCCESS => RouteData::read(&response.body)
                 .map_err(|error| format!("{server}: unreadable route: {error}")),
             TOPIC_NOT_EXIST => Err(format!("no running broker has the topic {topic}")),
             _ => Err(describe(&response)),
@@ -121,7 +83,7 @@ impl RocketMq {
         self.route().queue(call).ok_or(why)
     }
 
-    async fn send(&self, call: Call) -> Result<(), Failure> {
+    async fn send(&self, call: Call) -> Result<Receipt, Failure> {
         let (broker, queue) = self.queue(&call).await?;
         let fields = [
             ("producerGroup", "atone"),
@@ -134,15 +96,20 @@ impl RocketMq {
             ("flag", "0"),
             ("properties", &properties(&call)),
         ];
-        let response = self.remoting.request(&broker, SEND_MESSAGE, &fields, call.payload.as_bytes()).await?;
-        match response.code {
-            SUCCESS => Ok(()),
+        let mut attempt = Attempt { target: self, broker: &broker, has_failed: true };
+        let response = self.remoting.request(&broker, SEND_MESSAGE, &fields, call.body()).await?;
+        let outcome = match response.code {
+            SUCCESS => Ok(Receipt::Confirmed),
+            // Consumers get the message, so another attempt would only add a copy.
+            FLUSH_DISK_TIMEOUT | SLAVE_NOT_AVAILABLE | FLUSH_SLAVE_TIMEOUT => Ok(Receipt::Unconfirmed),
             MESSAGE_ILLEGAL => Err(Failure::new(
                 FailureKind::Permanent,
                 format!("{TOO_LARGE}, or invalid: {}", describe(&response)),
             )),
-            _ => Err(describe(&response).into()),
-        }
+            _ => return Err(describe(&response).into()),
+        };
+        attempt.has_failed = false;
+        outcome
     }
 }
 
@@ -162,7 +129,7 @@ fn describe(Response { code, remark, .. }: &Response) -> String {
 }
 
 impl Transport for RocketMq {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<(), Failure>> {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Receipt, Failure>> {
         Box::pin(async { self.send(call).await.inspect_err(|_| self.route().loaded = None) })
     }
 
@@ -189,33 +156,6 @@ impl Transport for RocketMq {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_key_keeps_its_queue_while_a_broker_is_down() {
-        let data = |names: &[&str]| RouteData {
-            broker_datas: names
-                .iter()
-                .map(|&name| BrokerData {
-                    broker_name: name.into(),
-                    broker_addrs: [(MASTER.into(), name.into())].into(),
-                })
-                .collect(),
-            queue_datas: names
-                .iter()
-                .map(|&name| QueueData { broker_name: name.into(), write_queue_nums: 4, perm: 6 })
-                .collect(),
-        };
-        let queues = |route: &Route| {
-            Vec::from_iter(
-                (0..20).map(|key| route.queue(&Call { key: key.to_string(), ..Call::default() }).unwrap()),
-            )
-        };
-        let mut route = Route::default();
-        route.update(data(&["a", "b"]));
-        let before = queues(&route);
-        route.update(data(&["b"]));
-        assert_eq!(queues(&route), before);
-    }
 
     #[test]
     fn a_key_cannot_add_a_property() {

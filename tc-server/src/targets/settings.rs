@@ -69,7 +69,8 @@ pub(super) fn policy(config: &TargetConfig) -> Result<Policy, String> {
     let timeout = duration("timeout_ms", config.timeout_ms, MAX_TIMEOUT_MS)?.unwrap_or(default.timeout);
     let calls = within("max_concurrency", config.max_concurrency, MAX_CONCURRENCY)?;
     let max_concurrency = calls.map_or(default.max_concurrency, |calls| calls as usize);
-    Ok(Policy { max_attempts, timeout, max_concurrency, retry_initial, retry_max })
+    let takes_null = scheme(config)? == Scheme::Kafka;
+    Ok(Policy { max_attempts, timeout, max_concurrency, retry_initial, retry_max, takes_null })
 }
 
 fn variable(name: &str) -> Result<String, String> {

@@ -10,7 +10,7 @@ use crate::checker::Checker;
 use crate::database::Database;
 use crate::environment::Env;
 use atone_protocol::targets::Policy;
-use atone_tc_server::parts::{self, Call, Failure, Target, Transport};
+use atone_tc_server::parts::{self, Call, Failure, Receipt, Target, Transport};
 use consumer::Consumer;
 use futures_util::future::BoxFuture;
 use participant::Participant;
@@ -97,9 +97,9 @@ struct Link {
 }
 
 impl Transport for Link {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<(), Failure>> {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<Receipt, Failure>> {
         match self.targets.upgrade().filter(|_| !self.alive.is_cancelled()) {
-            Some(targets) => Box::pin(targets.call(call)),
+            Some(targets) => Box::pin(async { targets.call(call).await.map(|()| Receipt::Confirmed) }),
             None => Box::pin(std::future::pending()),
         }
     }

@@ -172,6 +172,34 @@ async fn kafka() {
     ];
     let broker = || java.start(&mut java.command("kafka.Kafka broker.properties"), "Kafka Server started");
     check(&targets, broker, || java.consume(&format!("127.0.0.1:{plain}"))).await;
+    let _broker = broker();
+    check_quota_and_compaction(&java, &format!("127.0.0.1:{plain}")).await;
+}
+
+async fn check_quota_and_compaction(java: &Java, server: &str) {
+    let tool =
+        |verb| install::run(java.command("").arg(java.sources.join("Compacted.java")).args([server, verb]));
+    tool("create").unwrap();
+    let database = Database::lease(DATABASE).unwrap();
+    let mut direct = create_shop(&database).await;
+    let target = format!("[[target]]\nname = 'state'\ntopic = 'state'\nurl = 'kafka://{server}'\n");
+    let proxy = start(&(section(&database.url()) + "outbox = true\n" + &target)).unwrap();
+    let mut session = app(DATABASE, port(&proxy)).await;
+    let mut values = Vec::from_iter((0..80).map(|number| format!("{number:02x}ff").repeat(500)));
+    for value in &values {
+        run(&mut session, &format!(r"SELECT atone_publish('state', 'k', '\x{value}'::bytea)")).await;
+    }
+    run(&mut session, "SELECT atone_publish('state', 'k', NULL); SELECT atone_publish('state', NULL, '')")
+        .await;
+    values.push("null".to_owned());
+    until_value(&mut direct, "SELECT string_agg(state, ',') FROM atone.outbox", "gave_up").await;
+    let error = run(&mut direct, "SELECT last_error FROM atone.outbox").await;
+    assert!(error.contains("without key"), "{error}");
+    let metrics = proxy.coordinator_api().get_text("/metrics").unwrap().1;
+    assert!(!metrics.contains("outcome=\"throttled\"} 0\n"), "the quota has had no effect");
+    let printed = tool("print").unwrap();
+    let consumed = Vec::from_iter(printed.lines().filter_map(|line| line.strip_prefix("value ")));
+    assert!(consumed == values, "{} records for {} messages", consumed.len(), values.len());
 }
 
 #[tokio::test]

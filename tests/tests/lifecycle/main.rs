@@ -2,6 +2,7 @@
 
 mod applications;
 mod blog;
+mod broker_faults;
 mod brokers;
 mod clients;
 mod command_line;

@@ -98,6 +98,7 @@ impl Tokens<'_> {
             depth == 0
         };
         let close = (at + 1..self.tokens.len()).find(closes).ok_or_else(wrong)?;
+        let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
         let mut arguments = Vec::new();
         for part in self.tokens[at + 2..close].split(|t| t.is_punct(self.sql, b',')) {
             match self.without_parentheses(part) {
@@ -108,12 +109,15 @@ impl Tokens<'_> {
                         && b.is_punct(self.sql, b':')
                         && cast.iter().all(|t| t.kind == Kind::Word || t.is_punct(self.sql, b'.')) =>
                 {
-                    arguments.push(self.literal(value).ok_or_else(wrong)?);
+                    let is_bytea = known.takes_bytes(arguments.len())
+                        && cast.last().is_some_and(|name| name.is_word(self.sql, "bytea"));
+                    let argument =
+                        if is_bytea { self.literal(value).and_then(as_bytea) } else { self.literal(value) };
+                    arguments.push(argument.ok_or_else(wrong)?);
                 }
                 _ => return Err(wrong()),
             }
         }
-        let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
         if !known.accepts(arguments.len()) {
             return Err(Unsupported::control(format!("{function}() with {} arguments", arguments.len())));
         }
@@ -124,6 +128,36 @@ impl Tokens<'_> {
             _ => return Err(wrong()),
         };
         Ok(Control { function: known, arguments, column })
+    }
+}
+
+fn as_bytea(argument: Argument) -> Option<Argument> {
+    match argument {
+        Argument::Text(text) => parse_bytea(text.as_bytes()).map(Argument::Bytes),
+        Argument::Param(at) => Some(Argument::ByteaParam(at)),
+        Argument::Null | Argument::Bytes(_) | Argument::ByteaParam(_) => Some(argument),
+    }
+}
+
+/// The value of a `bytea` in its hex or escape format. `None` if it is malformed.
+pub fn parse_bytea(mut text: &[u8]) -> Option<Vec<u8>> {
+    if let Some(digits) = text.strip_prefix(b"\\x") {
+        let groups = digits.split(u8::is_ascii_whitespace).map(hex::decode);
+        return groups.collect::<Result<Vec<_>, _>>().ok().map(|groups| groups.concat());
+    }
+    let mut bytes = Vec::with_capacity(text.len());
+    loop {
+        let (byte, rest) = match text {
+            [] => return Some(bytes),
+            [b'\\', b'\\', rest @ ..] => (b'\\', rest),
+            [b'\\', high @ b'0'..=b'3', middle @ b'0'..=b'7', low @ b'0'..=b'7', rest @ ..] => {
+                ((high - b'0') << 6 | (middle - b'0') << 3 | (low - b'0'), rest)
+            }
+            [b'\\', ..] => return None,
+            [byte, rest @ ..] => (*byte, rest),
+        };
+        bytes.push(byte);
+        text = rest;
     }
 }
 

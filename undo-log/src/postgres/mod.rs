@@ -40,6 +40,7 @@ pub use analyze::{Class, Counted, Verb, Write, classify, classify_either_way};
 pub use binary::{record, record_values};
 pub use bodies::{code_without, locks_beside_write, may_search, skipped_tables};
 pub use comparison::Form;
+pub use control::parse_bytea;
 pub use ddl::{Ddl, NestedDdl};
 pub use expected::{Argument, ExpectedRows};
 pub use folds::{Folds, IndexNames};

@@ -5,8 +5,7 @@ use crate::{
     mysql::link::{Command, End, QueryResult, Stop, send_control_result},
     txn::{
         Binding, ClientError, ErrorKind,
-        control::{ALREADY_WRITTEN, ControlSession},
-        messaging::NOT_UTF8,
+        control::{ALREADY_WRITTEN, ControlSession, UNBOUND, Value},
     },
     wire::mysql::params::Param,
 };
@@ -18,11 +17,11 @@ impl Session {
         let Some(params) = self.link.params_of(command) else {
             return self.link.fail(&ClientError::misuse("the statement's parameters cannot be read")).await;
         };
-        let garbled = |param: &Param| matches!(param, Param::Text(bytes) | Param::Blob(bytes) if str::from_utf8(bytes).is_err());
-        if control.function.carries_data() && params.iter().any(garbled) {
-            return self.link.fail(&ClientError::misuse(NOT_UTF8)).await;
-        }
-        let arguments: Vec<Option<String>> = control.arguments.iter().map(|a| value(a, &params)).collect();
+        let values = (0..control.arguments.len()).map(|at| value(&control, at, &params));
+        let arguments = match values.collect::<Result<Vec<_>, _>>() {
+            Ok(arguments) => arguments,
+            Err(error) => return self.link.fail(&error).await,
+        };
         match crate::txn::control::execute(self, control.function, &arguments).await {
             Err(stop) => self.link.stop(stop).await,
             // Set the variable on the server too, so that the client can read it back.
@@ -117,16 +116,23 @@ impl ControlSession for Session {
     }
 }
 
-fn value(argument: &Argument, params: &[Param]) -> Option<String> {
-    match argument {
-        Argument::Text(text) => Some(text.clone()),
+fn value(control: &Control, at: usize, params: &[Param]) -> Result<Value, ClientError> {
+    let takes_bytes = control.function.takes_bytes(at);
+    let bytes = match &control.arguments[at] {
+        Argument::Text(text) => Some(text.clone().into_bytes()),
+        Argument::Bytes(bytes) => Some(bytes.clone()),
         Argument::Null => None,
-        Argument::Param(at) => match params.get(*at)? {
-            Param::Null => None,
-            Param::Number(digits) => Some(digits.clone()),
-            Param::Double(number) => Some(number.to_string()),
-            Param::Text(bytes) | Param::Blob(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
-            Param::Temporal(_, text) => Some(text.clone()),
+        Argument::Param(at) | Argument::ByteaParam(at) => match params.get(*at) {
+            None if takes_bytes => return Err(ClientError::misuse(UNBOUND)),
+            None | Some(Param::Null) => None,
+            Some(Param::Number(text) | Param::Temporal(_, text)) => Some(text.clone().into_bytes()),
+            Some(Param::Double(number)) => Some(number.to_string().into_bytes()),
+            Some(Param::Text(bytes) | Param::Blob(bytes)) => Some(bytes.clone()),
         },
+    };
+    match bytes {
+        // Drivers send bytes as strings, and texts as blobs. The outbox stores any UTF-8 exactly.
+        Some(bytes) if takes_bytes && str::from_utf8(&bytes).is_err() => Ok(Value::Bytes(bytes)),
+        bytes => Value::text(control.function, bytes),
     }
 }

@@ -13,19 +13,19 @@ use crate::postgres::{
 use crate::{
     txn::{
         ClientError,
-        control::{self, WRITTEN},
-        messaging::NOT_UTF8,
+        control::{self, UNBOUND, Value, WRITTEN},
     },
     wire::postgres::{Bind, build},
 };
 use atone_undo_log::{
     carrier,
     control::{Argument, Control, Function},
-    postgres::{Class, quote},
+    postgres::{Class, parse_bytea, quote},
 };
 
-/// The OID of `text`.
+/// The OIDs of `text` and `bytea`.
 const TEXT: u32 = 25;
+const BYTEA: u32 = 17;
 
 /// The OIDs with which a client leaves a parameter's type open.
 const UNDECLARED: [u32; 2] = [0, 705];
@@ -36,44 +36,53 @@ const EXECUTE_AND_SYNC: &[u8] = b"E\0\0\0\x09\0\0\0\0\0S\0\0\0\x04";
 const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
 
 /// The placeholder that is prepared on the server instead: the same parameters and one `text` column.
-/// Parameters are `text` unless the client declared a type.
+/// Parameters are `text` unless the client declared a type, or cast a payload to `bytea`.
 pub fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
     let count = parameter_count(control);
     let list: String = (1..=count).map(|n| format!(", ${n}::pg_catalog.text")).collect();
     let text =
         format!("SELECT pg_catalog.concat(''::pg_catalog.text{list}) AS {}", quote(control.column_name()));
-    (text, (0..count).map(|at| parameter_type(types, at)).collect())
+    (text, (0..count).map(|at| parameter_type(control, types, at)).collect())
 }
 
 fn parameter_count(control: &Control) -> usize {
     let params = control.arguments.iter().filter_map(|a| match a {
-        Argument::Param(at) => Some(at + 1),
-        Argument::Text(_) | Argument::Null => None,
+        Argument::Param(at) | Argument::ByteaParam(at) => Some(at + 1),
+        Argument::Text(_) | Argument::Bytes(_) | Argument::Null => None,
     });
     params.max().unwrap_or(0)
 }
 
-fn parameter_type(types: &[u32], at: usize) -> u32 {
-    types.get(at).copied().filter(|oid| !UNDECLARED.contains(oid)).unwrap_or(TEXT)
+fn parameter_type(control: &Control, types: &[u32], at: usize) -> u32 {
+    let implied = if control.arguments.contains(&Argument::ByteaParam(at)) { BYTEA } else { TEXT };
+    types.get(at).copied().filter(|oid| !UNDECLARED.contains(oid)).unwrap_or(implied)
 }
 
-/// The arguments as text.
-fn read_arguments(control: &Control, types: &[u32], bind: &Bind) -> Result<Vec<Option<String>>, ClientError> {
-    let read = |argument: &Argument| match argument {
-        Argument::Text(text) => Ok(Some(text.clone())),
-        Argument::Null => Ok(None),
-        Argument::Param(at) => match bind.text(*at, parameter_type(types, *at)) {
-            Ok(Some(bytes)) if control.function.carries_data() => {
-                String::from_utf8(bytes).map(Some).map_err(|_| ClientError::misuse(NOT_UTF8))
-            }
-            Ok(bytes) => Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())),
-            Err(_) => Err(ClientError::misuse(format!(
-                "cannot read the binary parameter ${}; pass it as text",
-                at + 1
-            ))),
-        },
+fn read_argument(
+    control: &Control,
+    position: usize,
+    types: &[u32],
+    bind: &Bind,
+) -> Result<Value, ClientError> {
+    let (at, is_cast) = match &control.arguments[position] {
+        Argument::Text(text) => return Ok(Value::Text(text.clone())),
+        Argument::Bytes(bytes) => return Ok(Value::Bytes(bytes.clone())),
+        Argument::Null => return Ok(Value::Null),
+        Argument::Param(at) => (*at, false),
+        Argument::ByteaParam(at) => (*at, true),
     };
-    control.arguments.iter().map(read).collect()
+    let (oid, takes_bytes) = (parameter_type(control, types, at), control.function.takes_bytes(position));
+    let value = bind.text(at, oid).map_err(|_| {
+        ClientError::misuse(format!("cannot read the binary parameter ${}; pass it as text", at + 1))
+    })?;
+    match value {
+        None if takes_bytes && at >= bind.values.len() => Err(ClientError::misuse(UNBOUND)),
+        Some(bytes) if takes_bytes && oid == BYTEA && bind.is_binary(at) => Ok(Value::Bytes(bytes)),
+        Some(text) if takes_bytes && (oid == BYTEA || is_cast) => parse_bytea(&text)
+            .map(Value::Bytes)
+            .ok_or_else(|| ClientError::misuse(format!("the parameter ${} is not a valid bytea", at + 1))),
+        value => Value::text(control.function, value),
+    }
 }
 
 /// Whether the server need not hear of this control statement, because no transaction is open there.
@@ -128,7 +137,8 @@ pub async fn run_control(
         // The SET runs on the server with its own Sync, which would commit the writes.
         return Err(ClientError::misuse(WRITTEN).into());
     }
-    let arguments = read_arguments(control, &statement.types, &execution.bind)?;
+    let read = |position| read_argument(control, position, &statement.types, &execution.bind);
+    let arguments = (0..control.arguments.len()).map(read).collect::<Result<Vec<_>, _>>()?;
     carrier::traceparent(statement.text.as_bytes())
         .into_iter()
         .for_each(|value| txn.binding.activity().note_trace(value));

@@ -142,12 +142,16 @@ impl Bind {
     /// The text form of a parameter of the type with this OID, or `None` for NULL.
     pub fn text(&self, at: usize, oid: u32) -> Result<Option<Vec<u8>>, Undecodable> {
         let Some(Some(value)) = self.values.get(at) else { return Ok(None) };
-        let format = if self.formats.len() == 1 { self.formats.first() } else { self.formats.get(at) };
-        if format == Some(&1) {
+        if self.is_binary(at) {
             binary_to_text(oid, value).map(Some).ok_or(Undecodable)
         } else {
             Ok(Some(value.clone()))
         }
+    }
+
+    /// Whether a parameter is in binary format.
+    pub fn is_binary(&self, at: usize) -> bool {
+        self.formats.get(if self.formats.len() == 1 { 0 } else { at }) == Some(&1)
     }
 }
 

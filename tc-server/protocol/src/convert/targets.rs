@@ -77,6 +77,7 @@ impl From<Policy> for wire::Policy {
             max_concurrency: policy.max_concurrency as u32,
             retry_initial_ms: ms(policy.retry_initial),
             retry_max_ms: ms(policy.retry_max),
+            takes_null: policy.takes_null,
         }
     }
 }
@@ -89,6 +90,7 @@ impl From<wire::Policy> for Policy {
             max_concurrency: policy.max_concurrency.max(1) as usize,
             retry_initial: Duration::from_millis(policy.retry_initial_ms),
             retry_max: Duration::from_millis(policy.retry_max_ms),
+            takes_null: policy.takes_null,
         }
     }
 }

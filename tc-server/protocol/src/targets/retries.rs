@@ -20,6 +20,8 @@ pub struct Policy {
     pub retry_initial: Duration,
     /// The longest such pause.
     pub retry_max: Duration,
+    /// Whether a message may have NULL as its payload.
+    pub takes_null: bool,
 }
 
 impl Default for Policy {
@@ -30,6 +32,7 @@ impl Default for Policy {
             max_concurrency: 64,
             retry_initial: Duration::from_millis(100),
             retry_max: Duration::from_secs(30),
+            takes_null: false,
         }
     }
 }
@@ -80,7 +83,7 @@ pub enum FailureKind {
     Declined,
     /// The service answered 425, or its target is not configured yet.
     InProgress,
-    /// Atone had no capacity or no coordinator for the call.
+    /// Nothing was sent: Atone had no capacity or no coordinator, or a broker's quota is exceeded.
     Busy,
     /// The target can never take this message.
     Permanent,

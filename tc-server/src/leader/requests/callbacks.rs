@@ -5,13 +5,13 @@
 
 use super::rollback::truncate_reason;
 use crate::leader::Leader;
-
+use crate::metrics::CallOutcome;
 use crate::state::{CALLBACK_FORMAT, Callback, Entry, FIRST_UPGRADE, Kind, Step, Transaction};
-use crate::targets::{Call, Failure, Target, check_path};
+use crate::targets::{Call, Failure, Receipt, Target, check_path};
 use atone_protocol::messages::Answer;
 use atone_protocol::planted::{Bug, planted};
 use atone_protocol::targets::{
-    FailureKind, Headers, MAX_KEY, MAX_QUEUE_WAIT, Message, Operation, Policy, TargetRequest, Tcc,
+    FailureKind, Headers, MAX_KEY, MAX_QUEUE_WAIT, Message, Operation, Payload, Policy, TargetRequest, Tcc,
     check_payload,
 };
 use atone_protocol::{BranchId, Refusal, Xid};
@@ -109,6 +109,7 @@ impl Leader {
         if key.len() > MAX_KEY || id.parse::<Xid>().is_err() {
             return Err("the message was not written by atone_publish".to_owned().into());
         }
+        let payload = Payload::decode(payload, &id)?.into_bytes().map(Arc::from);
         let unknown =
             |why| Failure { why, kind: FailureKind::InProgress, retry_after: Some(UNKNOWN_TARGET_PAUSE) };
         let target = self.target(tenant, &target).map_err(unknown)?;
@@ -119,14 +120,18 @@ impl Leader {
             slot.map_err(|_| Failure::new(FailureKind::Busy, "the target is at its max_concurrency"))?;
         let mut headers = Headers::default();
         headers.add_trace(&traceparent);
-        self.call(&target, Call { path: String::new(), token: id, key, payload: payload.into(), headers })
-            .await
+        self.call(&target, Call { path: String::new(), token: id, key, payload, headers }).await
     }
 
     async fn call(&self, target: &Target, call: Call) -> Result<(), Failure> {
         let result = target.call(call).await;
-        self.node.metrics.calls[usize::from(result.is_err())].inc();
-        result
+        self.node.metrics.count_call(match &result {
+            Ok(Receipt::Confirmed) => CallOutcome::Ok,
+            Ok(Receipt::Unconfirmed) => CallOutcome::Unconfirmed,
+            Err(Failure { kind: FailureKind::Busy, .. }) => CallOutcome::Throttled,
+            Err(_) => CallOutcome::Failed,
+        });
+        result.map(drop)
     }
 
     /// Runs the steps of all transactions as they become due, forever.
@@ -188,6 +193,7 @@ impl Leader {
             };
             let mut headers = state.headers(xid, branch).cloned().unwrap_or_default();
             origins.of(xid).origins(tx).for_each(|origin| headers.add_trace(&origin.traceparent));
+            let payload = Some(payload.into());
             let call =
                 Call { path, token: operation.token(xid, branch), key: String::new(), payload, headers };
             Some((tx.tenant.clone(), target, call))

@@ -45,7 +45,8 @@ impl Scenario {
 
     async fn call_try(&self, xid: Xid, branch: BranchId) -> bool {
         let (path, token) = (Operation::Try.as_str().to_owned(), Operation::Try.token(xid, branch));
-        let call = Call { path, token, payload: branch.to_string().into(), ..Call::default() };
+        let call =
+            Call { path, token, payload: Some(branch.to_string().into_bytes().into()), ..Call::default() };
         matches!(timeout(TIMEOUT, Arc::clone(&self.targets).call(call)).await, Ok(Ok(())))
     }
 

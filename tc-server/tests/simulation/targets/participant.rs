@@ -94,9 +94,10 @@ impl Participant {
         if path != operation.as_str() && (operation, path.as_str()) != (Action, DECLINE) {
             return Err(format!("the path is {path}"));
         }
+        let payload = String::from_utf8_lossy(payload.as_deref().unwrap_or_default());
         let wrong_payload = || format!("the payload is {payload:?}");
         match operation {
-            Try | Confirm | Cancel if **payload != branch.to_string() => return Err(wrong_payload()),
+            Try | Confirm | Cancel if payload != branch.to_string() => return Err(wrong_payload()),
             Try | Confirm | Cancel => {}
             Action | Compensate => {
                 let (id, steps) = payload.split_once(' ').ok_or_else(wrong_payload)?;

@@ -73,18 +73,25 @@ fn function(sql: &[u8], mode: SqlMode, tokens: &[Token], at: usize) -> Result<Co
     let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
     let mut arguments = Vec::new();
     let mut params = 0;
-    for (place, token) in tokens[at + 2..close].iter().enumerate() {
-        if place % 2 == 0 && token.kind == Kind::String {
-            let text = content(token.text(sql), mode).and_then(|bytes| String::from_utf8(bytes).ok());
-            arguments.push(Argument::Text(text.ok_or_else(wrong)?));
-        } else if place % 2 == 0 {
-            arguments.push(argument(sql, token, &mut params).ok_or_else(wrong)?);
-        } else if !token.is_punct(sql, b',') {
-            return Err(wrong());
-        }
+    for part in tokens[at + 2..close].split(|t| t.is_punct(sql, b',')) {
+        let takes_bytes = known.takes_bytes(arguments.len());
+        let read = match part {
+            [] if close == at + 2 => break,
+            [binary, token] if takes_bytes && binary.is_word(sql, "_binary") => {
+                bytes(sql, mode, token).map(Argument::Bytes)
+            }
+            [token] if takes_bytes => {
+                bytes(sql, mode, token).map(Argument::Bytes).or_else(|| argument(sql, token, &mut params))
+            }
+            [token] if token.kind == Kind::String => {
+                bytes(sql, mode, token).and_then(|bytes| String::from_utf8(bytes).ok()).map(Argument::Text)
+            }
+            [token] => argument(sql, token, &mut params),
+            _ => None,
+        };
+        arguments.push(read.ok_or_else(wrong)?);
     }
-    let commas_right = close == at + 2 || (close - at - 2) % 2 == 1;
-    if !commas_right || !known.accepts(arguments.len()) {
+    if !known.accepts(arguments.len()) {
         return Err(Unsupported::control(format!("{function}() with {} arguments", arguments.len())));
     }
     let mut rest = &tokens[close + 1..];
@@ -100,6 +107,18 @@ fn function(sql: &[u8], mode: SqlMode, tokens: &[Token], at: usize) -> Result<Co
         _ => return Err(wrong()),
     };
     Ok(Control { function: known, arguments, column })
+}
+
+/// The content of a string or of a hexadecimal literal.
+fn bytes(sql: &[u8], mode: SqlMode, token: &Token) -> Option<Vec<u8>> {
+    match (token.kind, token.text(sql)) {
+        (Kind::String, text) => content(text, mode),
+        (Kind::Number, [b'x' | b'X', b'\'', digits @ .., b'\'']) => hex::decode(digits).ok(),
+        (Kind::Number, [b'0', b'x', digits @ ..]) => {
+            hex::decode([&b"0"[..digits.len() % 2], digits].concat()).ok()
+        }
+        _ => None,
+    }
 }
 
 fn alias(sql: &[u8], token: &Token) -> Option<String> {
@@ -160,6 +179,16 @@ mod tests {
     }
 
     #[test]
+    fn only_a_payload_is_read_as_bytes() {
+        let text = |t: &str| Argument::Text(t.to_owned());
+        for literal in [&b"X'00ff'"[..], b"0x0ff", b"_binary x'00FF'", b"_binary'\\0\xff'", b"'\\0\xff'"] {
+            let sql = [b"SELECT atone_publish('t', 0x01, ", literal, b")"].concat();
+            let arguments = [text("t"), text("0x01"), Argument::Bytes(vec![0, 255])];
+            assert_eq!(classify(&sql, SqlMode::default()), control(Function::Publish, &arguments, None));
+        }
+    }
+
+    #[test]
     fn anything_else_that_calls_them_is_refused() {
         for sql in [
             "SELECT 1, atone_begin()",
@@ -168,6 +197,8 @@ mod tests {
             "SELECT atone_begin('a' 'b')",
             "SELECT atone_begin('a',)",
             "SELECT atone_join()",
+            "SELECT atone_publish('t', _binary 'k', '')",
+            "SELECT atone_publish('t', 'k', _binary 1)",
             "SELECT atone_join(CONCAT('a','b'))",
             "SET @x = 1, @atone_xid = 'a'",
             "SET @atone_xid = CONCAT('a','b')",

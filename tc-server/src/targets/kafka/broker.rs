@@ -1,0 +1,74 @@
+//! The connections to one broker, and its quota.
+//!
+//! A broker stores a record that exceeds a quota, and answers with a throttle time. It does not read that connection until the
+//! time has passed. A record that is sent meanwhile could time out and still be stored, so none is sent.
+
+use super::connection::{Connection, Connector};
+use super::lock;
+use super::messages::Produced;
+use atone_protocol::targets::{Failure, FailureKind};
+use std::io;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
+
+/// A connection has one request at a time, as the broker handles them.
+const MAX_CONNECTIONS: usize = 16;
+/// How long a connection is used. It is below the time after which a broker closes an idle one. It also bounds a pause,
+/// because the connection that the broker does not read is closed by then.
+const MAX_AGE: Duration = Duration::from_secs(300);
+
+pub struct Broker {
+    address: String,
+    slots: Semaphore,
+    /// Each with the time at which it was opened.
+    idle: Mutex<Vec<(Connection, Instant)>>,
+    paused_until: Mutex<Instant>,
+}
+
+impl Broker {
+    pub fn new(address: &str) -> Self {
+        Self {
+            address: address.to_owned(),
+            slots: Semaphore::new(MAX_CONNECTIONS),
+            idle: Mutex::default(),
+            paused_until: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Sends a Produce request once. During a pause it sends nothing, and fails with [`FailureKind::Busy`].
+    pub async fn produce(
+        &self,
+        connector: &Connector,
+        request: impl FnOnce() -> Vec<u8>,
+    ) -> Result<Produced, Failure> {
+        let failed = |error: io::Error| format!("{}: {error}", self.address);
+        let _slot = self.slots.acquire().await;
+        let (mut connection, opened) = match self.take_idle()? {
+            Some(idle) => idle,
+            None => (connector.connect(&self.address).await.map_err(failed)?, Instant::now()),
+        };
+        let produced = connection.produce(&request()).await.map_err(failed)?;
+        let mut paused_until = lock(&self.paused_until);
+        *paused_until = (Instant::now() + produced.throttle.min(MAX_AGE)).max(*paused_until);
+        lock(&self.idle).push((connection, opened));
+        Ok(produced)
+    }
+
+    pub fn disconnect(&self) {
+        lock(&self.idle).clear();
+    }
+
+    fn take_idle(&self) -> Result<Option<(Connection, Instant)>, Failure> {
+        // While this is locked, no throttled connection can become idle.
+        let paused_until = lock(&self.paused_until);
+        let pause = paused_until.saturating_duration_since(Instant::now());
+        if !pause.is_zero() {
+            let why = format!("{}: a quota is exceeded", self.address);
+            return Err(Failure { why, kind: FailureKind::Busy, retry_after: Some(pause) });
+        }
+        let mut idle = lock(&self.idle);
+        idle.retain_mut(|(connection, opened)| opened.elapsed() < MAX_AGE && connection.is_open());
+        Ok(idle.pop())
+    }
+}
