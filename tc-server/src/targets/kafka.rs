@@ -1,10 +1,9 @@
 //! Produces to a Kafka topic. A message counts as delivered once all in-sync replicas have it (`acks=all`).
 //!
-//! The client is our own, and sends each record once, because the outbox retries. rskafka sends a record again whenever a
-//! broker applies a quota, although the broker has stored it. librdkafka would add OpenSSL and a long C build.
+//! Each record is sent once, because the outbox retries. So this uses libraries for the protocol and for SASL, but not a
+//! whole client: rskafka sends a record again whenever a broker applies a quota, and librdkafka needs a long C build.
 
 mod broker;
-mod codec;
 mod connection;
 mod messages;
 mod sasl;
@@ -18,7 +17,8 @@ use broker::Broker;
 use connection::Connector;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use messages::{ErrorCode, Metadata, Produced, Record};
+use kafka_protocol::ResponseError;
+use messages::{Metadata, Produced, Record};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -88,12 +88,10 @@ impl Kafka {
         let Metadata { error, leaders } = self.query_metadata(create).await?;
         match error {
             _ if !leaders.is_empty() => Ok(leaders),
-            ErrorCode::NONE
-            | ErrorCode::UNKNOWN_TOPIC_OR_PARTITION
-            | ErrorCode::TOPIC_AUTHORIZATION_FAILED => {
+            None | Some(ResponseError::UnknownTopicOrPartition | ResponseError::TopicAuthorizationFailed) => {
                 Err(format!("topic {} does not exist, or this user may not see it", self.topic))
             }
-            error => Err(format!("Kafka answered {error} for topic {}", self.topic)),
+            Some(error) => Err(format!("Kafka answered {error} for topic {}", self.topic)),
         }
     }
 
@@ -167,15 +165,15 @@ fn partition(leaders: &Leaders, call: &Call) -> usize {
 fn outcome(Produced { error, reason, .. }: Produced) -> Result<Receipt, Failure> {
     let permanent = |why: String| Err(Failure::new(FailureKind::Permanent, why));
     match error {
-        ErrorCode::NONE => Ok(Receipt::Confirmed),
-        ErrorCode::MESSAGE_TOO_LARGE | ErrorCode::RECORD_LIST_TOO_LARGE => {
+        None => Ok(Receipt::Confirmed),
+        Some(ResponseError::MessageTooLarge | ResponseError::RecordListTooLarge) => {
             permanent(format!("{TOO_LARGE}: see the topic's max.message.bytes"))
         }
-        ErrorCode::INVALID_RECORD => permanent(format!(
+        Some(error @ ResponseError::InvalidRecord) => permanent(format!(
             "Kafka answered {error}: {:.200}",
             reason.as_deref().unwrap_or("if the topic is compacted, the message needs a key")
         )),
-        error => Err(format!("Kafka answered {error}").into()),
+        Some(error) => Err(format!("Kafka answered {error}").into()),
     }
 }
 

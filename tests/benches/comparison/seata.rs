@@ -3,7 +3,7 @@
 use crate::java::{Generator, Java, SeataServer};
 use crate::lab::{ACCOUNTS, Server, cpu_seconds, median, number, run};
 use crate::options::{Cell, Options, Workload};
-use crate::tpcc;
+use crate::tpcc::{self, Books};
 use atone_tests::servers::database::{APP, Durability};
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy, atone::Section, ports};
 use atone_tests::{Context, Failure, Result};
@@ -180,7 +180,8 @@ impl Mode {
             pair.iter().map(|s| s.database.pid()).collect(),
         ];
         let used = || pids.each_ref().map(|pids| cpu_seconds(pids));
-        let (before, orders, cpu_before) = (totals(pair).await?, tpcc::orders(pair).await?, used());
+        let books = if cell.workload == Workload::Tpcc { Some(Books::read(pair).await?) } else { None };
+        let (before, cpu_before) = (totals(pair).await?, used());
         let answer = self.generator.ask(&format!(
             "{} {:?} {} {ramp} {seconds}",
             cell.pools(),
@@ -198,9 +199,16 @@ impl Mode {
         eprintln!("{cell}, {}: {rate:.0} per second; errors: {}", self.name, answer["errors"]);
 
         let done = answer["done"].as_u64().or_fail("the number of transactions")?;
-        if cell.workload == Workload::Tpcc {
-            let orders = orders + answer["orders"].as_u64().or_fail("the number of orders")?;
-            tpcc::check(pair, orders).await.or_fail(format!("{cell}, {}", self.name))?;
+        if let Some(books) = books {
+            let orders = answer["orders"].as_u64().or_fail("the number of orders")?;
+            for fault in Books::read(pair).await?.faults_since(&books, orders) {
+                let fault = format!("{cell}, {}: {fault}", self.name);
+                // Seata's client lets a Delivery pass an order whose delivery is then undone.
+                if !self.name.starts_with("seata") {
+                    return Err(Failure::new(fault));
+                }
+                println!("{fault}");
+            }
         }
         let commits = if matches!(cell.workload, Workload::Rollback | Workload::Tpcc) { 0 } else { done };
         let added =

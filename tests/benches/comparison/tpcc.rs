@@ -2,7 +2,7 @@
 //! `Tpcc.java` has the transactions, and the same sizes.
 
 use crate::lab::{Server, number, run};
-use atone_tests::{Failure, Result};
+use atone_tests::Result;
 
 const WAREHOUSES: u32 = 2;
 const DISTRICTS: u32 = 10;
@@ -170,29 +170,44 @@ async fn load_stock(server: &mut Server) -> Result<()> {
     create(server, "stock", &columns, rows).await
 }
 
-/// The number of orders.
-pub async fn orders(pair: &mut [Server]) -> Result<u64> {
-    number(&mut pair[0].direct, "SELECT COUNT(*) FROM tpcc_order").await
+/// What the tables hold, as far as it is checked.
+pub struct Books {
+    orders: u64,
+    /// The number of rows that break each condition.
+    broken: Vec<u64>,
+    /// A sum over the order lines, less the same sum over the stock.
+    unaccounted: u64,
 }
 
-/// Fails unless the conditions hold, the stock agrees with the order lines, and there are this many orders.
-pub async fn check(pair: &mut [Server], expected_orders: u64) -> Result<()> {
-    let mut broken = Vec::new();
-    for (condition, rows) in CONDITIONS {
-        if number(&mut pair[0].direct, &format!("SELECT COUNT(*) FROM {rows}")).await? > 0 {
-            broken.push(format!("condition {condition} is broken"));
+impl Books {
+    pub async fn read(pair: &mut [Server]) -> Result<Self> {
+        let mut broken = Vec::new();
+        for (_, rows) in CONDITIONS {
+            broken.push(number(&mut pair[0].direct, &format!("SELECT COUNT(*) FROM {rows}")).await?);
         }
+        let sold = format!(
+            "SELECT COALESCE(SUM(ol_quantity * ol_i_id), 0) FROM tpcc_order_line WHERE ol_o_id > {CUSTOMERS}"
+        );
+        let taken = number(&mut pair[1].direct, "SELECT SUM(s_ytd * s_i_id) FROM tpcc_stock").await?;
+        let unaccounted = number(&mut pair[0].direct, &sold).await?.wrapping_sub(taken);
+        Ok(Self {
+            orders: number(&mut pair[0].direct, "SELECT COUNT(*) FROM tpcc_order").await?,
+            broken,
+            unaccounted,
+        })
     }
-    let sold = format!(
-        "SELECT COALESCE(SUM(ol_quantity * ol_i_id), 0) FROM tpcc_order_line WHERE ol_o_id > {CUSTOMERS}"
-    );
-    let taken = number(&mut pair[1].direct, "SELECT SUM(s_ytd * s_i_id) FROM tpcc_stock").await?;
-    broken.extend(
-        (number(&mut pair[0].direct, &sold).await? != taken).then(|| "the stock is wrong".to_owned()),
-    );
-    let found = orders(pair).await?;
-    broken.extend(
-        (found != expected_orders).then(|| format!("there are {found} orders, not {expected_orders}")),
-    );
-    if broken.is_empty() { Ok(()) } else { Err(Failure::new(broken.join("; "))) }
+
+    /// What a run has broken, if it has committed this many New-Orders. The modes share the tables.
+    pub fn faults_since(&self, before: &Self, new_orders: u64) -> Vec<String> {
+        let worse =
+            CONDITIONS.iter().zip(&self.broken).zip(&before.broken).filter(|((_, now), before)| now > before);
+        let mut faults =
+            Vec::from_iter(worse.map(|(((condition, _), _), _)| format!("condition {condition} is broken")));
+        faults.extend((self.unaccounted != before.unaccounted).then(|| "the stock is wrong".to_owned()));
+        let expected = before.orders + new_orders;
+        faults.extend(
+            (self.orders != expected).then(|| format!("there are {} orders, not {expected}", self.orders)),
+        );
+        faults
+    }
 }

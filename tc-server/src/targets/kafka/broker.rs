@@ -7,6 +7,7 @@ use super::connection::{Connection, Connector};
 use super::lock;
 use super::messages::Produced;
 use atone_protocol::targets::{Failure, FailureKind};
+use kafka_protocol::messages::ProduceRequest;
 use std::io;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -40,7 +41,7 @@ impl Broker {
     pub async fn produce(
         &self,
         connector: &Connector,
-        request: impl FnOnce() -> Vec<u8>,
+        request: impl FnOnce() -> io::Result<ProduceRequest>,
     ) -> Result<Produced, Failure> {
         let failed = |error: io::Error| format!("{}: {error}", self.address);
         let _slot = self.slots.acquire().await;
@@ -48,7 +49,7 @@ impl Broker {
             Some(idle) => idle,
             None => (connector.connect(&self.address).await.map_err(failed)?, Instant::now()),
         };
-        let produced = connection.produce(&request()).await.map_err(failed)?;
+        let produced = connection.produce(request().map_err(failed)?).await.map_err(failed)?;
         let mut paused_until = lock(&self.paused_until);
         *paused_until = (Instant::now() + produced.throttle.min(MAX_AGE)).max(*paused_until);
         lock(&self.idle).push((connection, opened));

@@ -1,9 +1,14 @@
 //! An authenticated connection to a broker. It has one request at a time, so a cancelled request only costs its connection.
 
-use super::codec::{Reader, Writer};
-use super::messages::{self, Api, Metadata, Produced};
-use super::sasl::{Login, Scram};
+use super::messages::{self, Metadata, Produced, text};
+use super::sasl::Login;
 use futures_util::FutureExt;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::{
+    ApiKey, ApiVersionsRequest, ProduceRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest,
+    SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
+};
+use kafka_protocol::protocol::{Decodable, Encodable};
 use std::io;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -13,6 +18,8 @@ use tokio_util::either::Either;
 
 /// Quotas can name it.
 const CLIENT_ID: &str = "atone";
+/// The first that can keep a broker from creating the topic.
+const METADATA_VERSION: i16 = 4;
 const MAX_RESPONSE: u32 = 16 << 20;
 
 /// How connections are opened.
@@ -24,7 +31,7 @@ pub struct Connector {
 pub struct Connection {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     correlation_id: i32,
-    produce: Api,
+    produce_version: i16,
 }
 
 fn malformed() -> io::Error {
@@ -44,9 +51,9 @@ impl Connector {
             }
             None => Either::Left(tcp),
         };
-        let mut connection = Connection { stream, correlation_id: 0, produce: Api::PRODUCE };
-        let produce = connection.request(Api::VERSIONS, &[], messages::read_produce_version).await?;
-        connection.produce = produce.map_err(io::Error::other)?;
+        let mut connection = Connection { stream, correlation_id: 0, produce_version: 0 };
+        let versions = connection.request((ApiKey::ApiVersions, 0), ApiVersionsRequest::default()).await?;
+        connection.produce_version = messages::produce_version(&versions).map_err(io::Error::other)?;
         if let Some(login) = &self.login {
             connection.authenticate(login).await?;
         }
@@ -56,12 +63,15 @@ impl Connector {
 
 impl Connection {
     pub async fn metadata(&mut self, topic: &str, create: bool) -> io::Result<Metadata> {
-        self.request(Api::METADATA, &messages::metadata(topic, create), messages::read_metadata).await
+        Metadata::of(
+            self.request((ApiKey::Metadata, METADATA_VERSION), Metadata::request(topic, create)).await?,
+        )
+        .ok_or_else(malformed)
     }
 
-    pub async fn produce(&mut self, request: &[u8]) -> io::Result<Produced> {
-        let api = self.produce;
-        self.request(api, request, |response| messages::read_produced(response, api.version)).await
+    pub async fn produce(&mut self, request: ProduceRequest) -> io::Result<Produced> {
+        Produced::of(self.request((ApiKey::Produce, self.produce_version), request).await?)
+            .ok_or_else(malformed)
     }
 
     /// A broker sends nothing on an idle connection, except to close it.
@@ -70,34 +80,57 @@ impl Connection {
     }
 
     async fn authenticate(&mut self, login: &Login) -> io::Result<()> {
-        let handshake = messages::sasl_handshake(login.mechanism.name());
-        let accepted = self.request(Api::SASL_HANDSHAKE, &handshake, messages::read_sasl_handshake).await?;
-        accepted.map_err(io::Error::other)?;
-        let Some(scram) = Scram::new(login) else { return self.sasl_step(&login.plain()).await.map(drop) };
-        let challenge = self.sasl_step(&scram.first()).await?;
-        let (proof, expected) = scram.last(&challenge).ok_or_else(malformed)?;
-        match self.sasl_step(&proof).await?.split(',').next() == Some(&expected) {
-            true => Ok(()),
-            false => Err(io::Error::other("authentication failed: the broker's SCRAM signature is wrong")),
+        let request = SaslHandshakeRequest::default().with_mechanism(text(login.mechanism));
+        let accepted: SaslHandshakeResponse = self.request((ApiKey::SaslHandshake, 1), request).await?;
+        if let Some(error) = ResponseError::try_from_code(accepted.error_code) {
+            let offered = accepted.mechanisms;
+            return Err(io::Error::other(format!(
+                "authentication failed with {error}; the broker offers {offered:?}"
+            )));
+        }
+        let (mut session, mut challenge) = (login.start()?, None);
+        loop {
+            let mut token = Vec::new();
+            let state = session.step(challenge.as_deref(), &mut token);
+            let state = state.map_err(|error| io::Error::other(format!("authentication failed: {error}")))?;
+            if state.has_sent_message() {
+                challenge = Some(self.sasl_step(token).await?);
+            }
+            if state.is_finished() {
+                return Ok(());
+            }
         }
     }
 
-    async fn sasl_step(&mut self, token: &str) -> io::Result<String> {
-        let request = messages::sasl_authenticate(token);
-        let answer = self.request(Api::SASL_AUTHENTICATE, &request, messages::read_sasl_authenticate).await?;
-        answer.map_err(io::Error::other)
+    /// Returns the broker's token.
+    async fn sasl_step(&mut self, token: Vec<u8>) -> io::Result<Vec<u8>> {
+        let request = SaslAuthenticateRequest::default().with_auth_bytes(token.into());
+        let answer: SaslAuthenticateResponse = self.request((ApiKey::SaslAuthenticate, 0), request).await?;
+        let reason = answer.error_message.as_deref().unwrap_or_default();
+        match ResponseError::try_from_code(answer.error_code) {
+            None => Ok(answer.auth_bytes.to_vec()),
+            Some(ResponseError::SaslAuthenticationFailed) => {
+                Err(io::Error::other(format!("the login is refused: {reason:.200}")))
+            }
+            Some(error) => Err(io::Error::other(format!("Kafka answered {error}: {reason:.200}"))),
+        }
     }
 
-    async fn request<T>(
+    async fn request<A: Decodable>(
         &mut self,
-        api: Api,
-        body: &[u8],
-        read: impl FnOnce(&mut Reader) -> Option<T>,
-    ) -> io::Result<T> {
+        (api, version): (ApiKey, i16),
+        request: impl Encodable,
+    ) -> io::Result<A> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
-        let header =
-            Writer::default().i16(api.key).i16(api.version).i32(self.correlation_id).string(CLIENT_ID);
-        self.stream.write_all(&Writer::default().bytes(&header.raw(body).0).0).await?;
+        let header = RequestHeader::default()
+            .with_request_api_key(api as i16)
+            .with_request_api_version(version)
+            .with_correlation_id(self.correlation_id)
+            .with_client_id(Some(text(CLIENT_ID)));
+        let mut frame = Vec::new();
+        header.encode(&mut frame, api.request_header_version(version)).map_err(io::Error::other)?;
+        request.encode(&mut frame, version).map_err(io::Error::other)?;
+        self.stream.write_all(&[&(frame.len() as u32).to_be_bytes()[..], &frame].concat()).await?;
         self.stream.flush().await?;
         let length = self.stream.read_u32().await.map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => io::Error::other("the broker has closed the connection"),
@@ -105,8 +138,9 @@ impl Connection {
         })?;
         let mut frame = vec![0; Some(length).filter(|n| *n <= MAX_RESPONSE).ok_or_else(malformed)? as usize];
         self.stream.read_exact(&mut frame).await?;
-        let mut response = Reader(&frame);
-        let is_ours = response.i32() == Some(self.correlation_id);
-        is_ours.then(|| read(&mut response)).flatten().ok_or_else(malformed)
+        let response = &mut &frame[..];
+        let header = ResponseHeader::decode(response, api.response_header_version(version)).ok();
+        let ours = header.filter(|header| header.correlation_id == self.correlation_id);
+        ours.and_then(|_| A::decode(response, version).ok()).ok_or_else(malformed)
     }
 }
