@@ -126,16 +126,16 @@ impl Activity {
         self.state().origin.traceparent.clone()
     }
 
-    /// Records a write or a locking read in a global transaction.
+    /// Records a write or a locking read in a global transaction. Without `tokens` it is only counted.
     pub fn note_statement(
         &self,
         xid: Xid,
         sql: &[u8],
-        tokens: impl Iterator<Item = Result<Token, LexError>>,
+        tokens: Option<impl Iterator<Item = Result<Token, LexError>>>,
     ) {
         carrier::traceparent(sql).into_iter().for_each(|value| self.note_trace(value));
         let has_room = self.state().origin.statements.len() < MAX_STATEMENTS;
-        let text = has_room.then(|| truncate(redact(sql, tokens, MAX_TEXT)));
+        let text = tokens.filter(|_| has_room).map(|tokens| truncate(redact(sql, tokens, MAX_TEXT)));
         let mut state = self.state();
         state.xid = Some(xid);
         state.started.get_or_insert_with(Instant::now);

@@ -86,8 +86,8 @@ pub fn traceparent(sql: &[u8]) -> Option<&[u8]> {
     let tail = &sql[sql.len().saturating_sub(REACH)..];
     let head = if sql.len() > REACH { &sql[..REACH] } else { &[] };
     [tail, head].into_iter().find_map(|end| {
-        let at = end.windows(KEY.len()).rposition(|here| here[0] == KEY[0] && here == KEY)?;
-        Some(value(&end[at + KEY.len()..]))
+        let at = memchr::memrchr_iter(b'=', end).find(|at| end[..=*at].ends_with(KEY))?;
+        Some(value(&end[at + 1..]))
     })
 }
 
@@ -128,6 +128,7 @@ pub fn in_attribute(name: &[u8], value: &[u8]) -> Vec<String> {
 /// Only whitespace and comments lie between tokens.
 fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>) -> Carried {
     let (mut carried, mut end) = (Carried::default(), 0);
+    let last = places(sql, b"atone").last().unwrap_or_default();
     for token in tokens {
         let Ok(token) = token else {
             // The server may lex it differently. A tag at the very end must not be lost.
@@ -137,8 +138,11 @@ fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>
             read_pairs(&rest[start..], &mut carried);
             return Carried { names_atone: true, ..carried };
         };
-        read_pairs(&sql[end..token.start], &mut carried);
-        carried.names_atone = carried.names_atone || find(token.text(sql), b"atone").is_some();
+        if token.start > end + 1 {
+            read_pairs(&sql[end..token.start], &mut carried);
+        }
+        carried.names_atone =
+            carried.names_atone || token.start <= last && find(token.text(sql), b"atone").is_some();
         end = token.end;
     }
     read_pairs(&sql[end..], &mut carried);
@@ -256,7 +260,14 @@ fn percent_decoded(mut text: &[u8]) -> Vec<u8> {
 }
 
 fn find(text: &[u8], word: &[u8]) -> Option<usize> {
-    text.windows(word.len()).position(|here| here.eq_ignore_ascii_case(word))
+    places(text, word).next()
+}
+
+/// Where a lowercase word occurs, in any case.
+fn places(text: &[u8], word: &[u8]) -> impl Iterator<Item = usize> {
+    let starts = memchr::memchr2_iter(word[0], word[0].to_ascii_uppercase(), text);
+    starts
+        .filter(move |at| text.get(*at..at + word.len()).is_some_and(|here| here.eq_ignore_ascii_case(word)))
 }
 
 /// `SET LOCAL atone.xid = value`, if a statement starts with it at this token.

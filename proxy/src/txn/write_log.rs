@@ -128,11 +128,12 @@ impl WriteLog {
         (state.running, state.writing) = (None, None);
     }
 
-    /// The statement is about to write or lock rows, in a global transaction or not.
-    pub fn writes(&self, is_global: bool) {
+    /// The statement is about to write or lock rows, in a global transaction or not. Returns false if the branch has
+    /// had a statement of the same shape.
+    pub fn writes(&self, is_global: bool) -> bool {
         let (mut state, backend) = (self.state(), &self.resource.backend);
         let Some(shape) = state.running.as_ref().filter(|_| state.writing.is_none()).map(Sql::shape) else {
-            return;
+            return true;
         };
         if !shape.table.is_empty() {
             let is_enlisted = if is_global { None } else { self.resource.enlistment.has(&shape.table) };
@@ -142,10 +143,13 @@ impl WriteLog {
                 backend.write_counts().count(&self.activity.account(), &shape, how);
             }
         }
+        let id = shape.id();
+        let is_new = state.writes.iter().all(|(known, _)| *known != id);
         if is_global {
-            state.writing = Some((shape.id(), shape.text));
+            state.writing = Some((id, shape.text));
             state.add_running();
         }
+        is_new
     }
 
     /// The local transaction has committed, as this branch if it has one.

@@ -24,6 +24,12 @@ impl Tokens<'_> {
 
     pub fn control(&self) -> Option<Result<Control, Unsupported>> {
         let named = |at: usize| {
+            // Each of their names starts with `atone`, perhaps in quotes.
+            let text = self.tokens.get(at)?.text(self.sql);
+            text.strip_prefix(b"\"")
+                .unwrap_or(text)
+                .get(..5)
+                .filter(|start| start.eq_ignore_ascii_case(b"atone"))?;
             self.name(at).filter(|n| *n == n.to_ascii_lowercase() && Function::named(n.as_bytes()).is_some())
         };
         if (self.is(0, "SET") || self.is(0, "RESET"))

@@ -50,6 +50,7 @@ impl Lexer<'_> {
     }
 
     /// Skips whitespace and comments. False at the end of the text.
+    #[inline]
     fn skip_blank(&mut self) -> Result<bool, Open> {
         while self.at < self.sql.len() {
             self.start = self.at;

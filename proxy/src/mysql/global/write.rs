@@ -115,10 +115,10 @@ pub async fn finish_write(
             link.diagnostics.statement_left(ran.diagnostics);
             Ok(Attempt::Answered)
         }
-        Ok(ran) => commit_autocommit_write(link, tx, branch, ran).await,
+        Ok(ran) => Box::pin(commit_autocommit_write(link, tx, branch, ran)).await,
         Err(stopped) => {
             tx.branch = (!autocommit && (opened_before || !branch.is_empty())).then_some(branch);
-            stop_write(link, tx, stopped, autocommit).await
+            Box::pin(stop_write(link, tx, stopped, autocommit)).await
         }
     }
 }

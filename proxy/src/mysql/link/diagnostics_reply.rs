@@ -8,7 +8,10 @@ use super::{
     relay::buffer_reply,
     result_set::{QueryResult, count_in, first_rows, with_values},
 };
-use crate::wire::mysql::{command, reply::Expect};
+use crate::wire::{
+    mysql::{command, reply::Expect},
+    text::mentions,
+};
 use atone_undo_log::{
     mysql::sql::{SqlMode, tokens},
     token::Token,
@@ -123,6 +126,8 @@ async fn ping(link: &mut Link, diagnostics: Diagnostics, command: &Command) -> R
 impl Diagnostics {
     /// Parses a client's query for the saved values that it wants.
     fn parse_query(&self, text: &[u8], deprecate_eof: bool) -> Option<DiagnosticsQuery> {
+        let words: [&[u8]; 4] = [b"WARNING", b"ERROR", b"ROW", b"LAST_INSERT"];
+        words.iter().find(|word| mentions(text, word))?;
         let mut tokens = tokens(text, SqlMode::default()).ok()?;
         while tokens.last().is_some_and(|token| token.is_punct(text, b';')) {
             tokens.pop();

@@ -170,7 +170,8 @@ impl ServerConnection {
 
     /// The frames for a series of queries.
     pub fn frames_of<Q: AsRef<str>>(&self, queries: &[Q]) -> Vec<u8> {
-        queries.iter().flat_map(|query| packet::frames(&self.query_payload(query.as_ref()), 0).0).collect()
+        Vec::from_iter(queries.iter().map(|query| packet::frames(&self.query_payload(query.as_ref()), 0).0))
+            .concat()
     }
 
     /// Runs queries with one result each, pipelined if they are small. It preserves FOUND_ROWS() for the client.

@@ -137,10 +137,11 @@ impl Session {
             let _running = resource.monitor.begin(id, xid, gate.clone());
             self.link.server.interrupts.gate_opened((gate, self.tx.binding.write_log.clone()), wait.clone());
             let watch = PreparedWait::watch(wait, &resource.backend, (id, xid), self.link.lock_wait());
-            let run = async {
+            // `select!` would move this large future.
+            let run = std::pin::pin!(async {
                 self.follow(route, statement).await?;
                 self.link.server.close_gate().await.map_err(End::Broken)
-            };
+            });
             tokio::select! {
                 biased;
                 done = run => done?,

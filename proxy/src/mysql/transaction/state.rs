@@ -232,8 +232,8 @@ impl Transaction {
     /// Records a write or locking read of a global transaction.
     pub fn show_statement(&self, text: &[u8], mode: SqlMode) {
         if let Some(xid) = self.binding.xid() {
-            self.binding.write_log.writes(true);
-            self.binding.activity().note_statement(xid, text, stream(text, mode));
+            let is_new = self.binding.write_log.writes(true);
+            self.binding.activity().note_statement(xid, text, is_new.then(|| stream(text, mode)));
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::postgres::{
     round_trip::query_after_queue,
     statement::{
         ISOLATION, Statement, assigned_lock_wait, inserts_undo_row, mentions_isolation,
-        reads_unlocked_tables, starts_with,
+        reads_unlocked_tables, skip_comments, starts_with,
     },
     transaction::Transaction,
 };
@@ -75,7 +75,7 @@ impl Reads {
     ) -> Result<(), ClientError> {
         let (tag, body) = (message.tag, message.body());
         let text = if matches!(tag, b'Q' | b'P') { subject(tag, body) } else { &[] };
-        if mentions_atone(text) && link.settings.carried_by(text).names_atone {
+        if mentions_atone(skip_comments(text)) && link.settings.carried_by(text).names_atone {
             self.enabled |= mentions_isolation(body);
             // Where writes are captured, the counters reveal one to the undo table.
             if !link.block.has_failed() && !txn.captures(link) && inserts_undo_row(text) {

@@ -69,7 +69,10 @@ pub fn split_description(message: &Message, reads: usize, reply: &mut Vec<u8>) -
 
 /// Decodes hexadecimal digits.
 pub fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digit = |b: u8| (b as char).to_digit(16);
-    let pairs = text.as_bytes().chunks(2);
-    pairs.map(|p| Some((digit(p[0])? << 4 | digit(*p.get(1)?)?) as u8)).collect()
+    // These forms have no branches, so the compiler vectorizes them.
+    let is_hex = text.bytes().fold(true, |all, byte| all & byte.is_ascii_hexdigit());
+    let digit = |byte: u8| (byte & 0xf) + 9 * (byte >> 6);
+    let (pairs, odd) = text.as_bytes().as_chunks();
+    (is_hex && odd.is_empty())
+        .then(|| pairs.iter().map(|[high, low]| digit(*high) << 4 | digit(*low)).collect())
 }

@@ -55,7 +55,7 @@ pub async fn table_named(
     if entry.is_some() || place == Place::Implicit || txn.targets.has_ddl() {
         return Ok(entry);
     }
-    let oid = resolve_name(link, txn, place, name).await?;
+    let oid = Box::pin(resolve_name(link, txn, place, name)).await?;
     txn.targets.guessed(name, oid);
     Ok(entry_of(&link.resource, oid).await.ok().flatten())
 }

@@ -43,7 +43,7 @@ pub async fn await_keys(
         Progress::Refused(refusal) => return Err(ClientError::reservation(xid, &refusal).into()),
         Progress::Queued(queued) => queued,
     };
-    let (timeout, statement_timeout) = timeouts(link, txn, place).await?;
+    let (timeout, statement_timeout) = Box::pin(timeouts(link, txn, place)).await?;
     if link.skips() && place != Place::Idle {
         return Ok(false);
     }

@@ -27,7 +27,8 @@ pub use query::{Query, SplitError};
 pub use reads::{cursor_of, reads_unlocked_tables};
 pub use route::{Command, ReadCheckKind, Route, Scope, Situation, Unchanged, Watch, route};
 pub use scan::{
-    first_word, inserts_undo_row, is_counted, may_define, may_lock, may_write, moves_block, starts_with,
+    first_word, inserts_undo_row, is_counted, may_define, may_lock, may_write, moves_block, skip_comments,
+    starts_with,
 };
 pub use settings::{
     ENCODING, ISOLATION, LOCK_WAIT, STRINGS, assigned_lock_wait, changes_encoding, changes_names,

@@ -86,10 +86,10 @@ impl Transaction {
 
     /// Records a write or locking read.
     pub fn show_statement(&self, link: &Link, text: &str) {
-        self.binding.write_log.writes(self.binding.is_bound());
+        let is_new = self.binding.write_log.writes(self.binding.is_bound());
         if let Some(xid) = self.binding.xid() {
             let tokens = atone_undo_log::postgres::stream(text.as_bytes(), link.settings.standard_strings());
-            self.binding.activity().note_statement(xid, text.as_bytes(), tokens);
+            self.binding.activity().note_statement(xid, text.as_bytes(), is_new.then_some(tokens));
         }
     }
 

@@ -41,11 +41,11 @@ impl ColumnKind {
     /// Like [`Self::expression`], for an SQL expression in place of the column.
     pub(super) fn expression_of(&self, c: String) -> String {
         match self {
-            Self::Number | Self::Temporal | Self::Text(_) => format!("CAST({c} AS BINARY)"),
+            Self::Number | Self::Temporal | Self::Text(_) => ["CAST(", &c, " AS BINARY)"].concat(),
             // A product, because a sum would turn -0 into 0.
             Self::Float => format!("CAST({c} * 1e0 AS BINARY)"),
             Self::Ordinal | Self::Labels(_) => format!("CAST(CAST({c} AS UNSIGNED) AS BINARY)"),
-            Self::Char(_) => format!("CAST(TRIM(TRAILING ' ' FROM {c}) AS BINARY)"),
+            Self::Char(_) => ["CAST(TRIM(TRAILING ' ' FROM ", &c, ") AS BINARY)"].concat(),
             Self::Timestamp => format!("CAST(UNIX_TIMESTAMP({c}) AS BINARY)"),
             Self::Json => {
                 let text = format!("CAST({c} AS CHAR CHARACTER SET utf8mb4)");

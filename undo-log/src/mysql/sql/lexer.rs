@@ -59,6 +59,10 @@ impl Lexer<'_> {
 
     /// Skips whitespace and comments. False at the end of the text.
     fn skip_blank(&mut self) -> Result<bool, LexError> {
+        self.at += usize::from(self.peek(0) == b' ');
+        if !matches!(self.peek(0), 0..=b' ' | b'#' | b'-' | b'/' | b'*') {
+            return Ok(true);
+        }
         while self.at < self.sql.len() {
             // A server that skips a version comment may end it elsewhere if it contains another comment.
             let comment = matches!((self.peek(0), self.peek(1)), (b'#', _) | (b'-', b'-') | (b'/', b'*'));
@@ -101,7 +105,8 @@ impl Lexer<'_> {
 
     fn skip_comment(&mut self) -> Result<(), LexError> {
         let from = self.at + 2;
-        let end = self.sql[from..].windows(2).position(|w| w == b"*/");
+        let end = memchr::memchr_iter(b'*', &self.sql[from..])
+            .find(|at| self.sql.get(from + at + 1) == Some(&b'/'));
         self.at = from + end.ok_or(LexError::Malformed { what: "comment", at: self.at })? + 2;
         Ok(())
     }
@@ -167,9 +172,7 @@ impl Lexer<'_> {
     }
 
     fn word(&mut self) -> Kind {
-        while self.at < self.sql.len() && word_byte(self.peek(0)) {
-            self.at += 1;
-        }
+        self.at += self.sql[self.at..].iter().take_while(|byte| word_byte(**byte)).count();
         Kind::Word
     }
 

@@ -2,12 +2,16 @@
 
 /// A name in back quotes.
 pub fn identifier(name: &str) -> String {
-    ["`", &name.replace('`', "``"), "`"].concat()
+    let escaped = name.contains('`').then(|| name.replace('`', "``"));
+    ["`", escaped.as_deref().unwrap_or(name), "`"].concat()
 }
 
 /// Any bytes, as `x'…'`.
 pub fn hex(bytes: &[u8]) -> String {
-    ["x'", &::hex::encode(bytes), "'"].concat()
+    let mut literal = vec![b'\''; 2 * bytes.len() + 3];
+    literal[0] = b'x';
+    ::hex::encode_to_slice(bytes, &mut literal[2..2 * bytes.len() + 2]).expect("room for two digits a byte");
+    String::from_utf8(literal).expect("ASCII")
 }
 
 /// A single-quoted string. None if it has characters that some `sql_mode` treats specially.
