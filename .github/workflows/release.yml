@@ -11,9 +11,13 @@ jobs:
   build:
     strategy:
       matrix:
-        # The binaries need the runner's glibc or a newer one.
-        runner: [ubuntu-22.04, ubuntu-22.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
+    # The binaries need the builder's glibc or a newer one. Debian 12's is older than the runner's.
+    container: rust:1.95-bookworm
+    defaults:
+      run:
+        shell: bash
     steps:
       - uses: actions/checkout@v4
       - name: Build
