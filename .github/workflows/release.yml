@@ -13,8 +13,8 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    # The binaries need the builder's glibc or a newer one. Debian 12's is older than the runner's.
-    container: rust:1.95-bookworm
+    # The binaries need the builder's glibc or a newer one, so this is Ubuntu 22.04.
+    container: buildpack-deps:jammy
     defaults:
       run:
         shell: bash
@@ -23,8 +23,8 @@ jobs:
       - name: Build
         # An empty RUSTFLAGS overrides the simulation's flag in .cargo/config.toml.
         run: |
-          rustup update stable
-          RUSTFLAGS='' cargo +stable build --release --locked -p atone-proxy -p atone-tc-server
+          curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal
+          RUSTFLAGS='' ~/.cargo/bin/cargo +stable build --release --locked -p atone-proxy -p atone-tc-server
       - name: Pack
         run: |
           test "$(target/release/atone --version)" = "atone ${GITHUB_REF_NAME#v}"
