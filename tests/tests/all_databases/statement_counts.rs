@@ -2,8 +2,8 @@
 
 use crate::shop::{Shop, pooled, run};
 use atone_tests::form::tagged;
-use atone_tests::servers::{Database, Kind, RoundTripCounter};
-use atone_tests::{session::Session, wait};
+use atone_tests::servers::{Database, Kind};
+use atone_tests::session::Session;
 
 const TABLES: &str = "CREATE TABLE district (w INT, d INT, next_id INT, PRIMARY KEY (w, d)); \
     CREATE TABLE orders (d INT, o INT, customer INT, PRIMARY KEY (d, o), UNIQUE (d, customer, o)); \
@@ -90,33 +90,25 @@ async fn on_mysql() {
 #[tokio::test]
 async fn on_postgres() {
     let options = ["log_statement=all", "log_line_prefix=%u %p "];
-    let mut shop = Shop::on(Database::start_with_options(Kind::Pg18, &options).unwrap()).await;
+    let shop = Shop::on(Database::start_with_options(Kind::Pg18, &options).unwrap()).await;
     run(&mut shop.direct().await, TABLES).await;
-    let counter = RoundTripCounter::to(shop.database().port()).unwrap();
-    shop.restart_at(counter.port(), "");
-    let (connection, mut session) = counter.open_session(async || pooled(&shop).await).await;
-    let (session, mut admin, log) = (&mut session, shop.admin().await, shop.database().dir().join("log"));
+    let (session, log) = (&mut pooled(&shop).await, shop.database().dir().join("log"));
     let logged = || {
         let text = std::fs::read_to_string(&log).unwrap();
         Vec::from_iter(text.lines().filter(|line| line.contains(" LOG:  ")).map(str::to_owned))
     };
-    let by_service = || counter.total() - counter.of_connection(connection);
-    // Background queries can only raise the counts.
-    let (mut statements, mut queries) = (usize::MAX, usize::MAX);
-    for order in 1..100 {
-        let before = (logged().len(), by_service());
+    let mut warm = Vec::new();
+    for order in 1..=3 {
+        let before = logged().len();
         let (xid, _) = write(session, &new_order(order), None).await;
-        queries = queries.min(by_service() - before.1);
-        statements =
-            statements.min(logged()[before.0..].iter().filter(|line| line.starts_with("app ")).count());
+        warm = logged().split_off(before);
         decide(session, "commit", &xid).await;
-        if order > 2 && queries == 0 {
-            break;
-        }
-        // The undo records are deleted meanwhile.
-        let left = "SELECT xid FROM atone.undo_log";
-        wait::until(left, async || admin.query(left).await.unwrap().pop().map_or(Ok(()), Err)).await;
     }
+    let statements = warm.iter().filter(|line| line.starts_with("app ")).count();
+    // Besides its periodic queries, the service account could read a table's version, or before images.
+    let is_for_branch =
+        |line: &&String| line.contains("(SELECT $1 UNION ALL") || line.contains("record_send");
+    let queries = warm.iter().filter(|line| line.starts_with("service ")).filter(is_for_branch).count();
     // Two undo records, and the version of each table. So the row counters are not read.
     assert_eq!((statements, queries), (49 + 2 + 5, 0));
     let (xid, scans) = write(session, &new_order(100), Some(CATALOG_SCANS)).await;
