@@ -47,7 +47,12 @@ const PROBLEM = [
 ];
 
 /** @type {Record<string, string>} */
-const ALARM_NAMES = { lost_commits: "Lost commits", stalled: "Stalled", clock_skew: "Clock skew", audit_log: "Audit log" };
+const ALARM_NAMES = {
+  lost_commits: "Lost commits",
+  stalled: "Stalled",
+  clock_skew: "Clock skew",
+  audit_log: "Audit log",
+};
 /** @type {import("../dom.js").Column[]} */
 const ALARM = [
   ["Problem", (problem) => ALARM_NAMES[problem.kind] ?? problem.kind],

@@ -8,7 +8,8 @@
 //! TRANSACTION). pgbench runs too. The only absolute figure is CPU time per transaction.
 //!
 //! Run `cargo bench --bench overhead`. After `--`: `--test` runs everything once and briefly, and `mysql`, `postgres`,
-//! `pgbench` or `hot` (one contended row) selects one part. `size` measures large statements instead.
+//! `pgbench` or `hot` (one contended row) selects one part. `size` measures large statements instead. `--binaries DIR` uses
+//! the programs in that directory, and builds none.
 
 mod cpu;
 mod hot_row;
@@ -21,8 +22,16 @@ mod report;
 mod rounds;
 mod statement_size;
 
-use atone_tests::Result;
-use std::process::ExitCode;
+use atone_tests::servers::binaries::Profile;
+use atone_tests::{Context, Result};
+use std::{path::PathBuf, process::ExitCode, sync::OnceLock};
+
+static BINARIES: OnceLock<PathBuf> = OnceLock::new();
+
+/// The programs that are measured.
+fn profile() -> Profile {
+    BINARIES.get().map_or(Profile::Release, |dir| Profile::Prebuilt(dir))
+}
 
 /// The size of a run.
 #[derive(Clone, Copy)]
@@ -58,6 +67,11 @@ fn main() -> ExitCode {
 
 /// Runs the selected parts, or all.
 async fn measure(args: &[&str]) -> Result<()> {
+    if let Some(at) = args.iter().position(|arg| *arg == "--binaries") {
+        let dir = args.get(at + 1).or_fail("--binaries needs a directory")?;
+        let dir = std::fs::canonicalize(dir).or_fail(dir)?;
+        BINARIES.get_or_init(|| dir);
+    }
     if args.contains(&"size") {
         return statement_size::measure().await;
     }

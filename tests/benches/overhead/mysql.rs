@@ -6,7 +6,6 @@ use crate::paths::{BULK, Paths, ROWS, Relay};
 use crate::report::Report;
 use crate::rounds::{Clock, rounds};
 use atone_tests::fixture::Fixture;
-use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Durability, Kind};
 use atone_tests::{Context, Result, sql};
@@ -18,7 +17,7 @@ const SCHEMA: &str = "shop";
 
 /// Starts the servers and measures both.
 pub async fn measure(size: Size, report: &mut Report) -> Result<()> {
-    let mut fixture = Fixture::start(Profile::Release, Durability::Full)?;
+    let mut fixture = Fixture::start(crate::profile(), Durability::Full)?;
     for kind in Kind::MYSQL_FAMILY {
         fill(fixture.database(kind).port()).await?;
     }

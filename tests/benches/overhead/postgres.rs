@@ -6,7 +6,6 @@ use crate::report::Report;
 use crate::rounds::{Clock, rounds};
 use crate::{Size, pgbench};
 use atone_tests::postgres::sql;
-use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
@@ -29,8 +28,8 @@ impl Servers {
     pub async fn start() -> Result<Self> {
         let [ledger, archive] = Kind::POSTGRES.map(|kind| Database::start_with_options(kind, &SETTINGS));
         let (ledger, archive) = (ledger?, archive?);
-        let coordinator = Coordinator::start(Profile::Release)?;
-        let proxy = Proxy::start(Profile::Release, Some(&coordinator.grpc()), &[&ledger, &archive])?;
+        let coordinator = Coordinator::start(crate::profile())?;
+        let proxy = Proxy::start(crate::profile(), Some(&coordinator.grpc()), &[&ledger, &archive])?;
         for database in [&ledger, &archive] {
             let service = sql::connect(database.port(), SERVICE, None).await?;
             service.batch_execute(&format!("CREATE SCHEMA {0} AUTHORIZATION {0}", APP.0)).await?;

@@ -1,7 +1,6 @@
 //! The proxy's CPU time and peak memory for statements of 1 MB and 10 MB.
 
 use crate::cpu::Cpu;
-use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::session::Session;
@@ -44,7 +43,7 @@ pub async fn measure() -> Result<()> {
     println!("| server | statement | CPU per byte, 10 MB against 1 MB | added memory at 1 MB | at 10 MB |");
     println!("|---|---|---|---|---|");
     for (kind, home) in [(Kind::Maria, "mysql"), (Kind::Pg18, "public")] {
-        let (database, coordinator) = (Database::start(kind)?, Coordinator::start(Profile::Release)?);
+        let (database, coordinator) = (Database::start(kind)?, Coordinator::start(crate::profile())?);
         let mut admin = Session::open_as(SERVICE, kind, database.port(), home).await?;
         let owner = if kind.is_postgres() { "AUTHORIZATION app" } else { "" };
         run(&mut admin, &format!("CREATE SCHEMA shop {owner}")).await?;
@@ -71,7 +70,7 @@ async fn cost(
     sql: &str,
     global: bool,
 ) -> Result<(f64, usize)> {
-    let mut proxy = Proxy::start(Profile::Release, Some(&coordinator.grpc()), &[database])?;
+    let mut proxy = Proxy::start(crate::profile(), Some(&coordinator.grpc()), &[database])?;
     let mut app = Session::open(database.kind(), proxy.port(database.kind()), "shop").await?;
     let (cpu, idle, mut added) = (Cpu::of(proxy.pid()?)?, proxy.reset_peak_memory()?, None);
     let start = cpu.seconds()?;

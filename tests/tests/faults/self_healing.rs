@@ -10,7 +10,7 @@ use atone_tests::wait;
 const KINDS: [Kind; 2] = [Kind::Maria, Kind::Pg15];
 
 #[tokio::test]
-#[ignore = "extended tier"]
+#[ignore = "full tier"]
 async fn a_stalled_undo_names_the_session_in_its_way() {
     let check = async |kind: Kind| {
         let stack = Stack::start(Database::lease(kind).unwrap(), "").await;
@@ -40,7 +40,7 @@ async fn a_stalled_undo_names_the_session_in_its_way() {
 }
 
 #[tokio::test]
-#[ignore = "extended tier"]
+#[ignore = "full tier"]
 async fn a_new_leader_and_an_undo_need_no_new_connection() {
     let database =
         Database::start_with_options(Kind::Pg15, &["max_connections=25", "superuser_reserved_connections=0"]);
