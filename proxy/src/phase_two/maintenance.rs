@@ -21,7 +21,7 @@ const MAX_CONCURRENT: usize = 16;
 /// How long deletions are collected into a batch.
 const BATCH_WINDOW: Duration = Duration::from_millis(20);
 /// A batch that has reached the first size by then waits for up to this many more windows, or for the second size.
-const BUSY_BATCH: Range<usize> = 4..48;
+const BUSY_BATCH: Range<usize> = 2..48;
 const BUSY_WINDOWS: usize = 7;
 const COUNT_EVERY: Duration = Duration::from_secs(15);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
