@@ -123,6 +123,11 @@ impl DeadlockMonitor {
         Registration { all: self.clone(), connection, number }
     }
 
+    /// The connection's local transaction has freed its row locks.
+    pub fn freed(&self, connection: u64) {
+        self.retract_waits_for(&mut self.state(), connection);
+    }
+
     /// A pooled connection passes to another transaction, so the known waits for it are stale. They would show a cycle that
     /// does not exist. The next query finds those that still hold.
     fn retract_waits_for(&self, state: &mut State, connection: u64) {

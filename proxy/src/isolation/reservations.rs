@@ -237,6 +237,7 @@ impl Reservations {
 
     /// The local transaction holds no row locks any more.
     pub fn release(&mut self) {
+        self.monitor.freed(self.session);
         self.keep_only(None, Locks::default());
     }
 }

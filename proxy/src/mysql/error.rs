@@ -19,9 +19,11 @@ pub const SYNTAX: u16 = 1064;
 pub const STOPPED: [u16; 3] = [1317, 1969, 3024];
 /// The packet exceeds `max_allowed_packet`.
 pub const TOO_LARGE: u16 = 1153;
+/// MySQL's error for a row lock that NOWAIT has met.
+pub const LOCK_NOWAIT: u16 = 3572;
 /// Errors of a locking read that the write would hit as well: lock waits, deadlocks, kills and time limits.
 /// The last two, a row changed since the snapshot and a full lock table, roll back the whole transaction.
-pub const LOCKED: [u16; 9] = [1205, 1213, 1317, 1969, 3024, 1792, 3572, 1020, 1206];
+pub const LOCKED: [u16; 9] = [1205, 1213, 1317, 1969, 3024, 1792, LOCK_NOWAIT, 1020, 1206];
 /// Errors that roll back only the statement: a column, key or trigger rejected a value.
 pub const UNDOES_ITSELF: [u16; 18] = [
     1048, 1062, 1136, 1216, 1217, 1264, 1265, 1292, 1364, 1365, 1366, 1406, 1451, 1452, 1644, 1690, 3819,

@@ -74,8 +74,8 @@ pub struct MySql {
     unchecked_parents: dashmap::DashSet<String>,
     primary: Primary<Pools>,
     lineage: Lineage,
-    /// MariaDB: the last result of the lock wait query.
-    waits_known: tokio::sync::Mutex<Option<undo_log::Waits>>,
+    /// When the server's cached lock tables were last read.
+    waits_read: tokio::sync::Mutex<Option<tokio::time::Instant>>,
 }
 
 impl MySql {
@@ -106,7 +106,7 @@ impl MySql {
             grants,
             primary,
             lineage,
-            waits_known: tokio::sync::Mutex::default(),
+            waits_read: tokio::sync::Mutex::default(),
             unchecked_parents: dashmap::DashSet::new(),
         })
     }

@@ -16,15 +16,6 @@ use tokio::time::Instant;
 /// The server refreshes `innodb_trx` and MariaDB's lock wait tables only after this long without a query (CACHE_MIN_IDLE_TIME_NS).
 /// Until then it returns the previous result.
 const SERVER_CACHE_IDLE: Duration = Duration::from_millis(102);
-/// A result this recent is reused instead of waiting for a new one.
-const REUSE_FOR: Duration = Duration::from_millis(20);
-
-/// A cached result of a query on those tables.
-pub(super) struct Waits {
-    begun: Instant,
-    ended: Instant,
-    waits: Vec<(u64, u64)>,
-}
 
 /// The condition for the rows of these branches.
 fn any_of(branches: &[(Xid, BranchId)]) -> String {
@@ -65,11 +56,6 @@ impl MySql {
     }
 
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
-        self.row_lock_waits_within(REUSE_FOR).await
-    }
-
-    /// The result of a query that began at most `age` before this call.
-    async fn row_lock_waits_within(&self, age: Duration) -> Result<Vec<(u64, u64)>, BackendError> {
         const MYSQL: &str = "SELECT DISTINCT r.PROCESSLIST_ID, b.PROCESSLIST_ID FROM performance_schema.data_lock_waits w \
             JOIN performance_schema.threads r ON r.THREAD_ID = w.REQUESTING_THREAD_ID \
             JOIN performance_schema.threads b ON b.THREAD_ID = w.BLOCKING_THREAD_ID \
@@ -92,18 +78,14 @@ impl MySql {
                 return Ok(waits);
             }
         }
-        let (called, mut known) = (Instant::now(), self.waits_known.lock().await);
-        if let Some(known) = &*known {
-            if known.begun + age > called {
-                return Ok(known.waits.clone());
-            }
-            tokio::time::sleep_until(known.ended + SERVER_CACHE_IDLE).await;
+        let mut last = self.waits_read.lock().await;
+        if let Some(last) = *last {
+            tokio::time::sleep_until(last + SERVER_CACHE_IDLE).await;
         }
         let (mut conn, _) = self.query_connection().await?;
-        let begun = Instant::now();
         let query = if self.mariadb { MARIADB } else { MYSQL_BY_TRANSACTION };
         let waits: Vec<(u64, u64)> = conn.query(query).await.map_err(|e| self.wrap(e))?;
-        *known = Some(Waits { begun, ended: Instant::now(), waits: waits.clone() });
+        *last = Some(Instant::now());
         Ok(waits)
     }
 
@@ -114,8 +96,7 @@ impl MySql {
             JOIN information_schema.innodb_trx r ON r.trx_id = w.REQUESTING_ENGINE_TRANSACTION_ID \
             WHERE b.trx_mysql_thread_id = 0";
         if self.mariadb {
-            // An earlier result may show the wait of a connection's previous statement.
-            let waits = self.row_lock_waits_within(Duration::ZERO).await?.into_iter();
+            let waits = self.row_lock_waits().await?.into_iter();
             return Ok(waits.filter(|(_, holder)| *holder == 0).map(|(waiter, _)| waiter).collect());
         }
         self.query_connection().await?.0.query(MYSQL).await.map_err(|e| self.wrap(e))

@@ -4,7 +4,7 @@
 use super::{
     locking_reads::{LockedRows, Read},
     rerun::{Rerun, Restart},
-    row_locks::{LockFailure, lock_rows, wanted},
+    row_locks::{LockFailure, lock_rows, try_lock_rows, wanted},
     skip_locked::skip_locked,
 };
 use crate::{
@@ -20,6 +20,9 @@ use crate::{
 };
 use atone_undo_log::{mysql::capture::ExpectedRows, table::Captured};
 use std::{collections::BTreeSet, sync::Arc};
+
+/// How often a read reserves its rows again because one of them has a row lock.
+const MAX_TRIES: u32 = 8;
 
 /// How the read was run.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,9 +52,22 @@ pub async fn reserve_read(
     Box::pin(reserve_expected(link, tx, expected)).await
 }
 
+/// Whether [`try_lock_rows`] suits the read, and another row may have come first since it reserved its rows, as in a queue.
+fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
+    let locking = &read.locking;
+    locking.limit.is_some()
+        && locking.waits
+        && locking.exclusive
+        && locking.nested.is_none()
+        && link.state.in_transaction()
+        && !link.mysql.is_mariadb()
+        && may_reserve(link, tx)
+}
+
 /// Locks the rows, and waits until no other global transaction holds them. `None`: the client has its error.
 ///
-/// If the read is the first statement of its transaction, it frees its row locks for a holder's undo, and runs again.
+/// If the read is the first statement of its transaction, it frees its row locks for a holder's undo, and runs again. A later
+/// one cannot, so it reserves again before it waits for a row lock.
 pub async fn lock_and_wait(
     link: &mut Link,
     tx: &mut Transaction,
@@ -68,9 +84,22 @@ pub async fn lock_and_wait(
     let taken = if read.locking.skips {
         Box::pin(skip_locked(link, read, (autocommit, max_rows), restart)).await?
     } else {
+        let mut tries = if restart.is_none() && may_meet_new_rows(link, tx, read) { MAX_TRIES } else { 0 };
         let mut rerun = Rerun::new(restart, None);
         loop {
-            let taken = lock_rows(link, read, (autocommit, max_rows), &[]).await?;
+            let taken = if tries == 0 {
+                lock_rows(link, read, (autocommit, max_rows), &[]).await?
+            } else if let Some(taken) = try_lock_rows(link, read, max_rows).await? {
+                taken
+            } else {
+                tries = match reserve_read(link, tx, read, settings).await? {
+                    Reserved::AfterWait => tries - 1,
+                    // The row lock is not that of a global transaction's matching row.
+                    Reserved::AtOnce => 0,
+                    Reserved::Refused => return Ok(None),
+                };
+                continue;
+            };
             let wait = read.wait_limit(link.lock_wait());
             let Err(error) = link.lock_check(xid).await_free(wanted(read, &taken), wait).await else {
                 break taken;

@@ -5,7 +5,7 @@ use crate::{
     backend::{Entry, Tables},
     isolation::{lock_check::LockRequest, locks::lock_key},
     mysql::{
-        error::LOCKED,
+        error::{LOCK_NOWAIT, LOCKED},
         link::{End, Link, QueryResult},
     },
     txn::{ClientError, ServerError},
@@ -46,13 +46,38 @@ pub async fn lock_rows(
     (autocommit, max_rows): (bool, Option<usize>),
     passed: &[(Arc<Entry>, Captured)],
 ) -> Result<LockedRows, LockFailure> {
-    let tables = read.tables.as_deref().unwrap_or_default();
     let mut taken = LockedRows::default();
     link.server.found.will_be_replaced();
     let keys = match keys_with_image(link, read, &mut taken).await? {
-        None => query_keys(link, read, autocommit, passed).await?,
+        None => query_keys(link, read.keys(passed), autocommit).await?,
         keys => keys,
     };
+    identify(link, read, keys, taken, max_rows)
+}
+
+/// Like [`lock_rows`] in an open transaction, but returns `None` instead of waiting for a row lock. It needs MySQL's
+/// `FOR UPDATE NOWAIT`, which fails only the statement. On MariaDB that is a timeout, which may end the transaction.
+pub async fn try_lock_rows(
+    link: &mut Link,
+    read: &Read<'_>,
+    max_rows: Option<usize>,
+) -> Result<Option<LockedRows>, LockFailure> {
+    link.server.found.will_be_replaced();
+    match query_keys(link, read.keys(&[]).map(|query| query + "\nNOWAIT"), false).await? {
+        Some(QueryResult::Error(error)) if error.code == LOCK_NOWAIT => Ok(None),
+        keys => identify(link, read, keys, LockedRows::default(), max_rows).map(Some),
+    }
+}
+
+/// Adds the rows in the result of a key query.
+fn identify(
+    link: &Link,
+    read: &Read<'_>,
+    keys: Option<QueryResult>,
+    mut taken: LockedRows,
+    max_rows: Option<usize>,
+) -> Result<LockedRows, LockFailure> {
+    let tables = read.tables.as_deref().unwrap_or_default();
     let rows = match keys {
         Some(QueryResult::Rows(rows)) => rows,
         Some(QueryResult::Error(error)) if LOCKED.contains(&error.code) => {
@@ -94,11 +119,10 @@ pub async fn lock_rows(
 
 async fn query_keys(
     link: &mut Link,
-    read: &Read<'_>,
+    query: Option<String>,
     autocommit: bool,
-    passed: &[(Arc<Entry>, Captured)],
 ) -> Result<Option<QueryResult>, LockFailure> {
-    let Some(query) = read.keys(passed) else {
+    let Some(query) = query else {
         return Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into()));
     };
     let queries = Vec::from_iter(autocommit.then(|| "BEGIN".into()).into_iter().chain([query]));

@@ -84,3 +84,49 @@ async fn a_pooled_connection_does_not_inherit_the_waits_for_its_last_transaction
     let (status, value) = tokio::join!(run(&mut inserter, &rollback), pay);
     assert_eq!((&*status, &*value), ("rolled_back", "11"));
 }
+
+/// The same for a session outside any global transaction, whose next statement would be the victim of a false cycle.
+#[tokio::test]
+async fn a_local_session_does_not_inherit_the_waits_for_its_last_transaction() {
+    let shop = Shop::start(Kind::Maria).await;
+    let (mut inserter, mut reused, mut other) =
+        (pooled(&shop).await, pooled(&shop).await, pooled(&shop).await);
+    for session in [&mut reused, &mut other] {
+        run(session, "BEGIN; SELECT id FROM t WHERE id = 50 FOR UPDATE").await;
+    }
+    let xid = begin(&mut inserter, "UPDATE t SET v = 0 WHERE id = 1").await;
+    let rollback = format!(
+        "COMMIT; INSERT INTO t (id) VALUES (50) /*atone_xid='{xid}'*/; SELECT atone_rollback('{xid}')"
+    );
+    let pay = async {
+        await_row_wait(&shop).await;
+        let release = async {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            run(&mut other, "COMMIT").await
+        };
+        let payment = "COMMIT; UPDATE t SET v = v + 1 WHERE id = 1; SELECT v FROM t WHERE id = 1";
+        tokio::join!(run(&mut reused, payment), release).0
+    };
+    let (status, value) = tokio::join!(run(&mut inserter, &rollback), pay);
+    assert_eq!((&*status, &*value), ("rolled_back", "11"));
+}
+
+/// Waiting for that row in InnoDB, the read would get it at the local commit, and be in the way of its undo.
+#[tokio::test]
+async fn a_read_queues_for_a_row_that_was_inserted_after_its_keys_were_read() {
+    let mut shop = Shop::start(Kind::MySql).await;
+    shop.proxy.restart_with("proxy.after_read_keys=pause:500").unwrap();
+    let (mut inserter, mut reader) = (pooled(&shop).await, pooled(&shop).await);
+    begin(&mut reader, "INSERT INTO t (id) VALUES (99)").await;
+    let xid = begin(&mut inserter, "INSERT INTO t (id) VALUES (98)").await;
+    let insert_and_undo = async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        run(&mut inserter, "INSERT INTO t (id) VALUES (0)").await;
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        run(&mut inserter, "COMMIT").await;
+        shop.proxy.coordinator_api().await_waiters(&xid, 1).await;
+        run(&mut inserter, &format!("SELECT atone_rollback('{xid}')")).await
+    };
+    let (read, status) = tokio::join!(run(&mut reader, OLDEST), insert_and_undo);
+    assert_eq!((&*read, &*status), ("1", "rolled_back"));
+}
