@@ -78,22 +78,16 @@ fn build(profile: Profile) -> Result<Binaries> {
     command.args(["build", "--bin=atone-proxy", "--bin=atone-tc", "--bin=atone"]);
     command.arg("--message-format=json-render-diagnostics");
     match profile {
-        Profile::Release => {
-            command.args(["--release", "-p", "atone-proxy", "-p", "atone-tc-server"]).stderr(Stdio::inherit())
-        }
-        Profile::Demo => command.args(["--profile=demo", "--workspace"]).stderr(Stdio::inherit()),
+        Profile::Release => command.args(["--release", "--package=atone"]).stderr(Stdio::inherit()),
+        Profile::Demo => command.arg("--profile=demo").stderr(Stdio::inherit()),
         // `--examples` selects the dependency features of `cargo test`, so that no dependency is compiled again.
         Profile::Debug | Profile::Previous(_) | Profile::Prebuilt(_) => {
             let optimise = |package| format!("--config=profile.dev.package.{package}.opt-level=1");
-            command
-                .args(["--workspace", "--examples"])
-                .args(tier::pick(&[][..], &PACKAGES).iter().map(optimise))
+            command.arg("--examples").args(tier::pick(&[][..], &PACKAGES).iter().map(optimise))
         }
-        Profile::Planted(_) => command.args([
-            "--workspace",
-            "--examples",
-            "--features=atone-proxy/planted-bugs,atone-tc-server/planted-bugs",
-        ]),
+        Profile::Planted(_) => {
+            command.args(["--examples", "--features=atone-proxy/planted-bugs,atone-tc-server/planted-bugs"])
+        }
     };
     let messages = install::run(&mut command).or_fail("building atone-proxy, atone-tc and atone")?;
     let find = |name: &str| executable(&messages, name).or_fail(format!("cargo built no binary {name}"));

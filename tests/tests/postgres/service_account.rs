@@ -13,8 +13,8 @@ fn proxy_unit_tests_pass_against_a_server() {
         let url = format!("postgres://{}:{}@127.0.0.1:{}/postgres", SERVICE.0, SERVICE.1, server.port());
         let mut command = cargo();
         command.env("ATONE_TEST_POSTGRES", url);
-        // `--workspace` selects the features of `cargo test`, so nothing is compiled again.
-        command.args(["test", "--workspace", "--lib", "--bins", "--", "--ignored", "needs_server_"]);
+        // All packages, for the features of `cargo test`, so that nothing is compiled again.
+        command.args(["test", "--lib", "--bins", "--", "--ignored", "needs_server_"]);
         let out = run(&mut command).unwrap_or_else(|error| panic!("on {kind:?}: {error}"));
         let passed =
             out.lines().filter(|line| line.contains("needs_server_") && line.ends_with("ok")).count();
