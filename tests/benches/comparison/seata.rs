@@ -160,7 +160,7 @@ impl Mode {
 
     /// Uses few clients, so that the JIT compilers get a core. Seata has far more code to compile, and gets more time.
     async fn warm_up(&mut self, options: &Options, servers: &mut [Server]) -> Result<()> {
-        let (first, further) = if self.name.starts_with("seata") { (72.0, 10.0) } else { (8.0, 2.0) };
+        let (first, further) = if self.name.starts_with("seata") { (72.0, 10.0) } else { (16.0, 4.0) };
         for (at, cell) in options.cells.iter().enumerate() {
             if self.runs(cell) {
                 let seconds = options.warm * if at == 0 { first } else { further };

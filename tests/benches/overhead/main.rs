@@ -67,7 +67,17 @@ fn main() -> ExitCode {
 
 /// Runs the selected parts, or all.
 async fn measure(args: &[&str]) -> Result<()> {
-    if let Some(at) = args.iter().position(|arg| *arg == "--binaries") {
+    let parts = ["mysql", "postgres", "pgbench", "hot"];
+    let binaries = args.iter().position(|arg| *arg == "--binaries");
+    for (at, arg) in args.iter().enumerate() {
+        // Cargo passes `--bench`.
+        let is_known = parts.contains(arg) || ["size", "--test", "--bench", "--binaries"].contains(arg);
+        (is_known || binaries.is_some_and(|flag| at == flag + 1)).then_some(()).or_fail(format!(
+            "unknown argument {arg}: use {}, size, --test or --binaries DIR",
+            parts.join(", ")
+        ))?;
+    }
+    if let Some(at) = binaries {
         let dir = args.get(at + 1).or_fail("--binaries needs a directory")?;
         let dir = std::fs::canonicalize(dir).or_fail(dir)?;
         BINARIES.get_or_init(|| dir);
@@ -76,7 +86,6 @@ async fn measure(args: &[&str]) -> Result<()> {
         return statement_size::measure().await;
     }
     let size = if args.contains(&"--test") { Size::SHORT } else { Size::WHOLE };
-    let parts = ["mysql", "postgres", "pgbench", "hot"];
     let all = !parts.iter().any(|part| args.contains(part));
     let [mysql, postgres, pgbench, hot] = parts.map(|part| all || args.contains(&part));
     // Flushes are part of what is measured.
