@@ -7,12 +7,14 @@ pub mod apt;
 mod debian;
 pub mod drivers;
 pub mod examples;
+mod missing;
 mod servers;
 
 pub use servers::{Installation, patroni, pgbouncer, release, server};
 
 use crate::{Context, Failure, Result};
 use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
@@ -59,9 +61,9 @@ pub fn lock(name: &str) -> Result<File> {
     Ok(file)
 }
 
-/// Announces a slow step on stderr.
+/// Announces a slow step on stderr. Unlike `eprintln!`, this also shows while a test runs.
 pub fn step(text: &str) {
-    eprintln!("  {text} ...");
+    let _ = writeln!(std::io::stderr(), "  {text} ...");
 }
 
 /// Runs a command and returns its stdout. A failure shows the end of its output.

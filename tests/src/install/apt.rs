@@ -26,11 +26,13 @@ pub fn install(packages: &[&str]) -> Result<()> {
     })
 }
 
-/// Its output goes to our stderr, so that the user sees progress.
 fn apt_get(args: &[&str]) -> Result<()> {
-    let mut command = Command::new("apt-get");
-    command.arg("--quiet").args(args).env("DEBIAN_FRONTEND", "noninteractive");
+    with_progress(Command::new("apt-get").arg("--quiet").args(args).env("DEBIAN_FRONTEND", "noninteractive"))
+}
+
+/// Runs apt-get with its output on our stderr.
+pub(super) fn with_progress(command: &mut Command) -> Result<()> {
     let status =
         command.stdin(Stdio::null()).stdout(std::io::stderr()).status().or_fail("cannot run apt-get")?;
-    status.success().then_some(()).or_fail(format!("apt-get {} failed ({status})", args.join(" ")))
+    status.success().then_some(()).or_fail(format!("apt-get failed ({status})"))
 }

@@ -1,14 +1,16 @@
 //! Finds the database servers, and installs those that are missing.
 //!
-//! MariaDB and the older PostgreSQL are the distribution's. Debian 12 has no MySQL and no PostgreSQL 18, so those come from
+//! MariaDB and the older PostgreSQL are the distribution's: root installs them, and other users unpack them into the cache. Debian 12 has no MySQL and no PostgreSQL 18, so those come from
 //! conda-forge. MariaDB 11.8 and PgBouncer come from Debian 13. An environment variable can name an existing installation
 //! instead. No system service is started.
 
-use super::debian::{self, Packages};
-use super::{apt, cache, find, lock, program, remove_dir, run, step};
+use super::debian::{self, Source, Unpacker};
+use super::missing::{self, Software};
+use super::{apt, cache, find, is_root, lock, program, remove_dir, run, step};
 use crate::servers::{Kind, Release};
 use crate::{Context, Failure, Result};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
@@ -16,6 +18,10 @@ use std::{env, fmt, fs};
 
 /// Debian's packages read this file before they create a PostgreSQL cluster.
 const NO_CLUSTER: &str = "/etc/postgresql-common/createcluster.d/atone-tests.conf";
+
+/// These have the programs without a system service.
+const MARIADB_PACKAGES: [&str; 2] = ["mariadb-server-core", "mariadb-client-core"];
+const POSTGRES_MAJORS: RangeInclusive<u32> = 15..=25;
 
 /// The programs of one database server.
 #[derive(Clone)]
@@ -57,16 +63,14 @@ pub fn server(kind: Kind) -> Result<Installation> {
         return Ok(installation.clone());
     }
     let installation = match kind {
-        Kind::Maria => {
-            // The `-core` packages have the programs without a system service.
-            let server = program("mariadbd", &["mariadb-server-core", "mariadb-client-core"])?;
-            Installation::new("MariaDB", server, program("mariadb", &["mariadb-client-core"])?)?
-        }
+        Kind::Maria => distribution_mariadb().map_err(|why| with_all_missing(&why))?,
         Kind::MySql => {
             let bin = conda_forge("mysql-9", "ATONE_MYSQL_BIN", &["mysql-server=9", "mysql-client=9"])?;
             Installation::new("MySQL", bin.join("mysqld"), bin.join("mysql"))?
         }
-        Kind::Pg15 => Installation::postgres(&distribution_postgres()?)?,
+        Kind::Pg15 => {
+            Installation::postgres(&distribution_postgres().map_err(|why| with_all_missing(&why))?)?
+        }
         Kind::Pg18 => {
             Installation::postgres(&conda_forge("postgres-18", "ATONE_POSTGRES_18_BIN", &["postgresql=18"])?)?
         }
@@ -93,20 +97,21 @@ fn mariadb_11() -> Result<Installation> {
     if let Some(bin) = env::var_os("ATONE_MARIADB_118_BIN").map(PathBuf::from) {
         return Installation::new("MariaDB", bin.join("mariadbd"), bin.join("mariadb"));
     }
+    // `mariadb-server` has the authentication plugins.
+    unpack_mariadb("mariadb-11.8", Source::Trixie, &["mariadb-server"])
+}
+
+fn unpack_mariadb(name: &str, source: Source, alone: &[&str]) -> Result<Installation> {
     let directories =
         r#"--basedir="$usr" --lc-messages-dir="$usr/share/mariadb" --plugin-dir="$usr/lib/mysql/plugin""#;
-    let packages = Packages {
-        with_dependencies: &["mariadb-server-core", "mariadb-client-core"],
-        // It has the authentication plugins.
-        alone: &["mariadb-server"],
-        programs: &[
-            ("sbin/mariadbd", directories),
-            ("bin/mariadb", ""),
-            ("bin/my_print_defaults", ""),
-            ("bin/resolveip", ""),
-        ],
-    };
-    let usr = debian::unpack("mariadb-11.8", &packages)?;
+    let usr = debian::unpack(name, source, |unpacker| {
+        unpacker.extract(&MARIADB_PACKAGES, alone)?;
+        let share = if unpacker.files("share/mariadb").is_ok() { "share/mariadb" } else { "share/mysql" };
+        unpacker.wrap("sbin/mariadbd", &directories.replace("share/mariadb", share))?;
+        ["bin/mariadb", "bin/my_print_defaults", "bin/resolveip"]
+            .iter()
+            .try_for_each(|path| unpacker.wrap(path, ""))
+    })?;
     Installation::new("MariaDB", usr.join("sbin/mariadbd"), usr.join("bin/mariadb"))
 }
 
@@ -116,12 +121,11 @@ pub fn pgbouncer() -> Result<PathBuf> {
         return Ok(program);
     }
     let libraries = ["libc6", "libcares2", "libevent-2.1-7t64", "libpam0g", "libssl3t64", "libsystemd0"];
-    let packages = Packages {
-        with_dependencies: &libraries,
-        alone: &["pgbouncer"],
-        programs: &[("sbin/pgbouncer", "")],
-    };
-    Ok(debian::unpack("pgbouncer", &packages)?.join("sbin/pgbouncer"))
+    let usr = debian::unpack("pgbouncer", Source::Trixie, |unpacker| {
+        unpacker.extract(&libraries, &["pgbouncer"])?;
+        unpacker.wrap("sbin/pgbouncer", "")
+    })?;
+    Ok(usr.join("sbin/pgbouncer"))
 }
 
 /// Finds or installs Patroni and etcd. Returns their directory.
@@ -160,34 +164,84 @@ fn conda_forge(name: &str, variable: &str, packages: &[&str]) -> Result<PathBuf>
     Ok(prefix.join("bin"))
 }
 
-fn distribution_postgres() -> Result<PathBuf> {
-    if let Some(bin) = env::var_os("ATONE_POSTGRES_BIN") {
-        return Ok(bin.into());
-    }
-    let _lock = lock("apt")?;
-    if installed_postgres().is_none() {
-        apt_install_postgres()?;
-    }
-    installed_postgres().ok_or_else(|| {
-        Failure::new("PostgreSQL is not found: set ATONE_POSTGRES_BIN to the directory that holds `postgres`")
-    })
+/// Whether missing packages are installed in the system.
+fn installs() -> bool {
+    is_root() && find("apt-get").is_some()
 }
 
-/// The oldest supported version in the usual places of Debian and Red Hat, or else the one on PATH.
+/// Lists everything that the user must install, so that one command suffices.
+fn with_all_missing(why: &Failure) -> Failure {
+    let all = [
+        (Software::MariaDb, has_mariadb()),
+        (Software::Postgres, installed_postgres().is_some()),
+        (Software::OpenSsl, find("openssl").is_some()),
+    ];
+    let missing =
+        Vec::from_iter(all.into_iter().filter(|(_, is_there)| !is_there).map(|(software, _)| software));
+    if missing.is_empty() { Failure::new(why.to_string()) } else { missing::failure(&missing, why) }
+}
+
+fn has_mariadb() -> bool {
+    ["mariadbd", "mariadb", "mariadb-install-db"].into_iter().all(|name| find(name).is_some())
+}
+
+fn distribution_mariadb() -> Result<Installation> {
+    if !has_mariadb() && !installs() {
+        return unpack_mariadb("mariadb", Source::System, &[]);
+    }
+    Installation::new(
+        "MariaDB",
+        program("mariadbd", &MARIADB_PACKAGES)?,
+        program("mariadb", &MARIADB_PACKAGES)?,
+    )
+}
+
+fn distribution_postgres() -> Result<PathBuf> {
+    let _lock = lock("apt")?;
+    if let Some(bin) = installed_postgres() {
+        return Ok(bin);
+    }
+    if !installs() {
+        let usr = debian::unpack("postgresql", Source::System, unpack_postgres)?;
+        return postgres_below(&usr).or_fail(format!("there is no postgres in {}", usr.display()));
+    }
+    apt_install_postgres()?;
+    installed_postgres()
+        .or_fail("PostgreSQL is not found: set ATONE_POSTGRES_BIN to the directory that holds `postgres`")
+}
+
+/// `ATONE_POSTGRES_BIN`, or the oldest supported version in the usual places, or else the one on PATH.
 fn installed_postgres() -> Option<PathBuf> {
-    let places = |major| [format!("/usr/lib/postgresql/{major}/bin"), format!("/usr/pgsql-{major}/bin")];
-    let packaged = (15..=25).flat_map(places).map(PathBuf::from).find(|bin| bin.join("postgres").is_file());
-    packaged.or_else(|| Some(find("postgres")?.canonicalize().ok()?.parent()?.to_owned()))
+    let on_path = || Some(find("postgres")?.canonicalize().ok()?.parent()?.to_owned());
+    env::var_os("ATONE_POSTGRES_BIN")
+        .map(PathBuf::from)
+        .or_else(|| postgres_below(Path::new("/usr")))
+        .or_else(on_path)
+}
+
+/// In the places of Debian and Red Hat.
+fn postgres_below(usr: &Path) -> Option<PathBuf> {
+    let places = |major| [format!("lib/postgresql/{major}/bin"), format!("pgsql-{major}/bin")];
+    POSTGRES_MAJORS.flat_map(places).map(|bin| usr.join(bin)).find(|bin| bin.join("postgres").is_file())
+}
+
+fn unpack_postgres(unpacker: &Unpacker<'_>) -> Result<()> {
+    let offered = unpacker.names("postgresql-")?;
+    let major = POSTGRES_MAJORS.into_iter().find(|major| offered.contains(&format!("postgresql-{major}")));
+    let major = major
+        .or_fail("apt offers no such version. ATONE_POSTGRES_BIN can name the directory of another build")?;
+    unpacker.extract(&[&format!("postgresql-{major}"), &format!("postgresql-client-{major}")], &[])?;
+    unpacker
+        .files(&format!("lib/postgresql/{major}/bin"))?
+        .iter()
+        .try_for_each(|path| unpacker.wrap(path, ""))
 }
 
 fn apt_install_postgres() -> Result<()> {
     let file = Path::new(NO_CLUSTER);
-    if super::is_root() && find("apt-get").is_some() {
-        fs::create_dir_all(file.parent().or_fail(NO_CLUSTER)?).or_fail(NO_CLUSTER)?;
-        fs::write(file, "create_main_cluster = false\n").or_fail(NO_CLUSTER)?;
-    }
+    fs::create_dir_all(file.parent().or_fail(NO_CLUSTER)?).or_fail(NO_CLUSTER)?;
+    fs::write(file, "create_main_cluster = false\n").or_fail(NO_CLUSTER)?;
     let installed = apt::install(&["postgresql", "postgresql-client"]);
-    // The file exists only if it was written above.
-    let _ = fs::remove_file(file);
+    fs::remove_file(file).or_fail(NO_CLUSTER)?;
     installed
 }

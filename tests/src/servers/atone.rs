@@ -134,7 +134,7 @@ macro_rules! common {
                 let file = self.0.dir.join("config.toml");
                 let text = std::fs::read_to_string(&file).or_fail(file.display())?;
                 std::fs::write(&file, text.replace(old, new)).or_fail(file.display())?;
-                crate::install::run(Command::new("kill").args(["-s", "HUP", &self.pid()?.to_string()]))
+                crate::install::run(Command::new("sh").args(["-c", "kill -HUP $0", &self.pid()?.to_string()]))
                     .map(drop)
             }
 

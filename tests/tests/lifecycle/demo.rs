@@ -1,6 +1,6 @@
 //! `cargo demo` succeeds, and `--keep` prints commands that work.
 
-use atone_tests::api::Api;
+use atone_tests::{Result, api::Api, install::run, servers::temp_dir::TempDir};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
@@ -29,7 +29,7 @@ impl Drop for Running {
 fn the_demo_shows_every_step_and_keep_prints_working_commands() {
     let child = Command::new(DEMO).arg("--keep").stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     let mut demo = Running(child);
-    let mut lines = BufReader::new(demo.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let mut lines = BufReader::new(demo.0.stdout.take().unwrap()).lines().map(std::io::Result::unwrap);
     let text = lines.by_ref().take_while(|line| !line.contains("Ctrl-C")).collect::<Vec<_>>().join("\n");
     for expected in [
         "the transaction is committed",
@@ -65,4 +65,32 @@ fn the_demo_shows_every_step_and_keep_prints_working_commands() {
 #[test]
 fn an_unknown_argument_is_a_usage_error() {
     assert_eq!(Command::new(DEMO).arg("--nonsense").output().unwrap().status.code(), Some(2));
+}
+
+/// Runs the demo as a user other than root, with an empty cache. These files and directories are hidden from it.
+fn without(hidden: &[&str]) -> Result<String> {
+    const SCRIPT: &str = r#"
+        for path in "$@"; do
+            if [ -d "$path" ]; then mount -t tmpfs none "$path"; elif [ -e "$path" ]; then mount --bind /dev/null "$path"; fi
+        done
+        exec unshare --user --map-user=65534 --map-group=65534 "$0""#;
+    let cache = TempDir::new("cache")?;
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "--mount", "sh", "-ec", SCRIPT, DEMO]).args(hidden);
+    run(command.env("ATONE_CACHE", cache.path()).env_remove("ATONE_POSTGRES_BIN"))
+}
+
+#[test]
+#[ignore = "full tier"]
+fn an_ordinary_user_needs_no_installed_server() {
+    let output = without(&["/usr/sbin/mariadbd", "/usr/lib/postgresql"]).unwrap();
+    assert!(output.contains("no global lock is held"), "{output}");
+}
+
+#[test]
+#[ignore = "full tier"]
+fn one_message_lists_what_cannot_be_downloaded() {
+    let hidden = ["/usr/sbin/mariadbd", "/usr/lib/postgresql", "/usr/bin/openssl", "/usr/bin/apt-get"];
+    let error = without(&hidden).unwrap_err().to_string();
+    assert!(error.contains("sudo apt-get install mariadb-server postgresql openssl"), "{error}");
 }
