@@ -38,5 +38,7 @@ mod txn;
 mod wire;
 mod write_counts;
 
-pub use app::{check::run as check_tables, doctor::run as doctor, recovery::run as recover, run};
+pub use app::{
+    check::run as check_tables, doctor::run as doctor, init::run as init, recovery::run as recover, run,
+};
 pub use config::{Config, Flags};

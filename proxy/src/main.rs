@@ -30,6 +30,10 @@ struct Arguments {
     /// Print that list as JSON.
     #[arg(long, requires = "check_tables")]
     json: bool,
+    /// Write a configuration file for each --database, print the grants that their accounts lack, then exit.
+    #[arg(long, value_name = "FILE", requires = "database",
+        conflicts_with_all = ["check", "check_tables", "http", "coordinator_http", "data_dir"])]
+    init: Option<PathBuf>,
     /// The command line of `atone`, for its commands that need the databases.
     #[arg(long, hide = true, num_args = 1.., allow_hyphen_values = true)]
     for_cli: Option<Vec<OsString>>,
@@ -56,6 +60,13 @@ async fn run() -> ExitCode {
     if let Some(command_line) = arguments.for_cli {
         let Err(error) = Box::pin(atone_proxy::recover(command_line)).await else { return ExitCode::SUCCESS };
         eprintln!("atone: {}", error.to_string().replace(char::is_control, " "));
+        return ExitCode::FAILURE;
+    }
+    if let Some(file) = &arguments.init {
+        let Err(error) = Box::pin(atone_proxy::init(&arguments.flags, file)).await else {
+            return ExitCode::SUCCESS;
+        };
+        eprintln!("atone: {error}");
         return ExitCode::FAILURE;
     }
     log::init(arguments.log, "info,openraft=warn");

@@ -60,6 +60,18 @@ enum Work {
     /// Create tokens for the HTTP API (offline).
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Write a proxy.toml for these databases, and print the grants that their service accounts lack.
+    ///
+    /// It never overwrites a file, and changes nothing in the databases. It runs `atone-proxy --init`.
+    Init {
+        /// mysql://user:password@host:port or postgres://user:password@host:port/database, with the proxy's own account.
+        /// The default NAME is "mysql", or the PostgreSQL database's name.
+        #[arg(value_name = "[NAME=]URL", required = true)]
+        databases: Vec<String>,
+        /// The file to write.
+        #[arg(long, value_name = "FILE", default_value = "proxy.toml")]
+        config: std::path::PathBuf,
+    },
     /// Check proxy.toml or tc.toml against the environment and report what to fix.
     ///
     /// Checks databases, coordinators, certificates, clocks and ports, prints one line per check, and exits
@@ -360,6 +372,7 @@ pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
         Work::Ask(command) => Ok(ask(arguments, command)?),
         Work::Certs(command) => Ok(certs::run(command)?.into()),
         Work::Token(command) => Ok(token::run(command)?.into()),
+        Work::Init { databases, config } => Err(doctor::init(databases, config).into()),
         Work::Check { config } => Ok(doctor::check_tables(config, arguments.json)?.into()),
         Work::Recovery(_) => Err(doctor::hand_over().into()),
         Work::Doctor { config } => Ok(doctor::run(config)?.into()),

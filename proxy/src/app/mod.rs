@@ -7,6 +7,7 @@ pub mod doctor;
 mod embedded;
 mod gateways;
 mod http;
+pub mod init;
 mod listener;
 mod monitor;
 pub mod recovery;

@@ -1,10 +1,18 @@
-//! Read-only checks of a database that is not served yet, for `atone-proxy --check`.
+//! Read-only checks of a database that is not served yet, for `atone doctor` and `atone init`.
 
 use super::{BackendError, Finding, MySql, Postgres};
 use crate::{
     config::{Account, Dialect},
     tasks,
 };
+
+/// The statements that give the service account the privileges that it lacks.
+pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<String>, BackendError> {
+    match account.dialect {
+        Dialect::MySql => Box::pin(MySql::missing_grants(name, account)).await,
+        Dialect::Postgres => Box::pin(Postgres::missing_grants(name, account)).await,
+    }
+}
 
 /// Runs the startup checks on a database.
 pub async fn examine(name: &str, account: &Account) -> Vec<Finding> {

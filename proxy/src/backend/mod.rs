@@ -34,7 +34,7 @@ pub use accounts::examine_accounts;
 pub use catalog::counters::DeclaredCounters;
 pub use catalog::entry::{Entry, ForeignKeys, KeyedRows, Neighborhood, Parent, Reach, Reference, Tables};
 pub use catalog::schema_version::Version;
-pub use doctor::examine;
+pub use doctor::{examine, missing_grants};
 pub use error::{BackendError, Cause};
 pub use finding::Finding;
 pub use hold::Hold;

@@ -1,6 +1,6 @@
-//! `atone doctor` and `atone check`: they run the program that a configuration file belongs to. The checks live in
-//! those programs.
+//! `atone init`, `doctor` and `check`: they run the program that a configuration file belongs to, which does the work.
 
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -51,11 +51,18 @@ pub(super) fn check_tables(file: &Path, json: bool) -> Result<String, DoctorErro
 
 /// Replaces this process with the proxy's program, which runs the same command line.
 pub(super) fn hand_over() -> DoctorError {
+    become_proxy(["--for-cli".into()].into_iter().chain(std::env::args_os()))
+}
+
+/// Replaces this process with the proxy's program, which writes the file.
+pub(super) fn init(databases: &[String], file: &Path) -> DoctorError {
+    let databases = databases.iter().map(|database| format!("--database={database}").into());
+    become_proxy(["--init".into(), file.into()].into_iter().chain(databases))
+}
+
+fn become_proxy(arguments: impl Iterator<Item = OsString>) -> DoctorError {
     let program = program("atone-proxy");
-    DoctorError::Missing {
-        source: Command::new(&program).arg("--for-cli").args(std::env::args_os()).exec(),
-        program,
-    }
+    DoctorError::Missing { source: Command::new(&program).args(arguments).exec(), program }
 }
 
 fn program(name: &str) -> PathBuf {

@@ -1,5 +1,6 @@
-//! A start without a configuration file, with secrets from the environment.
+//! A start without a configuration file, with secrets from the environment, and `atone init`.
 
+use crate::deployment::{admin, url_as};
 use atone_tests::install::run;
 use atone_tests::servers::binaries::{Profile, binaries};
 use atone_tests::servers::database::{APP, SERVICE};
@@ -8,6 +9,7 @@ use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Database, Kind};
 use atone_tests::{postgres, sql};
 use mysql_async::prelude::Queryable;
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 const PASSWORD: &str = "a#b/c?d@e%";
@@ -73,4 +75,51 @@ fn mistakes_on_the_command_line_are_named() {
         let error = run(proxy(&dir).args(arguments.split_whitespace())).unwrap_err().to_string();
         assert!(error.contains(named) && !error.contains("hidden"), "{arguments}: {error}");
     }
+}
+
+fn atone(dir: &TempDir, arguments: &[&str]) -> atone_tests::Result<String> {
+    run(Command::new(binaries(Profile::Debug).unwrap().atone).current_dir(dir.path()).args(arguments))
+}
+
+#[tokio::test]
+async fn init_writes_a_file_and_prints_the_grants_that_make_it_work() {
+    for kind in [Kind::Maria, Kind::MySql, Kind::Pg15] {
+        let (database, dir) = (Database::lease(kind).unwrap(), TempDir::new("init").unwrap());
+        let mut admin = admin(&database).await;
+        let password = if kind.is_postgres() { "PASSWORD" } else { "IDENTIFIED BY" };
+        admin.query(&format!("CREATE USER bare {password} 'secret'")).await.unwrap();
+        let url = format!("shop={}", url_as(&database, "bare"));
+        let printed = atone(&dir, &["init", &url]).unwrap();
+        let file = dir.join("proxy.toml");
+        assert!(!printed.contains("secret"), "{printed}");
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        for grant in printed.lines().filter(|line| line.starts_with("  ")) {
+            admin.query(grant).await.expect(grant);
+        }
+        let again = atone(&dir, &["init", &url, "--config", "second.toml"]).unwrap();
+        assert!(printed.contains("GRANT") && again.contains("has all grants"), "{printed}{again}");
+
+        // Other tests may use the default ports. The keys in comments must be valid too.
+        let text = std::fs::read_to_string(&file).unwrap();
+        let own_ports = text.replace(":13306", ":0").replace(":15432", ":0").replace(":7092", ":0");
+        let all_keys =
+            own_ports.replace("# http", "coordinator_http = 0\nhttp").replace("# exclude", "exclude");
+        std::fs::write(dir.join("free.toml"), all_keys).unwrap();
+        atone(&dir, &["doctor", "--config", "free.toml"]).unwrap();
+
+        let refused = atone(&dir, &["init", "mysql://u:p@127.0.0.1:1"]).unwrap_err().to_string();
+        assert!(refused.contains("proxy.toml already exists"), "{refused}");
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
+    }
+}
+
+#[test]
+fn init_keeps_the_file_of_a_database_that_it_cannot_reach() {
+    let dir = TempDir::new("init").unwrap();
+    let invalid = atone(&dir, &["init", "u:hidden@localhost"]).unwrap_err().to_string();
+    assert!(invalid.contains("must be mysql://") && !dir.join("proxy.toml").exists(), "{invalid}");
+    let error = atone(&dir, &["init", "mysql://u:hid\"den@127.0.0.1:1"]).unwrap_err().to_string();
+    assert!(error.contains("atone doctor --config proxy.toml") && !error.contains("den@"), "{error}");
+    let doctor = atone(&dir, &["doctor", "--config", "proxy.toml"]).unwrap_err().to_string();
+    assert!(doctor.contains("the configuration is valid"), "{doctor}");
 }

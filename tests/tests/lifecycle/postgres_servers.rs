@@ -7,7 +7,7 @@ use crate::deployment::{
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::pgbouncer::PgBouncer;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
-use atone_tests::{install, wait};
+use atone_tests::{install, session::Session, wait};
 use std::process::Command;
 
 const HAS_SCHEMA: &str = "SELECT count(*) FROM pg_namespace WHERE nspname = 'atone'";
@@ -107,4 +107,23 @@ async fn a_server_may_refuse_the_wal_functions() {
         rollback_works(&mut app(Kind::Pg15, port(&proxy)).await).await;
         assert_ne!(health(&proxy)["primaries"], before);
     }
+}
+
+/// Azure may not grant `pg_write_all_data`.
+#[tokio::test]
+async fn membership_in_the_owner_replaces_the_right_to_write_all_tables() {
+    let database = Database::lease(Kind::Pg15).unwrap();
+    let statements = "CREATE ROLE plain LOGIN PASSWORD 'secret' IN ROLE pg_read_all_data, pg_read_all_stats, pg_signal_backend, app; \
+         GRANT CREATE ON DATABASE shop TO plain; CREATE ROLE stranger; CREATE TABLE public.other (id int PRIMARY KEY); \
+         ALTER TABLE public.other OWNER TO stranger; CREATE ROLE writer LOGIN PASSWORD 'app'; GRANT ALL ON public.other TO writer";
+    run(&mut create_shop(&database).await, statements).await;
+    let section = section(&url_as(&database, "plain"));
+    doctor(&section).passes().has("note", "public.other cannot be written in a global transaction");
+    let proxy = start(&section).unwrap();
+    rollback_works(&mut app(Kind::Pg15, port(&proxy)).await).await;
+    let mut writer = Session::open_as(("writer", "app"), Kind::Pg15, port(&proxy), "public").await.unwrap();
+    run(&mut writer, "INSERT INTO other VALUES (1); SELECT atone_begin()").await;
+    let (_, why) = writer.query("INSERT INTO other VALUES (2)").await.unwrap_err();
+    assert!(why.contains("GRANT \"stranger\" TO \"plain\""), "{why}");
+    assert_eq!(run(&mut admin(&database).await, "SELECT count(*) FROM public.other").await, "1");
 }

@@ -31,6 +31,17 @@ impl MySql {
         Ok(entries)
     }
 
+    pub(in crate::backend) async fn missing_grants(
+        name: &str,
+        account: &Account,
+    ) -> Result<Vec<String>, BackendError> {
+        let mut conn = Connector::new(name, account).connect().await?;
+        let mariadb = ServerSettings::read(&mut conn, name).await?.is_mariadb();
+        let grants = privileges::missing_grants(&mut conn, name, mariadb).await;
+        close_quietly(conn).await;
+        grants
+    }
+
     pub(in crate::backend) async fn examine(
         name: &str,
         account: &Account,

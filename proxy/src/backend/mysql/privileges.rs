@@ -2,6 +2,7 @@
 //! it, those writes would go uncaptured, so startup fails instead.
 
 use crate::backend::{BackendError, Finding};
+use atone_undo_log::mysql::sql::identifier;
 use mysql_async::{Conn, prelude::Queryable};
 
 const NEEDED: [&str; 8] =
@@ -32,7 +33,7 @@ pub(super) async fn examine(conn: &mut Conn, name: &str) -> Result<Vec<Finding>,
     let grants = grants(conn, name).await?;
     let mut found = vec![Finding::unless(
         name,
-        ["CONNECTION_ADMIN", "CONNECTION ADMIN", "SUPER"].iter().any(|privilege| holds(&grants, privilege)),
+        may_kill(&grants),
         "the service account can interrupt other sessions",
         "the service account lacks CONNECTION_ADMIN (MariaDB: CONNECTION ADMIN), so it cannot interrupt a \
          deadlock victim, or end the session of a proxy that hangs. Both then wait for the server's timeouts",
@@ -43,6 +44,33 @@ pub(super) async fn examine(conn: &mut Conn, name: &str) -> Result<Vec<Finding>,
         ))
     }));
     Ok(found)
+}
+
+/// The statements that grant what [`check`] and [`examine`] miss.
+pub(super) async fn missing_grants(
+    conn: &mut Conn,
+    name: &str,
+    mariadb: bool,
+) -> Result<Vec<String>, BackendError> {
+    let grants = grants(conn, name).await?;
+    let own = conn.query_first("SELECT CURRENT_USER()").await;
+    let own: String = own.map_err(|source| BackendError::database(name, source))?.unwrap_or_default();
+    let (user, host) = own.rsplit_once('@').unwrap_or((&own, "%"));
+    let (account, mut global) = (format!("{}@{}", identifier(user), identifier(host)), missing(&grants));
+    global.extend((!may_kill(&grants)).then_some(if mariadb {
+        "CONNECTION ADMIN"
+    } else {
+        "CONNECTION_ADMIN"
+    }));
+    let statements = [
+        (!global.is_empty()).then(|| format!("GRANT {} ON *.* TO {account};", global.join(", "))),
+        (!may_grant(&grants)).then(|| format!("GRANT ALL ON atone.* TO {account} WITH GRANT OPTION;")),
+    ];
+    Ok(statements.into_iter().flatten().collect())
+}
+
+fn may_kill(grants: &[String]) -> bool {
+    ["CONNECTION_ADMIN", "CONNECTION ADMIN", "SUPER"].iter().any(|privilege| holds(grants, privilege))
 }
 
 async fn grants(conn: &mut Conn, name: &str) -> Result<Vec<String>, BackendError> {

@@ -52,6 +52,14 @@ impl Postgres {
         Ok(entries)
     }
 
+    pub(in crate::backend) async fn missing_grants(
+        name: &str,
+        account: &Account,
+    ) -> Result<Vec<String>, BackendError> {
+        let client = Connector::new(name, account).connect().await?;
+        requirements::missing_grants(&client).await.map_err(|error| BackendError::database(name, error))
+    }
+
     pub(in crate::backend) async fn examine(
         name: &str,
         account: &Account,

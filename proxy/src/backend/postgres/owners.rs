@@ -70,7 +70,7 @@ macro_rules! is_privileged {
 }
 
 /// For the table `$1`: its owner, whether that role is privileged, whether the service account can run a function as
-/// that role, and the unprivileged roles whose code a statement may run.
+/// that role, the unprivileged roles whose code a statement may run, the service account, and whether it may write the table.
 ///
 /// The server runs a cascade and its BEFORE triggers as the child's owner, but its AFTER triggers as the caller. The
 /// undo of a table with triggers suppresses its cascades too.
@@ -120,7 +120,8 @@ pub(super) const QUERY: &str = concat!(
     ARRAY(SELECT DISTINCT r.rolname::text FROM pg_class o JOIN pg_roles r ON r.oid = o.relowner \
         WHERE o.oid = ANY (ARRAY(TABLE with_code)) AND NOT ",
     is_privileged!(),
-    " ORDER BY 1), current_user::text \
+    " ORDER BY 1), current_user::text, \
+    has_table_privilege(c.oid, 'INSERT') AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE') \
     FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = to_regclass($1)"
 );
 
@@ -162,6 +163,12 @@ impl RunAs {
         let (owner, privileged, reachable): (String, bool, bool) =
             (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
         let (mut authors, service): (Vec<String>, &str) = (row.try_get(3)?, row.try_get(4)?);
+        if !row.try_get::<_, bool>(5)? {
+            let (owner, service) = (quote(&owner), quote(service));
+            return Ok(Self::Refused(format!(
+                "the service account may not write it. Run GRANT pg_write_all_data TO {service}, or GRANT {owner} TO {service}"
+            )));
+        }
         authors.retain(|role| !policy.trusted.contains(role));
         Ok(match authors.iter().find(|role| **role != owner) {
             None if privileged || policy.trusted.contains(&owner) => Self::Trusted,

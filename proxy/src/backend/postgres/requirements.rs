@@ -2,10 +2,13 @@
 //! that is hidden from it, so startup fails instead.
 
 use super::BackendError;
-use tokio_postgres::Client;
+use atone_undo_log::postgres::quote;
+use tokio_postgres::{Client, Error, types::Type};
 
 /// Roles that together can see and undo every write, and terminate stale sessions.
-const NEEDED: [&str; 4] = ["pg_read_all_data", "pg_write_all_data", "pg_read_all_stats", "pg_signal_backend"];
+const NEEDED: [&str; 4] = ["pg_read_all_data", WRITER, "pg_read_all_stats", "pg_signal_backend"];
+/// Not all managed services grant it. Without it, only the tables that the account may write can be protected.
+const WRITER: &str = "pg_write_all_data";
 /// The oldest supported version.
 const OLDEST: i32 = 150_000;
 
@@ -38,29 +41,48 @@ pub(super) async fn check(client: &Client, name: &str) -> Result<(), BackendErro
         let what = "its encoding is SQL_ASCII, in which text may not be restored exactly";
         return Err(BackendError::misconfigured(name, what));
     }
-    let roles = "SELECT role FROM unnest($1::text[]) WITH ORDINALITY AS needed(role, at) \
-        WHERE NOT pg_has_role(current_user, role, 'USAGE') ORDER BY at";
-    let needed: Vec<&str> = NEEDED.to_vec();
-    let rows = client
-        .query_typed(roles, &[(&needed, tokio_postgres::types::Type::TEXT_ARRAY)])
-        .await
-        .map_err(database)?;
-    let missing: Vec<String> =
-        rows.iter().map(|r| r.try_get(0)).collect::<Result<_, _>>().map_err(database)?;
-    if missing.is_empty() {
+    let missing = missing_roles(client).await.map_err(database)?;
+    if missing.iter().all(|role| role == WRITER) {
         return Ok(());
     }
     let what = format!(
         "the service account {user} is not a member of {0}, which it needs to capture and undo every \
              write. Ask a DBA to run: GRANT {0} TO {1}",
         missing.join(", "),
-        atone_undo_log::postgres::quote(&user)
+        quote(&user)
     );
     Err(BackendError::misconfigured(name, what))
 }
 
+async fn missing_roles(client: &Client) -> Result<Vec<String>, Error> {
+    let roles = "SELECT role FROM unnest($1::text[]) WITH ORDINALITY AS needed(role, at) \
+        WHERE NOT pg_has_role(current_user, role, 'USAGE') ORDER BY at";
+    let rows = client.query_typed(roles, &[(&NEEDED.to_vec(), Type::TEXT_ARRAY)]).await?;
+    rows.iter().map(|row| row.try_get(0)).collect()
+}
+
+/// The statements that grant what the service account lacks.
+pub(super) async fn missing_grants(client: &Client) -> Result<Vec<String>, Error> {
+    let about = "SELECT current_user::text, current_database()::text, \
+        to_regnamespace('atone') IS NOT NULL OR has_database_privilege(current_database(), 'CREATE'), \
+        has_parameter_privilege('session_replication_role', 'SET')";
+    let (roles, row) = (missing_roles(client).await?, client.query_typed_one(about, &[]).await?);
+    let (user, database) = (quote(row.try_get(0)?), quote(row.try_get(1)?));
+    let (has_schema, may_suppress_triggers): (bool, bool) = (row.try_get(2)?, row.try_get(3)?);
+    let statements = [
+        (!roles.is_empty()).then(|| format!("GRANT {} TO {user};", roles.join(", "))),
+        (!has_schema).then(|| format!("GRANT CREATE ON DATABASE {database} TO {user};")),
+        (!may_suppress_triggers).then(|| {
+            format!(
+                "GRANT SET ON PARAMETER session_replication_role TO {user};  -- only for tables with triggers"
+            )
+        }),
+    ];
+    Ok(statements.into_iter().flatten().collect())
+}
+
 /// The server's limit on the service account's connections, if it has one. Superusers are exempt.
-pub(super) async fn connection_limit(client: &Client) -> Result<Option<usize>, tokio_postgres::Error> {
+pub(super) async fn connection_limit(client: &Client) -> Result<Option<usize>, Error> {
     let query = "SELECT rolconnlimit FROM pg_roles WHERE rolname = session_user AND NOT rolsuper";
     let limit = client.query_typed_opt(query, &[]).await?.map(|row| row.try_get::<_, i32>(0)).transpose()?;
     Ok(limit.and_then(|limit| usize::try_from(limit).ok()))
