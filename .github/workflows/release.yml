@@ -24,7 +24,7 @@ jobs:
         # An empty RUSTFLAGS overrides the simulation's flag in .cargo/config.toml.
         run: |
           curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal
-          RUSTFLAGS='' CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1 ~/.cargo/bin/cargo +stable build --release --locked -p atone
+          RUSTFLAGS='' ~/.cargo/bin/cargo +stable build --release --locked -p atone
       - name: Pack
         run: |
           test "$(target/release/atone --version)" = "atone ${GITHUB_REF_NAME#v}"
