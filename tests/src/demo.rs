@@ -3,6 +3,7 @@
 //! `services` holds the shop's programs, `web` its web service, `shop` its tables, `servers` its servers, and `output` the formatting.
 
 mod checkout;
+pub mod databases;
 mod flash_sale;
 mod kinds;
 mod output;

@@ -5,6 +5,11 @@
 use atone_tests::demo::{self, services};
 use std::process::ExitCode;
 
+const USAGE: &str = "usage: cargo demo [-- --keep | --databases]
+
+  --keep       leave the servers running, to try things by hand
+  --databases  only run an empty MariaDB on port 3306 and an empty PostgreSQL on port 5432";
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -12,15 +17,14 @@ async fn main() -> ExitCode {
     let result = match args.as_slice() {
         [] => demo::run(false).await,
         ["--keep"] => demo::run(true).await,
+        ["--databases"] => demo::databases::serve().await,
         ["checkout", rest @ ..] => services::checkout(rest).await,
         ["order-service", rest @ ..] => services::order_service(rest).await,
         ["payment-service", rest @ ..] => services::payment_service(rest).await,
         ["stock-service", rest @ ..] => services::stock_service(rest).await,
         ["shipping-service", rest @ ..] => services::shipping_service(rest),
         _ => {
-            eprintln!(
-                "usage: cargo demo [-- --keep]\n\n  --keep  leave the servers running, to try things by hand"
-            );
+            eprintln!("{USAGE}");
             return ExitCode::from(2);
         }
     };

@@ -206,6 +206,14 @@ impl Database {
         Launch::new(kind, durability, options)?.start().map(Self::unpooled)
     }
 
+    /// Starts a new server with durable commits on this port.
+    pub fn start_on(kind: Kind, port: u16) -> Result<Self> {
+        let launch = Launch { port, ..Launch::new(kind, Durability::Full, &[])? };
+        // Another server there would pass the readiness check.
+        ports::probe(port).or_fail(format!("{} cannot listen on port {port}", launch.installation))?;
+        launch.start().map(Self::unpooled)
+    }
+
     /// Starts a new server of another release, with lazy commits and extra flags.
     pub fn start_release(release: Release, options: &[&str]) -> Result<Self> {
         let launch = Launch::of(release.kind(), install::release(release)?, Durability::Lazy, options)?;

@@ -45,7 +45,7 @@ impl Ports {
 
 /// Binds the port without listening. A child that another thread is spawning holds a copy of the socket until its
 /// `exec`, and a listening copy would make the caller's own bind fail.
-fn probe(port: u16) -> std::io::Result<()> {
+pub(super) fn probe(port: u16) -> std::io::Result<()> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
     socket.bind(([127, 0, 0, 1], port).into())

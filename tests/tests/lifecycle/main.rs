@@ -19,6 +19,7 @@ mod drivers_postgres;
 mod embedded;
 mod everyday;
 mod examples;
+mod first_steps;
 mod gateway;
 mod gateway_decisions;
 mod harness;

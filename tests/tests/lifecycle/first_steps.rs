@@ -1,0 +1,109 @@
+//! The README's first rollback and then "Getting started", as they are written, on `cargo demo -- --databases`.
+
+use crate::manual;
+use atone_tests::install::{self, run};
+use atone_tests::servers::binaries::{Profile, binaries, workspace};
+use atone_tests::servers::{Kind, network, process::Process, temp_dir::TempDir};
+use std::process::Command;
+
+/// The code blocks of one section of a page.
+fn blocks<const N: usize>(page: &str, heading: &str) -> [String; N] {
+    let text = std::fs::read_to_string(workspace().join(page)).unwrap();
+    let section = text.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
+    let blocks = section.split("```").skip(1).step_by(2);
+    Vec::from_iter(blocks.map(|block| block.split_once('\n').unwrap().1.to_owned())).try_into().unwrap()
+}
+
+fn databases() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_demo"));
+    command.arg("--databases");
+    command
+}
+
+/// The reader's directory, and the line that the demo prints for each terminal.
+struct Terminal {
+    dir: TempDir,
+    export: String,
+}
+
+impl Terminal {
+    fn command(&self, script: &str) -> Command {
+        let mut command = manual::command("sh");
+        command.current_dir(self.dir.path()).arg("-ec").arg(format!("{}\n{script}", self.export));
+        command
+    }
+
+    fn run(&self, script: &str) -> String {
+        run(&mut self.command(script)).unwrap()
+    }
+
+    fn sql(&self, client: &str, sql: &str) -> String {
+        self.run(&format!("{client} <<'END'\n{sql}\nEND"))
+    }
+
+    /// Runs a script whose last line starts the proxy.
+    fn start_proxy(&self, script: &str, log: &str) -> Process {
+        let (before, last) = script.trim_end().rsplit_once('\n').unwrap();
+        self.run(before);
+        let (mut command, log) = (self.command(&format!("exec {last}")), self.dir.join(log));
+        let mut proxy = Process::start("atone-proxy", &mut command, &log).unwrap();
+        proxy.until("ready", || std::fs::read_to_string(&log).ok()?.find("atone-proxy ready")).unwrap();
+        proxy
+    }
+}
+
+fn follow_the_readme(terminal: &Terminal) {
+    let [account, start, sql] = blocks("README.md", "A first rollback");
+    terminal.run(&account);
+    let mut proxy = terminal.start_proxy(&start, "first.log");
+    let line = manual::line("../README.md", "After its `ready` line");
+    let client = format!("{} -N", line.split('`').find(|part| part.starts_with("mysql ")).unwrap());
+    let (create, rest) = sql.split_once('\n').unwrap();
+    let xid = terminal.sql(&client, create);
+    assert_eq!(terminal.sql(&client, &rest.replace("XID", xid.trim())), "4\nrolled_back\n5\n");
+    assert!(proxy.stop_by("INT").unwrap().success());
+}
+
+fn follow_getting_started(terminal: &Terminal) {
+    const PAGE: &str = "docs/getting-started.md";
+    let [mysql, postgres] = blocks(PAGE, "Create the service accounts");
+    terminal.sql("mysql", &mysql);
+    terminal.sql("psql -v ON_ERROR_STOP=1", &postgres);
+    let [start] = blocks(PAGE, "Start the proxy");
+    terminal.run("rm proxy.toml");
+    let _proxy = terminal.start_proxy(&start, "second.log");
+    let output = terminal.run(&blocks::<3>(PAGE, "Roll back across both databases").concat());
+    let (shown, after) = output.split_once("rolled_back").expect(&output);
+    assert!(shown.contains("stock") && shown.contains("account"), "{output}");
+    assert!(after.contains(" 100\n") && after.ends_with("\n5\n"), "{output}");
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn the_readme_and_getting_started_work_as_written() {
+    for kind in [Kind::Maria, Kind::Pg15] {
+        install::server(kind).unwrap();
+    }
+    install::program("ip", &["iproute2"]).unwrap();
+    binaries(Profile::Debug).unwrap();
+    // The pages name fixed ports.
+    network::isolate(async || {
+        let dir = TempDir::new("first-steps").unwrap();
+        let log = dir.join("demo.log");
+        let mut demo = Process::start("demo", &mut databases(), &log).unwrap();
+        let export = demo.until("ready", || {
+            std::fs::read_to_string(&log)
+                .ok()?
+                .lines()
+                .find(|line| line.contains("export "))
+                .map(String::from)
+        });
+        let second = run(&mut databases()).unwrap_err().to_string();
+        assert!(second.contains("port 3306"), "{second}");
+        let terminal = Terminal { dir, export: export.unwrap() };
+        follow_the_readme(&terminal);
+        follow_getting_started(&terminal);
+        assert!(demo.stop_by("INT").unwrap().success());
+    })
+    .await;
+}
