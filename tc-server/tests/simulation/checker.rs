@@ -50,8 +50,6 @@ struct Memory {
     hashes: BTreeMap<u64, u32>,
     /// For each node: its last seen log index, since when, and whether its state was compared there.
     places: BTreeMap<usize, (u64, Option<Instant>, bool)>,
-    /// When a client last saw a commit.
-    last_commit: Option<Instant>,
     furthest: u64,
     /// The length of each row's committed prefix of writers.
     committed_prefix: BTreeMap<(usize, usize), usize>,
@@ -214,9 +212,6 @@ impl Checker {
     /// Checks an outcome that a client received.
     pub fn answered(&self, xid: Xid, committed: bool) {
         let decided = self.decided(xid);
-        if committed {
-            self.memory().last_commit = Some(Instant::now());
-        }
         if decided != Some(committed) {
             self.env.violate(|| {
                 format!("{} was reported as committed: {committed}; it is {decided:?}", brief(xid))
@@ -233,11 +228,6 @@ impl Checker {
                 self.env.violate(|| format!("{what} returns {by}, which is not committed"));
             }
         }
-    }
-
-    /// When a client last saw a commit.
-    pub fn last_commit(&self) -> Option<Instant> {
-        self.memory().last_commit
     }
 
     /// Runs all checks if a coordinator has applied a new entry.

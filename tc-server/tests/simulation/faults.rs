@@ -5,7 +5,7 @@ use crate::environment::Place;
 use crate::scenario::{DATABASES, NODES, Scenario};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long an election may take when the leader's death is the only fault. Proxies must then find the new leader, and
 /// clients may lose 3 s in total.
@@ -46,12 +46,9 @@ async fn successions(scenario: &Arc<Scenario>) {
             sleep(Duration::from_millis(10)).await;
         }
         env.log(|| format!("a new leader is elected after {:?}", died.elapsed()));
-        while scenario.checker.last_commit().is_none_or(|last| last <= died) {
-            if died.elapsed() > MAX_STALL {
-                return env
-                    .violate(|| format!("nothing is committed within {MAX_STALL:?} of a leader's death"));
-            }
-            sleep(Duration::from_millis(10)).await;
+        // The random clients may all be waiting for locks or rolling back, and request no commit.
+        if timeout_at(died + MAX_STALL, scenario.commit_empty()).await != Ok(true) {
+            return env.violate(|| format!("nothing is committed within {MAX_STALL:?} of a leader's death"));
         }
         env.log(|| format!("the first commit comes after {:?}", died.elapsed()));
         sleep(env.ms(0..2_000)).await;

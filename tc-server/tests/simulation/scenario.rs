@@ -310,6 +310,17 @@ impl Scenario {
         }
     }
 
+    /// Begins and commits a transaction that needs no lock. Returns whether it has committed.
+    pub async fn commit_empty(&self) -> bool {
+        let (xid, proxy) = (self.env.new_xid(), self.proxy());
+        if !proxy.begin(xid, DECISION).await {
+            return false;
+        }
+        self.checker.requests_commit(xid);
+        let answer = proxy.call(Request::Commit { xid, by: "app".into() }, DECISION).await;
+        matches!(answer, Some(Answer::Status(TxStatus::Committed, _))) && self.check_reply(xid, answer)
+    }
+
     async fn request(&self, request: Request, budget: Duration) -> Option<Answer> {
         let proxy = self.proxy();
         let asked = Arc::clone(&proxy);
