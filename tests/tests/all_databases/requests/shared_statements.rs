@@ -56,7 +56,8 @@ async fn on_mysql(shop: &Shop, xids: &[String]) {
     }
     // The first handle still has its own parameter types.
     script += "A s0 200 | 'again\nA s1 201 | 8\n";
-    let count = "Q SHOW SESSION STATUS WHERE Variable_name = 'Com_stmt_prepare' AND Value = 1\n";
+    // MySQL prepares a statement again by itself when a parameter's type changes, and counts that under both names.
+    let count = "Q SHOW SESSION STATUS WHERE Variable_name IN ('Com_stmt_prepare', 'Com_stmt_reprepare')\n";
     script += count;
     script.extend((1..REQUESTS).map(|at| format!("C s{at}\n")));
     script += "L s0 1 long\nR s0\nC s0\n";
@@ -66,14 +67,12 @@ async fn on_mysql(shop: &Shop, xids: &[String]) {
     let log = mysql::script::play(&script, connect).await.unwrap();
     assert!(!log.iter().any(|line| line.contains("atone:") || line.contains("Unknown prepared")), "{log:#?}");
     // The server has prepared it once, and again after its last handle was closed.
-    let rows = log.iter().filter(|line| line.starts_with(' ') && line.contains("Com_stmt_prepare"));
-    assert_eq!(rows.count(), 1, "{log:#?}");
-    assert!(
-        log.iter()
-            .rev()
-            .take_while(|line| !line.contains("SHOW"))
-            .all(|line| !line.contains("Com_stmt_prepare"))
-    );
+    let values = |name: &'static str| {
+        // The name is followed by the value's length, as `\x01`.
+        log.iter().filter_map(move |line| line.split_once(name)?.1.get(4..)?.parse::<usize>().ok())
+    };
+    let requested = values("Com_stmt_prepare").zip(values("Com_stmt_reprepare")).map(|(all, own)| all - own);
+    assert_eq!(Vec::from_iter(requested), [1, 2], "{log:#?}");
 }
 
 async fn on_postgres(shop: &Shop, xids: &[String]) {
