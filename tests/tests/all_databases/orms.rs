@@ -93,6 +93,7 @@ impl Suite {
 }
 
 async fn check(orm: &'static str, program: Program) {
+    atone_tests::load::enter();
     let mut failed = Vec::new();
     for kind in KINDS {
         failed.extend(Suite { orm, program, database: Database::lease(kind).unwrap() }.check().await);

@@ -15,6 +15,7 @@ pub struct Shop {
 impl Shop {
     /// Starts them, with a table `t` of two rows.
     pub async fn start(kind: Kind) -> Self {
+        atone_tests::load::enter();
         Self::on(Database::lease(kind).unwrap()).await
     }
 

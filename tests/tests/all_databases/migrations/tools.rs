@@ -38,6 +38,8 @@ fn order(writer: usize, round: usize) -> String {
 }
 
 async fn migrate(tool: &str, program: fn(&str) -> Result<Command>) {
+    // The writers wait only 5 s for a backfill and 10 s for a rebuild. Beside other tests, those can take longer.
+    let _alone = atone_tests::load::run_alone();
     for kind in kinds() {
         let mut command = tokio::process::Command::from(
             program(workspace().join("tests/migrations").join(tool).to_str().unwrap()).unwrap(),
