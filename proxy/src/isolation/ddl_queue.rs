@@ -53,18 +53,37 @@ impl QueuedDdl {
         self.closure.drain(tables_of(&self.site.reach), Users::All, wait).await
     }
 
-    /// For additive DDL: waits for the local transactions that it would wait for in the database. There it would also hold up
+    /// Waits for the local transactions that it would wait for in the database. There it would also hold up
     /// the reads that their commits need, and further branches of their global transactions.
     pub async fn await_open_transactions(&self, wait: Duration) {
         let tables = tables_of(&self.site.reach).chain(self.children.iter().map(String::as_str));
         if let Err(error) = self.closure.drain(tables, Users::Open, wait).await {
-            tracing::debug!(%error, "additive DDL runs while local transactions are open");
+            tracing::debug!(%error, "DDL runs while local transactions are open");
         }
     }
 
     /// The statement starts, and others may write while it runs.
     pub fn run_online(&self) {
         self.closure.reopen_in(HEAD_START);
+    }
+
+    /// Like [`Self::run_online`], but the head start begins again while the statement `is_blocked` by a table lock, for at most
+    /// `wait`. A write would queue behind it in the database anyway, with a plan for the old definition.
+    pub async fn run_online_once_locked<F: Future<Output = bool>>(
+        &self,
+        wait: Duration,
+        is_blocked: impl Fn() -> F,
+    ) {
+        self.closure.reopen_in(wait + HEAD_START);
+        let mut was_blocked = false;
+        while self.closure.is_closed() {
+            tokio::time::sleep(HEAD_START).await;
+            let blocked = is_blocked().await;
+            if !blocked && !was_blocked {
+                self.closure.reopen_in(Duration::ZERO);
+            }
+            was_blocked = blocked;
+        }
     }
 
     /// Drains the tables and raises the fence. False if it is `cancelled` first.
@@ -189,6 +208,11 @@ impl DdlWatch {
     /// Clears the catalog cache if DDL has ended, on any proxy.
     pub fn refresh(&self) {
         self.closed.if_reopened(|| self.backend.forget_tables());
+    }
+
+    /// Whether a statement may use a closed table that its local transaction has not entered.
+    pub fn is_unawaited(&self, text: &[u8], reservations: &Reservations) -> bool {
+        self.mentioned_in(text).iter().any(|one| !reservations.has_entered(&one.table))
     }
 
     /// The closed tables that a statement may use.

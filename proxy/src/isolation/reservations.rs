@@ -230,6 +230,10 @@ impl Reservations {
         }
     }
 
+    pub fn has_entered(&self, table: &str) -> bool {
+        self.entered.locks.shared.contains(&LockKey::fence(table, false))
+    }
+
     /// The session is outside any local transaction.
     pub fn leave_tables(&mut self) {
         self.coordinator.release(std::mem::take(&mut self.entered).tickets);

@@ -6,10 +6,11 @@ use super::{
     isolation::{Rerun, Restart},
     link::{End, Link},
     local::{admit_unchecked, execute_local, plan_local},
-    reserve::{Reserved, keep_written, reserve_write},
+    reserve::{Reserved, await_ddl, keep_written, reserve_write},
     statement::{Scope, Statement},
     transaction::Transaction,
 };
+use crate::isolation::locks::Locks;
 
 /// Reserves the rows of a write, plans it, runs it and replies.
 pub async fn run_write(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
@@ -27,7 +28,16 @@ pub async fn run_write(link: &mut Link, tx: &mut Transaction, statement: &Statem
     let statement @ Statement { text, command, .. } = sole.as_ref().unwrap_or(statement);
     let params = link.params_of(command);
     let params = params.as_deref();
-    let reserved = Box::pin(reserve_write(link, tx, statement, params)).await?;
+    let mut reserved = Box::pin(reserve_write(link, tx, statement, params)).await?;
+    // DDL that has queued meanwhile may have seen no reservation, and started. The statement has no lock yet, and gives way.
+    if scope == Scope::Global
+        && reserved == Reserved::AtOnce
+        && link.resource.ddl.is_unawaited(text, &tx.reservations)
+    {
+        tx.reservations.keep(None, Locks::default());
+        Box::pin(await_ddl(link, tx, text, true)).await?;
+        reserved = Box::pin(reserve_write(link, tx, statement, params)).await?;
+    }
     if reserved == Reserved::Refused {
         return Ok(());
     }

@@ -55,6 +55,15 @@ impl MySql {
         Ok(holders)
     }
 
+    /// False if that is unknown.
+    pub async fn waits_for_metadata_lock(&self, session: u64) -> bool {
+        let list =
+            if self.mariadb { "information_schema.PROCESSLIST" } else { "performance_schema.processlist" };
+        let query = format!("SELECT 1 FROM {list} WHERE ID = {session} AND STATE LIKE '%metadata lock'");
+        let Ok((mut conn, _)) = self.query_connection().await else { return false };
+        matches!(conn.query_first::<u8, _>(query).await, Ok(Some(_)))
+    }
+
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
         const MYSQL: &str = "SELECT DISTINCT r.PROCESSLIST_ID, b.PROCESSLIST_ID FROM performance_schema.data_lock_waits w \
             JOIN performance_schema.threads r ON r.THREAD_ID = w.REQUESTING_THREAD_ID \

@@ -49,9 +49,9 @@ pub async fn execute_global(
 ) -> Result<Attempt, End> {
     let (Job { statement, autocommit, .. }, write) = (job, &job.plan.write);
     enlist(link, job.plan).await;
-    if link.resource.backend.mode().may_prepare()
-        && (write.has_query || write.join.is_some() || write.rows.query.is_some())
-    {
+    if !write.has_query && write.join.is_none() && write.rows.query.is_none() {
+        tx.used.uses_only(Some(&job.plan.entry));
+    } else if link.resource.backend.mode().may_prepare() {
         let (settings, text) = (link.settings().await?, &statement.text);
         if let Err(stopped) = Box::pin(refuse_indirect_reads(link, tx.xid(), text, &settings)).await {
             return stop_write(link, tx, stopped, autocommit).await;

@@ -25,7 +25,7 @@ use atone_undo_log::{
         sql::quoted,
     },
 };
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Instant};
 
 /// Tables that exist, and their neighbours by foreign keys, as lock keys name them.
 #[derive(Default)]
@@ -99,15 +99,27 @@ pub async fn run_ddl(
         };
     }
     let _parents = if is_additive { None } else { affected.close_parents(link).await };
+    let (has_children, begun) = (!affected.children.is_empty(), Instant::now());
     let (mut queued, interrupt) = (affected.queue(link), link.interrupter());
-    if is_additive {
+    // MySQL locks the children after their parent. That deadlocks with a transaction that has written a child and writes another.
+    if is_additive || has_children {
         tokio::select! {
-            () = queued.await_open_transactions(wait) => queued.run_online(),
+            () = queued.await_open_transactions(if is_additive { wait } else { OPTIONAL_WAIT.min(wait / 2) }) => {}
             () = link.client.gone() => return Err(End::Done),
         }
-        return tx.relay(link, command).await.map(drop);
     }
-    match queued.fence(wait, (interrupt, Victim::Transaction), link.client.gone()).await {
+    if is_additive {
+        let (mysql, session) = (link.mysql.clone(), link.server.id());
+        let mut relay = Box::pin(tx.relay(link, command));
+        return tokio::select! {
+            relayed = &mut relay => relayed.map(drop),
+            () = queued.run_online_once_locked(wait, || Box::pin(mysql.waits_for_metadata_lock(session))) => relay.await.map(drop),
+        };
+    }
+    match queued
+        .fence(wait.saturating_sub(begun.elapsed()), (interrupt, Victim::Transaction), link.client.gone())
+        .await
+    {
         Ok(true) => {
             let relayed = tx.relay(link, command).await.map(drop);
             if relayed.is_err() {

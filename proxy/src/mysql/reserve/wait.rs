@@ -124,7 +124,7 @@ pub async fn await_ddl(link: &mut Link, tx: &mut Transaction, text: &[u8], write
     let keys = keys_to_await(
         tables,
         xid,
-        |table| table.was_closed_during(tx.binding.activity()),
+        |one| one.was_closed_during(tx.binding.activity()) && tx.used.may_include(&one.table),
         &mut tx.reservations,
     );
     // A refusal means that the transaction has ended, which the statement finds out itself.

@@ -65,6 +65,9 @@ impl Session {
             (&statement.command, self.tags.xid.as_ref().ok().and_then(|tag| Some(tag.as_ref()?.xid)));
         let sql = Sql::MySql(statement.text.clone(), self.link.settings.mode());
         self.tx.binding.write_log.statement_begun(self.tx.binding.joined().or(tagged), sql);
+        if command.runs_sql() {
+            self.tx.used.statement_begins(&statement.text, self.link.state.in_transaction());
+        }
         match self.before_statement(statement).await {
             Ok(role) => {
                 match self.before_route(statement).await {
@@ -161,6 +164,8 @@ impl Session {
         let is_global = tx.scope() == Scope::Global;
         if matches!(route, Route::Unparsed | Route::Fenced) {
             tx.binding.write_log.writes(false);
+        } else if matches!(route, Route::Control(_)) {
+            tx.used.uses_only(None);
         }
         match route {
             Route::Relay(_) => tx.relay(link, command).await.map(drop),

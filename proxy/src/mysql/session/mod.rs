@@ -127,6 +127,7 @@ impl Session {
             && !changes_user(&mut self.link.client).await?
         {
             self.link.transaction_start.forget();
+            self.tx.used.uses_any();
             match Box::pin(inspect_large(&mut self.link, &self.tx.binding, &self.tags)).await? {
                 LargeCommand::Refused => return Ok(()),
                 // It is buffered already.

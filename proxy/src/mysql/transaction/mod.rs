@@ -7,6 +7,7 @@ mod beginning;
 mod rows_read;
 mod sources;
 mod state;
+mod used_tables;
 mod write_set;
 
 pub use beginning::{Beginning, reads_table};

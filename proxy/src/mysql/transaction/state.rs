@@ -1,6 +1,6 @@
 //! [`Transaction`]: that record, and the steps that keep it in line with the server when the transaction ends or fails.
 
-use super::{beginning::Beginning, rows_read::Sources, write_set::WriteSet};
+use super::{beginning::Beginning, rows_read::Sources, used_tables::UsedTables, write_set::WriteSet};
 use crate::{
     isolation::{ddl_queue::QueuedDdl, reservations::Reservations},
     mysql::{
@@ -26,6 +26,7 @@ pub struct Transaction {
     /// What it has done before it became an XA transaction.
     pub beginning: Beginning,
     pub reservations: Reservations,
+    pub used: UsedTables,
     /// What the running write reads at `read_committed`.
     pub sources: Option<Sources>,
     /// Keeps global transactions from the tables of its LOCK TABLES … WRITE.
@@ -36,8 +37,8 @@ impl Transaction {
     /// `id` is that of the server connection.
     pub fn new(resource: &Arc<Resource>, id: u64) -> Self {
         let (binding, reservations) = (Binding::new(resource.clone(), id), resource.reservations(id));
-        let (writes, beginning) = Default::default();
-        Self { binding, branch: None, writes, beginning, reservations, sources: None, table_lock: None }
+        let (writes, beginning, used) = Default::default();
+        Self { binding, branch: None, writes, beginning, reservations, used, sources: None, table_lock: None }
     }
 
     pub fn xid(&self) -> Option<Xid> {

@@ -282,7 +282,7 @@ impl Lab {
                 let reader = &mut self.open(Route::Direct).await;
                 run(reader, &format!("BEGIN; SELECT * FROM {table}")).await;
                 let release = async {
-                    // Long enough for an additive change to open its table again.
+                    // Longer than the head start of an additive change.
                     tokio::time::sleep(if case.route == Route::OtherProxy {
                         STEP * 4
                     } else {

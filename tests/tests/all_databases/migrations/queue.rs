@@ -230,3 +230,80 @@ async fn a_backfill_passes_steady_orders() {
         assert_eq!(found, format!("{committed} 10902"), "{kind:?}");
     }
 }
+
+/// Runs DDL on `t` that has passed the lock queue and waits for a reader in the database. `write` starts meanwhile.
+async fn beside_waiting_ddl(shop: &Shop, ddl: &str, write: impl Future<Output = ()>) {
+    let (migrator, reader) = (&mut pooled(shop).await, &mut shop.direct().await);
+    run(reader, "BEGIN; SELECT * FROM t").await;
+    let release = async {
+        // Longer than the head start of additive DDL.
+        tokio::time::sleep(Duration::from_millis(1_500)).await;
+        run(reader, "COMMIT").await
+    };
+    tokio::join!(run(migrator, ddl), async {
+        super::await_blocked(shop, "ALTER").await;
+        tokio::join!(write, release)
+    });
+}
+
+#[tokio::test]
+async fn a_table_stays_closed_while_additive_ddl_waits_for_its_lock() {
+    for kind in Kind::mysql_servers() {
+        let shop = Shop::start(kind).await;
+        let app = &mut pooled(&shop).await;
+        let xid = run(app, "SELECT atone_create()").await;
+        let write = tagged(app, &xid, "BEGIN; REPLACE INTO t (id, v) VALUES (1, 11); COMMIT");
+        beside_waiting_ddl(&shop, "ALTER TABLE t MODIFY v BIGINT FIRST", write).await;
+        assert_eq!(run(app, &format!("SELECT atone_rollback('{xid}')")).await, "rolled_back", "{kind:?}");
+        assert_eq!(shop.totals().await, "2 30", "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_older_transaction_on_other_tables_waits_for_ddl() {
+    for kind in Kind::mysql_servers() {
+        let shop = Shop::start(kind).await;
+        let app = &mut pooled(&shop).await;
+        run(app, "CREATE TABLE log (id INT PRIMARY KEY)").await;
+        let xid = undecided(app, "BEGIN; INSERT INTO log VALUES (1)").await;
+        let write = tagged(app, &xid, "UPDATE t SET v = 11 WHERE id = 1; COMMIT");
+        beside_waiting_ddl(&shop, "ALTER TABLE t DROP s", write).await;
+        assert_eq!(run(app, &format!("SELECT atone_rollback('{xid}')")).await, "rolled_back", "{kind:?}");
+        assert_eq!(shop.totals().await, "2 30", "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_write_waits_for_ddl_that_queues_before_its_reservation() {
+    for kind in Kind::mysql_servers() {
+        let mut shop = Shop::start(kind).await;
+        shop.proxy.restart_with_hold_at("proxy.after_read_keys").unwrap();
+        let app = &mut pooled(&shop).await;
+        shop.proxy.hold();
+        let migrate = async {
+            shop.proxy.await_held(1).await;
+            beside_waiting_ddl(&shop, "ALTER TABLE t DROP s", async { shop.proxy.release() }).await;
+        };
+        let (xid, ()) =
+            tokio::join!(undecided(app, "BEGIN; UPDATE t SET v = 11 WHERE v = 10; COMMIT"), migrate);
+        assert_eq!(run(app, &format!("SELECT atone_rollback('{xid}')")).await, "rolled_back", "{kind:?}");
+        assert_eq!(shop.totals().await, "2 30", "{kind:?}");
+    }
+}
+
+/// In MySQL the DDL would hold the parent's lock and wait for the child's, and the INSERT needs the parent's.
+#[tokio::test]
+async fn ddl_on_a_parent_waits_for_an_open_transaction_on_its_child() {
+    for kind in Kind::mysql_servers() {
+        let shop = Shop::start(kind).await;
+        let app = &mut pooled(&shop).await;
+        run(app, "CREATE TABLE c (id INT PRIMARY KEY, t INT, FOREIGN KEY (t) REFERENCES t (id)); INSERT INTO c VALUES (1, NULL)").await;
+        let xid = undecided(app, "BEGIN; DELETE FROM c WHERE id = 1").await;
+        let go_on = async {
+            tagged(app, &xid, "INSERT INTO c VALUES (2, 2); COMMIT").await;
+            assert_eq!(run(app, &format!("SELECT atone_rollback('{xid}')")).await, "rolled_back", "{kind:?}");
+        };
+        behind(&shop, &xid, "ALTER TABLE t RENAME COLUMN s TO x", go_on).await;
+        assert_eq!(run(app, "SELECT id FROM c").await, "1", "{kind:?}");
+    }
+}
