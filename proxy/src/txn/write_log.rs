@@ -170,6 +170,12 @@ impl WriteLog {
         self.state().is_rolled_back = true;
     }
 
+    /// The commit has failed, but the client is told that it succeeded. A later write of the same shape is then no repetition.
+    /// A branch that fails without writes makes its transaction rollback-only.
+    pub fn lost_unnoticed(&self) {
+        self.state().writes.clear();
+    }
+
     /// The client is to get this error. It gets nothing more before the coordinator knows.
     pub fn failed(&self, error: &ClientError) {
         let (Some(cause), mut state) = (cause_of(error.kind()), self.state()) else { return };

@@ -13,7 +13,9 @@ use crate::postgres::{
 };
 use crate::{
     backend::{Entry, may_finish, unfinishable},
-    txn::{AfterImages, Branch, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, UndoRows},
+    txn::{
+        AfterImages, Branch, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, UndoRows, WriteLog,
+    },
     wire::postgres::build,
 };
 use atone_protocol::Xid;
@@ -44,6 +46,7 @@ const INSERT_UNDO: &str = concat!(
 struct LocalCommit<'a> {
     link: &'a mut Link,
     marks: Marks,
+    write_log: &'a WriteLog,
     /// The Execute message of the client's COMMIT. `None`: a Sync commits.
     commit: Option<&'a [u8]>,
     /// Its isolation level, once it is about to be prepared.
@@ -60,8 +63,8 @@ pub async fn commit_branch(
     txn.binding.set_paused(true);
     let (resource, primary) = (link.resource.clone(), link.server.identity.clone());
     let (session, lock_wait) = (link.server.id, link.lock_wait());
-    let mut local =
-        LocalCommit { link, marks: std::mem::take(&mut txn.writes.marks), commit, prepared_at: None };
+    let (marks, write_log) = (std::mem::take(&mut txn.writes.marks), &*txn.binding.write_log);
+    let mut local = LocalCommit { link, marks, write_log, commit, prepared_at: None };
     let mut phase_one = PhaseOne {
         local: &mut local,
         backend: &resource.backend,
@@ -73,7 +76,7 @@ pub async fn commit_branch(
         session,
         inherited: txn.binding.inherited,
         activity: txn.binding.activity(),
-        write_log: &txn.binding.write_log,
+        write_log,
     };
     let outcome = Box::pin(phase_one.commit_branch(branch)).await;
     let (prepared_at, mut reply) = (local.prepared_at, Vec::new());
@@ -183,8 +186,12 @@ impl Local for LocalCommit<'_> {
             None => finish(link, pipeline, self.commit).await?,
         };
         let may_be_undone = undo.prepare.is_none() && self.commit.is_none() && link.batch.ends_in_query();
-        if may_be_undone && matches!(attempt, CommitAttempt::Done(_) | CommitAttempt::Unconfirmed(_)) {
-            attempt = probe_commit(link).await?.unwrap_or(attempt);
+        if may_be_undone
+            && matches!(attempt, CommitAttempt::Done(_) | CommitAttempt::Unconfirmed(_))
+            && let Some(undone) = probe_commit(link).await?
+        {
+            self.write_log.lost_unnoticed();
+            attempt = undone;
         }
         link.statements.own.answered(false);
         if matches!(attempt, CommitAttempt::Refused(_)) {
