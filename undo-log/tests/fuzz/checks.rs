@@ -31,7 +31,16 @@ pub fn mysql_sql(input: &[u8]) {
     assert_ordered(text, sql::tokens(text, mode).iter().flatten().map(Token::span));
     assert_ordered(text, analyze::split(text, mode).into_iter().flatten());
     let _ = (analyze::classify(text, mode), analyze::names_in(text, mode), analyze::may_commit(text, mode));
-    let _ = (analyze::locks(text, mode), analyze::taken(text, mode));
+    let _ = analyze::taken(text, mode);
+    let locking = match analyze::locks(text, mode) {
+        analyze::Locks::Of(locking) => Some(locking),
+        _ => analyze::nested_locks(text, mode),
+    };
+    if let Some(read) = locking {
+        let (tables, outer) = (read.from..read.condition, read.nested.map(|nested| nested.order));
+        let clauses = [Some(tables), read.filter, read.order, read.limit, Some(read.clause), outer];
+        assert_ordered(text, clauses.into_iter().flatten());
+    }
     let _ = (analyze::may_be_syntax_error(text, mode), sql::in_utf8(text, mode, "utf8mb4"));
     let (Ok(write), Ok(utf8)) = (analyze::analyze_write(text, mode), str::from_utf8(text)) else { return };
     for span in [Some(&write.target), write.tail.as_ref(), write.order.as_ref()].into_iter().flatten() {
@@ -70,7 +79,7 @@ pub fn postgres_sql(input: &[u8]) {
 pub fn undo_record(input: &[u8]) {
     let Some((version, body)) = input.split_first() else { return };
     let (length, checksum) = ((body.len() as u32).to_le_bytes(), crc32fast::hash(body).to_le_bytes());
-    for bytes in [input, &[&[version % 6, 0][..], &length, &checksum, body].concat()] {
+    for bytes in [input, &[&[*version, 0][..], &length, &checksum, body].concat()] {
         if let Ok(record) = UndoRecord::decode(bytes) {
             assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
         }

@@ -19,7 +19,29 @@ fn statement() -> impl Strategy<Value = Vec<u8>> {
 /// Mostly small little-endian numbers, as in a record's body.
 fn body() -> impl Strategy<Value = Vec<u8>> {
     let field = prop_oneof![4 => (0..3_u32).prop_map(|number| number.to_le_bytes().to_vec()), 1 => vec(any::<u8>(), 1)];
-    (any::<u8>(), vec(field, 0..20)).prop_map(|(version, fields)| [vec![version], fields.concat()].concat())
+    (0..16_u8, vec(field, 0..20)).prop_map(|(version, fields)| [vec![version], fields.concat()].concat())
+}
+
+/// Checks the start of a MySQL statement with every sequence of up to `more` clauses.
+fn with_clauses(start: &str, more: usize) {
+    checks::mysql_sql(&[&[0], start.as_bytes()].concat());
+    let Some(more) = more.checked_sub(1) else { return };
+    let derived = "FROM (SELECT a FROM t LIMIT 1 FOR UPDATE) d";
+    for clause in ["FROM t", derived, "WHERE a", "ORDER BY a", "LIMIT 1", "FOR UPDATE"] {
+        with_clauses(&format!("{start} {clause}"), more);
+    }
+}
+
+#[test]
+fn writes_with_clauses_in_any_order() {
+    for start in ["UPDATE t SET a = 1", "UPDATE IGNORE t SET a = 1", "DELETE", "DELETE QUICK"] {
+        with_clauses(start, 4);
+    }
+}
+
+#[test]
+fn reads_with_clauses_in_any_order() {
+    with_clauses("SELECT a", 5);
 }
 
 proptest! {

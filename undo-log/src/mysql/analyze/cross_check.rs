@@ -305,6 +305,7 @@ mod tests {
             "DELETE FROM t WHERE a=1 RETURNING a",
             "DELETE FROM t RETURNING a",
             "DELETE HISTORY FROM t",
+            "DELETE IGNORE FROM t LIMIT 1 ORDER BY id",
             "DELETE a FROM t a WHERE 1 UNION SELECT 1",
             "DELETE a FROM t a INTO OUTFILE 'x'",
             "INSERT INTO t SELECT 1 INTO OUTFILE 'x'",

@@ -315,6 +315,9 @@ impl Reader<'_> {
                     let what = "RETURNING in an UPDATE or DELETE (read the rows with SELECT … FOR UPDATE)";
                     return Err(Unsupported::new(what));
                 }
+                _ if self.is("ORDER") && limit.is_some() => {
+                    return Err(Unsupported::new("ORDER BY after LIMIT"));
+                }
                 _ if self.is("ORDER") => order = Some(token.start),
                 _ if self.is("LIMIT") => limit = Some(token.start),
                 _ => {}

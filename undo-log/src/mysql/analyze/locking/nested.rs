@@ -64,6 +64,9 @@ pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
     }
     let end = outer_clause.unwrap_or(all.len());
     let order = top(&["ORDER"]).filter(|order| *order < end);
+    if order.is_some_and(|order| order <= alias) || end <= alias {
+        return None;
+    }
     locking.nested = Some(Box::new(Nested {
         inner: all[from + 2].start..all[close - 1].end,
         alias: all[alias].span(),
