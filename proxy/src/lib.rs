@@ -14,6 +14,7 @@
 //! | `phase_two` | Undo, clean-up and inspection of branches |
 //! | `backend` | The service account: catalog, undo table, primary |
 //! | `activity`, `write_counts` | What each session is doing, and which writes have an xid, for operators |
+//! | `plan_cache` | The plans of the statements that applications repeat |
 //! | `net`, `wire` | Sockets and protocol codecs |
 
 // The compiler follows a session's nested futures to prove that they are `Send`.
@@ -31,6 +32,7 @@ mod mysql;
 mod net;
 mod outbox;
 mod phase_two;
+mod plan_cache;
 mod postgres;
 mod resource;
 mod tasks;

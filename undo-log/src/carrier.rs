@@ -8,6 +8,7 @@ use crate::{
     control::Argument,
     mysql::{self, sql::SqlMode},
     postgres,
+    template::Lexed,
     token::{Kind, LexError, Token},
 };
 
@@ -102,6 +103,28 @@ pub fn in_postgres(sql: &[u8], standard: bool) -> Carried {
     carried
 }
 
+/// The tags in the comments of a text that has been lexed already. What concerns its tokens is left to the caller's plan:
+/// [`Carried::settings`] stays empty, and [`Carried::names_atone`] is set only if the lexer has failed.
+pub fn tags_of(sql: &[u8], lexed: &Lexed) -> Carried {
+    let mut carried = Carried::default();
+    for comment in &lexed.comments {
+        read_pairs(&sql[comment.source.clone()], &mut carried);
+    }
+    if lexed.error.is_some() && find(sql, b"atone").is_some() {
+        read_last_comment(sql, &mut carried);
+        carried.names_atone = true;
+    }
+    carried
+}
+
+/// Reads the comment at the end of a text that the lexer rejects. The server may lex it differently, and then its tag counts.
+fn read_last_comment(sql: &[u8], carried: &mut Carried) {
+    let rest = sql.trim_ascii_end();
+    let rest = rest.strip_suffix(b";").unwrap_or(rest).strip_suffix(b"*/").unwrap_or_default();
+    let start = rest.windows(2).rposition(|two| two == b"/*").unwrap_or(rest.len());
+    read_pairs(&rest[start..], carried);
+}
+
 /// Whether a key or attribute is `atone_xid`.
 pub fn is_explicit(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(XID)
@@ -131,11 +154,7 @@ fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>
     let last = places(sql, b"atone").last().unwrap_or_default();
     for token in tokens {
         let Ok(token) = token else {
-            // The server may lex it differently. A tag at the very end must not be lost.
-            let rest = sql.trim_ascii_end();
-            let rest = rest.strip_suffix(b";").unwrap_or(rest).strip_suffix(b"*/").unwrap_or_default();
-            let start = rest.windows(2).rposition(|two| two == b"/*").unwrap_or(rest.len());
-            read_pairs(&rest[start..], &mut carried);
+            read_last_comment(sql, &mut carried);
             return Carried { names_atone: true, ..carried };
         };
         if token.start > end + 1 {

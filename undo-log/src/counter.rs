@@ -24,16 +24,64 @@ pub fn sign_of(text: &[u8]) -> Option<Ordering> {
     number.partial_cmp(&0.0).filter(|_| number.is_finite())
 }
 
+/// One item of a SET list, as far as it is known without the statement's parameters.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SetItem {
+    column: String,
+    /// `None` unless the item is `c = c ± value` or `c = COALESCE(c, value) ± value`.
+    addition: Option<Addition>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Addition {
+    amount: Operand,
+    /// The amount is subtracted.
+    is_negated: bool,
+    /// What COALESCE puts in place of NULL. It must be 0.
+    instead_of_null: Option<Operand>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Operand {
+    /// A literal with this sign.
+    Literal(Ordering),
+    /// The parameter with this index.
+    Parameter(usize),
+}
+
+impl SetItem {
+    /// The item for one run of its statement. `parameter` gives the sign of the parameter with an index.
+    pub fn assignment(&self, parameter: &dyn Fn(usize) -> Option<Ordering>) -> Assignment {
+        let sign = |operand: Operand| match operand {
+            Operand::Literal(sign) => Some(sign),
+            Operand::Parameter(index) => parameter(index),
+        };
+        let direction = |addition: &Addition| {
+            if addition.instead_of_null.is_some_and(|operand| sign(operand) != Some(Ordering::Equal)) {
+                return None;
+            }
+            let amount = sign(addition.amount)?;
+            Some(if addition.is_negated { amount.reverse() } else { amount })
+        };
+        Assignment { column: self.column.clone(), direction: self.addition.as_ref().and_then(direction) }
+    }
+}
+
 /// The SET list of an UPDATE without WITH or FROM. `parameter` gives the sign of the parameter with an index.
 pub fn assignments(
     sql: &[u8],
     tokens: &[Token],
     parameter: &dyn Fn(usize) -> Option<Ordering>,
 ) -> Option<Vec<Assignment>> {
+    Some(set_list(sql, tokens)?.iter().map(|item| item.assignment(parameter)).collect())
+}
+
+/// Like [`assignments`], for all runs of the statement.
+pub fn set_list(sql: &[u8], tokens: &[Token]) -> Option<Vec<SetItem>> {
     if !tokens.first()?.is_word(sql, "UPDATE") || tokens.iter().any(|token| token.conditional) {
         return None;
     }
-    let update = Update { sql, tokens, parameter };
+    let update = Update { sql, tokens };
     let first = tokens.iter().position(|token| token.is_word(sql, "SET"))? + 1;
     let (mut found, mut start, mut end, mut depth) = (Vec::new(), first, tokens.len(), 0);
     for (at, token) in tokens.iter().enumerate().skip(first) {
@@ -61,16 +109,20 @@ pub fn assignments(
 struct Update<'a> {
     sql: &'a [u8],
     tokens: &'a [Token],
-    parameter: &'a dyn Fn(usize) -> Option<Ordering>,
+}
+
+/// The column that an addition starts from, and the tokens after it.
+struct Summand<'t> {
+    column: String,
+    instead_of_null: Option<Operand>,
+    rest: &'t [Token],
 }
 
 impl Update<'_> {
-    fn assignment(&self, item: &[Token]) -> Option<Assignment> {
+    fn assignment(&self, item: &[Token]) -> Option<SetItem> {
         let (column, rest) = self.column(item)?;
         let (equals, value) = rest.split_first()?;
-        equals
-            .is_punct(self.sql, b'=')
-            .then(|| Assignment { direction: self.direction(&column, value), column })
+        equals.is_punct(self.sql, b'=').then(|| SetItem { addition: self.addition(&column, value), column })
     }
 
     /// The last part of a qualified name, and the tokens after it.
@@ -86,27 +138,26 @@ impl Update<'_> {
         Some((name, rest))
     }
 
-    /// Like [`Self::column`], for a column that may be taken as 0 if it is NULL.
-    fn summand<'t>(&self, tokens: &'t [Token]) -> Option<(String, &'t [Token])> {
+    /// Reads a column that may stand in COALESCE or IFNULL.
+    fn summand<'t>(&self, tokens: &'t [Token]) -> Option<Summand<'t>> {
         let sql = self.sql;
         match tokens {
             [function, open, rest @ ..] if open.is_punct(sql, b'(') => {
                 let (column, rest) = self.column(rest)?;
-                let (arguments, rest) = rest.split_at_checked(3)?;
-                let is_zero = arguments
-                    .iter()
-                    .map(|token| token.text(sql))
-                    .eq([b",", b"0", b")"].map(|text| &text[..]));
-                (is_zero && ["COALESCE", "IFNULL"].iter().any(|word| function.is_word(sql, word)))
-                    .then_some((column, rest))
+                let [comma, value, close, rest @ ..] = rest else { return None };
+                let is_coalesce = ["COALESCE", "IFNULL"].iter().any(|word| function.is_word(sql, word));
+                if !is_coalesce || !comma.is_punct(sql, b',') || !close.is_punct(sql, b')') {
+                    return None;
+                }
+                Some(Summand { column, instead_of_null: Some(self.operand(value)?), rest })
             }
-            _ => self.column(tokens),
+            _ => self.column(tokens).map(|(column, rest)| Summand { column, instead_of_null: None, rest }),
         }
     }
 
-    fn direction(&self, column: &str, value: &[Token]) -> Option<Ordering> {
+    fn addition(&self, column: &str, value: &[Token]) -> Option<Addition> {
         let sql = self.sql;
-        let (read, rest) =
+        let Summand { column: read, instead_of_null, rest } =
             self.summand(&value[value.iter().position(|token| !token.is_punct(sql, b'('))?..])?;
         let is_prefix =
             |token: &Token| matches!(token.text(sql), b"+" | b"-" | b"(") || token.is_word(sql, "CAST");
@@ -122,22 +173,21 @@ impl Update<'_> {
         {
             return None;
         }
-        let minuses = prefix.iter().filter(|token| token.is_punct(sql, b'-'));
-        Some(minuses.fold(self.sign(&rest[0])?, |sign, _| sign.reverse()))
+        let minuses = prefix.iter().filter(|token| token.is_punct(sql, b'-')).count();
+        Some(Addition { amount: self.operand(&rest[0])?, is_negated: minuses % 2 == 1, instead_of_null })
     }
 
-    fn sign(&self, operand: &Token) -> Option<Ordering> {
+    fn operand(&self, operand: &Token) -> Option<Operand> {
         match (operand.kind, operand.text(self.sql)) {
-            (Kind::Number | Kind::String, text) => sign_of(text),
+            (Kind::Number | Kind::String, text) => sign_of(text).map(Operand::Literal),
             (Kind::Param, [b'$', number @ ..]) => {
-                (self.parameter)(std::str::from_utf8(number).ok()?.parse::<usize>().ok()?.checked_sub(1)?)
+                let number: usize = std::str::from_utf8(number).ok()?.parse().ok()?;
+                number.checked_sub(1).map(Operand::Parameter)
             }
-            (Kind::Param, _) => (self.parameter)(
-                self.tokens
-                    .iter()
-                    .filter(|token| token.kind == Kind::Param && token.start < operand.start)
-                    .count(),
-            ),
+            (Kind::Param, _) => {
+                let is_earlier = |token: &&Token| token.kind == Kind::Param && token.start < operand.start;
+                Some(Operand::Parameter(self.tokens.iter().filter(is_earlier).count()))
+            }
             _ => None,
         }
     }

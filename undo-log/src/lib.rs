@@ -3,6 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | [`mysql`], [`postgres`] | Lexer, statement analysis, image queries and reverse SQL of one dialect |
+//! | [`template`] | A statement without its values and comments, which is analysed once for all its runs |
 //! | [`carrier`] | The xid in a statement's comments, attributes or settings |
 //! | [`condition`] | The conditions by which a statement chooses each table's rows |
 //! | [`table`] | Tables, keys and row images, for both dialects |
@@ -25,6 +26,7 @@ pub mod redact;
 pub mod reverse;
 pub mod shape;
 pub mod table;
+pub mod template;
 pub mod token;
 mod unsupported;
 

@@ -5,7 +5,22 @@ mod list;
 pub(crate) use list::collect;
 pub use list::{LISTED, MAX_DEPTH, MAX_TOKENS};
 
-use std::ops::Range;
+use std::{
+    ops::Range,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+static LEXER_PASSES: AtomicU64 = AtomicU64::new(0);
+
+/// How often a lexer of either dialect has started on a text, in this process. A statement whose plan is cached adds one.
+pub fn lexer_passes() -> u64 {
+    LEXER_PASSES.load(Relaxed)
+}
+
+/// A lexer starts on a text.
+pub(crate) fn count_lexer_pass() {
+    LEXER_PASSES.fetch_add(1, Relaxed);
+}
 
 /// Why a text has no token list.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,5 +1,6 @@
 //! Metrics of one database. Every label value is listed here, so cardinality is bounded.
 
+use crate::plan_cache::PlanMetrics;
 use atone_protocol::targets::Backlog;
 use atone_protocol::{
     TaskKind,
@@ -7,7 +8,7 @@ use atone_protocol::{
 };
 use std::{
     sync::{
-        Mutex, PoisonError,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -111,6 +112,8 @@ pub struct DatabaseMetrics {
     /// Writes outside global transactions to enlisted tables.
     pub untagged_writes: Counter,
     pub refused_statements: Counter,
+    /// The plan cache updates these.
+    pub plans: Arc<PlanMetrics>,
     ended: [Counter; OUTCOMES.len()],
     tasks: [Latency; KINDS.len()],
     again: [Counter; RETRY_REASONS.len()],
@@ -223,7 +226,38 @@ parts.map(|(part, latency)| (of(database, "part", part), latency)) }));
         "Age of the oldest row in the undo table; 0 if it is empty",
         per_database(|metrics| Some(metrics.undo_table()?.age.as_secs())),
     );
+    render_plans(scrape, all);
     render_backlog(scrape, all);
+}
+
+fn render_plans(scrape: &mut Scrape, all: &[(&str, &DatabaseMetrics)]) {
+    scrape.counters(
+        "atone_proxy_plan_lookups_total",
+        "Lookups of a statement's plan, by result: hit, miss, or uncached",
+        all.iter().flat_map(|(database, metrics)| {
+            let plans = &metrics.plans;
+            [("hit", &plans.hits), ("miss", &plans.misses), ("uncached", &plans.uncached)]
+                .map(|(result, count)| (labels(&[("database", database), ("result", result)]), count.get()))
+        }),
+    );
+    scrape.counters(
+        "atone_proxy_table_plans_total",
+        "Parts of plans that were built from table definitions",
+        all.iter()
+            .map(|(database, metrics)| (labels(&[("database", database)]), metrics.plans.table_plans.get())),
+    );
+    scrape.gauges(
+        "atone_proxy_plan_cache_bytes",
+        "Estimated size of the cached plans",
+        all.iter().map(|(database, metrics)| {
+            (labels(&[("database", database)]), metrics.plans.bytes.load(Relaxed))
+        }),
+    );
+    scrape.counter(
+        "atone_proxy_lexer_passes_total",
+        "Passes of a lexer over any SQL text; a statement whose plan is cached adds one",
+        atone_undo_log::token::lexer_passes(),
+    );
 }
 
 fn render_backlog(scrape: &mut Scrape, all: &[(&str, &DatabaseMetrics)]) {

@@ -2,7 +2,7 @@
 //!
 //! Source: PostgreSQL's documentation, "Lexical Structure", and `scan.l`.
 
-use crate::token::{Kind, LexError, Token, collect};
+use crate::token::{Kind, LexError, Token, collect, count_lexer_pass};
 
 /// The name of an unterminated construct.
 type Open = &'static str;
@@ -17,6 +17,7 @@ pub fn tokens(sql: &[u8], standard: bool) -> Result<Vec<Token>, LexError> {
 
 /// Every token, one at a time, for a text of any size. It ends after an error.
 pub fn stream(sql: &[u8], standard: bool) -> impl Iterator<Item = Result<Token, LexError>> {
+    count_lexer_pass();
     let mut lexer = Some(Lexer { sql, standard, at: 0, start: 0, begun: false });
     std::iter::from_fn(move || {
         let current = lexer.as_mut()?;

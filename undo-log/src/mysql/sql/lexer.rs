@@ -5,7 +5,7 @@
 //! statement must not contain marked tokens.
 
 use super::DoubleByte;
-use crate::token::{Kind, LexError, Token, collect};
+use crate::token::{Kind, LexError, Token, collect, count_lexer_pass};
 
 /// The parts of the session's `sql_mode` and character set that change how text is read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -25,6 +25,7 @@ pub fn tokens(sql: &[u8], mode: SqlMode) -> Result<Vec<Token>, LexError> {
 
 /// Every token, one at a time, for a text of any size. It ends after an error.
 pub fn stream(sql: &[u8], mode: SqlMode) -> impl Iterator<Item = Result<Token, LexError>> {
+    count_lexer_pass();
     let mut lexer = Some(Lexer { sql, mode, at: 0, conditional: false, last: None });
     std::iter::from_fn(move || {
         let next = lexer.as_mut()?.advance().transpose();
