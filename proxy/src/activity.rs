@@ -8,7 +8,6 @@ use atone_protocol::{
     },
 };
 use atone_undo_log::{
-    carrier,
     redact::redact,
     token::{LexError, Token},
 };
@@ -19,6 +18,11 @@ use std::{
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
+
+/// A statement as operators see it: without its literals and comments.
+pub fn shown_statement(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>) -> String {
+    truncate(redact(sql, tokens, MAX_TEXT))
+}
 
 /// Whether a session runs a statement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -126,22 +130,20 @@ impl Activity {
         self.state().origin.traceparent.clone()
     }
 
-    /// Records a write or a locking read in a global transaction. Without `tokens` it is only counted.
-    pub fn note_statement(
-        &self,
-        xid: Xid,
-        sql: &[u8],
-        tokens: Option<impl Iterator<Item = Result<Token, LexError>>>,
-    ) {
-        carrier::traceparent(sql).into_iter().for_each(|value| self.note_trace(value));
-        let has_room = self.state().origin.statements.len() < MAX_STATEMENTS;
-        let text = tokens.filter(|_| has_room).map(|tokens| truncate(redact(sql, tokens, MAX_TEXT)));
+    /// Records a write or a locking read in a global transaction, as [`shown_statement`] gives it. Without a text it is only
+    /// counted.
+    pub fn note_statement(&self, xid: Xid, shown: Option<&str>) {
         let mut state = self.state();
         state.xid = Some(xid);
         state.started.get_or_insert_with(Instant::now);
         state.origin.statement_count += 1;
-        let new = text.filter(|text| !state.origin.statements.contains(text));
-        state.origin.statements.extend(new);
+        let statements = &mut state.origin.statements;
+        if let Some(shown) = shown
+            && statements.len() < MAX_STATEMENTS
+            && !statements.iter().any(|known| known == shown)
+        {
+            statements.push(shown.to_owned());
+        }
     }
 
     /// Describes the session as the one that began a transaction.

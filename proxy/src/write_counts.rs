@@ -7,12 +7,16 @@ use atone_protocol::{
 use atone_undo_log::shape::Shape;
 use dashmap::DashMap;
 use std::{
+    collections::BTreeSet,
     hash::{BuildHasher, RandomState},
-    time::Instant,
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
 };
 
 /// With this many entries, further statements are counted only by table and account.
 const MAX_STATEMENTS: usize = MAX_ENTRIES * 3 / 4;
+/// How long the database's record of the enlisted tables is taken for current.
+const ENLISTED_TTL: Duration = Duration::from_secs(1);
 
 /// How a statement has arrived, or ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,11 +32,17 @@ pub struct WriteCounts {
     /// Each with the time of its last statement.
     entries: DashMap<u64, (CoverageEntry, Instant)>,
     hasher: RandomState,
+    /// The enlisted tables as the database has last listed them, and when.
+    enlisted: Mutex<Option<(BTreeSet<String>, Instant)>>,
 }
 
 impl WriteCounts {
     pub fn count(&self, account: &str, shape: &Shape, how: Counted) {
-        let id = |statement: &str| self.hasher.hash_one((account, &shape.table, statement));
+        // The text's own hash stands for the text, which may be long.
+        let id = |statement: &str| {
+            let text_id = if statement.is_empty() { None } else { Some(shape.id) };
+            self.hasher.hash_one((account, &shape.table, text_id))
+        };
         let fits =
             |statement: &str, limit| self.entries.contains_key(&id(statement)) || self.entries.len() < limit;
         let Some((statement, _)) = [(&*shape.text, MAX_STATEMENTS), ("", MAX_ENTRIES)]
@@ -55,6 +65,18 @@ impl WriteCounts {
         }
     }
 
+    /// The database has listed the enlisted tables, which are given without their schemas.
+    pub fn enlisted_tables_read(&self, tables: BTreeSet<String>) {
+        *self.enlisted.lock().unwrap_or_else(PoisonError::into_inner) = Some((tables, Instant::now()));
+    }
+
+    /// Whether a table was in that list. `None` if there is no recent one.
+    pub fn was_enlisted(&self, table: &str) -> Option<bool> {
+        let enlisted = self.enlisted.lock().unwrap_or_else(PoisonError::into_inner);
+        let (tables, _) = enlisted.as_ref().filter(|(_, read)| read.elapsed() < ENLISTED_TTL)?;
+        Some(tables.contains(table))
+    }
+
     /// All entries, under this resource name.
     pub fn list(&self, resource: &str) -> Vec<CoverageEntry> {
         let entry = |(entry, last): &(CoverageEntry, Instant)| CoverageEntry {
@@ -74,6 +96,7 @@ mod tests {
     fn a_full_list_counts_by_table_and_stays_bounded() {
         let (counts, shape) = (WriteCounts::default(), |table: usize, text: usize| Shape {
             text: format!("statement {text}"),
+            id: text as u32,
             table: format!("t{table}"),
             ..Shape::default()
         });

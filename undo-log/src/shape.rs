@@ -2,9 +2,12 @@
 
 use crate::token::{Kind, LexError, Token};
 
-/// No more tokens are read. The limit is not in bytes, which would depend on the values.
-const MAX_TOKENS: usize = 1_000;
-
+/// The verb, the table and the locking clause are looked for among this many tokens.
+const INSPECTED_TOKENS: usize = 1_000;
+/// The longest text of a shape, after its lists are reduced.
+const MAX_LENGTH: usize = 8 << 10;
+/// The keywords that count as values where a value may stand.
+const VALUE_WORDS: [&str; 4] = ["NULL", "DEFAULT", "TRUE", "FALSE"];
 /// The words that begin a write, unless they follow one of [`BEFORE_CLAUSES`].
 const VERBS: [&str; 7] = ["INSERT", "UPDATE", "DELETE", "REPLACE", "MERGE", "TRUNCATE", "LOAD"];
 const BEFORE_CLAUSES: [&str; 4] = ["FOR", "KEY", "ON", "OR"];
@@ -25,12 +28,16 @@ pub struct Shape {
     pub writes: bool,
     /// It asks for an error instead of a lock wait.
     pub is_nowait: bool,
+    /// A hash of the text.
+    pub id: u32,
 }
 
 impl Shape {
     /// Reads a statement as far as it can be lexed.
     pub fn of(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>) -> Self {
-        let tokens: Vec<Token> = tokens.map_while(Result::ok).take(MAX_TOKENS).collect();
+        let mut stream = tokens.map_while(Result::ok);
+        let tokens: Vec<Token> = stream.by_ref().take(INSPECTED_TOKENS).collect();
+        let text = text_of(sql, tokens.iter().copied().chain(stream));
         let is = |at: usize, words: &[&str]| {
             tokens.get(at).is_some_and(|token| words.iter().any(|word| token.is_word(sql, word)))
         };
@@ -58,42 +65,59 @@ impl Shape {
         });
         let locks = |at| is(at, &["FOR", "LOCK"]) && is(at + 1, &["UPDATE", "SHARE", "NO", "KEY", "IN"]);
         Self {
-            text: text_of(sql, &tokens),
+            id: crc32fast::hash(text.as_bytes()),
+            text,
             table: table.unwrap_or_default(),
             writes: verb.is_some() || is(0, &MAY_WRITE) || (0..tokens.len()).any(locks),
             is_nowait: tokens.iter().any(|token| token.is_word(sql, "NOWAIT")),
         }
     }
-
-    /// A hash of the text.
-    pub fn id(&self) -> u32 {
-        crc32fast::hash(self.text.as_bytes())
-    }
 }
 
-fn text_of(sql: &[u8], tokens: &[Token]) -> String {
-    let (mut text, mut end) = (Vec::with_capacity(sql.len().min(256)), 0);
-    for (at, token) in tokens.iter().enumerate() {
-        let is_value = |token: &Token| matches!(token.kind, Kind::String | Kind::Number | Kind::Param);
-        let is_sign = token.is_punct(sql, b'-')
-            && tokens.get(at + 1).is_some_and(is_value)
-            && text.last().is_some_and(|last| b"(,=<>+-".contains(last));
+/// The statement with `?` for each value, and with each list reduced to its first element.
+fn text_of(sql: &[u8], tokens: impl Iterator<Item = Token>) -> String {
+    let is_literal = |token: &Token| matches!(token.kind, Kind::String | Kind::Number | Kind::Param);
+    let mut tokens = tokens.peekable();
+    let mut text = Vec::with_capacity(sql.len().min(256));
+    // Where each open parenthesis is in `text`.
+    let mut open = Vec::new();
+    let mut end = 0;
+    while let Some(token) = tokens.next().filter(|_| text.len() < MAX_LENGTH) {
+        let follows = |signs: &[u8]| text.last().is_some_and(|last| signs.contains(last));
+        let is_sign =
+            token.is_punct(sql, b'-') && tokens.peek().is_some_and(is_literal) && follows(b"(,=<>+-");
+        let is_value =
+            is_literal(&token) || follows(b"(,=") && VALUE_WORDS.iter().any(|word| token.is_word(sql, word));
         if token.start > end && !text.is_empty() && !text.ends_with(b" ") {
             text.push(b' ');
         }
         end = token.end;
-        match token {
-            _ if is_sign => {}
-            _ if is_value(token) => text.push(b'?'),
-            _ => text.extend(token.text(sql)),
+
+        if is_value {
+            text.push(b'?');
+            let start = text.len() - 1;
+            drop_if_repeated(&mut text, start);
+        } else if !is_sign {
+            text.extend(token.text(sql));
         }
-        for (list, first) in [(&b"?, ?"[..], 1), (b"?,?", 1), (b"(?), (?)", 3), (b"(?),(?)", 3)] {
-            if text.ends_with(list) {
-                text.truncate(text.len() - list.len() + first);
-            }
+        if token.is_punct(sql, b'(') {
+            open.push(text.len() - 1);
+        } else if token.is_punct(sql, b')')
+            && let Some(start) = open.pop()
+        {
+            drop_if_repeated(&mut text, start);
         }
     }
     String::from_utf8_lossy(text.trim_ascii_end()).trim_end_matches([';', ' ']).to_owned()
+}
+
+/// Removes the list element from `start` on, with its comma, if the element before it is the same.
+fn drop_if_repeated(text: &mut Vec<u8>, start: usize) {
+    let (before, element) = text.split_at(start);
+    let Some(before) = before.strip_suffix(b" ").unwrap_or(before).strip_suffix(b",") else { return };
+    if before.ends_with(element) {
+        text.truncate(before.len());
+    }
 }
 
 #[cfg(test)]
@@ -116,6 +140,20 @@ mod tests {
         let sql = b"DELETE FROM s.\"T\" WHERE id = $1";
         let shape = Shape::of(sql, postgres::stream(sql, true));
         assert_eq!((&*shape.text, &*shape.table), ("DELETE FROM s.\"T\" WHERE id = ?", "t"));
+    }
+
+    #[test]
+    fn a_bulk_insert_has_one_shape_for_any_number_of_rows() {
+        for row in ["(1, NULL)", "(1, NOW(), DEFAULT, 'a')", "(-1, CAST('a' AS JSON), TRUE)"] {
+            let insert = |rows: usize| {
+                of(&format!(
+                    "INSERT INTO t VALUES {} ON DUPLICATE KEY UPDATE a = 1",
+                    vec![row; rows].join(", ")
+                ))
+            };
+            assert!([2, 20, 2_000].into_iter().all(|rows| insert(rows) == insert(1)), "{row}");
+        }
+        assert_eq!(of("INSERT INTO t VALUES (1, NULL), (NULL, 2)").text, "INSERT INTO t VALUES (?)");
     }
 
     #[test]

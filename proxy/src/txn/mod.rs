@@ -15,6 +15,7 @@ mod phase_one;
 mod retry;
 pub mod tag;
 mod undo_record;
+mod untagged;
 mod write_log;
 pub mod xa;
 
@@ -23,4 +24,4 @@ pub use branch::{AfterImages, BRANCH_BYTES, Branch, Change, PostgresBranch, size
 pub use error::{ClientError, ErrorKind};
 pub use phase_one::{CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, ServerError, UndoRows};
 pub use retry::Retry;
-pub use write_log::{Sql, WriteLog};
+pub use write_log::{HasShape, WriteLog};

@@ -4,7 +4,7 @@
 //! An error may cost the local transaction its earlier writes too, so they are reported with it. If they survive, their
 //! commit withdraws them again.
 
-use super::{ClientError, ErrorKind, counter_updates::COUNTER_MARK};
+use super::{ClientError, ErrorKind, counter_updates::COUNTER_MARK, untagged::count_untagged};
 use crate::{activity::Activity, net::WriteHook, resource::Resource, tasks, write_counts::Counted};
 use atone_protocol::{
     BranchId, LockKey, Xid,
@@ -12,12 +12,7 @@ use atone_protocol::{
     enlistment::enlisted_name,
     failed_writes::{Cause, FailedWrite, MAX_WRITES, WriteId, WritesCommitted, WritesFailed},
 };
-use atone_undo_log::{
-    mysql::{self, sql::SqlMode},
-    postgres,
-    shape::Shape,
-};
-use bytes::Bytes;
+use atone_undo_log::shape::Shape;
 use futures_util::future::BoxFuture;
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -28,19 +23,14 @@ use tokio::sync::oneshot;
 /// How long the error of a failed branch waits for the coordinator, so that a repetition does not overtake the report.
 const REPORT_WAIT: Duration = Duration::from_secs(1);
 
-/// A statement's text, with what its dialect needs to lex it.
-pub enum Sql {
-    MySql(Bytes, SqlMode),
-    /// With `standard_conforming_strings`.
-    Postgres(Bytes, bool),
+/// A client's statement, as far as the log needs it. Each protocol's plan keeps its shape, so that it is worked out once.
+pub trait HasShape: Send + Sync {
+    fn shape(&self) -> &Arc<Shape>;
 }
 
-impl Sql {
-    fn shape(&self) -> Shape {
-        match self {
-            Self::MySql(text, mode) => Shape::of(text, mysql::sql::stream(text, *mode)),
-            Self::Postgres(text, standard) => Shape::of(text, postgres::stream(text, *standard)),
-        }
+impl HasShape for Arc<Shape> {
+    fn shape(&self) -> &Arc<Shape> {
+        self
     }
 }
 
@@ -54,21 +44,21 @@ pub struct WriteLog {
 #[derive(Default)]
 struct State {
     xid: Option<Xid>,
-    /// The client's current statement. Most are never lexed here.
-    running: Option<Sql>,
-    /// Its id and text, if it has begun to write.
-    writing: Option<(WriteId, String)>,
+    /// The client's current statement.
+    running: Option<Arc<dyn HasShape>>,
+    /// Its shape, if it has begun to write in a global transaction.
+    writing: Option<Arc<Shape>>,
     /// What the coordinator must know before the client gets its error.
     unreported: Option<WritesFailed>,
     /// The distinct writes and locking reads of the local transaction.
-    writes: Vec<(WriteId, String)>,
+    writes: Vec<Arc<Shape>>,
     /// The local transaction was rolled back. The proxy may still run its current statement again.
     is_rolled_back: bool,
 }
 
 impl State {
     fn add_running(&mut self) {
-        let is_new = |write: &&(WriteId, String)| self.writes.iter().all(|(known, _)| *known != write.0);
+        let is_new = |write: &&Arc<Shape>| self.writes.iter().all(|known| known.id != write.id);
         let new = self.writing.as_ref().filter(is_new).filter(|_| self.writes.len() < MAX_WRITES);
         self.writes.extend(new.cloned());
     }
@@ -114,12 +104,14 @@ impl WriteLog {
     }
 
     /// A statement has arrived, with this xid in its tag or its session.
-    pub fn statement_begun(&self, xid: Option<Xid>, sql: Sql) {
+    pub fn statement_begun(&self, xid: Option<Xid>, statement: Arc<dyn HasShape>) {
         let mut state = self.state();
         if std::mem::take(&mut state.is_rolled_back) || state.xid != xid {
             state.writes.clear();
         }
-        (state.xid, state.running, state.writing) = (xid, Some(sql), None);
+        state.xid = xid;
+        state.running = Some(statement);
+        state.writing = None;
     }
 
     /// The client has its reply, so the text is no longer needed.
@@ -131,22 +123,19 @@ impl WriteLog {
     /// The statement is about to write or lock rows, in a global transaction or not. Returns false if the branch has
     /// had a statement of the same shape.
     pub fn writes(&self, is_global: bool) -> bool {
-        let (mut state, backend) = (self.state(), &self.resource.backend);
-        let Some(shape) = state.running.as_ref().filter(|_| state.writing.is_none()).map(Sql::shape) else {
-            return true;
-        };
+        let mut state = self.state();
+        let Some(running) = state.running.as_ref().filter(|_| state.writing.is_none()) else { return true };
+        let shape = running.shape().clone();
         if !shape.table.is_empty() {
-            let is_enlisted = if is_global { None } else { self.resource.enlistment.has(&shape.table) };
-            backend.metrics().untagged_writes.inc_by((is_enlisted == Some(true)).into());
-            if is_enlisted != Some(false) {
-                let how = if is_global { Counted::Tagged } else { Counted::Untagged };
-                backend.write_counts().count(&self.activity.account(), &shape, how);
+            if is_global {
+                self.resource.backend.write_counts().count(&self.activity.account(), &shape, Counted::Tagged);
+            } else {
+                count_untagged(&self.resource, &self.activity, &shape);
             }
         }
-        let id = shape.id();
-        let is_new = state.writes.iter().all(|(known, _)| *known != id);
+        let is_new = state.writes.iter().all(|known| known.id != shape.id);
         if is_global {
-            state.writing = Some((id, shape.text));
+            state.writing = Some(shape);
             state.add_running();
         }
         is_new
@@ -155,9 +144,9 @@ impl WriteLog {
     /// The local transaction has committed, as this branch if it has one.
     pub fn committed(&self, branch: Option<BranchId>) {
         let mut state = self.state();
-        let mut writes = Vec::from_iter(std::mem::take(&mut state.writes).into_iter().map(|(id, _)| id));
+        let mut writes = Vec::<WriteId>::from_iter(state.writes.drain(..).map(|write| write.id));
         if std::mem::take(&mut state.is_rolled_back) {
-            writes.retain(|id| state.writing.as_ref().is_some_and(|(running, _)| running == id));
+            writes.retain(|id| state.writing.as_ref().is_some_and(|running| running.id == *id));
         }
         if let Some(xid) = state.xid.filter(|_| !writes.is_empty()) {
             let resource = self.resource.backend.name().to_owned();
@@ -180,11 +169,10 @@ impl WriteLog {
     pub fn failed(&self, error: &ClientError) {
         let (Some(cause), mut state) = (cause_of(error.kind()), self.state()) else { return };
         // A read is refused as unsupported if it may write.
-        let counts = |shape: &Shape| shape.writes || error.kind() == ErrorKind::Unsupported;
-        let shape = state.running.as_ref().map(Sql::shape).filter(counts);
+        let counts = |shape: &Arc<Shape>| shape.writes || error.kind() == ErrorKind::Unsupported;
+        let shape = state.running.as_ref().map(|running| running.shape().clone()).filter(counts);
         if let Some(shape) = &shape {
-            let failed = shape.id();
-            state.writes.retain(|(id, _)| *id != failed);
+            state.writes.retain(|write| write.id != shape.id);
             if cause == Cause::Refused {
                 self.resource.backend.metrics().refused_statements.inc();
                 self.resource.backend.write_counts().count(&self.activity.account(), shape, Counted::Refused);
@@ -194,7 +182,7 @@ impl WriteLog {
         let Some(xid) = state.xid.filter(|xid| xid.is_strict() && !is_exempt) else { return };
         let own = shape.map(|shape| FailedWrite {
             key: error.key().filter(|key| is_own_row(key, &shape)).cloned(),
-            ..self.failed_write(&(shape.id(), shape.text), cause)
+            ..self.failed_write(&shape, cause)
         });
         let earlier = state.writes.iter().map(|write| self.failed_write(write, cause));
         let writes = Vec::from_iter(own.into_iter().chain(earlier));
@@ -228,9 +216,9 @@ impl WriteLog {
         }
     }
 
-    fn failed_write(&self, (id, text): &(WriteId, String), cause: Cause) -> FailedWrite {
+    fn failed_write(&self, shape: &Shape, cause: Cause) -> FailedWrite {
         let resource = self.resource.backend.name().to_owned();
-        FailedWrite { resource, id: *id, statement: truncate(text.clone()), key: None, cause }
+        FailedWrite { resource, id: shape.id, statement: truncate(shape.text.clone()), key: None, cause }
     }
 }
 

@@ -24,7 +24,7 @@ use crate::{
         transaction::Reading,
         write::run_write,
     },
-    txn::{ClientError, Sql, xa::PreparedWait},
+    txn::{ClientError, xa::PreparedWait},
     wire::{
         mysql::{command, scan::Effect},
         text::mentions_atone,
@@ -63,7 +63,8 @@ impl Session {
         let statement = &self.statement_of(command);
         let (command, tagged) =
             (&statement.command, self.tags.xid.as_ref().ok().and_then(|tag| Some(tag.as_ref()?.xid)));
-        let sql = Sql::MySql(statement.text.clone(), self.link.settings.mode());
+        let tokens = atone_undo_log::mysql::sql::stream(&statement.text, self.link.settings.mode());
+        let sql = Arc::new(Arc::new(atone_undo_log::shape::Shape::of(&statement.text, tokens)));
         self.tx.binding.write_log.statement_begun(self.tx.binding.joined().or(tagged), sql);
         if command.runs_sql() {
             self.tx.used.statement_begins(&statement.text, self.link.state.in_transaction());

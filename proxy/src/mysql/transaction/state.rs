@@ -234,7 +234,11 @@ impl Transaction {
     pub fn show_statement(&self, text: &[u8], mode: SqlMode) {
         if let Some(xid) = self.binding.xid() {
             let is_new = self.binding.write_log.writes(true);
-            self.binding.activity().note_statement(xid, text, is_new.then(|| stream(text, mode)));
+            let shown = is_new.then(|| crate::activity::shown_statement(text, stream(text, mode)));
+            if let Some(trace) = atone_undo_log::carrier::traceparent(text) {
+                self.binding.activity().note_trace(trace);
+            }
+            self.binding.activity().note_statement(xid, shown.as_deref());
         }
     }
 }

@@ -22,13 +22,13 @@ use crate::{
         reservations::Reservations,
     },
     net::Packets,
-    txn::{Binding, ClientError, Sql},
+    txn::{Binding, ClientError},
 };
 use atone_protocol::Xid;
-use bytes::Bytes;
 pub use counters::{BASELINE, COUNTS, Counters, Counts, PROOF, UncapturedChange, disproved, says_uncounted};
 pub use marks::{MARK, MARK_BASELINE, Marks, mark_class};
 pub use name_cache::NameCache;
+use std::sync::Arc;
 use std::time::Duration;
 pub use targets::{Prediction, Target, Targets, may_be_plain};
 pub use unchecked::UncheckedWrites;
@@ -80,7 +80,8 @@ impl Transaction {
 
     /// A statement has arrived, perhaps with a tag.
     pub fn statement_begun(&self, link: &Link, text: &[u8], tagged: Option<Xid>) {
-        let sql = Sql::Postgres(Bytes::copy_from_slice(text), link.settings.standard_strings());
+        let tokens = atone_undo_log::postgres::stream(text, link.settings.standard_strings());
+        let sql = Arc::new(Arc::new(atone_undo_log::shape::Shape::of(text, tokens)));
         self.binding.write_log.statement_begun(self.binding.joined().or(tagged), sql);
     }
 
@@ -89,7 +90,11 @@ impl Transaction {
         let is_new = self.binding.write_log.writes(self.binding.is_bound());
         if let Some(xid) = self.binding.xid() {
             let tokens = atone_undo_log::postgres::stream(text.as_bytes(), link.settings.standard_strings());
-            self.binding.activity().note_statement(xid, text.as_bytes(), is_new.then_some(tokens));
+            let shown = is_new.then(|| crate::activity::shown_statement(text.as_bytes(), tokens));
+            if let Some(trace) = atone_undo_log::carrier::traceparent(text.as_bytes()) {
+                self.binding.activity().note_trace(trace);
+            }
+            self.binding.activity().note_statement(xid, shown.as_deref());
         }
     }
 
