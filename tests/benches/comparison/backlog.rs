@@ -1,8 +1,8 @@
 //! How fast a backlog of messages is delivered, by its size and its number of keys.
 
-use crate::lab::{Server, median, number, run};
 use crate::modes::{CLIENTS, Target};
 use crate::options::Options;
+use atone_tests::bench::lab::{Server, median, number, run};
 use atone_tests::servers::database::{Durability, SERVICE};
 use atone_tests::servers::{Kind, Proxy, atone::Section};
 use atone_tests::{Failure, Result, session::Session};

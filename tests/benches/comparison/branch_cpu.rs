@@ -1,8 +1,8 @@
 //! The CPU time of the database and the proxy for one UPDATE by key.
 
-use crate::lab::{self, ACCOUNTS, Server, cpu_seconds, median, run};
 use crate::options::Options;
 use atone_tests::Result;
+use atone_tests::bench::lab::{self, ACCOUNTS, Server, cpu_seconds, median, run};
 use atone_tests::servers::{Kind, Proxy, database::Durability};
 use atone_tests::session::Session;
 use futures_util::future::{try_join, try_join_all};

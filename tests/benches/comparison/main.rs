@@ -5,13 +5,11 @@
 mod backlog;
 mod branch_cpu;
 mod java;
-mod lab;
 mod links;
 mod modes;
 mod options;
 mod rollback;
 mod seata;
-mod tpcc;
 
 use atone_tests::servers::{Kind, binaries::binaries, network, temp_dir};
 use atone_tests::{Failure, Result, install};

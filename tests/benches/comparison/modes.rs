@@ -1,7 +1,7 @@
 //! The latency and throughput of messages, and the throughput of sagas. Their target answers at once, over HTTP.
 
-use crate::lab::{Server, median, run};
 use crate::options::Options;
+use atone_tests::bench::lab::{Server, median, run};
 use atone_tests::servers::atone::Section;
 use atone_tests::servers::{Coordinator, Proxy, database::Durability};
 use atone_tests::session::Session;

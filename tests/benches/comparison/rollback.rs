@@ -1,7 +1,7 @@
 //! The time to write and roll back many rows, against the same UPDATE sent directly.
 
-use crate::lab::{self, Server, median, number, run};
 use crate::options::Options;
+use atone_tests::bench::lab::{self, Server, median, number, run};
 use atone_tests::servers::{Proxy, database::Durability};
 use atone_tests::session::Session;
 use atone_tests::{Failure, Result};

@@ -1,9 +1,9 @@
 //! Transactions over two servers, with the same JDBC statements in each mode. The modes take turns in every round.
 
 use crate::java::{Generator, Java, SeataServer};
-use crate::lab::{ACCOUNTS, Server, cpu_seconds, median, number, run};
 use crate::options::{Cell, Options, Workload};
-use crate::tpcc::{self, Books};
+use atone_tests::bench::lab::{ACCOUNTS, Server, cpu_seconds, median, number, run};
+use atone_tests::bench::tpcc::{self, Books, History};
 use atone_tests::servers::database::{APP, Durability};
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy, atone::Section, ports};
 use atone_tests::{Context, Failure, Result};
@@ -35,7 +35,7 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
     for cell in &options.cells {
         if !servers.iter().any(|server| server.database.kind() == cell.kind) {
             let mut pair = [start_server(cell.kind).await?, start_server(cell.kind).await?];
-            tpcc::load(&mut pair).await?;
+            tpcc::load(&mut pair, History::WithKey).await?;
             servers.extend(pair);
         }
     }

@@ -346,6 +346,16 @@ impl Proxy {
         Ok(Self(service, listeners))
     }
 
+    /// Starts a proxy with an embedded coordinator by this program, which gets the arguments of `atone-proxy`. It may be a
+    /// script that runs the proxy under a tool.
+    pub fn launch_by(program: PathBuf, databases: &[Section], more: &str) -> Result<Self> {
+        let listeners = Listeners::new(databases);
+        let service = Service::start("atone-proxy", Profile::Release, program, &|dir| {
+            toml(dir, None, databases, &listeners) + "\n" + more
+        })?;
+        Ok(Self(service, listeners))
+    }
+
     /// Restarts it with a short default lock wait, for tests that expect timeouts. A session that must not time out sets its own.
     pub fn shorten_lock_wait(&mut self) -> Result<()> {
         let text = std::fs::read_to_string(self.config()).or_fail("the configuration")?;

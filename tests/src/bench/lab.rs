@@ -1,11 +1,11 @@
-//! The servers, tables and measuring tools that all parts share.
+//! The servers, tables and measuring tools of the benches.
 
-use atone_tests::servers::atone::Section;
-use atone_tests::servers::binaries::Profile;
-use atone_tests::servers::database::{Durability, SERVICE};
-use atone_tests::servers::{Database, Kind, Proxy};
-use atone_tests::session::{Rows, Session};
-use atone_tests::{Context, Result};
+use crate::servers::atone::Section;
+use crate::servers::binaries::Profile;
+use crate::servers::database::{Durability, SERVICE};
+use crate::servers::{Database, Kind, Proxy};
+use crate::session::{Rows, Session};
+use crate::{Context, Result};
 use std::time::{Duration, Instant};
 
 /// The rows of `account`. `Bench.java` has the same number.
@@ -21,10 +21,12 @@ pub struct Server {
     pub admin: Session,
     /// The application's session, past the proxy.
     pub direct: Session,
+    /// The server's process.
     pub database: Database,
 }
 
 impl Server {
+    /// Starts a new server, and creates the schema.
     pub async fn start(kind: Kind, durability: Durability) -> Result<Self> {
         // No path uses TLS. The proxy would use it towards a server that offers it.
         let (options, home, owner): (&[&str], _, _) = match kind {
@@ -64,6 +66,11 @@ impl Server {
         Ok(())
     }
 
+    /// Its section in the proxy's configuration.
+    pub fn section(&self) -> Section {
+        Section::new(&self.name(), &self.database.url(), "")
+    }
+
     /// Its name in the proxy's configuration.
     pub fn name(&self) -> String {
         format!("db{}", self.database.port())
@@ -72,10 +79,10 @@ impl Server {
 
 /// Starts a proxy with an embedded coordinator.
 pub fn proxy<'a>(profile: Profile, servers: impl IntoIterator<Item = &'a Server>) -> Result<Proxy> {
-    let section = |server: &Server| Section::new(&server.name(), &server.database.url(), "");
-    Proxy::launch(profile, None, &servers.into_iter().map(section).collect::<Vec<_>>(), "")
+    Proxy::launch(profile, None, &servers.into_iter().map(Server::section).collect::<Vec<_>>(), "")
 }
 
+/// Runs a statement. A failure quotes its beginning.
 pub async fn run(session: &mut Session, sql: &str) -> Result<Rows> {
     session.query(sql).await.map_err(|(_, message)| message).or_fail(&sql[..sql.len().min(60)])
 }

@@ -1,14 +1,17 @@
 //! The tables and consistency conditions of TPC-C, scaled down. The first server has the orders, and the second the stock.
-//! `Tpcc.java` has the transactions, and the same sizes.
+//! Each bench has its own transactions. `Tpcc.java` repeats the sizes.
 
-use crate::lab::{Server, number, run};
-use atone_tests::Result;
+use super::lab::{Server, number, run};
+use crate::Result;
 
-const WAREHOUSES: u32 = 2;
-const DISTRICTS: u32 = 10;
-/// In each district. Each has one order at first, of which 70% are delivered.
-const CUSTOMERS: u32 = 100;
-const ITEMS: u32 = 2000;
+/// The number of warehouses.
+pub const WAREHOUSES: u32 = 2;
+/// The districts of each warehouse.
+pub const DISTRICTS: u32 = 10;
+/// The customers of each district. Each has one order at first, of which 70% are delivered.
+pub const CUSTOMERS: u32 = 100;
+/// The number of items.
+pub const ITEMS: u32 = 2000;
 const SYLLABLES: [&str; 10] =
     ["BAR", "OUGHT", "ABLE", "PRI", "PRES", "ESE", "ANTI", "CALLY", "ATION", "EING"];
 const PLACE: &str = "'first street name', 'second street', 'name of a city', 'XY', '123411111'";
@@ -75,8 +78,22 @@ fn text(length: u32) -> String {
     format!("'{}'", "x".repeat(length as usize))
 }
 
-/// Creates and fills the tables, as in clauses 1.3 and 4.3. The history gets a key, which Seata needs.
-pub async fn load(pair: &mut [Server]) -> Result<()> {
+/// The last name with this number, from 0 to a third of [`CUSTOMERS`].
+pub fn last_name(number: u32) -> String {
+    [100, 10, 1].map(|digit| SYLLABLES[(number / digit % 10) as usize]).concat()
+}
+
+/// The form of the table `history`.
+#[derive(Clone, Copy)]
+pub enum History {
+    /// It has no key, as in the specification.
+    WithoutKey,
+    /// It has a generated primary key, which Seata needs.
+    WithKey,
+}
+
+/// Creates and fills the tables, as in clauses 1.3 and 4.3.
+pub async fn load(pair: &mut [Server], history: History) -> Result<()> {
     let districts = || (1..=WAREHOUSES).flat_map(|w| (1..=DISTRICTS).map(move |d| (w, d)));
     let customers = || districts().flat_map(|(w, d)| (1..=CUSTOMERS).map(move |c| (w, d, c)));
     let (is_delivered, lines) = (|order: u32| order * 10 <= CUSTOMERS * 7, |order: u32| 5 + order % 11);
@@ -106,7 +123,7 @@ pub async fn load(pair: &mut [Server]) -> Result<()> {
         address('c')
     );
     let rows = customers().map(|(w, d, c)| {
-        let last = [100, 10, 1].map(|digit| SYLLABLES[(c % (CUSTOMERS / 3) / digit % 10) as usize]).concat();
+        let last = last_name(c % (CUSTOMERS / 3));
         let (credit, phone, data) = (if c % 10 == 0 { "BC" } else { "GC" }, text(16), text(300 + c * 37 % 200));
         format!("{w}, {d}, {c}, 'first {c}', 'OE', '{last}', {PLACE}, {phone}, {TIME}, '{credit}', 50000, 0.25, -10, 10, 1, 0, {data}")
     });
@@ -114,14 +131,19 @@ pub async fn load(pair: &mut [Server]) -> Result<()> {
     run(&mut server.direct, "CREATE INDEX by_name ON tpcc_customer (c_w_id, c_d_id, c_last, c_first)")
         .await?;
 
-    let columns = "h_id SERIAL PRIMARY KEY, h_c_w_id INT, h_c_d_id INT, h_c_id INT, h_w_id INT, h_d_id INT, h_date TIMESTAMP, \
-        h_amount DECIMAL(6,2), h_data VARCHAR(24)";
-    let columns = match server.database.kind().is_postgres() {
-        true => columns.to_owned(),
-        false => columns.replace("SERIAL", "INT AUTO_INCREMENT"),
+    let (key_column, key_value) = match history {
+        History::WithoutKey => ("", ""),
+        History::WithKey if server.database.kind().is_postgres() => {
+            ("h_id SERIAL PRIMARY KEY, ", "DEFAULT, ")
+        }
+        History::WithKey => ("h_id INT AUTO_INCREMENT PRIMARY KEY, ", "DEFAULT, "),
     };
+    let columns = format!(
+        "{key_column}h_c_w_id INT, h_c_d_id INT, h_c_id INT, h_w_id INT, h_d_id INT, h_date TIMESTAMP, \
+         h_amount DECIMAL(6,2), h_data VARCHAR(24)"
+    );
     let rows =
-        customers().map(|(w, d, c)| format!("DEFAULT, {w}, {d}, {c}, {w}, {d}, {TIME}, 10, {}", text(18)));
+        customers().map(|(w, d, c)| format!("{key_value}{w}, {d}, {c}, {w}, {d}, {TIME}, 10, {}", text(18)));
     create(server, "history", &columns, rows).await?;
 
     let columns = "o_w_id INT, o_d_id INT, o_id INT, o_c_id INT, o_entry_d TIMESTAMP, o_carrier_id INT, o_ol_cnt INT, \
@@ -180,6 +202,7 @@ pub struct Books {
 }
 
 impl Books {
+    /// Reads the books from both servers.
     pub async fn read(pair: &mut [Server]) -> Result<Self> {
         let mut broken = Vec::new();
         for (_, rows) in CONDITIONS {
