@@ -51,8 +51,7 @@ async fn transact(client: &Client, n: u64) -> Result<(), Box<dyn Error + Send + 
     let (xid, branch) = (Xid::new(now, rand::random()), BranchId::new(rand::random()));
     client.begin_pipelined(xid, "endurance", Duration::from_secs(60)).await?;
     let value = n.to_be_bytes().to_vec();
-    let key =
-        LockKey { table: "shop.orders".into(), index: "PRIMARY".into(), key: value, shown: n.to_string() };
+    let key = LockKey::new("shop.orders", "PRIMARY", &value, &n.to_string());
     let (resource, lineage) = ("orders".into(), Lineage::new(7));
     let (keys, shared) = (vec![key], Vec::new());
     client

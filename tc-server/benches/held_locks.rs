@@ -23,7 +23,7 @@ fn memory(name: &str) -> Result<u64, Box<dyn Error>> {
 
 fn key(n: u64) -> LockKey {
     let value = [&[1, 8, 0, 0][..], &n.to_be_bytes()].concat();
-    LockKey { table: "shop.orders".into(), index: "PRIMARY".into(), key: value, shown: n.to_string() }
+    LockKey::new("shop.orders", "PRIMARY", &value, &n.to_string())
 }
 
 /// Maps `n` to a pseudo-random key.

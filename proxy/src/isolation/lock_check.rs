@@ -332,12 +332,7 @@ mod tests {
     use super::*;
 
     fn request(keys: usize) -> LockRequest {
-        let key = |n: usize| LockKey {
-            table: "s.t".into(),
-            index: "PRIMARY".into(),
-            key: n.to_be_bytes().into(),
-            shown: String::new(),
-        };
+        let key = |n: usize| LockKey::new("s.t", "PRIMARY", &n.to_be_bytes(), "");
         let locks = Locks { exclusive: (0..keys).map(key).collect(), ..Locks::default() };
         let mut request = LockRequest { locks, ..LockRequest::default() };
         request.limit_keys();

@@ -23,7 +23,7 @@ pub struct Locks {
 impl Locks {
     /// The tables of its keys.
     pub fn tables(&self) -> BTreeSet<&str> {
-        self.exclusive.iter().chain(&self.shared).chain(&self.counter).map(|key| key.table.as_str()).collect()
+        self.exclusive.iter().chain(&self.shared).chain(&self.counter).map(|key| key.table()).collect()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -39,7 +39,7 @@ impl Locks {
     pub fn into_keys(mut self, counters: &DeclaredCounters) -> [Vec<LockKey>; 2] {
         for key in std::mem::replace(&mut self.shared, std::mem::take(&mut self.counter)) {
             let stays_shared =
-                key.is_fence() || key.index.starts_with(EXISTENCE) || !counters.covers(&key.table);
+                key.is_fence() || key.index().starts_with(EXISTENCE) || !counters.covers(key.table());
             self.insert(key, stays_shared);
         }
         self.shared.retain(|key| !self.exclusive.contains(key));
@@ -121,13 +121,12 @@ impl Locks {
 
 /// The lock key for a key value of this table.
 pub fn lock_key(table: &str, key: &Canonical) -> LockKey {
-    let (mut bytes, shown) = match key.index.ends_with(ANY_VALUE) {
-        true => (Vec::new(), "*".to_owned()),
-        false => (key.bytes.clone(), key.shown.clone()),
-    };
-    if bytes.len() > KEY_LIMIT {
-        use sha2::Digest;
-        bytes = sha2::Sha256::digest(&bytes).to_vec();
+    if key.index.ends_with(ANY_VALUE) {
+        return LockKey::new(table, &key.index, &[], "*");
     }
-    LockKey { table: table.to_owned(), index: key.index.clone(), key: bytes, shown }
+    if key.bytes.len() > KEY_LIMIT {
+        use sha2::Digest;
+        return LockKey::new(table, &key.index, &sha2::Sha256::digest(&key.bytes), &key.shown);
+    }
+    LockKey::new(table, &key.index, &key.bytes, &key.shown)
 }

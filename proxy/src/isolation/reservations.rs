@@ -180,7 +180,7 @@ impl Reservations {
 
     /// Whether one of these keys is in a table with declared counters.
     pub fn may_be_counter(&self, locks: &Locks) -> bool {
-        locks.exclusive.iter().any(|key| self.counters.covers(&key.table))
+        locks.exclusive.iter().any(|key| self.counters.covers(key.table()))
     }
 
     /// Whether the local transaction has reserved this key for a counter update.

@@ -42,7 +42,7 @@ mod tests {
 
     fn key(shown: usize) -> LockKey {
         let key = shown.to_string().into_bytes();
-        LockKey { table: "s.t".into(), index: "PRIMARY".into(), key, shown: shown.to_string() }
+        LockKey::new("s.t", "PRIMARY", &key, &shown.to_string())
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub struct Missed;
 
 /// The keys do not show their values, because a routine's caller may have no right to read those.
 fn locks(keys: BTreeSet<LockKey>) -> Locks {
-    let keys = keys.into_iter().map(|key| LockKey { shown: "hidden row".into(), ..key });
+    let keys = keys.into_iter().map(|key| LockKey::new(key.table(), key.index(), key.value(), "hidden row"));
     Locks { shared: keys.take(MAX_KEYS).collect(), ..Locks::default() }
 }
 

@@ -59,11 +59,9 @@ impl Locks {
     /// Adds a key of the branch's own to each table with counter locks. The coordinator, and so a `read_committed` read,
     /// knows a table's writers by their exclusive keys.
     pub(super) fn mark_counter_tables(&mut self, branch: BranchId) {
-        self.exclusive.extend(self.counter.iter().map(|key| LockKey {
-            table: key.table.clone(),
-            index: COUNTER_MARK.into(),
-            key: branch.as_u64().to_be_bytes().into(),
-            shown: format!("branch {branch}"),
-        }));
+        let value = branch.as_u64().to_be_bytes();
+        let mark =
+            |key: &LockKey| LockKey::new(key.table(), COUNTER_MARK, &value, &format!("branch {branch}"));
+        self.exclusive.extend(self.counter.iter().map(mark));
     }
 }

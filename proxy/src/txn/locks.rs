@@ -166,7 +166,7 @@ mod tests {
         let after: Option<AfterImages> = after.map(|rows| rows.into_iter().map(image).collect());
         let Locks { exclusive, shared, .. } = Locks::of(&branch, after.as_ref());
         let names = |keys: BTreeSet<LockKey>| {
-            keys.into_iter().map(|key| format!("{}.{}.{}", key.table, key.index, key.shown)).collect()
+            keys.into_iter().map(|key| format!("{}.{}.{}", key.table(), key.index(), key.shown())).collect()
         };
         (names(exclusive), names(shared))
     }

@@ -91,7 +91,7 @@ fn cause_of(kind: ErrorKind) -> Option<Cause> {
 
 /// Whether a repetition of the write will lock this key, unless it writes other rows.
 fn is_own_row(key: &LockKey, shape: &Shape) -> bool {
-    !key.is_fence() && key.index != COUNTER_MARK && enlisted_name(&key.table) == shape.table
+    !key.is_fence() && key.index() != COUNTER_MARK && enlisted_name(key.table()) == shape.table
 }
 
 impl WriteLog {

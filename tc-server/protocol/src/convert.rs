@@ -44,13 +44,18 @@ fn number(lineage: Option<Lineage>) -> u64 {
 
 impl From<LockKey> for wire::LockKey {
     fn from(k: LockKey) -> Self {
-        Self { table: k.table, index: k.index, key: k.key, shown: k.shown }
+        Self {
+            table: k.table().into(),
+            index: k.index().into(),
+            key: k.value().into(),
+            shown: k.shown().into(),
+        }
     }
 }
 
 impl From<wire::LockKey> for LockKey {
     fn from(k: wire::LockKey) -> Self {
-        Self { table: k.table, index: k.index, key: k.key, shown: k.shown }
+        Self::new(&k.table, &k.index, &k.key, &k.shown)
     }
 }
 

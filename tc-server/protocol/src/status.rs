@@ -55,7 +55,7 @@ pub enum Refusal {
     },
     /// Another transaction holds a key. No lock was taken. The text omits the end of its xid, which would let the
     /// reader decide it.
-    #[error("{}.{} ({}) is locked by global transaction {} ({holder_status}{}{blocked}){}", key.table, key.index, key.shown, holder.prefix(), if .blocked.is_empty() { "" } else { ": " }, describe_cycle(.deadlock))]
+    #[error("{}.{} ({}) is locked by global transaction {} ({holder_status}{}{blocked}){}", key.table(), key.index(), key.shown(), holder.prefix(), if .blocked.is_empty() { "" } else { ": " }, describe_cycle(.deadlock))]
     Conflict {
         /// The key.
         key: LockKey,

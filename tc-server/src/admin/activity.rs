@@ -131,9 +131,9 @@ pub(super) async fn overview(
     });
     let hot = leader.hot_rows(TOP).into_iter().map(|(lock, contention)| api::HotRow {
         resource: lock.resource,
-        table: lock.key.table,
-        index: lock.key.index,
-        key: lock.key.shown,
+        table: lock.key.table().to_owned(),
+        index: lock.key.index().to_owned(),
+        key: lock.key.shown().to_owned(),
         waits: contention.waits,
         waited_ms: contention.waited_ms,
     });

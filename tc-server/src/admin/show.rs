@@ -152,9 +152,9 @@ pub(super) fn wait(wait: &Wait) -> api::Wait {
     api::Wait {
         waiter: waiter(wait),
         resource: wait.resource.clone(),
-        table: key.map(|key| key.table.clone()),
-        index: key.map(|key| key.index.clone()),
-        key: key.map(|key| key.shown.clone()),
+        table: key.map(|key| key.table().to_owned()),
+        index: key.map(|key| key.index().to_owned()),
+        key: key.map(|key| key.shown().to_owned()),
         blocked_by: wait.blockers.iter().map(actor).collect(),
     }
 }

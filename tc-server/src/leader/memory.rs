@@ -60,7 +60,7 @@ pub(super) struct Memory {
 
 impl LockTable for State {
     fn holders_in(&self, Lock { resource, key }: &Lock) -> Vec<(Xid, TxStatus, Lock)> {
-        if key.table == FENCE {
+        if key.table() == FENCE {
             let first = |(xid, tx): (Xid, &Transaction)| {
                 let branches = tx.branches.values().filter(|branch| branch.resource == *resource);
                 let mut keys = branches.flat_map(|branch| branch.keys.iter().chain(branch.shared.iter()));
@@ -76,8 +76,11 @@ impl LockTable for State {
                 .collect();
         }
         let mut seen = BTreeSet::new();
-        let keys =
-            self.locks().of_table(resource, &key.table).filter(|(key, _)| !key.is_fence()).take(MAX_SEARCHED);
+        let keys = self
+            .locks()
+            .of_table(resource, key.table())
+            .filter(|(key, _)| !key.is_fence())
+            .take(MAX_SEARCHED);
         let firsts = keys
             .flat_map(|(key, hold)| hold.holders().map(move |xid| (xid, key)))
             .filter(|(xid, _)| seen.insert(*xid));

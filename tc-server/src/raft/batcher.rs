@@ -180,7 +180,7 @@ impl Batcher {
                 // A key takes about 32 bytes.
                 Entry::AddBranch { kind, .. } => kind.bytes() / 32,
                 Entry::SeataRegister(_, _, new) => {
-                    new.keys.iter().map(|key| 1 + (key.table.len() + key.key.len()) / 32).sum::<usize>()
+                    new.keys.iter().map(|key| 1 + (key.table().len() + key.value().len()) / 32).sum::<usize>()
                         + new.branch.data.len() / 32
                 }
                 Entry::SeataReport(_, _, SeataReport::Data(data)) => data.len() / 32,

@@ -70,12 +70,7 @@ pub fn lock_keys(text: &str) -> Result<Vec<LockKey>, String> {
             if keys.len() == MAX_KEYS {
                 return Err(format!("the branch exceeds the limit of {MAX_KEYS} locks"));
             }
-            keys.push(LockKey {
-                table: table.clone(),
-                index: "PRIMARY".into(),
-                key: row.into(),
-                shown: label(row),
-            });
+            keys.push(LockKey::new(&table, "PRIMARY", row.as_bytes(), &label(row)));
         }
     }
     Ok(keys)
@@ -108,7 +103,7 @@ mod tests {
     #[test]
     fn a_separator_in_a_value_does_not_hide_later_keys() {
         let keys = lock_keys("Stock:1,a;b,2;line:7_1").unwrap();
-        let shown: Vec<_> = keys.iter().map(|key| format!("{} {}", key.table, key.shown)).collect();
+        let shown: Vec<_> = keys.iter().map(|key| format!("{} {}", key.table(), key.shown())).collect();
         assert_eq!(shown, ["stock 1", "stock a", "stock b", "stock 2", "line 7_1"]);
         assert!(lock_keys("").unwrap().is_empty() && lock_keys(&",".repeat(MAX_KEYS)).is_err());
     }

@@ -147,8 +147,7 @@ mod tests {
     fn lock(state: &mut State, number: u128, table: &str) -> Reply {
         let xid = Xid::new(START, number);
         state.apply(START, Entry::Begin { xid, name: String::new(), timeout_ms: 1_000 });
-        let key =
-            LockKey { table: table.into(), index: "PRIMARY".into(), key: vec![1], shown: String::new() };
+        let key = LockKey::new(table, "PRIMARY", &[1], "");
         let (branch, resource) = (BranchId::new(1), "db".into());
         state.apply(START, Entry::Register { xid, branch, resource, keys: vec![key] }).0
     }

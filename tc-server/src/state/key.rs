@@ -14,10 +14,21 @@ pub(super) struct Space {
     index: String,
 }
 
+impl Space {
+    fn of(key: &LockKey) -> Arc<Self> {
+        Arc::new(Self { table: key.table().to_owned(), index: key.index().to_owned() })
+    }
+
+    fn contains(&self, key: &LockKey) -> bool {
+        let (table, index, _) = key.identity();
+        self.table.as_bytes() == table && self.index.as_bytes() == index
+    }
+}
+
 /// The parts of a key that comparisons use.
 pub(super) trait Identity {
     /// Table, index, value.
-    fn identity(&self) -> (&str, &str, &[u8]);
+    fn identity(&self) -> (&[u8], &[u8], &[u8]);
 }
 
 /// A lock key.
@@ -31,17 +42,21 @@ pub struct Key {
 impl Key {
     fn new(space: Arc<Space>, value: &[u8], shown: &str) -> Self {
         let length = u32::try_from(value.len()).unwrap_or(u32::MAX);
-        let body = [&length.to_le_bytes()[..], &value[..length as usize], shown.as_bytes()].concat();
-        Self { space, body: body.into() }
+        let value_end = 4 + length as usize;
+        let mut body: Arc<[u8]> = std::iter::repeat_n(0, value_end + shown.len()).collect();
+        let buffer = Arc::make_mut(&mut body);
+        buffer[..4].copy_from_slice(&length.to_le_bytes());
+        buffer[4..value_end].copy_from_slice(&value[..length as usize]);
+        buffer[value_end..].copy_from_slice(shown.as_bytes());
+        Self { space, body }
     }
 
     /// Converts keys. Neighbors of one index share its name, so that comparing them skips it.
     pub(super) fn all(keys: Vec<LockKey>) -> impl Iterator<Item = Self> {
         let mut last: Option<Arc<Space>> = None;
-        keys.into_iter().map(move |LockKey { table, index, key, shown }| {
-            let space = Space { table, index };
-            let space = last.take().filter(|last| **last == space).unwrap_or_else(|| Arc::new(space));
-            Self::new(Arc::clone(last.insert(space)), &key, &shown)
+        keys.into_iter().map(move |key| {
+            let space = last.take().filter(|last| last.contains(&key)).unwrap_or_else(|| Space::of(&key));
+            Self::new(Arc::clone(last.insert(space)), key.value(), key.shown())
         })
     }
 
@@ -72,12 +87,7 @@ impl Key {
 
     /// Converts to the protocol's form.
     pub fn to_lock_key(&self) -> LockKey {
-        LockKey {
-            table: self.table().to_owned(),
-            index: self.index().to_owned(),
-            key: self.halves().0.to_vec(),
-            shown: self.shown().to_owned(),
-        }
+        LockKey::new(self.table(), self.index(), self.halves().0, self.shown())
     }
 
     pub(super) fn space(&self) -> &Arc<Space> {
@@ -91,26 +101,25 @@ impl Key {
 
 impl From<LockKey> for Key {
     fn from(key: LockKey) -> Self {
-        let space = Arc::new(Space { table: key.table, index: key.index });
-        Self::new(space, &key.key, &key.shown)
+        Self::new(Space::of(&key), key.value(), key.shown())
     }
 }
 
 impl Identity for Key {
-    fn identity(&self) -> (&str, &str, &[u8]) {
-        (self.table(), self.index(), self.halves().0)
+    fn identity(&self) -> (&[u8], &[u8], &[u8]) {
+        (self.table().as_bytes(), self.index().as_bytes(), self.halves().0)
     }
 }
 
 impl Identity for LockKey {
-    fn identity(&self) -> (&str, &str, &[u8]) {
-        (&self.table, &self.index, &self.key)
+    fn identity(&self) -> (&[u8], &[u8], &[u8]) {
+        Self::identity(self)
     }
 }
 
 impl Identity for (&str, &str, &[u8]) {
-    fn identity(&self) -> (&str, &str, &[u8]) {
-        *self
+    fn identity(&self) -> (&[u8], &[u8], &[u8]) {
+        (self.0.as_bytes(), self.1.as_bytes(), self.2)
     }
 }
 
@@ -266,7 +275,7 @@ mod tests {
 
     fn key() -> impl Strategy<Value = LockKey> {
         ("[a-c]{0,2}", "[a-c]{0,2}", prop::collection::vec(any::<u8>(), 0..4), ".{0,3}")
-            .prop_map(|(table, index, key, shown)| LockKey { table, index, key, shown })
+            .prop_map(|(table, index, key, shown)| LockKey::new(&table, &index, &key, &shown))
     }
 
     proptest! {
@@ -274,7 +283,7 @@ mod tests {
         fn a_key_is_kept_as_it_came_and_ordered_as_before(one in key(), other in key()) {
             let (a, b) = (Key::from(one.clone()), Key::from(other.clone()));
             prop_assert_eq!(a.to_lock_key(), one.clone());
-            prop_assert_eq!(a.shown(), &one.shown);
+            prop_assert_eq!(a.shown(), one.shown());
             prop_assert_eq!(a.cmp(&b), one.cmp(&other));
             let (a, b): (&dyn Identity, &dyn Identity) = (&a, &other);
             prop_assert_eq!(a.cmp(b), one.cmp(&other));

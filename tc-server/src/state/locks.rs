@@ -118,11 +118,11 @@ impl Locks {
     }
 
     /// The held keys of a table, without fences.
-    pub fn of_table<'a>(
+    pub fn of_table<'a, 't>(
         &'a self,
         resource: &str,
-        table: &str,
-    ) -> impl Iterator<Item = (&'a Key, &'a Hold)> + use<'a> {
+        table: &'t str,
+    ) -> impl Iterator<Item = (&'a Key, &'a Hold)> + use<'a, 't> {
         let first = first_of(table);
         let from: (Bound<&dyn Identity>, _) = (Bound::Included(&first), Bound::Unbounded);
         let keys = self
@@ -131,7 +131,7 @@ impl Locks {
             .map(|keys| keys.range::<dyn Identity, _>(from))
             .into_iter()
             .flatten();
-        keys.take_while(move |(key, _)| key.table() == first.table).filter(|(key, _)| !key.is_fence())
+        keys.take_while(move |(key, _)| key.table() == table).filter(|(key, _)| !key.is_fence())
     }
 
     /// The first existence lock in a table that another transaction holds exclusively.
@@ -251,6 +251,6 @@ impl Locks {
 }
 
 /// A key that sorts before all keys of a table.
-fn first_of(table: &str) -> LockKey {
-    LockKey { table: table.to_owned(), index: String::new(), key: Vec::new(), shown: String::new() }
+fn first_of(table: &str) -> (&str, &str, &[u8]) {
+    (table, "", &[])
 }

@@ -334,7 +334,7 @@ async fn a_late_node_gets_a_snapshot_and_then_takes_its_own() {
     // debug build on a busy machine to replicate within the append timeout.
     let large = |n: u64| {
         let mut register = register(xid, branch(), &[n], std::time::Duration::ZERO);
-        register.keys[0].key.resize(25_000, 7);
+        register.keys[0] = padded(&register.keys[0], 25_000);
         register
     };
     for n in 0..100 {

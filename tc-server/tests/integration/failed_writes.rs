@@ -10,7 +10,7 @@ fn xid() -> Xid {
 }
 
 fn key(row: u8) -> LockKey {
-    LockKey { table: "shop.item".into(), index: "PRIMARY".into(), key: vec![row], shown: row.to_string() }
+    LockKey::new("shop.item", "PRIMARY", &[row], &row.to_string())
 }
 
 fn begin() -> Vec<Entry> {

@@ -21,7 +21,7 @@ async fn a_fence_blocks_only_new_transactions() {
     let proxy = Proxy::new(&running.grpc.to_string(), &[], "");
     let client = &proxy.client;
     let (within, fence, new) = (begin(client).await, begin(client).await, begin(client).await);
-    let of = |table: &str, index: &str| [LockKey { table: table.into(), index: index.into(), ..key(1) }];
+    let of = |table: &str, index: &str| [LockKey::new(table, index, key(1).value(), "1")];
     assert_eq!(takes(client, within, &of("a", "i"), &[]).await, None);
     let around = [LockKey::fence("a", false), LockKey::fence("b", false), LockKey::fence("parent", true)];
     assert_eq!(takes(client, fence, &[], &around).await, None);
@@ -45,14 +45,14 @@ async fn waiters_wake_when_the_last_fence_ends() {
     let client = &proxy.client;
     let fence = async || {
         let (xid, branch, shared) =
-            (begin(client).await, branch(), vec![LockKey::fence(&key(1).table, false)]);
+            (begin(client).await, branch(), vec![LockKey::fence(&key(1).table(), false)]);
         client.register(Register { shared, ..register(xid, branch, &[], Duration::ZERO) }).await.unwrap();
         (xid, branch)
     };
     let first = fence().await;
     // Local writers are not affected.
     for everything in [false, true] {
-        let (resource, tables) = ("orders".to_owned(), vec![key(1).table]);
+        let (resource, tables) = ("orders".to_owned(), vec![key(1).table().to_owned()]);
         let (xid, keys, shared, referred, wait, session) = Default::default();
         let check = Check { xid, resource, keys, shared, tables, referred, everything, wait, session };
         client.check(check).await.unwrap();

@@ -258,12 +258,15 @@ async fn a_check_of_parent_tables_waits_for_exclusive_existence_locks() {
     let running = start(directory.path()).await;
     let client = answering(&running);
     let [writes, refers, makes] = [begin(&client).await, begin(&client).await, begin(&client).await];
-    let exists = |value| LockKey { index: format!("{EXISTENCE}id)"), ..key(value) };
+    let exists = |value| {
+        let row = key(value);
+        LockKey::new(row.table(), &format!("{EXISTENCE}id)"), row.value(), row.shown())
+    };
     client.register(register(writes, branch(), &[1], WAIT)).await.unwrap();
     let shared = vec![exists(1)];
     client.register(Register { shared, ..register(refers, branch(), &[], WAIT) }).await.unwrap();
     let mut check = checking(None, Vec::new(), Vec::new());
-    (check.referred, check.everything) = (vec![key(1).table], false);
+    (check.referred, check.everything) = (vec![key(1).table().to_owned()], false);
     client.check(check.clone()).await.unwrap();
     let keys = vec![exists(2)];
     client.register(Register { keys, ..register(makes, branch(), &[], WAIT) }).await.unwrap();

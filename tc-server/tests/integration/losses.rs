@@ -32,8 +32,7 @@ fn contents(server: &str, progress_s: u64, records: &[u64]) -> Contents {
 /// One finished transaction in each of the seconds 1 to 4. The last is rolled back.
 fn history() -> Vec<Command> {
     let transaction = |second| {
-        let (xid, key) =
-            (xid(second), LockKey { table: "t".into(), index: "P".into(), key: vec![1], shown: "1".into() });
+        let (xid, key) = (xid(second), LockKey::new("t", "P", &[1], "1"));
         let entries = vec![
             Entry::Begin { xid, name: "transfer".into(), timeout_ms: 60_000 },
             Entry::RegisterSigned {

@@ -83,7 +83,7 @@ async fn a_full_disk_ends_the_process_and_what_was_answered_is_there_afterwards(
     let refused = loop {
         let xid = begin(&client).await;
         let mut large = register(xid, branch(), &[registered.len() as u64], Duration::ZERO);
-        large.keys[0].key.resize(900_000, 7);
+        large.keys[0] = padded(&large.keys[0], 900_000);
         let client = client.clone();
         let call = tokio::spawn(async move { client.register(large).await });
         match call.await.unwrap() {

@@ -174,7 +174,7 @@ async fn a_read_waits_for_an_undo_unless_it_holds_rows_or_the_undo_is_blocked() 
     // It fails when the rollback is decided, and a later check fails at once.
     for checked in [held.await.unwrap(), client.check_read(holding.clone()).await] {
         let (key, holder, status, _) = conflict(checked);
-        assert_eq!((key.table.as_str(), holder, status), (ITEM, writer, TxStatus::RollingBack));
+        assert_eq!((key.table(), holder, status), (ITEM, writer, TxStatus::RollingBack));
     }
     holding.holds_rows = false;
     let reader = ask(&client, holding.clone());
@@ -197,7 +197,7 @@ async fn a_read_timeout_names_the_holder_and_a_cancelled_read_leaves() {
     for wait in [Duration::ZERO, Duration::from_millis(50)] {
         let checked = client.check_read(CheckRead { wait, ..read(&[ITEM], Some(mark)) }).await;
         let (key, holder, status, deadlock) = conflict(checked);
-        assert_eq!((key.shown.as_str(), holder, status), ("7", writer, TxStatus::Active));
+        assert_eq!((key.shown(), holder, status), ("7", writer, TxStatus::Active));
         assert!(deadlock.is_empty());
     }
     let gone = ask(&client, read(&[ITEM], Some(mark)));
@@ -219,7 +219,8 @@ async fn the_reader_is_the_deadlock_victim() {
     let [reader, writer] = both;
     client.register(register(writer, branch(), &[1], WAIT)).await.unwrap();
     let mut other = register(reader, branch(), &[2], WAIT);
-    other.keys[0].table = "shop.other".into();
+    let row = &other.keys[0];
+    other.keys[0] = LockKey::new("shop.other", row.index(), row.value(), row.shown());
     client.register(other.clone()).await.unwrap();
     let reading = ask(&client, CheckRead { xid: Some(reader), ..read(&[ITEM], Some(mark)) });
     waiting(&running, 1).await;

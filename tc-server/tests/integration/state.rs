@@ -15,7 +15,7 @@ fn xid(n: u64) -> Xid {
 }
 
 fn key(n: u8) -> LockKey {
-    LockKey { table: "shop.item".into(), index: "PRIMARY".into(), key: vec![n], shown: n.to_string() }
+    LockKey::new("shop.item", "PRIMARY", &[n], &n.to_string())
 }
 
 fn how() -> impl Strategy<Value = Resolution> {

@@ -16,8 +16,7 @@ pub const T0: u64 = 1_800_000_000_000;
 fn command() -> Command {
     let xid = Xid::new(T0, 7);
     let branch = BranchId::new(11);
-    let key =
-        LockKey { table: "shop.item".into(), index: "PRIMARY".into(), key: vec![1, 2], shown: "42".into() };
+    let key = LockKey::new("shop.item", "PRIMARY", &[1, 2], "42");
     let entries = vec![
         Entry::Begin { xid, name: "order".into(), timeout_ms: 60_000 },
         Entry::Register { xid, branch, resource: "orders".into(), keys: vec![key] },
@@ -38,7 +37,7 @@ fn holder() -> Xid {
 
 fn key(n: u8) -> LockKey {
     let index = if n < 9 { "PRIMARY" } else { "name" };
-    LockKey { table: "shop.item".into(), index: index.into(), key: vec![n], shown: n.to_string() }
+    LockKey::new("shop.item", index, &[n], &n.to_string())
 }
 
 /// The entries that version 2 adds.

@@ -24,8 +24,7 @@ const REST: Duration = Duration::from_millis(20);
 
 /// The lock key of a row.
 pub fn key(row: usize) -> LockKey {
-    let (table, index) = (table(row), "PRIMARY".to_owned());
-    LockKey { table, index, key: vec![row as u8], shown: row.to_string() }
+    LockKey::new(&table(row), "PRIMARY", &[row as u8], &row.to_string())
 }
 
 #[derive(Default)]

@@ -314,10 +314,8 @@ impl Proxy {
 
     fn register(&self, (xid, branch): Branch, database: usize, rows: &[usize]) -> Request {
         let [mut keys, shared] = self.keys(Writer::Branch(xid, branch), rows);
-        let marker = |key: &LockKey| LockKey {
-            index: "counter update".into(),
-            key: branch.as_u64().to_be_bytes().into(),
-            ..key.clone()
+        let marker = |key: &LockKey| {
+            LockKey::new(key.table(), "counter update", &branch.as_u64().to_be_bytes(), key.shown())
         };
         keys.extend(shared.iter().filter(|_| !self.env.has(Bug::CounterUnmarked)).map(marker));
         Request::Register(Register {

@@ -128,11 +128,11 @@ impl Lookups {
         }
         // A row that was only locked has no image.
         for key in branch.keys.iter().chain(&branch.shared) {
-            if is_written(&key.table) && !key.index.starts_with(EXISTENCE) && !with_image.contains(key) {
-                let lookup = self.lookup(mysql, &key.table).await?;
+            if is_written(key.table()) && !key.index().starts_with(EXISTENCE) && !with_image.contains(key) {
+                let lookup = self.lookup(mysql, key.table()).await?;
                 let table = lookup.entry.table.as_ref().ok()?;
-                if key.index == table.key.name {
-                    lookup.rows.insert(key_values(table, &key.key, &key.shown)?);
+                if key.index() == table.key.name {
+                    lookup.rows.insert(key_values(table, key.value(), key.shown())?);
                 }
             }
         }

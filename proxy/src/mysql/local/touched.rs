@@ -89,7 +89,7 @@ pub async fn find_touched(
     let trace_in =
         |table: &str| unknown.iter().filter(|(reach, _)| reach.writes(table)).map(|write| write.1).max();
     branches.retain(|branch| {
-        let mut tables = branch.keys.iter().chain(&branch.shared).map(|key| &key.table);
+        let mut tables = branch.keys.iter().chain(&branch.shared).map(|key| key.table());
         branch.has_more_keys
             || tables.any(|table| trace_in(table).is_some() || scope.tables.referred.contains(table))
     });

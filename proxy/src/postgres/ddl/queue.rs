@@ -105,7 +105,7 @@ pub async fn queue_ddl(
         Ok(false) => return Err(ClientError::cancelled().into()),
         // An index or a trigger does not concern the rows that reference its table.
         Err(CallError::Refused(Refusal::Conflict { key, .. }))
-            if key.index.starts_with(EXISTENCE) && starts_with(text.as_bytes(), "CREATE") => {}
+            if key.index().starts_with(EXISTENCE) && starts_with(text.as_bytes(), "CREATE") => {}
         // The DDL of a routine may not run at all.
         Err(error) if is_alone && Ddl::read(text).is_some() => return Err(ClientError::ddl(&error).into()),
         Err(error) => tracing::debug!(%error, "DDL runs while rows have global locks"),

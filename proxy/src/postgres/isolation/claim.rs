@@ -201,7 +201,7 @@ impl Claim {
         txn: &mut Transaction,
         first: usize,
     ) -> Result<Option<LockKey>, Stop> {
-        let is_claimed = |table: &String| self.tables.iter().any(|entry| entry.name == *table);
+        let is_claimed = |table: &str| self.tables.iter().any(|entry| entry.name == table);
         let Some(branch) = &txn.writes.branch else { return Ok(None) };
         let mut locks = Locks::since(branch, first);
         // The rows that a routine has written must be searched for, which changes the client encoding to UTF-8.
@@ -232,7 +232,7 @@ impl Claim {
                 Err(_) => {}
             }
         }
-        let exclusive = locks.exclusive.into_iter().filter(|key| is_claimed(&key.table)).collect();
+        let exclusive = locks.exclusive.into_iter().filter(|key| is_claimed(key.table())).collect();
         let wanted = LockRequest { locks: Locks { exclusive, ..Locks::default() }, ..LockRequest::default() };
         Ok(first_held(link, txn, wanted).await)
     }
@@ -242,8 +242,8 @@ impl Claim {
 fn locked_keys(entry: &Entry, branches: &[UndecidedBranch]) -> Option<Vec<Vec<Vec<u8>>>> {
     let (table, layout) = (entry.table.as_ref().ok()?, entry.postgres.layout.as_ref()?);
     let keys = branches.iter().flat_map(|branch| &branch.keys);
-    let rows = keys.filter(|key| key.table == entry.name && key.index == table.key.name);
-    rows.map(|key| layout.key_values(table, &key.key)).collect()
+    let rows = keys.filter(|key| key.table() == entry.name && key.index() == table.key.name);
+    rows.map(|key| layout.key_values(table, key.value())).collect()
 }
 
 /// A key among those wanted that has a global lock. Other failures are left to the commit.

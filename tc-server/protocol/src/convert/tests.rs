@@ -12,7 +12,7 @@ fn ids() -> impl Strategy<Value = (Xid, BranchId)> {
 
 fn key() -> impl Strategy<Value = LockKey> {
     (".{0,9}", ".{0,9}", prop::collection::vec(any::<u8>(), 0..9), ".{0,9}")
-        .prop_map(|(table, index, key, shown)| LockKey { table, index, key, shown })
+        .prop_map(|(table, index, key, shown)| LockKey::new(&table, &index, &key, &shown))
 }
 
 fn keys() -> impl Strategy<Value = Vec<LockKey>> {

@@ -12,7 +12,7 @@ use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_c
 use crate::leader::proxies::SessionId;
 use crate::state::Lock;
 use atone_protocol::reservations::Ticket;
-use atone_protocol::{FENCE, Refusal, TxStatus, Xid};
+use atone_protocol::{FENCE, LockKey, Refusal, TxStatus, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -293,13 +293,12 @@ impl Reservations {
         if ddl.stage == Stage::Overtaking {
             return users;
         }
-        let (mut first, is_whole) = (fence.lock.clone(), fence.lock.key.table == FENCE);
-        first.key.index.clear();
-        if is_whole {
-            first.key.table.clear();
-        }
+        let is_whole = fence.lock.key.table() == FENCE;
+        let first_table = if is_whole { "" } else { fence.lock.key.table() };
+        let first =
+            Lock { resource: fence.lock.resource.clone(), key: LockKey::new(first_table, "", &[], "") };
         let within = self.by_lock.range(&first..).take_while(|(lock, _)| {
-            lock.resource == first.resource && (is_whole || lock.key.table == first.key.table)
+            lock.resource == first.resource && (is_whole || lock.key.table() == first.key.table())
         });
         let positions = within.flat_map(|(lock, queue)| {
             queue.granted.keys().chain(queue.waiting.keys().filter(|_| !lock.key.is_fence()))
@@ -326,8 +325,10 @@ impl Reservations {
         let changed = std::mem::take(&mut self.ddl_changes);
         let locks = || self.ddl.iter().flat_map(|position| &self.all[position].wants).map(|want| &want.lock);
         let closed = |resource: String| {
-            let tables: BTreeSet<_> =
-                locks().filter(|lock| lock.resource == resource).map(|lock| lock.key.table.clone()).collect();
+            let tables: BTreeSet<_> = locks()
+                .filter(|lock| lock.resource == resource)
+                .map(|lock| lock.key.table().to_owned())
+                .collect();
             (resource, tables.into_iter().collect())
         };
         changed.into_iter().map(closed).collect()
@@ -406,7 +407,7 @@ impl Reservations {
                 let fence = LockRequest { shared: false, ..want.clone() };
                 Some((&want.lock, held.others(&fence, None).pop().filter(|_| want.lock.key.is_fence())?))
             })?;
-            let is_optional = self.all[&migration].wants[0].lock.key.table == FENCE;
+            let is_optional = self.all[&migration].wants[0].lock.key.table() == FENCE;
             Some((if is_optional { migration } else { waiter }, conflict(lock, holder, status)))
         });
         let Some((position, refusal)) = victim else { return false };

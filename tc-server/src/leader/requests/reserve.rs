@@ -153,7 +153,7 @@ impl Leader {
             let set = state.enlistments().get(&own.connection.resource);
             let is_in_use = |table: &EnlistedTable| table.used_at() + IN_USE_MS > self.now();
             Some(set.is_some_and(|set| {
-                own.wants.iter().any(|want| match want.lock.key.table.as_str() {
+                own.wants.iter().any(|want| match want.lock.key.table() {
                     FENCE => set.tables.values().any(is_in_use),
                     table => set.tables.get(&enlisted_name(table)).is_some_and(is_in_use),
                 })

@@ -39,7 +39,7 @@ impl Leader {
                 let tx = state.transaction(*holder).filter(|tx| tx.tenant == tenant);
                 let branches = tx.into_iter().flat_map(|tx| tx.branches.values());
                 let mut causes = branches.flat_map(|branch| branch.reason.split("; "));
-                let named = |cause: &&str| cause.split([' ', ':']).any(|word| word == key.table);
+                let named = |cause: &&str| cause.split([' ', ':']).any(|word| word == key.table());
                 causes.find(named).unwrap_or("one of its branches cannot be undone").into()
             });
         } else if let Answer::Refused(Refusal::Conflict {

@@ -41,12 +41,14 @@ pub fn branch() -> BranchId {
 }
 
 pub fn key(n: u64) -> LockKey {
-    LockKey {
-        table: "shop.item".into(),
-        index: "PRIMARY".into(),
-        key: n.to_be_bytes().to_vec(),
-        shown: n.to_string(),
-    }
+    LockKey::new("shop.item", "PRIMARY", &n.to_be_bytes(), &n.to_string())
+}
+
+/// The key with a value of this length.
+pub fn padded(key: &LockKey, length: usize) -> LockKey {
+    let mut value = key.value().to_vec();
+    value.resize(length, 7);
+    LockKey::new(key.table(), key.index(), &value, key.shown())
 }
 
 pub fn register(xid: Xid, branch: BranchId, keys: &[u64], wait: Duration) -> Register {

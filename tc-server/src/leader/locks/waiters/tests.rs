@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use proptest::prelude::*;
 
 fn lock(n: u8) -> Lock {
-    let key = LockKey { table: "t".into(), index: "PRIMARY".into(), key: vec![n], shown: n.to_string() };
+    let key = LockKey::new("t", "PRIMARY", &[n], &n.to_string());
     Lock { resource: "orders".into(), key }
 }
 
