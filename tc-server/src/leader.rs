@@ -38,6 +38,7 @@ pub use origins::{Finished, Record};
 pub use proxies::{SessionId, TaskTarget};
 pub use requests::{LeaderRef, resolve::Resolved, sagas::Saga, seata::SeataCall};
 pub use seata_tasks::{SeataOutcome, SeataTask, SeataTransport};
+pub use streams::Response;
 
 use crate::clock::Clock;
 use crate::raft::Environment;

@@ -14,7 +14,7 @@ use crate::security::{Security, SecurityError};
 use crate::service::{ApiHandler, PeerService, Service};
 use crate::targets::Targets;
 use crate::traces::Exporter;
-use atone_protocol::client::InProcess;
+use atone_protocol::client::Embedded;
 use atone_protocol::tls::{only_nodes, only_proxies};
 use atone_protocol::wire::coordinator_server::CoordinatorServer;
 use atone_protocol::wire::peers_server::PeersServer;
@@ -228,8 +228,8 @@ impl Running {
     }
 
     /// Lets a proxy in this process call the coordinator directly.
-    pub fn in_process(&self) -> InProcess {
-        self.service.in_process()
+    pub fn embedded(&self) -> Embedded {
+        self.service.embedded()
     }
 
     /// Shuts down: transfers leadership, closes the listeners and streams, syncs the log and unlocks the data

@@ -1,27 +1,29 @@
 //! The gRPC services. Each proxy has one bidirectional stream, served by one task that runs its requests
-//! concurrently. Answers and tasks that are ready together share a frame.
+//! concurrently. Answers and tasks that are ready together share a frame. `embedded` serves a proxy
+//! in the same process.
+
+mod embedded;
+mod stream;
 
 use crate::cluster::Cluster;
 use crate::drain::Spawner;
-use crate::leader::{LeaderRef, SessionId};
+use crate::leader::LeaderRef;
 use crate::raft::{ApiRequest, ApiResponse, PeerMessage, PeerReply, PeerRequest, decode, encode};
 use crate::seata::Seata;
-use crate::state::{FAILED_WRITES_FORMAT, FIRST_UPGRADE, TOPOLOGY_FORMAT};
-use atone_protocol::client::InProcess;
+use atone_protocol::client::Hello;
 use atone_protocol::messages::{Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
 use atone_protocol::wire::peers_server::Peers;
 use atone_protocol::wire::{self, CoordinatorMessage};
-use atone_protocol::{
-    BLOCKED, LEADER, LOG, OLDEST, Refusal, SIGNED_UNDO, VERDICTS, VERSION, WRITE_REPORTS, convert,
-};
+use atone_protocol::{BLOCKED, LEADER, LOG, Refusal, convert};
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
-use futures_util::stream::{BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
+use futures_util::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+use stream::{Accepted, ProxyStream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -32,8 +34,6 @@ const MAX_PENDING: usize = 16_384;
 const FRAME: usize = 512;
 /// Frames handed to the transport and not yet written.
 const FRAMES: usize = 8;
-/// Capacity of a stream's queue of tasks and deadlock requests.
-const OUTBOX: usize = 512;
 /// Timeout for the hello of a new stream.
 const HELLO: Duration = Duration::from_secs(5);
 
@@ -115,33 +115,22 @@ impl Coordinator for Service {
     ) -> Result<Response<Self::SessionStream>, Status> {
         let peer =
             Peer::of(&request).cloned().ok_or_else(|| Status::permission_denied("not authenticated"))?;
-        self.open(peer, request.into_inner().boxed()).await
+        self.open(peer, request.into_inner()).await
     }
 }
 
 /// How often a stream looks for changed members.
 const MEMBER_CHECK: Duration = Duration::from_secs(1);
 
-type Inbound = BoxStream<'static, Result<wire::FromProxy, Status>>;
+type Inbound = Streaming<wire::FromProxy>;
 
 impl Service {
-    /// Opens streams for a proxy in this process, while this service exists.
-    pub fn in_process(self: &Arc<Self>) -> InProcess {
-        let service = Arc::downgrade(self);
-        Arc::new(move |frames| {
-            let service = service.upgrade().ok_or_else(|| Status::unavailable("the coordinator has stopped"));
-            async move { service?.open(Peer::Anonymous, frames.map(Ok).boxed()).await }.boxed()
-        })
-    }
-
     async fn open(
         &self,
         peer: Peer,
         mut inbound: Inbound,
     ) -> Result<Response<<Self as Coordinator>::SessionStream>, Status> {
         let leader = self.leader()?;
-        let predecessors = crate::raft::predecessors(self.cluster.directory().path());
-        let log = atone_protocol::client::LogPosition { predecessors, ..leader.reached() }.to_string();
         let first = tokio::time::timeout(HELLO, inbound.try_next())
             .await
             .map_err(|_| Status::deadline_exceeded("no hello"))??
@@ -154,45 +143,18 @@ impl Service {
         else {
             return Err(Status::invalid_argument("the first message must be a hello"));
         };
-        if let Some(why) = unsupported_version(version) {
-            tracing::error!(proxy, "proxy refused: {why}");
-            return Err(Status::failed_precondition(why));
-        }
-        let format = match version {
-            WRITE_REPORTS.. => FAILED_WRITES_FORMAT,
-            VERDICTS.. => TOPOLOGY_FORMAT,
-            _ => FIRST_UPGRADE,
-        };
-        if version >= SIGNED_UNDO
-            && let Err(why) = leader.require_format(format).await
-        {
-            tracing::warn!(proxy, "proxy refused: {why}");
-            return Err(Status::unavailable(why));
-        }
-        if let Some(resource) = resources.iter().find(|resource| resource.lineage.is_none()) {
-            return Err(Status::invalid_argument(format!("resource '{}' has no lineage", resource.name)));
-        }
-        let tenant: Arc<str> = peer.effective_tenant(&tenant).map_err(Status::permission_denied)?.into();
-        let (frames, outbound) = mpsc::channel(FRAMES);
-        let (outbox, pushed) = mpsc::channel(OUTBOX);
-        let names: Vec<_> = resources.iter().map(|resource| resource.name.as_str()).collect();
-        let names = names.join(", ");
-        let id = match leader.connect((proxy.clone(), Arc::clone(&tenant), version), resources, outbox) {
-            Ok(id) => id,
-            Err(why) => {
-                tracing::error!(proxy, "proxy refused: {why}");
-                return Err(Status::already_exists(why));
-            }
-        };
-        tracing::info!(proxy, resources = names, tenant = &*tenant, "proxy connected");
-        let blocked = leader
+        let hello = Hello { version, proxy, resources, tenant };
+        let Accepted { stream, pushed, log } = stream::accept(&self.cluster, leader, &peer, hello).await?;
+
+        let blocked = stream
+            .leader
             .node()
-            .read(|state| state.blocked_rollbacks().filter(|(_, tx)| *tx.tenant == *tenant).count());
-        let clock = leader.now();
+            .read(|state| state.blocked_rollbacks().filter(|(_, tx)| *tx.tenant == *stream.tenant).count());
+        let clock = stream.leader.now();
+        let (frames, outbound) = mpsc::channel(FRAMES);
         let session = Session {
             members: Vec::new(),
-            connected: Connected { leader, id, proxy },
-            tenant,
+            stream,
             pending: FuturesUnordered::new(),
             handles: HashMap::new(),
             ready: messages.collect(),
@@ -201,7 +163,7 @@ impl Service {
         };
         self.spawner.spawn("session", session.run(inbound));
         let mut response = Response::new(ReceiverStream::new(outbound));
-        if let Ok(log) = log.parse() {
+        if let Ok(log) = log.to_string().parse() {
             response.metadata_mut().insert(LOG, log);
         }
         response.metadata_mut().insert(atone_protocol::CLOCK, clock.into());
@@ -210,26 +172,10 @@ impl Service {
     }
 }
 
-/// Disconnects the proxy when dropped, so that its tasks are reassigned however the session ends.
-struct Connected {
-    leader: LeaderRef,
-    id: SessionId,
-    proxy: String,
-}
-
-impl Drop for Connected {
-    fn drop(&mut self) {
-        tracing::info!(proxy = self.proxy, "proxy disconnected");
-        self.leader.disconnect(self.id);
-    }
-}
-
 struct Session {
-    connected: Connected,
+    stream: ProxyStream,
     /// The nodes' addresses, as the proxy knows them.
     members: Vec<String>,
-    /// The tenant of this stream.
-    tenant: Arc<str>,
     pending: FuturesUnordered<Abortable<BoxFuture<'static, CoordinatorMessage>>>,
     /// Cancels pending requests, by id.
     handles: HashMap<u64, AbortHandle>,
@@ -273,7 +219,7 @@ impl Session {
                 Some(reply) = self.pushed.recv() => convert::push_to_wire(reply),
                 () = self.frames.closed() => return,
                 // Close the stream. The proxy sends its state to the next leader.
-                () = self.connected.leader.leadership_lost() => return,
+                () = self.stream.leader.leadership_lost() => return,
             };
             let frame = self.gather(first).await;
             for message in &frame.messages {
@@ -287,7 +233,7 @@ impl Session {
 
     /// Tells the proxy of changed members, so that it still finds the cluster when all configured nodes are gone.
     async fn send_members(&mut self) -> Result<(), ()> {
-        let members = self.connected.leader.node().members();
+        let members = self.stream.leader.node().members();
         let members = Vec::from_iter(members.into_iter().map(|member| member.address));
         // A single node may not know the address under which it is reached.
         if members == self.members || members.len() == 1 && self.members.is_empty() {
@@ -298,58 +244,35 @@ impl Session {
     }
 
     fn frame(&self, messages: Vec<CoordinatorMessage>) -> wire::ToProxy {
-        let leader = &self.connected.leader;
+        let leader = &self.stream.leader;
         wire::ToProxy { messages, applied: leader.applied(), clock_ms: leader.now(), members: Vec::new() }
     }
 
     /// Handles a message, in order of arrival. A request is started; anything else takes effect at once.
     fn take(&mut self, message: wire::ProxyMessage) -> Result<(), Status> {
-        let (id, leader) = (message.id, &self.connected.leader);
+        let (id, leader) = (message.id, &self.stream.leader);
         match convert::proxy_from_wire(message) {
             Ok(FromProxy::Request(0, _)) => return Err(Status::invalid_argument("a request without an id")),
             Ok(FromProxy::Request(id, request)) => {
-                if let Some(logged) = leader.accept_begin(&self.tenant, &request) {
+                if let Some(logged) = leader.accept_begin(&self.stream.tenant, &request) {
                     let accepted = std::future::ready(convert::answer_to_wire(id, Answer::Accepted));
                     let logged = logged.map(move |answer| convert::answer_to_wire(id, answer));
                     self.pending.extend([accepted.boxed(), logged.boxed()].map(|answer| abortable(answer).0));
                     return Ok(());
                 }
-                let answer = leader.answer_from(self.connected.id, Arc::clone(&self.tenant), request);
+                let answer = leader.answer_from(self.stream.id, Arc::clone(&self.stream.tenant), request);
                 let answer = answer.map(move |answer| convert::answer_to_wire(id, answer));
                 let (answer, handle) = abortable(answer.boxed());
                 self.pending.push(answer);
                 self.handles.insert(id, handle);
             }
-            Ok(reply) if leader.is_foreign_to(&self.tenant, &reply) => {}
-            Ok(FromProxy::BranchReport { xid, branch, resource, primary }) => {
-                leader.report_committed(xid, branch, &resource, &primary);
-            }
-            Ok(FromProxy::Changes(changes)) => leader.report_changes(changes),
-            Ok(FromProxy::WritesCommitted(committed)) => leader.report_writes(committed),
-            Ok(FromProxy::Contents(contents)) => leader.report_contents(self.connected.id, contents),
-            Ok(FromProxy::Coverage(list)) => leader.report_coverage(self.connected.id, list),
-            Ok(FromProxy::Hold(reserve)) => leader.hold(self.connected.id, &reserve),
-            Ok(FromProxy::Release(tickets)) => leader.release(self.connected.id, &tickets),
-            Ok(FromProxy::Unconfirmed((xid, branch))) => leader.report_unconfirmed(xid, branch),
-            Ok(FromProxy::Completed(key)) => leader.report_completed(key),
-            Ok(FromProxy::OpenBranches(list)) => leader.report_open_branches(self.connected.id, list),
-            Ok(FromProxy::RowLockWait(stuck)) => leader.report_row_wait(self.connected.id, stuck),
-            Ok(FromProxy::Bound(bound)) => leader.report_binding(self.connected.id, bound),
-            Ok(FromProxy::Details(details)) => leader.report_details(&self.connected.proxy, details),
-            Ok(FromProxy::Sessions(request, list)) => {
-                leader.report_sessions(self.connected.id, request, list)
-            }
-            Ok(FromProxy::Outbox(list)) => leader.report_outbox(self.connected.id, list),
             Ok(FromProxy::GiveUp(request)) => {
                 if let Some(handle) = self.handles.remove(&request) {
                     handle.abort();
                 }
             }
-            Ok(FromProxy::Primary(resource)) => leader.report_primary(self.connected.id, resource),
-            Ok(FromProxy::Report { task, outcome, primary }) => {
-                leader.report(self.connected.id, task, outcome, &primary);
-            }
             Ok(FromProxy::Hello { .. }) => return Err(Status::invalid_argument("a second hello")),
+            Ok(report) => self.stream.report(report),
             Err(error) if id != 0 => {
                 let refusal = Answer::Refused(Refusal::Invalid(error.to_string()));
                 let answer = std::future::ready(convert::answer_to_wire(id, refusal)).boxed();
@@ -378,30 +301,5 @@ impl Session {
             messages.push(convert::push_to_wire(reply));
         }
         self.frame(messages)
-    }
-}
-
-/// The error for an unsupported protocol version, which says what to upgrade.
-fn unsupported_version(version: u32) -> Option<String> {
-    if (OLDEST..=VERSION).contains(&version) {
-        return None;
-    }
-    let ahead = version > VERSION;
-    let which = if ahead { "the coordinators, all of them before the first proxy" } else { "the proxy" };
-    Some(format!(
-        "this coordinator supports protocol versions {OLDEST} to {VERSION}, but the proxy uses {version}: \
-         upgrade {which}"
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_unsupported_version_says_what_to_upgrade() {
-        assert_eq!((unsupported_version(OLDEST), unsupported_version(VERSION)), (None, None));
-        assert!(unsupported_version(OLDEST - 1).is_some_and(|why| why.ends_with("upgrade the proxy")));
-        assert!(unsupported_version(VERSION + 1).is_some_and(|why| why.contains("upgrade the coordinators")));
     }
 }

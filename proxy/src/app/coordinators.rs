@@ -10,7 +10,7 @@ use crate::{
 };
 use atone_protocol::{
     Client, ClientOptions, Resource as Announced,
-    client::{InProcess, LogVerifier, accepts},
+    client::{Embedded, LogVerifier, accepts},
     primaries::Evidence,
     tls::Tls,
 };
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 /// The connections of all tenants.
 pub struct Coordinators {
     pub addresses: Vec<String>,
-    pub embedded: Option<InProcess>,
+    pub embedded: Option<Embedded>,
     /// This proxy's client certificate.
     pub tls: Option<Arc<Tls>>,
     pub rollback_signals: Arc<RollbackSignals>,
@@ -52,7 +52,7 @@ impl Coordinators {
             Client::with_driver(self.options(tenant, announced(&backends)));
         let ((served, now), (watched, known)) =
             (watch::channel(backends), watch::channel(MonitoredDatabases::new()));
-        self.embedded.iter().for_each(|embedded| client.set_in_process(embedded.clone()));
+        self.embedded.iter().for_each(|embedded| client.set_embedded(embedded.clone()));
         client.set_verifier(witness(now.clone()));
         let (sessions, own) = (self.sessions.clone(), now.clone());
         client.set_session_handler(Box::new(move |request| {

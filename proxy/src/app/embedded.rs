@@ -1,7 +1,7 @@
 //! The embedded coordinator, which runs when `coordinators` is not set.
 
 use crate::config::Config;
-use atone_protocol::client::InProcess;
+use atone_protocol::client;
 use atone_tc_server::Running;
 
 /// The embedded coordinator, if there is one.
@@ -18,8 +18,8 @@ impl Embedded {
     }
 
     /// The way to call it without a socket.
-    pub fn in_process(&self) -> Option<InProcess> {
-        self.0.as_ref().map(Running::in_process)
+    pub fn in_process(&self) -> Option<client::Embedded> {
+        self.0.as_ref().map(Running::embedded)
     }
 
     /// Checks the targets of a reloaded configuration. The returned function applies them.

@@ -10,7 +10,9 @@ use super::{
 };
 use crate::backend::{Backend, DeclaredCounters};
 use atone_protocol::{
-    CallError, Client, LockKey, Refusal, Xid, failpoint,
+    CallError, Client, LockKey, Refusal, Xid,
+    client::Call,
+    failpoint,
     reservations::{MAX_WAIT, Reserve, Ticket},
 };
 use futures_util::future::BoxFuture;
@@ -60,6 +62,15 @@ pub enum Progress {
     },
     Refused(Box<Refusal>),
     Queued(Box<Queued>),
+}
+
+impl Progress {
+    fn of(answer: Result<bool, CallError>) -> Self {
+        match outcome(answer) {
+            Ok(waited) => Self::Granted { waited },
+            Err(refusal) => Self::Refused(refusal),
+        }
+    }
 }
 
 /// A request that waits.
@@ -150,14 +161,15 @@ impl Reservations {
         self.expected.locks.extend(&parents);
         let request = Reserve { parents: parents.shared.into_iter().collect(), ..self.request(xid, locks) };
         self.expected.tickets.push(request.ticket);
-        let (coordinator, sent) = (self.coordinator.clone(), request.clone());
-        let mut answer: BoxFuture<'static, _> = Box::pin(async move { coordinator.reserve(sent).await });
+        let mut answer = match self.coordinator.start_reserve(request.clone()) {
+            Call::Answered(answer) => return Progress::of(answer),
+            Call::Waiting(answer) => answer,
+        };
         self.monitor.set_paused(self.session, true);
         let brief = tokio::time::timeout(BRIEF_WAIT, &mut answer).await;
         self.monitor.set_paused(self.session, false);
-        match brief.map(outcome) {
-            Ok(Ok(waited)) => Progress::Granted { waited },
-            Ok(Err(refusal)) => Progress::Refused(refusal),
+        match brief {
+            Ok(answer) => Progress::of(answer),
             Err(_) => Progress::Queued(Box::new(Queued {
                 request,
                 answer,

@@ -7,6 +7,7 @@ use super::{ClientError, CommitError, CommitOutcome, ErrorKind, WriteLog};
 use crate::{ids, net::Packets, resource::Resource, tasks};
 use atone_protocol::{
     Client, Xid,
+    client::Call,
     open_branches::{self, BranchEnd},
 };
 use std::{pin::pin, sync::Arc, time::Duration};
@@ -18,12 +19,21 @@ const CLOSE_WAIT: Duration = Duration::from_secs(1);
 /// Opens the gate of [`Packets::gate`].
 type Gate = oneshot::Sender<Result<(), Vec<u8>>>;
 
+/// How the end of an open branch is reported.
+enum End {
+    /// The coordinator has confirmed the branch at once, so the session reports its end itself.
+    Direct(open_branches::OpenKey),
+    /// The task that waits for the confirmation reports the end, so that the end cannot overtake the beginning.
+    ByTask(oneshot::Sender<(BranchEnd, Option<Gate>)>),
+}
+
 /// A session's open branch, if it has one. Dropping it reports the session as lost.
 pub struct OpenBranch {
     resource: Arc<Resource>,
     session: u64,
     write_log: Arc<WriteLog>,
-    end: Option<oneshot::Sender<(BranchEnd, Option<Gate>)>>,
+    /// `None` while no branch is open.
+    end: Option<End>,
     /// The local transaction has written, or has run a statement whose writes are not known before its commit.
     pub has_written: bool,
     pub has_published: bool,
@@ -44,17 +54,26 @@ impl OpenBranch {
         if self.end.is_some() {
             return;
         }
-        let (key, coordinator) = ((xid, ids::branch()), self.resource.coordinator.clone());
+        let key = (xid, ids::branch());
         let branch = open_branches::OpenBranch {
             key,
             resource: self.resource.backend.name().to_owned(),
             session: self.session,
         };
-        let (gate, (end, ended)) = (client.gate(), oneshot::channel());
-        self.end = Some(end);
+        let opening = self.resource.coordinator.start_open_branch(branch);
+        if let Call::Answered(Ok(())) = opening {
+            self.end = Some(End::Direct(key));
+            return;
+        }
+
+        // A task waits for the answer, opens the gate, and later reports the end.
+        let coordinator = self.resource.coordinator.clone();
+        let gate = client.gate();
+        let (end, ended) = oneshot::channel();
+        self.end = Some(End::ByTask(end));
         let write_log = self.write_log.clone();
         tasks::spawn("open branch", async move {
-            if let Err(error) = coordinator.open_branch(branch).await {
+            if let Err(error) = opening.result().await {
                 let message = format!(
                     "cannot write in global transaction {xid}, so the local transaction was rolled back. Reconnect and retry. Cause: {error}"
                 );
@@ -62,7 +81,7 @@ impl OpenBranch {
                 write_log.failed(&error);
                 // Nobody listens if the session has ended.
                 let _ = gate.send(Err(encode(&error)));
-                return coordinator.close_branch(key, BranchEnd::Completed).await;
+                return coordinator.complete_branch(key);
             }
             let _ = gate.send(Ok(()));
             let (end, gate) = ended.await.unwrap_or((BranchEnd::Lost, None));
@@ -105,9 +124,26 @@ impl OpenBranch {
 
     pub(super) fn finish(&mut self, end: BranchEnd, gate: Option<Gate>) {
         (self.has_written, self.has_published) = (false, false);
-        if let Some(sender) = self.end.take() {
+        match self.end.take() {
+            None => {}
+            Some(End::Direct(key)) if end == BranchEnd::Completed => {
+                self.resource.coordinator.complete_branch(key)
+            }
+            Some(End::Direct(key)) => {
+                let coordinator = self.resource.coordinator.clone();
+                tasks::spawn("open branch", async move { close(&coordinator, key, end, gate).await });
+            }
             // Nobody listens if the branch could not be opened.
-            let _ = sender.send((end, gate));
+            Some(End::ByTask(task)) => drop(task.send((end, gate))),
+        }
+    }
+}
+
+impl Drop for OpenBranch {
+    fn drop(&mut self) {
+        // Without a runtime the process is ending, and its embedded coordinator with it.
+        if tokio::runtime::Handle::try_current().is_ok() {
+            self.finish(BranchEnd::Lost, None);
         }
     }
 }

@@ -2,24 +2,26 @@
 //!
 //! All calls share one stream, and calls that are ready together travel in one frame. Every request is
 //! idempotent, so after a broken connection it is sent again under the same id to the current leader. The
-//! proxy, not this module, decides what an outcome means to a session.
+//! proxy, not this module, decides what an outcome means to a session. A coordinator in the same process is
+//! called directly: see `embedded`.
 
+mod call;
 mod closed_tables;
 mod cluster;
 mod connection;
+mod embedded;
 mod enlistment;
 mod failed_writes;
-mod in_process;
 mod log_position;
 mod open_branches;
 mod primaries;
 mod probe;
+mod pushed;
 mod reservations;
 mod targets;
 mod undecided;
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
-use crate::convert::{proxy_to_wire, request_to_wire};
 use crate::coverage::CoverageEntry;
 use crate::messages::{
     Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Register, Request, Resource, RowLockWait,
@@ -27,11 +29,11 @@ use crate::messages::{
 };
 use crate::reservations::MAX_WAIT_WITH_ROW_LOCKS;
 use crate::tls::Tls;
-use crate::wire::proxy_message::Body;
 use crate::{BranchId, Refusal, TxStatus, Xid};
+pub use call::Call;
 pub use closed_tables::ClosedTables;
 use connection::{Connection, Outgoing};
-pub use in_process::InProcess;
+pub use embedded::{Boxed, Embedded, EmbeddedLeader, Hello, OpenedStream, Started};
 pub use log_position::{LogPosition, LogVerifier};
 use primaries::Primaries;
 pub use probe::{Probed, accepts, probe};
@@ -39,7 +41,7 @@ use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::Instant;
 
 /// Maximum concurrent calls. Further calls wait for a slot within their own timeout.
@@ -58,12 +60,6 @@ pub(crate) const MAX_REQUEST: usize = 16 << 20;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a commit or rollback, which may have to query databases.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// After this long without a stream, it is an outage and not an election. Calls then fail without being sent.
-const OUTAGE: Duration = Duration::from_secs(5);
-/// They still wait for one more attempt to connect, in this many steps, because a coordinator may just be back.
-const RECONNECT_STEPS: usize = 7;
-const RECONNECT_STEP: Duration = Duration::from_millis(50);
 
 /// The coordinators' addresses and the proxy's identity.
 #[derive(Debug, Clone)]
@@ -152,7 +148,8 @@ struct Shared {
     /// The latest log position that the coordinators reported.
     log: Mutex<Option<LogPosition>>,
     verifier: OnceLock<LogVerifier>,
-    in_process: OnceLock<InProcess>,
+    embedded: OnceLock<Embedded>,
+    slot: embedded::Slot,
     sessions: OnceLock<SessionHandler>,
     coverage: OnceLock<CoverageHandler>,
     outbox: OnceLock<targets::OutboxHandler>,
@@ -182,6 +179,19 @@ impl Shared {
 
     fn log(&self) -> MutexGuard<'_, Option<LogPosition>> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the leader's applied log index.
+    fn note_applied(&self, applied: u64) {
+        if let Some(log) = self.log().as_mut() {
+            log.entry = log.entry.max(applied);
+        }
+    }
+
+    /// Reads the log index of an embedded leader. A remote one sends it with each frame.
+    fn read_embedded_position(&self) {
+        let applied = self.slot.leader().as_ref().map(|leader| leader.applied());
+        self.note_applied(applied.unwrap_or_default());
     }
 
     fn count_retries(&self, why: RetryReason, requests: usize) {
@@ -215,7 +225,8 @@ impl Client {
             log: Mutex::default(),
             learned: cluster::Learned::default(),
             verifier: OnceLock::new(),
-            in_process: OnceLock::new(),
+            embedded: OnceLock::new(),
+            slot: embedded::Slot::default(),
             sessions: OnceLock::new(),
             coverage: OnceLock::new(),
             outbox: OnceLock::new(),
@@ -225,7 +236,12 @@ impl Client {
         let (queue, outgoing) = mpsc::channel(QUEUE);
         let (tasks, received) = mpsc::channel(TASKS);
         let (deadlock_requests, requested) = mpsc::channel(DEADLOCK_REQUESTS);
-        let connection = Connection::new(options, Arc::clone(&shared), outgoing, (tasks, deadlock_requests));
+        let connection = Connection::new(
+            options,
+            Arc::clone(&shared),
+            outgoing,
+            pushed::Queues { tasks, deadlock_requests },
+        );
         (Self { shared, queue }, Tasks(received), DeadlockRequests(requested), Driver(connection))
     }
 
@@ -290,19 +306,19 @@ impl Client {
         if self.connected() {
             let (resource, primary) = (resource.to_owned(), primary.to_owned());
             let report = FromProxy::BranchReport { xid, branch, resource, primary };
-            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(report)));
+            self.send_or_drop(report);
         }
     }
 
     /// Reports that phase one of a branch has ended without [`Self::report_committed`], so a commit need not wait for that.
     pub fn report_unconfirmed(&self, xid: Xid, branch: BranchId) {
-        let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Unconfirmed((xid, branch)))));
+        self.send_or_drop(FromProxy::Unconfirmed((xid, branch)));
     }
 
     /// Describes a branch or a begin for operators. It is not awaited, and is dropped unless the queue has room to spare.
     pub fn report_details(&self, details: Details) {
         if self.connected() && self.queue.capacity() > QUEUE / 2 {
-            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Details(details))));
+            self.send_or_drop(FromProxy::Details(details));
         }
     }
 
@@ -379,6 +395,7 @@ impl Client {
 
     /// The latest log position that the coordinators reported; `None` before the first connection.
     pub fn log_position(&self) -> Option<LogPosition> {
+        self.shared.read_embedded_position();
         self.shared.log().clone()
     }
 
@@ -391,7 +408,7 @@ impl Client {
     /// disconnected: the proxy repeats such reports.
     pub fn report_row_wait(&self, stuck: RowLockWait) {
         if self.connected() {
-            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::RowLockWait(stuck))));
+            self.send_or_drop(FromProxy::RowLockWait(stuck));
         }
     }
 
@@ -399,15 +416,14 @@ impl Client {
     /// coordinator asks again if it needs to know.
     pub fn report_binding(&self, bound: Bound) {
         if self.connected() {
-            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Bound(bound))));
+            self.send_or_drop(FromProxy::Bound(bound));
         }
     }
 
     /// Reports a task's outcome and the primary it ran on. A lost report is harmless: the task is sent again.
     pub fn report(&self, task: TaskId, outcome: TaskOutcome, primary: &str) {
         let primary = primary.to_owned();
-        let report = Outgoing::Report(proxy_to_wire(FromProxy::Report { task, outcome, primary }));
-        if self.queue.try_send(report).is_err() {
+        if self.try_send(FromProxy::Report { task, outcome, primary }).is_some() {
             tracing::warn!(task = task.0, "task report dropped: the queue to the coordinator is full");
         }
     }
@@ -420,115 +436,5 @@ impl Client {
     /// Why the last connection attempt failed; `None` while connected or before the first attempt.
     pub fn trouble(&self) -> Option<String> {
         Some(self.shared.trouble().clone()).filter(|why| !self.connected() && !why.is_empty())
-    }
-
-    async fn call(&self, request: Request, budget: Duration) -> Result<Answer, CallError> {
-        // A decision is worth waiting for, and the report of a failure must arrive.
-        let outlasts_outage = matches!(
-            request,
-            Request::Commit { .. }
-                | Request::Rollback { .. }
-                | Request::Failed { .. }
-                | Request::WritesFailed(_)
-        );
-        if !self.connected() && !outlasts_outage {
-            self.fail_in_outage().await?;
-        }
-        let body = request_to_wire(request);
-        let size = connection::size(&body);
-        if size > MAX_REQUEST {
-            let why =
-                format!("request of {size} bytes exceeds the limit of {MAX_REQUEST}: change fewer rows");
-            return Err(CallError::Refused(Refusal::Invalid(why)));
-        }
-        let deadline = Instant::now() + budget;
-        let mut why = String::from("no answer");
-        match tokio::time::timeout_at(deadline, self.ask(body, &mut why)).await {
-            Ok(Some(Answer::Refused(refusal))) => Err(CallError::Refused(refusal)),
-            Ok(Some(answer)) => Ok(answer),
-            Ok(None) => Err(self.unavailable("the connection task has stopped", budget)),
-            Err(_) if !self.connected() => {
-                Err(self.unavailable(self.trouble().as_deref().unwrap_or("not connected"), budget))
-            }
-            Err(_) => Err(self.unavailable(&why, budget)),
-        }
-    }
-
-    async fn fail_in_outage(&self) -> Result<(), CallError> {
-        let outage = self.shared.disconnected_at().elapsed();
-        if outage < OUTAGE {
-            return Ok(());
-        }
-        for _ in 0..RECONNECT_STEPS {
-            tokio::time::sleep(RECONNECT_STEP).await;
-            if self.connected() {
-                return Ok(());
-            }
-        }
-        let (addresses, why) =
-            (&self.shared.addresses, self.trouble().unwrap_or_else(|| "not connected".to_owned()));
-        Err(CallError::Unavailable(format!(
-            "no answer from the coordinator at {addresses} for {} s ({why})",
-            outage.as_secs()
-        )))
-    }
-
-    /// Sends the request until the answer is neither `Unavailable` nor `NotLeader`.
-    async fn ask(&self, body: Body, why: &mut String) -> Option<Answer> {
-        let _permit = self.shared.calls.acquire().await.ok()?;
-        let id = self.shared.ids.fetch_add(1, Ordering::Relaxed);
-        let waits =
-            matches!(body, Body::Register(_) | Body::Check(_) | Body::CheckRead(_) | Body::Reserve(_));
-        let mut guard = QueueGuard { queue: waits.then_some(&self.queue), id };
-        let mut backoff = connection::Backoff::default();
-        loop {
-            let (reply, answer) = oneshot::channel();
-            self.queue.send(Outgoing::Call { id, body: body.clone(), reply }).await.ok()?;
-            match answer.await.ok()? {
-                Answer::Unavailable(reason) => {
-                    *why = reason;
-                    self.shared.count_retries(RetryReason::Unavailable, 1);
-                }
-                Answer::NotLeader(leader) => {
-                    *why = format!("not the leader; the leader is '{leader}'");
-                    self.shared.count_retries(RetryReason::NotLeader, 1);
-                }
-                answer => {
-                    guard.queue = None;
-                    return Some(answer);
-                }
-            }
-            tokio::time::sleep(backoff.next()).await;
-        }
-    }
-
-    fn unavailable(&self, why: &str, budget: Duration) -> CallError {
-        CallError::Unavailable(format!(
-            "no answer from the coordinator at {} within {} s ({why})",
-            self.shared.addresses,
-            budget.as_secs()
-        ))
-    }
-
-    fn unexpected(&self, answer: &Answer) -> CallError {
-        CallError::Unavailable(format!(
-            "unexpected answer from the coordinator at {}: {answer:?}",
-            self.shared.addresses
-        ))
-    }
-}
-
-/// Removes a call from the coordinator's lock queue when its caller stops waiting.
-struct QueueGuard<'c> {
-    queue: Option<&'c mpsc::Sender<Outgoing>>,
-    id: u64,
-}
-
-impl Drop for QueueGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(queue) = self.queue {
-            // If our queue is full, the request ends with its own lock wait timeout.
-            let _ = queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::GiveUp(self.id))));
-        }
     }
 }

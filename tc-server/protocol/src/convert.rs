@@ -457,6 +457,33 @@ pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
     wire::CoordinatorMessage { id: 0, body: Some(body) }
 }
 
+/// A message from the coordinator.
+pub enum FromCoordinator {
+    /// The answer to the request with this id.
+    Answer(u64, Answer),
+    /// A message that the coordinator has initiated.
+    Pushed(ToProxy),
+    /// A message of a later protocol version, which is ignored.
+    Unknown,
+}
+
+/// Decodes a message from the coordinator.
+pub fn coordinator_from_wire(message: wire::CoordinatorMessage) -> Result<FromCoordinator, WireError> {
+    use coordinator_message::Body;
+    let Some(body) = message.body else { return Ok(FromCoordinator::Unknown) };
+    Ok(FromCoordinator::Pushed(match body {
+        Body::Answer(answer) => return Ok(FromCoordinator::Answer(message.id, answer_from_wire(answer)?)),
+        Body::Task(task) => ToProxy::Task(task_from_wire(task)?),
+        Body::QueryBindings(query) => ToProxy::DeadlockRequest(query_from_wire(query)),
+        Body::Interrupt(victim) => ToProxy::DeadlockRequest(interrupt_from_wire(victim)?),
+        Body::SessionRequest(request) => ToProxy::Sessions(request.into()),
+        Body::CoverageRequest(request) => ToProxy::Coverage(request),
+        Body::OutboxRequest(request) => ToProxy::Outbox(request.into()),
+        Body::DdlNotice(notice) => ToProxy::DdlNotice(notice.resource, notice.tables),
+        Body::Verdict(verdict) => ToProxy::Verdict(verdict.into()),
+    }))
+}
+
 /// Decodes a query for the bindings of connections.
 pub fn query_from_wire(query: wire::QueryBindings) -> DeadlockRequest {
     DeadlockRequest::QueryBindings { resource: query.resource, sessions: query.sessions }

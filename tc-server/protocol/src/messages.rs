@@ -267,6 +267,13 @@ pub enum Request {
     },
 }
 
+impl Request {
+    /// Whether it may wait in a lock queue. It leaves the queue when its caller gives up. Any other request runs to its end.
+    pub fn waits_for_locks(&self) -> bool {
+        matches!(self, Self::Register(_) | Self::Check(_) | Self::CheckRead(_) | Self::Reserve(_))
+    }
+}
+
 /// A message from a proxy.
 #[derive(Debug, Clone, PartialEq)]
 pub enum FromProxy {

@@ -55,6 +55,13 @@ pub struct ListUndecided {
     pub max_keys: u32,
 }
 
+impl ListUndecided {
+    /// Whether the leader answers without confirming its leadership.
+    pub fn is_advice(&self) -> bool {
+        matches!(self.scope, Scope::Changed(_))
+    }
+}
+
 /// The answer to [`ListUndecided`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Undecided {

@@ -4,61 +4,99 @@ use super::{Leader, SessionId};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::targets::TargetRequest;
 use atone_protocol::{BranchId, Xid};
+use futures_util::future::BoxFuture;
+use std::borrow::Cow;
 use std::sync::Arc;
 
+/// The leader's response to a request that it has started.
+pub enum Response {
+    /// The answer came from the leader's memory.
+    Now(Answer),
+    /// The request waits for the log or for a lock. Dropping the future ends a wait for a lock.
+    Later(BoxFuture<'static, Answer>),
+}
+
 impl Leader {
-    /// Starts a proxy's request. Call it in the order of the stream.
+    /// Starts a proxy's request, and returns its answer as a future. Call it in the order of the stream.
     pub fn answer_from(
         self: &Arc<Self>,
         stream: SessionId,
         tenant: Arc<str>,
         request: Request,
     ) -> impl Future<Output = Answer> + use<> {
-        if let Request::Open(branch) = &request {
-            let mut memory = self.memory();
-            memory.open.open(stream, branch.clone());
-            memory.notify(branch.key.0);
+        let response = self.start_request(stream, &tenant, Cow::Owned(request));
+        async {
+            match response {
+                Response::Now(answer) => answer,
+                Response::Later(answer) => answer.await,
+            }
         }
-        let queued = if let Request::Reserve(reserve) = &request
-            && !self.is_foreign(&tenant, reserve.xid)
+    }
+
+    /// Starts a proxy's request. Call it in the order of the stream. A borrowed request is cloned only if it must wait.
+    pub fn start_request(
+        self: &Arc<Self>,
+        stream: SessionId,
+        tenant: &Arc<str>,
+        request: Cow<'_, Request>,
+    ) -> Response {
+        match &*request {
+            Request::Open(branch) => {
+                if self.open_branch(stream, branch) {
+                    return Response::Now(Answer::Done);
+                }
+            }
+            Request::Reserve(reserve) if !self.is_foreign(tenant, reserve.xid) => {
+                let Some(position) = self.queue_unless_free(stream, reserve) else {
+                    return Response::Now(Answer::Reserved { waited: false });
+                };
+                let leader = Arc::clone(self);
+                let tenant = Arc::clone(tenant);
+                let wait = reserve.wait;
+                return Response::Later(Box::pin(async move {
+                    leader.explain_conflict(&tenant, leader.await_reservation(position, wait).await)
+                }));
+            }
+            Request::ListUndecided(list) if list.is_advice() && !self.is_foreign(tenant, list.xid) => {
+                return Response::Now(self.read_undecided(tenant, list));
+            }
+            // All other requests may need the log.
+            _ => {}
+        }
+        Response::Later(Box::pin(Arc::clone(self).answer_later(
+            stream,
+            Arc::clone(tenant),
+            request.into_owned(),
+        )))
+    }
+
+    async fn answer_later(self: Arc<Self>, stream: SessionId, tenant: Arc<str>, request: Request) -> Answer {
+        let branch = registration(&request);
+        if let Some((_, resource, _)) = &branch
+            && let Err(refusal) = self.require_primary(stream, resource).await
         {
-            self.queue_reservation(stream, reserve).zip(Some(reserve.wait))
-        } else {
-            None
-        };
-        let leader = Arc::clone(self);
-        async move {
-            if let Some((position, wait)) = queued {
-                return leader.explain_conflict(&tenant, leader.await_reservation(position, wait).await);
-            }
-            let branch = registration(&request);
-            if let Some((_, resource, _)) = &branch
-                && let Err(refusal) = leader.require_primary(stream, resource).await
-            {
-                return refusal;
-            }
-            let written = match &request {
-                Request::Check(check) => Some(&check.resource),
-                _ => branch.as_ref().map(|(_, resource, _)| resource),
-            };
-            if let Some(resource) = written
-                && let Err(refusal) = leader.await_repairs(resource).await
-            {
-                return refusal;
-            }
-            // A commit may see the branch before this request has its answer.
-            let committing =
-                phase_one_of(&request).filter(|(xid, _)| !leader.is_foreign(&tenant, Some(*xid)));
-            committing.into_iter().for_each(|branch| leader.memory().proxies.begin_phase_one(stream, branch));
-            let answer = leader.answer_for(&tenant, request).await;
-            if let Some((xid, branch)) = committing.filter(|_| !matches!(answer, Answer::Registered(_))) {
-                leader.report_unconfirmed(xid, branch);
-            }
-            if let (Answer::Registered(_), Some((xid, resource, Some(session)))) = (&answer, branch) {
-                leader.memory().open.set_registered(xid, &resource, session);
-            }
-            answer
+            return refusal;
         }
+        let written = match &request {
+            Request::Check(check) => Some(&check.resource),
+            _ => branch.as_ref().map(|(_, resource, _)| resource),
+        };
+        if let Some(resource) = written
+            && let Err(refusal) = self.await_repairs(resource).await
+        {
+            return refusal;
+        }
+        // A commit may see the branch before this request has its answer.
+        let committing = phase_one_of(&request).filter(|(xid, _)| !self.is_foreign(&tenant, Some(*xid)));
+        committing.into_iter().for_each(|branch| self.memory().proxies.begin_phase_one(stream, branch));
+        let answer = self.answer_for(&tenant, request).await;
+        if let Some((xid, branch)) = committing.filter(|_| !matches!(answer, Answer::Registered(_))) {
+            self.report_unconfirmed(xid, branch);
+        }
+        if let (Answer::Registered(_), Some((xid, resource, Some(session)))) = (&answer, branch) {
+            self.memory().open.set_registered(xid, &resource, session);
+        }
+        answer
     }
 }
 

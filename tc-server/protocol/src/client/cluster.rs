@@ -48,6 +48,9 @@ impl Learned {
 impl Client {
     /// The cluster's time in Unix milliseconds. It is never ahead of the leader's. `None` before the first connection.
     pub fn cluster_time(&self) -> Option<u64> {
+        if let Some(leader) = self.shared.slot.leader().as_ref() {
+            return Some(leader.clock_ms());
+        }
         self.shared.learned.state().clock.map(|(ms, at)| ms + at.elapsed().as_millis() as u64)
     }
 

@@ -3,26 +3,24 @@
 //! A call stays in `waiting` until it is answered. The next stream sends it again, under the same id and in
 //! the same order. Reports are sent once.
 
+use super::embedded::{Embedded, Hello, OpenedStream};
+use super::pushed::Queues;
 use super::{ClientOptions, LogPosition, MAX_REQUEST, RetryReason, Shared};
-use crate::activity::SessionRequest;
-use crate::convert::{answer_from_wire, interrupt_from_wire, proxy_to_wire, query_from_wire, task_from_wire};
-use crate::coverage::CoverageList;
-use crate::messages::{Answer, DeadlockRequest, FromProxy, Resource, Task, TaskOutcome};
+use crate::convert::{FromCoordinator, coordinator_from_wire, proxy_to_wire};
+use crate::messages::{Answer, FromProxy, Resource};
 use crate::tls;
 use crate::wire::coordinator_client::CoordinatorClient;
-use crate::wire::{self, coordinator_message, proxy_message::Body};
-use crate::{CLOCK, LEADER, LOG, VERSION};
+use crate::wire::{self, proxy_message::Body};
+use crate::{CLOCK, LEADER, LOG, VERSION, Xid};
 use prost::Message;
 use std::collections::{BTreeMap, VecDeque};
-use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
-use tonic::metadata::MetadataMap;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status, Streaming};
 
 /// Maximum messages and approximate maximum bytes in a frame, well below the receiver's limit.
 const FRAME_MESSAGES: usize = 256;
@@ -48,12 +46,7 @@ pub(super) enum Outgoing {
     /// Expects an answer. `reply` is closed when the caller stops waiting.
     Call { id: u64, body: Body, reply: oneshot::Sender<Answer> },
     /// Expects no answer.
-    Report(wire::ProxyMessage),
-}
-
-/// The encoded size of a request.
-pub(super) fn size(body: &Body) -> usize {
-    body.encoded_len()
+    Report(FromProxy),
 }
 
 /// Doubles from 50 ms to 300 ms, with jitter. The cap is low so that proxies find a new leader quickly.
@@ -93,18 +86,13 @@ impl Waiting {
     }
 }
 
-type Frames = Pin<Box<dyn Stream<Item = Result<wire::ToProxy, Status>> + Send>>;
-
-/// Queues for the messages that the coordinator initiates: tasks and deadlock requests.
-type Inbound = (mpsc::Sender<Task>, mpsc::Sender<DeadlockRequest>);
-
 type Calls = Mutex<BTreeMap<u64, Waiting>>;
 
 pub(super) struct Connection {
     options: ClientOptions,
     shared: Arc<Shared>,
     queue: mpsc::Receiver<Outgoing>,
-    pushed: Inbound,
+    pushed: Queues,
     waiting: Calls,
     /// A coordinator has accepted this proxy at least once.
     known: bool,
@@ -132,15 +120,13 @@ impl Connection {
         options: ClientOptions,
         shared: Arc<Shared>,
         queue: mpsc::Receiver<Outgoing>,
-        pushed: Inbound,
+        pushed: Queues,
     ) -> Self {
         Self { options, shared, queue, pushed, waiting: Mutex::default(), known: false, rejected: false }
     }
 
     /// Connects and reconnects until no client is left.
     pub(super) async fn run(&mut self) {
-        // An earlier run may have panicked while it was connected.
-        self.shared.connected.store(false, Ordering::Release);
         let mut backoff = Backoff::default();
         // The last error logged for each address.
         let mut logged = BTreeMap::new();
@@ -208,79 +194,155 @@ impl Connection {
         backoff: &mut Backoff,
         logged: &mut BTreeMap<String, String>,
     ) -> End {
-        let (frames, written) = mpsc::channel(FRAMES);
-        let inbound = match self.open(address, &frames, written).await {
-            Ok(inbound) => inbound,
+        let opened = match self.shared.embedded.get() {
+            Some(coordinator) => self.open_embedded(coordinator).await.map(Stream::Embedded),
+            None => self.open_remote(address).await,
+        };
+        let stream = match opened {
+            Ok(stream) => stream,
             Err(end) => return end,
         };
         tracing::info!(%address, "connected to the coordinator");
         *backoff = Backoff::default();
         logged.clear();
-        self.shared.connected.store(true, Ordering::Release);
         (self.known, self.rejected) = (true, false);
-        let end = tokio::select! {
-            end = write(&mut self.queue, &self.waiting, (&frames, &self.shared)) => end,
-            end = read(inbound, &self.waiting, &self.pushed, (&frames, &self.shared)) => end,
-            () = self.shared.reconnect.notified() => End::Reconnect,
-        };
-        *self.shared.disconnected_at() = tokio::time::Instant::now();
-        self.shared.connected.store(false, Ordering::Release);
-        self.shared.closed_tables.clear();
-        end
+        let shared = Arc::clone(&self.shared);
+        let _open = OpenGuard::new(&shared);
+        match stream {
+            Stream::Embedded(stream) => self.serve_embedded(stream).await,
+            Stream::Remote { frames, inbound } => tokio::select! {
+                end = write(&mut self.queue, &self.waiting, (&frames, &shared)) => end,
+                end = read(*inbound, &self.waiting, &self.pushed, (&frames, &shared)) => end,
+                () = shared.reconnect.notified() => End::Reconnect,
+            },
+        }
     }
 
-    /// The stream is open once the coordinator has accepted the hello.
-    async fn open(
-        &self,
-        address: &str,
-        frames: &mpsc::Sender<wire::FromProxy>,
-        written: mpsc::Receiver<wire::FromProxy>,
-    ) -> Result<Frames, End> {
-        let broken = |why: String| End::Broken(why);
-        // This hello is current, so clear any pending request for a new one.
+    /// The resources for a hello. They are current, so this clears any pending request for a new hello.
+    async fn current_resources(&self) -> Vec<Resource> {
         tokio::select! {
             biased;
             () = self.shared.reconnect.notified() => {}
             () = std::future::ready(()) => {}
         }
-        let resources = self.shared.primaries.now(tokio::time::Instant::now());
-        let hello = hello(&self.options.proxy, resources, &self.options.tenant);
-        let open = self.shared.open_branches.list(locked(&self.waiting).values().map(|call| &call.body));
-        let hello = wire::FromProxy { messages: vec![hello, open] };
-        frames.try_send(hello).map_err(|error| broken(error.to_string()))?;
-        let endpoint = endpoint(address).map_err(broken)?;
-        let written = ReceiverStream::new(written);
-        let session = async {
-            let opened: Response<Frames> = match self.shared.in_process.get() {
-                Some(coordinator) => coordinator(written).await?.map(|frames| Box::pin(frames) as Frames),
-                None => {
-                    let mut client =
-                        CoordinatorClient::new(tls::channel(&endpoint, self.options.tls.clone()))
-                            .max_decoding_message_size(4 * MAX_REQUEST)
-                            .max_encoding_message_size(4 * MAX_REQUEST);
-                    client.session(written).await?.map(|frames| Box::pin(frames) as Frames)
-                }
-            };
-            Ok::<_, Status>(opened)
+        self.shared.primaries.now(tokio::time::Instant::now())
+    }
+
+    /// The stream is open once the coordinator has accepted the hello.
+    async fn open_remote(&self, address: &str) -> Result<Stream, End> {
+        let hello = hello(&self.options.proxy, self.current_resources().await, &self.options.tenant);
+        let open_branches = self.shared.open_branches.list(unanswered_begins(&self.waiting));
+        let first = wire::FromProxy { messages: vec![hello, proxy_to_wire(open_branches)] };
+        let (frames, written) = mpsc::channel(FRAMES);
+        frames.try_send(first).map_err(|error| End::Broken(error.to_string()))?;
+        let endpoint = endpoint(address).map_err(End::Broken)?;
+        let mut client = CoordinatorClient::new(tls::channel(&endpoint, self.options.tls.clone()))
+            .max_decoding_message_size(4 * MAX_REQUEST)
+            .max_encoding_message_size(4 * MAX_REQUEST);
+        let (metadata, inbound, _) =
+            accepted(client.session(ReceiverStream::new(written))).await?.into_parts();
+
+        let text = |key| metadata.get(key)?.to_str().ok();
+        if let Some(log) = text(LOG).and_then(LogPosition::read) {
+            self.verify_log(log).await.map_err(End::Rejected)?;
+        }
+        let clock = text(CLOCK).and_then(|clock| clock.parse().ok());
+        self.shared.learned.update(clock.unwrap_or_default(), Vec::new());
+        Ok(Stream::Remote { frames, inbound: Box::new(inbound) })
+    }
+
+    async fn open_embedded(&self, coordinator: &Embedded) -> Result<OpenedStream, End> {
+        let hello = Hello {
+            version: VERSION,
+            proxy: self.options.proxy.clone(),
+            resources: self.current_resources().await,
+            tenant: self.options.tenant.clone(),
         };
-        match tokio::time::timeout(2 * CONNECT, session).await {
-            Ok(Ok(response)) => {
-                let (metadata, frames, _) = response.into_parts();
-                let clock = metadata.get(CLOCK).and_then(|clock| clock.to_str().ok()?.parse().ok());
-                if let Some(why) = self.verify_log(&metadata).await {
-                    return Err(End::Rejected(why));
-                }
-                self.shared.learned.update(clock.unwrap_or_default(), Vec::new());
-                Ok(frames)
+        let stream = accepted(coordinator(hello)).await?;
+        self.verify_log(stream.log.clone()).await.map_err(End::Rejected)?;
+        self.shared.learned.update(stream.leader.clock_ms(), Vec::new());
+        Ok(stream)
+    }
+
+    /// Lets the callers use the embedded coordinator, and handles its own messages until the stream ends.
+    async fn serve_embedded(&mut self, stream: OpenedStream) -> End {
+        let OpenedStream { leader, mut pushed, mut closed, .. } = stream;
+        self.shared.slot.open(leader, |leader| {
+            // An embedded coordinator has no other leader that could have accepted a begin.
+            leader.report(self.shared.open_branches.list(Vec::new()));
+            while let Ok(Outgoing::Report(message)) = self.queue.try_recv() {
+                leader.report(message);
             }
-            Ok(Err(status)) => match status.metadata().get(LEADER).and_then(|leader| leader.to_str().ok()) {
-                Some(leader) => Err(End::Redirect(leader.to_owned())),
-                None if status.code() == Code::AlreadyExists => Err(End::NameInUse(tls::reason(&status))),
-                None => Err(broken(tls::reason(&status))),
-            },
-            Err(_) => Err(broken("connection timed out".to_owned())),
+        });
+        let mut reconnect = std::pin::pin!(self.shared.reconnect.notified());
+        loop {
+            let report = tokio::select! {
+                Some(message) = pushed.recv() => self.pushed.handle(message, &self.shared),
+                // Only reports that found the queue full between two streams come this way.
+                queued = self.queue.recv() => match queued {
+                    Some(Outgoing::Report(message)) => Some(message),
+                    Some(Outgoing::Call { .. }) => None,
+                    None => return End::NoClient,
+                },
+                () = &mut closed => return End::Broken("the coordinator closed the stream".to_owned()),
+                () = &mut reconnect => return End::Reconnect,
+            };
+            if let Some(report) = report
+                && let Some(leader) = self.shared.slot.leader().as_ref()
+            {
+                leader.report(report);
+            }
         }
     }
+}
+
+/// A stream that the coordinator has accepted.
+enum Stream {
+    Remote { frames: mpsc::Sender<wire::FromProxy>, inbound: Box<Streaming<wire::ToProxy>> },
+    Embedded(OpenedStream),
+}
+
+/// Marks the client as connected until it is dropped, which also happens after a panic.
+struct OpenGuard<'s>(&'s Shared);
+
+impl<'s> OpenGuard<'s> {
+    fn new(shared: &'s Shared) -> Self {
+        shared.connected.store(true, Ordering::Release);
+        Self(shared)
+    }
+}
+
+impl Drop for OpenGuard<'_> {
+    fn drop(&mut self) {
+        let shared = self.0;
+        *shared.disconnected_at() = tokio::time::Instant::now();
+        shared.connected.store(false, Ordering::Release);
+        shared.read_embedded_position();
+        shared.slot.close();
+        shared.closed_tables.clear();
+    }
+}
+
+/// Waits for the coordinator's reply to a hello.
+async fn accepted<T>(opening: impl Future<Output = Result<T, Status>>) -> Result<T, End> {
+    match tokio::time::timeout(2 * CONNECT, opening).await {
+        Ok(Ok(stream)) => Ok(stream),
+        Ok(Err(status)) => match status.metadata().get(LEADER).and_then(|leader| leader.to_str().ok()) {
+            Some(leader) => Err(End::Redirect(leader.to_owned())),
+            None if status.code() == Code::AlreadyExists => Err(End::NameInUse(tls::reason(&status))),
+            None => Err(End::Broken(tls::reason(&status))),
+        },
+        Err(_) => Err(End::Broken("connection timed out".to_owned())),
+    }
+}
+
+/// The pipelined begins that the next stream will repeat.
+fn unanswered_begins(waiting: &Calls) -> Vec<Xid> {
+    let xid_of_begin = |call: &Waiting| {
+        let Body::PipelinedBegin(begin) = &call.body else { return None };
+        begin.xid.parse().ok()
+    };
+    locked(waiting).values().filter_map(xid_of_begin).collect()
 }
 
 /// The first message of a stream.
@@ -303,13 +365,12 @@ pub(super) fn endpoint(address: &str) -> Result<Endpoint, String> {
 }
 
 impl Connection {
-    /// Why this coordinator must not be used: its log contradicts a position that this proxy or a database
+    /// Fails if this coordinator must not be used, because its log contradicts a position that this proxy or a database
     /// has recorded.
-    async fn verify_log(&self, metadata: &MetadataMap) -> Option<String> {
-        let now = LogPosition::read(metadata.get(LOG)?.to_str().ok()?)?;
+    async fn verify_log(&self, now: LogPosition) -> Result<(), String> {
         let contradicts = |before: &LogPosition| now.contradicts(before);
         if let Some(why) = self.shared.log().as_ref().and_then(contradicts) {
-            return Some(why);
+            return Err(why);
         }
         // Each leader is verified once, unless a new check is requested meanwhile.
         let same = self.shared.log().as_ref().is_some_and(|before| before.run == now.run);
@@ -318,10 +379,10 @@ impl Connection {
             && let Err(why) = verifier(now.clone()).await
         {
             self.shared.verified.store(false, Ordering::Release);
-            return Some(why);
+            return Err(why);
         }
         *self.shared.log() = Some(now);
-        None
+        Ok(())
     }
 }
 
@@ -370,7 +431,7 @@ async fn write(
 /// Records a call as waiting and returns its message; `None` if the caller has given up.
 fn admit(outgoing: Outgoing, waiting: &Calls) -> Option<wire::ProxyMessage> {
     match outgoing {
-        Outgoing::Report(message) => Some(message),
+        Outgoing::Report(message) => Some(proxy_to_wire(message)),
         Outgoing::Call { reply, .. } if reply.is_closed() => None,
         Outgoing::Call { id, body, reply } => {
             let message = wire::ProxyMessage { id, body: Some(body.clone()) };
@@ -404,63 +465,30 @@ fn unanswered(waiting: &Calls) -> Vec<wire::FromProxy> {
 }
 
 async fn read(
-    mut inbound: Frames,
+    mut inbound: Streaming<wire::ToProxy>,
     waiting: &Calls,
-    (tasks, deadlock_requests): &Inbound,
+    pushed: &Queues,
     (frames, shared): (&mpsc::Sender<wire::FromProxy>, &Shared),
 ) -> End {
-    // Dropped when the queue is full: the coordinator repeats the requests it still needs.
-    let ask = |request| drop(deadlock_requests.try_send(request));
     loop {
-        let frame = match inbound.try_next().await {
+        let frame = match inbound.message().await {
             Ok(Some(frame)) => frame,
             Ok(None) => return End::Broken("the coordinator closed the stream".to_owned()),
             Err(status) => return End::Broken(tls::reason(&status)),
         };
-        if let Some(log) = shared.log().as_mut() {
-            log.entry = log.entry.max(frame.applied);
-        }
+        shared.note_applied(frame.applied);
         shared.learned.update(frame.clock_ms, frame.members);
         for message in frame.messages {
-            let handled = match message.body {
-                Some(coordinator_message::Body::Answer(answer)) => {
-                    answer_from_wire(answer).map(|answer| deliver(waiting, message.id, answer))
+            match coordinator_from_wire(message) {
+                Ok(FromCoordinator::Answer(id, answer)) => deliver(waiting, id, answer),
+                Ok(FromCoordinator::Pushed(message)) => {
+                    if let Some(reply) = pushed.handle(message, shared) {
+                        // If the reply finds no room, the coordinator repeats its task, or reports this proxy as missing.
+                        let _ = frames.try_send(wire::FromProxy { messages: vec![proxy_to_wire(reply)] });
+                    }
                 }
-                Some(coordinator_message::Body::Task(task)) => {
-                    task_from_wire(task).map(|task| queue_task(task, tasks, frames))
-                }
-                Some(coordinator_message::Body::QueryBindings(query)) => {
-                    ask(query_from_wire(query));
-                    Ok(())
-                }
-                Some(coordinator_message::Body::Interrupt(victim)) => interrupt_from_wire(victim).map(ask),
-                Some(coordinator_message::Body::SessionRequest(request)) => {
-                    let request = SessionRequest::from(request);
-                    let sessions = shared.sessions.get().map(|handler| handler(&request)).unwrap_or_default();
-                    reply(FromProxy::Sessions(request.id, sessions), frames);
-                    Ok(())
-                }
-                Some(coordinator_message::Body::CoverageRequest(request)) => {
-                    let entries = shared.coverage.get().map(|handler| handler()).unwrap_or_default();
-                    reply(FromProxy::Coverage(CoverageList { request, entries }), frames);
-                    Ok(())
-                }
-                Some(coordinator_message::Body::OutboxRequest(request)) => {
-                    shared.outbox.get().inspect(|handler| handler(request.into()));
-                    Ok(())
-                }
-                Some(coordinator_message::Body::DdlNotice(notice)) => {
-                    shared.closed_tables.of(&notice.resource).set(notice.tables);
-                    Ok(())
-                }
-                Some(coordinator_message::Body::Verdict(verdict)) => {
-                    shared.primaries.judge(verdict.into());
-                    Ok(())
-                }
-                None => Ok(()),
-            };
-            if let Err(error) = handled {
-                return End::Broken(error.to_string());
+                Ok(FromCoordinator::Unknown) => {}
+                Err(error) => return End::Broken(error.to_string()),
             }
         }
     }
@@ -482,20 +510,5 @@ fn deliver(waiting: &Calls, id: u64, answer: Answer) {
     drop(waiting);
     if let Some(reply) = reply {
         let _ = reply.send(answer);
-    }
-}
-
-/// If the reply finds no room, the coordinator reports this proxy as missing.
-fn reply(message: FromProxy, frames: &mpsc::Sender<wire::FromProxy>) {
-    let _ = frames.try_send(wire::FromProxy { messages: vec![proxy_to_wire(message)] });
-}
-
-/// Queues a task for the proxy. A full queue must not delay the answers that follow.
-fn queue_task(task: Task, tasks: &mpsc::Sender<Task>, frames: &mpsc::Sender<wire::FromProxy>) {
-    if let Err(refused) = tasks.try_send(task) {
-        let task = refused.into_inner().id;
-        let busy = TaskOutcome::Retry("the proxy's task queue is full".to_owned());
-        let report = proxy_to_wire(FromProxy::Report { task, outcome: busy, primary: String::new() });
-        let _ = frames.try_send(wire::FromProxy { messages: vec![report] });
     }
 }

@@ -1,8 +1,7 @@
 //! The client's calls for failed writes and their repetitions.
 
-use super::{CallError, Client, Outgoing, TIMEOUT, open_branches::CLOSE_TIMEOUT};
+use super::{CallError, Client, TIMEOUT, open_branches::CLOSE_TIMEOUT};
 use crate::Xid;
-use crate::convert::proxy_to_wire;
 use crate::failed_writes::{WritesCommitted, WritesFailed};
 use crate::messages::{Answer, FromProxy, Request};
 
@@ -17,7 +16,7 @@ impl Client {
 
     /// Reports writes that may be repetitions. It is not awaited.
     pub fn report_writes(&self, committed: WritesCommitted) {
-        let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::WritesCommitted(committed))));
+        self.send_or_drop(FromProxy::WritesCommitted(committed));
     }
 
     /// Whether a transaction is wholly undone, and had writes that failed only because of other transactions.

@@ -1,10 +1,9 @@
 //! The client's calls for open branches, and the list of them that each new stream gets.
 
-use super::{CallError, Client, Outgoing, TIMEOUT};
-use crate::convert::proxy_to_wire;
+use super::{Call, CallError, Client, TIMEOUT};
+use crate::Xid;
 use crate::messages::{FromProxy, Request};
 use crate::open_branches::{BranchEnd, OpenBranch, OpenBranches, OpenKey};
-use crate::wire::{self, proxy_message::Body};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -28,26 +27,28 @@ impl Registry {
         self.branches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The list for a new stream, which will repeat the `unanswered` calls.
-    pub(super) fn list<'a>(&self, unanswered: impl Iterator<Item = &'a Body>) -> wire::ProxyMessage {
-        let begins = unanswered.filter_map(|body| {
-            let Body::PipelinedBegin(begin) = body else { return None };
-            begin.xid.parse().ok()
-        });
-        proxy_to_wire(FromProxy::OpenBranches(OpenBranches {
+    /// The list for a new stream, which will repeat these unanswered `begins`.
+    pub(super) fn list(&self, begins: Vec<Xid>) -> FromProxy {
+        FromProxy::OpenBranches(OpenBranches {
             reporter: self.reporter,
             stream: self.streams.fetch_add(1, Ordering::Relaxed),
             branches: self.branches().values().cloned().collect(),
-            begins: begins.collect(),
-        }))
+            begins,
+        })
     }
 }
 
 impl Client {
-    /// Makes a commit wait for this branch. [`Self::close_branch`] must follow, even after an error.
+    /// Makes a commit wait for this branch. [`Self::close_branch`] or [`Self::complete_branch`] must follow, even after
+    /// an error.
     pub async fn open_branch(&self, branch: OpenBranch) -> Result<(), CallError> {
+        self.start_open_branch(branch).result().await
+    }
+
+    /// Like [`Self::open_branch`], but returns without waiting.
+    pub fn start_open_branch(&self, branch: OpenBranch) -> Call<()> {
         self.shared.open_branches.branches().insert(branch.key, branch.clone());
-        self.call(Request::Open(branch), TIMEOUT).await.map(drop)
+        self.start_call(Request::Open(branch), TIMEOUT, |_, _| Ok(()))
     }
 
     /// Ends an open branch. Unless it has completed, this waits for the leader.
@@ -58,8 +59,13 @@ impl Client {
         {
             tracing::debug!(xid = %key.0, %error, "cannot report the end of an open branch");
         }
+        self.complete_branch(key);
+    }
+
+    /// Ends an open branch that has committed, or has written nothing.
+    pub fn complete_branch(&self, key: OpenKey) {
         self.shared.open_branches.branches().remove(&key);
         // A new stream may just have listed it. If this report is lost, the next list replaces it.
-        let _ = self.queue.send(Outgoing::Report(proxy_to_wire(FromProxy::Completed(key)))).await;
+        self.send(FromProxy::Completed(key));
     }
 }

@@ -1,7 +1,6 @@
 //! The servers that the proxy's probes have found, and the leader's verdicts on them.
 
-use super::{Client, Outgoing};
-use crate::convert::proxy_to_wire;
+use super::Client;
 use crate::messages::{FromProxy, Resource};
 use crate::primaries::{Evidence, Standing, Verdict};
 use std::collections::BTreeMap;
@@ -116,7 +115,7 @@ impl Client {
         if self.shared.primaries.seen(Instant::now(), &probed) && self.connected() {
             let report = FromProxy::Primary(Resource { address: String::new(), ..probed });
             // Dropped when the queue is full: the next probe follows soon.
-            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(report)));
+            self.send_or_drop(report);
         }
     }
 
@@ -138,7 +137,7 @@ impl Client {
 
     /// Reports what a server has kept. If the report is dropped, the next probe repeats it.
     pub fn report_contents(&self, contents: crate::primaries::Contents) {
-        let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Contents(contents))));
+        self.send_or_drop(FromProxy::Contents(contents));
     }
 
     /// Whether the database has lost commits, and no operator has acknowledged that.

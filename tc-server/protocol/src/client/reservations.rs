@@ -1,7 +1,6 @@
 //! The client's calls for reservations.
 
-use super::{CallError, Client, Outgoing, TIMEOUT};
-use crate::convert::proxy_to_wire;
+use super::{Call, CallError, Client, TIMEOUT};
 use crate::messages::{Answer, FromProxy, Request};
 use crate::reservations::{Reserve, Ticket};
 use std::sync::atomic::Ordering;
@@ -14,30 +13,29 @@ impl Client {
 
     /// Waits for keys, and returns whether others had them first. [`Self::release`] must follow, even after an error.
     pub async fn reserve(&self, reserve: Reserve) -> Result<bool, CallError> {
+        self.start_reserve(reserve).result().await
+    }
+
+    /// Like [`Self::reserve`], but returns without waiting.
+    pub fn start_reserve(&self, reserve: Reserve) -> Call<bool> {
         let budget = TIMEOUT + reserve.wait;
-        match self.call(Request::Reserve(reserve), budget).await? {
+        self.start_call(Request::Reserve(reserve), budget, |client, answer| match answer {
             Answer::Reserved { waited } => Ok(waited),
-            answer => Err(self.unexpected(&answer)),
-        }
+            answer => Err(client.unexpected(&answer)),
+        })
     }
 
     /// Reserves keys whose row locks the session has. It is not awaited, and may be lost.
     pub fn hold(&self, reserve: Reserve) {
         if self.connected() {
-            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Hold(reserve))));
+            self.send_or_drop(FromProxy::Hold(reserve));
         }
     }
 
     /// Ends reservations. Those of a broken stream have ended with it.
     pub fn release(&self, tickets: Vec<Ticket>) {
-        if tickets.is_empty() || !self.connected() {
-            return;
-        }
-        if let Err(full) = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Release(tickets))))
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            let queue = self.queue.clone();
-            runtime.spawn(async move { queue.send(full.into_inner()).await.is_ok() });
+        if !tickets.is_empty() && self.connected() {
+            self.send(FromProxy::Release(tickets));
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The client's calls for TCC branches and messages.
 
-use super::{CallError, Client, Outgoing, TIMEOUT};
-use crate::convert::proxy_to_wire;
+use super::{CallError, Client, TIMEOUT};
 use crate::messages::{Answer, FromProxy, Request};
 use crate::targets::{Failure, FailureKind, Message, OutboxList, OutboxRequest, Policy, TargetRequest};
 use std::time::Duration;
@@ -51,6 +50,6 @@ impl Client {
 
     /// Replies to an [`OutboxRequest`]. If the reply is dropped, the operator is told that this proxy is missing.
     pub fn report_outbox(&self, list: OutboxList) {
-        let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Outbox(list))));
+        self.send_or_drop(FromProxy::Outbox(list));
     }
 }

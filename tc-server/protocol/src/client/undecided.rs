@@ -1,7 +1,6 @@
 //! The client's calls about undecided branches.
 
-use super::{CallError, Client, Outgoing, TIMEOUT};
-use crate::convert::proxy_to_wire;
+use super::{CallError, Client, TIMEOUT};
 use crate::messages::{Answer, FromProxy, Request};
 use crate::undecided::{BranchChanges, ListUndecided, Undecided};
 
@@ -17,7 +16,7 @@ impl Client {
     /// Reports what a branch has changed. If the report is lost, the leader assumes that it has changed everything.
     pub fn report_changes(&self, changes: BranchChanges) {
         if self.connected() {
-            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Changes(changes))));
+            self.send_or_drop(FromProxy::Changes(changes));
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::api;
 use crate::leader::{Leader, memory::open_branches::LATE_BEGIN, proxies::SessionId};
 use crate::state::{Entry, Reporter, TOPOLOGY_FORMAT, TopologyChange};
 use atone_protocol::messages::Answer;
-use atone_protocol::open_branches::{OpenBranches, OpenKey};
+use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use atone_protocol::{BranchId, Refusal, Xid};
 use futures_util::future::join_all;
 use std::time::Duration;
@@ -48,6 +48,23 @@ impl Leader {
         memory.notify(xid);
     }
 
+    /// Adds an open branch. Returns whether [`Self::confirm_open`] would answer at once, as it does under steady traffic.
+    pub(in crate::leader) fn open_branch(&self, stream: SessionId, branch: &OpenBranch) -> bool {
+        let xid = branch.key.0;
+        let is_reporter_logged = {
+            let mut memory = self.memory();
+            memory.open.open(stream, branch.clone());
+            memory.notify(xid);
+            memory.open.reporter_of(branch.key).is_some_and(|(.., logged)| *logged)
+        };
+        is_reporter_logged && self.has_begun_here(xid)
+    }
+
+    /// Whether this leader has the transaction, or has accepted its begin.
+    fn has_begun_here(&self, xid: Xid) -> bool {
+        self.node.read(|state| state.transaction(xid).is_some() || self.accepted.tenant_of(xid).is_some())
+    }
+
     /// Answers once every later leader would wait for this branch, which is in the table already.
     pub(in crate::leader) async fn confirm_open(&self, key: OpenKey) -> Answer {
         let unlogged = match self.memory().open.reporter_of(key) {
@@ -66,10 +83,7 @@ impl Leader {
             }
             return answer;
         }
-        if self
-            .node
-            .read(|state| state.transaction(key.0).is_some() || self.accepted.tenant_of(key.0).is_some())
-        {
+        if self.has_begun_here(key.0) {
             return Answer::Done;
         }
         // A later leader may have begun it, and would not wait for this proxy's list.

@@ -15,7 +15,7 @@ use crate::state::{EnlistedTable, State};
 use atone_protocol::enlistment::enlisted_name;
 use atone_protocol::messages::Answer;
 use atone_protocol::reservations::{MAX_WAIT, Reserve, Ticket};
-use atone_protocol::{FENCE, Refusal, TxStatus};
+use atone_protocol::{FENCE, Refusal, TxStatus, Xid};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -72,10 +72,8 @@ impl Attempt {
     fn refusal(&mut self, state: &State, memory: &Memory, is_free: bool) -> Option<Refusal> {
         let reservations = &memory.waiters.reservations;
         let own = reservations.get(self.position)?;
-        if let Some((status, reason)) = own.xid.and_then(|xid| state.status(xid))
-            && !matches!(status, TxStatus::Active | TxStatus::Committed)
-        {
-            return Some(Refusal::Finished { status, reason });
+        if let Some(refusal) = own_rollback(state, own.xid) {
+            return Some(refusal);
         }
         if is_free {
             return None;
@@ -98,42 +96,61 @@ impl Attempt {
     }
 }
 
+/// Queues a reservation. `None`: it is not recorded, and need not wait.
+fn join_queue(state: &State, memory: &mut Memory, stream: SessionId, reserve: &Reserve) -> Option<Position> {
+    // The sessions of a copy must not hold up those of the primary.
+    if !memory.proxies.is_at_primary(stream, &reserve.resource) {
+        return None;
+    }
+    let connection = Connection::new(&reserve.resource, reserve.session)?;
+    let wanted = wants(&reserve.resource, &reserve.keys, &reserve.shared).collect();
+    let mut reservation = Reservation::new(reserve.xid, connection, wanted);
+    for parent in wants(&reserve.resource, &[], &reserve.parents) {
+        reservation.add_parent(parent, state);
+    }
+    if reservation.is_ddl() {
+        reservation.newest_before = state.active().chain(state.unfinished()).map(|(xid, _)| xid).max();
+    }
+    memory.waiters.reservations.join((stream, reserve.ticket), reservation)
+}
+
+/// The refusal for a reservation whose own transaction is rolling back.
+fn own_rollback(state: &State, xid: Option<Xid>) -> Option<Refusal> {
+    let (status, reason) = state.status(xid?)?;
+    (!matches!(status, TxStatus::Active | TxStatus::Committed))
+        .then_some(Refusal::Finished { status, reason })
+}
+
 impl Leader {
-    /// Queues a reservation. Call it in the order of the stream. `None`: it is not recorded, and need not wait.
-    pub(in crate::leader) fn queue_reservation(
+    /// Grants a reservation if nothing is in its way. Otherwise returns its position, for [`Self::await_reservation`].
+    /// Call it in the order of the stream.
+    pub(in crate::leader) fn queue_unless_free(
         &self,
         stream: SessionId,
         reserve: &Reserve,
     ) -> Option<Position> {
-        let connection = Connection::new(&reserve.resource, reserve.session)?;
-        let mut reservation = Reservation::new(
-            reserve.xid,
-            connection,
-            wants(&reserve.resource, &reserve.keys, &reserve.shared).collect(),
-        );
         self.with(|state, memory| {
-            for parent in wants(&reserve.resource, &[], &reserve.parents) {
-                reservation.add_parent(parent, state);
+            let position = join_queue(state, memory, stream, reserve)?;
+            let reservations = &mut memory.waiters.reservations;
+            let must_wait = reservations.get(position).is_some_and(Reservation::is_ddl)
+                || own_rollback(state, reserve.xid).is_some()
+                || reservations.blockers(position, state).next().is_some();
+            if must_wait {
+                return Some(position);
             }
-            if reservation.is_ddl() {
-                reservation.newest_before =
-                    state.active().chain(state.unfinished()).map(|(xid, _)| xid).max();
-            }
-            // The sessions of a copy must not hold up those of the primary.
-            memory
-                .proxies
-                .is_at_primary(stream, &reserve.resource)
-                .then(|| memory.waiters.reservations.join((stream, reserve.ticket), reservation))?
+            reservations.grant(position);
+            None
         })
     }
 
     /// Reserves keys whose row locks a session has already.
     pub fn hold(&self, stream: SessionId, reserve: &Reserve) {
-        if let Some(position) = self.queue_reservation(stream, reserve) {
-            let mut memory = self.memory();
-            memory.waiters.reservations.grant(position);
-            memory.announce_ddl();
-        }
+        self.with(|state, memory| {
+            if let Some(position) = join_queue(state, memory, stream, reserve) {
+                memory.waiters.reservations.grant(position);
+                memory.announce_ddl();
+            }
+        });
     }
 
     /// Ends reservations.

@@ -58,6 +58,16 @@ impl Leader {
     }
 
     pub(in crate::leader) async fn list_undecided(&self, tenant: &str, request: ListUndecided) -> Answer {
+        if !request.is_advice()
+            && let Err(why) = self.node.linearize().await
+        {
+            return Answer::Unavailable(why);
+        }
+        self.read_undecided(tenant, &request)
+    }
+
+    /// Answers from the state as this node has applied it.
+    pub(in crate::leader) fn read_undecided(&self, tenant: &str, request: &ListUndecided) -> Answer {
         let (tables, changed) = match &request.scope {
             Scope::Tables(tables) => (Some(tables.clone()), None),
             Scope::Everything => (None, None),
@@ -65,15 +75,10 @@ impl Leader {
                 (Some(wanted.iter().map(|one| one.table.clone()).collect()), Some(wanted))
             }
         };
-        if changed.is_none()
-            && let Err(why) = self.node.linearize().await
-        {
-            return Answer::Unavailable(why);
-        }
         let tables = tables.as_deref();
         self.with(|state, memory| {
             let (mut listed, mut budget) = (Vec::new(), MAX_LISTED_KEYS);
-            for (xid, tx, id, branch) in branches(state, &request, tables) {
+            for (xid, tx, id, branch) in branches(state, request, tables) {
                 if changed.is_some_and(|wanted| !memory.changes.may_overlap(Some(xid), id, wanted)) {
                     continue;
                 }

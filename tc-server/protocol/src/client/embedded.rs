@@ -1,0 +1,147 @@
+//! The way to a coordinator in the same process. Nothing is encoded, and no queue lies in between.
+//!
+//! The caller's own task runs the leader's handler. A report takes effect before the call returns. A request that the
+//! leader can answer from its memory is answered then too: that is every reservation of free keys, and most lists of
+//! undecided branches. Only a request that must wait, for the log or for a lock, becomes a task of the coordinator.
+//!
+//! There is still a stream, in the sense that it starts with a hello and that reservations end with it. When it is
+//! replaced, each caller repeats its own request.
+
+use super::connection::Outgoing;
+use super::{Client, LogPosition};
+use crate::messages::{Answer, FromProxy, Request, Resource, ToProxy};
+use std::pin::Pin;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tonic::Status;
+
+/// A boxed future that borrows nothing.
+pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// What a proxy says of itself when it opens a stream.
+pub struct Hello {
+    /// The protocol version.
+    pub version: u32,
+    /// A name for logs.
+    pub proxy: String,
+    /// The databases it serves.
+    pub resources: Vec<Resource>,
+    /// The tenant of every message on the stream.
+    pub tenant: String,
+}
+
+/// Opens a stream to the embedded coordinator, as the gRPC call `Session` does.
+pub type Embedded = Arc<dyn Fn(Hello) -> Boxed<Result<OpenedStream, Status>> + Send + Sync>;
+
+/// A stream that the embedded coordinator has accepted.
+pub struct OpenedStream {
+    /// The leader's end. Dropping it closes the stream, and ends the requests that wait.
+    pub leader: Box<dyn EmbeddedLeader>,
+    /// The messages that the coordinator initiates.
+    pub pushed: mpsc::Receiver<ToProxy>,
+    /// Completes when the coordinator closes the stream.
+    pub closed: Boxed<()>,
+    /// The coordinator's log position.
+    pub log: LogPosition,
+}
+
+/// The leader's end of a stream. No method blocks, or calls the client.
+pub trait EmbeddedLeader: Send + Sync {
+    /// Handles a message that has no answer.
+    fn report(&self, message: FromProxy);
+
+    /// Starts a request.
+    fn start(&self, request: &Request) -> Started;
+
+    /// The index of the last applied log entry.
+    fn applied(&self) -> u64;
+
+    /// The cluster's time in Unix milliseconds.
+    fn clock_ms(&self) -> u64;
+}
+
+/// A request that the embedded leader has started.
+pub enum Started {
+    /// The leader has answered at once.
+    Answered(Answer),
+    /// The answer follows, unless the stream ends first. Dropping the receiver ends a wait for locks.
+    Waiting(oneshot::Receiver<Answer>),
+}
+
+/// The current stream to the embedded coordinator. There is none between two streams, or with remote coordinators.
+#[derive(Default)]
+pub(super) struct Slot {
+    /// It is locked for reading while the leader handles a message, so a stream gets no message after its end.
+    leader: RwLock<Option<Box<dyn EmbeddedLeader>>>,
+    opened: Notify,
+}
+
+impl Slot {
+    pub(super) fn leader(&self) -> RwLockReadGuard<'_, Option<Box<dyn EmbeddedLeader>>> {
+        self.leader.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes a stream the current one. No caller can overtake the messages that `catch_up` sends first.
+    pub(super) fn open(&self, leader: Box<dyn EmbeddedLeader>, catch_up: impl FnOnce(&dyn EmbeddedLeader)) {
+        let mut slot = self.leader.write().unwrap_or_else(PoisonError::into_inner);
+        catch_up(&*leader);
+        *slot = Some(leader);
+        drop(slot);
+        self.opened.notify_waiters();
+    }
+
+    /// Ends the current stream.
+    pub(super) fn close(&self) {
+        self.leader.write().unwrap_or_else(PoisonError::into_inner).take();
+    }
+
+    /// Starts a request. `None`: there is no stream.
+    pub(super) fn start(&self, request: &Request) -> Option<Started> {
+        self.leader().as_ref().map(|leader| leader.start(request))
+    }
+
+    /// Starts a request as soon as there is a stream.
+    pub(super) async fn start_when_open(&self, request: &Request) -> Started {
+        loop {
+            let opened = self.opened.notified();
+            if let Some(started) = self.start(request) {
+                return started;
+            }
+            opened.await;
+        }
+    }
+}
+
+impl Client {
+    /// Uses this coordinator in place of the addresses. Call it before the connection starts.
+    pub fn set_embedded(&self, coordinator: Embedded) {
+        let _ = self.shared.embedded.set(coordinator);
+    }
+
+    /// Sends a message that has no answer: to the embedded leader, or else into the queue of the connection. Returns the
+    /// message if that queue is full.
+    pub(super) fn try_send(&self, message: FromProxy) -> Option<Outgoing> {
+        // The slot stays locked while the message is queued, so a stream that opens now finds it there.
+        let leader = self.shared.slot.leader();
+        if let Some(leader) = leader.as_ref() {
+            leader.report(message);
+            return None;
+        }
+        self.queue.try_send(Outgoing::Report(message)).err().map(mpsc::error::TrySendError::into_inner)
+    }
+
+    /// Sends a message that may be lost. Each caller says why that is safe.
+    pub(super) fn send_or_drop(&self, message: FromProxy) {
+        self.try_send(message);
+    }
+
+    /// Sends a message that is lost only with its stream. If the queue is full, a task waits for room.
+    pub(super) fn send(&self, message: FromProxy) {
+        if let Some(unsent) = self.try_send(message)
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let queue = self.queue.clone();
+            runtime.spawn(async move { queue.send(unsent).await.is_ok() });
+        }
+    }
+}
