@@ -39,7 +39,7 @@ pub use error::{BackendError, Cause};
 pub use finding::Finding;
 pub use hold::Hold;
 pub use mysql::{Login, MySql, Visibility};
-pub use own_tables::{Stored, UNDO_LOG};
+pub use own_tables::{Stored, UNDO_LOG, Writability};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
 pub use postgres::{

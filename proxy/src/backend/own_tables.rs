@@ -6,6 +6,19 @@ use std::time::Duration;
 /// The undo table, in every database.
 pub const UNDO_LOG: &str = "atone.undo_log";
 
+/// The most branches whose undo records one statement deletes.
+pub const BRANCHES_PER_DELETE: usize = 200;
+
+/// Whether the primary is known to accept writes. MySQL's service account could write to a read-only replica too, so it checks
+/// before it writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Writability {
+    /// The previous step of the same operation has checked it.
+    JustChecked,
+    /// The next write must check it.
+    Unknown,
+}
+
 /// An undo record's status and its parts, each with the expected part count and its bytes.
 pub type Stored = (String, Vec<(u16, Vec<u8>)>);
 

@@ -5,9 +5,6 @@ use atone_protocol::{BranchId, Client, TxStatus, Xid};
 use futures_util::future::join_all;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-/// Branches deleted at once.
-pub(super) const BATCH: usize = 200;
-
 /// How long shutdown waits for deletions, and how often it looks.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 const FLUSH_POLL: Duration = Duration::from_millis(50);
@@ -17,8 +14,8 @@ pub(super) async fn forget(
     backend: &Backend,
     branches: &[(Xid, BranchId)],
 ) -> Result<Arc<str>, BackendError> {
-    backend.advance_progress().await?;
-    Ok(backend.delete_records(branches).await?.1)
+    let writability = backend.advance_progress().await?;
+    backend.delete_records(branches, writability).await
 }
 
 /// Waits until the records of the transactions that are committed now have been deleted, by any proxy.

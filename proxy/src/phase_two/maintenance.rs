@@ -8,7 +8,6 @@ use crate::{
 };
 use atone_protocol::{BranchId, Client, Task, TaskId, TaskKind, TaskOutcome, Xid};
 use std::{
-    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -18,11 +17,13 @@ use tokio::{sync::mpsc, task::JoinSet};
 const MAX_QUEUED: usize = 10_000;
 /// Concurrent rollbacks and resolutions per database, so that an unresponsive database delays no other.
 const MAX_CONCURRENT: usize = 16;
-/// How long deletions are collected into a batch.
-const BATCH_WINDOW: Duration = Duration::from_millis(20);
-/// A batch that has reached the first size by then waits for up to this many more windows, or for the second size.
-const BUSY_BATCH: Range<usize> = 2..48;
-const BUSY_WINDOWS: usize = 7;
+/// The least time from the start of one batch of deletions to the start of the next.
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// The same after a batch of at least [`BUSY_BATCH`] records. Under steady traffic, fewer batches save statements.
+const BUSY_BATCH_INTERVAL: Duration = Duration::from_millis(250);
+const BUSY_BATCH: usize = 4;
+/// How long the first deletion after a quiet time waits for the other branches of its transaction.
+const FIRST_DELAY: Duration = Duration::from_millis(5);
 const COUNT_EVERY: Duration = Duration::from_secs(15);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
@@ -81,23 +82,24 @@ impl Maintenance {
     }
 }
 
-/// Deletes queued undo records in batches.
+/// Deletes queued undo records in batches. No client waits for them, and each batch costs the database a write of
+/// `atone.progress`. So a batch takes everything that has been queued since the last one began.
 async fn delete(backend: &Backend, coordinator: &Client, waiting: &mut mpsc::Receiver<Deletion>) {
-    let mut batch = Vec::with_capacity(forget::BATCH);
+    let mut batch = Vec::new();
+    let mut next_batch = Instant::now();
     while let Some(first) = waiting.recv().await {
+        // Collect the batch.
+        tokio::time::sleep_until(next_batch.max(Instant::now() + FIRST_DELAY).into()).await;
         batch.push(first);
-        // No client waits for this, and a short delay makes the batch larger.
-        tokio::time::sleep(BATCH_WINDOW).await;
-        for _ in 0..BUSY_WINDOWS {
-            if BUSY_BATCH.contains(&(1 + waiting.len())) {
-                tokio::time::sleep(BATCH_WINDOW).await;
-            }
-        }
-        while batch.len() < forget::BATCH
+        while batch.len() < MAX_QUEUED
             && let Ok(next) = waiting.try_recv()
         {
             batch.push(next);
         }
+        next_batch =
+            Instant::now() + if batch.len() < BUSY_BATCH { BATCH_INTERVAL } else { BUSY_BATCH_INTERVAL };
+
+        // Delete its records, and report each task.
         let branches: Vec<(Xid, BranchId)> = batch.iter().map(|d| (d.1, d.2)).collect();
         let begun = Instant::now();
         let forgotten = backend.on_this_primary(forget::forget(backend, &branches)).await;

@@ -6,7 +6,7 @@ use super::{
     restore::{Mode, Restored, restore},
     xa,
 };
-use crate::backend::{Backend, BackendError, Settlement};
+use crate::backend::{Backend, BackendError, Settlement, Writability};
 use atone_protocol::{BranchId, Inspection, Xid};
 
 /// A branch that has an undo record or is prepared.
@@ -62,7 +62,9 @@ impl<'a> StoredBranch<'a> {
         self.settle_messages(Settlement::Deliver).await?;
         match self.is_prepared {
             true => xa::commit(self.backend, self.xid, self.id).await.map(drop),
-            false => self.backend.delete_records(&[(self.xid, self.id)]).await.map(drop),
+            false => {
+                self.backend.delete_records(&[(self.xid, self.id)], Writability::Unknown).await.map(drop)
+            }
         }
     }
 

@@ -186,7 +186,7 @@ impl Memory {
     /// Removes a task from a proxy's outstanding set.
     pub fn release(&mut self, session: SessionId, task: TaskId) {
         if let Some(session) = self.proxies.sessions.get_mut(&session) {
-            session.outstanding.remove(&task);
+            session.outstanding.remove(task);
         }
     }
 
@@ -216,7 +216,7 @@ impl Memory {
         else {
             return false;
         };
-        let Some(chosen) = self.proxies.choose(target, job.last) else { return false };
+        let Some(chosen) = self.proxies.choose(target, job.kind, job.last) else { return false };
         let Some(session) = self.proxies.sessions.get_mut(&chosen) else { return false };
         let task = Task {
             id: job.id,
@@ -229,7 +229,7 @@ impl Memory {
         if session.outbox.try_send(task.into()).is_err() {
             return false;
         }
-        session.outstanding.insert(job.id);
+        session.outstanding.insert(job.id, job.kind);
         self.jobs.sent(key, chosen, now);
         true
     }
@@ -253,7 +253,7 @@ impl Memory {
         self.notify_all();
         let Some(session) = self.proxies.disconnect(id) else { return 0 };
         let mut left = 0;
-        for task in session.outstanding {
+        for task in session.outstanding.iter() {
             if let Some(key) = self.jobs.find(task)
                 && self.jobs.table.get(&key).is_some_and(|job| job.phase == Phase::Sent(id))
             {

@@ -6,15 +6,19 @@ use crate::state::{Branch, Topology, Transaction};
 use atone_protocol::messages::ToProxy;
 use atone_protocol::primaries::Verdict;
 use atone_protocol::targets::Backlog;
-use atone_protocol::{BranchId, Lineage, Resource, SIGNED_UNDO, TaskId, VERDICTS, WRITE_REPORTS, Xid};
+use atone_protocol::{
+    BranchId, Lineage, Resource, SIGNED_UNDO, TaskId, TaskKind, VERDICTS, WRITE_REPORTS, Xid,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use succession::Succession;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Maximum outstanding tasks per proxy. Below the capacity of the client's task queue.
-pub(super) const OUTSTANDING: usize = 256;
+/// Maximum outstanding tasks per proxy, besides deletions. Below the capacity of the client's task queue.
+const MAX_TASKS: usize = 256;
+/// Maximum outstanding deletions of undo records per proxy. They wait for their batch there, and must keep no undo waiting.
+const MAX_DELETIONS: usize = 8_192;
 
 /// Identifies a proxy's stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,7 +33,43 @@ pub(super) struct Session {
     /// Keyed by resource name.
     pub resources: BTreeMap<String, Served>,
     pub outbox: mpsc::Sender<ToProxy>,
-    pub outstanding: BTreeSet<TaskId>,
+    pub outstanding: Outstanding,
+}
+
+/// The tasks that a proxy has been sent and has not reported.
+#[derive(Default)]
+pub(super) struct Outstanding {
+    deletions: BTreeSet<TaskId>,
+    others: BTreeSet<TaskId>,
+}
+
+impl Outstanding {
+    pub fn insert(&mut self, task: TaskId, kind: TaskKind) {
+        let tasks = if kind == TaskKind::Forget { &mut self.deletions } else { &mut self.others };
+        tasks.insert(task);
+    }
+
+    pub fn remove(&mut self, task: TaskId) {
+        if !self.deletions.remove(&task) {
+            self.others.remove(&task);
+        }
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = TaskId> {
+        self.deletions.iter().chain(&self.others).copied()
+    }
+
+    pub fn len(&self) -> usize {
+        self.deletions.len() + self.others.len()
+    }
+
+    fn has_room_for(&self, kind: TaskKind) -> bool {
+        if kind == TaskKind::Forget {
+            self.deletions.len() < MAX_DELETIONS
+        } else {
+            self.others.len() < MAX_TASKS
+        }
+    }
 }
 
 /// A database that a proxy serves.
@@ -124,7 +164,7 @@ impl Proxies {
             self.databases.insert(name.clone(), database);
             served.insert(name, Served { lineage, address, verdict: None, outbox: None });
         }
-        let outstanding = BTreeSet::new();
+        let outstanding = Outstanding::default();
         self.sessions.insert(id, Session { name, tenant, version, resources: served, outbox, outstanding });
         Ok(id)
     }
@@ -244,7 +284,7 @@ impl Proxies {
 
     /// Chooses the proxy for a task: the least busy one, avoiding `last`, which had it before. Retries rotate
     /// through the proxies, because a session on any one of them may be blocking the task.
-    pub fn choose(&self, target: &TaskTarget, last: Option<SessionId>) -> Option<SessionId> {
+    pub fn choose(&self, target: &TaskTarget, kind: TaskKind, last: Option<SessionId>) -> Option<SessionId> {
         // No outcome counts during a round.
         if self.databases.get(&target.resource).is_some_and(|database| !database.is_settled()) {
             return None;
@@ -252,7 +292,7 @@ impl Proxies {
         self.sessions
             .iter()
             .filter(|(id, session)| session.serves(target) && self.is_at_primary(**id, &target.resource))
-            .filter(|(_, session)| session.outstanding.len() < OUTSTANDING && !session.outbox.is_closed())
+            .filter(|(_, session)| session.outstanding.has_room_for(kind) && !session.outbox.is_closed())
             .min_by_key(|(id, session)| {
                 (Some(**id) == last, session.outstanding.len(), last.is_some_and(|last| **id < last))
             })

@@ -1,5 +1,6 @@
 //! Checks that run the same way on MySQL, MariaDB and PostgreSQL, and need whole servers to themselves.
 
+mod background_costs;
 mod branch_costs;
 mod counters;
 mod distributed_deadlocks;

@@ -4,7 +4,7 @@ use super::MySql;
 use crate::{
     backend::{
         BackendError,
-        own_tables::{FirstPart, UNDO_LOG},
+        own_tables::{BRANCHES_PER_DELETE, FirstPart, UNDO_LOG, Writability},
     },
     metrics::database::UndoTableStats,
 };
@@ -135,12 +135,17 @@ impl MySql {
     pub async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],
-    ) -> Result<(u64, Arc<str>), BackendError> {
-        let (mut conn, primary) = self.write_connection().await?;
-        conn.query_drop(format!("DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' AND ({})", any_of(branches)))
-            .await
-            .map_err(|e| self.wrap(e))?;
-        Ok((conn.affected_rows(), primary))
+        writability: Writability,
+    ) -> Result<Arc<str>, BackendError> {
+        let (mut conn, primary) = match writability {
+            Writability::JustChecked => self.query_connection().await?,
+            Writability::Unknown => self.write_connection().await?,
+        };
+        for branches in branches.chunks(BRANCHES_PER_DELETE) {
+            let delete = format!("DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' AND ({})", any_of(branches));
+            conn.query_drop(delete).await.map_err(|e| self.wrap(e))?;
+        }
+        Ok(primary)
     }
 
     pub async fn with_leftovers(&self, cursor: &str, most: usize) -> Result<Vec<String>, BackendError> {

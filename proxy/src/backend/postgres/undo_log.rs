@@ -2,7 +2,7 @@
 
 use super::{BackendError, Postgres, tx::signed};
 use crate::{
-    backend::own_tables::{FirstPart, UNDO_LOG},
+    backend::own_tables::{BRANCHES_PER_DELETE, FirstPart, UNDO_LOG},
     metrics::database::UndoTableStats,
 };
 use atone_protocol::{BranchId, Xid};
@@ -73,18 +73,18 @@ impl Postgres {
         session.finish(rows.iter().map(part).collect())
     }
 
-    pub async fn delete_records(
-        &self,
-        branches: &[(Xid, BranchId)],
-    ) -> Result<(u64, Arc<str>), BackendError> {
-        let (xids, numbers) = columns(branches);
+    pub async fn delete_records(&self, branches: &[(Xid, BranchId)]) -> Result<Arc<str>, BackendError> {
         let (mut session, primary) = self.query_connection().await?;
         let delete = format!(
             "DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' \
              AND (xid, branch_id) IN (SELECT * FROM unnest($1::text[], $2::int8[]))"
         );
-        let params = [(&xids as _, Type::TEXT_ARRAY), (&numbers as _, Type::INT8_ARRAY)];
-        Ok((session.execute(&delete, &params).await?, primary))
+        for branches in branches.chunks(BRANCHES_PER_DELETE) {
+            let (xids, numbers) = columns(branches);
+            let params = [(&xids as _, Type::TEXT_ARRAY), (&numbers as _, Type::INT8_ARRAY)];
+            session.execute(&delete, &params).await?;
+        }
+        Ok(primary)
     }
 
     pub async fn with_leftovers(&self, cursor: &str, most: usize) -> Result<Vec<String>, BackendError> {

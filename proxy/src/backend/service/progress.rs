@@ -4,7 +4,7 @@
 //! So the coordinator can tell exactly which branches a new primary has lost.
 
 use super::{Backend, Side};
-use crate::backend::BackendError;
+use crate::backend::{BackendError, Writability};
 use atone_protocol::{Client, failpoint, primaries::Contents, primaries::Standing};
 use std::sync::{OnceLock, atomic::AtomicU64, atomic::Ordering::Relaxed};
 use tokio::sync::Mutex;
@@ -34,9 +34,11 @@ impl Backend {
     }
 
     /// Records the time. It must precede each deletion of a committed branch's undo record.
-    pub async fn advance_progress(&self) -> Result<(), BackendError> {
+    pub async fn advance_progress(&self) -> Result<Writability, BackendError> {
         let Progress { exists, coordinator, begun, written } = &self.progress;
-        let Some(coordinator) = coordinator.get().filter(|_| exists.get().is_some()) else { return Ok(()) };
+        let Some(coordinator) = coordinator.get().filter(|_| exists.get().is_some()) else {
+            return Ok(Writability::Unknown);
+        };
         let before = begun.load(Relaxed);
         let mut written = written.lock().await;
         // A new primary must keep its own time and its records until the coordinator has compared them.
@@ -44,17 +46,15 @@ impl Backend {
         if coordinator.standing(&self.name) != Some(Standing::Primary) {
             return Err(BackendError::ServerChanged(self.name.clone()));
         } else if *written > before {
-            return Ok(());
+            return Ok(Writability::JustChecked);
         }
         failpoint::reach("proxy.before_progress").await;
         let number = begun.fetch_add(1, Relaxed) + 1;
-        if let Some(time) = coordinator.cluster_time() {
-            let advance = self.syntax().advance_progress.replace("{time}", &time.to_string());
-            self.change_on(Some(&server), &format!("INSERT INTO {TABLE} VALUES (1, {time}) {advance}"))
-                .await?;
-        }
+        let Some(time) = coordinator.cluster_time() else { return Ok(Writability::Unknown) };
+        let advance = self.syntax().advance_progress.replace("{time}", &time.to_string());
+        self.change_on(Some(&server), &format!("INSERT INTO {TABLE} VALUES (1, {time}) {advance}")).await?;
         *written = number;
-        Ok(())
+        Ok(Writability::JustChecked)
     }
 
     /// What the server at the address has kept.

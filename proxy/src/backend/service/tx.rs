@@ -6,7 +6,7 @@ use crate::backend::{
     BackendError, Entry, Reference,
     catalog::entry::{Found, KeyedRows},
     mysql,
-    own_tables::{FirstPart, Stored},
+    own_tables::{FirstPart, Stored, Writability},
     postgres,
 };
 use crate::metrics::database::UndoTableStats;
@@ -328,9 +328,10 @@ impl Backend {
     pub async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],
-    ) -> Result<(u64, Arc<str>), BackendError> {
+        writability: Writability,
+    ) -> Result<Arc<str>, BackendError> {
         match &self.side {
-            Side::MySql(mysql) => mysql.delete_records(branches).await,
+            Side::MySql(mysql) => mysql.delete_records(branches, writability).await,
             Side::Postgres(postgres) => postgres.delete_records(branches).await,
         }
     }

@@ -309,7 +309,10 @@ mod tests {
                     (state.topology(), 0),
                 )
                 .unwrap();
-            assert_eq!(proxies.choose(target, None), (version == SIGNED_UNDO).then_some(id));
+            assert_eq!(
+                proxies.choose(target, TaskKind::RollBackXa, None),
+                (version == SIGNED_UNDO).then_some(id)
+            );
         }
         state.apply(now, Entry::Done { xid, branches: vec![xa] });
         assert!(matches!(tasks(&state)[..], [(TaskKind::RollBack, _)]));

@@ -87,7 +87,7 @@ impl Leader {
             return Err(InspectError(format!("cannot read rows on '{resource}': {why}")));
         }
         let busy = || InspectError(format!("all proxies for '{resource}' are busy; try again"));
-        let chosen = memory.proxies.choose(target, None).ok_or_else(busy)?;
+        let chosen = memory.proxies.choose(target, task.kind, None).ok_or_else(busy)?;
         let session = memory.proxies.sessions.get(&chosen).ok_or_else(busy)?;
         session.outbox.try_send(task.clone().into()).map_err(|_| busy())?;
         memory.inspections.add(task.id, chosen, task.resource, reply);

@@ -1,0 +1,82 @@
+//! The statements that a server runs while no client sends any, counted in the server's own log.
+
+use crate::shop::{Shop, pooled, run};
+use atone_tests::form::tagged;
+use atone_tests::servers::{Database, Kind};
+use atone_tests::session::Session;
+use atone_tests::wait;
+use std::time::Instant;
+
+const ADD_ONE: &str = "UPDATE t SET v = v + 1 WHERE id = 1";
+
+/// A shop whose server logs every statement.
+struct LoggedShop {
+    shop: Shop,
+    admin: Session,
+}
+
+impl LoggedShop {
+    async fn start(kind: Kind) -> Self {
+        let options: &[&str] = if kind.is_postgres() {
+            &["log_statement=all"]
+        } else {
+            &["--general-log=1", "--general-log-file=general.log"]
+        };
+        let shop = Shop::on(Database::start_with_options(kind, options).unwrap()).await;
+        let admin = shop.admin().await;
+        Self { shop, admin }
+    }
+
+    /// The lines of the log so far.
+    fn log(&self) -> Vec<String> {
+        let file = if self.shop.kind.is_postgres() { "log" } else { "data/general.log" };
+        let bytes = std::fs::read(self.shop.database().dir().join(file)).unwrap();
+        String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect()
+    }
+
+    async fn await_deletions(&mut self) {
+        wait::until("the undo records are deleted", async || {
+            let left = run(&mut self.admin, "SELECT COUNT(*) FROM atone.undo_log").await;
+            if left == "0" { Ok(()) } else { Err(left) }
+        })
+        .await;
+    }
+}
+
+fn count(lines: &[String], text: &str) -> usize {
+    lines.iter().filter(|line| line.contains(text)).count()
+}
+
+#[tokio::test]
+async fn undo_records_are_deleted_in_batches_with_one_write_of_the_progress() {
+    const DELETE: &str = "DELETE FROM atone.undo_log WHERE status = 'NORMAL'";
+    const PROGRESS: &str = "INSERT INTO atone.progress";
+    for kind in [Kind::Maria, Kind::Pg15] {
+        let mut logged = LoggedShop::start(kind).await;
+        let session = &mut pooled(&logged.shop).await;
+        let begun = Instant::now();
+        for _ in 0..40 {
+            let xid = run(session, "SELECT atone_create()").await;
+            run(session, &tagged(ADD_ONE, &xid)).await;
+            assert_eq!(run(session, &format!("SELECT atone_commit('{xid}')")).await, "committed");
+        }
+        logged.await_deletions().await;
+
+        // A slow machine only raises this limit.
+        let max_batches = 1 + begun.elapsed().as_millis() as usize / 100;
+        let log = logged.log();
+        let batches = count(&log, DELETE);
+        assert!((1..=max_batches).contains(&batches), "{kind:?}: {batches} batches, at most {max_batches}");
+        assert_eq!(count(&log, PROGRESS), batches, "{kind:?}");
+
+        // A batch does not check again that the server is writable. A probe of the primary may fall into one, but not into all.
+        let steps = log
+            .iter()
+            .filter(|line| [PROGRESS, "@@global.read_only", DELETE].iter().any(|step| line.contains(step)));
+        let steps: Vec<&String> = steps.collect();
+        assert!(
+            steps.windows(2).any(|pair| pair[0].contains(PROGRESS) && pair[1].contains(DELETE)),
+            "{steps:#?}"
+        );
+    }
+}
