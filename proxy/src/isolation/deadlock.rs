@@ -3,6 +3,14 @@
 //! It reports to the coordinator which statements of global transactions wait for row locks, and for which
 //! connections. The coordinator finds cycles that no single database can see, and this module interrupts the
 //! victim that it picks.
+//!
+//! The database is queried only when a cycle through it is possible:
+//!
+//! * A statement of a global transaction has run for long, so it may be waiting for a row lock.
+//! * A session waits in the coordinator's queue behind a local transaction or an undo. Their statements are not tracked
+//!   here, so the coordinator asks for all waits in the database.
+//!
+//! Sessions that wait in that queue behind a global transaction cause no query, however long they wait.
 
 use super::interrupt::{InterruptGate, InterruptOutcome};
 use crate::backend::{Backend, BackendError, RETRY_PAUSE};
@@ -25,6 +33,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
 const PAUSE_PER_QUERY_TIME: u32 = 20;
 /// A wait is reported again after this time, because a new leader does not know of it.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a request for all waits is followed. The coordinator repeats it every 200 ms while it needs them.
+const WATCH_ALL_FOR: Duration = Duration::from_millis(600);
 /// Timeout of the query for lock waits.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of an interrupt. The session cannot finish its statement meanwhile.
@@ -50,6 +60,8 @@ struct State {
     bound: BTreeMap<u64, BoundSession>,
     /// The sessions that have long been waiting for a reservation.
     queued: usize,
+    /// When the coordinator last asked for all waits, on behalf of one of those sessions.
+    asked_for_all: Option<Instant>,
     registrations: u64,
     /// While the database is queried for waits: the connections that have changed their transaction meanwhile.
     reused: Option<BTreeSet<u64>>,
@@ -174,13 +186,19 @@ impl DeadlockMonitor {
         }
     }
 
-    /// Registers a wait for a reservation. Local transactions and undos may close a cycle with it, so all waits in the
-    /// database are reported meanwhile.
+    /// Registers a wait for a reservation.
     pub fn queued(&self, connection: u64) -> Queued<'_> {
         self.set_paused(connection, true);
         self.state().queued += 1;
+        // The coordinator may have asked for all waits already.
         self.begun.notify_one();
         Queued { all: self, connection }
+    }
+
+    /// Reports all waits in the database for a while, and not only those that lead on from global transactions.
+    fn watch_all(&self) {
+        self.state().asked_for_all = Some(Instant::now());
+        self.begun.notify_one();
     }
 
     /// Runs forever. The database is queried only while some statement runs long.
@@ -194,7 +212,7 @@ impl DeadlockMonitor {
             // poll at the same rate.
             tokio::time::sleep(WAIT_THRESHOLD + pause.mul_f64(rand::random_range(1.0..1.5))).await;
             let long = self.state().long();
-            let all = self.state().queued > 0;
+            let all = self.state().watches_all();
             if long.is_empty() && !all {
                 pause = Duration::ZERO;
                 self.report_waits(&long, BTreeMap::new());
@@ -333,6 +351,11 @@ pub async fn serve_requests(
                     statements.report_bindings(&sessions);
                 }
             }
+            DeadlockRequest::WatchRowWaits { resource } => {
+                if let Some((monitor, _)) = databases.borrow().get(&resource) {
+                    monitor.watch_all();
+                }
+            }
             DeadlockRequest::Interrupt(reported) => {
                 let report_bindings = databases.borrow().get(&reported.resource).cloned();
                 if let Some((statements, backend)) = report_bindings
@@ -350,7 +373,11 @@ impl State {
     fn is_idle(&self) -> bool {
         self.running.values().all(|statement| statement.since.is_none())
             && self.reported.is_empty()
-            && self.queued == 0
+            && !self.watches_all()
+    }
+
+    fn watches_all(&self) -> bool {
+        self.queued > 0 && self.asked_for_all.is_some_and(|at| at.elapsed() < WATCH_ALL_FOR)
     }
 
     fn long(&self) -> BTreeMap<u64, (Xid, Instant)> {

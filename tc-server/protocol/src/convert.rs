@@ -445,6 +445,9 @@ pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
         ToProxy::DeadlockRequest(DeadlockRequest::QueryBindings { resource, sessions }) => {
             coordinator_message::Body::QueryBindings(wire::QueryBindings { resource, sessions })
         }
+        ToProxy::DeadlockRequest(DeadlockRequest::WatchRowWaits { resource }) => {
+            coordinator_message::Body::WatchRowWaits(wire::WatchRowWaits { resource })
+        }
         ToProxy::DeadlockRequest(DeadlockRequest::Interrupt(Interrupt { resource, xid, chain, cycle })) => {
             coordinator_message::Body::Interrupt(wire::Interrupt {
                 resource,
@@ -475,6 +478,9 @@ pub fn coordinator_from_wire(message: wire::CoordinatorMessage) -> Result<FromCo
         Body::Answer(answer) => return Ok(FromCoordinator::Answer(message.id, answer_from_wire(answer)?)),
         Body::Task(task) => ToProxy::Task(task_from_wire(task)?),
         Body::QueryBindings(query) => ToProxy::DeadlockRequest(query_from_wire(query)),
+        Body::WatchRowWaits(watch) => {
+            ToProxy::DeadlockRequest(DeadlockRequest::WatchRowWaits { resource: watch.resource })
+        }
         Body::Interrupt(victim) => ToProxy::DeadlockRequest(interrupt_from_wire(victim)?),
         Body::SessionRequest(request) => ToProxy::Sessions(request.into()),
         Body::CoverageRequest(request) => ToProxy::Coverage(request),

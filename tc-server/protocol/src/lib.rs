@@ -58,7 +58,7 @@ pub const BLOCKED: &str = "atone-blocked";
 pub const CLOCK: &str = "atone-clock";
 
 /// The protocol version, which a proxy sends in its hello.
-pub const VERSION: u32 = 12;
+pub const VERSION: u32 = 13;
 
 /// The first protocol version whose proxies report failed writes, coverage, and the end of each local commit.
 pub const WRITE_REPORTS: u32 = 12;

@@ -142,6 +142,12 @@ pub enum DeadlockRequest {
         /// The database's ids of the connections.
         sessions: Vec<u64>,
     },
+    /// Asks for all row-lock waits in a database during the next moments, and not only those of global transactions.
+    /// Proxies before version 13 ignore it: they report all waits whenever a session waits long for a reservation.
+    WatchRowWaits {
+        /// The resource name.
+        resource: String,
+    },
     /// Interrupts a statement if it still waits.
     Interrupt(Interrupt),
 }

@@ -157,7 +157,8 @@ impl Memory {
     pub fn send_queries(&mut self) {
         for (to, request) in std::mem::take(&mut self.waiters.graph.queries.to_send) {
             let resource = match &request {
-                DeadlockRequest::QueryBindings { resource, .. } => resource,
+                DeadlockRequest::QueryBindings { resource, .. }
+                | DeadlockRequest::WatchRowWaits { resource } => resource,
                 DeadlockRequest::Interrupt(victim) => &victim.resource,
             };
             let meant = |id: &SessionId| match &to {

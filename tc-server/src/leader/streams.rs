@@ -54,7 +54,7 @@ impl Leader {
                 let tenant = Arc::clone(tenant);
                 let wait = reserve.wait;
                 return Response::Later(Box::pin(async move {
-                    leader.explain_conflict(&tenant, leader.await_reservation(position, wait).await)
+                    leader.explain_conflict(&tenant, leader.await_reservation(stream, position, wait).await)
                 }));
             }
             Request::ListUndecided(list) if list.is_advice() && !self.is_foreign(tenant, list.xid) => {

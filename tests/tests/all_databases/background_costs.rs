@@ -5,7 +5,8 @@ use atone_tests::form::tagged;
 use atone_tests::servers::{Database, Kind};
 use atone_tests::session::Session;
 use atone_tests::wait;
-use std::time::Instant;
+use futures_util::future::join_all;
+use std::time::{Duration, Instant};
 
 const ADD_ONE: &str = "UPDATE t SET v = v + 1 WHERE id = 1";
 
@@ -78,5 +79,59 @@ async fn undo_records_are_deleted_in_batches_with_one_write_of_the_progress() {
             steps.windows(2).any(|pair| pair[0].contains(PROGRESS) && pair[1].contains(DELETE)),
             "{steps:#?}"
         );
+    }
+}
+
+/// Adds one in a global transaction of its own.
+async fn add_one(shop: &Shop) {
+    let session = &mut pooled(shop).await;
+    let xid = run(session, "SELECT atone_create()").await;
+    run(session, &tagged(ADD_ONE, &xid)).await;
+    assert_eq!(run(session, &format!("SELECT atone_commit('{xid}')")).await, "committed");
+}
+
+#[tokio::test]
+async fn queued_sessions_cause_queries_only_if_a_cycle_is_possible() {
+    const WAITERS: usize = 4;
+    /// A proxy that watches its database queries it at least three times in this period.
+    const PERIOD: Duration = Duration::from_millis(700);
+    for (kind, lock_wait_query) in [(Kind::Maria, "innodb_lock_waits"), (Kind::Pg15, "pg_blocking_pids")] {
+        let logged = LoggedShop::start(kind).await;
+        let shop = &logged.shop;
+        let holder = &mut pooled(shop).await;
+        let waiters = async || join_all((0..WAITERS).map(|_| add_one(shop))).await;
+
+        // Behind a global transaction, the coordinator knows every wait that could close a cycle.
+        let xid = run(holder, "SELECT atone_create()").await;
+        run(holder, &tagged(ADD_ONE, &xid)).await;
+        tokio::join!(waiters(), async {
+            shop.proxy.coordinator_api().await_waiters("", WAITERS).await;
+            // Each waiter reads its timeouts once, at the start of its wait.
+            wait::until("the waiters cause no statement", async || {
+                let before = logged.log().len();
+                tokio::time::sleep(PERIOD).await;
+                let lines = logged.log().split_off(before);
+                let caused =
+                    [lock_wait_query, "lock_wait", "UPDATE t", "FOR UPDATE"].map(|text| count(&lines, text));
+                if caused == [0; 4] { Ok(()) } else { Err(lines) }
+            })
+            .await;
+            shop.proxy.coordinator_api().await_waiters("", WAITERS).await;
+            run(holder, &format!("SELECT atone_commit('{xid}')")).await;
+        });
+
+        // A local transaction may itself wait in the database, for a row lock of one of the waiters.
+        run(holder, &format!("BEGIN; {ADD_ONE}")).await;
+        tokio::join!(waiters(), async {
+            shop.proxy.coordinator_api().await_waiters("", WAITERS).await;
+            let before = count(&logged.log(), lock_wait_query);
+            wait::until("the proxy looks for row-lock waits", async || {
+                let queries = count(&logged.log(), lock_wait_query) - before;
+                if queries >= 2 { Ok(()) } else { Err(queries) }
+            })
+            .await;
+            run(holder, "COMMIT").await;
+        });
+        assert_eq!(run(holder, "SELECT v FROM t WHERE id = 1").await, (10 + 2 * (1 + WAITERS)).to_string());
     }
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The recipients of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::leader) enum Recipient {
-    /// The proxy that reported the statement.
+    /// The proxy of the statement that waits.
     Proxy(SessionId),
     /// All proxies that serve the database.
     All,
@@ -34,6 +34,12 @@ impl ProxyQueries {
     /// Keeps only the bindings of connections that block others.
     pub fn keep(&mut self, is_awaited: impl Fn(&Connection) -> bool) {
         self.bound.retain(|connection, _| is_awaited(connection));
+    }
+
+    /// Asks a proxy for all row-lock waits in a database.
+    pub fn watch_row_waits(&mut self, proxy: SessionId, resource: &str) {
+        let request = DeadlockRequest::WatchRowWaits { resource: resource.to_owned() };
+        self.to_send.push((Recipient::Proxy(proxy), request));
     }
 
     /// Drops the bindings reported by a disconnected proxy.

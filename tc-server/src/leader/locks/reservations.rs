@@ -334,6 +334,22 @@ impl Reservations {
         changed.into_iter().map(closed).collect()
     }
 
+    /// A party in this reservation's way that may wait in the database without the leader knowing.
+    ///
+    /// Proxies report the row-lock waits of global transactions' statements by themselves. That leaves out local
+    /// transactions, undos, and the DDL or procedure behind a fence. A waiting reservation is none of these: the leader
+    /// knows what it waits for.
+    pub fn unwatched_blocker(&self, position: Position, held: Held<'_>) -> Option<Party> {
+        let is_unwatched = |(want, blocker): &(&LockRequest, Blocker<'_>)| match blocker {
+            Blocker::Granted(other) => other.xid.is_none(),
+            Blocker::Lock(_, status) | Blocker::Passable(_, status) => {
+                *status != TxStatus::Active || want.lock.key.is_fence()
+            }
+            Blocker::Waiting(_) => false,
+        };
+        self.blockers(position, held).find(is_unwatched).map(|(_, blocker)| blocker.party())
+    }
+
     /// The conflict with a global lock whose holder has such a status.
     pub fn lock_conflict(
         &self,

@@ -5,7 +5,7 @@ use crate::leader::{
     Leader,
     locks::{
         reservations::{Position, Reservation},
-        wait::{Connection, WaitKind},
+        wait::{Connection, Party, WaitKind},
     },
     memory::Memory,
     observations::Place,
@@ -30,6 +30,10 @@ const IN_USE_MS: u64 = 2_000;
 /// After this time, an unfinished undo is assumed to need the waiter's row locks, if any session is blocked by them.
 const UNDO_GRACE: Duration = Duration::from_secs(1);
 
+/// The database is searched for row-lock waits only when the same local transaction or undo has been in a reservation's way
+/// for this long. Most end sooner, and then cost the database no query.
+const WATCH_AFTER: Duration = Duration::from_millis(100);
+
 /// Marks a connection as waiting here until it is dropped.
 struct WaitGuard<'a> {
     leader: &'a Leader,
@@ -46,11 +50,15 @@ impl Drop for WaitGuard<'_> {
 
 /// One request for a queued reservation.
 struct Attempt {
+    /// The stream of the session's proxy.
+    stream: SessionId,
     position: Position,
     deadline: Instant,
     waited: bool,
     /// The conflict with a holder that is rolling back, and since when.
     undo: Option<(Refusal, Instant)>,
+    /// A blocker whose waits in the database are not reported, and since when.
+    unwatched: Option<(Party, Instant)>,
 }
 
 impl Attempt {
@@ -66,7 +74,27 @@ impl Attempt {
             return Some(Answer::Reserved { waited: self.waited });
         }
         self.waited = true;
+        self.watch_blocker(state, memory);
         None
+    }
+
+    /// Has the proxy look for row-lock waits, if a cycle through its database is possible and would otherwise go unnoticed.
+    fn watch_blocker(&mut self, state: &State, memory: &mut Memory) {
+        let reservations = &memory.waiters.reservations;
+        let Some(blocker) = reservations.unwatched_blocker(self.position, state) else {
+            self.unwatched = None;
+            return;
+        };
+        let since = match &self.unwatched {
+            Some((known, since)) if *known == blocker => *since,
+            Some(_) | None => Instant::now(),
+        };
+        self.unwatched = Some((blocker, since));
+        if since.elapsed() >= WATCH_AFTER
+            && let Some(own) = reservations.get(self.position)
+        {
+            memory.waiters.graph.queries.watch_row_waits(self.stream, &own.connection.resource);
+        }
     }
 
     fn refusal(&mut self, state: &State, memory: &Memory, is_free: bool) -> Option<Refusal> {
@@ -178,10 +206,21 @@ impl Leader {
         })
     }
 
-    pub(in crate::leader) async fn await_reservation(&self, position: Position, wait: Duration) -> Answer {
+    pub(in crate::leader) async fn await_reservation(
+        &self,
+        stream: SessionId,
+        position: Position,
+        wait: Duration,
+    ) -> Answer {
         let since = Instant::now();
-        let mut attempt =
-            Attempt { position, deadline: since + wait.min(MAX_WAIT), waited: false, undo: None };
+        let mut attempt = Attempt {
+            stream,
+            position,
+            deadline: since + wait.min(MAX_WAIT),
+            waited: false,
+            undo: None,
+            unwatched: None,
+        };
         let ddl = self.ddl_tables_in_use(position);
         if ddl == Some(true) {
             tokio::time::sleep(DDL_SETTLE.min(wait)).await;
