@@ -19,10 +19,15 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// due.
 const MESSAGE: usize = 1 << 20;
 
+/// Most encoded entries fit into this many bytes.
+const USUAL_RECORD: usize = 2 << 10;
+
 struct Memory {
     vote: Option<Vote<u64>>,
     purged: Option<LogId<u64>>,
     entries: BTreeMap<u64, StoredEntry>,
+    /// The entry that was appended last, as it came. Its first reader takes it, and need not decode it.
+    newest: Option<Entry<TypeConfig>>,
 }
 
 /// An entry in encoded form, which is much smaller than the decoded one.
@@ -77,7 +82,7 @@ impl LogStore {
         };
         let entries = entries.into_iter().map(kept).collect::<Result<BTreeMap<_, _>, postcard::Error>>()?;
         let behind = entries.range(*covered.borrow() + 1..).map(|(_, entry)| entry.record.len() as u64).sum();
-        let memory = Arc::new(Mutex::new(Memory { vote, purged, entries }));
+        let memory = Arc::new(Mutex::new(Memory { vote, purged, entries, newest: None }));
         let (written, applied) = (Arc::new(AtomicU64::new(behind)), Arc::default());
         Ok(Self { memory, jobs, written, applied, covered, directory: directory.into() })
     }
@@ -146,8 +151,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry<TypeConfig>>> {
-        let kept: Vec<StoredEntry> =
-            self.memory().entries.range(range).map(|(_, kept)| kept.clone()).collect();
+        let kept: Vec<StoredEntry> = {
+            let mut memory = self.memory();
+            let kept: Vec<_> = memory.entries.range(range).map(|(_, kept)| kept.clone()).collect();
+            if let [only] = &kept[..]
+                && let Some(newest) = memory.newest.take_if(|newest| newest.log_id == only.id)
+            {
+                return Ok(vec![newest]);
+            }
+            kept
+        };
         let entries = kept.iter().map(StoredEntry::entry);
         let unreadable =
             |error| StorageError::IO { source: StorageIOError::read_logs(openraft::AnyError::new(&error)) };
@@ -183,17 +196,20 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut records, mut max_index) = (Vec::new(), 0);
-        let mut read = BTreeMap::new();
+        let mut records = Vec::with_capacity(USUAL_RECORD);
+        let mut max_index = 0;
         for entry in entries {
-            let (id, begins) = (entry.log_id, records.len());
-            records = encode_record(&Record::Append(entry), records)
-                .map_err(|error| failed(io::Error::other(error)))?;
-            read.insert(id.index, StoredEntry { id, record: records[begins..].into() });
+            let id = entry.log_id;
+            let begins = records.len();
+            let record = Record::Append(entry);
+            records = encode_record(&record, records).map_err(|error| failed(io::Error::other(error)))?;
             max_index = max_index.max(id.index);
+            let mut memory = self.memory();
+            memory.entries.insert(id.index, StoredEntry { id, record: records[begins..].into() });
+            if let Record::Append(entry) = record {
+                memory.newest = Some(entry);
+            }
         }
-        // Not `append`, which rebuilds the whole map.
-        self.memory().entries.extend(read);
         let done = Done::Entries(callback);
         self.queue(Job { records, max_index, vote: None, purge: None, done }).await.map_err(failed)
     }

@@ -282,17 +282,24 @@ impl Node {
         let mut no_quorum_since = None;
         while self.leads(term) {
             let silent = tokio::time::timeout(QUORUM_TIMEOUT, metrics.changed()).await.is_err();
-            let now = metrics.borrow_and_update();
-            if silent && has_others(&now) {
+            let (has_others, lacks_quorum) = {
+                let now = metrics.borrow_and_update();
+                (has_others(&now), lacks_quorum(&now))
+            };
+            if silent && has_others {
                 return;
             }
             // Not at once: a new voter counts before its first reply arrives.
-            let since = lacks_quorum(&now).then(|| *no_quorum_since.get_or_insert_with(Instant::now));
+            let since = lacks_quorum.then(|| *no_quorum_since.get_or_insert_with(Instant::now));
             if since.is_some_and(|since| since.elapsed() > QUORUM_GRACE) {
                 return;
             }
             if since.is_none() {
                 no_quorum_since = None;
+            }
+            // The metrics change several times with each write. Only the end of the term needs a prompt look.
+            if tokio::time::timeout(POLL_INTERVAL, leadership_lost(&self.raft, term)).await.is_ok() {
+                return;
             }
         }
     }
@@ -337,6 +344,8 @@ impl Node {
 
     /// Waits for a fatal error and returns it.
     pub async fn failed(&self) -> String {
+        // This channel closes when Raft stops. Unlike the full metrics, it does not change with each write.
+        let _ = self.raft.server_metrics().wait_for(|_| false).await;
         let mut metrics = self.raft.metrics();
         match metrics.wait_for(|metrics| metrics.running_state.is_err()).await {
             Ok(now) => now.running_state.as_ref().err().map(ToString::to_string).unwrap_or_default(),
@@ -395,6 +404,8 @@ pub(super) fn has_others(metrics: &Metrics) -> bool {
 /// Waits until this node is no longer the leader of this term. Pending writes may then never get a reply:
 /// openraft forgets callers whose entries a snapshot has overtaken.
 pub(super) async fn leadership_lost(raft: &Raft<TypeConfig>, term: u64) {
-    let mut metrics = raft.metrics();
-    let _ = metrics.wait_for(|now| now.state != ServerState::Leader || now.current_term != term).await;
+    // Unlike the full metrics, these do not change with each write. An error means that Raft has stopped.
+    let mut server = raft.server_metrics();
+    let _ =
+        server.wait_for(|now| now.state != ServerState::Leader || now.vote.leader_id().term != term).await;
 }
