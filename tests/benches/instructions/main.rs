@@ -11,9 +11,10 @@ mod options;
 mod profile;
 mod transactions;
 
-use atone_tests::bench::lab::Server;
+use atone_tests::bench::lab::{Server, run};
 use atone_tests::bench::tpcc::{self, Books, History};
 use atone_tests::servers::binaries::{Profile, binaries};
+use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Durability, Proxy};
 use atone_tests::{Context, Failure, Result};
 use callgrind::Callgrind;
@@ -60,6 +61,9 @@ async fn measure(options: &Options, target: Target, program: &Path) -> Result<()
         Server::start(target.kind(), Durability::Lazy).await?,
         Server::start(target.kind(), Durability::Lazy).await?,
     ];
+    for server in &mut servers {
+        make_authentication_cheap(server).await?;
+    }
     tpcc::load(&mut servers, History::WithoutKey).await?;
     let books = Books::read(&mut servers).await?;
     let callgrind = Callgrind::wrap(program)?;
@@ -94,6 +98,17 @@ async fn measure(options: &Options, target: Target, program: &Path) -> Result<()
         std::fs::write(&file, &dump).or_fail(file.display())?;
     }
     report(options, target, &Costs::parse(&dump)?, statements, &outcomes);
+    Ok(())
+}
+
+/// The proxy probes each database once a second on a new connection. Callgrind stretches the run to many more seconds, so
+/// SCRAM's key derivation would count many times as much as it does at full speed.
+async fn make_authentication_cheap(server: &mut Server) -> Result<()> {
+    if server.database.kind().is_postgres() {
+        let (user, password) = SERVICE;
+        run(&mut server.admin, &format!("SET scram_iterations = 1; ALTER ROLE {user} PASSWORD '{password}'"))
+            .await?;
+    }
     Ok(())
 }
 
