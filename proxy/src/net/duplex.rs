@@ -13,7 +13,6 @@ use tokio_util::io::poll_read_buf;
 
 /// Bytes buffered per direction before its source is paused.
 const HELD: usize = 256 << 10;
-const READ_SIZE: usize = 16 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
@@ -74,7 +73,7 @@ fn read(cx: &mut Context<'_>, from: &mut Packets) -> Poll<io::Result<bool>> {
     if from.buffer.len() >= HELD.max(from.wanted) {
         return Poll::Pending;
     }
-    from.make_room(READ_SIZE);
+    from.make_room();
     let read = ready!(poll_read_buf(Pin::new(&mut from.stream), cx, &mut from.buffer))?;
     Poll::Ready(Ok(read > 0))
 }

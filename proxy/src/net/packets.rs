@@ -10,13 +10,24 @@ use crate::wire::{
 };
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use std::{collections::VecDeque, io, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    io,
+    pin::Pin,
+    sync::Arc,
+    task::{Poll, ready},
+    time::Duration,
+};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::oneshot,
 };
+use tokio_util::io::poll_read_buf;
 
 const READ_SIZE: usize = 16 << 10;
+/// A read uses the rest of the buffer if that is at least this large.
+const MIN_READ_SIZE: usize = 4 << 10;
 /// Maximum replies buffered while a request is still being sent.
 const REPLY_BUFFER_LIMIT: usize = 256 << 20;
 /// How long a client that has disconnected is still served.
@@ -105,7 +116,7 @@ impl Packets {
 
     /// Reads more. False at the end of the stream. Cancel safe.
     pub async fn fill(&mut self) -> io::Result<bool> {
-        self.make_room(READ_SIZE);
+        self.make_room();
         Ok(self.stream.read_buf(&mut self.buffer).await? > 0)
     }
 
@@ -122,12 +133,15 @@ impl Packets {
         std::future::pending().await
     }
 
-    /// Reserves buffer space, and frees the excess left by a large packet.
-    pub(super) fn make_room(&mut self, bytes: usize) {
+    /// Reserves buffer space for a read, and frees the excess left by a large packet.
+    pub(super) fn make_room(&mut self) {
         if self.buffer.is_empty() && self.buffer.capacity() > KEEP_SIZE {
             self.buffer = BytesMut::with_capacity(READ_SIZE);
         }
-        self.buffer.reserve(bytes);
+        // Packets that were taken share the buffer. While one of them lives, more room means a new allocation.
+        if !self.buffer.try_reclaim(READ_SIZE) && self.buffer.capacity() - self.buffer.len() < MIN_READ_SIZE {
+            self.buffer.reserve(READ_SIZE);
+        }
     }
 
     /// Sets the number of bytes needed to make progress.
@@ -330,28 +344,33 @@ impl Packets {
     }
 
     /// Writes while buffering replies, because the peer may stop reading until its replies are consumed.
-    pub async fn write_while_reading(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let (mut reading, mut writing) = tokio::io::split(&mut self.stream);
-        let write = async {
-            writing.write_all(bytes).await?;
-            writing.flush().await
-        };
-        tokio::pin!(write);
-        loop {
-            self.buffer.reserve(READ_SIZE);
-            tokio::select! {
-                biased;
-                done = &mut write => return done,
-                read = reading.read_buf(&mut self.buffer) => {
-                    // Bytes that arrived before the close are still readable.
-                    if read? == 0 {
-                        return Ok(());
-                    }
-                    if self.buffer.len() > REPLY_BUFFER_LIMIT {
-                        return Err(io::Error::other("replies exceed 256 MiB while the request is still being sent"));
-                    }
+    pub async fn write_while_reading(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        poll_fn(|cx| {
+            // Write as much as the stream takes. Usually that is everything.
+            while !bytes.is_empty()
+                && let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(cx, bytes)?
+            {
+                if written == 0 {
+                    return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+                }
+                bytes = &bytes[written..];
+            }
+            if bytes.is_empty() && Pin::new(&mut self.stream).poll_flush(cx)?.is_ready() {
+                return Poll::Ready(Ok(()));
+            }
+            // Read until the stream takes more.
+            loop {
+                self.make_room();
+                // Bytes that arrived before the close are still readable.
+                if ready!(poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.buffer))? == 0 {
+                    return Poll::Ready(Ok(()));
+                }
+                if self.buffer.len() > REPLY_BUFFER_LIMIT {
+                    let why = "replies exceed 256 MiB while the request is still being sent";
+                    return Poll::Ready(Err(io::Error::other(why)));
                 }
             }
-        }
+        })
+        .await
     }
 }
