@@ -23,7 +23,16 @@ pub struct Locks {
 impl Locks {
     /// The tables of its keys.
     pub fn tables(&self) -> BTreeSet<&str> {
-        self.exclusive.iter().chain(&self.shared).chain(&self.counter).map(|key| key.table()).collect()
+        let mut tables = BTreeSet::new();
+        let mut previous = None;
+        // The keys of a table are neighbors.
+        for key in self.exclusive.iter().chain(&self.shared).chain(&self.counter) {
+            let (table, ..) = key.identity();
+            if previous.replace(table) != Some(table) {
+                tables.insert(key.table());
+            }
+        }
+        tables
     }
 
     pub fn is_empty(&self) -> bool {
@@ -66,6 +75,9 @@ impl Locks {
 
     /// Removes the keys that `others` has in the same mode or a stronger one.
     pub fn subtract(&mut self, others: &Self) {
+        if self.is_empty() || others.is_empty() {
+            return;
+        }
         self.exclusive.retain(|key| !others.exclusive.contains(key));
         self.shared.retain(|key| !others.exclusive.contains(key) && !others.shared.contains(key));
         self.counter.retain(|key| !others.exclusive.contains(key) && !others.counter.contains(key));

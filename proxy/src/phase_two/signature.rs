@@ -58,7 +58,7 @@ impl Signer<'_> {
         if parts.len() != expected {
             return Err(format!("the undo record has {} of {expected} parts", parts.len()));
         }
-        let bytes: Vec<u8> = parts.into_iter().flat_map(|p| p.1).collect();
+        let bytes: Vec<u8> = Vec::from_iter(parts.into_iter().map(|(_, bytes)| bytes)).concat();
         UndoRecord::decode(self.verify(&bytes)?).map_err(|e| e.to_string())
     }
 

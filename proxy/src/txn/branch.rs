@@ -184,7 +184,10 @@ impl Branch {
     /// The index of a table, which is added if it is new.
     pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
         self.mysql = MySqlBranch::default();
-        let known = self.tables.iter().position(|t| t.name == entry.name && t.table == entry.table);
+        let is_same = |other: &Arc<Entry>| {
+            Arc::ptr_eq(other, entry) || other.name == entry.name && other.table == entry.table
+        };
+        let known = self.tables.iter().position(is_same);
         known.unwrap_or_else(|| {
             self.tables.push(entry.clone());
             self.tables.len() - 1
@@ -352,8 +355,11 @@ impl Branch {
 
     /// Stores the images of inserted rows, in statement order as far as their keys show it.
     pub fn resolve(&mut self, at: usize, mut rows: Vec<Captured>) {
-        let Some(Change::Inserted(table, keys)) = self.changes.get(at).cloned() else { return };
-        if let Some(description) = self.description(table) {
+        let Some(Change::Inserted(table, keys)) = self.changes.get(at) else { return };
+        let table = *table;
+        if rows.len() > 1
+            && let Some(description) = self.description(table)
+        {
             let given = keys
                 .iter()
                 .map(|key| key.iter().map(|part| part.trim_matches('\'').as_bytes().to_vec()).collect());

@@ -54,11 +54,17 @@ impl Locks {
         }
         if let Some(after) = after {
             let written = || after.iter().filter(|(id, _)| !branch.counter_rows.contains(id));
-            for ((table, _), row) in written() {
-                locks.row(name(*table), row);
+            for ((table, key), row) in written() {
+                if !before.contains_key(&(*table, key)) {
+                    locks.exclusive.insert(lock_key(name(*table), &row.key));
+                }
+                locks.exclusive.extend(row.uniques.iter().map(|unique| lock_key(name(*table), unique)));
             }
-            let rows =
-                before.keys().copied().chain(written().map(|((table, key), _)| (*table, key.as_slice())));
+            // Only a row with foreign-key values, before or after, can have changed any.
+            let linked_before =
+                before.iter().filter(|(_, row)| row.is_some_and(has_references)).map(|(id, _)| *id);
+            let linked_after = written().filter(|(_, row)| has_references(row));
+            let rows = linked_before.chain(linked_after.map(|((table, key), _)| (*table, key.as_slice())));
             for (table, key) in rows.collect::<BTreeSet<_>>() {
                 let was = before.get(&(table, key)).copied().flatten();
                 locks.changed(name(table), was, after.get(&(table, key.to_vec())));
@@ -118,6 +124,10 @@ impl Locks {
 /// Whether the undo relies on the server's checks at each step.
 fn checked_by_step(entry: &crate::backend::Entry) -> bool {
     entry.quiet.is_none() || entry.postgres.layout.is_none()
+}
+
+fn has_references(row: &Captured) -> bool {
+    !row.references.referenced.is_empty() || !row.references.parents.is_empty()
 }
 
 fn key_of(row: &Captured) -> &[u8] {

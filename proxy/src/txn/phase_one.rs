@@ -340,7 +340,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
                 Box::pin(self.local.recapture(branch)).await?.ok_or(CommitError::Changed(table))?
             }
         };
-        record(branch, &after, self.backend.counters())
+        record(branch, after, self.backend.counters())
     }
 
     fn request(&self, branch: BranchId, key: UndoKey, mut locks: Locks) -> Register {

@@ -8,42 +8,52 @@ use super::{
 use crate::backend::DeclaredCounters;
 use atone_undo_log::{
     record::{Change as Undo, CounterTable, RowEntry, Shape, UndoRecord},
-    table::{Captured, Row, Table},
+    table::{Canonical, Captured, KeyPart, Row, Table},
 };
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Fails if a row exists although its last change deleted it, or the reverse. That indicates an uncaptured
-/// change.
+/// Moves the branch's images into its undo record, which leaves the branch without changes. Fails if a row exists although
+/// its last change deleted it, or the reverse. That indicates an uncaptured change.
 pub fn record(
-    branch: &Branch,
-    after: &AfterImages,
+    branch: &mut Branch,
+    after: AfterImages,
     counters: &DeclaredCounters,
 ) -> Result<UndoRecord, CommitError> {
-    let mut builder = Builder {
-        branch,
-        after,
-        record: UndoRecord::default(),
-        rows: HashMap::with_capacity(after.len()),
-        tables: BTreeMap::new(),
-    };
     let mut surplus = surplus(branch);
-    for change in &branch.changes {
+    let changes = std::mem::take(&mut branch.changes);
+    let record = UndoRecord {
+        rows: Vec::with_capacity(after.len()),
+        changes: Vec::with_capacity(changes.len()),
+        ..UndoRecord::default()
+    };
+    let mut builder = Builder { branch, after, record, rows: BTreeMap::new(), tables: BTreeMap::new() };
+    for change in changes {
         if branch.description(change.table()).is_some_and(Table::is_keyless) {
-            builder.copies(change, &mut surplus)?;
+            builder.copies(&change, &mut surplus)?;
             continue;
         }
         match change {
-            Change::Updated(table, row) => builder.add(*table, row, Some(row.row.clone()), true)?,
-            Change::Deleted(table, row) => builder.add(*table, row, Some(row.row.clone()), false)?,
+            Change::Updated(table, Captured { key, row, .. }) => {
+                let place = builder.place(table, key, &row, true)?;
+                builder.record.changes.push(Undo { row: place, before: Some(row), moved_to: None });
+            }
+            Change::Deleted(table, Captured { key, row, .. }) => {
+                let place = builder.place(table, key, &row, false)?;
+                builder.record.changes.push(Undo { row: place, before: Some(row), moved_to: None });
+            }
             Change::Moved(table, from, to) => {
-                let to = builder.place(*table, to, true)?;
-                let from_place = builder.place(*table, from, false)?;
-                let before = Some(from.row.clone());
-                builder.record.changes.push(Undo { row: from_place, before, moved_to: Some(to) });
+                let to_place = builder.place(table, to.key, &to.row, true)?;
+                let from_place = builder.place(table, from.key, &from.row, false)?;
+                builder.record.changes.push(Undo {
+                    row: from_place,
+                    before: Some(from.row),
+                    moved_to: Some(to_place),
+                });
             }
             Change::Resolved(table, rows) => {
-                for row in rows {
-                    builder.add(*table, row, None, true)?;
+                for Captured { key, row, .. } in rows {
+                    let place = builder.place(table, key, &row, true)?;
+                    builder.record.changes.push(Undo { row: place, before: None, moved_to: None });
                 }
             }
             Change::Locked { .. } => {}
@@ -63,7 +73,7 @@ pub fn record(
 }
 
 /// For each row of a table without a key: the copies that the branch added, less those that it removed.
-type Surplus<'a> = BTreeMap<(usize, &'a [u8]), i64>;
+type Surplus = BTreeMap<(usize, Vec<u8>), i64>;
 
 /// The copies that a change adds (1) or removes (-1).
 fn copies(change: &Change) -> (&[Captured], i64) {
@@ -78,23 +88,25 @@ fn copies(change: &Change) -> (&[Captured], i64) {
     }
 }
 
-fn surplus(branch: &Branch) -> Surplus<'_> {
+fn surplus(branch: &Branch) -> Surplus {
     let mut surplus = Surplus::new();
     for change in
         branch.changes.iter().filter(|c| branch.description(c.table()).is_some_and(Table::is_keyless))
     {
         let (rows, sign) = copies(change);
-        rows.iter().for_each(|row| *surplus.entry((change.table(), &row.key.bytes)).or_default() += sign);
+        rows.iter()
+            .for_each(|row| *surplus.entry((change.table(), row.key.bytes.clone())).or_default() += sign);
     }
     surplus
 }
 
 struct Builder<'a> {
     branch: &'a Branch,
-    after: &'a AfterImages,
+    /// The after images that are not in the record yet.
+    after: AfterImages,
     record: UndoRecord,
     /// Each row's index in the record, and whether it exists after its last change.
-    rows: HashMap<(usize, Vec<u8>), (u32, bool)>,
+    rows: BTreeMap<(usize, Vec<u8>), (u32, bool)>,
     tables: BTreeMap<usize, u32>,
 }
 
@@ -117,48 +129,48 @@ impl Builder<'_> {
     }
 
     /// Adds an entry for each copy that no other change cancels.
-    fn copies<'c>(&mut self, change: &'c Change, surplus: &mut Surplus<'c>) -> Result<(), CommitError> {
+    fn copies(&mut self, change: &Change, surplus: &mut Surplus) -> Result<(), CommitError> {
         let (table, (rows, sign)) = (change.table(), copies(change));
         if sign == 0 && !matches!(change, Change::Locked { .. }) {
             return Err(CommitError::Malformed("a row without a key was captured by key"));
         }
         for row in rows {
-            let left = surplus.entry((table, &row.key.bytes)).or_default();
+            let left = surplus.entry((table, row.key.bytes.clone())).or_default();
             if left.signum() == sign {
                 *left -= sign;
                 let image = Some(row.row.clone());
                 let (before, after) = if sign > 0 { (None, image) } else { (image, None) };
-                let row = self.new_entry(table, row, after)?;
+                let row = self.new_entry(table, row.key.clone(), &row.row, after)?;
                 self.record.changes.push(Undo { row, before, moved_to: None });
             }
         }
         Ok(())
     }
 
-    fn add(
-        &mut self,
-        table: usize,
-        row: &Captured,
-        before: Option<Row>,
-        stays: bool,
-    ) -> Result<(), CommitError> {
-        let row = self.place(table, row, stays)?;
-        self.record.changes.push(Undo { row, before, moved_to: None });
-        Ok(())
-    }
-
     /// Returns the row's index in the record. `stays`: the row exists after this change.
-    fn place(&mut self, table: usize, row: &Captured, stays: bool) -> Result<u32, CommitError> {
-        let id = (table, row.key.bytes.clone());
-        let place = match self.rows.get(&id) {
-            Some((place, _)) => *place,
-            None => self.new_entry(table, row, self.after.get(&id).map(|c| c.row.clone()))?,
+    fn place(&mut self, table: usize, key: Canonical, image: &Row, stays: bool) -> Result<u32, CommitError> {
+        let id = (table, key.bytes);
+        if let Some((place, exists)) = self.rows.get_mut(&id) {
+            *exists = stays;
+            return Ok(*place);
+        }
+        let (canonical, after) = match self.after.remove_entry(&id) {
+            Some(((_, canonical), after)) => (canonical, Some(after.row)),
+            None => (id.1.clone(), None),
         };
+        let place = self.new_entry(table, Canonical { bytes: canonical, ..key }, image, after)?;
         self.rows.insert(id, (place, stays));
         Ok(place)
     }
 
-    fn new_entry(&mut self, table: usize, row: &Captured, after: Option<Row>) -> Result<u32, CommitError> {
+    /// Adds a row to the record. The values of its key are taken from `image`.
+    fn new_entry(
+        &mut self,
+        table: usize,
+        key: Canonical,
+        image: &Row,
+        after: Option<Row>,
+    ) -> Result<u32, CommitError> {
         let description = self.branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?;
         let tables = &mut self.record.tables;
         let shape = *self.tables.entry(table).or_insert_with(|| {
@@ -166,16 +178,17 @@ impl Builder<'_> {
             tables.len() as u32 - 1
         });
         let place = self.record.rows.len() as u32;
-        self.record.rows.push(RowEntry {
-            table: shape,
-            key: description.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect(),
-            canonical: row.key.bytes.clone(),
-            shown: row.key.shown.clone(),
-            after,
-        });
-        if !self.branch.orphans.is_empty() && self.branch.orphans.contains(&(table, row.key.bytes.clone())) {
+        if !self.branch.orphans.is_empty() && self.branch.orphans.contains(&(table, key.bytes.clone())) {
             self.record.orphans.push(place);
         }
+        let key_value = |part: &KeyPart| image.0[part.column].clone().unwrap_or_default();
+        self.record.rows.push(RowEntry {
+            table: shape,
+            key: description.key.parts.iter().map(key_value).collect(),
+            canonical: key.bytes,
+            shown: key.shown,
+            after,
+        });
         Ok(place)
     }
 }

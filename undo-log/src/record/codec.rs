@@ -20,13 +20,15 @@ const LZ4: u8 = 1;
 const HEADER: usize = 1 + 1 + 4 + 4;
 /// Smaller bodies are not worth compressing.
 const COMPRESS_FROM: usize = 512;
+/// The bodies of most branches fit into this many bytes.
+const USUAL_BODY: usize = 4 << 10;
 /// No branch is larger, so a greater length is corruption and must not be allocated.
 const BODY_LIMIT: usize = 1 << 30;
 
 pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
     let version = version(record);
     let moves = version >= MOVES;
-    let mut body = Writer(Vec::new());
+    let mut body = Writer(Vec::with_capacity(USUAL_BODY));
     body.list(&record.tables, |w, shape| {
         w.text(&shape.schema);
         w.text(&shape.name);
@@ -70,7 +72,8 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
         Some(packed) if packed.len() < body.len() => (LZ4, packed),
         _ => (PLAIN, &body),
     };
-    let mut bytes = vec![version, flag];
+    let mut bytes = Vec::with_capacity(HEADER + stored.len());
+    bytes.extend([version, flag]);
     bytes.extend((body.len() as u32).to_le_bytes());
     bytes.extend(crc32fast::hash(&body).to_le_bytes());
     bytes.extend(stored);
