@@ -68,7 +68,7 @@ impl Closure {
         let request = Reserve {
             ticket: coordinator.ticket(),
             xid: None,
-            resource: resource.to_owned(),
+            resource: resource.into(),
             session,
             keys: fence_keys(tables),
             shared: Vec::new(),

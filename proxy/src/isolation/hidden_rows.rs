@@ -34,7 +34,14 @@ pub struct Hidden {
 #[derive(Debug, Clone, Default)]
 pub struct Chosen {
     tables: Vec<Restricted>,
+    /// For each of `tables`, the columns on which the choice of rows depends. They are moved here from its restriction, so
+    /// that all runs of a plan, and their requests to the coordinator, share one list.
+    depends_on: Arc<[TableColumns]>,
     has_limit: bool,
+}
+
+fn take_dependencies(table: &mut Restricted) -> TableColumns {
+    TableColumns { table: table.entry.name.clone(), columns: table.by.depends_on.take() }
 }
 
 impl Chosen {
@@ -57,13 +64,17 @@ impl Chosen {
             }
             tables.extend(restrictions.into_iter().map(|by| Restricted { entry: entry.clone(), by }));
         }
-        Self { tables, has_limit: conditions.is_some_and(Conditions::has_limit) }
+        let depends_on = tables.iter_mut().map(take_dependencies).collect();
+        Self { tables, depends_on, has_limit: conditions.is_some_and(Conditions::has_limit) }
     }
 
     /// Adds a use of a table, by a statement whose matching rows cannot be read beforehand.
     pub fn add(&mut self, entry: Arc<Entry>, restriction: impl FnOnce(&Table) -> Restriction) {
         if let Ok(by) = entry.table.as_ref().map(restriction) {
-            self.tables.push(Restricted { entry, by });
+            let mut table = Restricted { entry, by };
+            self.depends_on =
+                self.depends_on.iter().cloned().chain([take_dependencies(&mut table)]).collect();
+            self.tables.push(table);
         }
     }
 
@@ -74,7 +85,7 @@ impl Chosen {
     /// Stops evaluating the conditions that fail this test. Every change of their columns then counts.
     pub fn evaluate_only(&mut self, may_evaluate: impl Fn(&Restricted) -> bool) {
         for table in self.tables.iter_mut().filter(|table| !may_evaluate(table)) {
-            table.by = Restriction { depends_on: table.by.depends_on.take(), ..Restriction::default() };
+            table.by = Restriction::default();
         }
     }
 
@@ -89,11 +100,7 @@ impl Chosen {
         if self.tables.is_empty() || planted(Bug::IgnoreHiddenRows) {
             return None;
         }
-        let columns = |table: &Restricted| TableColumns {
-            table: table.entry.name.clone(),
-            columns: table.by.depends_on.clone(),
-        };
-        undecided.list(xid, Scope::Changed(self.tables.iter().map(columns).collect()), since, 1).await.ok()
+        undecided.list(xid, Scope::Changed(self.depends_on.clone()), since, 1).await.ok()
     }
 
     /// Whether an undecided row of its tables may meet its conditions as that row is now. `None` if there is no such row.
@@ -128,6 +135,9 @@ impl Chosen {
         branches: &[UndecidedBranch],
         least: Match,
     ) -> Result<Hidden, E::Stop> {
+        if branches.is_empty() {
+            return Ok(Hidden::default());
+        }
         let (mut hidden, mut records) = (Hidden::default(), Vec::new());
         for (branch, images) in branches.iter().zip(undecided.images(branches).await) {
             match images {
@@ -141,13 +151,13 @@ impl Chosen {
             }
         }
         hidden.harmless.extend(records.iter().map(|(branch, _)| branch.id));
-        for table in &self.tables {
+        for (table, depends_on) in self.tables.iter().zip(self.depends_on.iter()) {
             let (mut rows, mut images) = (Vec::new(), Vec::new());
             for (branch, record) in &records {
                 for effect in record.effects() {
                     let shape = &record.tables[effect.row.table as usize];
                     if let Some(before) = effect.hidden().filter(|_| {
-                        table.entry.is(shape) && effect.changes(shape, table.by.depends_on.as_deref())
+                        table.entry.is(shape) && effect.changes(shape, depends_on.columns.as_deref())
                     }) {
                         rows.push((*branch, effect.row));
                         images.push((shape, before));

@@ -33,7 +33,7 @@ const OUTAGE_SECONDS: u32 = 4;
 pub struct Reservations {
     coordinator: Client,
     monitor: Arc<DeadlockMonitor>,
-    resource: String,
+    resource: Arc<str>,
     counters: DeclaredCounters,
     session: u64,
     /// For the statements that have not finished.
@@ -86,7 +86,7 @@ impl Reservations {
         Self {
             coordinator,
             monitor,
-            resource: backend.name().to_owned(),
+            resource: backend.name().into(),
             counters: backend.counters().clone(),
             session,
             expected: Reserved::default(),

@@ -3,6 +3,7 @@
 //! They are advice, and are lost with the leader or the stream. Register and the lock check decide.
 
 use crate::{LockKey, Xid};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The longest wait of a session that does not hold the row locks of the keys that it waits for.
@@ -22,7 +23,7 @@ pub struct Reserve {
     /// The session's global transaction, if any.
     pub xid: Option<Xid>,
     /// The resource name.
-    pub resource: String,
+    pub resource: Arc<str>,
     /// The database's id of the session's connection.
     pub session: u64,
     /// The keys to write.

@@ -4,6 +4,7 @@
 //! branches' undo records.
 
 use crate::{BranchId, LockKey, TxStatus, UndoKey, UndoMark, Xid};
+use std::sync::Arc;
 
 /// The most keys in one answer.
 pub const MAX_LISTED_KEYS: usize = 20_000;
@@ -37,7 +38,7 @@ pub enum Scope {
     Everything,
     /// Those that may have deleted rows or changed these columns. Like a reservation, the answer is advice: the leader
     /// does not confirm its leadership.
-    Changed(Vec<TableColumns>),
+    Changed(Arc<[TableColumns]>),
 }
 
 /// A request for the undecided branches of other transactions.

@@ -130,7 +130,7 @@ pub(super) async fn overview(
         )
     });
     let hot = leader.hot_rows(TOP).into_iter().map(|(lock, contention)| api::HotRow {
-        resource: lock.resource,
+        resource: lock.resource.to_string(),
         table: lock.key.table().to_owned(),
         index: lock.key.index().to_owned(),
         key: lock.key.shown().to_owned(),

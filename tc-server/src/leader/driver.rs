@@ -291,7 +291,8 @@ fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
         return;
     }
     let freed = effects.freed.iter().flat_map(|(resource, keys)| {
-        keys.iter().map(|key| Lock { resource: resource.clone(), key: key.to_lock_key() })
+        let resource: Arc<str> = resource.as_str().into();
+        keys.iter().map(move |key| Lock { resource: resource.clone(), key: key.to_lock_key() })
     });
     let freed: Vec<Lock> = freed.collect();
     memory.waiters.wake_next(&freed, state);

@@ -62,7 +62,7 @@ impl LockTable for State {
     fn holders_in(&self, Lock { resource, key }: &Lock) -> Vec<(Xid, TxStatus, Lock)> {
         if key.table() == FENCE {
             let first = |(xid, tx): (Xid, &Transaction)| {
-                let branches = tx.branches.values().filter(|branch| branch.resource == *resource);
+                let branches = tx.branches.values().filter(|branch| branch.resource == **resource);
                 let mut keys = branches.flat_map(|branch| branch.keys.iter().chain(branch.shared.iter()));
                 let key = keys.find(|key| !key.is_fence())?.to_lock_key();
                 Some((xid, tx.status(), Lock { resource: resource.clone(), key }))

@@ -94,7 +94,7 @@ impl Observations {
         self.ended_waits += 1;
         if let Some(xid) = waiter.xid {
             let (resource, table, key) =
-                (lock.resource.clone(), lock.key.table().to_owned(), lock.key.shown().to_owned());
+                (lock.resource.to_string(), lock.key.table().to_owned(), lock.key.shown().to_owned());
             self.origins.add_wait(xid, PastWait { resource, table, key, started_at: since, ended_at: now });
         }
         let hot = &mut self.hot[0];

@@ -214,8 +214,8 @@ impl Leader {
             return Answer::Refused(Refusal::Invalid(why));
         }
         let deadline = Instant::now() + wait.min(MAX_WAIT_WITH_ROW_LOCKS);
-        let connection = Connection::new(&resource, session);
-        let wants = || wants(&resource, &keys, &shared).collect();
+        let connection = Connection::new(&*resource, session);
+        let wants = || wants(resource.as_str().into(), &keys, &shared).collect();
         let at = (resource.clone(), keys.clone(), shared.clone());
         let entry = match (undo_key, lineage, at) {
             (Some(undo_key), _, (resource, keys, shared)) => {
@@ -256,7 +256,7 @@ impl Leader {
             // Queue as if for an exclusive lock on the fence's key, so that later fences queue behind this
             // request.
             wants.push(LockRequest {
-                lock: Lock { resource: resource.clone(), key: key.clone() },
+                lock: Lock { resource: resource.as_str().into(), key: key.clone() },
                 shared: false,
             });
         }
@@ -324,7 +324,7 @@ impl Leader {
             return Answer::Refused(Refusal::Invalid(why));
         }
         let deadline = Instant::now() + check.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
-        let connection = Connection::new(&check.resource, check.session);
+        let connection = Connection::new(&*check.resource, check.session);
         let tables = check.everything || !check.tables.is_empty() || !check.referred.is_empty();
         let more = tables || count > 1;
         loop {
@@ -398,16 +398,16 @@ fn new_fence<'a>(answer: &'a Answer, wants: &[LockRequest]) -> Option<&'a LockKe
     (key.is_fence() && wants.iter().all(|want| want.lock.key != *key)).then_some(key)
 }
 
-pub(super) fn wants(
-    resource: &str,
-    keys: &[LockKey],
-    shared: &[LockKey],
+pub(super) fn wants<'k>(
+    resource: Arc<str>,
+    keys: &'k [LockKey],
+    shared: &'k [LockKey],
 ) -> impl Iterator<Item = LockRequest> {
-    let want = move |key: &LockKey, shared| {
-        let lock = Lock { resource: resource.to_owned(), key: key.clone() };
+    let with_modes = keys.iter().map(|key| (key, false)).chain(shared.iter().map(|key| (key, true)));
+    with_modes.map(move |(key, shared)| {
+        let lock = Lock { resource: Arc::clone(&resource), key: key.clone() };
         LockRequest { lock, shared }
-    };
-    keys.iter().map(move |key| want(key, false)).chain(shared.iter().map(move |key| want(key, true)))
+    })
 }
 
 /// A conflicting key and its holder. Prefers a holder that is rolling back, because its undo may need the
@@ -418,7 +418,7 @@ pub(super) fn obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid
     if is_undone(first.1) || !state.unfinished().any(|(xid, _)| is_undone(xid)) {
         return Some(first);
     }
-    let lock = |key: LockKey| Lock { resource: check.resource.clone(), key };
+    let lock = |key: LockKey| Lock { resource: check.resource.as_str().into(), key };
     let of = |key: &LockKey, shared| {
         let who = state
             .locks()
@@ -451,7 +451,7 @@ fn first_obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
         state.locks().hold(&check.resource, key)?.conflicting(check.xid, shared).next()
     };
     let want = |key: LockKey, shared| {
-        let lock = Lock { resource: check.resource.clone(), key };
+        let lock = Lock { resource: check.resource.as_str().into(), key };
         LockRequest { lock, shared }
     };
     let of = |keys: &[LockKey], shared| {

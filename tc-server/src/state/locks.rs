@@ -13,7 +13,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Lock {
     /// The resource.
-    pub resource: String,
+    pub resource: Arc<str>,
     /// The key.
     pub key: LockKey,
 }

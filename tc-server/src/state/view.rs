@@ -44,7 +44,7 @@ pub struct LockRow<'a> {
 impl LockRow<'_> {
     /// The resource and key.
     pub fn lock(&self) -> Lock {
-        Lock { resource: self.resource.to_owned(), key: self.key.to_lock_key() }
+        Lock { resource: self.resource.into(), key: self.key.to_lock_key() }
     }
 }
 

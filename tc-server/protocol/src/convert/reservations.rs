@@ -13,7 +13,7 @@ impl From<Reserve> for wire::Reserve {
         Self {
             ticket: ticket.0,
             xid,
-            resource,
+            resource: resource.to_string(),
             session,
             keys,
             shared,
@@ -29,7 +29,7 @@ pub(super) fn reserve(reserve: wire::Reserve) -> Result<Reserve, WireError> {
     Ok(Reserve {
         ticket: Ticket(reserve.ticket),
         xid: (!reserve.xid.is_empty()).then(|| xid(&reserve.xid)).transpose()?,
-        resource: reserve.resource,
+        resource: reserve.resource.into(),
         session: reserve.session,
         keys,
         shared,

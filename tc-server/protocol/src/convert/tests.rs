@@ -47,7 +47,7 @@ fn list_undecided() -> impl Strategy<Value = ListUndecided> {
     let scope = prop_oneof![
         prop::collection::vec(".{0,9}", 1..3).prop_map(Scope::Tables),
         Just(Scope::Everything),
-        columns().prop_map(Scope::Changed),
+        columns().prop_map(|tables| Scope::Changed(tables.into())),
     ];
     (prop::option::of(ids()), ".*", scope, prop::option::of(mark()), any::<u32>()).prop_map(
         |(ids, resource, scope, since, max_keys)| ListUndecided {

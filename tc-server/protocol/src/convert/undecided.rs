@@ -27,7 +27,7 @@ impl From<ListUndecided> for wire::ListUndecided {
         let (scope, tables) = match scope {
             Scope::Tables(tables) => (list_undecided::Scope::Tables, tables.into_iter().map(whole).collect()),
             Scope::Everything => (list_undecided::Scope::Everything, Vec::new()),
-            Scope::Changed(tables) => (list_undecided::Scope::Changed, all(tables)),
+            Scope::Changed(tables) => (list_undecided::Scope::Changed, all(tables.to_vec())),
         };
         Self {
             xid: shown(xid),
@@ -46,7 +46,7 @@ pub(super) fn request(list: wire::ListUndecided) -> Result<ListUndecided, WireEr
             Scope::Tables(list.tables.into_iter().map(|one| one.table).collect())
         }
         list_undecided::Scope::Everything => Scope::Everything,
-        list_undecided::Scope::Changed => Scope::Changed(all(list.tables)),
+        list_undecided::Scope::Changed => Scope::Changed(list.tables.into_iter().map(Into::into).collect()),
     };
     let (xid, since) = (some_xid(&list.xid)?, list.since.map(Into::into));
     Ok(ListUndecided { xid, resource: list.resource, scope, since, max_keys: list.max_keys })

@@ -42,7 +42,7 @@ impl Checks {
         if self.by_lock.is_empty() {
             return 0;
         }
-        self.by_lock.get(&Lock { resource: resource.to_owned(), key: key.clone() }).map_or(0, BTreeMap::len)
+        self.by_lock.get(&Lock { resource: resource.into(), key: key.clone() }).map_or(0, BTreeMap::len)
     }
 
     /// Waits for a key held by a transaction other than `xid`. Fails at once if the holder is rolling back,

@@ -57,7 +57,7 @@ impl Graph {
             let known =
                 self.waits_for_global_lock(connection) || matches!(self.owner(connection), Party::Global(_));
             if !known {
-                unknown.entry(connection.resource.clone()).or_default().push(connection.number);
+                unknown.entry(connection.resource.to_string()).or_default().push(connection.number);
             }
         }
         let query =
@@ -67,7 +67,7 @@ impl Graph {
 
     /// Records a connection's binding. Returns the node from which to search for a cycle.
     pub fn bound(&mut self, reporter: SessionId, bound: Bound) -> Option<Party> {
-        let connection = Connection::new(&bound.resource, bound.session)?;
+        let connection = Connection::new(&*bound.resource, bound.session)?;
         match bound.xid {
             Some(xid) if self.is_awaited(&connection) => {
                 self.queries.bound.insert(connection, (xid, reporter));
@@ -92,7 +92,7 @@ impl Graph {
         let Some((chain, reporter)) = found else { return false };
         // It counts as interrupted until its proxy reports it again, so that one cycle has only one victim.
         self.interrupting(&chain[0]);
-        let resource = chain[0].resource.clone();
+        let resource = chain[0].resource.to_string();
         let cycle = cycle.iter().map(Party::to_string).collect();
         let chain = chain.into_iter().map(|connection| connection.number).collect();
         let victim = Interrupt { resource, xid, chain, cycle };

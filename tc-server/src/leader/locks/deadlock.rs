@@ -129,7 +129,7 @@ impl Graph {
     /// Records a proxy's report of a row-lock wait. If the statement waits, returns the node from which to
     /// search for a cycle.
     pub fn report_row_wait(&mut self, reporter: SessionId, stuck: RowLockWait) -> Option<Party> {
-        let connection = Connection::new(&stuck.resource, stuck.session)?;
+        let connection = Connection::new(&*stuck.resource, stuck.session)?;
         // Another proxy may see the same wait without knowing its transaction.
         let known = self.stuck.get(&connection);
         if known.is_some_and(|known| known.reporter != reporter && known.xid.is_some() && stuck.xid.is_none())
@@ -138,7 +138,7 @@ impl Graph {
         }
         let since = known.map_or_else(Instant::now, |known| known.since);
         let by = stuck.by.iter().take(MAX_BLOCKERS);
-        let by: Vec<_> = by.filter_map(|number| Connection::new(&stuck.resource, *number)).collect();
+        let by: Vec<_> = by.filter_map(|number| Connection::new(&*stuck.resource, *number)).collect();
         self.remove(&connection);
         if by.is_empty() || self.stuck.len() >= MAX_ROW_LOCK_WAITS {
             self.forget_bound();
@@ -228,7 +228,7 @@ impl Graph {
         let current = self.stuck.iter().filter(|(connection, stuck)| self.counts(connection, stuck));
         let wait = |(connection, stuck): (&Connection, &RowWait)| Wait {
             kind: WaitKind::RowLock,
-            resource: connection.resource.clone(),
+            resource: connection.resource.to_string(),
             waiter: actor(connection),
             lock: None,
             waited: stuck.since.elapsed(),

@@ -13,7 +13,7 @@ use crate::leader::proxies::SessionId;
 use crate::state::Lock;
 use atone_protocol::reservations::Ticket;
 use atone_protocol::{FENCE, LockKey, Refusal, TxStatus, Xid};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use std::sync::Arc;
 
 /// The most keys with reservations. Further requests are not recorded.
@@ -145,24 +145,54 @@ impl Reservations {
         self.all.get(&position)
     }
 
+    /// Whether no key of a new reservation is reserved, or locked by another transaction. It then has no blockers.
+    pub fn is_uncontended(&self, reservation: &Reservation, held: Held<'_>) -> bool {
+        let is_free = |want: &LockRequest| {
+            !self.by_lock.contains_key(&want.lock) && held.others(want, reservation.xid).is_empty()
+        };
+        !reservation.is_ddl() && reservation.wants.iter().all(is_free)
+    }
+
     /// Queues a reservation, unless it is queued already. `None` if there is no room.
     pub fn join(&mut self, ticket: (SessionId, Ticket), reservation: Reservation) -> Option<Position> {
         if let Some(known) = self.by_ticket.get(&ticket) {
             return Some(*known);
         }
+        self.insert(ticket, reservation)
+    }
+
+    /// Grants a reservation that need not wait, if there is room. One that is queued already keeps its position.
+    pub fn join_granted(&mut self, ticket: (SessionId, Ticket), reservation: Reservation) {
+        match self.by_ticket.get(&ticket) {
+            Some(known) => self.grant(*known),
+            None => {
+                self.insert(ticket, Reservation { stage: Stage::Granted, ..reservation });
+            }
+        }
+    }
+
+    fn insert(&mut self, ticket: (SessionId, Ticket), reservation: Reservation) -> Option<Position> {
         if self.by_lock.len() + reservation.wants.len() > MAX_KEYS {
             return None;
         }
         self.next += 1;
+        let position = self.next;
+        let is_granted = reservation.stage == Stage::Granted;
         for want in &reservation.wants {
-            *self.by_lock.entry(want.lock.clone()).or_default().waiting.entry(self.next).or_insert(true) &=
-                want.shared;
+            let queue = self.by_lock.entry(want.lock.clone()).or_default();
+            let places = if is_granted { &mut queue.granted } else { &mut queue.waiting };
+            *places.entry(position).or_insert(true) &= want.shared;
         }
-        self.waiting.insert((reservation.party(), self.next));
-        self.by_party.insert((reservation.party(), self.next));
-        self.by_ticket.insert(ticket, self.next);
-        self.all.insert(self.next, reservation);
-        Some(self.next)
+        if !is_granted {
+            self.waiting.insert((reservation.party(), position));
+        } else if reservation.is_ddl() {
+            self.ddl.insert(position);
+            self.ddl_changes.insert(reservation.connection.resource.to_string());
+        }
+        self.by_party.insert((reservation.party(), position));
+        self.by_ticket.insert(ticket, position);
+        self.all.insert(position, reservation);
+        Some(position)
     }
 
     pub fn grant(&mut self, position: Position) {
@@ -170,7 +200,7 @@ impl Reservations {
         reservation.stage = Stage::Granted;
         if reservation.is_ddl() {
             self.ddl.insert(position);
-            self.ddl_changes.insert(reservation.connection.resource.clone());
+            self.ddl_changes.insert(reservation.connection.resource.to_string());
         }
         self.waiting.remove(&(reservation.party(), position));
         for want in &reservation.wants {
@@ -197,19 +227,24 @@ impl Reservations {
     pub fn remove(&mut self, position: Position, held: Held<'_>) {
         let Some(reservation) = self.all.remove(&position) else { return };
         if self.ddl.remove(&position) {
-            self.ddl_changes.insert(reservation.connection.resource.clone());
+            self.ddl_changes.insert(reservation.connection.resource.to_string());
         }
         self.by_party.remove(&(reservation.party(), position));
         self.waiting.remove(&(reservation.party(), position));
+        let mut has_waiters = false;
         for want in &reservation.wants {
-            let Some(queue) = self.by_lock.get_mut(&want.lock) else { continue };
+            let Entry::Occupied(mut entry) = self.by_lock.entry(want.lock.clone()) else { continue };
+            let queue = entry.get_mut();
             queue.granted.remove(&position);
             queue.waiting.remove(&position);
+            has_waiters |= !queue.waiting.is_empty();
             if queue.granted.is_empty() && queue.waiting.is_empty() {
-                self.by_lock.remove(&want.lock);
+                entry.remove();
             }
         }
-        self.wake_next(reservation.wants.iter().map(|want| &want.lock), held);
+        if has_waiters {
+            self.wake_next(reservation.wants.iter().map(|want| &want.lock), held);
+        }
     }
 
     /// Wakes the waiters for these keys that nothing blocks any longer.
@@ -326,7 +361,7 @@ impl Reservations {
         let locks = || self.ddl.iter().flat_map(|position| &self.all[position].wants).map(|want| &want.lock);
         let closed = |resource: String| {
             let tables: BTreeSet<_> = locks()
-                .filter(|lock| lock.resource == resource)
+                .filter(|lock| *lock.resource == resource)
                 .map(|lock| lock.key.table().to_owned())
                 .collect();
             (resource, tables.into_iter().collect())

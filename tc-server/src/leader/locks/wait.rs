@@ -3,7 +3,7 @@
 use crate::state::Lock;
 use atone_protocol::{Refusal, TxStatus, Xid};
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -35,14 +35,14 @@ pub(in crate::leader) type Held<'a> = &'a dyn LockTable;
 /// A connection to a database, identified by the database's connection id.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::leader) struct Connection {
-    pub resource: String,
+    pub resource: Arc<str>,
     pub number: u64,
 }
 
 impl Connection {
     /// `None` if the id is unknown (0).
-    pub fn new(resource: &str, number: u64) -> Option<Self> {
-        (number != 0).then(|| Self { resource: resource.to_owned(), number })
+    pub fn new(resource: impl Into<Arc<str>>, number: u64) -> Option<Self> {
+        (number != 0).then(|| Self { resource: resource.into(), number })
     }
 }
 

@@ -55,7 +55,7 @@ impl Waiters {
         if self.len() == 0 {
             return 0;
         }
-        let lock = Lock { resource: resource.to_owned(), key: key.clone() };
+        let lock = Lock { resource: resource.into(), key: key.clone() };
         self.by_lock.get(&lock).map_or(0, BTreeMap::len) + self.reservations.waiting_for(&lock)
     }
 

@@ -112,7 +112,7 @@ impl Leader {
                 let holders = |want| state.others(want, waiter.xid).into_iter().map(|(xid, _)| xid).collect();
                 let wait = |lock: &Lock, blockers| Wait {
                     kind: *kind,
-                    resource: lock.resource.clone(),
+                    resource: lock.resource.to_string(),
                     waiter: *waiter,
                     lock: Some(lock.clone()),
                     waited: Duration::from_millis(now.saturating_sub(*since)),

@@ -95,7 +95,7 @@ fn over(state: &State, check: &CheckRead) -> Option<Answer> {
 }
 
 fn refusal(key: &Key, check: &CheckRead, xid: Xid, status: TxStatus) -> Refusal {
-    conflict(&Lock { resource: check.resource.clone(), key: key.to_lock_key() }, xid, status)
+    conflict(&Lock { resource: check.resource.as_str().into(), key: key.to_lock_key() }, xid, status)
 }
 
 /// The transactions in `behind` that are still undecided. Fails if the reader must not wait.
@@ -158,7 +158,7 @@ impl Leader {
             Ok(standing) => standing,
             Err(answer) => return *answer,
         };
-        let (connection, lock) = (Connection::new(&check.resource, check.session), standing.lock.clone());
+        let (connection, lock) = (Connection::new(&*check.resource, check.session), standing.lock.clone());
         let who = (check.xid, connection.as_ref());
         let _shown = self.show_wait(WaitKind::Read, who, LockRequest { lock, shared: true }, None);
         loop {
@@ -202,7 +202,7 @@ impl Leader {
             let wakeup = Arc::new(Wakeup::default());
             let watched: BTreeSet<Xid> = behind.iter().copied().chain(check.xid).collect();
             let id = memory.readers.join(&watched, &wakeup);
-            let connection = Connection::new(&check.resource, check.session);
+            let connection = Connection::new(&*check.resource, check.session);
             let who = check.xid.map(Party::Global).or_else(|| connection.map(Party::Local));
             if let Some(who) = &who {
                 let wakeup = Arc::clone(&wakeup);
@@ -210,7 +210,7 @@ impl Leader {
                 memory.waiters.graph.reader_waits(who.clone(), id, reading);
                 memory.waiters.break_cycles_of(who, state);
             }
-            let lock = Lock { resource: check.resource.clone(), key: key.to_lock_key() };
+            let lock = Lock { resource: check.resource.as_str().into(), key: key.to_lock_key() };
             Ok(WaitGuard { leader: Arc::clone(self), id, who, wakeup, behind, watched, lock })
         })
     }

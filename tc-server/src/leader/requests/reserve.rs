@@ -16,6 +16,7 @@ use atone_protocol::enlistment::enlisted_name;
 use atone_protocol::messages::Answer;
 use atone_protocol::reservations::{MAX_WAIT, Reserve, Ticket};
 use atone_protocol::{FENCE, Refusal, TxStatus, Xid};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -124,22 +125,27 @@ impl Attempt {
     }
 }
 
-/// Queues a reservation. `None`: it is not recorded, and need not wait.
-fn join_queue(state: &State, memory: &mut Memory, stream: SessionId, reserve: &Reserve) -> Option<Position> {
+/// The reservation for a request. `None`: it is not recorded, and need not wait.
+fn reservation_for(
+    state: &State,
+    memory: &Memory,
+    stream: SessionId,
+    reserve: &Reserve,
+) -> Option<Reservation> {
     // The sessions of a copy must not hold up those of the primary.
     if !memory.proxies.is_at_primary(stream, &reserve.resource) {
         return None;
     }
-    let connection = Connection::new(&reserve.resource, reserve.session)?;
-    let wanted = wants(&reserve.resource, &reserve.keys, &reserve.shared).collect();
+    let connection = Connection::new(Arc::clone(&reserve.resource), reserve.session)?;
+    let wanted = wants(Arc::clone(&reserve.resource), &reserve.keys, &reserve.shared).collect();
     let mut reservation = Reservation::new(reserve.xid, connection, wanted);
-    for parent in wants(&reserve.resource, &[], &reserve.parents) {
+    for parent in wants(Arc::clone(&reserve.resource), &[], &reserve.parents) {
         reservation.add_parent(parent, state);
     }
     if reservation.is_ddl() {
         reservation.newest_before = state.active().chain(state.unfinished()).map(|(xid, _)| xid).max();
     }
-    memory.waiters.reservations.join((stream, reserve.ticket), reservation)
+    Some(reservation)
 }
 
 /// The refusal for a reservation whose own transaction is rolling back.
@@ -158,11 +164,18 @@ impl Leader {
         reserve: &Reserve,
     ) -> Option<Position> {
         self.with(|state, memory| {
-            let position = join_queue(state, memory, stream, reserve)?;
+            let reservation = reservation_for(state, memory, stream, reserve)?;
             let reservations = &mut memory.waiters.reservations;
-            let must_wait = reservations.get(position).is_some_and(Reservation::is_ddl)
-                || own_rollback(state, reserve.xid).is_some()
-                || reservations.blockers(position, state).next().is_some();
+            let ticket = (stream, reserve.ticket);
+            // DDL and a transaction that is rolling back get their answer in `await_reservation`.
+            let is_ordinary = !reservation.is_ddl() && own_rollback(state, reserve.xid).is_none();
+            if is_ordinary && reservations.is_uncontended(&reservation, state) {
+                reservations.join_granted(ticket, reservation);
+                return None;
+            }
+            // Others use the keys too, but perhaps only share them.
+            let position = reservations.join(ticket, reservation)?;
+            let must_wait = !is_ordinary || reservations.blockers(position, state).next().is_some();
             if must_wait {
                 return Some(position);
             }
@@ -174,8 +187,8 @@ impl Leader {
     /// Reserves keys whose row locks a session has already.
     pub fn hold(&self, stream: SessionId, reserve: &Reserve) {
         self.with(|state, memory| {
-            if let Some(position) = join_queue(state, memory, stream, reserve) {
-                memory.waiters.reservations.grant(position);
+            if let Some(reservation) = reservation_for(state, memory, stream, reserve) {
+                memory.waiters.reservations.join_granted((stream, reserve.ticket), reservation);
                 memory.announce_ddl();
             }
         });
@@ -195,7 +208,7 @@ impl Leader {
     fn ddl_tables_in_use(&self, position: Position) -> Option<bool> {
         self.with(|state, memory| {
             let own = memory.waiters.reservations.get(position).filter(|own| own.is_ddl())?;
-            let set = state.enlistments().get(&own.connection.resource);
+            let set = state.enlistments().get(&*own.connection.resource);
             let is_in_use = |table: &EnlistedTable| table.used_at() + IN_USE_MS > self.now();
             Some(set.is_some_and(|set| {
                 own.wants.iter().any(|want| match want.lock.key.table() {

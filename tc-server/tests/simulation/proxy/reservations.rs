@@ -33,7 +33,7 @@ impl<'a> Reservations<'a> {
             parents: Vec::new(),
             ticket,
             xid: self.xid,
-            resource: databases[database].name(),
+            resource: databases[database].name().into(),
             session: self.session,
             keys,
             shared,
