@@ -42,7 +42,8 @@ impl Leader {
     ) -> Response {
         match &*request {
             Request::Open(branch) => {
-                if self.open_branch(stream, branch) {
+                let is_confirmed = self.open_branch(stream, branch);
+                if is_confirmed {
                     return Response::Now(Answer::Done);
                 }
             }

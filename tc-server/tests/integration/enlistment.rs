@@ -23,7 +23,7 @@ async fn a_register_enlists_its_table_and_outlasts_a_dead_holder() {
     assert!(first.tables.is_empty());
     assert_eq!(client.register(register(xid, branch(), &[1], Duration::ZERO)).await, Ok(1));
     let next = until("a new lease is granted", async || client.lease(lease(first.version)).await.ok()).await;
-    assert_eq!(next.tables, [enlisted_name(&key(1).table())]);
+    assert_eq!(next.tables, [enlisted_name(key(1).table())]);
     running.stop().await;
 }
 

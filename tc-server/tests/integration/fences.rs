@@ -45,7 +45,7 @@ async fn waiters_wake_when_the_last_fence_ends() {
     let client = &proxy.client;
     let fence = async || {
         let (xid, branch, shared) =
-            (begin(client).await, branch(), vec![LockKey::fence(&key(1).table(), false)]);
+            (begin(client).await, branch(), vec![LockKey::fence(key(1).table(), false)]);
         client.register(Register { shared, ..register(xid, branch, &[], Duration::ZERO) }).await.unwrap();
         (xid, branch)
     };

@@ -50,7 +50,7 @@ impl Shop {
             }
             Ok::<(), Failure>(())
         };
-        try_join_all((0..terminals).map(|terminal| run_terminal(terminal))).await?;
+        try_join_all((0..terminals).map(&run_terminal)).await?;
         Ok(outcomes.take())
     }
 
@@ -63,7 +63,7 @@ impl Shop {
         let mut random = StdRng::seed_from_u64(number);
         let kind = Kind::of_standard_mix(&mut random);
         let wants_commit = !random.random_bool(ROLLBACK_SHARE);
-        let xid = self.call(&format!("atone_create('{kind:?}', 60000)")).await?;
+        let xid = self.call(&format!("atone_create('{kind:?}', 600000)")).await?;
         let tag = format!("/*atone_xid='{xid}'*/ ");
         let mut transaction = Transaction { shop: self, tag: &tag, number, warehouse, random };
         let work = match kind {
