@@ -25,9 +25,6 @@ use std::path::Path;
 use std::process::ExitCode;
 use transactions::{Outcomes, Shop};
 
-/// The transactions before counting starts. They fill the caches, and open the service account's connections.
-const WARM_UP: u64 = 200;
-
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     if args.iter().any(|arg| arg == "--help") {
@@ -74,14 +71,15 @@ async fn measure(options: &Options, target: Target, program: &Path) -> Result<()
         stock: Pool::open(target, proxy.port_of(&servers[1].name()), options.terminals).await?,
     };
 
-    // Warm up.
-    let warm_up = shop.run(0..WARM_UP, options.terminals).await?;
+    // Fill the caches, and open the service account's connections.
+    let warm_up = shop.run(0..options.warm_up, options.terminals).await?;
     await_phase_two(&mut servers).await?;
 
     // Count.
     let statements_before = shop.statements();
     callgrind.start_counting(proxy.pid()?)?;
-    let outcomes = shop.run(WARM_UP..WARM_UP + options.transactions, options.terminals).await?;
+    let outcomes =
+        shop.run(options.warm_up..options.warm_up + options.transactions, options.terminals).await?;
     await_phase_two(&mut servers).await?;
     let dump = callgrind.dump(proxy.pid()?)?;
     let statements = shop.statements() - statements_before;

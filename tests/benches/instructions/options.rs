@@ -14,6 +14,7 @@ Targets (default: mysql postgres):
 
 Options:
   --transactions N    the number of counted transactions (default: 400)
+  --warm-up N         the number of transactions before counting starts (default: 200)
   --terminals N       the number of concurrent clients (default: 8)
   --functions N       also list the N most expensive functions
   --binaries DIR      measure the atone-proxy in DIR, and build nothing
@@ -60,6 +61,7 @@ impl Target {
 pub struct Options {
     pub targets: Vec<Target>,
     pub transactions: u64,
+    pub warm_up: u64,
     pub terminals: usize,
     pub functions: usize,
     pub binaries: Option<PathBuf>,
@@ -71,6 +73,7 @@ impl Options {
         let mut options = Self {
             targets: Vec::new(),
             transactions: 400,
+            warm_up: 200,
             terminals: 8,
             functions: 0,
             binaries: None,
@@ -83,6 +86,7 @@ impl Options {
                 // `cargo bench` adds this flag.
                 "--bench" => {}
                 "--transactions" => options.transactions = value()?.parse().or_fail(arg)?,
+                "--warm-up" => options.warm_up = value()?.parse().or_fail(arg)?,
                 "--terminals" => options.terminals = value()?.parse().or_fail(arg)?,
                 "--functions" => options.functions = value()?.parse().or_fail(arg)?,
                 "--binaries" => options.binaries = Some(std::fs::canonicalize(value()?).or_fail(arg)?),
