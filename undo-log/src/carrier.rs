@@ -7,7 +7,7 @@
 use crate::{
     control::Argument,
     mysql::{self, sql::SqlMode},
-    postgres,
+    postgres::{self, MarkerValue, Values},
     template::Lexed,
     token::{Kind, LexError, Token},
 };
@@ -41,14 +41,32 @@ pub struct Carried {
 /// `SET LOCAL atone.xid = value`, or `set_config(name, value, local)`. `None` stands for an expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
-    /// Its offset in the text.
-    pub at: usize,
     name: Argument,
     value: Option<Argument>,
     local: Option<Argument>,
 }
 
 impl Setting {
+    /// The assignment that one statement makes, given this one in its template. `None` if it names another setting.
+    pub fn with_values(&self, values: Values<'_>) -> Option<Self> {
+        let filled = |argument: &Argument| {
+            let Argument::Param(marker) = argument else { return Some(argument.clone()) };
+            match values.get(*marker)? {
+                MarkerValue::String(written) => {
+                    Some(Argument::Text(written.strip_prefix('\'')?.strip_suffix('\'')?.to_owned()))
+                }
+                MarkerValue::Parameter(index) => Some(Argument::Param(index)),
+                MarkerValue::Null => Some(Argument::Null),
+                MarkerValue::Number(_) => None,
+            }
+        };
+        Some(Self {
+            name: filled(&self.name).filter(may_name_xid)?,
+            value: self.value.as_ref().and_then(filled),
+            local: self.local.as_ref().and_then(filled),
+        })
+    }
+
     /// The xid that it assigns, if any. `parameter` returns the statement's parameters as text.
     pub fn xid(&self, parameter: impl Fn(usize) -> Option<String>) -> Result<Option<String>, &'static str> {
         let text = |argument: &Argument| match argument {
@@ -301,7 +319,6 @@ fn set_local(sql: &[u8], tokens: &[Token], at: usize) -> Option<Setting> {
     let name = rest[..sign].iter().flat_map(|token| token.text(sql)).filter(|byte| **byte != b'"');
     let is_ours = name.map(u8::to_ascii_lowercase).eq(SETTING.bytes());
     is_ours.then(|| Setting {
-        at: set.start,
         name: Argument::Text(SETTING.into()),
         value: argument(sql, &rest[sign + 1..]),
         local: Some(Argument::Text("true".into())),
@@ -320,12 +337,16 @@ fn set_config(sql: &[u8], tokens: &[Token]) -> Option<Setting> {
         depth < 0 || depth == 0 && token.is_punct(sql, b',')
     });
     let mut next = || argument(sql, arguments.next()?);
-    let name = next().filter(|name| match name {
+    let name = next().filter(may_name_xid)?;
+    Some(Setting { name, value: next(), local: next() })
+}
+
+fn may_name_xid(name: &Argument) -> bool {
+    match name {
         Argument::Text(name) => name.eq_ignore_ascii_case(SETTING),
         Argument::Param(_) => true,
         Argument::Null | Argument::Bytes(_) | Argument::ByteaParam(_) => false,
-    })?;
-    Some(Setting { at: call.start, name, value: next(), local: next() })
+    }
 }
 
 /// A literal or parameter, optionally in parentheses or with a cast.

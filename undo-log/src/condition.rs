@@ -32,6 +32,11 @@ pub(crate) trait Syntax {
     /// Whether a column of the catalog has this name, which came from [`Self::name`].
     fn is_column(&self, name: &str, column: &str) -> bool;
 
+    /// Whether the tokens of an expression show nothing that forbids a second evaluation. This test needs no table.
+    fn may_run_twice(&self, _sql: &[u8], _expression: &[Token]) -> bool {
+        true
+    }
+
     /// Whether the proxy may have an expression evaluated, given that it uses these columns of the table.
     fn may_evaluate(&self, expression: &str, table: &Table, columns: &[usize], is_order: bool) -> bool;
 }
@@ -298,6 +303,9 @@ impl<'a> TableUse<'a> {
     fn expression(&self, range: Range<usize>, table: &Table, is_order: bool) -> Option<(String, Vec<usize>)> {
         let (conditions, words) = (self.conditions, self.conditions.words());
         let (first, last) = (words.tokens.get(range.start)?, words.tokens[range.clone()].last()?);
+        if !conditions.syntax.may_run_twice(words.sql, &words.tokens[range.clone()]) {
+            return None;
+        }
         let (mut text, mut copied, mut columns) = (String::new(), first.start, Vec::new());
         let mut at = range.start;
         while at < range.end {

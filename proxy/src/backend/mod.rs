@@ -43,8 +43,8 @@ pub use own_tables::{Stored, UNDO_LOG, Writability};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
 pub use postgres::{
-    Attempt, Family, Follow, HELD_LIMIT, Places, Postgres, VERSIONED_TARGET, Verdict, may_finish,
-    rows_per_query, unfinishable,
+    Attempt, Family, Follow, HELD_LIMIT, KnockOn, Places, Postgres, Verdict, may_finish, rows_per_query,
+    unfinishable,
 };
 pub use primary::PrimaryInfo;
 pub(crate) use service::RETRY_PAUSE;

@@ -5,7 +5,7 @@ use crate::{
     resource::Resource,
     txn::ClientError,
 };
-use atone_undo_log::postgres::{Ddl, Hidden};
+use atone_undo_log::alter::Extension;
 use std::sync::Arc;
 
 /// Built-in objects have smaller OIDs.
@@ -22,21 +22,14 @@ pub async fn entry_of(resource: &Resource, oid: Option<u32>) -> Result<Option<Ar
     backend_of(resource).entry(oid).await.map_err(|error| ClientError::backend(&error))
 }
 
-/// What the views and functions in `text` may do.
-pub fn side_effects_of(resource: &Resource, text: &[u8]) -> Hidden {
-    backend_of(resource).side_effects().within(text, false)
-}
-
 /// Whether the database has deferrable triggers.
 pub async fn may_defer(resource: &Resource) -> bool {
     backend_of(resource).defers().await.unwrap_or(true)
 }
 
-/// Whether undo records from before this DDL still apply after it.
-pub async fn is_additive(resource: &Resource, text: &str) -> bool {
-    let Some(Ddl { altered: Some(table), extension: Some(extension), .. }) = Ddl::read(text) else {
-        return false;
-    };
+/// Whether undo records from before this extension of a table still apply after it.
+pub async fn is_additive(resource: &Resource, altered: Option<&str>, extension: Option<&Extension>) -> bool {
+    let (Some(table), Some(extension)) = (altered, extension) else { return false };
     !extension.changes_columns
-        || backend_of(resource).may_extend(&table, &extension.redefined).await.unwrap_or(false)
+        || backend_of(resource).may_extend(table, &extension.redefined).await.unwrap_or(false)
 }

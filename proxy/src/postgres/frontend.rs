@@ -5,6 +5,7 @@ use super::{
     handshake::{Applicant, Endpoint, Request, authenticate, read_request, refusal},
     link::Cancels,
     session::Session,
+    statement::Plans,
     transaction::NameCache,
 };
 use crate::{
@@ -23,13 +24,15 @@ pub struct Frontend {
     pub resource: Arc<Resource>,
     pub cancels: Arc<Cancels>,
     pub name_cache: Arc<NameCache>,
+    pub plans: Arc<Plans>,
     pub route: Route,
 }
 
 impl Frontend {
     pub fn new(resource: Arc<Resource>, route: Route) -> Self {
         let cancels = Arc::new(Cancels::new(route.server.clone()));
-        Self { resource, cancels, name_cache: Arc::default(), route }
+        let plans = Arc::new(Plans::new(resource.backend.metrics().plans.clone()));
+        Self { resource, cancels, name_cache: Arc::default(), plans, route }
     }
 
     /// Reads what a client of this listener asks for. The ticket counts it until it is handed on.
@@ -61,7 +64,14 @@ impl Frontend {
         };
         let connected = self.in_time(authenticate(self.endpoint(), *applicant, origin, &ticket)).await?;
         ticket.authenticated();
-        Some((Session::new(self.resource.clone(), &self.cancels, self.name_cache.clone(), connected), ticket))
+        let session = Session::new(
+            self.resource.clone(),
+            &self.cancels,
+            self.name_cache.clone(),
+            self.plans.clone(),
+            connected,
+        );
+        Some((session, ticket))
     }
 
     fn endpoint(&self) -> Endpoint<'_> {

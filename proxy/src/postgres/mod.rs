@@ -17,7 +17,7 @@
 //! 6. `results`, `planted`: adds what a round trip has returned to the write set; the bug that the tests plant.
 //! 7. `transaction`: what the local transaction has written, reserved and resolved.
 //! 8. `link`: both sockets and the protocol state, which includes the prepared statements and portals.
-//! 9. `statement`, `catalog`, `error`: classification and routing, which are pure; the service account's catalog; SQLSTATEs.
+//! 9. `statement`, `catalog`, `error`: plans and routing, which are pure; the service account's catalog; SQLSTATEs.
 
 mod binding;
 mod capture;

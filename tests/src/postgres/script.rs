@@ -32,6 +32,16 @@ pub async fn play(script: &str, connect: impl AsyncFn() -> Result<Raw>) -> Resul
     Ok(log)
 }
 
+/// Runs a script in a session that is open already. Returns the server's messages.
+pub async fn play_in(session: &mut Raw, script: &str) -> Result<Vec<String>> {
+    let mut log = Vec::new();
+    for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        let answers = say(session, line).await.or_fail(format_args!("{line}, after {log:#?}"))?;
+        log.extend(answers.iter().map(|message| format!("  {message}")));
+    }
+    Ok(log)
+}
+
 async fn say(session: &mut Raw, line: &str) -> Result<Vec<Message>> {
     let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
     if word == "<" {

@@ -2,8 +2,10 @@
 
 use crate::shop::{Shop, pooled, run};
 use atone_tests::form::tagged;
-use atone_tests::servers::{Database, Kind};
+use atone_tests::postgres::{Raw, script::play_in};
+use atone_tests::servers::{Database, Kind, database::APP, postgres::SHOP};
 use atone_tests::session::Session;
+use std::fmt::Write as _;
 
 const TABLES: &str = "CREATE TABLE district (w INT, d INT, next_id INT, PRIMARY KEY (w, d)); \
     CREATE TABLE orders (d INT, o INT, customer INT, PRIMARY KEY (d, o), UNIQUE (d, customer, o)); \
@@ -126,6 +128,63 @@ async fn on_postgres() {
         lines[begin..].iter().filter(|line| line.split("LOG:").next() == lines[begin].split("LOG:").next());
     let undo = Vec::from_iter(own.take_while(|line| !line.ends_with("COMMIT")));
     assert!(undo.len() < 11, "without COMMIT: {undo:#?}");
+}
+
+/// Runs a statement as a driver does: prepared under its tag, with its numbers as parameters.
+async fn run_prepared(session: &mut Raw, statement: &str, xid: &str) {
+    let mut text = String::new();
+    let mut values = Vec::new();
+    for part in statement.split_inclusive(|c: char| !c.is_ascii_digit()) {
+        let (digits, rest) = part.split_at(part.bytes().take_while(u8::is_ascii_digit).count());
+        if !digits.is_empty() {
+            values.push(digits);
+            write!(text, "${}", values.len()).unwrap();
+        }
+        text += rest;
+    }
+    let types = vec!["23"; values.len()].join(",");
+    let script = format!("P - [{types}] {}\nB - - {}\nD P -\nE -\nS", tagged(&text, xid), values.join(" | "));
+    let log = play_in(session, &script).await.unwrap();
+    assert!(!log.iter().any(|line| line.starts_with("  E")), "{statement}: {log:?}");
+}
+
+#[tokio::test]
+async fn on_postgres_a_warm_prepared_branch_makes_no_catalog_query() {
+    for kind in Kind::postgres_versions() {
+        let options = ["log_statement=all", "log_line_prefix=%u %p "];
+        let shop = Shop::on(Database::start_with_options(kind, &options).unwrap()).await;
+        run(&mut shop.direct().await, TABLES).await;
+        let connected = Raw::connect(shop.proxy.port(kind), APP, SHOP, &[("search_path", "shop")]).await;
+        let session = &mut connected.unwrap().gathering();
+        let log = shop.database().dir().join("log");
+        let logged = || std::fs::read_to_string(&log).unwrap();
+
+        let mut warm = String::new();
+        // The service account reads a table's version, or its definition before it reads before images.
+        let reads_catalog =
+            |log: &str| log.contains("(SELECT $1 UNION ALL") || log.contains("t.oid = to_regclass");
+        // Each connection of the service account must become warm too.
+        for order in 1..=30 {
+            let before = logged().len();
+            let xid = session.one("SELECT atone_create()").await.unwrap();
+            for statements in new_order(order) {
+                session.query("BEGIN").await.unwrap();
+                for statement in statements {
+                    run_prepared(session, &statement, &xid).await;
+                }
+                session.query("COMMIT").await.unwrap();
+            }
+            warm = logged().split_off(before);
+            assert_eq!(session.one(&format!("SELECT atone_commit('{xid}')")).await.unwrap(), "committed");
+            if order >= 4 && !reads_catalog(&warm) {
+                break;
+            }
+        }
+        assert!(!reads_catalog(&warm), "{kind:?}: {warm}");
+        // The session has run the application's statements and two inserts of undo records.
+        let statements = warm.lines().filter(|line| line.starts_with("app ") && line.contains(" LOG:  "));
+        assert_eq!(statements.count(), 49 + 2, "{kind:?}: {warm}");
+    }
 }
 
 /// The image that a locking read has taken is used only while it is current.

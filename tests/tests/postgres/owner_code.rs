@@ -159,6 +159,30 @@ async fn the_undo_and_lock_keys_run_an_owners_code_as_the_owner() {
     }
 }
 
+/// Before PostgreSQL 18 the service account reads the before images. Statistics can be added while a write holds its table lock, and the
+/// planner evaluates the constants in their expressions.
+#[tokio::test]
+async fn code_that_is_added_during_a_warm_branch_does_not_run_as_the_service_account() {
+    let server = Server::start(Kind::Pg15).await;
+    let proxy = Proxy::start(Profile::Debug, None, &[&server.database]).unwrap();
+    server.define("CREATE TABLE t (id int PRIMARY KEY, n int)").await;
+    let app = server.app(&proxy).await;
+    for _ in 0..5 {
+        sql::begin(&app).await.unwrap();
+        app.batch_execute("UPDATE t SET n = n + 1 WHERE id = 1").await.unwrap();
+        sql::commit(&app).await.unwrap();
+    }
+
+    let before = server.rows().await;
+    sql::begin(&app).await.unwrap();
+    app.batch_execute("BEGIN; UPDATE t SET n = n + 1 WHERE id = 1").await.unwrap();
+    server.direct().await.batch_execute("CREATE STATISTICS s ON (n + f(1)) FROM t").await.unwrap();
+    app.batch_execute("COMMIT").await.unwrap();
+    assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back");
+    assert_eq!(server.rows().await, before);
+    assert!(!server.secret_was_used().await);
+}
+
 #[tokio::test]
 #[ignore = "extended tier"]
 async fn a_service_account_that_cannot_act_as_the_owner_refuses_the_write() {

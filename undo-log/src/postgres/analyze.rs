@@ -4,6 +4,7 @@
 //! rows reveal any other writes.
 
 use super::{
+    fragment::Rewrite,
     index_values::KeyParts,
     lexer::tokens,
     locking::{Locking, Locks},
@@ -107,26 +108,51 @@ pub struct Write {
     pub contained: Option<Vec<String>>,
 }
 
+/// Which extra columns a rewritten statement returns.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Columns {
+    /// The server can return the old version of a row, as PostgreSQL 18 can.
+    pub old_rows: bool,
+    /// The OID of the named table is followed by the statement's [`STAMP`] and by `atone.lock_wait`, each after a space.
+    pub stamp: bool,
+}
+
+/// The stamp of a prepared statement: when the server last analysed it, in hexadecimal. It is NULL if that was in the current
+/// transaction.
+///
+/// The server evaluates `'now'` when it analyses a statement, and it analyses a prepared one again after any change to the definition of
+/// its tables. So while a statement returns the same stamp, its tables are unchanged. A stamp from the current transaction
+/// could come again after a second analysis, and is therefore withheld.
+pub const STAMP: &str = "pg_catalog.encode(pg_catalog.timestamptz_send(nullif('now'::pg_catalog.timestamptz, pg_catalog.now())), 'hex')";
+
+impl Columns {
+    /// The first extra column, for the table with this name.
+    pub(super) fn named_table(self, name: &str) -> String {
+        let oid = format!("$atone$ {name} $atone$::pg_catalog.regclass::pg_catalog.oid");
+        if !self.stamp {
+            return format!("{oid}::pg_catalog.text");
+        }
+        format!(
+            "pg_catalog.concat({oid}, ' ', {STAMP}, ' ', pg_catalog.current_setting('atone.lock_wait', true))"
+        )
+    }
+}
+
 impl Write {
-    /// The statement with four extra columns: target table, the row's table or partition, the row, and the
-    /// old row (NULL if inserted, empty if unavailable). `returns_old` needs PostgreSQL 18. A client's
-    /// RETURNING stays in place, because error positions count from the start. `keys` limits each row to its
-    /// key parts.
-    pub fn with_returning(&self, sql: &str, returns_old: bool, keys: Option<&KeyParts<'_>>) -> String {
-        let name = &sql[self.table.clone()];
+    /// Gives the statement four extra columns: target table, the row's table or partition, the row, and the
+    /// old row (NULL if inserted, empty if unavailable). A client's RETURNING stays in place, because error
+    /// positions count from the start. `keys` limits each row to its key parts.
+    pub fn rewrite(&self, sql: &str, columns: Columns, keys: Option<&KeyParts<'_>>) -> Rewrite {
+        let table = columns.named_table(&sql[self.table.clone()]);
         let row = &sql[self.reference.clone()];
         let before = sent("\"atone old\"", keys);
-        let (clause, old) = match (self.returning, returns_old && !self.assigned.is_empty()) {
+        let (clause, old) = match (self.returning, columns.old_rows && !self.assigned.is_empty()) {
             (true, _) => (",", "''"),
             (false, false) => (" RETURNING", "''"),
             (false, true) => (" RETURNING WITH (OLD AS \"atone old\")", before.as_str()),
         };
-        format!(
-            "{}{clause} $atone$ {name} $atone$::pg_catalog.regclass::pg_catalog.oid::pg_catalog.text, \
-             {row}.tableoid::pg_catalog.text, {}, {old}",
-            &sql[..self.end],
-            sent(row, keys),
-        )
+        let added = format!("{clause} {table}, {row}.tableoid::pg_catalog.text, {}, {old}", sent(row, keys));
+        Rewrite { edits: vec![(self.end..self.end, added)], ends_with_edit: true }
     }
 }
 

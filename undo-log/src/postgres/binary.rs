@@ -8,21 +8,33 @@ pub type Value<'a> = (u32, Option<&'a [u8]>);
 
 /// The value of each column and its type.
 pub fn record(bytes: &[u8]) -> Option<Vec<Value<'_>>> {
-    let mut rest = bytes;
-    let mut take = |length: usize| {
-        let (taken, after) = rest.split_at_checked(length)?;
-        rest = after;
-        Some(taken)
-    };
-    let count = take(4).and_then(|b| b.try_into().ok()).map(i32::from_be_bytes)?;
-    let mut values = Vec::new();
-    for _ in 0..count {
-        let kind = take(4).and_then(|b| b.try_into().ok()).map(u32::from_be_bytes)?;
-        let length = take(4).and_then(|b| b.try_into().ok()).map(i32::from_be_bytes)?;
-        let value = if length == -1 { None } else { Some(take(usize::try_from(length).ok()?)?) };
-        values.push((kind, value));
+    // A column takes at least eight bytes.
+    let count = u32::from_be_bytes(*bytes.first_chunk()?) as usize;
+    let mut values = Vec::with_capacity(count.min(bytes.len() / 8));
+    for_each_value(bytes, |value| {
+        values.push(value);
+        Some(())
+    })?;
+    Some(values)
+}
+
+/// Visits the columns of a record in order. `None` if it is malformed, or if `visit` says so.
+pub(super) fn for_each_value<'a>(
+    bytes: &'a [u8],
+    mut visit: impl FnMut(Value<'a>) -> Option<()>,
+) -> Option<()> {
+    let (count, mut rest) = bytes.split_first_chunk()?;
+    for _ in 0..i32::from_be_bytes(*count) {
+        let (kind, after_kind) = rest.split_first_chunk()?;
+        let (length, after_length) = after_kind.split_first_chunk()?;
+        rest = after_length;
+        let value = match i32::from_be_bytes(*length) {
+            -1 => None,
+            length => Some(rest.split_off(..usize::try_from(length).ok()?)?),
+        };
+        visit((u32::from_be_bytes(*kind), value))?;
     }
-    rest.is_empty().then_some(values)
+    rest.is_empty().then_some(())
 }
 
 /// The values alone.

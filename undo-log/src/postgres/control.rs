@@ -1,7 +1,10 @@
 //! Parses control statements: `SELECT atone_begin(…)` and the other functions, and `SET atone.xid = …`. Only
 //! the plain forms are accepted. Any other use is refused, so that a mistyped call never passes silently.
 
-use super::analyze::{Class, Tokens};
+use super::{
+    analyze::{Class, Tokens},
+    fragment::{MarkerValue, Values},
+};
 use crate::{
     Unsupported,
     control::{Argument, Control, Function},
@@ -135,6 +138,27 @@ impl Tokens<'_> {
         };
         Ok(Control { function: known, arguments, column })
     }
+}
+
+/// The call that one statement makes, given the `control` in its template.
+///
+/// `None` if one of its literals is not a plain argument. The analysis of the statement's own text then says what is wrong.
+pub fn control_with_values(control: &Control, values: Values<'_>, standard_strings: bool) -> Option<Control> {
+    let value = |marker: usize| match values.get(marker)? {
+        MarkerValue::Number(written) if written.starts_with(['-', '+']) => None,
+        MarkerValue::Number(written) => Some(Argument::Text(written.to_owned())),
+        MarkerValue::String(written) if !standard_strings && written.contains('\\') => None,
+        MarkerValue::String(written) => string(written).map(Argument::Text),
+        MarkerValue::Null => Some(Argument::Null),
+        MarkerValue::Parameter(index) => Some(Argument::Param(index)),
+    };
+    let argument = |argument: &Argument| match argument {
+        Argument::Param(marker) => value(*marker),
+        Argument::ByteaParam(marker) => as_bytea(value(*marker)?),
+        Argument::Text(_) | Argument::Bytes(_) | Argument::Null => Some(argument.clone()),
+    };
+    let arguments = control.arguments.iter().map(argument).collect::<Option<_>>()?;
+    Some(Control { function: control.function, arguments, column: control.column.clone() })
 }
 
 fn as_bytea(argument: Argument) -> Option<Argument> {

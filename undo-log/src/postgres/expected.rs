@@ -1,19 +1,20 @@
 //! The rows that a write or locking read is expected to lock, before it runs. This is a prediction: it may miss rows.
 
 use super::{
-    analyze::{Class, Tokens, Verb, Write, sent},
+    analyze::{Class, Columns, Tokens, Verb, Write, sent},
     folds::Folds,
+    fragment::{Fragment, MarkerValue},
     index_values::KeyParts,
     layout::Layout,
     lexer::tokens,
     locking::Locking,
-    on_conflict::renumbered,
 };
 use crate::{
     table::{ColumnKind, GivenKeys, Intent, Key, KeyPart, Row, Table},
     token::{Kind, LISTED, Token},
 };
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     ops::Range,
 };
@@ -23,29 +24,77 @@ const MAX_COMBINATIONS: usize = 1000;
 /// Parts of the names of built-in functions that must not run twice, or would not give the same rows.
 const VOLATILE: [&str; 7] = ["advisory", "nextval", "pg_sleep", "random", "set_config", "setseed", "setval"];
 
-/// A parameter that is not NULL, as the client sent it.
-pub struct Argument {
+/// A longer string is not read as a key.
+const MAX_STRING: usize = 1024;
+
+/// A value that is not NULL, as the client sent it.
+pub struct Argument<'a> {
     /// The OID of its declared type, or 0.
     pub kind: u32,
     /// It is in binary format.
     pub binary: bool,
     /// Its bytes.
-    pub value: Vec<u8>,
+    pub value: Cow<'a, [u8]>,
 }
 
-type Arguments<'a> = &'a dyn Fn(usize) -> Option<Argument>;
+impl<'a> Argument<'a> {
+    /// The value of a number or plain string. `None` for any other operand.
+    pub fn of_literal(operand: MarkerValue<'a>) -> Option<Self> {
+        let value = match operand {
+            MarkerValue::Number(written) => Cow::Borrowed(written.as_bytes()),
+            MarkerValue::String(written) if written.len() > MAX_STRING || written.contains('\\') => {
+                return None;
+            }
+            MarkerValue::String(written) => match written.strip_prefix('\'')?.strip_suffix('\'')? {
+                inner if inner.contains('\'') => Cow::Owned(inner.replace("''", "'").into_bytes()),
+                inner => Cow::Borrowed(inner.as_bytes()),
+            },
+            MarkerValue::Null | MarkerValue::Parameter(_) => return None,
+        };
+        Some(Self { kind: 0, binary: false, value })
+    }
+}
 
-#[derive(Debug)]
+/// Gives the value for a marker, by its index.
+type Arguments<'f, 'a> = &'f dyn Fn(usize) -> Option<Argument<'a>>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Constant {
-    Literal(String),
-    Parameter(usize),
+    /// The content of a literal that the template has kept.
+    Literal(Vec<u8>),
+    Marker(usize),
+}
+
+/// Which of a statement's values make which keys of one table.
+#[derive(Debug, PartialEq, Eq)]
+pub struct KeySources {
+    intent: Intent,
+    /// The keys whose values the WHERE clause lists.
+    matched: Vec<MatchedKey>,
+    /// For each inserted row, or for the SET list: the key columns to which it gives a constant.
+    assigned: Vec<Vec<(usize, Constant)>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct MatchedKey {
+    /// Its position in [`own_keys`].
+    key: usize,
+    /// The values that the clause allows for each of its parts.
+    alternatives: Vec<Vec<Constant>>,
+}
+
+/// For `INSERT … SELECT`: the query for the values that it gives to key columns.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SourceQuery {
+    /// The query.
+    pub query: Fragment,
+    /// The table's column for each column of the result.
+    columns: Vec<usize>,
 }
 
 /// What the text of a statement says of its rows.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct ExpectedRows {
-    /// The tables as written.
-    pub tables: Vec<Range<usize>>,
     /// What happens to the rows.
     pub intent: Intent,
     /// The values that the WHERE clause allows for a column.
@@ -61,19 +110,15 @@ pub struct ExpectedRows {
 impl ExpectedRows {
     /// `None` for a statement that waits for no rows, or whose tables are unknown.
     pub fn of(sql: &str, standard: bool, class: &Class) -> Option<Self> {
-        let (tables, intent) = match class {
-            Class::Write(write) => (
-                vec![write.table.clone()],
-                match write.verb {
-                    Verb::Insert => Intent::Insert,
-                    Verb::Update => Intent::Update,
-                    Verb::Delete => Intent::Delete,
-                },
-            ),
-            Class::Locking(Some(locking)) if !locking.skips => (
-                locking.tables.iter().map(|(name, _)| name.clone()).collect(),
-                if locking.exclusive { Intent::Update } else { Intent::Share },
-            ),
+        let intent = match class {
+            Class::Write(write) => match write.verb {
+                Verb::Insert => Intent::Insert,
+                Verb::Update => Intent::Update,
+                Verb::Delete => Intent::Delete,
+            },
+            Class::Locking(Some(locking)) if locking.skips => return None,
+            Class::Locking(Some(locking)) if locking.exclusive => Intent::Update,
+            Class::Locking(Some(_)) => Intent::Share,
             _ => return None,
         };
         let all = statement_tokens(sql, standard)?;
@@ -93,7 +138,7 @@ impl ExpectedRows {
         // A limit may spare most of the listed rows.
         conditions.retain(|_, values| values.len() == 1 || !(words.has("LIMIT") || words.has("FETCH")));
         let (columns, values) = values.unwrap_or_default();
-        Some(Self { tables, intent, conditions, columns, values, class: class.clone(), standard })
+        Some(Self { intent, conditions, columns, values, class: class.clone(), standard })
     }
 
     /// Whether it is a locking read with NOWAIT.
@@ -106,9 +151,8 @@ impl ExpectedRows {
         matches!(self.class, Class::Locking(_))
     }
 
-    /// For `INSERT … SELECT`: the query for the values that it gives to key columns, the indexes of the parameters in it, and
-    /// the names of those columns. `None` if they complete no unique key, or if the query cannot run twice.
-    pub fn source_query(&self, sql: &str, table: &Table) -> Option<(String, Vec<usize>, Vec<String>)> {
+    /// The query of an `INSERT … SELECT`. `None` if its values complete no unique key, or if it cannot run twice.
+    pub fn source_query(&self, sql: &str, table: &Table) -> Option<SourceQuery> {
         let Class::Write(write @ Write { verb: Verb::Insert, values: false, .. }) = &self.class else {
             return None;
         };
@@ -141,92 +185,48 @@ impl ExpectedRows {
             &sql[all[start].start..all[end - 1].end],
             list(&mut (0..=*places.last()?)),
         );
-        let mut params = Vec::new();
-        let query = renumbered(&query, &statement_tokens(&query, self.standard)?, &mut params)?;
-        Some((query, params, places.into_iter().map(|at| names[at].clone()).collect()))
+        Some(SourceQuery {
+            query: Fragment::of(&query, &statement_tokens(&query, self.standard)?)?,
+            columns: places.into_iter().map(|at| table.column(&names[at])).collect::<Option<_>>()?,
+        })
     }
 
-    /// The same INSERT with the result of [`Self::source_query`], in text format, as its values.
-    pub fn with_source(&self, columns: Vec<String>, rows: Vec<Vec<Option<Vec<u8>>>>) -> Self {
-        let literal = |value: Option<Vec<u8>>| String::from_utf8(value?).ok().map(Constant::Literal);
-        let values = rows.into_iter().map(|row| row.into_iter().map(literal).collect()).collect();
-        let (tables, class) = (self.tables.clone(), self.class.clone());
-        Self { tables, conditions: BTreeMap::new(), columns, values, class, ..*self }
-    }
-
-    /// The keys that consist of integers, strings and UUIDs in the statement, and whether they name all rows that it can match.
-    pub fn given_keys(&self, table: &Table, layout: &Layout, arguments: Arguments<'_>) -> (GivenKeys, bool) {
-        let canonical = |key: &Key, row: &Row, across| {
-            let is_given = !key.parts.is_empty() && key.parts.iter().all(|part| row.0[part.column].is_some());
-            is_given.then(|| layout.canonical(table, key, row, &Folds::default(), across))?
-        };
-        let mut given = GivenKeys::default();
-        let mut complete = self.intent == Intent::Insert;
-        let keys = || Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques);
-        for key in keys() {
-            for row in self.matching(table, key, arguments).unwrap_or_default() {
-                let Some(value) = canonical(key, &row, false) else { continue };
-                given.own.push(value);
-                complete |= *key == table.key;
-                given.names_rows = true;
-                if self.intent == Intent::Delete {
-                    given.own.extend(table.referenced.iter().filter_map(|key| canonical(key, &row, true)));
-                }
+    /// Works out which of its values make which keys of this table.
+    pub fn key_sources(&self, table: &Table, layout: &Layout) -> KeySources {
+        let mut matched = Vec::new();
+        for (position, key) in own_keys(table).enumerate() {
+            let allowed = |part: &KeyPart| self.conditions.get(&table.columns[part.column].name).cloned();
+            let Some(alternatives) = key.parts.iter().map(allowed).collect::<Option<Vec<_>>>() else {
+                continue;
+            };
+            let combinations =
+                alternatives.iter().fold(1_usize, |all, values| all.saturating_mul(values.len()));
+            if !key.parts.is_empty() && combinations <= MAX_COMBINATIONS {
+                matched.push(MatchedKey { key: position, alternatives });
             }
         }
+
         let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
-        let columns: Vec<_> = layout
-            .key_columns(table)
-            .into_iter()
-            .filter_map(|column| {
-                Some((column, names.iter().position(|name| *name == table.columns[column].name)?))
-            })
-            .collect();
-        for values in &self.values {
-            let mut row = Row(vec![None; table.columns.len()]);
-            for (column, at) in &columns {
-                row.0[*column] = values
-                    .get(*at)
-                    .and_then(|value| value.as_ref()?.binary(&table.columns[*column].kind, arguments));
-            }
-            given.own.extend(keys().filter_map(|key| canonical(key, &row, false)));
-            given.parents.extend(
-                table
-                    .parents
-                    .iter()
-                    .filter_map(|parent| Some((parent.table.clone(), canonical(&parent.key, &row, true)?))),
-            );
-        }
-        (given, complete)
+        let place = |column: usize| {
+            Some((column, names.iter().position(|name| *name == table.columns[column].name)?))
+        };
+        let places = Vec::from_iter(layout.key_columns(table).into_iter().filter_map(place));
+        let constants = |values: &Vec<Option<Constant>>| {
+            Vec::from_iter(
+                places.iter().filter_map(|(column, at)| Some((*column, values.get(*at)?.clone()?))),
+            )
+        };
+        let assigned = self.values.iter().map(constants).filter(|row| !row.is_empty()).collect();
+        KeySources { intent: self.intent, matched, assigned }
     }
 
-    /// All values of a key that the WHERE clause allows, each in a row of its own.
-    fn matching(&self, table: &Table, key: &Key, arguments: Arguments<'_>) -> Option<Vec<Row>> {
-        let mut rows = vec![Row(vec![None; table.columns.len()])];
-        for part in &key.parts {
-            let column = &table.columns[part.column];
-            let values = self
-                .conditions
-                .get(&column.name)
-                .filter(|values| values.len() * rows.len() <= MAX_COMBINATIONS)?;
-            let mut combined = Vec::new();
-            for value in values {
-                let value = value.binary(&column.kind, arguments)?;
-                for mut row in rows.iter().cloned() {
-                    row.0[part.column] = Some(value.clone());
-                    combined.push(row);
-                }
-            }
-            rows = combined;
-        }
-        Some(rows)
-    }
-
-    /// The query for the rows that match, which waits for no row lock, and the indexes of the parameters in it. It ends with
-    /// the columns of [`Locking::with_rows`]. `None` if the condition cannot be evaluated twice.
-    pub fn query(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> Option<(String, Vec<usize>)> {
+    /// The query for the rows that match, which waits for no row lock. It ends with the columns of [`Locking::rewrite`]. `None`
+    /// if the condition cannot be evaluated twice.
+    pub fn query(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> Option<Fragment> {
         let select = match &self.class {
-            Class::Locking(Some(locking)) => locking.with_rows(sql, keys),
+            Class::Locking(Some(locking)) => {
+                locking.rewrite(sql, Columns::default(), keys).apply_to_template(sql)
+            }
             Class::Write(write) => {
                 Tokens { sql: sql.as_bytes(), tokens: &statement_tokens(sql, self.standard)? }.as_select(
                     sql,
@@ -243,8 +243,90 @@ impl ExpectedRows {
         }
         let all = statement_tokens(&select, self.standard)?;
         let unlocked = Tokens { sql: select.as_bytes(), tokens: &all }.without_waits(&select);
-        let mut params = Vec::new();
-        Some((renumbered(&unlocked, &statement_tokens(&unlocked, self.standard)?, &mut params)?, params))
+        Fragment::of(&unlocked, &statement_tokens(&unlocked, self.standard)?)
+    }
+}
+
+/// The row key, unless the whole row serves as one, and the other unique keys.
+fn own_keys(table: &Table) -> impl Iterator<Item = &Key> {
+    Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques)
+}
+
+impl KeySources {
+    /// The keys of the rows that a [`SourceQuery`] has returned, in text format.
+    pub fn of_selected(source: &SourceQuery, rows: Vec<Vec<Option<Vec<u8>>>>) -> Self {
+        let constants = |row: Vec<Option<Vec<u8>>>| {
+            let values = source.columns.iter().zip(row);
+            values.filter_map(|(column, value)| Some((*column, Constant::Literal(value?)))).collect()
+        };
+        Self {
+            intent: Intent::Insert,
+            matched: Vec::new(),
+            assigned: rows.into_iter().map(constants).collect(),
+        }
+    }
+
+    /// The keys that consist of integers, strings and UUIDs in one run of the statement, and whether they name all rows that it
+    /// can match.
+    pub fn given_keys(
+        &self,
+        table: &Table,
+        layout: &Layout,
+        arguments: Arguments<'_, '_>,
+    ) -> (GivenKeys, bool) {
+        let canonical = |key: &Key, row: &Row, across| {
+            let is_given = !key.parts.is_empty() && key.parts.iter().all(|part| row.0[part.column].is_some());
+            is_given.then(|| layout.canonical(table, key, row, &Folds::default(), across))?
+        };
+        let mut given = GivenKeys::default();
+        let mut complete = self.intent == Intent::Insert;
+
+        // The keys of the rows that the statement finds.
+        for matched in &self.matched {
+            let Some(key) = own_keys(table).nth(matched.key) else { continue };
+            for row in matched.rows(table, key, arguments).unwrap_or_default() {
+                let Some(value) = canonical(key, &row, false) else { continue };
+                given.own.push(value);
+                complete |= std::ptr::eq(key, &table.key);
+                given.names_rows = true;
+                if self.intent == Intent::Delete {
+                    given.own.extend(table.referenced.iter().filter_map(|key| canonical(key, &row, true)));
+                }
+            }
+        }
+
+        // The keys that it gives to rows, and those of the parents that they will reference.
+        for constants in &self.assigned {
+            let mut row = Row(vec![None; table.columns.len()]);
+            for (column, constant) in constants {
+                row.0[*column] = constant.binary(&table.columns[*column].kind, arguments);
+            }
+            given.own.extend(own_keys(table).filter_map(|key| canonical(key, &row, false)));
+            for parent in &table.parents {
+                given
+                    .parents
+                    .extend(canonical(&parent.key, &row, true).map(|key| (parent.table.clone(), key)));
+            }
+        }
+        (given, complete)
+    }
+}
+
+impl MatchedKey {
+    /// All values of the key that the WHERE clause allows, each in a row of its own.
+    fn rows(&self, table: &Table, key: &Key, arguments: Arguments<'_, '_>) -> Option<Vec<Row>> {
+        let combinations: usize = self.alternatives.iter().map(Vec::len).product();
+        let mut rows = Vec::with_capacity(combinations);
+        for mut combination in 0..combinations {
+            let mut row = Row(vec![None; table.columns.len()]);
+            for (part, values) in key.parts.iter().zip(&self.alternatives) {
+                let value = &values[combination % values.len()];
+                row.0[part.column] = Some(value.binary(&table.columns[part.column].kind, arguments)?);
+                combination /= values.len();
+            }
+            rows.push(row);
+        }
+        Some(rows)
     }
 }
 
@@ -256,11 +338,11 @@ fn statement_tokens(sql: &str, standard: bool) -> Option<Vec<Token>> {
 
 impl Constant {
     /// The value in the binary format of a column's type.
-    fn binary(&self, kind: &ColumnKind, arguments: Arguments<'_>) -> Option<Vec<u8>> {
+    fn binary(&self, kind: &ColumnKind, arguments: Arguments<'_, '_>) -> Option<Vec<u8>> {
         let ColumnKind::Postgres(name) = kind else { return None };
         let Argument { kind, binary, value } = match self {
-            Self::Literal(text) => Argument { kind: 0, binary: false, value: text.clone().into_bytes() },
-            Self::Parameter(at) => arguments(*at)?,
+            Self::Literal(text) => Argument { kind: 0, binary: false, value: Cow::Borrowed(text) },
+            Self::Marker(at) => arguments(*at)?,
         };
         let text = || std::str::from_utf8(&value).ok().map(str::trim);
         let integer = || match (binary, kind, value.len()) {
@@ -279,7 +361,7 @@ impl Constant {
             "uuid" if !binary || value.len() != 16 => {
                 u128::from_str_radix(&text()?.replace('-', ""), 16).ok()?.to_be_bytes().into()
             }
-            "uuid" | "text" | "varchar" | "bpchar" => value,
+            "uuid" | "text" | "varchar" | "bpchar" => value.into_owned(),
             _ => return None,
         })
     }
@@ -308,11 +390,11 @@ impl Tokens<'_> {
         }
         let text = std::str::from_utf8(token.text(self.sql)).ok()?;
         match token.kind {
-            Kind::Number => Some(Constant::Literal(format!("{sign}{text}"))),
-            _ if !sign.is_empty() || text.len() > 1024 || text.contains('\\') => None,
-            Kind::Param => Some(Constant::Parameter(text[1..].parse::<usize>().ok()?.checked_sub(1)?)),
+            Kind::Number => Some(Constant::Literal(format!("{sign}{text}").into_bytes())),
+            _ if !sign.is_empty() => None,
+            Kind::Param => Some(Constant::Marker(text[1..].parse::<usize>().ok()?.checked_sub(1)?)),
             Kind::String => {
-                Some(Constant::Literal(text.strip_prefix('\'')?.strip_suffix('\'')?.replace("''", "'")))
+                Some(Constant::Literal(Argument::of_literal(MarkerValue::String(text))?.value.into_owned()))
             }
             Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
         }
@@ -412,7 +494,10 @@ impl Tokens<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::classify;
+    use crate::{
+        postgres::{Values, classify},
+        template::Lexed,
+    };
 
     #[test]
     fn the_query_has_the_statements_condition_and_waits_for_no_row() {
@@ -435,8 +520,11 @@ mod tests {
         ] {
             let query =
                 ExpectedRows::of(sql, true, &classify(sql.as_bytes(), true)).unwrap().query(sql, &[None]);
-            let from = query.map(|(text, _)| {
-                text.split_whitespace()
+            let values = Values { text: sql, lexed: &Lexed::default() };
+            let from = query.and_then(|query| query.filled(values)).map(|query| {
+                query
+                    .sql
+                    .split_whitespace()
                     .skip_while(|word| *word != "FROM")
                     .skip(1)
                     .collect::<Vec<_>>()

@@ -1,13 +1,13 @@
 //! A table's layout: from a row in binary form to an image with its lock keys.
 
 use super::{
-    binary::{array, record, shown},
+    binary::{array, for_each_value, record, shown},
     comparison::Form,
     folds::{Folds, Others},
     index_values::{IndexValues, KeyParts},
 };
 use crate::table::{Canonical, Captured, ColumnKind, Derived, Key, Parent, References, Row, Table};
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet, fmt::Write as _};
 
 /// A column of a row in binary form.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,9 +70,9 @@ impl Layout {
 
     /// Whether a row in binary form has its columns.
     pub fn fits(&self, bytes: &[u8]) -> bool {
-        record(bytes).is_some_and(|values| {
-            values.iter().map(|(kind, _)| kind).eq(self.fields.iter().map(|field| &field.kind))
-        })
+        let mut fields = self.fields.iter();
+        let has_types = for_each_value(bytes, |(kind, _)| (fields.next()?.kind == kind).then_some(()));
+        has_types.is_some() && fields.next().is_none()
     }
 
     /// The key columns that only the server can fold.
@@ -97,19 +97,21 @@ impl Layout {
 
     /// Decodes a binary row into an image. None if it is not a row of this table.
     pub fn decode(&self, table: &Table, bytes: &[u8], folds: &Folds) -> Option<Captured> {
-        let values = record(bytes)?;
-        if values.len() != self.fields.len() {
-            return None;
-        }
-        let (mut row, mut others) = (vec![None; table.columns.len()], folds.of_row(bytes));
-        for ((kind, value), field) in values.into_iter().zip(&self.fields) {
-            if kind != field.kind {
-                return None;
-            }
+        let mut row = vec![None; table.columns.len()];
+        let mut others = folds.of_row(bytes);
+        let mut fields = self.fields.iter();
+        for_each_value(bytes, |(kind, value)| {
+            let field = fields.next().filter(|field| field.kind == kind)?;
             if let Some(column) = field.column {
                 row[column] = value.map(|value| if field.array { array(value) } else { value.to_vec() });
             }
-            others.extend(field.generated.as_deref().map(|name| (name, (kind, value))));
+            if let Some(name) = &field.generated {
+                others.insert(name, (kind, value));
+            }
+            Some(())
+        })?;
+        if fields.next().is_some() {
+            return None;
         }
         self.captured(table, Row(row), &others, folds)
     }
@@ -152,7 +154,7 @@ impl Layout {
         if let Some((_, None)) = index.condition.as_ref().and_then(|name| others.get(name.as_str())) {
             return None;
         }
-        let mut parts = Parts::default();
+        let mut parts = Parts::new(index.parts.len());
         for part in &index.parts {
             let stored = table.columns.iter().position(|column| column.name == part.value);
             let (value, form) = match stored {
@@ -165,10 +167,10 @@ impl Layout {
             match (value, &part.kind) {
                 (None, _) if self.nulls_equal.contains(&index.name) => parts.null(),
                 (Some(value), Some(ColumnKind::Postgres(kind))) if index.links() => {
-                    parts.value(&linking(kind, value)?, shown(kind, value));
+                    parts.value(&linking(kind, value)?, kind, value);
                 }
                 (Some(value), Some(ColumnKind::Postgres(kind))) => {
-                    parts.value(&compared(&form, value, folds)?, shown(kind, value));
+                    parts.value(&compared(&form, value, folds)?, kind, value);
                 }
                 _ => return None,
             }
@@ -259,7 +261,7 @@ impl Layout {
         folds: &Folds,
         across: bool,
     ) -> Option<Canonical> {
-        let mut parts = Parts::default();
+        let mut parts = Parts::new(key.parts.len());
         for part in &key.parts {
             let Some(value) = row.0[part.column].as_deref() else {
                 if !self.nulls_equal.contains(&key.name) {
@@ -269,11 +271,10 @@ impl Layout {
                 continue;
             };
             let ColumnKind::Postgres(name) = &table.columns[part.column].kind else { return None };
-            let bytes = match integer(name, value) {
-                Some(number) if across => number.to_be_bytes().to_vec(),
-                _ => compared(self.forms.get(part.column)?, value, folds)?,
-            };
-            parts.value(&bytes, shown(name, value));
+            match integer(name, value) {
+                Some(number) if across => parts.value(&number.to_be_bytes(), name, value),
+                _ => parts.value(&compared(self.forms.get(part.column)?, value, folds)?, name, value),
+            }
         }
         Some(parts.canonical(&key.name))
     }
@@ -289,34 +290,51 @@ fn whole_row(table: &Table, row: &Row) -> Canonical {
 }
 
 /// A key value under construction.
-#[derive(Default)]
 struct Parts {
     bytes: Vec<u8>,
-    words: Vec<String>,
+    /// The parts for display, separated by commas.
+    shown: String,
 }
 
 impl Parts {
-    fn null(&mut self) {
-        self.bytes.extend(u32::MAX.to_be_bytes());
-        self.words.push("NULL".to_owned());
+    /// It has room for this many integers.
+    fn new(count: usize) -> Self {
+        Self { bytes: Vec::with_capacity(12 * count), shown: String::with_capacity(8 * count) }
     }
 
-    fn value(&mut self, compared: &[u8], shown: String) {
-        self.bytes.extend((compared.len() as u32).to_be_bytes());
-        self.bytes.extend(compared);
-        self.words.push(shown);
+    fn null(&mut self) {
+        self.begin_part(u32::MAX);
+        self.shown += "NULL";
+    }
+
+    /// Adds a `value` of the type `kind`, which is `compared` by these bytes.
+    fn value(&mut self, compared: &[u8], kind: &str, value: &[u8]) {
+        self.begin_part(compared.len() as u32);
+        self.bytes.extend_from_slice(compared);
+        match integer(kind, value) {
+            Some(number) => write!(self.shown, "{number}").expect("a String takes any text"),
+            None => self.shown += &shown(kind, value),
+        }
+    }
+
+    fn begin_part(&mut self, length: u32) {
+        if !self.bytes.is_empty() {
+            self.shown += ", ";
+        }
+        self.bytes.extend_from_slice(&length.to_be_bytes());
     }
 
     fn canonical(self, index: &str) -> Canonical {
-        Canonical { index: index.to_owned(), bytes: self.bytes, shown: self.words.join(", ") }
+        Canonical { index: index.to_owned(), bytes: self.bytes, shown: self.shown }
     }
 }
 
 /// The bytes that equal values share.
-fn compared(form: &Form, value: &[u8], folds: &Folds) -> Option<Vec<u8>> {
+fn compared<'a>(form: &Form, value: &'a [u8], folds: &'a Folds) -> Option<Cow<'a, [u8]>> {
     match form {
-        Form::Folded => folds.get(value).map(<[u8]>::to_vec),
-        form => form.canonical(value),
+        Form::Plain | Form::Sent => Some(Cow::Borrowed(value)),
+        Form::Folded => folds.get(value).map(Cow::Borrowed),
+        form => form.canonical(value).map(Cow::Owned),
     }
 }
 

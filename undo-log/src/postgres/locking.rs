@@ -2,8 +2,9 @@
 //! locked, extra columns after the client's own identify the locked rows.
 
 use super::{
-    analyze::{Tokens, sent},
+    analyze::{Columns, Tokens, sent},
     derived::Derived,
+    fragment::Rewrite,
     index_values::KeyParts,
     select::{Item, Select},
 };
@@ -42,9 +43,9 @@ pub(super) enum Locks {
 }
 
 impl Locking {
-    /// The statement with four extra columns per table: the named table, the row's table or partition, the
+    /// Gives the statement four extra columns per table: the named table, the row's table or partition, the
     /// row, and an empty one. `keys` limits a table's rows to their key parts.
-    pub fn with_rows(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> String {
+    pub fn rewrite(&self, sql: &str, extra: Columns, keys: &[Option<KeyParts<'_>>]) -> Rewrite {
         let (mut columns, mut edits) = (Vec::new(), Vec::new());
         for (at, (table, reference)) in self.tables.iter().enumerate() {
             let (name, row) = (&sql[table.clone()], &sql[reference.clone()]);
@@ -62,20 +63,13 @@ impl Locking {
                     format!("{0}.\"atone oid {at}\", {0}.\"atone row {at}\"", &sql[alias.clone()])
                 }
             };
-            columns.push(format!(
-                "$atone$ {name} $atone$::pg_catalog.regclass::pg_catalog.oid::pg_catalog.text, {values}, ''"
-            ));
+            columns.push(format!("{}, {values}, ''", extra.named_table(name)));
         }
         let comma = if self.bare { "" } else { ", " };
         edits.push((self.from..self.from, format!("{comma}{} ", columns.join(", "))));
         edits.extend(self.derived.iter().flat_map(|derived| derived.edits.iter().cloned()));
         edits.sort_by_key(|(range, _)| range.start);
-        let (mut rewritten, mut done) = (String::new(), 0);
-        for (range, text) in edits {
-            rewritten.extend([&sql[done..range.start], &text]);
-            done = range.end;
-        }
-        rewritten + &sql[done..]
+        Rewrite { edits, ends_with_edit: false }
     }
 }
 
@@ -145,11 +139,13 @@ impl Tokens<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::postgres::{Class, classify};
+    use crate::postgres::{Class, Columns, classify};
 
     fn respelled(sql: &str) -> Option<String> {
         match classify(sql.as_bytes(), true) {
-            Class::Locking(locking) => Some(locking?.with_rows(sql, &[])),
+            Class::Locking(locking) => {
+                Some(locking?.rewrite(sql, Columns::default(), &[]).apply_to_template(sql))
+            }
             other => panic!("{sql}: {other:?}"),
         }
     }

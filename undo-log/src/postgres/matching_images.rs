@@ -4,9 +4,9 @@
 
 use super::{
     analyze::Tokens,
+    fragment::{Filled, Fragment, Values},
     layout::{quote, target},
     lexer::tokens,
-    on_conflict::renumbered,
 };
 use crate::{
     condition::{Conditions, Restriction, Syntax},
@@ -19,9 +19,7 @@ const NUMBER: &str = "\"atone image\"";
 /// The number of a row that is returned whenever the condition was evaluated.
 pub const EVALUATED: &str = "-2";
 
-struct Postgres {
-    standard: bool,
-}
+struct Postgres;
 
 impl Syntax for Postgres {
     fn name(&self, sql: &[u8], token: &Token) -> Option<String> {
@@ -32,20 +30,23 @@ impl Syntax for Postgres {
         name == column
     }
 
-    fn may_evaluate(&self, expression: &str, _: &Table, _: &[usize], _: bool) -> bool {
-        let sql = expression.as_bytes();
-        tokens(sql, self.standard)
-            .is_ok_and(|all| (0..all.len()).all(|at| Tokens { sql, tokens: &all }.may_run_twice(at)))
+    fn may_run_twice(&self, sql: &[u8], expression: &[Token]) -> bool {
+        let words = Tokens { sql, tokens: expression };
+        (0..expression.len()).all(|at| words.may_run_twice(at))
+    }
+
+    fn may_evaluate(&self, _: &str, _: &Table, _: &[usize], _: bool) -> bool {
+        true
     }
 }
 
 /// The conditions of a statement.
 pub fn conditions(sql: &str, standard: bool) -> Option<Conditions> {
-    Conditions::new(sql.to_owned(), tokens(sql.as_bytes(), standard).ok()?, Box::new(Postgres { standard }))
+    Conditions::new(sql.to_owned(), tokens(sql.as_bytes(), standard).ok()?, Box::new(Postgres))
 }
 
-/// The query for the indexes of those of `count` images that a restriction chooses, and the indexes of the statement's
-/// parameters in it. The values of the restriction's columns follow those, image after image.
+/// The query for the indexes of those of `count` images that a restriction chooses. The values of the
+/// restriction's columns follow its other parameters, image after image.
 ///
 /// With a limit the images compete with the table's rows, which show as -1. Under row security nothing is evaluated,
 /// because the client must not see the images.
@@ -53,13 +54,15 @@ pub fn matching_images(
     table: &Table,
     restriction: &Restriction,
     count: usize,
+    given: Values<'_>,
     standard: bool,
-) -> Option<(String, Vec<usize>)> {
+) -> Option<Filled> {
     let Restriction { filter, first, columns, .. } = restriction;
     let clauses =
         format!("WHERE {} {}", filter.as_deref().unwrap_or("true"), first.as_deref().unwrap_or_default());
     let mut params = Vec::new();
-    let clauses = renumbered(&clauses, &tokens(clauses.as_bytes(), standard).ok()?, &mut params)?;
+    let clauses =
+        Fragment::of(&clauses, &tokens(clauses.as_bytes(), standard).ok()?)?.fill(given, &mut params)?;
     let mut next = params.len()..;
     let mut image = |at: usize| {
         let values = columns.iter().map(|column| {
@@ -84,5 +87,5 @@ pub fn matching_images(
          (SELECT * FROM (VALUES {images}) v WHERE {is_open} OFFSET 0)) t {clauses}) UNION ALL SELECT {EVALUATED} WHERE {is_open}",
         target(table)
     );
-    Some((sql, params))
+    Some(Filled { sql, params })
 }

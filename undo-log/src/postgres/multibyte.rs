@@ -3,7 +3,7 @@
 //! Source: PostgreSQL manual, 23.3.1 (client-only encodings).
 
 /// Such an encoding.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Multibyte {
     /// Half-width katakana are single bytes.
     shift_jis: bool,

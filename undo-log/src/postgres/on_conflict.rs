@@ -2,6 +2,7 @@
 
 use super::{
     analyze::{Tokens, sent},
+    fragment::{Filled, Fragment, Values},
     layout::{equals, quote, target},
     lexer::tokens,
 };
@@ -23,13 +24,11 @@ pub struct SkippingInsert {
     /// Empty if it has no column list.
     columns: Vec<String>,
     /// The proposed rows, with those of their values that are constant. Empty if a query computes them.
-    rows: Vec<Vec<Option<Constant>>>,
+    rows: Vec<Vec<Option<Fragment>>>,
     /// The one row holds the arguments of `SELECT * FROM unnest(…)`.
     unnests: bool,
     arbiter: Arbiter,
 }
-
-type Constant = Vec<Token>;
 
 /// The conflict target.
 #[derive(Debug)]
@@ -39,16 +38,6 @@ enum Arbiter {
     Columns(Vec<String>),
     /// An expression, a collation or a predicate.
     Other,
-}
-
-/// The query for the rows that have a key value of a proposed row. Its columns are the
-/// existing row in binary format and that row's version. The row is NULL if there is none. The version is NULL if
-/// the snapshot may be too old to show a change.
-pub struct ConflictQuery {
-    /// The text.
-    pub sql: String,
-    /// For each parameter, its index among those of the INSERT.
-    pub params: Vec<usize>,
 }
 
 /// The inserts of a statement that may skip rows, also within WITH.
@@ -90,8 +79,8 @@ impl Tokens<'_> {
             && self.is(at + 2, "FROM")
             && self.is(at + 3, "UNNEST");
         let rows = match unnests {
-            true => self.proposed_rows(at + 4..on).filter(|rows| rows.len() == 1),
-            false => self.is(at, "VALUES").then(|| self.proposed_rows(at + 1..on)).flatten(),
+            true => self.proposed_rows(sql, at + 4..on).filter(|rows| rows.len() == 1),
+            false => self.is(at, "VALUES").then(|| self.proposed_rows(sql, at + 1..on)).flatten(),
         };
         let arbiter = match () {
             () if on + 2 == action => Arbiter::AnyKey,
@@ -114,7 +103,7 @@ impl Tokens<'_> {
         self.tuple(range)?.iter().map(|name| self.name(name.start).filter(|_| name.len() == 1)).collect()
     }
 
-    fn proposed_rows(&self, range: Range<usize>) -> Option<Vec<Vec<Option<Constant>>>> {
+    fn proposed_rows(&self, sql: &str, range: Range<usize>) -> Option<Vec<Vec<Option<Fragment>>>> {
         // The first use of a parameter decides its type, and so how the client encodes it.
         let mut first_use = BTreeMap::new();
         for token in self.tokens[..range.end].iter().filter(|token| token.kind == Kind::Param) {
@@ -125,8 +114,8 @@ impl Tokens<'_> {
         // The lexer abridges longer lists.
         let constant = |value: Range<usize>| {
             let tokens = &self.tokens[value.clone()];
-            (value.len() < LISTED && self.is_constant(value) && tokens.iter().all(is_first))
-                .then(|| tokens.to_vec())
+            let is_constant = value.len() < LISTED && self.is_constant(value) && tokens.iter().all(is_first);
+            if is_constant { Fragment::of(sql, tokens) } else { None }
         };
         let rows =
             Some(self.separated(range, |at| self.is_punct(at, b','))).filter(|rows| rows.len() <= LISTED)?;
@@ -135,9 +124,12 @@ impl Tokens<'_> {
 }
 
 impl SkippingInsert {
+    /// The query for the rows that have a key value of a proposed row. Its columns are the existing row in binary format and that
+    /// row's version. The row is NULL if there is none. The version is NULL if the snapshot may be too old to show a change.
+    ///
     /// `None` if the statement does not give the values of a key on which it may conflict.
-    pub fn conflict_query(&self, sql: &str, table: &Table) -> Option<ConflictQuery> {
-        let keys: Vec<&Key> = self.arbiters(table).collect();
+    pub fn conflict_query(&self, given: Values<'_>, table: &Table) -> Option<Filled> {
+        let keys: Vec<&Key> = self.arbiters(table, given).collect();
         let mut columns: Vec<usize> =
             keys.iter().flat_map(|key| &key.parts).map(|part| part.column).collect();
         columns.sort_unstable();
@@ -155,7 +147,7 @@ impl SkippingInsert {
         for row in &self.rows {
             let function = if self.unnests { "pg_catalog.unnest" } else { "" };
             let values = columns.iter().map(|column| {
-                let value = renumbered(sql, self.value(row, table, *column)?, &mut params)?;
+                let value = self.value(row, table, *column)?.fill(given, &mut params)?;
                 Some(format!("{function}({value})::{}", kind(*column)))
             });
             rows.push(values.collect::<Option<Vec<_>>>()?.join(", "));
@@ -180,13 +172,13 @@ impl SkippingInsert {
             target(table),
             matches.collect::<Vec<_>>().join(" OR "),
         );
-        Some(ConflictQuery { sql, params })
+        Some(Filled { sql, params })
     }
 
     /// The keys in the conflict target for which every proposed row gives its values.
-    fn arbiters<'t>(&self, table: &'t Table) -> impl Iterator<Item = &'t Key> {
+    fn arbiters<'t>(&self, table: &'t Table, given: Values<'_>) -> impl Iterator<Item = &'t Key> {
         let keys = Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques);
-        keys.filter(|key| {
+        keys.filter(move |key| {
             let mut columns = key.parts.iter().map(|part| part.column);
             let named = match &self.arbiter {
                 Arbiter::AnyKey => true,
@@ -197,24 +189,16 @@ impl SkippingInsert {
                 }
                 Arbiter::Other => false,
             };
+            let is_usable = |value: &Fragment| !value.repeats_parameter(given);
             named
-                && columns.all(|column| self.rows.iter().all(|row| self.value(row, table, column).is_some()))
+                && columns.all(|column| {
+                    self.rows.iter().all(|row| self.value(row, table, column).is_some_and(is_usable))
+                })
         })
     }
 
-    fn value<'r>(&self, row: &'r [Option<Constant>], table: &Table, column: usize) -> Option<&'r Constant> {
+    fn value<'r>(&self, row: &'r [Option<Fragment>], table: &Table, column: usize) -> Option<&'r Fragment> {
         let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
         row.get(names.iter().position(|name| *name == table.columns[column].name)?)?.as_ref()
     }
-}
-
-/// The text of a constant, with its parameters added to `params` and numbered accordingly.
-pub(super) fn renumbered(sql: &str, constant: &[Token], params: &mut Vec<usize>) -> Option<String> {
-    let (mut text, mut copied) = (String::new(), constant.first()?.start);
-    for param in constant.iter().filter(|token| token.kind == Kind::Param) {
-        params.push(sql[param.start + 1..param.end].parse::<usize>().ok()?.checked_sub(1)?);
-        text += &format!("{}${}", &sql[copied..param.start], params.len());
-        copied = param.end;
-    }
-    Some(text + &sql[copied..constant.last()?.end])
 }

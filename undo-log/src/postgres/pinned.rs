@@ -2,8 +2,8 @@
 
 use super::{
     analyze::{Tokens, Write},
+    fragment::{Filled, Fragment, Values},
     lexer::tokens,
-    on_conflict::renumbered,
 };
 use crate::{
     table::{Key, Table},
@@ -14,46 +14,59 @@ use std::{collections::BTreeMap, ops::Range};
 /// The most conditions that are examined.
 const MAX_CONDITIONS: usize = 64;
 
-impl Write {
-    /// The most rows that it can match, if its WHERE clause lists the values of a unique key.
-    pub fn max_matches(&self, sql: &str, standard: bool, table: &Table) -> Option<u64> {
-        let sql = &sql.as_bytes()[..self.end];
-        let all = tokens(sql, standard).ok().filter(|all| all.len() < LISTED)?;
-        let words = Tokens { sql, tokens: &all };
-        let pinned: BTreeMap<String, u64> = words
-            .column_conditions(&self.reference)?
-            .into_iter()
-            .filter_map(|range| words.equality(range))
-            .collect();
-        let combinations = |key: &Key| {
-            key.parts
-                .iter()
-                .try_fold(1_u64, |all, part| all.checked_mul(*pinned.get(&table.columns[part.column].name)?))
-        };
-        let key = Some(&table.key).filter(|_| !table.is_keyless());
-        key.into_iter().chain(&table.uniques).filter_map(combinations).min()
-    }
+/// The conjuncts of a write's WHERE clause that compare a column of its table with constants.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Comparisons {
+    /// For each column with `=` or IN, the number of values that it may have.
+    pinned: BTreeMap<String, u64>,
+    /// Each conjunct, with its column.
+    conjuncts: Vec<(String, Fragment)>,
+}
 
-    /// The part of its WHERE clause that compares these columns with constants, and the indexes of the parameters in it.
-    pub fn condition_on(&self, sql: &str, standard: bool, columns: &[&str]) -> Option<(String, Vec<usize>)> {
-        let text = &sql.as_bytes()[..self.end];
-        let all = tokens(text, standard).ok().filter(|all| all.len() < LISTED)?;
+impl Comparisons {
+    /// Finds those of a write. A WHERE clause that is not understood has none.
+    pub fn of(sql: &str, standard: bool, write: &Write) -> Self {
+        let text = &sql.as_bytes()[..write.end];
+        let Some(all) = tokens(text, standard).ok().filter(|all| all.len() < LISTED) else {
+            return Self::default();
+        };
         let words = Tokens { sql: text, tokens: &all };
-        let (mut parts, mut params) = (Vec::new(), Vec::new());
-        for range in words.column_conditions(&self.reference)? {
+        let mut found = Self::default();
+        for range in words.column_conditions(&write.reference).unwrap_or_default() {
+            found.pinned.extend(words.equality(range.clone()));
             // The first use of a parameter decides its type, and so how the client encodes it.
             let reused = |token: &Token| {
                 token.kind == Kind::Param
                     && all[..range.start].iter().any(|earlier| earlier.text(text) == token.text(text))
             };
-            if words.name(range.start).is_some_and(|name| columns.contains(&name.as_str()))
-                && words.is_comparison(range.clone())
-                && !all[range.clone()].iter().any(reused)
-            {
-                parts.push(renumbered(sql, &all[range], &mut params)?);
+            if words.is_comparison(range.clone()) && !all[range.clone()].iter().any(reused) {
+                found.conjuncts.extend(words.name(range.start).zip(Fragment::of(sql, &all[range])));
             }
         }
-        (!parts.is_empty()).then(|| (parts.join(" AND "), params))
+        found
+    }
+
+    /// The most rows that the write can match, if its WHERE clause lists the values of a unique key.
+    pub fn max_matches(&self, table: &Table) -> Option<u64> {
+        let combinations = |key: &Key| {
+            key.parts.iter().try_fold(1_u64, |all, part| {
+                all.checked_mul(*self.pinned.get(&table.columns[part.column].name)?)
+            })
+        };
+        let key = Some(&table.key).filter(|_| !table.is_keyless());
+        key.into_iter().chain(&table.uniques).filter_map(combinations).min()
+    }
+
+    /// The part of the WHERE clause that concerns these columns.
+    pub fn condition_on(&self, values: Values<'_>, columns: &[&str]) -> Option<Filled> {
+        let mut parts = Vec::new();
+        let mut params = Vec::new();
+        for (column, conjunct) in &self.conjuncts {
+            if columns.contains(&column.as_str()) && !conjunct.repeats_parameter(values) {
+                parts.push(conjunct.fill(values, &mut params)?);
+            }
+        }
+        (!parts.is_empty()).then(|| Filled { sql: parts.join(" AND "), params })
     }
 }
 

@@ -127,7 +127,7 @@ impl Tokens<'_> {
         self.tokens.iter().map(step).collect()
     }
 
-    fn is_any(&self, at: usize, words: &[&str]) -> bool {
+    pub(super) fn is_any(&self, at: usize, words: &[&str]) -> bool {
         words.iter().any(|word| self.is(at, word))
     }
 

@@ -14,7 +14,10 @@ use crate::{
     condition::{Routine, Search},
     token::Kind,
 };
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeSet, HashMap, HashSet},
+};
 
 /// Keywords with which a routine body, in any language, may change rows directly or indirectly.
 const WRITING: &str = "insert update delete merge truncate copy call execute alter drop create";
@@ -71,6 +74,23 @@ pub struct Hidden {
     pub writes: bool,
     /// It may lock the rows that it returns.
     pub locks: bool,
+}
+
+/// The objects with side effects that one statement reaches.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reached {
+    /// Its hidden side effects outside a global transaction.
+    pub local: Hidden,
+    /// The same inside one. Locks on written rows do not count there, because those rows get global locks anyway.
+    pub global: Hidden,
+    /// It reaches a routine that is known to write, explicitly or not.
+    pub leads_to_write: bool,
+    /// It reaches a routine with SKIP LOCKED, as the claim of a job does.
+    pub leads_to_claim: bool,
+    /// The tables that it may read with SKIP LOCKED in a routine.
+    pub claimed_tables: Vec<String>,
+    /// The routines with DDL on tables that it reaches, each with its OID.
+    pub nested_ddl: Vec<(u32, NestedDdl)>,
 }
 
 /// The objects with hidden side effects in one database. Most have none.
@@ -180,38 +200,28 @@ impl SideEffects {
         }
     }
 
-    /// The hidden side effects of this SQL. Locks on written rows do not count `inside` a global transaction, where those
-    /// rows get global locks anyway, or in a claim, whose written rows are checked at once.
-    pub fn within(&self, sql: &[u8], inside: bool) -> Hidden {
-        let inside = inside || self.lead_to_a_claim(sql);
-        Hidden { writes: self.writing.within(sql), locks: self.lockers(inside).0.within(sql) }
-    }
+    /// What this SQL reaches. It is lexed only if the database has objects with side effects.
+    pub fn reached_by(&self, sql: &[u8]) -> Reached {
+        let text = Text::new(sql);
+        let writes = self.writing.within(&text);
+        let leads_to_claim = self.claiming.within(&text);
+        // The written rows of a claim are checked at once, so its locks on them do not count either.
+        let hidden =
+            |inside: bool| Hidden { writes, locks: self.lockers(inside || leads_to_claim).0.within(&text) };
 
-    /// Whether the SQL reaches a routine that is known to write, explicitly or not.
-    pub fn lead_to_a_write(&self, sql: &[u8]) -> bool {
-        self.all_writing.within(sql)
-    }
-
-    /// The routines with DDL on tables that the SQL reaches, each with its OID.
-    pub fn nested_ddl(&self, sql: &[u8]) -> Vec<(u32, &NestedDdl)> {
-        if !self.any_altering.within(sql) {
-            return Vec::new();
+        let mut nested_ddl = Vec::new();
+        if self.any_altering.within(&text) {
+            let reached = self.altering.iter().filter(|(_, routes, _)| routes.within(&text));
+            nested_ddl.extend(reached.map(|(oid, _, ddl)| (*oid, ddl.clone())));
         }
-        self.altering
-            .iter()
-            .filter(|(_, routes, _)| routes.within(sql))
-            .map(|(oid, _, ddl)| (*oid, ddl))
-            .collect()
-    }
-
-    /// Whether the SQL reaches a routine with SKIP LOCKED, as the claim of a job does.
-    pub fn lead_to_a_claim(&self, sql: &[u8]) -> bool {
-        self.claiming.within(sql)
-    }
-
-    /// The tables that the SQL may read with SKIP LOCKED in a routine.
-    pub fn claimed_tables(&self, sql: &[u8]) -> &[String] {
-        if self.lead_to_a_claim(sql) { &self.claimed } else { &[] }
+        Reached {
+            local: hidden(false),
+            global: hidden(true),
+            leads_to_write: self.all_writing.within(&text),
+            leads_to_claim,
+            claimed_tables: if leads_to_claim { self.claimed.clone() } else { Vec::new() },
+            nested_ddl,
+        }
     }
 
     /// The searches of a statement that is not understood, such as a MERGE, and of the routines that it calls.
@@ -226,7 +236,7 @@ impl SideEffects {
     /// Whether a CALL leaves the meaning of the session's names as it is.
     pub fn keep_names(&self, call: &str) -> bool {
         calls(call).any(|name| self.all_writing.called.contains(&name))
-            && !self.renaming.within(call.as_bytes())
+            && !self.renaming.within(&Text::new(call.as_bytes()))
     }
 
     /// The hidden side effects of a DO, whose body is a string.
@@ -296,39 +306,79 @@ impl Routes {
         all
     }
 
-    fn within(&self, sql: &[u8]) -> bool {
-        let has = |sign: &String| sql.windows(sign.len()).any(|part| part == sign.as_bytes());
+    fn within(&self, text: &Text<'_>) -> bool {
+        let has = |sign: &String| text.sql.windows(sign.len()).any(|part| part == sign.as_bytes());
         if self.everywhere || self.signs.iter().any(has) {
             return true;
         }
         if self.relations.is_empty()
             && self.names.is_empty()
-            && (self.called.is_empty() || !sql.contains(&b'('))
+            && (self.called.is_empty() || !text.sql.contains(&b'('))
         {
             return false;
         }
-        [true, false].into_iter().take(1 + usize::from(sql.contains(&b'\\'))).any(|standard| {
-            let all = match tokens(sql, standard) {
-                Err(error) if error.is_limit() => return true,
-                lexed => lexed.unwrap_or_default(),
-            };
-            let words = Tokens { sql, tokens: &all };
-            // `U&"…"` may spell any name.
-            if (0..all.len()).any(|at| all[at].kind == Kind::Quoted && words.name(at).is_none()) {
-                return true;
+        let leads_here = |used: &NameUse| {
+            self.names.contains(&used.name)
+                || used.may_be_relation && self.relations.contains(&used.name)
+                || used.is_called && self.called.contains(&used.name)
+        };
+        text.names().is_none_or(|names| names.iter().any(leads_here))
+    }
+}
+
+/// SQL that is searched for several sets of objects.
+struct Text<'a> {
+    sql: &'a [u8],
+    names: OnceCell<Option<Vec<NameUse>>>,
+}
+
+/// One occurrence of a name.
+struct NameUse {
+    name: String,
+    may_be_relation: bool,
+    is_called: bool,
+}
+
+impl<'a> Text<'a> {
+    fn new(sql: &'a [u8]) -> Self {
+        Self { sql, names: OnceCell::new() }
+    }
+
+    /// The names in it, however its strings are read. `None`: it may have any name.
+    fn names(&self) -> Option<&[NameUse]> {
+        let read = || {
+            let mut names = self.names_under(true)?;
+            if self.sql.contains(&b'\\') {
+                names.extend(self.names_under(false)?);
             }
+            Some(names)
+        };
+        self.names.get_or_init(read).as_deref()
+    }
+
+    fn names_under(&self, standard: bool) -> Option<Vec<NameUse>> {
+        let all = match tokens(self.sql, standard) {
+            Err(error) if error.is_limit() => return None,
+            lexed => lexed.unwrap_or_default(),
+        };
+        let words = Tokens { sql: self.sql, tokens: &all };
+        let mut names = Vec::new();
+        let mut may_be_relation = false;
+        for (at, token) in all.iter().enumerate() {
+            let name = match words.name(at) {
+                Some(name) => name,
+                // `U&"…"` may spell any name.
+                None if token.kind == Kind::Quoted => return None,
+                None => continue,
+            };
             // Relation names appear only after one of these keywords.
-            let mut from = false;
-            (0..all.len()).filter_map(|at| Some((at, words.name(at)?))).any(|(at, name)| {
-                from |= matches!(name.as_str(), "from" | "table" | "copy");
-                // `(x).f` calls it too.
-                let called = words.is_punct(at + 1, b'(')
-                    || at > 1 && words.is_punct(at - 1, b'.') && words.is_punct(at - 2, b')');
-                self.names.contains(&name)
-                    || from && self.relations.contains(&name)
-                    || called && self.called.contains(&name)
-            })
-        })
+            may_be_relation |= matches!(name.as_str(), "from" | "table" | "copy");
+            // `(x).f` calls it too.
+            let is_called = words.is_punct(at + 1, b'(')
+                || at > 1 && words.is_punct(at - 1, b'.') && words.is_punct(at - 2, b')');
+            names.push(NameUse { name, may_be_relation, is_called });
+        }
+        Some(names)
     }
 }
 
@@ -397,7 +447,7 @@ mod tests {
             ("SELECT 'a\\'' FROM t, above -- '", false, true),
             ("SELECT held, bump FROM plain, sly WHERE s = 'held'", false, false),
         ] {
-            assert_eq!(all.within(sql.as_bytes(), false), Hidden { writes, locks }, "{sql}");
+            assert_eq!(all.reached_by(sql.as_bytes()).local, Hidden { writes, locks }, "{sql}");
         }
     }
 
@@ -409,7 +459,11 @@ mod tests {
             ("", Role::Cast { implicit: true }, true),
             ("", Role::Cast { implicit: false }, false),
         ] {
-            assert_eq!(with(&[(name, role, 1)]).within(b"SELECT a IN (b)", false).writes, anywhere, "{name}");
+            assert_eq!(
+                with(&[(name, role, 1)]).reached_by(b"SELECT a IN (b)").local.writes,
+                anywhere,
+                "{name}"
+            );
         }
     }
 }

@@ -4,36 +4,70 @@ use super::lexer::stream;
 use crate::{Unsupported, token::Token};
 use std::ops::Range;
 
-/// The statements of a query. Semicolons in an SQL-standard function body (`BEGIN ATOMIC … END`) do not
-/// split.
+/// The statements of a query.
 pub fn split(sql: &[u8], standard: bool) -> Result<Vec<Range<usize>>, Unsupported> {
-    let (mut statements, mut tokens) = (Vec::new(), stream(sql, standard).peekable());
-    // The first tokens of the current statement, and where its last one ends.
-    let (mut head, mut end) = (Vec::<Token>::new(), 0);
-    let (mut depth, mut within) = (0_i32, 0_i32);
-    while let Some(token) = tokens.next() {
-        let token = token.map_err(|error| Unsupported::new(error.to_string()))?;
+    let mut splitter = Splitter::new(sql);
+    for token in stream(sql, standard) {
+        splitter.push(token.map_err(|error| Unsupported::new(error.to_string()))?);
+    }
+    Ok(splitter.finish())
+}
+
+/// Finds the statements of a query among the tokens of a lexer pass that also serves another purpose.
+///
+/// Semicolons in an SQL-standard function body (`BEGIN ATOMIC … END`) do not split.
+pub struct Splitter<'a> {
+    sql: &'a [u8],
+    statements: Vec<Range<usize>>,
+    /// The first tokens of the current statement.
+    head: Vec<Token>,
+    /// The last token of the current statement.
+    last: Option<Token>,
+    /// The depth of parentheses.
+    depth: i32,
+    /// The depth of BEGIN ATOMIC, and of CASE within it.
+    bodies: i32,
+}
+
+impl<'a> Splitter<'a> {
+    /// A splitter for this text.
+    pub fn new(sql: &'a [u8]) -> Self {
+        Self { sql, statements: Vec::new(), head: Vec::new(), last: None, depth: 0, bodies: 0 }
+    }
+
+    /// Takes the next token.
+    pub fn push(&mut self, token: Token) {
+        let sql = self.sql;
         let says = |word: &str| token.is_word(sql, word);
-        let opens = says("BEGIN") && matches!(tokens.peek(), Some(Ok(next)) if next.is_word(sql, "ATOMIC"));
+        let opens_body = says("ATOMIC") && self.last.is_some_and(|last| last.is_word(sql, "BEGIN"));
         match token.text(sql) {
-            b"(" => depth += 1,
-            b")" => depth -= 1,
-            _ if opens && defines(sql, &head) || within > 0 && says("CASE") => within += 1,
-            _ if within > 0 && says("END") => within -= 1,
-            b";" if depth <= 0 && within == 0 => {
-                statements.extend(head.first().map(|first| first.start..end));
-                head.clear();
-                continue;
+            b"(" => self.depth += 1,
+            b")" => self.depth -= 1,
+            _ if opens_body && defines(sql, &self.head) || self.bodies > 0 && says("CASE") => {
+                self.bodies += 1
             }
+            _ if self.bodies > 0 && says("END") => self.bodies -= 1,
+            b";" if self.depth <= 0 && self.bodies == 0 => return self.end_statement(),
             _ => {}
         }
-        if head.len() < 4 {
-            head.push(token);
+        if self.head.len() < 4 {
+            self.head.push(token);
         }
-        end = token.end;
+        self.last = Some(token);
     }
-    statements.extend(head.first().map(|first| first.start..end));
-    Ok(statements)
+
+    /// Where each statement lies in the text.
+    pub fn finish(mut self) -> Vec<Range<usize>> {
+        self.end_statement();
+        self.statements
+    }
+
+    fn end_statement(&mut self) {
+        if let Some((first, last)) = self.head.first().zip(self.last.take()) {
+            self.statements.push(first.start..last.end);
+        }
+        self.head.clear();
+    }
 }
 
 /// CREATE [OR REPLACE] FUNCTION or PROCEDURE.

@@ -1,7 +1,7 @@
 //! Tests of classification and canonical keys, and that no input causes a panic.
 
 use super::{
-    analyze::{Class, Counted, Verb, classify, classify_either_way},
+    analyze::{Class, Columns, Counted, Verb, Write, classify, classify_either_way},
     binary::{float, numeric, record},
     index_values::KeyParts,
     prepare::{prepared_names, prepares_read},
@@ -162,30 +162,30 @@ fn writes_are_read() {
     let Class::Write(found) = class(sql) else { panic!() };
     assert_eq!(found.verb, Verb::Delete);
     assert!(
-        found
-            .with_returning(sql, false, None)
+        rewritten(&found, sql, false, None)
             .starts_with("DELETE FROM s.\"T\" RETURNING $atone$ s.\"T\" $atone$::pg_catalog.regclass")
     );
-    assert_eq!(found.with_returning(sql, true, None), found.with_returning(sql, false, None));
+    assert_eq!(rewritten(&found, sql, true, None), rewritten(&found, sql, false, None));
     let sql = "UPDATE t SET a = 1";
     let Class::Write(found) = class(sql) else { panic!() };
     assert!(
-        found
-            .with_returning(sql, true, None)
+        rewritten(&found, sql, true, None)
             .contains(" RETURNING WITH (OLD AS \"atone old\") $atone$ t $atone$")
     );
     let keys = KeyParts { columns: vec!["id".to_owned(), "a\"b".to_owned()], others: None };
-    let keys = found.with_returning(sql, true, Some(&keys));
+    let keys = rewritten(&found, sql, true, Some(&keys));
     for row in ["t", "\"atone old\""] {
         assert!(keys.contains(&format!("record_send(ROW({row}.\"id\", {row}.\"a\"\"b\"))")), "{keys}");
     }
     let sql = "UPDATE t SET a = 1 RETURNING a";
     let Class::Write(found) = class(sql) else { panic!() };
     assert!(
-        found
-            .with_returning(sql, true, None)
-            .starts_with("UPDATE t SET a = 1 RETURNING a, $atone$ t $atone$")
+        rewritten(&found, sql, true, None).starts_with("UPDATE t SET a = 1 RETURNING a, $atone$ t $atone$")
     );
+}
+
+fn rewritten(write: &Write, sql: &str, old_rows: bool, keys: Option<&KeyParts<'_>>) -> String {
+    write.rewrite(sql, Columns { old_rows, stamp: false }, keys).apply_to_template(sql)
 }
 
 #[test]

@@ -71,7 +71,8 @@ pub fn postgres_sql(input: &[u8]) {
     let (class, Ok(utf8)) = (postgres::classify(text, standard), str::from_utf8(text)) else { return };
     let _ = postgres::locks_beside_write(utf8);
     if let postgres::Class::Write(write) = class {
-        assert!(write.with_returning(utf8, true, None).starts_with(&utf8[..write.end]));
+        let rewrite = write.rewrite(utf8, postgres::Columns { old_rows: true, stamp: true }, None);
+        assert!(rewrite.apply_to_template(utf8).starts_with(&utf8[..write.end]));
     }
 }
 

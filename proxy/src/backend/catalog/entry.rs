@@ -53,6 +53,10 @@ pub struct PostgresEntry {
     /// A write to it has no side effects. It has no triggers, no cascading foreign keys, and no user functions in its
     /// defaults, constraints, indexes or types.
     pub self_contained: bool,
+    /// It would be self-contained without its triggers and cascading foreign keys.
+    pub has_code_only_in_triggers: bool,
+    /// It is neither partitioned nor a partition.
+    pub stands_alone: bool,
     /// Its own foreign keys.
     pub foreign_keys: Vec<Parent>,
     /// The binary row format, if the table can be captured.

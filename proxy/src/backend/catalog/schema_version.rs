@@ -131,6 +131,11 @@ impl<K: Eq + Hash + Clone> UndoEntries<K> {
 pub(in crate::backend) struct SharedVersion(Mutex<Option<(Instant, Version)>>);
 
 impl SharedVersion {
+    /// Whether a query has begun after this time, or is running.
+    pub fn has_run_since(&self, time: Instant) -> bool {
+        self.0.try_lock().map_or(true, |last| last.is_some_and(|(begun, _)| begun > time))
+    }
+
     /// The result of a query that began after `since`. None if it failed.
     pub async fn get(&self, since: Instant, read: impl Future<Output = Option<Version>>) -> Option<Version> {
         let mut last = self.0.lock().await;

@@ -87,6 +87,7 @@ impl Session {
         if results.is_err() {
             // A parameter's type may have been dropped.
             client.statements.0.clear();
+            client.simple_tables.clear();
         }
         self.finish(results)
     }

@@ -6,9 +6,14 @@ use super::{
     batch::{BEGIN, Request},
     owners::{assert_service, qualified},
     pool::Session,
+    simple_tables::assert_stamp,
     tx,
 };
-use atone_undo_log::{postgres::before_images, table::Captured};
+use atone_undo_log::{
+    postgres::before_images,
+    table::{Captured, Table},
+};
+use tokio_postgres::Row;
 
 /// Each number of keys has its own prepared statement.
 const BATCHED_KEYS: usize = 32;
@@ -60,16 +65,8 @@ impl Postgres {
         let key = |row: &&Captured| table.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect();
         let wanted: Vec<Vec<Vec<u8>>> = rows.iter().map(key).collect();
         if entry.postgres.runs_as_service && wanted.len() <= BATCHED_KEYS && !session.in_transaction() {
-            let (name, params) = (qualified(&table.schema, &table.name), tx::parameters(entry, &wanted));
-            let mut requests =
-                vec![Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE"))];
-            requests.extend((!entry.postgres.trusted).then(|| assert_service(entry, &name, &self.owners)));
-            requests.extend([
-                Request::new(before_images(table, wanted.len()), tx::bound(&params)),
-                Request::command("ROLLBACK"),
-            ]);
-            match session.batch(&requests).await {
-                Ok(results) => return self.decode(&mut session, entry, &results[results.len() - 2]).await,
+            match self.read_in_one_batch(&mut session, entry, table, &wanted).await {
+                Ok(found) => return self.decode(&mut session, entry, &found).await,
                 // The table has changed.
                 Err(error) if error.refusal().is_some() => {}
                 Err(error) => return Err(error),
@@ -84,5 +81,35 @@ impl Postgres {
         }
         session.end_reading().await?;
         self.decode(&mut session, entry, &found).await
+    }
+
+    /// Reads the rows with these keys as the service account. The server refuses if it may no longer read the table itself.
+    async fn read_in_one_batch(
+        &self,
+        session: &mut Session,
+        entry: &Entry,
+        table: &Table,
+        keys: &[Vec<Vec<u8>>],
+    ) -> Result<Vec<Row>, BackendError> {
+        let name = qualified(&table.schema, &table.name);
+        let params = tx::parameters(entry, keys);
+        let is_stamped =
+            entry.postgres.is_simple && !entry.postgres.trusted && !self.owners.always_run_as_owner;
+        let stamped = entry.postgres.layout.as_ref().map(|layout| layout.oid).filter(|_| is_stamped);
+        let known_stamp = stamped.and_then(|oid| session.simple_tables().stamp_of(oid, entry));
+
+        let mut requests = vec![Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE"))];
+        requests.extend(stamped.map(|oid| assert_stamp(oid, &name, &known_stamp)));
+        if !entry.postgres.trusted && known_stamp.is_none() {
+            requests.push(assert_service(entry, &name, &self.owners));
+        }
+        requests.push(Request::new(before_images(table, keys.len()), tx::bound(&params)));
+        requests.push(Request::command("ROLLBACK"));
+        let mut results = session.batch(&requests).await?;
+
+        if let Some(oid) = stamped.filter(|_| known_stamp.is_none()) {
+            session.simple_tables().confirmed(oid, &results[1]);
+        }
+        Ok(results.swap_remove(results.len() - 2))
     }
 }

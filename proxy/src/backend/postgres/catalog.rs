@@ -1,6 +1,6 @@
 //! Table descriptions, cached for a second.
 
-use super::{footprint::CatalogObject, neighborhoods::Neighborhoods};
+use super::{footprint::CatalogObject, knock_on::KnockOn, neighborhoods::Neighborhoods};
 use crate::backend::{
     Entry,
     catalog::{
@@ -35,6 +35,7 @@ pub(super) struct Catalog {
     /// Whether any trigger is deferrable.
     deferrable: Mutex<Option<(Instant, bool)>>,
     pub neighborhoods: Neighborhoods,
+    pub knock_on: TableCache<u32, KnockOn>,
     pub for_undo: Arc<UndoEntries<u32>>,
     pub procedures: TtlCache<Vec<CatalogObject>>,
 }
@@ -51,6 +52,7 @@ impl Catalog {
             expressions,
             deferrable,
             neighborhoods,
+            knock_on: TableCache::new(),
             for_undo,
             procedures: TtlCache::new(TTL),
         }
@@ -112,6 +114,7 @@ impl Catalog {
         self.tables.clear();
         self.procedures.forget();
         self.neighborhoods.forget();
+        self.knock_on.clear();
         *self.deferrable() = None;
     }
 

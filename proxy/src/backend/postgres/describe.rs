@@ -33,8 +33,6 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
         JOIN pg_constraint d ON d.conrelid = t.oid AND d.contype IN ('p', 'u', 'x') AND d.condeferrable), \
     c.relkind IN ('r', 'p') AND NOT EXISTS (SELECT FROM tree t JOIN pg_class p ON p.oid = t.oid \
             WHERE p.relkind <> 'p' AND p.relhassubclass OR p.relkind NOT IN ('r', 'p')) \
-        AND NOT EXISTS (SELECT FROM tree t JOIN pg_trigger g ON g.tgrelid = t.oid \
-            WHERE NOT g.tgisinternal AND g.tgenabled <> 'D') \
         AND NOT EXISTS (SELECT FROM tree t JOIN pg_rewrite r ON r.ev_class = t.oid) \
         AND NOT EXISTS (SELECT FROM tree t JOIN pg_attribute a ON a.attrelid = t.oid AND a.attnum > 0 \
             AND NOT a.attisdropped JOIN pg_type y ON y.oid = a.atttypid \
@@ -61,7 +59,8 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
             AND (k.conkey && ARRAY[a.attnum, 0::int2] OR EXISTS (SELECT FROM pg_attrdef f JOIN pg_depend d \
                 ON d.classid = 'pg_attrdef'::regclass AND d.objid = f.oid AND d.refclassid = 'pg_class'::regclass \
                 WHERE f.adrelid = t.oid AND f.adnum = ANY (k.conkey) AND d.refobjid = t.oid AND d.refobjsubid = a.attnum)) \
-        ) r(names) WHERE cardinality(r.names) > 1) \
+        ) r(names) WHERE cardinality(r.names) > 1), \
+    EXISTS (SELECT FROM tree t JOIN pg_trigger g ON g.tgrelid = t.oid WHERE NOT g.tgisinternal AND g.tgenabled <> 'D') \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     JOIN pg_class rc ON rc.oid = coalesce(pg_partition_root(c.oid), c.oid) \
     JOIN pg_namespace rn ON rn.oid = rc.relnamespace WHERE c.oid = $1";
@@ -148,6 +147,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     let locked_as = format!("{}.{}", row.try_get::<_, String>(8)?, row.try_get::<_, String>(9)?);
     let across = foreign_keys::read(&references, &parents)?;
     let (ordinary, can_be_quiet): (Vec<String>, bool) = (row.try_get(10)?, row.try_get(11)?);
+    let has_code_only_in_triggers: bool = row.try_get(12)?;
+    let has_triggers: bool = row.try_get(16)?;
     let mut entry = Entry {
         name: locked_as.clone(),
         table: Err(String::new()),
@@ -163,12 +164,13 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         mysql: Default::default(),
         postgres: PostgresEntry {
             fires: !ordinary.is_empty(),
-            self_contained: row.try_get(12)?,
+            self_contained: has_code_only_in_triggers && !has_triggers && !across.cascades,
+            has_code_only_in_triggers,
+            stands_alone: kind == "r" && locked_as == format!("{schema}.{name}"),
             foreign_keys: across.keys.parents.clone(),
             ..PostgresEntry::default()
         },
     };
-    entry.postgres.self_contained &= !across.cascades;
     if can_be_quiet {
         entry.quiet = Some(across.keys.clone());
     } else {

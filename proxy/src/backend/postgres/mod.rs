@@ -20,6 +20,7 @@ mod identity;
 mod index_values;
 mod inspect;
 mod keys;
+mod knock_on;
 mod neighborhoods;
 mod outbox;
 mod owners;
@@ -30,6 +31,7 @@ mod schema;
 mod search;
 mod server;
 mod side_effects;
+mod simple_tables;
 mod surroundings;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -41,11 +43,11 @@ mod xa;
 pub use ddl::Family;
 pub use footprint::Follow;
 pub use hba::{Attempt, Hba, Verdict};
+pub use knock_on::KnockOn;
 pub(super) use outbox::SYNTAX;
 pub use search::{HELD_LIMIT, Places};
 pub(super) use tx::Tx;
 pub use tx::rows_per_query;
-pub use version::VERSIONED_TARGET;
 pub use xa::{may_finish, unfinishable};
 
 use super::{

@@ -5,7 +5,7 @@
 
 use super::{
     BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, batch::PreparedStatements,
-    folding::FoldCache, index_values::IndexValueCache,
+    folding::FoldCache, index_values::IndexValueCache, simple_tables::SimpleTables,
 };
 use deadpool::{
     Runtime,
@@ -68,6 +68,7 @@ impl managed::Manager for Manager {
             client,
             catalog: OnceCell::new(),
             statements: Default::default(),
+            simple_tables: SimpleTables::default(),
             pid: OnceCell::new(),
         });
         Ok(Slot { connection, idle_since: Instant::now() })
@@ -84,6 +85,7 @@ pub(super) struct Connection {
     /// The catalog queries, which take longer to plan than to run.
     pub catalog: OnceCell<Vec<Statement>>,
     pub statements: PreparedStatements,
+    pub simple_tables: SimpleTables,
     /// The server's process id.
     pub pid: OnceCell<i32>,
 }
@@ -185,6 +187,10 @@ impl Session {
     pub fn ask(&mut self) -> Arc<Connection> {
         self.busy = true;
         self.client.clone()
+    }
+
+    pub fn simple_tables(&self) -> &SimpleTables {
+        &self.client.simple_tables
     }
 
     pub fn fold_cache(&self) -> FoldCache {

@@ -70,16 +70,6 @@ pub(super) const OF_SIMPLE: &str = concat!(
         LATERAL (SELECT *, xmin FROM pg_class WHERE oid = to_regclass(n.name) OFFSET 0) c, LATERAL (SELECT c.*) t"
 );
 
-/// For an application's session: the table that a name means, its version, and the lock wait. At a higher isolation
-/// level the session would see an old catalog.
-pub const VERSIONED_TARGET: &str = concat!(
-    "SELECT 'target', c.oid::pg_catalog.text, CASE WHEN NOT c.relhassubclass AND NOT c.relispartition \
-        AND pg_catalog.current_setting('transaction_isolation') = 'read committed' THEN ",
-    version_of_c!(),
-    " END, pg_catalog.current_setting('atone.lock_wait', true) FROM (SELECT) one \
-    LEFT JOIN pg_catalog.pg_class c ON c.oid = pg_catalog.to_regclass($1::pg_catalog.text)::pg_catalog.oid"
-);
-
 /// For each of these tables: its OID, its version, and what else the entry of a table without code depends on. That is its
 /// types, the names across its foreign keys, privileges and publications. Last come whether any trigger is deferrable, and
 /// whether the table is simple.
@@ -111,8 +101,19 @@ impl Session {
 }
 
 impl Postgres {
+    /// The version of a table, from a query that begins after this call. `None` if it has none, or the query has failed.
+    pub async fn current_version(&self, entry: &Entry) -> Option<Version> {
+        self.version_since(entry, Instant::now()).await
+    }
+
+    async fn version_since(&self, entry: &Entry, since: Instant) -> Option<Version> {
+        let oid = entry.postgres.layout.as_ref()?.oid;
+        let read = async { self.query_connection().await.ok()?.0.schema_version(oid).await.ok()? };
+        entry.confirmed.query.get(since, read).await
+    }
+
     /// The name of a table whose triggers, foreign keys, columns or keys have changed since it was first
-    /// written, if any. The local transaction's table locks prevent later changes. It has read `versions` under them.
+    /// written, if any. The local transaction's table locks prevent later changes. The `versions` are known to hold under them.
     pub async fn changed(
         &self,
         tables: &[Arc<Entry>],
@@ -124,10 +125,9 @@ impl Postgres {
                 return Ok(Some(entry.name.clone()));
             };
             // After a failure the whole definition is compared, which reports the error.
-            let read = async { self.query_connection().await.ok()?.0.schema_version(oid).await.ok()? };
             let version = match versions.get(&oid) {
                 Some(version) => Some(*version),
-                None => Box::pin(entry.confirmed.query.get(locked, read)).await,
+                None => Box::pin(self.version_since(entry, locked)).await,
             };
             let same = |now: &Entry| {
                 (&now.name, &now.postgres.layout) == (&entry.name, &entry.postgres.layout)

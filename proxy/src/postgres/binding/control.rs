@@ -149,7 +149,7 @@ pub async fn run_control(
             Some((error, _)) => link.fail(&error.frame),
             None => build::complete(
                 &mut link.reply.bytes,
-                if statement.starts_with("RESET") { "RESET" } else { "SET" },
+                if statement.starts_with(&["RESET"]) { "RESET" } else { "SET" },
             ),
         }
         return Ok(());

@@ -1,19 +1,16 @@
 //! What the relay may forward as far as tags and control statements go.
 
 use crate::postgres::{
-    catalog::side_effects_of,
     link::{Link, Relay},
-    statement::{may_write, moves_block},
+    statement::{Statement, Subject},
     transaction::Transaction,
 };
 use crate::{
     txn::tag::{self, Tag},
-    wire::postgres::subject,
+    wire::text::mentions_atone,
 };
-use atone_undo_log::{
-    carrier::Carried,
-    postgres::{Class, Hidden, classify, split},
-};
+use atone_undo_log::postgres::{Class, Hidden};
+use std::sync::Arc;
 
 /// What the relay does with a message.
 pub enum Relaying {
@@ -23,36 +20,43 @@ pub enum Relaying {
 }
 
 /// Decides whether a Query, Parse or Bind can be relayed, as far as tags and control statements go.
-pub fn relaying(link: &Link, txn: &Transaction, relay: &Relay, tag: u8, body: &[u8]) -> Relaying {
-    let subject = subject(tag, body);
-    let xid = if tag == b'B' {
-        let bound = link.statements.get(subject);
-        let assigns = |carried: &Carried| carried.names_atone && !carried.settings.is_empty();
-        if link.statements.binds_control(body) || bound.as_ref().is_some_and(|bound| assigns(bound.carried()))
-        {
-            return Relaying::Intercept;
+pub fn relaying(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject, body: &[u8]) -> Relaying {
+    let xid = match about.carried() {
+        // The message has its own text.
+        Some(carried) => {
+            let is_utf8 = || about.statements().iter().all(|statement| statement.is_utf8());
+            if carried.names_atone || !carried.tags.is_empty() && !is_utf8() {
+                return Relaying::Intercept;
+            }
+            if let Subject::Parse(_) = about {
+                let may_wait = (!carried.tags.is_empty() || txn.binding.is_local())
+                    && !link.resource.ddl.closed.is_empty();
+                return if may_wait { Relaying::Intercept } else { Relaying::Pass(None) };
+            }
+            tag::read(carried, &[])
         }
-        bound.map_or(Ok(None), |bound| tag::read(bound.carried(), &[]))
-    } else {
-        let carried = link.settings.carried_by(subject);
-        if carried.names_atone || !carried.tags.is_empty() && std::str::from_utf8(subject).is_err() {
-            return Relaying::Intercept;
+        None => {
+            let bound = about.statements().first();
+            let concerns_proxy = |bound: &Arc<Statement>| {
+                let assigns_xid = bound.carried().names_atone && !bound.carried().settings.is_empty();
+                assigns_xid || matches!(bound.class(), Class::Control(_))
+            };
+            // The name of a setting may be a parameter.
+            if bound.is_some_and(concerns_proxy) || mentions_atone(body) {
+                return Relaying::Intercept;
+            }
+            bound.map_or(Ok(None), |bound| tag::read(bound.carried(), &[]))
         }
-        if tag == b'P' {
-            let may_wait =
-                (!carried.tags.is_empty() || txn.binding.is_local()) && !link.resource.ddl.closed.is_empty();
-            return if may_wait { Relaying::Intercept } else { Relaying::Pass(None) };
-        }
-        tag::read(&carried, &[])
     };
     let (Ok(xid), joined) = (xid, txn.binding.joined()) else { return Relaying::Intercept };
     if xid.is_none() && joined.is_none() {
         return Relaying::Pass(None);
     }
-    let text = link.statements.text_of(tag, body);
-    let reads = !link.statements.may_write(tag, body)
-        && !moves_block(text)
-        && side_effects_of(&link.resource, text) == Hidden::default();
+    let hides_nothing =
+        |statement: &Arc<Statement>| link.effects_of(statement).reached.local == Hidden::default();
+    let reads = !link.statements.may_write(about, body)
+        && !about.moves_block()
+        && link.statements.all_of(about, body).iter().all(hides_nothing);
     let may_join = joined.is_none() && !txn.unchecked.any() && !txn.targets.has_ddl();
     // An outstanding ReadyForQuery may end the transaction that the recorded tag belongs to.
     let fits =
@@ -65,22 +69,17 @@ pub fn relaying(link: &Link, txn: &Transaction, relay: &Relay, tag: u8, body: &[
 }
 
 /// Whether a message may write unseen, in a transaction that could try to join later.
-pub fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, tag: u8, body: &[u8]) -> bool {
-    let subject = subject(tag, body);
-    match tag {
+pub fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject) -> bool {
+    match about {
         _ if txn.captures(link) => false,
-        b'B' => link.statements.get(subject).is_none_or(|bound| {
+        Subject::Bind(bound) => bound.as_ref().is_none_or(|bound| {
             matches!(bound.class(), Class::Write(_) | Class::Counted(_) | Class::Unsupported(_))
         }),
-        b'Q' => {
-            let open = !link.block.is_idle() || !relay.pending.is_empty() || moves_block(subject);
-            open && may_write(subject) && !only_locks(subject, link.settings.standard_strings())
+        Subject::Query(query) => {
+            let open = !link.block.is_idle() || !relay.pending.is_empty() || about.moves_block();
+            let only_locks = matches!(&query.statements[..], [one] if matches!(&one.plan.class, Class::Locking(Some(locking)) if !locking.calls));
+            open && query.may_write() && !only_locks
         }
-        _ => false,
+        Subject::Parse(_) | Subject::Nothing => false,
     }
-}
-
-fn only_locks(text: &[u8], standard: bool) -> bool {
-    split(text, standard).is_ok_and(|parts| parts.len() == 1)
-        && matches!(classify(text, standard), Class::Locking(Some(locking)) if !locking.calls)
 }

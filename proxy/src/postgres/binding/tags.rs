@@ -2,16 +2,15 @@
 
 use super::{control_call::ControlCall, trailing_tag};
 use crate::postgres::{
-    catalog::side_effects_of,
     link::{Link, Stop},
-    statement::{Query, Statement, carried_by},
+    statement::{Query, Statement, Subject},
     transaction::Transaction,
 };
 use crate::{
     txn::{
         ClientError,
         control::NOT_OPEN,
-        tag::{self, Tag},
+        tag::{self, Comments, Tag},
     },
     wire::{
         postgres::{Bind, Message, subject},
@@ -20,30 +19,31 @@ use crate::{
 };
 use atone_undo_log::{
     carrier::Carried,
-    postgres::{Class, Hidden, classify},
+    postgres::{Class, Hidden},
 };
+use std::borrow::Cow;
 
 /// Joins the message's local transaction if a tag calls for it. Returns whether the message commits or rolls that transaction back.
 ///
-/// `query` is given for a simple Query. `isolated`: the session may use `read_committed`.
+/// `isolated`: the session may use `read_committed`.
 pub async fn join_by_tag(
     link: &mut Link,
     txn: &mut Transaction,
     message: &Message,
-    query: Option<&Query>,
+    about: &Subject,
     isolated: bool,
 ) -> Result<bool, Stop> {
     let (tag, body) = (message.tag, message.body());
-    if let Some(why) = link.block.abort_reason().filter(|_| fails_in_failed_block(link, tag, body)) {
+    if let Some(why) = link.block.abort_reason().filter(|_| fails_in_failed_block(about)) {
         return Err(why.clone().into());
     }
-    let text = || subject(tag, body);
-    match (tag, query) {
-        (_, Some(query)) => return join_query(link, txn, query, isolated).await,
-        (b'B', _) => join_bind(link, txn, body, isolated).await?,
-        (b'F', _) => follow_tag(link, txn, None, true).await?,
-        (b'P', _)
-            if std::str::from_utf8(text()).is_err() && !link.settings.carried_by(text()).tags.is_empty() =>
+    match (tag, about) {
+        (_, Subject::Query(query)) => return join_query(link, txn, query, isolated).await,
+        (_, Subject::Bind(Some(statement))) => join_bind(link, txn, statement, body, isolated).await?,
+        // The statement of the Bind was prepared in SQL, or does not exist.
+        (_, Subject::Bind(None)) | (b'F', _) => follow_tag(link, txn, None, true).await?,
+        (_, Subject::Parse(parsed))
+            if !parsed.statement.is_utf8() && !parsed.statement.carried().tags.is_empty() =>
         {
             return Err(ClientError::unprotected("a statement that is not UTF-8").into());
         }
@@ -69,27 +69,27 @@ pub fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends: bool) 
 }
 
 /// Records the statement of a message that is refused before it runs, with the xid of its tag.
-pub fn note_refused(link: &Link, txn: &Transaction, message: &Message) {
-    let (tag, body) = (message.tag, message.body());
-    let carried = match tag {
-        b'Q' | b'P' => link.settings.carried_by(subject(tag, body)),
-        b'B' => link.statements.carried(subject(tag, body)).unwrap_or_default(),
-        _ => return,
+pub fn note_refused(link: &Link, txn: &Transaction, message: &Message, about: &Subject) {
+    let Some(statement) = link.statements.all_of(about, message.body()).first() else {
+        // The statement that ran last is not the one that fails.
+        if let Subject::Bind(None) = about {
+            txn.binding.write_log.statement_ended();
+        }
+        return;
     };
+    let of_name = || link.statements.carried(subject(b'B', message.body()));
+    let carried = about.carried().map(Cow::Borrowed).or_else(of_name).unwrap_or_default();
     let tagged = tag::read(&carried, &[]).ok().flatten().map(|tag| tag.xid);
-    txn.statement_begun(link, link.statements.text_of(tag, body), tagged);
+    txn.statement_begun(statement, tagged);
 }
 
 /// Whether the server would answer a Parse or Bind with 25P02, which does not say why the transaction has ended.
-fn fails_in_failed_block(link: &Link, tag: u8, body: &[u8]) -> bool {
-    let fails = |class: &Class| {
-        !matches!(class, Class::Empty | Class::Control(_) | Class::Commit { .. } | Class::Rollback { .. })
+fn fails_in_failed_block(about: &Subject) -> bool {
+    let is_accepted = |class: &Class| {
+        matches!(class, Class::Empty | Class::Control(_) | Class::Commit { .. } | Class::Rollback { .. })
     };
-    match tag {
-        b'P' => fails(&classify(subject(tag, body), link.settings.standard_strings())),
-        b'B' => link.statements.get(subject(tag, body)).is_some_and(|bound| fails(bound.class())),
-        _ => false,
-    }
+    !matches!(about, Subject::Query(_))
+        && about.statements().iter().any(|statement| !is_accepted(statement.class()))
 }
 
 async fn follow_tag(
@@ -102,18 +102,22 @@ async fn follow_tag(
     Ok(tag::follow(&mut ControlCall { link, txn }, tag, enters, requires_xid).await?)
 }
 
-async fn join_bind(link: &mut Link, txn: &mut Transaction, body: &[u8], isolated: bool) -> Result<(), Stop> {
-    // It was prepared in SQL, or does not exist.
-    let Some(statement) = link.statements.get(subject(b'B', body)) else {
-        return follow_tag(link, txn, None, true).await;
-    };
-    let own = link.statements.carried(subject(b'B', body)).unwrap_or_default();
+async fn join_bind(
+    link: &mut Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+    body: &[u8],
+    isolated: bool,
+) -> Result<(), Stop> {
+    // The statement of a handle has no tag of its own.
+    let of_handle = link.statements.comments_of_handle(subject(b'B', body)).map(Comments::carried);
+    let own = of_handle.as_ref().unwrap_or(statement.carried());
     own.traceparent.iter().for_each(|trace| txn.binding.activity().note_trace(trace));
-    let later = match trailing_tag::may_follow(txn, &statement, &own) {
+    let later = match trailing_tag::may_follow(txn, statement, own) {
         true => trailing_tag::await_next(link).await?,
         false => None,
     };
-    let carried = &later.unwrap_or(own);
+    let carried = later.as_ref().unwrap_or(own);
     let untagged = carried.tags.is_empty() && carried.settings.is_empty();
     // Nothing may keep a client from rolling back.
     if untagged && !txn.binding.is_local()
@@ -129,7 +133,7 @@ async fn join_bind(link: &mut Link, txn: &mut Transaction, body: &[u8], isolated
     if !assigned.is_empty() && !link.block.is_explicit() {
         return Err(ClientError::misuse(NOT_OPEN).into());
     }
-    let enters = enters(link, &statement, isolated);
+    let enters = enters(link, statement, isolated);
     follow_tag(link, txn, tag::read(carried, &assigned)?, enters).await
 }
 
@@ -139,32 +143,32 @@ async fn join_query(
     query: &Query,
     isolated: bool,
 ) -> Result<bool, Stop> {
-    let (Query { parts, statements, .. }, carried) =
-        (query, carried_by(query.text(), link.settings.standard_strings()));
+    let statements = &query.statements;
+    let carried = query.carried();
     if carried.tags.is_empty() && carried.settings.is_empty() && !txn.binding.is_local() {
         return Ok(false);
     }
     let end = statements.iter().position(|statement| statement.ends_transaction());
-    if parts.len() == 1
+    if statements.len() == 1
         && (link.block.has_failed() || matches!(statements[0].class(), Class::Rollback { .. }))
     {
         return Ok(end.is_some());
     }
-    let assigned = assigned(&carried, |_| None)?;
-    let xid = tag::read(&carried, &assigned)?;
+    let assigned = assigned(carried, |_| None)?;
+    let xid = tag::read(carried, &assigned)?;
     let entering: Vec<usize> =
-        (0..parts.len()).filter(|at| enters(link, &statements[*at], isolated)).collect();
+        (0..statements.len()).filter(|at| enters(link, &statements[*at], isolated)).collect();
     if carried.tags.is_empty() && (xid.is_some() || txn.binding.is_local()) {
         // The session cannot change its mode in the middle of a Query.
-        let first = carried.settings.first().filter(|_| txn.binding.joined().is_none());
-        let first = first.map_or(0, |setting| parts.iter().take_while(|part| part.end <= setting.at).count());
+        let first_setting = statements.iter().position(|statement| !statement.carried().settings.is_empty());
+        let first = first_setting.filter(|_| txn.binding.joined().is_none()).unwrap_or(0);
         let is_outside = |at: &usize| *at < first || end.is_some_and(|end| *at > end);
         if end.is_some_and(|end| end < first) || entering.iter().any(is_outside) {
             let message = "this query has statements both inside and outside the local transaction that joins a \
                  global one; send them separately";
             return Err(ClientError::misuse(message).into());
         }
-        if !assigned.is_empty() && parts.len() == 1 && !link.block.is_explicit() {
+        if !assigned.is_empty() && statements.len() == 1 && !link.block.is_explicit() {
             return Err(ClientError::misuse(NOT_OPEN).into());
         }
     }
@@ -177,9 +181,7 @@ async fn join_query(
 /// to know which uncommitted rows are its own transaction's.
 fn enters(link: &Link, statement: &Statement, isolated: bool) -> bool {
     match statement.class() {
-        Class::Read => {
-            isolated || side_effects_of(&link.resource, statement.text.as_bytes()) != Hidden::default()
-        }
+        Class::Read => isolated || link.effects_of(statement).reached.local != Hidden::default(),
         class => {
             matches!(class, Class::Write(_) | Class::Locking(_) | Class::Counted(_) | Class::Unsupported(_))
         }

@@ -14,6 +14,7 @@ use atone_undo_log::{
     carrier::Carried,
     postgres::{Class, Counted},
 };
+use std::borrow::Cow;
 
 /// No more of a batch is looked at. pgJDBC sends a Sync after a few hundred statements.
 const MAX_LOOKAHEAD: usize = 1 << 20;
@@ -37,11 +38,9 @@ pub fn may_follow(txn: &Transaction, statement: &Statement, carried: &Carried) -
         )
 }
 
-/// Whether a Bind must be intercepted for such a tag. `rest` is what has arrived after it.
-pub fn is_possible(link: &Link, txn: &Transaction, bind: &[u8], rest: &[u8]) -> bool {
-    let statement = link.statements.get(subject(b'B', bind));
-    statement.is_some_and(|statement| may_follow(txn, &statement, statement.carried()))
-        && !matches!(next(link, rest, 0), Next::Other)
+/// Whether the Bind of this statement must be intercepted for such a tag. `rest` is what has arrived after it.
+pub fn is_possible(link: &Link, txn: &Transaction, statement: &Statement, rest: &[u8]) -> bool {
+    may_follow(txn, statement, statement.carried()) && !matches!(next(link, rest, 0), Next::Other)
 }
 
 /// What the first tagged text carries that follows the Bind which has just been read.
@@ -70,18 +69,23 @@ fn next(link: &Link, arrived: &[u8], mut at: usize) -> Next {
         let Some(body) = arrived.get(at + HEADER..end) else { return Next::Incomplete(at) };
         at = end;
         let subject = subject(tag, body);
-        let carried = match tag {
-            b'P' => may_carry_xid(subject).then(|| link.settings.carried_by(subject)),
+        let (text, carried) = match tag {
+            b'P' => (
+                subject,
+                may_carry_xid(subject).then(|| Cow::Owned(link.settings.reported_syntax().tags_in(subject))),
+            ),
             // The unnamed statement may just have been replaced.
-            b'B' if !subject.is_empty() => link.statements.carried(subject),
+            b'B' if !subject.is_empty() => {
+                let text = link.statements.find(subject).map(|statement| statement.text.as_bytes());
+                (text.unwrap_or_default(), link.statements.carried(subject))
+            }
             _ => continue,
         };
-        let text = link.statements.text_of(tag, body);
         // COPY waits for the server before its Sync.
         if moves_block(text) || starts_with(text, "COPY") {
             return Next::Other;
         } else if let Some(carried) = carried.filter(|carried| !carried.tags.is_empty()) {
-            return Next::Tag(carried);
+            return Next::Tag(carried.into_owned());
         }
     }
 }

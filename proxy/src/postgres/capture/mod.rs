@@ -5,10 +5,10 @@
 //! the commit, since it still sees the old row versions. The server's row counters prove that no change was missed.
 
 mod lookup;
-mod plan;
 mod planning;
+mod repeatable_read;
 mod resume;
-mod skip_locked;
+mod rewritten;
 
 use super::{
     link::{Link, Stop},
@@ -18,13 +18,13 @@ use super::{
     transaction::{AFTER_ERROR, Transaction},
 };
 use crate::config::Mode;
-use atone_undo_log::postgres::{Class, Write};
+use atone_undo_log::postgres::Class;
 pub use lookup::{end_prediction, locks_plain_tables, release_prediction};
 use lookup::{is_plain, predict_plain};
-use plan::Plan;
 pub use planning::withhold_bind;
+pub use repeatable_read::RepeatableRead;
 pub use resume::resume;
-use skip_locked::{run_polling, run_skip_locked};
+use rewritten::Rewritten;
 use std::collections::VecDeque;
 
 /// How a write's changes can be learned.
@@ -40,10 +40,10 @@ pub enum Method {
 pub async fn choose_method(
     link: &mut Link,
     txn: &mut Transaction,
-    write: &Write,
     execution: &Execution,
 ) -> Result<Method, Stop> {
-    let (name, is_global) = (&execution.statement.text[write.table.clone()], txn.binding.is_bound());
+    let name = &execution.statement.tables()[0];
+    let is_global = txn.binding.is_bound();
     let known = match link.resource.backend.mode() {
         _ if !is_global => predict_plain(link, txn, name, execution),
         Mode::At => Some(true),
@@ -59,26 +59,32 @@ pub async fn choose_method(
 }
 
 /// Rewrites and queues a write or locking read. Its rows are recorded when the queue runs.
-pub async fn capture(
+///
+/// A read that must not wait for the holders of its rows is returned, because it may have to run again.
+pub async fn capture<'a>(
     link: &mut Link,
     txn: &mut Transaction,
-    execution: &Execution,
+    execution: &'a Execution,
     reserved: Reserved,
-) -> Result<(), Stop> {
+) -> Result<Option<Box<RepeatableRead<'a>>>, Stop> {
     let statement = &execution.statement;
     link.proceed()?;
     link.portals.captured(&execution.bind.portal, Some(VecDeque::new()));
-    txn.show_statement(link, &statement.text);
-    let plan = Plan::new(link, txn, execution).await?;
+    txn.show_statement(statement);
+    let rewritten = Rewritten::new(link, txn, execution).await?;
     match statement.class() {
-        Class::Locking(Some(locking)) if locking.skips => Box::pin(run_skip_locked(link, txn, &plan)).await?,
+        Class::Locking(Some(locking)) if locking.skips => {
+            Ok(Some(Box::new(RepeatableRead::skipping(link, txn, rewritten))))
+        }
         Class::Locking(Some(locking))
             if reserved.polls && locking.waits && execution.limit == 0 && !statement.calls() =>
         {
-            Box::pin(run_polling(link, txn, &plan)).await?;
+            Ok(Box::pin(RepeatableRead::polling(link, txn, rewritten)).await?.map(Box::new))
         }
-        _ => plan.queue(link, txn, None, Err(AFTER_ERROR)),
+        _ => {
+            rewritten.queue(link, txn, None, Err(AFTER_ERROR));
+            missed_rows::note(link, txn, execution, reserved.unreserved).await;
+            Ok(None)
+        }
     }
-    missed_rows::note(link, txn, execution, reserved.unreserved).await;
-    Ok(())
 }

@@ -26,7 +26,8 @@ pub async fn resume(link: &mut Link, txn: &mut Transaction, execution: &Executio
         txn.writes.running.push(Running {
             execution: execution.clone(),
             entries,
-            uncounted: None,
+            confirmation: None,
+            is_reused: false,
             rerun: Err(AFTER_ERROR),
         });
     } else if let Some(unfetched) = link.portals.unfetched(name) {

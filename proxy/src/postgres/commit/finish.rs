@@ -1,6 +1,6 @@
 //! The last round trip of a transaction: its COMMIT, the Sync that commits it, or PREPARE TRANSACTION.
 
-use crate::postgres::link::{Expected, IDLE, Link, Pipeline, ReplyAction, RunResult, own_name};
+use crate::postgres::link::{Ending, Expected, IDLE, Link, Pipeline, ReplyAction, RunResult, own_name};
 use crate::{
     backend::XaName,
     txn::{ClientError, CommitAttempt, CommitError, ServerError},
@@ -70,7 +70,7 @@ pub async fn finish(
     let ran = link.run_into(&mut pipeline, &mut reply).await?;
     link.batch.sync_answered(ran.ready.filter(|_| syncs_early));
     // In a failed transaction COMMIT returns the tag ROLLBACK, without an error.
-    let committed = ran.tags.last().is_some_and(|tag| tag == "COMMIT" || tag == "PREPARE TRANSACTION");
+    let committed = ran.ending.is_some();
     let done = if commit.is_some() { committed } else { ran.ready == Some(IDLE) && (committed || !in_block) };
     Ok(attempt(link, ran, done, reply))
 }
@@ -93,7 +93,7 @@ pub async fn prepare_transaction(
     if by_client && !link.block.is_internal() {
         build::complete(&mut reply, "COMMIT");
     }
-    let done = ran.tags.last().is_some_and(|tag| tag == "PREPARE TRANSACTION");
+    let done = ran.ending == Some(Ending::Prepared);
     Ok(attempt(link, ran, done, reply))
 }
 

@@ -49,12 +49,11 @@ pub async fn commit_writes(
 
 /// Queues the query that fails if the transaction has written, if that is all which its commit needs. It then commits in the same
 /// round trip.
-pub fn queue_proof(link: &mut Link, txn: &mut Transaction) -> bool {
+pub fn queue_proof(link: &mut Link, txn: &Transaction) -> bool {
     let suffices =
         expects_counts(link, txn) && !txn.writes.may_have_written() && !txn.checks_local_writes(link);
     if suffices {
         link.queue_prepared(PROOF, Vec::new(), ReplyAction::Drop);
-        txn.writes.counters.requested(0);
     }
     suffices
 }

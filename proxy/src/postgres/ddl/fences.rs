@@ -2,7 +2,6 @@
 //! until their transaction ends: procedures that commit, FunctionCall messages, cursors WITH HOLD, and DDL.
 
 use super::{
-    needs::{Need, fences_needed, naming},
     queue::{may_have_ddl, queue_ddl},
     turns::{Kind, Turns, Wanted},
 };
@@ -10,18 +9,16 @@ use crate::postgres::{
     catalog::{FIRST_USER_OID, backend_of},
     link::{End, FAILED, IDLE, Link, ReplyAction, Stop},
     round_trip::{check_counters, query_after_queue},
-    statement::starts_with,
+    statement::{Need, Statement, Subject},
     transaction::Transaction,
 };
 use crate::{
     backend::{Follow, Reach},
     isolation::{ddl_queue::raise_fence, fence::Fence},
     txn::ClientError,
-    wire::{
-        postgres::{Message, Rows, subject, text_at},
-        text::mentions,
-    },
+    wire::postgres::{Message, Rows, text_at},
 };
+use std::sync::Arc;
 
 const PATH: &str = "SHOW search_path";
 
@@ -52,14 +49,16 @@ impl Fences {
         link: &mut Link,
         txn: &mut Transaction,
         message: &Message,
+        about: &Subject,
         begins_batch: bool,
     ) -> Result<(), Stop> {
         let (tag, body) = (message.tag, message.body());
         if matches!(tag, b'E' | b'S' | b'Q') {
             self.path = None;
         }
-        if self.turns.any() && matches!(tag, b'Q' | b'B') && rolls_back_to(link.statements.text_of(tag, body))
-        {
+        let statements = about.statements();
+        let rolls_back_to = || statements.first().is_some_and(|first| first.plan.traits.rolls_back_to);
+        if self.turns.any() && tag != b'P' && rolls_back_to() {
             self.turns.rolled_back_to_savepoint().await;
         }
         if !matches!(tag, b'Q' | b'P' | b'B' | b'F')
@@ -77,15 +76,19 @@ impl Fences {
             let text = backend_of(&link.resource).call_of(oid).await?;
             return Box::pin(self.raise_one(link, txn, (Need::Call, &text), (true, begins_batch))).await;
         }
-        let bound = if tag == b'B' { link.statements.get(subject(tag, body)) } else { None };
-        let text = bound.as_ref().map_or(subject(tag, body), |statement| statement.text.as_bytes());
-        for need in fences_needed(text) {
-            Box::pin(self.raise_one(link, txn, (need, &naming(text)), (tag != b'P', begins_batch))).await?;
+        let needs = fences_needed(link, statements);
+        if !needs.is_empty() {
+            let names =
+                Vec::from_iter(statements.iter().map(|one| one.plan.definition.fenced_names.as_str()))
+                    .join("; ");
+            for need in needs {
+                Box::pin(self.raise_one(link, txn, (need, &names), (tag != b'P', begins_batch))).await?;
+            }
         }
         // The fence of a procedure that commits covers its DDL.
         let is_covered = self.guard_a_call() && !link.block.is_explicit();
-        if tag != b'P' && !is_covered && may_have_ddl(&link.resource, text) {
-            Box::pin(queue_ddl(link, txn, &mut self.turns, text)).await?;
+        if tag != b'P' && !is_covered && statements.iter().any(|statement| may_have_ddl(link, statement)) {
+            Box::pin(queue_ddl(link, txn, &mut self.turns, statements)).await?;
         }
         Ok(())
     }
@@ -102,7 +105,6 @@ impl Fences {
         let backend = backend_of(&resource);
         let how = match need {
             Need::Fence(how) => how,
-            Need::Cursor if !backend.side_effects().lead_to_a_write(text.as_bytes()) => return Ok(()),
             Need::Call | Need::Cursor => Follow::Writes,
             Need::Turn => Follow::Parts,
         };
@@ -181,8 +183,20 @@ impl Fences {
     }
 }
 
-fn rolls_back_to(text: &[u8]) -> bool {
-    starts_with(text, "ROLLBACK") && mentions(text, b" TO ")
+/// The fences that the statements of one message need.
+fn fences_needed(link: &Link, statements: &[Arc<Statement>]) -> Vec<Need> {
+    let mut needs = Vec::new();
+    for statement in statements {
+        let applies = |need: &&Need| match need {
+            Need::Cursor => link.effects_of(statement).reached.leads_to_write,
+            // A multi-statement query is an implicit block, in which nothing can commit.
+            Need::Fence(Follow::Writes) => statements.len() == 1,
+            Need::Fence(_) | Need::Call | Need::Turn => true,
+        };
+        needs.extend(statement.plan.definition.fences.iter().filter(applies));
+    }
+    needs.dedup();
+    needs
 }
 
 fn first_value(results: &[Rows]) -> Option<String> {

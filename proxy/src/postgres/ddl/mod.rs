@@ -4,7 +4,6 @@
 //! undo that it waits for. These wait before they run, and a *fence* then keeps global transactions off their tables.
 
 mod fences;
-mod needs;
 mod queue;
 mod turns;
 mod waiting;

@@ -8,12 +8,13 @@ use crate::postgres::{
     link::{Link, Stop},
     reserve::{resolve_name, timeouts},
     round_trip::Place,
-    statement::{may_define, starts_with},
+    statement::Statement,
     transaction::Transaction,
 };
-use crate::{resource::Resource, txn::ClientError, wire::text::mentions};
+use crate::txn::ClientError;
 use atone_protocol::{CallError, EXISTENCE, Refusal};
-use atone_undo_log::postgres::{Ddl, NestedDdl, split};
+use atone_undo_log::postgres::NestedDdl;
+use std::sync::Arc;
 
 /// What the statements of one text do to tables.
 #[derive(Default)]
@@ -25,27 +26,26 @@ struct Found {
     reaches_further: bool,
     /// They may lock any table.
     is_computed: bool,
-    statements: usize,
 }
 
 impl Found {
-    async fn within(resource: &Resource, text: &str, standard_strings: bool) -> Self {
+    async fn within(link: &Link, statements: &[Arc<Statement>]) -> Self {
         let mut found = Self { is_additive: true, ..Self::default() };
-        let parts = split(text.as_bytes(), standard_strings).unwrap_or_default();
-        found.statements = parts.len();
-        let side_effects = backend_of(resource).side_effects();
-        for part in parts.into_iter().map(|part| &text[part]) {
-            if let Some(ddl) = Ddl::read(part).filter(|_| !mentions(part.as_bytes(), b"CONCURRENTLY")) {
-                found.relations.extend(ddl.relations.into_iter().map(str::to_owned));
+        for statement in statements {
+            let definition = &statement.plan.definition;
+            if let Some(ddl) = definition.on_tables.as_ref().filter(|ddl| !ddl.is_concurrent) {
+                found.relations.extend_from_slice(&ddl.relations);
                 found.reaches_further |= ddl.reaches_further;
-                found.is_additive = found.is_additive && is_additive(resource, part).await;
-            } else if starts_with(part.as_bytes(), "DO") {
-                NestedDdl::of(part).iter().for_each(|nested| found.add(nested));
-            } else if !may_define(part.as_bytes()) {
-                let called = side_effects.nested_ddl(part.as_bytes()).into_iter();
-                called
-                    .filter(|(oid, _)| resource.ddl.routine_queues(*oid))
-                    .for_each(|(_, nested)| found.add(nested));
+                found.is_additive = found.is_additive
+                    && is_additive(&link.resource, ddl.altered.as_deref(), ddl.extension.as_ref()).await;
+            } else if statement.starts_with(&["DO"]) {
+                definition.nested.iter().for_each(|nested| found.add(nested));
+            } else if !definition.may_define {
+                for (routine, nested) in &link.effects_of(statement).reached.nested_ddl {
+                    if link.resource.ddl.routine_queues(*routine) {
+                        found.add(nested);
+                    }
+                }
             }
         }
         found
@@ -59,26 +59,27 @@ impl Found {
 }
 
 /// A quick test for [`queue_ddl`], with false positives.
-pub fn may_have_ddl(resource: &Resource, text: &[u8]) -> bool {
-    may_define(text)
-        || starts_with(text, "DO")
-        || mentions(text, b"TRUNCATE")
-        || text.contains(&b';') && [&b"ALTER"[..], b"CREATE", b"DROP"].iter().any(|word| mentions(text, word))
-        || !backend_of(resource).side_effects().nested_ddl(text).is_empty()
+pub fn may_have_ddl(link: &Link, statement: &Statement) -> bool {
+    let definition = &statement.plan.definition;
+    definition.on_tables.is_some()
+        || definition.nested.is_some()
+        || !link.effects_of(statement).reached.nested_ddl.is_empty()
 }
 
-/// Waits for the turn of the DDL in a text.
+/// Waits for the turn of the DDL in the statements of one message.
 pub async fn queue_ddl(
     link: &mut Link,
     txn: &mut Transaction,
     turns: &mut Turns,
-    text: &[u8],
+    statements: &[Arc<Statement>],
 ) -> Result<(), Stop> {
-    let (resource, Ok(text)) = (link.resource.clone(), std::str::from_utf8(text)) else { return Ok(()) };
-    if !resource.coordinator.connected() || resource.backend.is_read_only() {
+    let resource = link.resource.clone();
+    let Some(first) = statements.first() else { return Ok(()) };
+    let is_legible = statements.iter().all(|statement| statement.is_utf8());
+    if !is_legible || !resource.coordinator.connected() || resource.backend.is_read_only() {
         return Ok(());
     }
-    let found = Found::within(&resource, text, link.settings.standard_strings()).await;
+    let found = Found::within(link, statements).await;
     let (mut oids, place) = (Vec::new(), Place::before_message(link));
     for name in &found.relations {
         oids.extend(resolve_name(link, txn, place, name).await?);
@@ -89,7 +90,7 @@ pub async fn queue_ddl(
     let wait = timeouts(link, txn, place).await.map(|(lock, statement)| lock.min(statement))?;
     // After a failure here or below, the check at commit decides.
     let family = backend_of(&resource).family_of(&oids).await.unwrap_or_default();
-    let is_alone = found.statements == 1 && !link.block.is_explicit();
+    let is_alone = statements.len() == 1 && !link.block.is_explicit();
     let wanted = Wanted {
         family,
         kind: if found.is_additive { Kind::Additive } else { Kind::LocksTables },
@@ -105,9 +106,11 @@ pub async fn queue_ddl(
         Ok(false) => return Err(ClientError::cancelled().into()),
         // An index or a trigger does not concern the rows that reference its table.
         Err(CallError::Refused(Refusal::Conflict { key, .. }))
-            if key.index().starts_with(EXISTENCE) && starts_with(text.as_bytes(), "CREATE") => {}
+            if key.index().starts_with(EXISTENCE) && first.starts_with(&["CREATE"]) => {}
         // The DDL of a routine may not run at all.
-        Err(error) if is_alone && Ddl::read(text).is_some() => return Err(ClientError::ddl(&error).into()),
+        Err(error) if is_alone && first.plan.definition.on_tables.is_some() => {
+            return Err(ClientError::ddl(&error).into());
+        }
         Err(error) => tracing::debug!(%error, "DDL runs while rows have global locks"),
     }
     Ok(())

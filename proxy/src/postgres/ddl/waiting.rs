@@ -5,13 +5,13 @@ use crate::postgres::{
     link::{Link, Stop},
     reserve::{await_keys, resolve_name},
     round_trip::{Place, side_query},
-    statement::Param,
+    statement::{Param, Subject},
     transaction::Transaction,
 };
 use crate::{
     isolation::ddl_queue::{Mentioned, keys_to_await},
     txn::tag,
-    wire::postgres::{Message, subject},
+    wire::postgres::Message,
 };
 use atone_protocol::{FENCE, Xid, reservations::MAX_WAIT};
 use atone_undo_log::postgres::quote;
@@ -24,23 +24,32 @@ const HAS_LOCK: &str = "SELECT 1 FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_c
 
 /// In a global transaction, waits for queued DDL on the tables of a Query, Parse or Bind. A read in a block waits too, because its
 /// table lock would hold the DDL up.
-pub async fn await_ddl(link: &mut Link, txn: &mut Transaction, message: &Message) -> Result<(), Stop> {
+pub async fn await_ddl(
+    link: &mut Link,
+    txn: &mut Transaction,
+    message: &Message,
+    about: &Subject,
+) -> Result<(), Stop> {
     link.resource.ddl.refresh();
     let (tag, body) = (message.tag, message.body());
     if link.resource.ddl.closed.is_empty()
         || !matches!(tag, b'Q' | b'P' | b'B')
         || !link.can_run()
-        || !(link.block.is_explicit() || link.statements.may_write(tag, body))
+        || !(link.block.is_explicit() || link.statements.may_write(about, body))
     {
         return Ok(());
     }
     // A Parse takes the table's lock, but does not join.
-    let tagged = || Some(tag::read(&link.settings.carried_by(subject(tag, body)), &[]).ok()??.xid);
+    let tagged = || Some(tag::read(about.carried()?, &[]).ok()??.xid);
     let Some(xid) = txn.binding.joined().or_else(tagged) else { return Ok(()) };
     // During a wait for the whole database, a migration closes further tables.
     let mut awaited = BTreeSet::new();
     loop {
-        let mut tables = link.resource.ddl.mentioned_in(link.statements.text_of(tag, body));
+        let text = match about {
+            Subject::Query(query) => query.raw(),
+            _ => link.statements.all_of(about, body).first().map_or(&[][..], |statement| statement.sent()),
+        };
+        let mut tables = link.resource.ddl.mentioned_in(text);
         tables.retain(|one| awaited.insert(one.table.clone()));
         if tables.is_empty() {
             return Ok(());

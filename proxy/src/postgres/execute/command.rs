@@ -49,9 +49,9 @@ async fn set(
 ) -> Result<(), Stop> {
     // SET CONSTRAINTS fires deferred triggers.
     count_what_is_deferred(link, txn).await;
-    txn.targets.forget(statement.text.as_bytes());
+    txn.targets.forget(statement);
     link.pipeline.pass(frame, Expected::Execute);
-    if statement.mentions("DEALLOCATE") {
+    if statement.starts_with(&["DEALLOCATE"]) {
         send(link, txn).await?;
         link.statements.own.forget_all();
     }
@@ -64,7 +64,7 @@ async fn reset_all(
     statement: &Statement,
     frame: &[u8],
 ) -> Result<(), Stop> {
-    txn.targets.forget(statement.text.as_bytes());
+    txn.targets.forget(statement);
     // It also clears the baseline that is stored in a setting.
     check_counters(link, txn).await?;
     link.proceed()?;
@@ -84,7 +84,7 @@ async fn discard_all(
     statement: &Statement,
     frame: &[u8],
 ) -> Result<(), Stop> {
-    txn.targets.forget(statement.text.as_bytes());
+    txn.targets.forget(statement);
     link.pipeline.pass(frame, Expected::Execute);
     send(link, txn).await?;
     link.proceed()?;

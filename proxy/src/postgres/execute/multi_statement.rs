@@ -159,5 +159,5 @@ fn needs_block(statement: &Statement) -> bool {
     matches!(
         statement.class(),
         Class::Unsupported(_) | Class::DiscardAll | Class::Counted(Counted::Procedure)
-    ) || statement.starts_with("DECLARE LOCK SET")
+    ) || statement.starts_with(&["DECLARE", "LOCK", "SET"])
 }

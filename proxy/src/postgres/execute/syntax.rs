@@ -6,29 +6,28 @@
 
 use crate::postgres::{
     link::{End, Link, ReplyAction, own_name},
-    statement::starts_with,
+    statement::Query,
 };
 use crate::wire::postgres::Fault;
-use std::ops::Range;
 
 /// First words that mean something else in a function body. Parsing such a statement by itself looks nothing up.
-const NOT_IN_A_BODY: &str = "BEGIN END RETURN";
+const NOT_IN_A_BODY: [&str; 3] = ["BEGIN", "END", "RETURN"];
 
 /// The server function that rejects a Parse of several statements, once their syntax is known to be right.
 const AFTER_PARSING: &str = "exec_parse_message";
 
-/// Whether the server can parse these `parts` of a query. If not, the client has been sent the server's error.
-pub async fn check_syntax(link: &mut Link, query: &[u8], parts: &[Range<usize>]) -> Result<bool, End> {
+/// Whether the server can parse the statements of a query. If not, the client has been sent the server's error.
+pub async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool, End> {
     let (name, mut first_error) = (own_name(), None);
     // In a failed block every Parse fails, so only the kind of error tells.
     if !link.block.has_failed() {
-        queue_syntax_check(link, &name, query, parts);
+        queue_syntax_check(link, &name, query);
         let Some((error, _)) = link.run_internal().await?.error else { return Ok(true) };
         first_error = Some(error.frame.to_vec());
         link.pipeline.sync();
     }
     // The original text gives the error with the right position. It never runs.
-    link.pipeline.parse(&name, query, &[], ReplyAction::DropExceptDiagnostics);
+    link.pipeline.parse(&name, query.raw(), &[], ReplyAction::DropExceptDiagnostics);
     link.pipeline.close(b'S', &name);
     link.pipeline.sync();
     let mut messages = Vec::new();
@@ -44,17 +43,17 @@ pub async fn check_syntax(link: &mut Link, query: &[u8], parts: &[Range<usize>])
     Ok(false)
 }
 
-fn queue_syntax_check(link: &mut Link, name: &str, query: &[u8], parts: &[Range<usize>]) {
+fn queue_syntax_check(link: &mut Link, name: &str, query: &Query) {
     let mut parse = |sql: &[u8]| {
         link.pipeline.parse(name, sql, &[], ReplyAction::Drop);
         link.pipeline.close(b'S', name);
     };
     let mut function = b"CREATE FUNCTION f() BEGIN ATOMIC ".to_vec();
-    for statement in parts.iter().map(|part| &query[part.clone()]) {
-        if starts_with(statement, NOT_IN_A_BODY) {
-            parse(statement);
+    for (statement, text) in query.parts() {
+        if statement.starts_with(&NOT_IN_A_BODY) {
+            parse(text);
         } else {
-            function.extend(statement);
+            function.extend(text);
             function.push(b';');
         }
     }

@@ -2,13 +2,11 @@
 
 use super::block::run_unnamed_savepoint;
 use crate::postgres::{
-    catalog::{backend_of, is_additive, side_effects_of},
+    catalog::is_additive,
     link::{Expected, Link, Stop},
     reserve::enlist_targets,
     round_trip::{begin_counting, proves_read, rely_on_counts, send},
-    statement::{
-        Execution, Statement, Watch, adds_reference, altered_table, changes_names, is_counted, takes_tables,
-    },
+    statement::{Execution, Statement, Watch},
     transaction::Transaction,
 };
 use crate::{config::Mode, txn::ClientError};
@@ -25,7 +23,7 @@ pub fn admit_statement(link: &mut Link, statement: &Statement) -> Result<(), Sto
     } else if let Some(why) = link.block.abort_reason() {
         return Err(why.clone().into());
     }
-    link.settings.statement_queued(statement.text.as_bytes());
+    link.settings.statement_queued(statement);
     Ok(())
 }
 
@@ -44,21 +42,21 @@ pub async fn run_watched(
     watch: Watch<'_>,
     execution: &Execution,
 ) -> Result<(), Stop> {
-    let (statement, text) = (&execution.statement, execution.statement.text.as_bytes());
+    let statement = &execution.statement;
     if !matches!(watch, Watch::Nothing) {
         admit_statement(link, statement)?;
         note_session_effects(link, txn, statement, matches!(watch, Watch::LockingRead));
     }
     match watch {
         Watch::Read if proves_read(link, txn, statement) => {
-            txn.binding.open_branch.has_written |= side_effects_of(&link.resource, text).writes;
+            txn.binding.open_branch.has_written |= link.effects_of(statement).reached.local.writes;
             begin_counting(link, txn);
         }
         Watch::LockingRead if statement.calls() => rely_on_counts(link, txn, false),
         Watch::Nothing | Watch::Read | Watch::LockingRead => {}
         Watch::Counted(how) => prepare_counted(link, txn, how, statement).await?,
         // A SAVEPOINT whose name the proxy cannot parse.
-        Watch::Unparsed if statement.starts_with("SAVEPOINT") => {
+        Watch::Unparsed if statement.starts_with(&["SAVEPOINT"]) => {
             return run_unnamed_savepoint(link, txn, execution.frame()).await;
         }
         Watch::Unparsed => prepare_unparsed(link, txn, statement).await,
@@ -70,16 +68,14 @@ pub async fn run_watched(
 
 /// Follows the cursor that a query declares, and its changes to name resolution.
 fn note_session_effects(link: &mut Link, txn: &mut Transaction, statement: &Statement, locks: bool) {
-    let text = statement.text.as_bytes();
-    if statement.starts_with("DECLARE") {
+    if statement.starts_with(&["DECLARE"]) {
         link.portals.declared(statement, locks);
     }
-    if matches!(statement.class(), Class::Read | Class::Counted(_)) && changes_names(text) {
-        match statement.starts_with("CALL")
-            && backend_of(&link.resource).side_effects().keep_names(&statement.text)
-        {
-            true => txn.targets.expire(),
-            false => txn.targets.forget(text),
+    if matches!(statement.class(), Class::Read | Class::Counted(_)) && statement.changes_names() {
+        if link.effects_of(statement).keeps_names {
+            txn.targets.expire();
+        } else {
+            txn.targets.forget(statement);
         }
     }
 }
@@ -95,7 +91,7 @@ async fn prepare_counted(
     if is_global && link.resource.backend.mode() != Mode::Xa {
         enlist_targets(&link.resource, &txn.targets, statement).await;
     }
-    txn.show_statement(link, &statement.text);
+    txn.show_statement(statement);
     // In a block the server refuses a procedure's own COMMIT.
     let may_commit = *how == Counted::Procedure && !link.block.is_open();
     match how {
@@ -135,19 +131,20 @@ fn check_executed(link: &Link, name: &str) -> Result<(), &'static str> {
 /// Prepares for local DDL, or a statement that the proxy cannot parse. It is never refused. If it may write, the counters show
 /// which tables to check. Additive DDL is not checked.
 async fn prepare_unparsed(link: &mut Link, txn: &mut Transaction, statement: &Statement) {
-    let text = &statement.text;
-    let (takes, links) =
-        (takes_tables(text) && !Box::pin(is_additive(&link.resource, text)).await, adds_reference(text));
+    let definition = &statement.plan.definition;
+    let extension = definition.on_tables.as_ref().and_then(|ddl| ddl.extension.as_ref());
+    let takes_tables = definition.takes_tables
+        && !Box::pin(is_additive(&link.resource, definition.altered_table(), extension)).await;
     // TRUNCATE triggers, column defaults and checks may write.
-    if takes || is_counted(text) {
-        rely_on_counts(link, txn, statement.starts_with("CALL DO"));
+    if takes_tables || statement.plan.traits.is_counted {
+        rely_on_counts(link, txn, statement.starts_with(&["CALL", "DO"]));
     }
-    if takes || links {
+    if takes_tables || definition.adds_reference {
         let branch = txn.writes.open_branch();
-        branch.postgres.takes_tables |= takes;
-        branch.postgres.named.extend(altered_table(text));
-        branch.postgres.links |= links;
+        branch.postgres.takes_tables |= takes_tables;
+        branch.postgres.named.extend(definition.altered_table().map(str::to_owned));
+        branch.postgres.links |= definition.adds_reference;
     }
-    txn.targets.note_ddl(text.as_bytes());
-    txn.targets.forget(text.as_bytes());
+    txn.targets.note_ddl(statement);
+    txn.targets.forget(statement);
 }

@@ -15,13 +15,9 @@ use crate::postgres::{
     link::{Expected, Held, Link, ReplyAction, Stop},
     round_trip::{Place, exchange},
     statement::{Execution, ISOLATION, ReadCheckKind},
-    transaction::Transaction,
+    transaction::{Budget, Transaction, Verdict},
 };
-use crate::{
-    isolation::read_committed::{self, MAX_READS},
-    txn::ClientError,
-    wire::postgres::text_at,
-};
+use crate::{isolation::read_committed, txn::ClientError, wire::postgres::text_at};
 use atone_protocol::UndoMark;
 use std::{sync::Arc, time::Duration};
 
@@ -79,38 +75,47 @@ impl CheckedRead {
         );
     }
 
-    /// Runs the queue, which ends with the read's Execute. The client gets its rows or an error.
-    pub async fn finish(mut self, link: &mut Link, txn: &mut Transaction, reads: &Reads) -> Result<(), Stop> {
-        if link.skips() || !link.pipeline.hold_last() {
-            return Ok(());
+    /// Has the reply to the Execute that was queued last buffered. `None`: the read has been answered in another way.
+    pub fn buffered(self, link: &mut Link) -> Option<Self> {
+        (!link.skips() && link.pipeline.hold_last()).then_some(self)
+    }
+
+    /// Runs the queue, which ends with the read's Execute. If its rows pass the check, the client gets them.
+    pub async fn check(
+        &mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        reads: &Reads,
+        budget: &mut Budget,
+    ) -> Result<Verdict, Stop> {
+        link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
+        let held = exchange(link, txn).await?.held;
+        if link.skips() || held.passed {
+            return Ok(Verdict::Passed);
         }
-        for round in 1.. {
-            link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
-            let held = exchange(link, txn).await?.held;
-            if link.skips() || held.passed {
-                break;
-            }
-            let Some(undone) = Box::pin(self.examine(link, txn, reads, &held)).await? else {
-                link.reply.complete =
-                    held.complete.map(|at| link.reply.bytes.len() + at).or(link.reply.complete);
-                link.reply.bytes.extend(held.frames);
-                break;
-            };
-            let Some(execution) =
-                self.execution.as_ref().filter(|_| self.may_repeat && round < MAX_READS && undone.repeats)
-            else {
-                return Err(ClientError::undone(ISOLATION, undone.repeats).into());
-            };
-            self.since = Some(undone.mark);
-            link.portals.reread(&execution.bind.portal, undone.mark);
-            link.pipeline.rebind(&execution.bind);
-            if execution.is_simple() && execution.statement.runs_before_describing() {
-                link.pipeline.describe("", ReplyAction::Withhold);
-            }
-            self.queue_gate(link);
-            link.pipeline.pass_with(execution.frame(), Expected::Execute, ReplyAction::Hold);
+        let Some(undone) = Box::pin(self.examine(link, txn, reads, &held)).await? else {
+            link.reply.complete = held.complete.map(|at| link.reply.bytes.len() + at).or(link.reply.complete);
+            link.reply.bytes.extend(held.frames);
+            return Ok(Verdict::Passed);
+        };
+        if !(self.may_repeat && undone.repeats && budget.spend_on_undone_read()) {
+            return Err(ClientError::undone(ISOLATION, undone.repeats).into());
         }
-        Ok(())
+        self.since = Some(undone.mark);
+        Ok(Verdict::RunAgain)
+    }
+
+    /// Queues the next run, after [`Verdict::RunAgain`].
+    pub fn queue_again(&self, link: &mut Link) {
+        // Only a read whose portal the proxy knows gets that verdict.
+        let (Some(execution), Some(since)) = (&self.execution, self.since) else { return };
+        link.portals.reread(&execution.bind.portal, since);
+        link.pipeline.rebind(&execution.bind);
+        if execution.is_simple() && execution.statement.runs_before_describing() {
+            link.pipeline.describe("", ReplyAction::Withhold);
+        }
+        self.queue_gate(link);
+        link.pipeline.pass_with(execution.frame(), Expected::Execute, ReplyAction::Hold);
     }
 
     /// Checks the buffered reply. `None`: it may be sent.
@@ -136,17 +141,18 @@ impl CheckedRead {
         if held.overflow {
             return Err(ClientError::result_too_large(is_isolated.then_some(ISOLATION)).into());
         }
-        let mentions =
-            |words| self.execution.as_ref().is_some_and(|execution| execution.statement.mentions(words));
+        let traits = self.execution.as_ref().map(|execution| &execution.statement.plan.traits);
         if !is_isolated {
-            let wait = if mentions("NOWAIT") { Duration::ZERO } else { link.lock_wait() };
+            let wait =
+                if traits.is_some_and(|traits| traits.is_nowait) { Duration::ZERO } else { link.lock_wait() };
             txn.await_holders(link, touched.locked, wait)
                 .await
                 .map_err(|error| txn.retryable_lock_error(&error))?;
             return Ok(None);
         }
         // A cursor's snapshot is older than the statement that fetches from it.
-        let execution = self.execution.as_ref().filter(|execution| !execution.statement.starts_with("FETCH"));
+        let execution =
+            self.execution.as_ref().filter(|execution| !execution.statement.starts_with(&["FETCH"]));
         let is_cursor = execution.is_none();
         if let Some(what) = &touched.unclear {
             return Err(ClientError::unchecked_read(what).into());
@@ -169,9 +175,10 @@ impl CheckedRead {
             since,
             holds_rows: touched.has_written,
         };
-        // These functions have effects although they write no rows.
-        let repeats =
-            is_fresh && !touched.has_written && !is_cursor && !mentions("advisory nextval setval set_config");
+        // Some functions have effects although they write no rows.
+        let has_effects =
+            traits.is_some_and(|traits| traits.takes_advisory_locks || traits.changes_session_state);
+        let repeats = is_fresh && !touched.has_written && !is_cursor && !has_effects;
         Ok(check.await_writers(link, txn).await?.map(|mark| Undone { mark, repeats }))
     }
 }

@@ -8,13 +8,12 @@
 //! If one is undecided, the claim is rolled back, which frees its row locks, and runs again.
 
 use crate::postgres::{
-    catalog::backend_of,
     commit::{commit_error_response, search_tables},
     link::{End, Link, Rewind, Stop},
     reserve::{renew_snapshot, table_named},
     round_trip::{check_counters, send},
     statement::{Execution, Statement},
-    transaction::Transaction,
+    transaction::{Budget, Transaction, Verdict},
 };
 use crate::{
     backend::{Entry, Hold, Tables},
@@ -32,11 +31,6 @@ use std::{sync::Arc, time::Duration};
 
 const SAVEPOINT: &str = "atone claim";
 
-/// The most runs of one claim, and the most that the same key may cause. Then the commit waits for that key.
-const MAX_RUNS: usize = 32;
-
-const MAX_RUNS_PER_KEY: usize = 4;
-
 /// The most rows of a table that are locked before a run.
 const MAX_HELD_ROWS: usize = 1_000;
 
@@ -51,28 +45,35 @@ pub struct Claim {
     tables: Vec<Arc<Entry>>,
     /// `None`: it runs once. A plain locking read repeats itself.
     rewind: Option<Rewind>,
-    /// The key that has failed each run.
-    conflicts: Vec<LockKey>,
+    /// The undecided rows that the service account has locked for the current run.
+    pub hold: Option<Hold>,
+    before: Checkpoint,
 }
 
-/// The session's state before a run.
-pub struct Checkpoint {
-    reply: (usize, Option<usize>, u64),
+/// The session's state before the current run.
+#[derive(Default)]
+struct Checkpoint {
+    /// The length of the reply.
+    reply_length: usize,
+    /// The offset of the last CommandComplete in it.
+    reply_complete: Option<usize>,
+    /// How often a reply has been sent before its end.
+    reply_overflows: u64,
     /// The number of changes in the branch, if there is one.
     changes: Option<usize>,
 }
 
 /// The tables that a statement reads with SKIP LOCKED, as written.
-pub fn claimed_tables(resource: &Resource, statement: &Statement) -> Vec<String> {
+pub fn claimed_tables(link: &Link, statement: &Statement) -> Vec<String> {
     let mut names = match statement.class() {
         // Shared locks would not make it skip anything.
         Class::Locking(Some(locking)) if !locking.exclusive => return Vec::new(),
         Class::Write(_) | Class::Locking(_) | Class::Counted(Counted::Plain) => {
-            statement.skipped_tables().to_vec()
+            statement.plan.skipped_tables().to_vec()
         }
         _ => return Vec::new(),
     };
-    names.extend_from_slice(backend_of(resource).side_effects().claimed_tables(statement.text.as_bytes()));
+    names.extend_from_slice(&link.effects_of(statement).reached.claimed_tables);
     names
 }
 
@@ -96,14 +97,14 @@ impl Claim {
         let repeats = is_current && !matches!(statement.class(), Class::Locking(_));
         let (rewind, mut tables) =
             (txn.rewind(link, statement, SAVEPOINT).ok().filter(|_| repeats), Vec::new());
-        for name in claimed_tables(&link.resource, statement) {
+        for name in claimed_tables(link, statement) {
             tables.extend(Box::pin(table_named(link, txn, &name)).await?);
         }
-        Ok((!tables.is_empty()).then(|| Self { tables, rewind, conflicts: Vec::new() }))
+        Ok((!tables.is_empty()).then(|| Self { tables, rewind, hold: None, before: Checkpoint::default() }))
     }
 
     /// Locks the undecided rows of its tables.
-    pub async fn hold(&self, resource: &Resource, xid: Option<Xid>) -> Option<Hold> {
+    async fn hold_undecided(&self, resource: &Resource, xid: Option<Xid>) -> Option<Hold> {
         let scope = || Scope::Tables(self.tables.iter().map(|entry| entry.name.clone()).collect());
         let mut branches =
             resource.undecided.list(xid, scope(), None, MAX_HELD_ROWS as u32).await.ok()?.branches;
@@ -140,43 +141,53 @@ impl Claim {
         hold
     }
 
-    /// Prepares a run. The client's earlier messages are answered first, so that their replies outlast it.
-    pub async fn checkpoint(&self, link: &mut Link, txn: &mut Transaction) -> Result<Checkpoint, Stop> {
-        // The snapshot must be younger than the hold, and a Parse may have taken it long before.
-        if txn.is_at_start(link) {
-            renew_snapshot(link, txn).await?;
-            link.proceed()?;
-        }
-        if let Some(rewind) = self.rewind {
-            check_counters(link, txn).await?;
-            link.proceed()?;
-            rewind.mark(&mut link.pipeline);
-        }
-        let reply = (link.reply.bytes.len(), link.reply.complete, link.reply.overflows);
-        Ok(Checkpoint { reply, changes: txn.writes.branch.as_ref().map(|branch| branch.changes.len()) })
-    }
-
-    /// After a run: whether it has taken an undecided row. It is then rolled back, and must run again.
-    pub async fn takes_back(
+    /// Prepares a run, for which the undecided rows stay locked.
+    pub async fn begin_run(
         &mut self,
         link: &mut Link,
         txn: &mut Transaction,
-        before: Checkpoint,
-    ) -> Result<bool, Stop> {
-        let Some(rewind) = self.rewind.filter(|_| !link.skips()) else { return Ok(false) };
-        let is_unsent = link.reply.overflows == before.reply.2;
+        execution: &Execution,
+    ) -> Result<(), Stop> {
+        if !execution.is_simple() {
+            link.open(execution);
+        }
+        self.hold = self.hold_undecided(&link.resource, txn.binding.xid()).await;
+        self.before = Hold::during(&mut self.hold, Box::pin(checkpoint(link, txn, self.rewind))).await?;
+        Ok(())
+    }
+
+    /// Releases the undecided rows.
+    pub async fn end_hold(&mut self) {
+        if let Some(hold) = self.hold.take() {
+            hold.end().await;
+        }
+    }
+
+    /// Checks a run that has completed. If it has taken an undecided row, it is rolled back.
+    pub async fn check(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        execution: &Execution,
+        budget: &mut Budget,
+    ) -> Result<Verdict, Stop> {
+        let Some(rewind) = self.rewind.filter(|_| !link.skips()) else { return Ok(Verdict::Passed) };
+        let before = &self.before;
+        let is_unsent = link.reply.overflows == before.reply_overflows;
         let conflict = self.conflict(link, txn, before.changes.unwrap_or(0)).await;
         if conflict.is_err() && is_unsent {
-            link.reply.bytes.truncate(before.reply.0);
+            link.reply.bytes.truncate(before.reply_length);
         }
-        let conflict = conflict?.filter(|key| is_unsent && self.may_repeat(key));
-        let Some(key) = conflict else {
+        // If it cannot run again, the commit waits for the row.
+        let repeats = conflict?.is_some_and(|key| is_unsent && budget.spend_on_held_rows([key]).is_ok());
+        if !repeats {
             rewind.release(&mut link.pipeline);
-            return Ok(false);
-        };
-        self.conflicts.push(key);
-        link.reply.bytes.truncate(before.reply.0);
-        link.reply.complete = before.reply.1;
+            return Ok(Verdict::Passed);
+        }
+
+        // Forget the run, and roll it back.
+        link.reply.bytes.truncate(before.reply_length);
+        link.reply.complete = before.reply_complete;
         txn.writes.row_locks_freed();
         txn.writes.branch = txn.writes.branch.take().zip(before.changes).map(|(mut branch, changes)| {
             branch.truncate(changes);
@@ -186,12 +197,13 @@ impl Claim {
         txn.take_back(link, rewind).await?;
         rewind.release(&mut link.pipeline);
         send(link, txn).await?;
-        Ok(!link.skips())
-    }
+        link.proceed()?;
 
-    fn may_repeat(&self, key: &LockKey) -> bool {
-        self.conflicts.len() < MAX_RUNS
-            && self.conflicts.iter().filter(|other| *other == key).count() < MAX_RUNS_PER_KEY
+        if !execution.is_simple() {
+            link.pipeline.rebind(&execution.bind);
+            link.portals.captured(&execution.bind.portal, None);
+        }
+        Ok(Verdict::RunAgain)
     }
 
     /// A key of its tables that it has written and another global transaction holds. Its changes start at `first`.
@@ -236,6 +248,30 @@ impl Claim {
         let wanted = LockRequest { locks: Locks { exclusive, ..Locks::default() }, ..LockRequest::default() };
         Ok(first_held(link, txn, wanted).await)
     }
+}
+
+/// Sets the point to which a run can be taken back. The client's earlier messages are answered first, so that their replies outlast it.
+async fn checkpoint(
+    link: &mut Link,
+    txn: &mut Transaction,
+    rewind: Option<Rewind>,
+) -> Result<Checkpoint, Stop> {
+    // The snapshot must be younger than the hold, and a Parse may have taken it long before.
+    if txn.is_at_start(link) {
+        renew_snapshot(link, txn).await?;
+        link.proceed()?;
+    }
+    if let Some(rewind) = rewind {
+        check_counters(link, txn).await?;
+        link.proceed()?;
+        rewind.mark(&mut link.pipeline);
+    }
+    Ok(Checkpoint {
+        reply_length: link.reply.bytes.len(),
+        reply_complete: link.reply.complete,
+        reply_overflows: link.reply.overflows,
+        changes: txn.writes.branch.as_ref().map(|branch| branch.changes.len()),
+    })
 }
 
 /// The key values of the rows that these branches have locked in a table. `None` if the lock keys do not preserve them.

@@ -17,4 +17,4 @@ pub use claim::{Claim, claimed_tables};
 pub use read_committed::Reads;
 pub use side_effects::{may_have_side_effects, resolve_bound_side_effects, resolve_query_side_effects};
 pub use unenlisted::{Passage, pass_unenlisted, passage_of};
-pub use write_sources::await_sources;
+pub use write_sources::{Sources, await_sources};

@@ -6,17 +6,14 @@
 use crate::postgres::{
     link::{End, Link, ReplyAction},
     round_trip::query_after_queue,
-    statement::{
-        ISOLATION, Statement, assigned_lock_wait, inserts_undo_row, mentions_isolation,
-        reads_unlocked_tables, skip_comments, starts_with,
-    },
+    statement::{ISOLATION, Statement, Subject},
     transaction::Transaction,
 };
 use crate::{
     txn::ClientError,
     wire::{
-        postgres::{Message, startup::Startup, subject},
-        text::mentions_atone,
+        postgres::{Message, startup::Startup},
+        text::{mentions, mentions_atone},
     },
 };
 use atone_protocol::UndoMark;
@@ -72,26 +69,32 @@ impl Reads {
         link: &mut Link,
         txn: &Transaction,
         message: &Message,
+        about: &Subject,
     ) -> Result<(), ClientError> {
-        let (tag, body) = (message.tag, message.body());
-        let text = if matches!(tag, b'Q' | b'P') { subject(tag, body) } else { &[] };
-        if mentions_atone(skip_comments(text)) && link.settings.carried_by(text).names_atone {
-            self.enabled |= mentions_isolation(body);
+        let tag = message.tag;
+        let statements = about.new_statements();
+        // The name of the setting may be a literal or a parameter.
+        let mentions_isolation = || mentions(message.body(), b"isolation");
+        if about.carried().is_some_and(|carried| carried.names_atone) {
+            self.enabled |= mentions_isolation();
+            let inserts_undo_row = statements.iter().any(|statement| statement.plan.traits.inserts_undo_row);
+            let lock_wait = statements.first().and_then(|first| first.plan.session.lock_wait.as_ref());
             // Where writes are captured, the counters reveal one to the undo table.
-            if !link.block.has_failed() && !txn.captures(link) && inserts_undo_row(text) {
+            if !link.block.has_failed() && !txn.captures(link) && inserts_undo_row {
                 return Err(ClientError::undo_table());
-            } else if let Some(wait) = assigned_lock_wait(text).filter(|_| !link.block.has_failed()) {
-                link.settings.lock_wait = wait.map_err(|why| ClientError::invalid_value(&why))?;
+            } else if let Some(wait) = lock_wait.filter(|_| !link.block.has_failed()) {
+                link.settings.lock_wait = *wait.as_ref().map_err(|why| ClientError::invalid_value(why))?;
             }
         }
-        self.enabled |= tag == b'B' && mentions_isolation(body);
+        self.enabled |= tag == b'B' && mentions_atone(message.body()) && mentions_isolation();
         let begins = std::mem::replace(&mut self.between_batches, matches!(tag, b'S' | b'Q' | b'F'));
         let is_idle = link.block.is_idle()
             && !link.block.is_explicit()
             && !link.batch.has_executed()
             && link.pipeline.is_empty();
         if self.enabled && begins && is_idle {
-            link.resource.refresh_mark(starts_with(text, "BEGIN START")).await;
+            let opens_block = statements.first().is_some_and(|first| first.starts_with(&["BEGIN", "START"]));
+            link.resource.refresh_mark(opens_block).await;
             self.since = link.resource.marks.known();
         }
         Ok(())
@@ -114,7 +117,7 @@ impl Reads {
         statement: &Statement,
     ) -> Result<bool, End> {
         let reads_more =
-            self.enabled && statement.gives_rows() && reads_unlocked_tables(statement.text.as_bytes());
+            self.enabled && statement.gives_rows() && statement.plan.traits.reads_unlocked_tables;
         Ok(!(reads_more && self.are_isolated(link, txn).await?))
     }
 }

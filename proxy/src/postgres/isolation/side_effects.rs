@@ -3,68 +3,72 @@
 //! the statement was prepared.
 
 use crate::postgres::{
-    catalog::backend_of,
     link::Link,
-    statement::{Statement, may_define, starts_with},
+    statement::{Statement, Subject},
     transaction::Transaction,
 };
-use crate::wire::text::places;
 use atone_undo_log::postgres::{Class, Counted, Hidden};
 use std::sync::Arc;
 
 /// Whether a message that looks like a plain read must be intercepted anyway.
-pub fn may_have_side_effects(link: &Link, txn: &Transaction, tag: u8, body: &[u8]) -> bool {
-    let text = link.statements.text_of(tag, body);
-    hidden_in(link, txn, text, txn.targets.has_ddl()) != Hidden::default()
-        || !text.is_ascii() && link.settings.wide().is_some()
+pub fn may_have_side_effects(link: &Link, txn: &Transaction, about: &Subject, body: &[u8]) -> bool {
+    let is_wide = link.settings.reported_syntax().wide.is_some();
+    link.statements.all_of(about, body).iter().any(|statement| {
+        hidden_in(link, txn, statement, txn.targets.has_ddl()) != Hidden::default()
+            || is_wide && !statement.text.is_ascii()
+    })
 }
 
 /// Resolves the side effects of a simple Query's statements.
 pub fn resolve_query_side_effects(link: &mut Link, txn: &Transaction, statements: &[Arc<Statement>]) {
     let mut defines = txn.targets.has_ddl();
     for statement in statements {
-        statement.hides(hidden_in(link, txn, statement.text.as_bytes(), defines));
+        statement.hides(hidden_in(link, txn, statement, defines));
         resolve_execute_side_effects(link, txn, statement, defines);
-        defines |= may_define(statement.text.as_bytes());
+        defines |= statement.plan.definition.may_define;
     }
 }
 
-/// Resolves the side effects of a statement that is being bound.
-pub fn resolve_bound_side_effects(link: &mut Link, txn: &Transaction, name: &[u8]) {
-    resolve_side_effects(link, txn, name, txn.targets.has_ddl());
-    if let Some(statement) = link.statements.get(name) {
-        resolve_execute_side_effects(link, txn, &statement, txn.targets.has_ddl());
-    }
+/// Resolves the side effects of a statement that is being bound. `statement` is the one with this name, if the protocol has prepared it.
+pub fn resolve_bound_side_effects(
+    link: &mut Link,
+    txn: &Transaction,
+    name: &[u8],
+    statement: Option<&Statement>,
+) {
+    let defines = txn.targets.has_ddl();
+    let Some(statement) = statement else { return resolve_side_effects(link, txn, name, defines, false) };
+    statement.hides(hidden_in(link, txn, statement, defines));
+    resolve_execute_side_effects(link, txn, statement, defines);
 }
 
+/// Resolves those of the statement that an EXECUTE runs.
 fn resolve_execute_side_effects(link: &mut Link, txn: &Transaction, statement: &Statement, defines: bool) {
     if let Class::Counted(Counted::Execute(name)) = statement.class() {
-        resolve_side_effects(link, txn, name.as_bytes(), defines);
-        let text = statement.text.as_bytes();
-        // The arguments use one pair of parentheses. Another pair may be a call.
-        let calls = txn.checks_local_writes(link) && places(text, b"(").nth(1).is_some();
-        if calls || hidden_in(link, txn, text, false).writes {
-            let of_name =
-                link.statements.text(name.as_bytes()).map(|text| hidden_in(link, txn, text, defines));
-            link.statements.hides(name.as_bytes(), Hidden { writes: true, ..of_name.unwrap_or_default() });
-        }
+        let may_call = txn.checks_local_writes(link) && statement.plan.traits.has_second_parenthesis;
+        let arguments_write = may_call || hidden_in(link, txn, statement, false).writes;
+        resolve_side_effects(link, txn, name.as_bytes(), defines, arguments_write);
     }
 }
 
-fn resolve_side_effects(link: &mut Link, txn: &Transaction, name: &[u8], defines: bool) {
-    if let Some(text) = link.statements.text(name) {
-        link.statements.hides(name, hidden_in(link, txn, text, defines));
-    }
+/// Resolves those of the prepared statement with this name.
+fn resolve_side_effects(
+    link: &mut Link,
+    txn: &Transaction,
+    name: &[u8],
+    defines: bool,
+    arguments_write: bool,
+) {
+    let prepared = link.statements.find(name);
+    let mut hidden = prepared.map(|statement| hidden_in(link, txn, statement, defines)).unwrap_or_default();
+    hidden.writes |= arguments_write;
+    link.statements.hides(name, hidden);
 }
 
-/// The side effects in `text`. Uncommitted DDL (`defines`) is invisible to the service account, so
+/// The side effects of a statement. Uncommitted DDL (`defines`) is invisible to the service account, so
 /// anything may write then. In a global transaction the counters cover all writes.
-fn hidden_in(link: &Link, txn: &Transaction, text: &[u8], defines: bool) -> Hidden {
-    let (backend, inside) = (backend_of(&link.resource), txn.binding.is_bound());
-    let Hidden { writes, locks } = match starts_with(text, "DO") {
-        true => backend.side_effects().within_block(&String::from_utf8_lossy(text), inside),
-        false => backend.side_effects().within(text, inside),
-    };
+fn hidden_in(link: &Link, txn: &Transaction, statement: &Statement, defines: bool) -> Hidden {
+    let Hidden { writes, locks } = link.effects_of(statement).hidden(txn.binding.is_bound());
     Hidden {
         writes: txn.checks_local_writes(link) && (writes || defines),
         locks: locks && txn.captures(link),

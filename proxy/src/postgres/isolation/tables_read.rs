@@ -46,7 +46,7 @@ fn conditions_of(statement: &Statement) -> Option<&Conditions> {
         Class::Write(_) | Class::Locking(Some(_)) => statement.calls(),
         _ => true,
     };
-    (statement.is_utf8() && !calls).then(|| statement.conditions())?
+    (statement.is_utf8() && !calls).then(|| statement.plan.conditions())?
 }
 
 impl Touched {

@@ -40,7 +40,7 @@ pub async fn await_sources(
     if !reads.is_enabled() || !is_write || !link.can_run() || execution.statement.gives_rows() {
         return Ok(None);
     }
-    let conditions = execution.statement.conditions();
+    let conditions = execution.statement.plan.conditions();
     let places: Vec<_> =
         conditions.iter().flat_map(|all| all.uses()).filter(|place| place.is_only_read()).collect();
     if conditions.is_some() && places.is_empty() {

@@ -4,8 +4,7 @@
 //! as a block, or where a statement must not commit before its check. Without a block, the statements up to a Sync form an
 //! *implicit* transaction, which `batch` follows.
 
-use crate::postgres::statement::starts_with;
-use crate::{txn::ClientError, wire::text::mentions};
+use crate::{postgres::statement::BlockRole, txn::ClientError};
 
 /// ReadyForQuery status: no transaction is open.
 pub const IDLE: u8 = b'I';
@@ -80,17 +79,14 @@ impl Block {
         self.aborted.as_ref()
     }
 
-    /// The client runs a statement or Query with this text.
-    pub fn statement_received(&mut self, text: &[u8]) {
-        let is_single = || !text.trim_ascii_end().split_last().is_some_and(|(_, rest)| rest.contains(&b';'));
-        let sets_level =
-            || starts_with(text, "SET") && text.len() < 256 && mentions(text, b"SET TRANSACTION ISOLATION");
-        self.position = match self.position {
-            Position::Opening if !is_single() => Position::Other,
-            Position::Opening if sets_level() => Position::Opening,
-            Position::Opening => Position::First,
-            _ if self.is_idle() && starts_with(text, "BEGIN START") && is_single() => Position::Opening,
-            Position::First | Position::Other => Position::Other,
+    /// The client runs a statement or Query.
+    pub fn statement_received(&mut self, role: BlockRole) {
+        self.position = match (self.position, role) {
+            (Position::Opening, BlockRole::Several) => Position::Other,
+            (Position::Opening, BlockRole::SetsLevel) => Position::Opening,
+            (Position::Opening, BlockRole::Begins | BlockRole::Other) => Position::First,
+            (Position::First | Position::Other, BlockRole::Begins) if self.is_idle() => Position::Opening,
+            (Position::First | Position::Other, _) => Position::Other,
         };
     }
 
@@ -159,6 +155,7 @@ impl Block {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::postgres::statement::Statement;
 
     #[test]
     fn each_event_leads_to_its_state() {
@@ -201,7 +198,7 @@ mod tests {
         ] {
             let mut block = Block::new(IDLE);
             for text in texts {
-                block.statement_received(text.as_bytes());
+                block.statement_received(Statement::of(text).plan.traits.block_role);
                 block.reported(Some(OPEN));
             }
             assert_eq!(block.position, expected, "{texts:?}");

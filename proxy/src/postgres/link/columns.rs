@@ -1,28 +1,27 @@
 //! Separates the columns that the proxy added to a write or locking read from the client's own.
 
-use super::{end::invalid, run_result::CapturedRow};
-use crate::wire::postgres::{
-    Message,
-    build::{self, framed},
-    row,
+use super::{
+    end::invalid,
+    run_result::{CapturedRow, Stamp},
 };
+use crate::wire::postgres::{Message, build, row};
 use std::io;
 
 /// The number of columns added per table, after the client's.
 pub const ADDED_COLUMNS: usize = 4;
 
-/// Extracts the captured rows from a DataRow, and appends the client's part to `reply`. `reads`: the number
+/// Gives the captured rows of a DataRow to `capture`, and appends the client's part to `reply`. `reads`: the number
 /// of tables of a locking read, or 0 for a write.
 pub fn split_row(
     message: &Message,
     write: usize,
     reads: usize,
     reply: &mut Vec<u8>,
-) -> io::Result<Vec<CapturedRow>> {
+    mut capture: impl FnMut(CapturedRow),
+) -> io::Result<()> {
     let malformed = || invalid("a malformed row of a write");
     let values = row(message.body()).ok_or_else(malformed)?;
     let at = values.len().checked_sub(ADDED_COLUMNS * reads.max(1)).ok_or_else(malformed)?;
-    let mut seen = Vec::new();
     for ours in values[at..].chunks(ADDED_COLUMNS) {
         let text = |n: usize| ours[n].and_then(|v| std::str::from_utf8(v).ok());
         let oid = |n: usize| text(n).and_then(|t| t.parse::<u32>().ok());
@@ -30,7 +29,12 @@ pub fn split_row(
             // An outer join found no row in this table.
             continue;
         }
-        let (Some(target), Some(found), Some(row)) = (oid(0), oid(1), text(2).and_then(unhex)) else {
+        // The first column may have a stamp after the OID.
+        let mut named = text(0).unwrap_or_default().splitn(3, ' ');
+        let target = named.next().and_then(|oid| oid.parse().ok());
+        let stamp =
+            named.next().zip(named.next()).map(|(analysed, lock_wait)| Stamp::read(analysed, lock_wait));
+        let (Some(target), Some(found), Some(row)) = (target, oid(1), text(2).and_then(unhex)) else {
             return Err(malformed());
         };
         let old = match (ours[3], text(3)) {
@@ -38,12 +42,12 @@ pub fn split_row(
             (Some(_), Some("")) => None,
             (Some(_), hex) => Some(Some(hex.and_then(unhex).ok_or_else(malformed)?)),
         };
-        seen.push(CapturedRow { write, target, found, row, old });
+        capture(CapturedRow { write, target, found, row, old, stamp });
     }
     if at > 0 || reads > 0 {
         build::data_row(reply, &values[..at]);
     }
-    Ok(seen)
+    Ok(())
 }
 
 /// Appends the RowDescription of the client's own columns, if it has any.
@@ -63,7 +67,7 @@ pub fn split_description(message: &Message, reads: usize, reply: &mut Vec<u8>) -
             return Err(malformed());
         }
     }
-    reply.extend(framed(b'T', &[&(own as u16).to_be_bytes(), &body[2..end]].concat()));
+    build::row_description(reply, own as u16, &body[2..end]);
     Ok(())
 }
 

@@ -28,12 +28,15 @@ mod settings;
 mod shared;
 mod statements;
 
-use super::statement::{Execution, STRINGS, Statement, Strings};
+use super::{
+    catalog::backend_of,
+    statement::{Effects, Execution, Plans, STRINGS, Statement, Strings, Subject, Syntax},
+};
 use crate::{
     net::Packets,
     resource::Resource,
     txn::{ClientError, WriteLog},
-    wire::postgres::{Bind, HEADER, LIMIT, header, parameter},
+    wire::postgres::{Bind, HEADER, LIMIT, header, parameter, subject},
 };
 use batch::Batch;
 pub use block::{Block, FAILED, IDLE, OPEN};
@@ -42,7 +45,8 @@ pub use cancel::Cancels;
 pub use columns::{ADDED_COLUMNS, unhex};
 pub use connector::connect;
 pub use end::{End, MALFORMED, Stop, invalid};
-pub use own_statements::OwnKey;
+use own_statements::OwnQuery;
+pub use own_statements::Prepared;
 pub use pipeline::{Pipeline, is_own_name, own_name};
 use portals::Portals;
 pub use portals::{Delivery, OwnPortal};
@@ -53,10 +57,9 @@ use replay::Replay;
 use reply::Reply;
 pub use reply_action::{Expected, ReplyAction};
 pub use rewind::Rewind;
-pub use run_result::{CapturedRow, Completion, Held, RunResult};
+pub use run_result::{CapturedRow, Completion, Ending, Held, RunResult, Stamp};
 pub use server::ServerConnection;
 pub use settings::{SessionSettings, fit};
-pub use shared::Prepared;
 pub use statements::Statements;
 use std::{io, sync::Arc, time::Duration};
 
@@ -79,6 +82,10 @@ pub struct Link {
     pub pipeline: Pipeline,
     pub reply: Reply,
     pub replay: Replay,
+    /// Shared with the other sessions of the database.
+    pub plans: Arc<Plans>,
+    /// The subject of the message at which the relay has stopped. It is kept so that its text is lexed only once.
+    pub left_by_relay: Option<Subject>,
     write_log: Arc<WriteLog>,
 }
 
@@ -91,6 +98,7 @@ impl Link {
         settings: SessionSettings,
         status: u8,
         write_log: Arc<WriteLog>,
+        plans: Arc<Plans>,
     ) -> Self {
         client.set_hook(write_log.clone());
         let mut statements = Statements::default();
@@ -103,6 +111,8 @@ impl Link {
             pipeline: Pipeline::of_client(),
             reply: Reply::default(),
             replay: Replay::default(),
+            plans,
+            left_by_relay: None,
             resource,
             client,
             server,
@@ -137,15 +147,33 @@ impl Link {
         self.settings.reports_utf8() && !self.settings.may_be_recoded()
     }
 
-    /// How the server will lex the next text's strings. It reports the setting only with a ReadyForQuery.
-    pub fn string_syntax(&self) -> Strings {
+    /// How the server will lex the next text. It reports the settings only with a ReadyForQuery.
+    pub fn syntax(&self) -> Syntax {
         let is_current = !self.batch.awaits_sync() && self.pipeline.is_empty();
-        match self.settings.get(STRINGS).filter(|_| is_current) {
-            _ if self.statements.has_standard_strings() => Strings::Standard,
-            Some("on") => Strings::Standard,
-            Some("off") => Strings::Escaped,
-            _ => Strings::Unknown,
+        if is_current { self.settings.reported_syntax() } else { self.syntax_in_pipeline() }
+    }
+
+    /// The same while earlier messages may still change the settings.
+    pub fn syntax_in_pipeline(&self) -> Syntax {
+        let strings =
+            if self.statements.has_standard_strings() { Strings::Standard } else { Strings::Unknown };
+        Syntax { strings, ..self.settings.reported_syntax() }
+    }
+
+    /// The statements that a client's message is about. `known` is an earlier result, which may be for this message.
+    pub fn subject_of(&self, tag: u8, body: &[u8], syntax: Syntax, known: Option<Subject>) -> Subject {
+        match tag {
+            b'Q' | b'P' => known
+                .filter(|known| known.was_read_from(tag, body, syntax))
+                .unwrap_or_else(|| Subject::read(tag, body, syntax, &self.plans)),
+            b'B' => Subject::Bind(self.statements.get(subject(tag, body))),
+            _ => Subject::Nothing,
         }
+    }
+
+    /// What the database's views and functions make a statement do.
+    pub fn effects_of(&self, statement: &Statement) -> Arc<Effects> {
+        statement.plan.effects(&backend_of(&self.resource).side_effects())
     }
 
     /// How long the session waits for global locks.
@@ -173,6 +201,7 @@ impl Link {
     pub fn observe(&mut self, ran: &mut RunResult) {
         self.record_parameters(std::mem::take(&mut ran.parameters));
         self.statements.names_answered(std::mem::take(&mut ran.named), ran.error.is_some());
+        self.statements.described(std::mem::take(&mut ran.descriptions), ran.error.is_some());
     }
 
     /// An Execute is about to run. `reaches_server` is false for a control statement.
@@ -186,11 +215,11 @@ impl Link {
         self.batch.synchronized();
         self.recovery.resumed();
         self.pipeline.synchronized();
-        self.statements.synchronized();
         self.settings.synchronized();
         if !self.block.is_open() {
             self.portals.transaction_ended();
         }
+        self.statements.synchronized(|name| self.portals.all().any(|(_, bind)| bind.statement == name));
     }
 
     /// The ErrorResponse of an error that the client gets next. The running write counts as failed.
@@ -224,6 +253,7 @@ impl Link {
             self.replay.forbid();
             self.client.write(&bytes).await?;
         }
+        self.reply.sent(bytes);
         Ok(())
     }
 
@@ -273,15 +303,29 @@ impl Link {
 
     /// Queues one of the proxy's frequent queries, which stay prepared. `values` are in binary format.
     pub fn queue_prepared(&mut self, sql: &'static str, values: Vec<Option<Vec<u8>>>, action: ReplyAction) {
-        let (name, is_new) = self.statements.own.prepare(OwnKey::Query(sql), sql);
+        let prepared = self.statements.own.query(OwnQuery::Constant(sql));
+        self.queue_own(&prepared, || sql.into(), values, action);
+    }
+
+    /// Like [`Self::queue_prepared`], for the query that confirms the table with this OID. `sql` gives its text.
+    pub fn queue_probe(&mut self, table: u32, sql: impl FnOnce() -> String, values: Vec<Option<Vec<u8>>>) {
+        let prepared = self.statements.own.query(OwnQuery::Probe(table));
+        self.queue_own(&prepared, sql, values, ReplyAction::Keep);
+    }
+
+    fn queue_own(
+        &mut self,
+        prepared: &Prepared,
+        sql: impl FnOnce() -> String,
+        values: Vec<Option<Vec<u8>>>,
+        action: ReplyAction,
+    ) {
         self.close_stale_statements();
-        if is_new {
-            self.pipeline.parse(&name, sql.as_bytes(), &[], ReplyAction::Drop);
+        if prepared.is_new {
+            self.pipeline.parse(&prepared.name, sql().as_bytes(), &[], ReplyAction::Drop);
         }
-        let formats = vec![1; values.len().min(1)];
-        let bind =
-            Bind { portal: PORTAL.into(), statement: name.into(), formats, values, results: Vec::new() };
-        self.pipeline.bind(&bind, ReplyAction::Drop);
+        let bind = Bind { formats: vec![1; values.len().min(1)], values, ..Bind::default() };
+        self.pipeline.bind_as(PORTAL, &prepared.name, &bind, 0, ReplyAction::Drop);
         self.pipeline.execute(PORTAL, 0, action);
         self.pipeline.close(b'P', PORTAL);
     }

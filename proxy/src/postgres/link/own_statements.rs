@@ -1,69 +1,134 @@
 //! The statements that the proxy keeps prepared in the client's session, so that the server need not plan them each time.
 
 use super::pipeline::own_name;
-use std::collections::BTreeMap;
+use crate::{backend::Version, postgres::statement::Statement};
+use atone_undo_log::postgres::Rewrite;
+use std::{collections::BTreeMap, sync::Arc};
 
-/// The most rewritten statements that stay prepared by their text.
-const BY_TEXT: usize = 100;
+/// The most rewritten statements that stay prepared by their text, and the most queries.
+const CAPACITY: usize = 100;
 
-/// What one of them stands for.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum OwnKey {
-    /// One of the proxy's queries.
-    Query(&'static str),
-    /// The rewritten form of the client's statement of this name.
-    Named(Vec<u8>),
-    /// The rewritten form of any unnamed or tagged statement with this fingerprint.
-    Text(String),
+/// One of the proxy's queries.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OwnQuery {
+    /// The query with this text.
+    Constant(&'static str),
+    /// The query that confirms the table with this OID.
+    Probe(u32),
+}
+
+/// The server's name for one of these statements.
+pub struct Prepared {
+    pub name: Arc<str>,
+    /// The caller must queue its Parse.
+    pub is_new: bool,
+}
+
+/// The rewritten form of any unnamed or tagged statement with the same text and parameter types.
+struct Reused {
+    name: Arc<str>,
+    /// The version of its table when it was prepared.
+    version: Version,
+    /// The client's text without the comments around it.
+    body: String,
+    types: Vec<u32>,
 }
 
 #[derive(Default)]
 pub struct OwnStatements {
-    /// The name and text of each.
-    prepared: BTreeMap<OwnKey, (String, String)>,
-    /// Those prepared since the last reply. After an error they may not exist.
-    fresh: Vec<OwnKey>,
+    queries: BTreeMap<OwnQuery, Arc<str>>,
+    /// The rewritten forms of the client's named statements, by those names.
+    named: BTreeMap<Vec<u8>, (Arc<str>, Arc<Rewrite>)>,
+    /// The oldest comes first.
+    reused: Vec<Reused>,
+    /// The names of those prepared since the last reply. After an error they may not exist.
+    fresh: Vec<Arc<str>>,
     /// The names of those to close.
-    stale: Vec<String>,
+    stale: Vec<Arc<str>>,
 }
 
 impl OwnStatements {
-    pub fn is_empty(&self) -> bool {
-        self.prepared.is_empty()
+    pub fn query(&mut self, query: OwnQuery) -> Prepared {
+        if let Some(name) = self.queries.get(&query) {
+            return Prepared { name: name.clone(), is_new: false };
+        }
+        if self.queries.len() >= CAPACITY {
+            // The probes sort last, and only their number has no bound.
+            self.stale.extend(self.queries.pop_last().map(|(_, name)| name));
+        }
+        let prepared = self.begin(own_name().replace(' ', " counts "));
+        self.queries.insert(query, prepared.name.clone());
+        prepared
     }
 
-    /// The statement's name, and whether the caller must queue its Parse.
-    pub fn prepare(&mut self, key: OwnKey, sql: &str) -> (String, bool) {
-        match self.prepared.get(&key) {
-            Some((name, known)) if known == sql => return (name.clone(), false),
-            Some(_) | None => self.forget(&key),
+    /// This rewritten form of the client's statement with the name `original`.
+    pub fn rewritten(&mut self, original: &[u8], rewrite: &Arc<Rewrite>) -> Prepared {
+        match self.named.get(original) {
+            Some((name, known)) if known == rewrite => return Prepared { name: name.clone(), is_new: false },
+            Some(_) | None => self.forget_rewritten(original),
         }
-        let first_text = OwnKey::Text(String::new());
-        if key >= first_text && self.prepared.range(&first_text..).count() >= BY_TEXT {
-            self.stale.extend(self.prepared.split_off(&first_text).into_values().map(|(name, _)| name));
+        let prepared = self.begin(own_name());
+        self.named.insert(original.to_vec(), (prepared.name.clone(), rewrite.clone()));
+        prepared
+    }
+
+    /// The rewritten form of a statement that comes again with other tags, for this version of its table.
+    pub fn reused(&mut self, statement: &Statement, version: Version) -> Prepared {
+        let body = statement.body();
+        let is_same =
+            |one: &&Reused| one.version == version && one.body == body && one.types == statement.types;
+        if let Some(known) = self.reused.iter().find(is_same) {
+            return Prepared { name: known.name.clone(), is_new: false };
         }
-        let name =
-            if matches!(key, OwnKey::Query(_)) { own_name().replace(' ', " counts ") } else { own_name() };
-        self.prepared.insert(key.clone(), (name.clone(), sql.to_owned()));
-        self.fresh.push(key);
-        (name, true)
+        if self.reused.len() >= CAPACITY {
+            self.stale.push(self.reused.remove(0).name);
+        }
+        let prepared = self.begin(own_name());
+        let name = prepared.name.clone();
+        self.reused.push(Reused { name, version, body: body.to_owned(), types: statement.types.clone() });
+        prepared
+    }
+
+    fn begin(&mut self, name: String) -> Prepared {
+        let name = Arc::<str>::from(name);
+        self.fresh.push(name.clone());
+        Prepared { name, is_new: true }
     }
 
     /// The replies have arrived. After an error, newly prepared statements must be prepared again.
     pub fn answered(&mut self, error: bool) {
-        std::mem::take(&mut self.fresh).iter().filter(|_| error).for_each(|key| self.forget(key));
+        if error && !self.fresh.is_empty() {
+            self.queries.retain(|_, name| !self.fresh.contains(name));
+            self.named.retain(|_, (name, _)| !self.fresh.contains(name));
+            self.reused.retain(|one| !self.fresh.contains(&one.name));
+            self.stale.append(&mut self.fresh);
+        }
+        self.fresh.clear();
     }
 
-    pub fn forget(&mut self, key: &OwnKey) {
-        self.stale.extend(self.prepared.remove(key).map(|(name, _)| name));
+    /// The client's statement with this name is gone.
+    pub fn forget_rewritten(&mut self, original: &[u8]) {
+        self.stale.extend(self.named.remove(original).map(|(name, _)| name));
+    }
+
+    /// A statement that is kept by its text has turned out to be outdated.
+    pub fn forget_reused(&mut self) {
+        self.stale.extend(self.reused.drain(..).map(|one| one.name));
     }
 
     /// The server may have dropped any of them.
     pub fn forget_all(&mut self) {
-        self.stale.extend(std::mem::take(&mut self.prepared).into_values().map(|(name, _)| name));
+        self.stale.extend(std::mem::take(&mut self.queries).into_values());
+        self.stale.extend(std::mem::take(&mut self.named).into_values().map(|(name, _)| name));
+        self.forget_reused();
     }
 
-    pub fn take_stale(&mut self) -> Vec<String> {
+    /// Has another statement with one of the proxy's names closed together with these.
+    pub fn close_later(&mut self, name: Arc<str>) {
+        self.stale.push(name);
+    }
+
+    pub fn take_stale(&mut self) -> Vec<Arc<str>> {
         std::mem::take(&mut self.stale)
     }
 }

@@ -4,6 +4,7 @@
 use super::{
     copy::forward_copy_data,
     replies::Replies,
+    reply::KEPT_CAPACITY,
     reply_action::{Expected, ReplyAction},
     run_result::RunResult,
 };
@@ -173,6 +174,19 @@ impl Pipeline {
         self.awaited.push_back((Expected::Bind, action));
     }
 
+    /// Binds the values of `bind` to another portal and statement, which returns `added_columns` more text columns.
+    pub fn bind_as(
+        &mut self,
+        portal: &str,
+        statement: &str,
+        bind: &Bind,
+        added_columns: usize,
+        action: ReplyAction,
+    ) {
+        build::bind_as(&mut self.out, portal.as_bytes(), statement.as_bytes(), bind, added_columns);
+        self.awaited.push_back((Expected::Bind, action));
+    }
+
     /// Binds one of the client's portals anew, for another run.
     pub fn rebind(&mut self, bind: &Bind) {
         if !bind.portal.is_empty() {
@@ -181,16 +195,10 @@ impl Pipeline {
         self.bind(bind, ReplyAction::DropUnlessError);
     }
 
-    /// Fails like a Bind if the statement is gone or its result has changed, but does not plan it.
-    pub fn confirm_statement(&mut self, name: &str) {
+    /// Describes a statement. That fails like a Bind if the statement is gone or its result has changed, but does not plan it.
+    pub fn describe_statement(&mut self, name: &str, action: ReplyAction) {
         frontend::describe(b'S', name, &mut self.out).expect(VALID_NAME);
-        self.awaited.push_back((Expected::DescribeStatement, ReplyAction::DropUnlessError));
-    }
-
-    /// Describes a statement for the client.
-    pub fn describe_statement(&mut self, name: &str) {
-        frontend::describe(b'S', name, &mut self.out).expect(VALID_NAME);
-        self.awaited.push_back((Expected::DescribeStatement, ReplyAction::Pass));
+        self.awaited.push_back((Expected::DescribeStatement, action));
     }
 
     /// Describes a portal.
@@ -277,7 +285,14 @@ impl Pipeline {
         if self.unsynced {
             frontend::flush(&mut self.out);
         }
-        database.write_while_reading(&std::mem::take(&mut self.out)).await?;
+        let mut out = std::mem::take(&mut self.out);
+        database.write_while_reading(&out).await?;
+        if out.capacity() <= KEPT_CAPACITY {
+            out.clear();
+            self.out = out;
+        } else {
+            drop(out);
+        }
         let captures = |tables| {
             self.awaited
                 .iter()

@@ -3,7 +3,7 @@
 //! The portal of a captured statement is bound but never executed. The proxy runs its own, with extra columns, and keeps here what
 //! the client has not fetched yet.
 
-use crate::postgres::statement::{Execution, Statement, cursor_of};
+use crate::postgres::statement::{Execution, Statement};
 use crate::{backend::Entry, wire::postgres::Bind};
 use atone_protocol::UndoMark;
 use atone_undo_log::postgres::Class;
@@ -176,8 +176,8 @@ impl Portals {
     /// A DECLARE has been queued.
     pub fn declared(&mut self, statement: &Statement, locks: bool) {
         self.locking_cursor |= locks;
-        self.binary_cursors
-            .extend(cursor_of(statement.text.as_bytes()).filter(|(_, binary)| *binary).map(|(name, _)| name));
+        let binary = statement.plan.cursor.as_ref().filter(|cursor| cursor.is_binary);
+        self.binary_cursors.extend(binary.map(|cursor| cursor.name.clone()));
     }
 
     pub fn has_locking_cursor(&self) -> bool {
@@ -186,8 +186,8 @@ impl Portals {
 
     /// Whether this is a FETCH from a cursor that was declared BINARY.
     pub fn fetches_binary(&self, statement: &Statement) -> bool {
-        statement.starts_with("FETCH")
-            && cursor_of(statement.text.as_bytes())
-                .is_some_and(|(name, _)| self.binary_cursors.contains(&name))
+        let cursor = statement.plan.cursor.as_ref();
+        statement.starts_with(&["FETCH"])
+            && cursor.is_some_and(|cursor| self.binary_cursors.contains(&cursor.name))
     }
 }

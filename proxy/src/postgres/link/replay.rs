@@ -51,7 +51,7 @@ impl Replay {
     /// A statement is about to run. Functions may have effects that a rollback leaves, so they are repeated only if they lock rows,
     /// as those do that claim a job.
     pub fn statement_received(&mut self, statement: &Statement, resource: &Resource) {
-        let claims = || backend_of(resource).side_effects().lead_to_a_claim(statement.text.as_bytes());
+        let claims = || statement.plan.effects(&backend_of(resource).side_effects()).reached.leads_to_claim;
         let repeatable = match statement.class() {
             Class::Write(_) => !statement.calls(),
             Class::Locking(Some(locking)) => locking.waits && !statement.calls(),
@@ -60,7 +60,8 @@ impl Replay {
             }
             _ => false,
         };
-        if repeatable && !statement.mentions("advisory dblink NOWAIT") {
+        let traits = &statement.plan.traits;
+        if repeatable && !traits.takes_advisory_locks && !traits.reaches_other_server && !traits.is_nowait {
             self.repeatable = true
         } else {
             self.forbid()

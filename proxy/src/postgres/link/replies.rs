@@ -4,13 +4,14 @@ use super::{
     columns::{split_description, split_row},
     end::invalid,
     reply_action::{Expected, ReplyAction},
-    run_result::{Completion, RunResult},
+    run_result::{Completion, Ending, RunResult},
 };
 use crate::{
     isolation::read_committed,
     wire::postgres::{Fault, Message, Rows, build, command_tag, parameter, row, rows_of, text_at},
 };
-use std::{collections::BTreeMap, io};
+use bytes::Bytes;
+use std::io;
 
 const NO_DATA: &[u8] = b"n\0\0\0\x04";
 
@@ -26,8 +27,10 @@ pub struct Replies<'a> {
     rows: Rows,
     /// A RowDescription that waits for the first row or the end.
     withheld: Vec<u8>,
-    /// The offset at which each captured result starts.
-    starts: BTreeMap<usize, usize>,
+    /// The last ParameterDescription that the client has not asked for.
+    parameter_types: Bytes,
+    /// The offset at which the result of the running captured statement starts, once it has.
+    start: Option<usize>,
 }
 
 impl<'a> Replies<'a> {
@@ -38,7 +41,8 @@ impl<'a> Replies<'a> {
             max_captured,
             rows: Vec::new(),
             withheld: Vec::new(),
-            starts: BTreeMap::new(),
+            parameter_types: Bytes::new(),
+            start: None,
         }
     }
 
@@ -103,7 +107,9 @@ impl<'a> Replies<'a> {
         match (message.tag, expected) {
             (b'D', Expected::Execute) => return self.row(message, action),
             (b'I', Expected::Nothing) => {}
-            (b't', Expected::DescribeStatement) if action != ReplyAction::Pass => {}
+            (b't', Expected::DescribeStatement) if action != ReplyAction::Pass => {
+                self.parameter_types = message.frame.clone()
+            }
             // COPY TO: the response, the data, and its end.
             (b'H' | b'd' | b'c', Expected::Execute) if action == ReplyAction::Hold => {
                 self.ran.held.extend(&message.frame)
@@ -134,21 +140,24 @@ impl<'a> Replies<'a> {
             }
             ReplyAction::Hold => self.hold(message),
             ReplyAction::Capture { write, limit, reads } => {
-                self.start(write);
-                let (ran, mut own) = (&mut self.ran, Vec::new());
-                for row in split_row(message, write, reads, &mut own)? {
+                self.start();
+                let ran = &mut self.ran;
+                let row_start = self.reply.len();
+                split_row(message, write, reads, self.reply, |row| {
                     if self.max_captured.is_some_and(|max| ran.captured.len() >= max) {
                         *ran.overflow.entry(write).or_default().entry(row.found).or_default() += 1;
                     } else {
                         ran.captured.push(row);
                     }
-                }
-                let rest = ran.unfetched.entry(write).or_default();
-                if limit > 0 && rest.given >= limit {
-                    rest.frames.push_back(own);
-                } else {
-                    rest.given += usize::from(!own.is_empty());
-                    self.reply.extend(own);
+                })?;
+                // Rows beyond the client's limit wait for its next Execute.
+                if limit > 0 {
+                    let rest = ran.unfetched.entry(write).or_default();
+                    if rest.given >= limit {
+                        rest.frames.push_back(self.reply.split_off(row_start));
+                    } else {
+                        rest.given += usize::from(self.reply.len() > row_start);
+                    }
                 }
             }
             ReplyAction::Drop
@@ -156,7 +165,8 @@ impl<'a> Replies<'a> {
             | ReplyAction::DropExceptDiagnostics
             | ReplyAction::Commits
             | ReplyAction::DropNoData
-            | ReplyAction::DescribeWrite
+            | ReplyAction::DescribeRewritten { .. }
+            | ReplyAction::KeepDescription
             | ReplyAction::Withhold => {}
         }
         Ok(())
@@ -171,14 +181,19 @@ impl<'a> Replies<'a> {
             (b'T', ReplyAction::Capture { reads: 0, .. }) => {
                 split_description(message, 0, &mut self.withheld)?
             }
-            (b'T', ReplyAction::Capture { write, reads, .. }) => {
-                self.starts.entry(write).or_insert(self.reply.len());
+            (b'T', ReplyAction::Capture { reads, .. }) => {
+                self.start.get_or_insert(self.reply.len());
                 split_description(message, reads, self.reply)?;
             }
-            (b'T', ReplyAction::DescribeWrite) => {
-                let mut own = Vec::new();
-                split_description(message, 0, &mut own)?;
-                self.reply.extend(if own.is_empty() { NO_DATA } else { &own });
+            (b'T', ReplyAction::DescribeRewritten { reads }) => {
+                let before = self.reply.len();
+                split_description(message, reads, self.reply)?;
+                if self.reply.len() == before {
+                    self.reply.extend(NO_DATA);
+                }
+            }
+            (_, ReplyAction::KeepDescription) => {
+                self.ran.descriptions.push([&self.parameter_types[..], &message.frame].concat());
             }
             (b'T', ReplyAction::Withhold) => self.withheld.extend(&message.frame),
             (b'T', ReplyAction::DropNoData) | (_, ReplyAction::Pass) => self.reply.extend(&message.frame),
@@ -191,18 +206,28 @@ impl<'a> Replies<'a> {
     fn completion(&mut self, message: &Message, action: ReplyAction) {
         let (is_complete, tag) = (message.tag == b'C', command_tag(message.body()));
         let passes = matches!(action, ReplyAction::Pass | ReplyAction::PassWithoutNotices);
-        if let ReplyAction::Capture { write, .. } = action {
-            self.start(write);
+        if let ReplyAction::Capture { .. } = action {
+            self.start();
         } else if passes && message.tag != b'I' {
             self.reply.append(&mut self.withheld);
         }
         if !action.is_ours() {
             self.ran.completions.push(Completion { offset: self.reply.len(), rows: rows_of(tag) });
-            self.ran.tags.extend((is_complete && action != ReplyAction::Commits).then(|| tag.to_owned()));
+            if is_complete && action != ReplyAction::Commits {
+                self.ran.ending = match tag {
+                    "COMMIT" => Some(Ending::Committed),
+                    "PREPARE TRANSACTION" => Some(Ending::Prepared),
+                    _ => None,
+                };
+            }
         }
         match action {
             ReplyAction::Capture { write, limit, .. } => {
-                self.ran.writes.push((write, self.starts[&write], rows_of(tag).unwrap_or(0)));
+                self.ran.writes.push((
+                    write,
+                    self.start.take().unwrap_or_default(),
+                    rows_of(tag).unwrap_or(0),
+                ));
                 self.ran.last_complete = Some(self.reply.len());
                 self.ran.suspended.extend((!is_complete).then_some(write));
                 match self.ran.unfetched.get_mut(&write) {
@@ -235,8 +260,8 @@ impl<'a> Replies<'a> {
     }
 
     /// The result of a captured statement starts here, unless it has started before.
-    fn start(&mut self, write: usize) {
-        self.starts.entry(write).or_insert(self.reply.len());
+    fn start(&mut self) {
+        self.start.get_or_insert(self.reply.len());
         self.reply.append(&mut self.withheld);
     }
 

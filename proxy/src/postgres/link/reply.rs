@@ -4,6 +4,9 @@ use super::run_result::RunResult;
 use crate::wire::postgres::messages;
 use bytes::Bytes;
 
+/// A buffer of at most this size is used again. A larger one is freed, so that an idle session stays small.
+pub(super) const KEPT_CAPACITY: usize = 4 << 10;
+
 /// Messages not yet sent to the client.
 #[derive(Default)]
 pub struct Reply {
@@ -45,5 +48,13 @@ impl Reply {
     pub fn take(&mut self) -> Vec<u8> {
         self.complete = None;
         std::mem::take(&mut self.bytes)
+    }
+
+    /// The bytes from [`Self::take`] have been sent, so that their memory can hold the next reply.
+    pub(super) fn sent(&mut self, mut bytes: Vec<u8>) {
+        if bytes.capacity() <= KEPT_CAPACITY {
+            bytes.clear();
+            self.bytes = bytes;
+        }
     }
 }

@@ -60,8 +60,13 @@ pub enum ReplyAction {
     DropNoData,
     /// Like `DropNoData`, but only once the statement has produced a result.
     Withhold,
-    /// Forward the RowDescription of a write without the extra columns, or NoData if it has no others.
-    DescribeWrite,
+    /// Forward the RowDescription of a rewritten statement without the extra columns, or NoData for a write that has no others.
+    DescribeRewritten {
+        /// The number of tables of a locking read, or 0 for a write.
+        reads: usize,
+    },
+    /// Keep the description of a statement for the proxy, but forward an error.
+    KeepDescription,
     /// Keep its rows for the proxy.
     Keep,
     /// Keep its rows. The first value decides whether the next reply is buffered or forwarded.

@@ -45,6 +45,24 @@ pub struct CapturedRow {
     pub row: Vec<u8>,
     /// The row before the statement; `Some(None)` if it is new. `None` if the server does not provide it.
     pub old: Option<Option<Vec<u8>>>,
+    /// Set if the statement was rewritten to return its stamp.
+    pub stamp: Option<Stamp>,
+}
+
+/// What a prepared statement says of itself and of its session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stamp {
+    /// When the server last analysed it. See [`atone_undo_log::postgres::STAMP`].
+    pub analysed: Option<u64>,
+    /// The value of `atone.lock_wait`, or an empty text.
+    pub lock_wait: String,
+}
+
+impl Stamp {
+    /// Reads the texts that the server returns for the two.
+    pub fn read(analysed: &str, lock_wait: &str) -> Self {
+        Self { analysed: u64::from_str_radix(analysed, 16).ok(), lock_wait: lock_wait.to_owned() }
+    }
 }
 
 impl CapturedRow {
@@ -84,12 +102,14 @@ pub struct RunResult {
     pub ready: Option<u8>,
     /// The offset of the client's last CommandComplete in the reply.
     pub last_complete: Option<usize>,
-    /// The command tags of the client's statements.
-    pub tags: Vec<String>,
+    /// How the client's last complete statement has ended its transaction, if it has and not by a rollback.
+    pub ending: Option<Ending>,
     /// The end of each of the client's statements.
     pub completions: Vec<Completion>,
     /// How many of the client's Parse and Close messages succeeded.
     pub named: usize,
+    /// For each statement that the proxy has described for itself: its ParameterDescription, and its RowDescription or NoData.
+    pub descriptions: Vec<Vec<u8>>,
     /// ParameterStatus values.
     pub parameters: Vec<(String, String)>,
     /// The server warned that the commit may not be replicated.
@@ -102,6 +122,13 @@ pub struct RunResult {
     pub flushed: bool,
     /// The buffered reply of a checked read.
     pub held: Held,
+}
+
+/// What a command tag says of the transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    Committed,
+    Prepared,
 }
 
 /// The end of one Execute.

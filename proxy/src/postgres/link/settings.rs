@@ -1,12 +1,12 @@
 //! What the proxy knows of a session's settings. The server reports some with each ReadyForQuery; the proxy's own are queried.
 
-use crate::postgres::statement::{ENCODING, LOCK_WAIT, STRINGS, carried_by, changes_encoding};
+use crate::postgres::statement::{ENCODING, LOCK_WAIT, STRINGS, Statement, Strings, Syntax};
 use crate::{
     isolation::lock_wait,
     txn::ClientError,
     wire::postgres::{Rows, startup::Startup, text_at},
 };
-use atone_undo_log::{carrier::Carried, postgres::Multibyte};
+use atone_undo_log::postgres::Multibyte;
 use std::{collections::BTreeMap, time::Duration};
 
 /// One session's settings.
@@ -15,6 +15,8 @@ pub struct SessionSettings {
     pub account: String,
     /// The values of the server's ParameterStatus messages.
     parameters: BTreeMap<String, String>,
+    /// What follows from those, for the questions that each statement raises.
+    derived: Derived,
     /// A statement may have changed the client encoding, which the server reports only at the next Sync.
     recoded: bool,
     /// Whether the session may enter global transactions, or why not.
@@ -29,12 +31,35 @@ pub struct SessionSettings {
     pub lock_wait: Option<Duration>,
 }
 
+/// The methods of [`SessionSettings`] explain these.
+struct Derived {
+    major: u32,
+    syntax: Syntax,
+    encoding: Option<String>,
+}
+
+impl Derived {
+    fn of(parameters: &BTreeMap<String, String>) -> Self {
+        let get = |name: &str| parameters.get(name).map(String::as_str);
+        let major =
+            get("server_version").and_then(|version| version.split(|c: char| !c.is_ascii_digit()).next());
+        let reported_standard = get(STRINGS) != Some("off");
+        let strings = if reported_standard { Strings::Standard } else { Strings::Escaped };
+        Self {
+            major: major.and_then(|major| major.parse().ok()).unwrap_or(0),
+            syntax: Syntax { strings, reported_standard, wide: get(ENCODING).and_then(Multibyte::named) },
+            encoding: get(ENCODING).map(str::to_owned),
+        }
+    }
+}
+
 impl SessionSettings {
     /// `checks_writes`: the database or the account is configured to check local writes.
     pub fn new(fit: Result<(), String>, checks_writes: bool, parameters: BTreeMap<String, String>) -> Self {
         let (account, checks_writes) = (String::new(), checks_writes && fit.is_ok());
         Self {
             account,
+            derived: Derived::of(&parameters),
             parameters,
             fit,
             checks_writes,
@@ -52,42 +77,31 @@ impl SessionSettings {
 
     /// The server's major version, or 0 if it is unknown.
     pub fn major(&self) -> u32 {
-        let version = self.get("server_version").unwrap_or_default();
-        let major = version.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
-        major.parse().unwrap_or(0)
+        self.derived.major
     }
 
-    /// The client encoding, if its multibyte characters may contain ASCII bytes.
-    pub fn wide(&self) -> Option<Multibyte> {
-        Multibyte::named(self.parameters.get(ENCODING)?)
-    }
-
-    pub fn standard_strings(&self) -> bool {
-        self.get(STRINGS) != Some("off")
+    /// How the server lexes texts, as of its last report.
+    pub fn reported_syntax(&self) -> Syntax {
+        self.derived.syntax
     }
 
     pub fn reports_utf8(&self) -> bool {
-        self.get(ENCODING).is_none_or(|encoding| encoding == "UTF8")
+        self.derived.encoding.as_deref().is_none_or(|encoding| encoding == "UTF8")
     }
 
     pub fn may_be_recoded(&self) -> bool {
         self.recoded
     }
 
-    /// The xid tags and settings in the text of a Query or Parse.
-    pub fn carried_by(&self, text: &[u8]) -> Carried {
-        let masked = self.wide().map(|wide| wide.masked(text));
-        carried_by(masked.as_deref().unwrap_or(text), self.standard_strings())
-    }
-
     /// A ParameterStatus has arrived.
     pub fn reported(&mut self, name: String, value: String) {
         self.parameters.insert(name, value);
+        self.derived = Derived::of(&self.parameters);
     }
 
-    /// A statement with this text has been queued.
-    pub fn statement_queued(&mut self, text: &[u8]) {
-        self.recoded |= changes_encoding(text, self.get(ENCODING).unwrap_or_default());
+    pub fn statement_queued(&mut self, statement: &Statement) {
+        let current = self.derived.encoding.as_deref().unwrap_or_default();
+        self.recoded |= !statement.plan.session.encoding.keeps(current);
     }
 
     pub fn synchronized(&mut self) {
@@ -140,7 +154,7 @@ mod tests {
     fn the_major_version_is_read_from_any_suffix() {
         let mut settings = SessionSettings::new(Ok(()), true, BTreeMap::new());
         for (version, major) in [("15.8 (Debian 15.8-1)", 15), ("18beta1", 18), ("", 0)] {
-            settings.parameters.insert("server_version".into(), version.into());
+            settings.reported("server_version".into(), version.into());
             assert_eq!(settings.major(), major);
         }
     }

@@ -1,94 +1,168 @@
 //! Named statements that differ only in their tags. They share one statement on the server, under a name of the proxy.
 //!
 //! A driver that caches statements by their text prepares each anew for every global transaction. Its names become
-//! handles, which keep only the tag.
+//! *handles*, which keep only the tag.
+//!
+//! The same text does not always give the same statement. The server infers the types of its parameters and columns from the tables
+//! that its names mean at that moment, and they never change afterwards. So the server parses and describes every new handle's text.
+//! Only if the description equals that of an older statement do the two become one, and the other is closed.
 
 use super::pipeline::own_name;
-use crate::txn::tag::Comments;
-use std::{collections::BTreeMap, sync::Arc};
+use crate::{postgres::statement::Statement, txn::tag::Comments};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 /// Further statements are prepared on the server.
 const MAX_HANDLES: usize = 1 << 16;
 
-/// A text without its tag, and the declared types of its parameters.
-type Key = (Vec<u8>, Vec<u32>);
+/// For this long, a statement serves new handles, which keeps its plan in use. Then the newer statement takes over all handles, in case
+/// a new table has come to hide one that the older names. The server does not notice that by itself.
+const MAX_AGE: Duration = Duration::from_secs(1);
 
-/// Whether the server has a shared statement.
-pub enum Prepared {
-    Already,
-    /// It is to get this name.
-    NotYet(Arc<str>),
+/// Identifies a [`Shared`].
+type Id = u64;
+
+/// A statement on the server.
+struct Shared {
+    name: Arc<str>,
+    parsed_at: Instant,
+    handles: usize,
+    /// Set while it takes in new handles.
+    identity: Option<Identity>,
 }
 
-struct Shared {
-    /// Each of its handles holds a clone.
-    name: Arc<str>,
-    /// Those of its newest handle.
-    newest: Comments,
-    /// Its Parse has succeeded.
-    is_confirmed: bool,
+/// What two statements must have in common to become one.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Identity {
+    /// The text without its tag.
+    text: String,
+    /// The types of its parameters and its columns, as the server describes them.
+    description: Vec<u8>,
+}
+
+/// A handle that still has a statement of its own.
+struct Newcomer {
+    handle: Box<[u8]>,
+    id: Id,
+    identity: Identity,
+    /// Its text has a string, which may be `'now'`. An older statement would keep the older value.
+    needs_own_statement: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Handles {
-    handles: BTreeMap<Box<[u8]>, (Arc<str>, Comments)>,
-    /// The statement that new handles of each text get.
-    by_text: BTreeMap<Key, Shared>,
-    /// Some entry of `by_text` is not confirmed.
-    awaits_reply: bool,
+    handles: BTreeMap<Box<[u8]>, (Id, Comments)>,
+    statements: BTreeMap<Id, Shared>,
+    by_identity: BTreeMap<Identity, Id>,
+    /// Those whose description has been requested, in order.
+    undescribed: VecDeque<Newcomer>,
+    described: Vec<Newcomer>,
+    next_id: Id,
 }
 
 impl Handles {
-    pub fn is_empty(&self) -> bool {
-        self.handles.is_empty()
-    }
-
     pub fn is_full(&self) -> bool {
         self.handles.len() >= MAX_HANDLES
     }
 
     /// The server's name for a handle, and its comments.
-    pub fn get(&self, handle: &[u8]) -> Option<&(Arc<str>, Comments)> {
-        self.handles.get(handle)
+    pub fn get(&self, handle: &[u8]) -> Option<(&str, Comments)> {
+        let (id, comments) = self.handles.get(handle)?;
+        Some((&self.statements.get(id)?.name, *comments))
     }
 
-    /// Adds a handle. A text that comes again with the same tag gets a new statement, since its table may have changed.
-    pub fn add(&mut self, handle: &[u8], key: Key, comments: Comments) -> Prepared {
-        let (name, prepared) = match self.by_text.get_mut(&key) {
-            Some(shared) if shared.newest.tag != comments.tag => {
-                shared.newest = comments;
-                (shared.name.clone(), Prepared::Already)
-            }
-            Some(_) | None => {
-                let name: Arc<str> = own_name().into();
-                self.by_text
-                    .insert(key, Shared { name: name.clone(), newest: comments, is_confirmed: false });
-                self.awaits_reply = true;
-                (name.clone(), Prepared::NotYet(name))
-            }
-        };
-        self.handles.insert(handle.into(), (name, comments));
-        prepared
+    /// Adds a handle for a statement without its tag. The caller must queue a Parse and a Describe under the returned name.
+    pub fn add(&mut self, handle: &[u8], statement: &Statement, comments: Comments) -> Arc<str> {
+        let id = self.next_id;
+        self.next_id += 1;
+        let name = Arc::<str>::from(own_name());
+        self.statements
+            .insert(id, Shared { name: name.clone(), parsed_at: Instant::now(), handles: 1, identity: None });
+        self.handles.insert(handle.into(), (id, comments));
+        self.undescribed.push_back(Newcomer {
+            handle: handle.into(),
+            id,
+            identity: Identity {
+                text: statement.text.trim_ascii_start().to_owned(),
+                description: Vec::new(),
+            },
+            needs_own_statement: statement.may_have_string(),
+        });
+        name
     }
 
     /// Removes a handle. Returns the server's name if it was the last of its statement.
     pub fn remove(&mut self, handle: &[u8]) -> Option<Arc<str>> {
-        let (name, _) = self.handles.remove(handle)?;
-        if Arc::strong_count(&name) == 2 {
-            self.by_text.retain(|_, shared| shared.name != name);
+        let (id, _) = self.handles.remove(handle)?;
+        let shared = self.statements.get_mut(&id)?;
+        shared.handles -= 1;
+        if shared.handles > 0 {
+            return None;
         }
-        (Arc::strong_count(&name) == 1).then_some(name)
+        let Shared { name, identity, .. } = self.statements.remove(&id)?;
+        if let Some(identity) = identity {
+            self.by_identity.remove(&identity);
+        }
+        Some(name)
     }
 
-    /// The replies have arrived. After an error, the statements that were parsed since the last ones may not exist.
-    pub fn answered(&mut self, error: bool) {
-        if std::mem::take(&mut self.awaits_reply) {
-            self.by_text.retain(|_, shared| std::mem::replace(&mut shared.is_confirmed, true) || !error);
+    /// These descriptions have arrived. After an `error` the server has skipped the other requests.
+    pub fn described(&mut self, descriptions: Vec<Vec<u8>>, error: bool) {
+        for description in descriptions {
+            let Some(mut newcomer) = self.undescribed.pop_front() else { break };
+            newcomer.identity.description = description;
+            self.described.push(newcomer);
+        }
+        if error {
+            self.undescribed.clear();
         }
     }
 
-    /// New handles get new statements.
+    /// At the end of a batch, moves each new handle to the statement with the same identity. Returns the names of the statements to
+    /// close. One that `has_portal` must stay, since the proxy may bind it again, so its handle waits for a later batch.
+    pub fn merge(&mut self, has_portal: impl Fn(&[u8]) -> bool) -> Vec<Arc<str>> {
+        self.undescribed.clear();
+        let mut closed = Vec::new();
+        for newcomer in std::mem::take(&mut self.described) {
+            // The client may have closed the handle already.
+            let Some(mut newer) = self.statements.remove(&newcomer.id) else { continue };
+            let older_id = self.by_identity.get(&newcomer.identity).copied();
+            let Some((older_id, older)) = older_id.and_then(|id| Some((id, self.statements.get_mut(&id)?)))
+            else {
+                // It is the first of its kind.
+                newer.identity = Some(newcomer.identity.clone());
+                self.by_identity.insert(newcomer.identity, newcomer.id);
+                self.statements.insert(newcomer.id, newer);
+                continue;
+            };
+
+            let keeps_older = !newcomer.needs_own_statement && older.parsed_at.elapsed() < MAX_AGE;
+            let loser = if keeps_older { &newer.name } else { &older.name };
+            if has_portal(loser.as_bytes()) {
+                self.statements.insert(newcomer.id, newer);
+                self.described.push(newcomer);
+                continue;
+            }
+            if !keeps_older {
+                // The old handles cannot tell: the server may analyse a prepared statement again at any time.
+                std::mem::swap(&mut older.name, &mut newer.name);
+                older.parsed_at = newer.parsed_at;
+            }
+            older.handles += 1;
+            self.handles.entry(newcomer.handle).and_modify(|(id, _)| *id = older_id);
+            closed.push(newer.name);
+        }
+        closed
+    }
+
+    /// The server may have dropped the statements, so no handle moves to one that it has now.
     pub fn stop_sharing(&mut self) {
-        self.by_text.clear();
+        self.described.clear();
+        for id in std::mem::take(&mut self.by_identity).into_values() {
+            self.statements.entry(id).and_modify(|shared| shared.identity = None);
+        }
     }
 }

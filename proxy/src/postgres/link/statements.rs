@@ -3,23 +3,16 @@
 //! A Parse or Close takes effect here when it is sent, because later messages of the pipeline depend on it. If it fails or is
 //! skipped after an error, the statement that had its name comes back.
 
-use super::{
-    own_statements::{OwnKey, OwnStatements},
-    shared::{Handles, Prepared},
-};
-use crate::postgres::statement::{
-    STRINGS, Statement, Strings, changes_names, may_lock, may_write, moves_block,
-};
+use super::{own_statements::OwnStatements, shared::Handles};
+use crate::postgres::statement::{Prepares, STRINGS, Statement, Subject};
 use crate::txn::tag::Comments;
-use crate::wire::{
-    postgres::{Bind, Parse, subject},
-    text::{fields, mentions, mentions_atone},
-};
+use crate::wire::postgres::{Bind, subject};
 use atone_undo_log::{
     carrier::Carried,
-    postgres::{Class, Hidden, prepared_names, prepares_read},
+    postgres::{Class, Hidden},
 };
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
 };
@@ -40,14 +33,10 @@ pub struct Statements {
     handles: Handles,
     /// Names prepared with SQL's PREPARE, and whether each was always a read.
     by_sql: BTreeMap<String, bool>,
-    /// The texts of those reads.
-    texts: BTreeMap<String, Vec<u8>>,
+    /// The PREPARE statements of those reads.
+    reads_by_sql: BTreeMap<String, Arc<Statement>>,
     /// Those names that may be locking reads.
     lockers: BTreeSet<String>,
-    /// The names of control statements.
-    controls: BTreeSet<Vec<u8>>,
-    /// The names of statements that may change name resolution.
-    name_changers: BTreeSet<Vec<u8>>,
     /// For each Parse and Close that awaits its reply, what it has replaced.
     unanswered: VecDeque<Before>,
     /// The statements parsed after an Execute and since the last Sync, in order.
@@ -68,19 +57,20 @@ impl Statements {
         self.handles.get(name).map_or(name, |(shared, _)| shared.as_bytes())
     }
 
-    pub fn has_handles(&self) -> bool {
-        !self.handles.is_empty()
-    }
-
     pub fn is_handle(&self, name: &[u8]) -> bool {
         self.handles.get(name).is_some()
     }
 
+    /// What remains of a handle's comments.
+    pub fn comments_of_handle(&self, name: &[u8]) -> Option<Comments> {
+        self.handles.get(name).map(|(_, comments)| comments)
+    }
+
     /// What the text of a statement has carried.
-    pub fn carried(&self, name: &[u8]) -> Option<Carried> {
+    pub fn carried(&self, name: &[u8]) -> Option<Cow<'_, Carried>> {
         match self.handles.get(name) {
-            Some((_, comments)) => Some(comments.carried()),
-            None => Some(self.parsed.get(name)?.carried().clone()),
+            Some((_, comments)) => Some(Cow::Owned(comments.carried())),
+            None => Some(Cow::Borrowed(self.parsed.get(name)?.carried())),
         }
     }
 
@@ -89,19 +79,24 @@ impl Statements {
         !name.is_empty() && !self.parsed.contains_key(name) && !self.handles.is_full() && !self.may_escape
     }
 
-    /// Records a Parse whose text is without its tag, and makes its name a handle.
-    pub fn share(&mut self, parse: Parse, comments: Comments, is_late: bool) -> Prepared {
-        let key = (parse.text.trim_ascii_start().to_vec(), parse.types.clone());
-        let prepared = self.handles.add(&parse.name, key, comments);
+    /// Records the Parse of a statement without its tag, and makes `name` a handle. Returns the statement's name on the server.
+    pub fn share(
+        &mut self,
+        name: &[u8],
+        statement: &Arc<Statement>,
+        comments: Comments,
+        is_late: bool,
+    ) -> Arc<str> {
+        let on_server = self.handles.add(name, statement, comments);
         // The client's name is closed again if it does not get its reply.
-        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(&parse.name).into_owned()));
-        match &prepared {
-            Prepared::Already => self.unanswered.push_back(None),
-            Prepared::NotYet(name) => {
-                self.parse_sent(Parse { name: name.as_bytes().to_vec(), ..parse }, Strings::Standard, false);
-            }
-        }
-        prepared
+        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(name).into_owned()));
+        self.parse_sent(on_server.as_bytes(), statement, false);
+        on_server
+    }
+
+    /// The descriptions of shared statements have arrived. After an `error`, no more will.
+    pub fn described(&mut self, descriptions: Vec<Vec<u8>>, error: bool) {
+        self.handles.described(descriptions, error);
     }
 
     /// Removes a handle. Returns the statement to close, if it was its last.
@@ -114,15 +109,20 @@ impl Statements {
         self.handles.stop_sharing();
     }
 
-    /// A statement's text, whether it was prepared by the protocol or in SQL.
-    pub fn text(&self, name: &[u8]) -> Option<&[u8]> {
-        let by_sql = || self.texts.get(std::str::from_utf8(name).ok()?).map(Vec::as_slice);
-        self.parsed.get(self.on_server(name)).map(|statement| statement.text.as_bytes()).or_else(by_sql)
+    /// The statement with this name or, for a read that was prepared in SQL, its PREPARE.
+    pub fn find(&self, name: &[u8]) -> Option<&Arc<Statement>> {
+        let by_sql = || self.reads_by_sql.get(std::str::from_utf8(name).ok()?);
+        self.parsed.get(self.on_server(name)).or_else(by_sql)
     }
 
-    /// The SQL of a Query or Parse, or that of the statement which a Bind names.
-    pub fn text_of<'a>(&'a self, tag: u8, body: &'a [u8]) -> &'a [u8] {
-        if tag == b'B' { self.text(subject(tag, body)).unwrap_or_default() } else { subject(tag, body) }
+    /// The statements of a message with this body. A Bind may also name a read that was prepared in SQL.
+    pub fn all_of<'a>(&'a self, about: &'a Subject, body: &[u8]) -> &'a [Arc<Statement>] {
+        match about {
+            Subject::Bind(None) => self.find(subject(b'B', body)).map_or(&[], std::slice::from_ref),
+            Subject::Query(_) | Subject::Parse(_) | Subject::Bind(Some(_)) | Subject::Nothing => {
+                about.statements()
+            }
+        }
     }
 
     /// Whether the name in this Bind still means this statement.
@@ -140,39 +140,18 @@ impl Statements {
         !self.may_escape
     }
 
-    /// Whether a Bind is for a control statement, or mentions `atone`. A setting's name may be a parameter.
-    pub fn binds_control(&self, body: &[u8]) -> bool {
-        let control = || fields(body).nth(1).is_some_and(|statement| self.controls.contains(statement));
-        !self.controls.is_empty() && control() || mentions_atone(body)
-    }
-
-    /// Whether a message may write rows, or begin or end a block.
-    pub fn may_write(&self, tag: u8, body: &[u8]) -> bool {
-        let concerns = |text: &[u8]| may_write(text) || moves_block(text);
-        match tag {
-            b'Q' => may_write(body.strip_suffix(&[0]).unwrap_or(body)),
-            b'P' => fields(body).nth(1).is_some_and(concerns),
-            _ => fields(body).nth(1).is_some_and(|name| match self.parsed.get(self.on_server(name)) {
-                Some(statement) => concerns(statement.text.as_bytes()),
-                // A statement prepared in SQL can be bound by the protocol too.
-                None => {
-                    self.incomplete
-                        || std::str::from_utf8(name).is_ok_and(|name| self.by_sql.get(name) == Some(&false))
-                }
-            }),
-        }
-    }
-
-    /// Whether a message may change name resolution.
-    pub fn changes_names(&self, tag: u8, body: &[u8]) -> bool {
-        match tag {
-            b'B' => {
-                let named = || {
-                    fields(body).nth(1).is_some_and(|name| self.name_changers.contains(self.on_server(name)))
-                };
-                !self.name_changers.is_empty() && named()
+    /// Whether a message with this body may write rows. A Parse or Bind also counts if it begins or ends a block.
+    pub fn may_write(&self, about: &Subject, body: &[u8]) -> bool {
+        match about {
+            Subject::Query(query) => query.may_write(),
+            // A statement prepared in SQL can be bound by the protocol too.
+            Subject::Bind(None) => {
+                let name = std::str::from_utf8(subject(b'B', body));
+                self.incomplete || name.is_ok_and(|name| self.by_sql.get(name) == Some(&false))
             }
-            _ => changes_names(body),
+            Subject::Parse(_) | Subject::Bind(Some(_)) | Subject::Nothing => {
+                about.moves_block() || about.statements().iter().any(|statement| statement.may_write())
+            }
         }
     }
 
@@ -209,28 +188,26 @@ impl Statements {
     }
 
     /// Follows SQL's PREPARE, and any mention of `standard_conforming_strings`.
-    pub fn observe_text(&mut self, text: &[u8]) {
-        let text = text.strip_suffix(&[0]).unwrap_or(text);
-        self.may_escape |= mentions(text, STRINGS.as_bytes());
-        if self.has_handles()
-            && (mentions(text, b"DISCARD") || mentions(text, b"DEALLOCATE") && mentions(text, b" ALL"))
-        {
+    pub fn observe(&mut self, statement: &Arc<Statement>) {
+        let changes = &statement.plan.session;
+        self.may_escape |= changes.mentions_strings;
+        if changes.may_deallocate_all {
             self.stop_sharing();
         }
-        if mentions(text, b"PREPARE") {
-            let Some(names) = prepared_names(text) else { return self.forget_all() };
-            let reads = prepares_read(text) && self.texts.len() < CAPACITY;
-            for name in names {
-                self.texts.extend(reads.then(|| (name.clone(), text.to_vec())));
-                // If the name was already in use, the server keeps the old statement.
-                let known = self.by_sql.entry(name.clone()).or_insert(reads);
-                *known &= reads;
-                if may_lock(text) {
-                    self.lockers.insert(name.clone());
-                }
-                self.incomplete |= self.parsed.contains_key(name.as_bytes());
-                self.remove(name.as_bytes());
+        let Prepares::Named { names, only_reads } = &changes.prepares else { return self.forget_all() };
+        for name in names {
+            let reads = *only_reads && self.reads_by_sql.len() < CAPACITY;
+            if reads {
+                self.reads_by_sql.insert(name.clone(), statement.clone());
             }
+            // If the name was already in use, the server keeps the old statement.
+            let known = self.by_sql.entry(name.clone()).or_insert(reads);
+            *known &= reads;
+            if statement.plan.traits.may_lock {
+                self.lockers.insert(name.clone());
+            }
+            self.incomplete |= self.parsed.contains_key(name.as_bytes());
+            self.remove(name.as_bytes());
         }
     }
 
@@ -239,42 +216,38 @@ impl Statements {
         self.incomplete = true;
         self.parsed.clear();
         self.by_sql.clear();
-        self.texts.clear();
+        self.reads_by_sql.clear();
         self.handles.stop_sharing();
         self.own.forget_all();
     }
 
     /// The relay forwards a Query or Parse.
-    pub fn relayed(&mut self, tag: u8, body: &[u8]) {
-        if !self.own.is_empty() && (mentions(body, b"DISCARD") || mentions(body, b"DEALLOCATE")) {
+    pub fn relayed(&mut self, about: &Subject) {
+        if about.statements().iter().any(|statement| statement.plan.session.may_deallocate) {
             self.own.forget_all();
         }
-        if tag == b'Q' {
-            self.observe_text(body);
-        } else if let Some(parse) = Parse::read(body) {
-            self.parse_sent(parse, if self.may_escape { Strings::Unknown } else { Strings::Standard }, false);
-        } else {
-            self.unanswered.push_back(None);
+        match about {
+            Subject::Query(query) => query.statements.iter().for_each(|statement| self.observe(statement)),
+            Subject::Parse(parsed) => self.parse_sent(&parsed.name, &parsed.statement, false),
+            // The server answers a malformed Parse too.
+            Subject::Bind(_) | Subject::Nothing => self.unanswered.push_back(None),
         }
     }
 
     /// Records a Parse. `is_late`: it follows an Execute of the same batch.
-    pub fn parse_sent(&mut self, parse: Parse, strings: Strings, is_late: bool) -> Option<Arc<Statement>> {
-        let Parse { name, text, types } = parse;
-        self.observe_text(&text);
-        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(&name).into_owned()));
+    pub fn parse_sent(&mut self, name: &[u8], statement: &Arc<Statement>, is_late: bool) {
+        self.observe(statement);
+        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(name).into_owned()));
         // A Parse under a name in use fails, and keeps the old statement. The unnamed one is always dropped.
-        let before = self.get(&name).filter(|before| !name.is_empty() && before.sent() != text);
-        self.unanswered.push_back(before.map(|before| (name.clone(), before)));
-        self.remove(&name);
-        // Text that is not UTF-8 cannot be protected. Without an entry it is refused in a global transaction.
-        let Ok(text) = String::from_utf8(text) else {
+        let before = self.get(name).filter(|before| !name.is_empty() && before.sent() != statement.sent());
+        self.unanswered.push_back(before.map(|before| (name.to_vec(), before)));
+        self.remove(name);
+        if statement.is_utf8() {
+            self.remember(name.to_vec(), statement.clone());
+        } else {
+            // Text that is not UTF-8 cannot be protected. Without an entry it is refused in a global transaction.
             self.incomplete = true;
-            return None;
-        };
-        let statement = Arc::new(Statement::new(text, types, strings));
-        self.remember(name, statement.clone());
-        Some(statement)
+        }
     }
 
     /// Records a Close, with the statement's name if it closes one.
@@ -286,9 +259,6 @@ impl Statements {
     /// The first `done` unanswered Parse and Close messages have succeeded. After an `error`, the rest did not.
     pub fn names_answered(&mut self, done: usize, error: bool) {
         self.unanswered.drain(..done.min(self.unanswered.len()));
-        if error || self.unanswered.is_empty() {
-            self.handles.answered(error);
-        }
         if error {
             self.undo_skipped(self.unanswered.len());
         }
@@ -309,11 +279,15 @@ impl Statements {
         std::mem::take(&mut self.parsed_late).into_iter().rev()
     }
 
-    pub fn synchronized(&mut self) {
+    /// The batch has ended. `has_portal` says whether a portal is bound to the statement with a name.
+    pub fn synchronized(&mut self, has_portal: impl Fn(&[u8]) -> bool) {
         // A Parse that is still unanswered was skipped.
-        self.handles.answered(true);
         self.parsed_late.clear();
         self.unanswered.clear();
+        for name in self.handles.merge(has_portal) {
+            self.remove(name.as_bytes());
+            self.own.close_later(name);
+        }
     }
 
     /// DISCARD ALL has succeeded.
@@ -323,17 +297,11 @@ impl Statements {
 
     /// The server has this statement under this name.
     pub fn remember(&mut self, name: Vec<u8>, statement: Arc<Statement>) {
-        if mentions_atone(statement.text.as_bytes()) && matches!(statement.class(), Class::Control(_)) {
-            self.controls.insert(name.clone());
-        }
         if self.order.len() >= CAPACITY
             && let Some(oldest) = self.order.pop_front()
         {
             self.remove(&oldest);
             self.incomplete = true;
-        }
-        if changes_names(statement.text.as_bytes()) {
-            self.name_changers.insert(name.clone());
         }
         if !name.is_empty() {
             self.order.push_back(name.clone());
@@ -343,13 +311,9 @@ impl Statements {
 
     /// The server has dropped this statement, or is about to.
     pub fn remove(&mut self, name: &[u8]) {
-        if self.parsed.remove(name).is_some() {
-            self.controls.remove(name);
-            self.name_changers.remove(name);
-            if !name.is_empty() {
-                self.own.forget(&OwnKey::Named(name.to_vec()));
-                self.order.retain(|other| other != name);
-            }
+        if self.parsed.remove(name).is_some() && !name.is_empty() {
+            self.own.forget_rewritten(name);
+            self.order.retain(|other| other != name);
         }
     }
 }

@@ -3,9 +3,9 @@
 use crate::postgres::{
     catalog::{backend_of, entry_of},
     link::{ADDED_COLUMNS, Link, Stop, unhex},
-    results::{key_parts, keys_of},
+    results::keys_of,
     round_trip::{Place, side_query},
-    statement::{Execution, Param},
+    statement::{Execution, Param, TablePlan},
     transaction::{Transaction, may_be_plain},
 };
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     isolation::{locks::Locks, reservations::MAX_KEYS},
     wire::postgres::{Row, text_at},
 };
-use atone_undo_log::postgres::{Argument, ExpectedRows};
+use atone_undo_log::postgres::{ExpectedRows, KeySources};
 use std::sync::Arc;
 
 /// A wait tells the client something of a table's rows, so it must be allowed to read them.
@@ -21,10 +21,11 @@ const RESOLVE: &str = "SELECT c.oid FROM pg_catalog.pg_class c WHERE c.oid = pg_
     AND c.relkind IN ('r', 'p', 'i') AND c.relpersistence <> 't' AND pg_catalog.has_table_privilege(c.oid, 'SELECT')";
 
 /// A statement that is about to run.
-#[derive(Clone, Copy)]
 pub struct ExpectedKeys<'a> {
     pub execution: &'a Execution,
     pub rows: &'a ExpectedRows,
+    /// Its plan, for those of its tables that can have global locks.
+    pub tables: TablePlan<'a>,
 }
 
 /// What the keys in a statement say of its rows.
@@ -36,9 +37,6 @@ pub enum Named {
     UniqueKey,
     Nothing,
 }
-
-/// For each of the statement's tables, its entry if it can have global locks.
-type Tables = [Option<Arc<Entry>>];
 
 /// The entry of the table that a name means in the session.
 pub async fn table_named(
@@ -60,36 +58,44 @@ pub async fn table_named(
     Ok(entry_of(&link.resource, oid).await.ok().flatten())
 }
 
-impl ExpectedKeys<'_> {
-    pub async fn tables(
-        &self,
+impl<'a> ExpectedKeys<'a> {
+    /// Resolves the statement's tables.
+    pub async fn of(
         link: &mut Link,
         txn: &mut Transaction,
-    ) -> Result<Vec<Option<Arc<Entry>>>, Stop> {
-        let mut tables = Vec::new();
-        for name in &self.rows.tables {
-            let entry = table_named(link, txn, &self.execution.statement.text[name.clone()]).await?;
-            tables.push(
+        execution: &'a Execution,
+        rows: &'a ExpectedRows,
+    ) -> Result<Self, Stop> {
+        let plan = &execution.statement.plan;
+        let mut entries = Vec::with_capacity(plan.tables.len());
+        for name in &plan.tables {
+            let entry = table_named(link, txn, name).await?;
+            entries.push(
                 entry.filter(|entry| entry.table.is_ok() && !link.resource.rules.excludes(&entry.name)),
             );
         }
-        Ok(tables)
+        Ok(Self { execution, rows, tables: link.plans.on_tables(plan, &entries) })
     }
 
     /// The keys whose values the statement gives, and how far they go.
-    pub fn given(&self, tables: &Tables) -> (Locks, Named) {
+    pub fn given(&self) -> (Locks, Named) {
+        if let Some(sources) = self.tables.key_sources() {
+            return self.keys_from(sources);
+        }
+        // Only a read can find the rows of a join.
+        let entries = self.tables.entries();
+        let is_join = entries.len() > 1 && entries.iter().any(Option::is_some);
+        (Locks::default(), if is_join { Named::Nothing } else { Named::All })
+    }
+
+    /// Fills in the keys of its only table.
+    fn keys_from(&self, sources: &KeySources) -> (Locks, Named) {
         let mut locks = Locks::default();
-        let [Some(entry)] = tables else {
-            return (locks, if tables.iter().all(Option::is_none) { Named::All } else { Named::Nothing });
-        };
+        let Some(entry) = self.tables.only_entry() else { return (locks, Named::All) };
         let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
             return (locks, Named::All);
         };
-        let argument = |at| {
-            let Param { kind, format, value } = self.execution.param(at);
-            Some(Argument { kind, binary: format == 1, value: value? })
-        };
-        let (given, complete) = self.rows.given_keys(table, layout, &argument);
+        let (given, complete) = sources.given_keys(table, layout, &|marker| self.execution.argument(marker));
         locks.given(&entry.name, &given, self.rows.intent);
         let named = match (complete, given.names_rows) {
             (true, _) => Named::All,
@@ -99,46 +105,41 @@ impl ExpectedKeys<'_> {
         (locks, named)
     }
 
+    /// Whether one of the plan's queries may run ahead of the statement.
+    fn may_query(&self, place: Place) -> bool {
+        place != Place::Implicit && !self.execution.statement.has_hidden_effects()
+    }
+
     /// For `INSERT … SELECT`: the keys of the rows that its query gives now.
-    pub async fn selected(
-        &self,
-        link: &mut Link,
-        txn: &mut Transaction,
-        tables: &Tables,
-    ) -> Result<Locks, Stop> {
-        let (place, statement) = (Place::before_statement(link), &self.execution.statement);
-        let table = tables.first().and_then(|entry| entry.as_ref()?.table.as_ref().ok());
-        let table = table.filter(|_| place != Place::Implicit && !statement.has_hidden_effects());
-        let Some((sql, params, columns)) =
-            table.and_then(|table| self.rows.source_query(&statement.text, table))
-        else {
+    pub async fn selected(&self, link: &mut Link, txn: &mut Transaction) -> Result<Locks, Stop> {
+        let place = Place::before_statement(link);
+        let Some(source) = self.tables.source_query().filter(|_| self.may_query(place)) else {
             return Ok(Locks::default());
         };
-        let params = self.execution.params(&params);
-        let rows =
-            self.rows.with_source(columns, side_query(link, txn, place, &sql, &params, MAX_KEYS).await?);
-        Ok(ExpectedKeys { rows: &rows, ..*self }.given(tables).0)
+        let Some(query) = source.query.filled(self.execution.statement.values()) else {
+            return Ok(Locks::default());
+        };
+        let params = self.execution.params(&query.params);
+        let rows = side_query(link, txn, place, &query.sql, &params, MAX_KEYS).await?;
+        Ok(self.keys_from(&KeySources::of_selected(source, rows)).0)
     }
 
     /// The keys of the rows that match now.
-    pub async fn read(&self, link: &mut Link, txn: &mut Transaction, tables: &Tables) -> Result<Locks, Stop> {
-        let (mut locks, place, statement) =
-            (Locks::default(), Place::before_statement(link), &self.execution.statement);
-        let parts: Vec<_> = tables
-            .iter()
-            .map(|entry| Some(entry.as_ref().map(|entry| key_parts(entry, false)).unwrap_or_default()))
-            .collect();
-        let may_run = place != Place::Implicit && !statement.has_hidden_effects();
-        let query = may_run.then(|| self.rows.query(&statement.text, &parts)).flatten();
-        let Some((sql, params)) = query else { return Ok(locks) };
-        let params = self.execution.params(&params);
+    pub async fn read(&self, link: &mut Link, txn: &mut Transaction) -> Result<Locks, Stop> {
+        let mut locks = Locks::default();
+        let place = Place::before_statement(link);
+        let query = self.tables.key_query().filter(|_| self.may_query(place));
+        let Some(query) = query.and_then(|query| query.filled(self.execution.statement.values())) else {
+            return Ok(locks);
+        };
+        let params = self.execution.params(&query.params);
         let limit = if self.execution.limit > 0 && self.rows.is_read() {
             self.execution.limit.min(MAX_KEYS)
         } else {
             MAX_KEYS
         };
-        let rows = side_query(link, txn, place, &sql, &params, limit).await?;
-        for (from_end, entry) in tables.iter().rev().enumerate() {
+        let rows = side_query(link, txn, place, &query.sql, &params, limit).await?;
+        for (from_end, entry) in self.tables.entries().iter().rev().enumerate() {
             let Some(entry) = entry else { continue };
             let record =
                 |row: &Row| unhex(text_at(row, row.len().checked_sub(from_end * ADDED_COLUMNS + 2)?)?);

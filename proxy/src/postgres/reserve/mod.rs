@@ -17,7 +17,6 @@ use super::{
     transaction::Transaction,
 };
 use crate::{
-    backend::Entry,
     config::Mode,
     isolation::{
         hidden_rows::Chosen,
@@ -31,14 +30,16 @@ use crate::{
     txn::ClientError,
 };
 use atone_protocol::{TxStatus, Xid};
-use atone_undo_log::table::{Row, Table};
+use atone_undo_log::{
+    postgres::ExpectedRows,
+    table::{Intent, Row},
+};
 pub use enlist::enlist_targets;
 use keys::{ExpectedKeys, Named};
 pub use keys::{resolve_name, table_named};
 pub use snapshot::renew_snapshot;
 use std::{
     collections::BTreeSet,
-    sync::Arc,
     time::{Duration, Instant},
 };
 use unplanned::Unplanned;
@@ -58,7 +59,6 @@ struct Waiting<'a> {
     link: &'a mut Link,
     txn: &'a mut Transaction,
     expected: &'a ExpectedKeys<'a>,
-    tables: &'a [Option<Arc<Entry>>],
     begun: Instant,
     has_limit: bool,
     polls: bool,
@@ -75,13 +75,13 @@ pub async fn reserve(
         && txn.captures(link)
         && link.resource.backend.mode() != Mode::Xa
         && statement.is_utf8()
-        && statement.skipped_tables().is_empty()
+        && statement.plan.skipped_tables().is_empty()
         && txn.reservations.are_possible();
     if waits && let Some(unplanned) = Unplanned::of(link, statement) {
         reserved.unreserved = Some(Box::new(Box::pin(unplanned.wait(link, txn, execution)).await?));
     }
-    if waits && let Some(rows) = statement.expected_rows() {
-        reserved.polls = Box::pin(find_and_wait(link, txn, ExpectedKeys { execution, rows })).await?;
+    if waits && let Some(rows) = statement.plan.expected_rows() {
+        reserved.polls = Box::pin(find_and_wait(link, txn, execution, rows)).await?;
     }
     link.proceed().map(|()| reserved)
 }
@@ -90,23 +90,25 @@ pub async fn reserve(
 async fn find_and_wait(
     link: &mut Link,
     txn: &mut Transaction,
-    expected: ExpectedKeys<'_>,
+    execution: &Execution,
+    rows: &ExpectedRows,
 ) -> Result<bool, Stop> {
-    let (begun, ExpectedKeys { execution, rows }) = (Instant::now(), expected);
-    let tables = expected.tables(link, txn).await?;
-    let (mut given, named) = expected.given(&tables);
-    if given.is_empty() {
-        given = Box::pin(expected.selected(link, txn, &tables)).await?;
+    let begun = Instant::now();
+    let expected = ExpectedKeys::of(link, txn, execution, rows).await?;
+    let (mut given, named) = expected.given();
+    if given.is_empty() && rows.intent == Intent::Insert {
+        given = Box::pin(expected.selected(link, txn)).await?;
         if given.shared.len() >= MAX_KEYS && !txn.binding.is_bound() {
             Box::pin(txn.reservations.close_tables(given.tables())).await;
         }
     }
-    let adds =
-        matches!(&tables[..], [Some(entry)] if is_counter_update(&link.resource.backend, entry, execution));
+    let adds = expected
+        .tables
+        .only_entry()
+        .is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
     let (mode, is_nowait) = (LockMode::of(rows.intent, adds), rows.is_nowait());
     let (resource, xid) = (link.resource.clone(), txn.binding.xid());
-    let mut waiting =
-        Waiting { link, txn, expected: &expected, tables: &tables, begun, has_limit: false, polls: false };
+    let mut waiting = Waiting { link, txn, expected: &expected, begun, has_limit: false, polls: false };
     let conditions = match named {
         Named::All | Named::UniqueKey if is_nowait => return Ok(false),
         Named::All
@@ -118,10 +120,7 @@ async fn find_and_wait(
             return Ok(false);
         }
         Named::All | Named::UniqueKey => Chosen::default(),
-        Named::Nothing => {
-            let is_use_of = |path: &[String], table: &Table| path.last() == Some(&table.name);
-            Chosen::new(execution.statement.conditions(), tables.iter().flatten(), is_use_of)
-        }
+        Named::Nothing => expected.tables.chosen().clone(),
     };
     waiting.has_limit = conditions.has_limit();
     Box::pin(
@@ -158,7 +157,7 @@ impl Waiter for Waiting<'_> {
     }
 
     async fn read_keys(&mut self) -> Result<Locks, Stop> {
-        let keys = self.expected.read(self.link, self.txn, self.tables).await?;
+        let keys = self.expected.read(self.link, self.txn).await?;
         self.polls = self.has_limit && keys.is_empty();
         Ok(keys)
     }

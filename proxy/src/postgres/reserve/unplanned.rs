@@ -31,15 +31,15 @@ pub struct Unplanned<'s> {
 impl<'s> Unplanned<'s> {
     /// `None` if it has no such write.
     pub fn of(link: &Link, statement: &'s Statement) -> Option<Self> {
-        let (text, is_unplanned) = (&statement.text, *statement.class() == Class::Counted(Counted::Plain));
+        let is_unplanned = *statement.class() == Class::Counted(Counted::Plain);
         match statement.class() {
             Class::Counted(Counted::Plain | Counted::Procedure) => {}
             Class::Write(_) | Class::Locking(_) if statement.calls() => {}
             _ => return None,
         }
-        let own = is_unplanned.then(|| statement.conditions()).flatten();
-        let effects = backend_of(&link.resource).side_effects();
-        let searches = effects.searches(text, own.is_some() || !is_unplanned);
+        let own = is_unplanned.then(|| statement.plan.conditions()).flatten();
+        let catalog = backend_of(&link.resource).side_effects();
+        let searches = statement.plan.searches(&catalog, own.is_some() || !is_unplanned);
         let found = Self { own, searches };
         (found.targets().next().is_some() || !found.searches.is_empty()).then_some(found)
     }
@@ -65,8 +65,9 @@ impl<'s> Unplanned<'s> {
             for name in &search.tables {
                 if let Some(entry) = table_named(link, txn, name).await? {
                     chosen.add(entry, |table| {
-                        search
-                            .restriction(table, |sql| conditions(sql, execution.statement.standard_strings()))
+                        search.restriction(table, |sql| {
+                            conditions(sql, execution.statement.plan.standard_strings())
+                        })
                     });
                 }
             }

@@ -5,33 +5,35 @@ use super::{errors::UNCOUNTED, keys::record_uncaptured};
 use crate::postgres::{
     catalog::entry_of,
     link::Link,
-    transaction::{Counters, Counts, Transaction, UncapturedChange, WriteSet},
+    transaction::{BaselineRequest, Counters, Counts, Transaction, UncapturedChange, WriteSet},
 };
 use crate::{backend::Entry, config::Mode, resource::Resource, txn::ClientError, wire::postgres::Rows};
 
 /// Why the service account may not see a table.
 pub const NOT_KEPT: &str = "it is a temporary table, or was created in this transaction";
 
-/// Records the result of the baseline query.
-pub fn set_baseline(link: &mut Link, txn: &mut Transaction, rows: &Rows) -> Result<(), ClientError> {
+/// Records the result of a baseline query.
+pub fn set_baseline(
+    link: &mut Link,
+    txn: &mut Transaction,
+    request: &BaselineRequest,
+    rows: &Rows,
+) -> Result<(), ClientError> {
     let is_valid = link.settings.lock_wait_returned(rows);
-    let counted = match Counters::read_baseline(rows) {
-        Some(counts) => {
-            txn.writes.counters.begin(counts);
-            Ok(())
-        }
+    let counts = match Counters::read_baseline(rows) {
+        Some(counts) => Ok(counts),
         None => without_counts(link, txn),
     };
+    let counted = counts.map(|counts| txn.writes.counters.begin(request.tables.clone(), counts));
     is_valid.and(counted)
 }
 
-/// `track_counts` is off. Local writes are never refused, so only their returned rows are checked.
-fn without_counts(link: &Link, txn: &mut Transaction) -> Result<(), ClientError> {
+/// The counts to assume if `track_counts` is off. Local writes are never refused, so only their returned rows are checked.
+fn without_counts(link: &Link, txn: &Transaction) -> Result<Counts, ClientError> {
     if !txn.checks_local_writes(link) {
         return Err(ClientError::unprotected(UNCOUNTED));
     }
-    txn.writes.counters.begin(Counts::new());
-    Ok(())
+    Ok(Counts::new())
 }
 
 /// Handles each table with uncaptured changes. An error comes with the offset in the reply at which it belongs, which is that of the
@@ -44,7 +46,9 @@ pub async fn compare_counts(
 ) -> Result<(), (usize, ClientError)> {
     link.settings.lock_wait_returned(rows).map_err(|failure| (last, failure))?;
     let Some(counts) = Counters::read(rows) else {
-        return without_counts(link, txn).map_err(|failure| (usize::MAX, failure));
+        let counts = without_counts(link, txn).map_err(|failure| (usize::MAX, failure))?;
+        txn.writes.counters.restart_at(counts);
+        return Ok(());
     };
     for uncaptured in txn.writes.counters.check(counts, Counters::has_written(rows)) {
         if let Err(failure) = note_uncaptured(link, txn, &uncaptured).await {

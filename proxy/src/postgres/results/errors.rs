@@ -1,8 +1,10 @@
 //! Decides what the client sees of a server error. The proxy's own queries and its extra columns raise errors that would only confuse.
 
+use super::prediction::mispredicted;
 use crate::postgres::{
+    catalog::backend_of,
     link::{Link, RunResult},
-    transaction::{Transaction, disproved, says_uncounted},
+    transaction::{Running, Transaction, disproved, says_uncounted},
 };
 use crate::{txn::ClientError, wire::postgres::Fault};
 
@@ -15,23 +17,34 @@ const UNDEFINED_FUNCTION: &str = "42883";
 /// feature_not_supported
 const NOT_SUPPORTED: &str = "0A000";
 
+/// The server function that rejects a prepared statement whose result type has changed.
+const REVALIDATION: &str = "RevalidateCachedQuery";
+
 /// Without the counters, capture cannot be proven complete.
 pub const UNCOUNTED: &str = "a session whose track_counts is off";
 
-/// Puts the right error into the reply, and starts skipping. `in_rewritten`: a rewritten statement has not completed.
-pub fn explain_error(link: &mut Link, txn: &mut Transaction, ran: &RunResult, in_rewritten: bool) {
+/// Puts the right error into the reply, and starts skipping. `unfinished` is the first rewritten statement that has not completed.
+pub fn explain_error(link: &mut Link, txn: &mut Transaction, ran: &RunResult, unfinished: Option<&Running>) {
     let Some((error, is_forwarded)) = &ran.error else { return };
     let fault = Fault::read(error.body());
-    // The plan of a shared statement is outdated, or the statement is gone.
-    if [NOT_SUPPORTED, "26000", "42"].iter().any(|state| fault.state.starts_with(state)) {
+    // A statement that the proxy keeps prepared may be outdated, or gone.
+    if [NOT_SUPPORTED, "26000", "42", "XX"].iter().any(|state| fault.state.starts_with(state)) {
         link.statements.stop_sharing();
+        link.statements.own.forget_reused();
     }
     if *is_forwarded {
-        if let Some(what) = uncapturable(&fault).filter(|_| in_rewritten && txn.binding.is_bound()) {
-            link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.frame.len()));
-            return link.refuse(&ClientError::unprotected(what));
-        }
-        return link.recovery.failed();
+        let failure = match unfinished.filter(|_| txn.binding.is_bound()) {
+            // The client has not prepared this statement before, so it would not expect the server's error.
+            Some(running) if running.is_reused && fault.routine == REVALIDATION => {
+                backend_of(&link.resource).forget_tables();
+                Some(mispredicted(txn, &running.execution.statement))
+            }
+            Some(_) => uncapturable(&fault).map(ClientError::unprotected),
+            None => None,
+        };
+        let Some(failure) = failure else { return link.recovery.failed() };
+        link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.frame.len()));
+        return link.refuse(&failure);
     }
     // The failed query has made the server skip the client's COMMIT.
     link.recovery.commit_refused();

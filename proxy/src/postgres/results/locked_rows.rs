@@ -39,7 +39,8 @@ pub async fn check_locked_rows(
     }
     let resource = link.resource.clone();
     let (mut tables, mut taken) = (BTreeSet::new(), Vec::new());
-    let target: BTreeSet<u32> = rows.iter().map(|row| row.target).collect();
+    let mut target = BTreeSet::new();
+    target.extend(rows.iter().map(|row| row.target));
     for oid in target.iter().chain(overflow.keys()) {
         // An unknown table is temporary, or new in this transaction.
         let entry = entry_of(&resource, Some(*oid)).await?;

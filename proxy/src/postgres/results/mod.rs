@@ -10,27 +10,31 @@ mod errors;
 mod keys;
 mod locked_rows;
 pub mod missed_rows;
+mod prediction;
 mod returned;
 mod rows;
-mod uncounted;
 
 use super::{
     link::{End, Held, Link, RunResult},
     statement::is_counter_update,
-    transaction::{AFTER_ERROR, Running, Transaction, Uncounted},
+    transaction::{
+        AFTER_ERROR, BaselineRequest, Confirmation, ConfirmedBy, MissedRows, PendingCheck, Running,
+        Transaction,
+    },
 };
 use crate::{txn::ClientError, wire::postgres::Rows};
-use atone_undo_log::postgres::{Class, Verb, Write};
+use atone_undo_log::postgres::{Class, Locking, Verb, Write};
 use counts::{compare_counts, set_baseline};
 use errors::explain_error;
 use keys::record_keys;
 pub use locked_rows::LockedRows;
 use locked_rows::check_locked_rows;
+use prediction::{Sighting, is_probe_result, mispredicted};
+pub use prediction::{only_locks, predicted_table, queue_confirmation};
 use returned::Returned;
-pub use returned::{key_parts, keys_of};
+pub use returned::keys_of;
 use rows::record_rows;
-use uncounted::{confirm_target, mispredicted, names_target};
-pub use uncounted::{only_locks, queue_target, uncounted_target};
+use std::collections::VecDeque;
 
 /// What a round trip leaves for the stage that has started it.
 #[derive(Default)]
@@ -50,21 +54,23 @@ pub async fn record_results(
     txn: &mut Transaction,
     mut ran: RunResult,
 ) -> Result<Outcome, End> {
-    let (running, to_check) =
-        (std::mem::take(&mut txn.writes.running), std::mem::take(&mut txn.writes.to_check));
+    let running = std::mem::take(&mut txn.writes.running);
     note_replies(link, &running, &mut ran);
-    let before_baseline = txn.writes.counters.answered();
-    let (targets, counts): (Vec<_>, Vec<_>) =
-        std::mem::take(&mut ran.kept).into_iter().partition(names_target);
+    let baselines = txn.writes.counters.answered();
+    let (probes, counts): (Vec<_>, Vec<_>) =
+        std::mem::take(&mut ran.kept).into_iter().partition(is_probe_result);
     let mut counts = counts.into_iter();
-    if !txn.writes.counters.known()
-        && let Some(rows) = counts.next()
-        && let Err(failure) = set_baseline(link, txn, &rows)
-        && ran.error.is_none()
-    {
-        return reject(link, txn, (usize::MAX, failure)).await;
+    for (request, rows) in baselines.iter().zip(&mut counts) {
+        if let Err(failure) = set_baseline(link, txn, request, &rows)
+            && ran.error.is_none()
+        {
+            txn.writes.to_check.clear();
+            return reject(link, txn, (usize::MAX, failure)).await;
+        }
     }
-    let locked = match capture_rows(link, txn, (&running, before_baseline), &mut ran, targets).await {
+    let captured = capture_rows(link, txn, &running, &baselines, &mut ran, probes).await;
+    let to_check = std::mem::take(&mut txn.writes.to_check);
+    let locked = match captured {
         Ok(locked) => locked,
         Err(rejection) if ran.error.is_none() => return reject(link, txn, rejection).await,
         Err((at, failure)) => {
@@ -75,7 +81,7 @@ pub async fn record_results(
         }
     };
     if ran.error.is_some() {
-        explain_error(link, txn, &ran, ran.writes.len() < running.len());
+        explain_error(link, txn, &ran, running.get(ran.writes.len()));
         return Ok(Outcome::default());
     }
     for rows in counts {
@@ -117,81 +123,131 @@ fn note_replies(link: &mut Link, running: &[Running], ran: &mut RunResult) {
     }
 }
 
-/// Records the rows of each statement that has completed. The first `before_baseline` statements are included in the baseline.
+/// Records the rows of each statement that has completed. `baselines` were queued between the statements.
 async fn capture_rows(
     link: &mut Link,
     txn: &mut Transaction,
-    (running, before_baseline): (&[Running], usize),
+    running: &[Running],
+    baselines: &[BaselineRequest],
     ran: &mut RunResult,
-    targets: Vec<Rows>,
+    probes: Vec<Rows>,
 ) -> Result<Option<LockedRows>, Rejection> {
-    let (mut targets, mut locked) = (targets.into_iter(), None);
-    let mut captured = std::mem::take(&mut ran.captured).into_iter().peekable();
+    let mut probes = probes.into_iter();
+    let mut locked = None;
+    let mut captured = VecDeque::from(std::mem::take(&mut ran.captured));
     for &(number, at, count) in &ran.writes {
-        let rows: Vec<_> = std::iter::from_fn(|| captured.next_if(|row| row.write == number)).collect();
+        // Usually there is one statement, which takes the whole list.
+        let own = captured.iter().take_while(|row| row.write == number).count();
+        let rows = if own == captured.len() {
+            Vec::from(std::mem::take(&mut captured))
+        } else {
+            captured.drain(..own).collect()
+        };
         let Some(running) = running.get(number) else { continue };
         let requested = running.entries.iter().flatten().cloned().collect();
         let returned =
             Returned { rows, count, overflow: ran.overflow.remove(&number).unwrap_or_default(), requested };
+        let reject = |failure| (at, failure);
+
+        // Find out which table the statement's name has meant, if that was only predicted.
+        let sighting = match running.confirmation {
+            Some(Confirmation { table, by: ConfirmedBy::Probe }) => {
+                // Only an error, which undoes the statement, comes between it and this result.
+                let Some(result) = probes.next() else { continue };
+                Some(Sighting::by_probe(link, table, &result).map_err(reject)?)
+            }
+            Some(Confirmation { by: ConfirmedBy::Stamp { .. }, .. }) => match returned.rows.first() {
+                Some(row) => Sighting::by_stamp(link, row).map_err(reject)?,
+                None => None,
+            },
+            Some(Confirmation { by: ConfirmedBy::EarlierStatement, .. }) | None => None,
+        };
+
         match running.execution.statement.class() {
             Class::Locking(Some(locking)) => {
-                if let ([name], Some(row), true) =
-                    (&running.execution.statement.tables()[..], returned.rows.first(), txn.binding.is_bound())
-                {
-                    txn.targets.written.insert((*name).to_owned(), row.target);
-                }
                 let rerun = if ran.error.is_some() { Err(AFTER_ERROR) } else { running.rerun };
-                locked = check_locked_rows(link, txn, locking, &returned, rerun)
-                    .await
-                    .map_err(|failure| (at, failure))?;
+                let recorded = record_locking_read(link, txn, running, locking, &returned, sighting, rerun);
+                locked = recorded.await.map_err(reject)?;
                 if locked.is_some() {
                     link.reply.bytes.truncate(at);
                     link.reply.complete = link.reply.complete.filter(|complete| *complete < at);
                 }
             }
-            Class::Write(write) => record_write(link, txn, (running, write), returned, &mut targets)
-                .await
-                .map_err(|failure| (at, failure))?,
+            Class::Write(write) => {
+                record_write(link, txn, running, write, &returned, sighting).await.map_err(reject)?
+            }
             _ => {}
         }
-        if number < before_baseline {
-            txn.writes.counters.captured_before_baseline();
+        if let Some(later) = baselines.iter().find(|request| number < request.earlier_writes) {
+            txn.writes.counters.keep_captured_of(&later.counted_before);
         }
     }
     Ok(locked)
 }
 
-/// `targets` has a result for each write that ran without the counters.
+/// Checks the rows of a locking read, and records them. See [`check_locked_rows`] for `rerun` and the result.
+async fn record_locking_read(
+    link: &mut Link,
+    txn: &mut Transaction,
+    running: &Running,
+    locking: &Locking,
+    returned: &Returned,
+    sighting: Option<Sighting>,
+    rerun: Result<(), &'static str>,
+) -> Result<Option<LockedRows>, ClientError> {
+    let statement = &running.execution.statement;
+    if let ([name], Some(row)) = (statement.tables(), returned.rows.first())
+        && txn.binding.is_bound()
+    {
+        txn.targets.note_written(name, row.target);
+    }
+    let held_by_others = check_locked_rows(link, txn, locking, returned, rerun).await?;
+    if let Some(sighting) = sighting.filter(|_| held_by_others.is_none()) {
+        if !returned.rows.is_empty() {
+            sighting.confirm_locked(&link.resource, txn, statement).await;
+        } else if running.is_reused {
+            // It may have missed rows because it read a parameter as the type that its column had earlier.
+            sighting.confirm_without_rows(link, txn, statement).await?;
+        }
+    }
+    Ok(held_by_others)
+}
+
+/// Records the rows of a write: as images in a global transaction, and as keys outside one.
 async fn record_write(
     link: &mut Link,
     txn: &mut Transaction,
-    (running, write): (&Running, &Write),
-    returned: Returned,
-    targets: &mut impl Iterator<Item = Rows>,
+    running: &Running,
+    write: &Write,
+    returned: &Returned,
+    sighting: Option<Sighting>,
 ) -> Result<(), ClientError> {
-    let (execution, Returned { rows, count, overflow, .. }) = (&running.execution, &returned);
-    let name = &execution.statement.text[write.table.clone()];
+    let execution = &running.execution;
+    let statement = &execution.statement;
+    let Returned { rows, count, overflow, .. } = returned;
     if overflow.is_empty() && rows.len() as u64 != *count {
         return Err(ClientError::internal(&format!("{} of {count} written rows were captured", rows.len())));
     }
     let first = txn.writes.branch.as_ref().map_or(0, |branch| branch.changes.len());
     if txn.checks_local_writes(link) {
-        record_keys(link, &mut txn.writes, write, &returned).await?;
-    } else if let Some(Uncounted::Confirmed(oid)) = running.uncounted {
-        if rows.iter().any(|row| row.target != oid) {
-            return Err(mispredicted(txn, name));
-        }
-        record_rows(link, txn, write, rows).await?;
-    } else if running.uncounted.is_some() {
-        // Only an error, which undoes the write, comes between it and this result.
-        let Some(target) = targets.next() else { return Ok(()) };
-        confirm_target(link, txn, (write, name), &target, !rows.is_empty()).await?;
-        record_rows(link, txn, write, rows).await?;
+        record_keys(link, &mut txn.writes, write, returned).await?;
     } else {
-        match rows.first() {
-            Some(row) => txn.targets.written.insert(name.to_owned(), row.target),
+        match (running.confirmation, sighting, rows.first()) {
+            // It ran with the row counters.
+            (None, _, Some(row)) => txn.targets.note_written(&statement.tables()[0], row.target),
             // Its triggers may still have written.
-            None => txn.writes.counters.rely(),
+            (None, _, None) => txn.writes.counters.rely(),
+            (Some(_), Some(sighting), Some(_)) => sighting.confirm(link, txn, statement).await?,
+            (Some(_), Some(sighting), None) => sighting.confirm_without_rows(link, txn, statement).await?,
+            (Some(Confirmation { table, by: ConfirmedBy::Stamp { position } }), None, _) => {
+                let rows = MissedRows::Unconfirmed(table);
+                txn.writes.to_check.push(PendingCheck { execution: execution.clone(), position, rows });
+            }
+            (Some(Confirmation { table, .. }), None, _) => {
+                if rows.iter().any(|row| row.target != table) {
+                    return Err(mispredicted(txn, statement));
+                }
+            }
         }
         record_rows(link, txn, write, rows).await?;
     }

@@ -6,10 +6,7 @@ use crate::{
     backend::{BackendError, Entry},
     resource::Resource,
 };
-use atone_undo_log::{
-    postgres::{Folds, KeyParts},
-    table::Captured,
-};
+use atone_undo_log::{postgres::Folds, table::Captured};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// What one statement has returned.
@@ -21,14 +18,6 @@ pub struct Returned {
     pub overflow: BTreeMap<u32, u64>,
     /// The tables of which only the keys were requested.
     pub requested: Vec<Arc<Entry>>,
-}
-
-/// The expressions that return a table's keys. Expression index values are included only for `written` rows.
-pub fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
-        return KeyParts::default();
-    };
-    layout.key_parts(table, written.then_some(&entry.postgres.index_values))
 }
 
 /// What is needed to compute these rows' lock keys. Expression index values are included only if the rows

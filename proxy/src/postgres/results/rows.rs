@@ -8,7 +8,7 @@ use crate::postgres::{
 };
 use crate::txn::{BRANCH_BYTES, Change, ClientError, CommitError, size};
 use atone_undo_log::postgres::{Verb, Write};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 pub async fn record_rows(
     link: &Link,
@@ -77,9 +77,14 @@ pub async fn record_rows(
     }
     let branch = txn.writes.open_branch();
     // The same row may have been written through both a partition and its parent.
-    uncaptured |= branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table);
+    uncaptured |= branch
+        .tables
+        .iter()
+        .any(|other| !Arc::ptr_eq(other, &entry) && other.name == entry.name && other.table != entry.table);
     let own = rows.iter().filter(|row| !children.contains(&row.found));
-    branch.postgres.written.extend(own.map(|row| (row.found, entry.name.clone())));
+    for row in own {
+        branch.postgres.written.entry(row.found).or_insert_with(|| entry.name.clone());
+    }
     if uncaptured {
         branch.postgres.uncaptured.insert(entry.name.clone());
     } else if moved && !table.is_keyless() {

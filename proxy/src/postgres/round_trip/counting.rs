@@ -5,29 +5,54 @@
 
 use super::sending::{report, send, send_statements};
 use crate::postgres::{
-    catalog::{may_defer, side_effects_of},
+    catalog::may_defer,
     link::{End, Link, ReplyAction},
     statement::Statement,
-    transaction::{BASELINE, COUNTS, MARK_BASELINE, Transaction},
+    transaction::{
+        BASELINE, BASELINE_OF_SOME, COUNTS, COUNTS_OF_SOME, CountedTables, MARK_BASELINE, Transaction,
+    },
 };
 use crate::txn::{Branch, ClientError};
 use atone_undo_log::postgres::{Class, Counted};
+use std::collections::BTreeSet;
 
-/// Queues the baseline query before the first statement that may change rows.
+/// Queues the baseline query for all tables, before the first statement that may change rows.
 pub fn begin_counting(link: &mut Link, txn: &mut Transaction) {
-    if !txn.writes.counters.are_expected() && !link.block.has_failed() {
-        link.queue_prepared(BASELINE, Vec::new(), ReplyAction::Keep);
-        txn.writes.counters.requested(txn.writes.running.len());
-        if link.resource.backend.mode().may_prepare() {
-            link.queue_prepared(MARK_BASELINE, Vec::new(), ReplyAction::Drop);
+    begin_counting_in(link, txn, &CountedTables::All);
+}
+
+/// Queues the baseline query for these tables, unless all of them have a baseline.
+pub fn begin_counting_in(link: &mut Link, txn: &mut Transaction, wanted: &CountedTables) {
+    if link.block.has_failed() {
+        return;
+    }
+    let Some(tables) = txn.writes.counters.expected_tables().widened(wanted) else { return };
+    match &tables {
+        CountedTables::Some(oids) => {
+            link.queue_prepared(BASELINE_OF_SOME, oid_array(oids), ReplyAction::Keep)
         }
+        CountedTables::All => {
+            link.queue_prepared(BASELINE, Vec::new(), ReplyAction::Keep);
+            if link.resource.backend.mode().may_prepare() {
+                link.queue_prepared(MARK_BASELINE, Vec::new(), ReplyAction::Drop);
+            }
+        }
+    }
+    txn.writes.counters.baseline_requested(tables, txn.writes.running.len());
+}
+
+/// Queues the query for the current counts of the tables that have a baseline.
+pub fn queue_counts(link: &mut Link, txn: &Transaction) {
+    match txn.writes.counters.expected_tables() {
+        CountedTables::Some(oids) => link.queue_prepared(COUNTS_OF_SOME, oid_array(oids), ReplyAction::Keep),
+        CountedTables::All => link.queue_prepared(COUNTS, Vec::new(), ReplyAction::Keep),
     }
 }
 
-/// Queues the query for the current counts.
-pub fn queue_counts(link: &mut Link, txn: &mut Transaction) {
-    link.queue_prepared(COUNTS, Vec::new(), ReplyAction::Keep);
-    txn.writes.counters.requested(0);
+/// The parameters of a query for the counts of these tables.
+fn oid_array(oids: &BTreeSet<u32>) -> Vec<Option<Vec<u8>>> {
+    let list = Vec::from_iter(oids.iter().map(u32::to_string)).join(",");
+    vec![Some(format!("{{{list}}}").into_bytes())]
 }
 
 /// Takes the baseline before a Bind. The planner runs IMMUTABLE and STABLE functions, whatever they call.
@@ -43,15 +68,14 @@ pub fn count_planning(link: &mut Link, txn: &mut Transaction, statement: &Statem
 /// so SET TRANSACTION may follow it. In a transaction that joined by a tag, so is a SELECT that the catalog shows to be
 /// harmless, as before its first write.
 pub fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
-    let text = statement.text.as_bytes();
     let is_harmless = || {
         txn.binding.is_local()
-            && statement.starts_with("SELECT")
-            && !side_effects_of(&link.resource, text).writes
+            && statement.starts_with(&["SELECT"])
+            && !link.effects_of(statement).reached.local.writes
     };
     !txn.checks_local_writes(link)
         && *statement.class() == Class::Read
-        && !statement.starts_with("SHOW")
+        && !statement.starts_with(&["SHOW"])
         && !is_harmless()
 }
 

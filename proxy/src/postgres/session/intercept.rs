@@ -13,9 +13,9 @@ use super::{
 use crate::postgres::{
     binding::{join_by_tag, note_refused, release_binding, writes_unchecked},
     ddl::await_ddl,
-    link::{End, Expected, Link, Stop},
+    link::{End, Expected, Link, MALFORMED, Stop},
     round_trip::{report, send},
-    statement::{Query, Scope, Strings},
+    statement::{Scope, Subject},
 };
 use crate::{
     activity::Phase,
@@ -115,33 +115,43 @@ impl Session {
             self.confirm_prediction().await?;
         }
         let Self { link, txn, relay, reads, .. } = self;
-        let strings = if link.settings.standard_strings() { Strings::Standard } else { Strings::Escaped };
-        let query = (tag == b'Q').then(|| Query::read(body, link.settings.wide(), strings));
+        // A Query is read again if the queue before it turns out to change the settings.
+        let syntax = if tag == b'Q' { link.settings.reported_syntax() } else { link.syntax() };
+        let known = link.left_by_relay.take();
+        let about = &link.subject_of(tag, body, syntax, known);
         let mut joined = Ok(false);
         if !link.skips() && !link.recovery.has_deferred() {
-            joined = join_by_tag(link, txn, message, query.as_ref(), reads.is_enabled()).await;
-            if joined.is_ok() && writes_unchecked(link, txn, relay, tag, body) {
+            joined = join_by_tag(link, txn, message, about, reads.is_enabled()).await;
+            if joined.is_ok() && writes_unchecked(link, txn, relay, about) {
                 txn.unchecked.sent(None, 0);
             }
         }
         let ends = matches!(joined, Ok(true));
         match (joined, txn.binding.xid()) {
-            (Err(stop), _) => self.refuse_message(message, stop).await?,
-            (Ok(_), Some(xid)) => self.on_global_message(xid, message, query).await?,
-            (Ok(_), None) => self.on_message(message, query).await?,
+            (Err(stop), _) => self.refuse_message(message, about, stop).await?,
+            (Ok(_), Some(xid)) if self.may_run_queue(tag) => {
+                self.on_global_message(xid, message, about).await?
+            }
+            (Ok(_), _) => self.on_message(message, about).await?,
         }
         release_binding(&self.link, &mut self.txn, tag, ends);
         self.link.batch.message_handled(tag);
         Ok(())
     }
 
+    /// Whether a message with this tag may make the session wait for the server. Most of an extended query is only queued.
+    fn may_run_queue(&self, tag: u8) -> bool {
+        let link = &self.link;
+        !matches!(tag, b'P' | b'B' | b'D' | b'C')
+            || !link.pipeline.only_prepares()
+            || link.pipeline.size() > QUEUE_LIMIT
+            || link.recovery.has_deferred()
+            || !link.resource.ddl.closed.is_empty()
+            || self.reads.is_enabled()
+    }
+
     /// Handles a message in a global transaction, under the deadlock monitor.
-    async fn on_global_message(
-        &mut self,
-        xid: Xid,
-        message: &Message,
-        query: Option<Query>,
-    ) -> Result<(), End> {
+    async fn on_global_message(&mut self, xid: Xid, message: &Message, about: &Subject) -> Result<(), End> {
         let gate = Arc::new(InterruptGate::new(self.link.server.cancellable.interrupt()));
         let resource = self.link.resource.clone();
         let running = resource.monitor.begin(self.link.server.id, xid, gate.clone());
@@ -152,7 +162,7 @@ impl Session {
         tokio::select! {
             biased;
             done = async {
-                self.on_message(message, query).await?;
+                self.on_message(message, about).await?;
                 self.link.pipeline.close_gate().await;
                 Ok::<_, End>(())
             } => done?,
@@ -162,8 +172,7 @@ impl Session {
         Ok(())
     }
 
-    /// `query` is given for a simple Query.
-    async fn on_message(&mut self, message: &Message, query: Option<Query>) -> Result<(), End> {
+    async fn on_message(&mut self, message: &Message, about: &Subject) -> Result<(), End> {
         let (tag, body) = (message.tag, message.body());
         if self.link.pipeline.size() > QUEUE_LIMIT {
             self.confirm_prediction().await?;
@@ -180,8 +189,8 @@ impl Session {
                 link.fail(&response);
             }
             return if matches!(tag, b'Q' | b'F' | b'S') { self.on_sync().await } else { Ok(()) };
-        } else if let Err(stop) = self.admit(message).await {
-            return self.refuse_message(message, stop).await;
+        } else if let Err(stop) = self.admit(message, about).await {
+            return self.refuse_message(message, about, stop).await;
         }
         let Self { link, txn, .. } = self;
         link.batch.message_received(tag);
@@ -190,12 +199,11 @@ impl Session {
             link.portals.closed(b"");
         }
         link.portals.take_stale().iter().for_each(|portal| link.pipeline.close(b'P', portal));
-        if matches!(tag, b'Q' | b'P') {
-            unshare_named(link, subject(tag, body));
-        }
-        match (tag, query) {
-            (_, Some(query)) => self.on_query(message, query).await?,
-            (b'P', _) => on_parse(link, txn, message).await?,
+        about.new_statements().iter().for_each(|statement| unshare_named(link, statement));
+        match (tag, about) {
+            (_, Subject::Query(query)) => self.on_query(message, about, query).await?,
+            (_, Subject::Parse(parsed)) => on_parse(link, txn, message, parsed).await?,
+            (b'P', _) => return Err(link.violated(MALFORMED)),
             (b'B', _) => on_bind(link, txn, message)?,
             (b'D', _) if body == b"P\0" && link.portals.is_withheld(b"") => {}
             (b'D', _) if body.starts_with(b"S") => on_describe_statement(link, message),
@@ -222,20 +230,25 @@ impl Session {
     }
 
     /// Runs the waits and checks that precede a message.
-    async fn admit(&mut self, message: &Message) -> Result<(), Stop> {
+    async fn admit(&mut self, message: &Message, about: &Subject) -> Result<(), Stop> {
         let Self { link, txn, fences, reads, .. } = self;
         let proceed = |link: &Link| if matches!(message.tag, b'S' | b'X') { Ok(()) } else { link.proceed() };
-        await_ddl(link, txn, message).await?;
+        await_ddl(link, txn, message, about).await?;
         proceed(link)?;
-        fences.raise(link, txn, message, reads.is_between_batches()).await?;
+        fences.raise(link, txn, message, about, reads.is_between_batches()).await?;
         proceed(link)?;
-        Ok(reads.inspect(link, txn, message).await?)
+        Ok(reads.inspect(link, txn, message, about).await?)
     }
 
     /// Sends an error. A Query or FunctionCall also gets its ReadyForQuery, unless it is skipped after an earlier message's error.
-    pub(super) async fn refuse_message(&mut self, message: &Message, stop: Stop) -> Result<(), End> {
+    pub(super) async fn refuse_message(
+        &mut self,
+        message: &Message,
+        about: &Subject,
+        stop: Stop,
+    ) -> Result<(), End> {
         let tag = message.tag;
-        note_refused(&self.link, &self.txn, message);
+        note_refused(&self.link, &self.txn, message, about);
         let is_skipped = matches!(stop, Stop::Skipped) && (tag != b'Q' || self.link.batch.has_begun());
         report(&mut self.link, &mut self.txn, stop).await?;
         if matches!(tag, b'Q' | b'F') && !is_skipped { self.on_sync().await } else { Ok(()) }
@@ -247,14 +260,14 @@ impl Session {
             _ if reads.are_isolated(link, txn).await? => {
                 ClientError::unchecked_read("a fast-path function call")
             }
-            Scope::Unchecked => return self.relay(message).await,
+            Scope::Unchecked => return self.relay(message, &Subject::Nothing).await,
             // After a write in a pipeline it would commit that.
             Scope::Local if link.block.is_explicit() || !txn.writes.may_have_written() => {
-                return self.relay(message).await;
+                return self.relay(message, &Subject::Nothing).await;
             }
             Scope::Local | Scope::Global => unsupported_message(message.tag),
         };
-        self.refuse_message(message, failure.into()).await
+        self.refuse_message(message, &Subject::Nothing, failure.into()).await
     }
 }
 

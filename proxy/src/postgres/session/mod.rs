@@ -2,14 +2,14 @@
 //!
 //! It alternates between two modes. `relaying` forwards bytes, and looks at a message only to see whether it needs the proxy.
 //! `intercept` then handles messages one by one, until the session is outside a global transaction and has nothing pending. There
-//! `dispatch` routes each statement, whether from an Execute or a simple `query`, and `sync` ends the batch.
+//! the `driver` runs each statement, whether from an Execute or a simple `query`. `dispatch` routes it, and `sync` ends the batch.
 
 mod dispatch;
+mod driver;
 mod intercept;
 mod prepared;
 mod query;
 mod relaying;
-mod rerun;
 mod sync;
 
 use super::{
@@ -17,6 +17,7 @@ use super::{
     handshake::Connected,
     isolation::Reads,
     link::{Cancels, End, Link, Relay, ServerConnection, SessionSettings, fit},
+    statement::Plans,
     transaction::{NameCache, Targets, Transaction, UncheckedWrites, WriteSet},
 };
 use crate::{
@@ -45,6 +46,7 @@ impl Session {
         resource: Arc<Resource>,
         cancels: &Arc<Cancels>,
         names: Arc<NameCache>,
+        plans: Arc<Plans>,
         connected: Connected,
     ) -> Self {
         let Connected { client, database, startup, parameters, key, status, given } = connected;
@@ -69,10 +71,9 @@ impl Session {
         settings.required_tables = required;
         (settings.account, settings.requires_xid, settings.lock_wait) =
             (account, requires_xid, given.lock_wait);
-        let (link, reads) = (
-            Link::new(resource, client, server, settings, status, txn.binding.write_log.clone()),
-            Reads::new(&startup, given.isolated),
-        );
+        let link =
+            Link::new(resource, client, server, settings, status, txn.binding.write_log.clone(), plans);
+        let reads = Reads::new(&startup, given.isolated);
         Self { link, txn, relay: Relay::default(), fences: Fences::default(), reads }
     }
 

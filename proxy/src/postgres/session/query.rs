@@ -7,9 +7,7 @@ use crate::postgres::{
     isolation::resolve_query_side_effects,
     link::{End, OPEN, Stop},
     round_trip::send,
-    statement::{
-        Execution, Query, Scope, SplitError, Statement, adds_reference, is_counted, may_write, takes_tables,
-    },
+    statement::{Execution, Query, Scope, SplitError, Statement, Subject},
 };
 use crate::{
     txn::ClientError,
@@ -29,20 +27,31 @@ const UNCLEAR: &str = "a query with ambiguous string literals, because it or an 
 const QUEUE_LIMIT: usize = 1 << 20;
 
 impl Session {
-    pub(super) async fn on_query(&mut self, message: &Message, mut query: Query) -> Result<(), End> {
+    /// `query` is the one that the message is `about`.
+    pub(super) async fn on_query(
+        &mut self,
+        message: &Message,
+        about: &Subject,
+        query: &Query,
+    ) -> Result<(), End> {
         // A Query after an error in a pipeline is skipped.
         send(&mut self.link, &mut self.txn).await?;
-        if self.link.skips() {
+        let link = &mut self.link;
+        if link.skips() {
             return Ok(());
         }
-        match self.intercepts(&mut query).await {
+        query.statements.iter().for_each(|statement| link.statements.observe(statement));
+        // It was read under the settings of the last ReadyForQuery, which earlier statements of its batch may have changed.
+        let reread =
+            (query.syntax != link.syntax()).then(|| Query::read(query.raw(), link.syntax(), &link.plans));
+        let query = reread.as_ref().unwrap_or(query);
+
+        match self.intercepts(query).await {
             Ok(true) => {}
-            Ok(false) => return self.relay(message).await,
-            Err(stop) => return self.refuse_message(message, stop).await,
+            Ok(false) => return self.relay(message, about).await,
+            Err(stop) => return self.refuse_message(message, about, stop).await,
         }
-        if query.statements.len() == 1
-            || Box::pin(check_syntax(&mut self.link, &query.raw, &query.parts)).await?
-        {
+        if query.statements.len() == 1 || Box::pin(check_syntax(&mut self.link, query)).await? {
             let ran = self.run_statements(&query.statements).await;
             self.conclude(ran).await?;
             let Self { link, txn, .. } = self;
@@ -63,24 +72,20 @@ impl Session {
     }
 
     /// Whether the proxy runs the query's statements itself. Otherwise the query is relayed as a whole.
-    async fn intercepts(&mut self, query: &mut Query) -> Result<bool, Stop> {
+    async fn intercepts(&mut self, query: &Query) -> Result<bool, Stop> {
         let (Self { link, txn, reads, .. }, what) = (&mut *self, "a statement that is not UTF-8");
         let scope = txn.scope(link);
         match scope {
-            _ if scope == Scope::Local || std::str::from_utf8(&query.raw).is_ok() => {}
+            _ if scope == Scope::Local || std::str::from_utf8(query.raw()).is_ok() => {}
             Scope::Unchecked if reads.are_isolated(link, txn).await? => {
                 return Err(ClientError::unchecked_read(what).into());
             }
             Scope::Unchecked | Scope::Local => return Ok(false),
             Scope::Global => return Err(ClientError::unprotected(what).into()),
         }
-        link.statements.observe_text(query.text());
-        if query.strings != link.string_syntax() {
-            *query = Query::read(&query.raw, link.settings.wide(), link.string_syntax());
-        }
         if let Some(error) = query.split_error(|name| link.settings.get(name).unwrap_or_default()) {
             let may_hide_write =
-                scope == Scope::Local && *error == SplitError::Ambiguous && may_write(query.text());
+                scope == Scope::Local && *error == SplitError::Ambiguous && query.may_write();
             if scope != Scope::Global && !may_hide_write && !reads.are_isolated(link, txn).await? {
                 return Ok(false);
             }
@@ -88,7 +93,7 @@ impl Session {
                 SplitError::Ambiguous => &Unsupported::new(UNCLEAR),
                 SplitError::Syntax(what) => {
                     // Let the server report its own syntax error first.
-                    link.pipeline.parse_query(&query.raw);
+                    link.pipeline.parse_query(query.raw());
                     what
                 }
             };
@@ -151,10 +156,10 @@ impl Session {
             Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
             Class::Read => self.situation(one).locks_opaquely(one),
             Class::Unsupported(_) => {
-                is_counted(&one.text)
-                    || takes_tables(&one.text)
-                    || link.block.is_explicit() && adds_reference(&one.text)
-                    || written && one.starts_with("PREPARE SAVEPOINT")
+                one.plan.traits.is_counted
+                    || one.plan.definition.takes_tables
+                    || link.block.is_explicit() && one.plan.definition.adds_reference
+                    || written && one.starts_with(&["PREPARE", "SAVEPOINT"])
             }
             Class::Empty | Class::Session | Class::Begin | Class::Control(_) => false,
             Class::ResetAll | Class::DiscardAll | Class::Commit { .. } | Class::Rollback { .. } => written,

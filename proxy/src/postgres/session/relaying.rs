@@ -6,7 +6,7 @@ use crate::postgres::{
     isolation::{Passage, Reads, may_have_side_effects, passage_of},
     link::{Block, End, IDLE, Link, Relay, Statements, invalid},
     round_trip::send,
-    statement::{moves_block, starts_with},
+    statement::Subject,
     transaction::Transaction,
 };
 use crate::{
@@ -65,19 +65,24 @@ impl Session {
                 break;
             }
             let body = body.unwrap_or_default();
-            if (has_sql || names_statement) && concerns_handle(link, tag, body) {
+            let known = link.left_by_relay.take();
+            let about = link.subject_of(tag, body, link.syntax_in_pipeline(), known);
+            let is_for_proxy = (has_sql || names_statement) && concerns_handle(link, &about, body)
+                || has_sql
+                    && !admit_to_relay(link, txn, relay, reads, &about, (tag, body), &arrived[length..]);
+            if is_for_proxy {
+                link.left_by_relay = Some(about);
                 return Ok(true);
             } else if has_sql {
-                if !admit_to_relay(link, txn, (relay, reads), (tag, body), &arrived[length..]) {
-                    return Ok(true);
-                }
-                follow_relayed(&mut link.block, &mut link.statements, txn, tag, body);
+                follow_relayed(&mut link.block, &mut link.statements, txn, tag, &about);
             } else if tag == b'C' {
                 // No remembered statement has a name over the limit.
                 link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));
             }
             link.batch.relayed(tag, link.block.is_idle() && !relay.is_opening_block());
-            relay.client_sent(tag, length, tag == b'Q' && starts_with(body, "BEGIN START"));
+            let opens_block =
+                about.statements().first().is_some_and(|first| first.starts_with(&["BEGIN", "START"]));
+            relay.client_sent(tag, length, tag == b'Q' && opens_block);
         }
         Ok(false)
     }
@@ -134,14 +139,14 @@ impl Session {
     }
 
     /// Relays one intercepted Query or FunctionCall unchanged, and waits for its reply.
-    pub(super) async fn relay(&mut self, message: &Message) -> Result<(), End> {
+    pub(super) async fn relay(&mut self, message: &Message, about: &Subject) -> Result<(), End> {
         let Self { link, txn, .. } = self;
         send(link, txn).await?;
         link.flush_reply().await?;
         let is_implicit =
             (txn.writes.may_have_written() || link.batch.survives_query()) && !link.block.is_explicit();
         if message.tag == b'Q' {
-            follow_relayed(&mut link.block, &mut link.statements, txn, message.tag, message.body());
+            follow_relayed(&mut link.block, &mut link.statements, txn, message.tag, about);
         }
         link.server.packets.write(&message.frame).await?;
         self.relay.pending.sent(message.tag);
@@ -170,26 +175,33 @@ impl Session {
 fn admit_to_relay(
     link: &Link,
     txn: &mut Transaction,
-    (relay, reads): (&Relay, &Reads),
+    relay: &Relay,
+    reads: &Reads,
+    about: &Subject,
     (tag, body): (u8, &[u8]),
     rest: &[u8],
 ) -> bool {
     let passage = match link.settings.checks_writes {
-        true if link.statements.may_write(tag, body) => passage_of(link, txn, reads, tag, body, rest),
-        true if may_have_side_effects(link, txn, tag, body) => Passage::Intercept,
+        true if link.statements.may_write(about, body) => {
+            passage_of(link, txn, reads, about, (tag, body), rest)
+        }
+        true if may_have_side_effects(link, txn, about, body) => Passage::Intercept,
         // A tagged write later in the pipeline must know whether a block is open.
-        false if tag != b'Q' && moves_block(link.statements.text_of(tag, body)) => Passage::Intercept,
+        false if tag != b'Q' && about.moves_block() => Passage::Intercept,
         true | false => Passage::Pass,
     };
     let admitted = match passage {
         Passage::Intercept => return false,
-        _ if tag == b'B' && trailing_tag::is_possible(link, txn, body, rest) => return false,
+        _ if matches!(about, Subject::Bind(Some(bound)) if trailing_tag::is_possible(link, txn, bound, rest)) =>
+        {
+            return false;
+        }
         Passage::Pass => None,
         Passage::Write(admitted) => Some(admitted),
     };
-    let Relaying::Pass(xid) = relaying(link, txn, relay, tag, body) else { return false };
+    let Relaying::Pass(xid) = relaying(link, txn, relay, about, body) else { return false };
     xid.into_iter().for_each(|xid| txn.binding.record_tag(xid));
-    if admitted.is_some() || writes_unchecked(link, txn, relay, tag, body) {
+    if admitted.is_some() || writes_unchecked(link, txn, relay, about) {
         txn.unchecked.sent(admitted, relay.pending.readies());
     }
     true
@@ -201,16 +213,16 @@ fn follow_relayed(
     statements: &mut Statements,
     txn: &mut Transaction,
     tag: u8,
-    body: &[u8],
+    about: &Subject,
 ) {
     if tag != b'P' {
-        block.statement_received(statements.text_of(tag, body));
+        block.statement_received(about.block_role());
     }
     if tag != b'B' {
-        statements.relayed(tag, body);
-        txn.targets.note_ddl(body);
+        statements.relayed(about);
     }
-    if statements.changes_names(tag, body) {
-        txn.targets.forget(body);
+    about.new_statements().iter().for_each(|statement| txn.targets.note_ddl(statement));
+    for statement in about.statements().iter().filter(|statement| statement.changes_names()) {
+        txn.targets.forget(statement);
     }
 }

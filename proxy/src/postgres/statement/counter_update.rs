@@ -1,11 +1,8 @@
 //! Whether an UPDATE only adds to declared counters, so that it takes counter locks instead of exclusive ones.
 
-use super::execution::{Execution, Param};
+use super::execution::Execution;
 use crate::backend::{Backend, Entry};
-use atone_undo_log::{
-    counter::{assignments, sign_of},
-    postgres::tokens,
-};
+use atone_undo_log::{counter::sign_of, postgres::Argument};
 use std::cmp::Ordering;
 
 /// The OIDs of an inferred type, `int8`, `int2`, `int4` and `numeric`.
@@ -16,17 +13,17 @@ const INTEGERS: [u32; 3] = [20, 21, 23];
 const NUMERIC: u32 = 1700;
 
 pub fn is_counter_update(backend: &Backend, entry: &Entry, execution: &Execution) -> bool {
-    let statement = &execution.statement;
-    let (sql, sign) = (statement.text.as_bytes(), |at| sign(execution.param(at)));
-    backend.counters().is_counter_update(entry, || {
-        assignments(sql, &tokens(sql, statement.standard_strings()).ok()?, &sign)
-    })
+    let sign_at = |marker| sign(execution.argument(marker)?);
+    let assignments = || {
+        let items = execution.statement.plan.set_list()?;
+        Some(items.iter().map(|item| item.assignment(&sign_at)).collect())
+    };
+    backend.counters().is_counter_update(entry, assignments)
 }
 
-fn sign(Param { kind, format, value }: Param) -> Option<Ordering> {
-    let value = value?;
+fn sign(Argument { kind, binary, value }: Argument<'_>) -> Option<Ordering> {
     match value[..] {
-        _ if format == 0 => sign_of(&value),
+        _ if !binary => sign_of(&value),
         // A numeric without digits is as long as a bigint. These are NaN and the infinities.
         [0, 0, 0, 0, 0xc0..=0xff, 0, _, _] if kind == INFERRED => None,
         [first, ..] if value.len() <= 8 && (kind == INFERRED || INTEGERS.contains(&kind)) => {

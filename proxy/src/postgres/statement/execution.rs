@@ -1,9 +1,13 @@
 //! One run of a statement. A simple Query and an Execute both become this value, so the stages need not tell them apart.
 
-use super::facts::Statement;
+use super::text::Statement;
 use crate::wire::postgres::Bind;
+use atone_undo_log::postgres::{Argument, MarkerValue};
 use bytes::Bytes;
-use std::sync::Arc;
+use std::{
+    borrow::Cow,
+    sync::{Arc, LazyLock},
+};
 
 /// The name under which the statement of a simple Query is prepared. It is closed before each use.
 pub const QUERY: &str = "atone query";
@@ -25,8 +29,9 @@ pub struct Execution {
 impl Execution {
     /// A statement of a simple Query. It runs in the unnamed portal.
     pub fn simple(statement: Arc<Statement>) -> Self {
-        let bind = Arc::new(Bind { statement: QUERY.into(), ..Bind::default() });
-        Self { statement, bind, limit: 0, message: None }
+        static BIND: LazyLock<Arc<Bind>> =
+            LazyLock::new(|| Arc::new(Bind { statement: QUERY.into(), ..Bind::default() }));
+        Self { statement, bind: BIND.clone(), limit: 0, message: None }
     }
 
     pub fn is_simple(&self) -> bool {
@@ -38,18 +43,32 @@ impl Execution {
         self.message.as_deref().unwrap_or(EXECUTE_ALL)
     }
 
-    /// One of the client's parameters, as it was sent.
-    pub fn param(&self, at: usize) -> Param {
-        Param {
-            kind: self.statement.types.get(at).copied().unwrap_or(0),
-            format: self.bind.formats.get(at).or(self.bind.formats.first()).copied().unwrap_or(0),
-            value: self.bind.values.get(at).cloned().flatten(),
-        }
+    /// The value for a marker of its plan, from a literal or a parameter. `None` if it is NULL or cannot be read.
+    pub fn argument(&self, marker: usize) -> Option<Argument<'_>> {
+        let operand = self.statement.values().get(marker)?;
+        let MarkerValue::Parameter(at) = operand else { return Argument::of_literal(operand) };
+        let value = Cow::Borrowed(self.bind.values.get(at)?.as_deref()?);
+        Some(Argument { kind: self.declared_type(at), binary: self.format(at) == 1, value })
     }
 
-    /// Those at these positions.
+    /// The client's parameters at these positions, as they were sent.
     pub fn params(&self, positions: &[usize]) -> Vec<Param> {
-        positions.iter().map(|at| self.param(*at)).collect()
+        let param = |at: usize| Param {
+            kind: self.declared_type(at),
+            format: self.format(at),
+            value: self.bind.values.get(at).cloned().flatten(),
+        };
+        positions.iter().copied().map(param).collect()
+    }
+
+    /// The OID of a parameter's type, or 0 if the server infers it.
+    pub fn declared_type(&self, at: usize) -> u32 {
+        self.statement.types.get(at).copied().unwrap_or(0)
+    }
+
+    /// 0 if a parameter is sent as text, and 1 if in binary format.
+    pub fn format(&self, at: usize) -> u16 {
+        self.bind.formats.get(at).or(self.bind.formats.first()).copied().unwrap_or(0)
     }
 }
 

@@ -19,11 +19,12 @@ pub fn matching_query(
     images: &[Row],
     execution: &Execution,
 ) -> Option<(String, Vec<Param>)> {
-    let standard = execution.statement.standard_strings();
-    let (sql, own) = matching_images(table.table()?, &table.by, images.len(), standard)?;
-    let mut params = execution.params(&own);
+    let statement = &execution.statement;
+    let standard = statement.plan.standard_strings();
+    let query = matching_images(table.table()?, &table.by, images.len(), statement.values(), standard)?;
+    let mut params = execution.params(&query.params);
     params.extend(images.iter().flat_map(|image| &image.0).map(|value| Param::binary(0, value.clone())));
-    (params.len() <= MAX_PARAMETERS).then_some((sql, params))
+    (params.len() <= MAX_PARAMETERS).then_some((query.sql, params))
 }
 
 /// The indexes in the result of that query. `None` if it has not evaluated the condition.

@@ -1,36 +1,45 @@
 //! What a statement is, and how it must run. Nothing here touches a socket.
 //!
-//! A [`Statement`] is a text with the facts that follow from it. Each fact is computed on first use and then kept, so a prepared
-//! statement is classified once however often it runs. An [`Execution`] adds the parameters of one run, and hides whether it came in
-//! a simple Query or an Execute. [`route`] turns a statement and the session's [`Situation`] into the one decision that the session
-//! acts on.
+//! An application repeats a few hundred statements with other values and other tags. So the proxy analyses each of them once, and
+//! a run only fills in its values. Take this text:
 //!
-//! The byte relay classifies no plain read. It uses only the quick tests in [`scan`].
+//! ```sql
+//! /*atone_xid='X'*/ UPDATE stock SET n = n - 1 WHERE item = 'lamp'
+//! ```
+//!
+//! | Step | Result | Made |
+//! |---|---|---|
+//! | One pass of the lexer | A [`Statement`]: the tag `X`, the values `1` and `'lamp'`, and the template `UPDATE stock SET n = n - $1 WHERE item = $2` | For each text that the client sends |
+//! | A lookup of the template in [`Plans`] | The [`Plan`](plan::Plan): it updates `stock`, assigns `n`, and gets its RETURNING clause at the end | Once for all sessions |
+//! | [`Plans::on_tables`], once the session knows what `stock` means | A [`TablePlan`]: the second value is the primary key | Once for each definition of the table |
+//! | A Bind, or the start of a simple Query | An [`Execution`]: the statement with its parameters | For each run |
+//! | [`route`] | The one decision that the session acts on, given its [`Situation`] | For each run |
+//!
+//! The stages read the plan and the values, and never the statement's tokens. A statement that has no template, such as DDL or a bulk
+//! insert, takes the same path. Its plan is built from its own text, and is dropped with it.
+//!
+//! A [`Subject`] holds the statements that one message is about. The relay and the intercepting loop both decide by it.
 
 mod counter_update;
-mod ddl;
 mod execution;
-mod facts;
+mod first_word;
 mod matching;
+mod plan;
 mod query;
-mod reads;
 mod route;
-mod scan;
-mod settings;
+mod subject;
+#[cfg(test)]
+mod tests;
+mod text;
 
 pub use counter_update::is_counter_update;
-pub use ddl::{adds_reference, altered_table, takes_tables};
 pub use execution::{Execution, Param, QUERY};
-pub use facts::{Statement, Strings, carried_by};
+pub use first_word::{first_word, moves_block, starts_with};
 pub use matching::{matched_images, matching_query};
+pub use plan::{
+    BlockRole, ENCODING, Effects, ISOLATION, LOCK_WAIT, Need, Plans, Prepares, STRINGS, Strings, TablePlan,
+};
 pub use query::{Query, SplitError};
-pub use reads::{cursor_of, reads_unlocked_tables};
 pub use route::{Command, ReadCheckKind, Route, Scope, Situation, Unchanged, Watch, route};
-pub use scan::{
-    first_word, inserts_undo_row, is_counted, may_define, may_lock, may_write, moves_block, skip_comments,
-    starts_with,
-};
-pub use settings::{
-    ENCODING, ISOLATION, LOCK_WAIT, STRINGS, assigned_lock_wait, changes_encoding, changes_names,
-    mentions_isolation,
-};
+pub use subject::{Parsed, Subject};
+pub use text::{Statement, Syntax};

@@ -3,11 +3,11 @@
 //! In a global transaction a statement is a read, is protected, or is refused. A local statement is checked for global locks where
 //! that is possible, and otherwise runs as it is.
 
-use super::facts::Statement;
+use super::text::Statement;
 use atone_undo_log::{
     Unsupported,
     control::Control,
-    postgres::{Class, Counted, Write, defines_temporary_function},
+    postgres::{Class, Counted},
 };
 
 /// A locking read whose rows cannot be identified.
@@ -52,7 +52,7 @@ pub enum Route<'a> {
     /// The proxy executes it.
     Control(&'a Control),
     /// It returns the rows that it writes, if its table allows that.
-    Write(&'a Write),
+    Write,
     /// It returns the rows that it locks. A local one runs unchanged if its tables do not allow that.
     LockingRead(Unchanged<'a>),
     /// The next rows of one of those two.
@@ -142,7 +142,7 @@ pub fn route(statement: &Statement, now: Situation) -> Route<'_> {
         Class::Empty | Class::Read => Route::Unchanged(unchanged(Watch::Read)),
         // Only UTF-8 can be rewritten.
         Class::Write(_) if is_local && !statement.is_utf8() => Route::Unchanged(Unchanged::WRITE),
-        Class::Write(write) => Route::Write(write),
+        Class::Write(_) => Route::Write,
         Class::Locking(Some(_)) if !is_local || statement.is_utf8() => {
             Route::LockingRead(unchanged(Watch::LockingRead))
         }
@@ -160,7 +160,7 @@ pub fn route(statement: &Statement, now: Situation) -> Route<'_> {
         Class::RollbackTo(name) => Route::Command(Command::RollbackTo(name)),
         Class::Release(name) => Route::Command(Command::Release(name)),
         // The server would accept it, and nothing would be joined.
-        Class::Unsupported(what @ Unsupported::Control(_)) if statement.starts_with("SET") => {
+        Class::Unsupported(what @ Unsupported::Control(_)) if statement.starts_with(&["SET"]) => {
             Route::Refuse(what.clone())
         }
         // A prepared transaction keeps its row locks, so it is checked like a commit.
@@ -170,7 +170,7 @@ pub fn route(statement: &Statement, now: Situation) -> Route<'_> {
             Route::Command(Command::Commit { chain: false })
         }
         Class::Unsupported(_) if is_local => Route::Unchanged(unchanged(Watch::Unparsed)),
-        Class::Unsupported(_) if defines_temporary_function(statement.text.as_bytes()) => {
+        Class::Unsupported(_) if statement.plan.definition.is_temporary_function => {
             Route::Command(Command::TemporaryFunction)
         }
         Class::Unsupported(what) => Route::Refuse(what.clone()),
@@ -206,7 +206,6 @@ impl Situation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::statement::Strings;
 
     #[test]
     fn the_route_follows_from_the_statement_and_the_situation() {
@@ -247,7 +246,7 @@ mod tests {
             ("PREPARE TRANSACTION 'a'", Situation { written: true, ..local }, "Commit"),
             ("PREPARE TRANSACTION 'a'", Situation { in_block: true, ..global }, "Refuse"),
         ] {
-            let statement = Statement::new(sql.into(), Vec::new(), Strings::Standard);
+            let statement = Statement::of(sql);
             let (found, check) = match route(&statement, now) {
                 Route::Unchanged(how) => {
                     (format!("{:?}", how.watch), how.check.map(|check| format!(" {check:?}")))

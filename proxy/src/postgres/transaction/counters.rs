@@ -3,10 +3,13 @@
 //!
 //! The counts carry over between transactions until the server flushes them, which it does only between
 //! transactions. So only differences within one transaction are meaningful.
+//!
+//! A global transaction reads the counts of all tables, since they prove that its capture is complete. A local write reads only
+//! those of the tables that its triggers and cascades can reach.
 
 use crate::postgres::catalog::FIRST_USER_OID;
 use crate::wire::postgres::{Row, text_at};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The counts of all tables. System catalogs are included, so DDL shows too.
 macro_rules! tables {
@@ -44,13 +47,37 @@ pub const BASELINE: &str = concat!(
      pg_catalog.current_setting('atone.lock_wait', true)"
 );
 
+/// The columns of the current counts.
+macro_rules! counts_from {
+    () => {
+        "SELECT oid::pg_catalog.text, name, rows::pg_catalog.text, pg_catalog.current_setting('track_counts'), \
+         pg_catalog.pg_current_xact_id_if_assigned()::pg_catalog.text, \
+         pg_catalog.current_setting('atone.lock_wait', true) FROM "
+    };
+}
+
 /// The current counts.
-pub const COUNTS: &str = concat!(
-    "SELECT oid::pg_catalog.text, name, rows::pg_catalog.text, pg_catalog.current_setting('track_counts'), \
-     pg_catalog.pg_current_xact_id_if_assigned()::pg_catalog.text, \
-     pg_catalog.current_setting('atone.lock_wait', true) FROM ",
-    changed!()
+pub const COUNTS: &str = concat!(counts_from!(), changed!());
+
+/// The tables with changed rows among those whose OIDs are in the array `$1`.
+macro_rules! changed_among {
+    () => {
+        "(SELECT c.oid, pg_catalog.format('%s.%I', c.relnamespace::pg_catalog.regnamespace, c.relname) AS name, \
+          pg_catalog.pg_stat_get_xact_tuples_inserted(c.oid) + pg_catalog.pg_stat_get_xact_tuples_updated(c.oid) \
+          + pg_catalog.pg_stat_get_xact_tuples_deleted(c.oid) AS rows \
+          FROM pg_catalog.pg_class c WHERE c.oid = ANY ($1::pg_catalog.text::pg_catalog.oid[])) counted WHERE rows > 0"
+    };
+}
+
+/// Like [`BASELINE`], for some tables. It stores nothing.
+pub const BASELINE_OF_SOME: &str = concat!(
+    "SELECT coalesce((SELECT pg_catalog.string_agg(oid || ':' || rows, ',') FROM ",
+    changed_among!(),
+    "), ''), pg_catalog.current_setting('track_counts'), pg_catalog.current_setting('atone.lock_wait', true)"
 );
+
+/// Like [`COUNTS`], for some tables.
+pub const COUNTS_OF_SOME: &str = concat!(counts_from!(), changed_among!());
 
 /// Fails with an error that names a table, if anything changed since the baseline.
 pub const PROOF: &str = concat!(
@@ -75,13 +102,58 @@ pub fn says_uncounted(message: &str) -> bool {
 /// Table name and count, by OID.
 pub type Counts = BTreeMap<u32, (String, u64)>;
 
+/// The tables whose counts are read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CountedTables {
+    /// Those with these OIDs.
+    Some(BTreeSet<u32>),
+    All,
+}
+
+impl Default for CountedTables {
+    fn default() -> Self {
+        Self::Some(BTreeSet::new())
+    }
+}
+
+impl CountedTables {
+    fn contains(&self, oid: u32) -> bool {
+        match self {
+            Self::Some(oids) => oids.contains(&oid),
+            Self::All => true,
+        }
+    }
+
+    /// These tables and `more`. `None` if that adds no table.
+    pub fn widened(&self, more: &Self) -> Option<Self> {
+        match (self, more) {
+            (Self::All, _) => None,
+            (Self::Some(_), Self::All) => Some(Self::All),
+            (Self::Some(known), Self::Some(more)) if more.is_subset(known) => None,
+            (Self::Some(known), Self::Some(more)) => Some(Self::Some(known | more)),
+        }
+    }
+}
+
+/// A baseline query in the pipeline.
+#[derive(Debug)]
+pub struct BaselineRequest {
+    /// The number of queued writes before it. Its counts include their rows.
+    pub earlier_writes: usize,
+    /// The tables that had a baseline before it. They keep that one.
+    pub counted_before: CountedTables,
+    pub tables: CountedTables,
+}
+
 /// The counters of the current local transaction.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Set while one of the queries is in the pipeline: how many queued writes precede the baseline, and are included in it.
-    requested: Option<usize>,
+    /// The baseline queries in the pipeline. Each covers more tables than the one before it.
+    requested: Vec<BaselineRequest>,
     /// The counts up to which everything is accounted for. `None`: not queried in this transaction.
     baseline: Option<Counts>,
+    /// The tables that the baseline covers.
+    tables: CountedTables,
     /// The baseline was not queried, so the counts may include earlier transactions.
     old: bool,
     /// Rows captured since the baseline, by table.
@@ -114,22 +186,28 @@ impl Counters {
 
     /// Whether it will have one once the queue has run.
     pub fn are_expected(&self) -> bool {
-        self.known() || self.requested.is_some()
+        self.known() || !self.requested.is_empty()
     }
 
-    /// One of the queries has been queued. If it is the baseline, it comes after `writes` queued writes.
-    pub fn requested(&mut self, writes: usize) {
-        self.requested.get_or_insert(writes);
+    /// The tables that will have a baseline once the queue has run.
+    pub fn expected_tables(&self) -> &CountedTables {
+        self.requested.last().map_or(&self.tables, |request| &request.tables)
     }
 
-    /// The queue has run. Returns the number of its writes that the baseline includes.
-    pub fn answered(&mut self) -> usize {
-        self.requested.take().unwrap_or(0)
+    /// A baseline query for these tables has been queued after `earlier_writes` writes.
+    pub fn baseline_requested(&mut self, tables: CountedTables, earlier_writes: usize) {
+        let counted_before = self.expected_tables().clone();
+        self.requested.push(BaselineRequest { earlier_writes, counted_before, tables });
+    }
+
+    /// The queue has run. Returns its baseline queries.
+    pub fn answered(&mut self) -> Vec<BaselineRequest> {
+        std::mem::take(&mut self.requested)
     }
 
     /// Resets for the next transaction.
     pub fn forget(&mut self) {
-        *self = Self { requested: self.requested, ..Self::default() };
+        *self = Self { requested: std::mem::take(&mut self.requested), ..Self::default() };
     }
 
     /// Drops the baseline within a transaction.
@@ -163,9 +241,10 @@ impl Counters {
         *self.captured.entry(table).or_default() += rows;
     }
 
-    /// The rows captured so far were written before the baseline was taken.
-    pub fn captured_before_baseline(&mut self) {
-        self.captured.clear();
+    /// The rows captured so far were written while only the `counted` tables had a baseline. Those of other tables are
+    /// included in a later one.
+    pub fn keep_captured_of(&mut self, counted: &CountedTables) {
+        self.captured.retain(|oid, _| counted.contains(*oid));
     }
 
     /// Parses the result of [`COUNTS`]. `None` if `track_counts` is off.
@@ -200,17 +279,26 @@ impl Counters {
         rows.iter().any(|row| row.get(4).is_some_and(Option::is_some))
     }
 
-    /// Sets the baseline.
-    pub fn begin(&mut self, counts: Counts) {
-        self.baseline = Some(counts);
-        self.old = false;
-        self.captured.clear();
+    /// Sets the baseline of those of these `tables` that have none yet.
+    pub fn begin(&mut self, tables: CountedTables, mut counts: Counts) {
+        let counted_before = std::mem::replace(&mut self.tables, tables);
+        counts.retain(|oid, _| !counted_before.contains(*oid));
+        self.baseline.get_or_insert_default().append(&mut counts);
+        self.keep_captured_of(&counted_before);
     }
 
     /// Starts without a baseline, so every counted row is assumed to be new.
     pub fn begin_without_baseline(&mut self) {
-        self.begin(Counts::new());
+        self.tables = CountedTables::All;
+        self.restart_at(Counts::new());
         self.old = true;
+    }
+
+    /// Makes these counts the baseline of all counted tables.
+    pub fn restart_at(&mut self, counts: Counts) {
+        self.baseline = Some(counts);
+        self.old = false;
+        self.captured.clear();
     }
 
     /// Returns the tables with uncaptured changes, and makes `counts` the new baseline. `written`: the transaction has an id.
@@ -233,12 +321,14 @@ impl Counters {
                 compare(*oid, table, now.saturating_sub(before.get(oid).map_or(0, |b| b.1)), self.old);
             }
             // A table with captured rows but no count was dropped, or never existed.
-            for oid in self.captured.keys().filter(|oid| !counts.contains_key(oid)) {
+            for oid in
+                self.captured.keys().filter(|oid| self.tables.contains(**oid) && !counts.contains_key(oid))
+            {
                 compare(*oid, &format!("number {oid}"), 0, false);
             }
         }
         self.ignores_catalogs = false;
-        self.begin(counts);
+        self.restart_at(counts);
         uncaptured
     }
 }
@@ -254,7 +344,7 @@ mod tests {
     #[test]
     fn only_what_was_captured_may_be_counted() {
         let mut counters = Counters::default();
-        counters.begin(counts(&[(1, 5), (2, 7)]));
+        counters.begin(CountedTables::All, counts(&[(1, 5), (2, 7)]));
         counters.captured(1, 2);
         let more = counters.check(counts(&[(1, 7), (2, 8)]), true);
         assert_eq!(more.len(), 1);
@@ -265,6 +355,19 @@ mod tests {
         assert_eq!(counters.check(counts(&[(1, 7), (2, 8)]), true)[0].counted, 0);
         counters.captured(3, 1);
         assert!(counters.check(counts(&[(1, 7), (2, 8), (3, 1)]), true).is_empty());
+    }
+
+    #[test]
+    fn a_wider_baseline_keeps_the_earlier_one_of_each_table() {
+        let mut counters = Counters::default();
+        counters.begin(CountedTables::Some([1].into()), counts(&[(1, 5)]));
+        counters.captured(1, 1);
+        counters.captured(2, 1);
+        // A trigger has written a second row of table 1. Table 2 is not counted yet.
+        counters.begin(CountedTables::Some([1, 2].into()), counts(&[(1, 7), (2, 4)]));
+        counters.captured(3, 1);
+        let more = counters.check(counts(&[(1, 7), (2, 4)]), true);
+        assert_eq!(Vec::from_iter(more.iter().map(|one| (one.oid, one.captured, one.counted))), [(1, 1, 2)]);
     }
 
     #[test]

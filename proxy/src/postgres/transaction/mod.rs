@@ -3,11 +3,13 @@
 //! Three sources make up the [`WriteSet`]: the rows that rewritten statements return, the server's row counters, and the statements
 //! that are still queued. In a global transaction it becomes a branch. Outside one only its keys are kept, for the lock check.
 
+mod budget;
 mod counters;
 mod marks;
 mod name_cache;
 mod targets;
 mod unchecked;
+mod versions;
 mod write_set;
 
 use super::{
@@ -25,14 +27,18 @@ use crate::{
     txn::{Binding, ClientError},
 };
 use atone_protocol::Xid;
-pub use counters::{BASELINE, COUNTS, Counters, Counts, PROOF, UncapturedChange, disproved, says_uncounted};
+pub use budget::{Budget, Verdict};
+pub use counters::{
+    BASELINE, BASELINE_OF_SOME, BaselineRequest, COUNTS, COUNTS_OF_SOME, CountedTables, Counters, Counts,
+    PROOF, UncapturedChange, disproved, says_uncounted,
+};
 pub use marks::{MARK, MARK_BASELINE, Marks, mark_class};
 pub use name_cache::NameCache;
-use std::sync::Arc;
 use std::time::Duration;
 pub use targets::{Prediction, Target, Targets, may_be_plain};
 pub use unchecked::UncheckedWrites;
-pub use write_set::{MissedRows, PendingCheck, Running, Uncounted, WriteSet};
+pub use versions::Analysed;
+pub use write_set::{Confirmation, ConfirmedBy, MissedRows, PendingCheck, Running, WriteSet};
 
 /// Why a statement cannot be taken back. Only SKIP LOCKED shows these to the client.
 pub const AFTER_ERROR: &str = "SKIP LOCKED cannot skip it after an error";
@@ -79,22 +85,19 @@ impl Transaction {
     }
 
     /// A statement has arrived, perhaps with a tag.
-    pub fn statement_begun(&self, link: &Link, text: &[u8], tagged: Option<Xid>) {
-        let tokens = atone_undo_log::postgres::stream(text, link.settings.standard_strings());
-        let sql = Arc::new(Arc::new(atone_undo_log::shape::Shape::of(text, tokens)));
-        self.binding.write_log.statement_begun(self.binding.joined().or(tagged), sql);
+    pub fn statement_begun(&self, statement: &Statement, tagged: Option<Xid>) {
+        self.binding.write_log.statement_begun(self.binding.joined().or(tagged), statement.plan.clone());
     }
 
     /// Records a write or locking read.
-    pub fn show_statement(&self, link: &Link, text: &str) {
+    pub fn show_statement(&self, statement: &Statement) {
         let is_new = self.binding.write_log.writes(self.binding.is_bound());
         if let Some(xid) = self.binding.xid() {
-            let tokens = atone_undo_log::postgres::stream(text.as_bytes(), link.settings.standard_strings());
-            let shown = is_new.then(|| crate::activity::shown_statement(text.as_bytes(), tokens));
-            if let Some(trace) = atone_undo_log::carrier::traceparent(text.as_bytes()) {
-                self.binding.activity().note_trace(trace);
+            let activity = self.binding.activity();
+            if let Some(trace) = statement.traceparent() {
+                activity.note_trace(trace);
             }
-            self.binding.activity().note_statement(xid, shown.as_deref());
+            activity.note_statement(xid, is_new.then(|| statement.redacted()).as_deref());
         }
     }
 
@@ -169,7 +172,7 @@ impl Transaction {
     ) -> Result<Rewind, &'static str> {
         if link.block.has_failed() {
             Err(AFTER_ERROR)
-        } else if statement.mentions("advisory") {
+        } else if statement.plan.traits.takes_advisory_locks {
             Err(ADVISORY)
         } else if link.block.is_open() {
             Ok(Rewind::Savepoint(savepoint))

@@ -1,10 +1,13 @@
 //! What the table names in a session's writes resolve to. Only a *plain* table's rows can be captured with RETURNING.
 
-use super::name_cache::{NameCache, NameContext, Resolution};
+use super::{
+    name_cache::{NameCache, NameContext, Resolution},
+    versions::Versions,
+};
 use crate::postgres::{
     catalog::backend_of,
     link::{Link, Rewind},
-    statement::{Execution, may_define},
+    statement::{Execution, Statement},
 };
 use crate::{
     resource::Resource,
@@ -70,6 +73,7 @@ pub struct Targets {
     pub written: Cache<String, u32>,
     /// That may be true only until the transaction ends.
     written_expires: bool,
+    pub versions: Versions,
     /// The session has set `atone.lock_wait` at some time.
     sets_lock_wait: bool,
     /// Name resolution was changed, perhaps only until the transaction ends.
@@ -91,6 +95,7 @@ impl Targets {
             known: Cache::new(NAMES),
             written: Cache::new(NAMES),
             written_expires: false,
+            versions: Versions::default(),
             sets_lock_wait: false,
             moved: false,
             prediction: None,
@@ -200,13 +205,21 @@ impl Targets {
         })
     }
 
-    /// A Query, Parse or statement that may be DDL has been sent.
-    pub fn note_ddl(&mut self, text: &[u8]) {
-        self.ddl |= may_define(text);
+    /// A statement in a global transaction has written or locked the table with this OID under this name.
+    pub fn note_written(&mut self, name: &str, oid: u32) {
+        if self.written.get(name) != Some(&oid) {
+            self.written.insert(name.to_owned(), oid);
+        }
+    }
+
+    /// A statement that may be DDL has been sent.
+    pub fn note_ddl(&mut self, statement: &Statement) {
+        self.ddl |= statement.plan.definition.may_define;
     }
 
     /// Clears the names after a statement that may change resolution or privileges.
-    pub fn forget(&mut self, text: &[u8]) {
+    pub fn forget(&mut self, statement: &Statement) {
+        let text = statement.text.as_bytes();
         self.known.clear();
         self.moved = true;
         self.context.record(text);
@@ -238,6 +251,7 @@ impl Targets {
     /// wait for it to expire.
     pub fn ended(&mut self, resource: &Resource) {
         self.reverted();
+        self.versions.transaction_ended();
         if std::mem::take(&mut self.ddl) {
             backend_of(resource).forget_tables();
             self.stale_catalog = true;

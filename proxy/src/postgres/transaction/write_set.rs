@@ -18,19 +18,33 @@ pub struct Running {
     pub execution: Execution,
     /// The tables for which only keys are returned.
     pub entries: Vec<Option<Arc<Entry>>>,
-    /// Set for a write that runs without the row counters.
-    pub uncounted: Option<Uncounted>,
+    /// Set if its table was predicted.
+    pub confirmation: Option<Confirmation>,
+    /// The server runs a statement that was prepared for an earlier one with the same text.
+    pub is_reused: bool,
     /// Whether this locking read will run again if it meets a global lock, or why it cannot.
     pub rerun: Result<(), &'static str>,
 }
 
-/// How the table of a write without row counters is confirmed.
+/// How the predicted table of a write or locking read is confirmed.
 #[derive(Clone, Copy)]
-pub enum Uncounted {
-    /// By a query after it.
-    Queried,
-    /// An earlier write has shown that its name means this OID.
-    Confirmed(u32),
+pub struct Confirmation {
+    /// The OID of the predicted table.
+    pub table: u32,
+    pub by: ConfirmedBy,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ConfirmedBy {
+    /// An earlier statement of the branch has shown that the name means this table.
+    EarlierStatement,
+    /// The stamp in the statement's own rows.
+    Stamp {
+        /// The statement's position among the client's in the pipeline.
+        position: usize,
+    },
+    /// A query that follows the statement in the pipeline.
+    Probe,
 }
 
 /// A queued statement that is checked for missed rows once it has run.
@@ -48,6 +62,8 @@ pub enum MissedRows {
     Prepared,
     IndirectReads,
     Hidden(Box<Unreserved>),
+    /// It has returned no row, and so has not confirmed the predicted table with this OID.
+    Unconfirmed(u32),
 }
 
 #[derive(Default)]

@@ -21,9 +21,11 @@ fn text(out: &mut impl BufMut, text: &[u8]) {
     out.put_u8(0);
 }
 
-fn shorts(out: &mut impl BufMut, numbers: &[u16]) {
-    out.put_u16(numbers.len() as u16);
+/// A list of these numbers and then some `zeros`.
+fn shorts(out: &mut impl BufMut, numbers: &[u16], zeros: usize) {
+    out.put_u16((numbers.len() + zeros) as u16);
     numbers.iter().for_each(|n| out.put_u16(*n));
+    (0..zeros).for_each(|_| out.put_u16(0));
 }
 
 fn value(out: &mut impl BufMut, value: Option<&[u8]>) {
@@ -48,13 +50,25 @@ pub fn parse(out: &mut (impl BufMut + DerefMut<Target = [u8]>), name: &str, sql:
 }
 
 pub fn bind(out: &mut (impl BufMut + DerefMut<Target = [u8]>), bind: &Bind) {
+    bind_as(out, &bind.portal, &bind.statement, bind, 0);
+}
+
+/// A Bind with the values of `bind` and other names. The statement has `added_columns` more columns of type text.
+pub fn bind_as(
+    out: &mut (impl BufMut + DerefMut<Target = [u8]>),
+    portal: &[u8],
+    statement: &[u8],
+    bind: &Bind,
+    added_columns: usize,
+) {
     message(out, b'B', |out| {
-        text(out, &bind.portal);
-        text(out, &bind.statement);
-        shorts(out, &bind.formats);
+        text(out, portal);
+        text(out, statement);
+        shorts(out, &bind.formats, 0);
         out.put_u16(bind.values.len() as u16);
         bind.values.iter().for_each(|v| value(out, v.as_deref()));
-        shorts(out, &bind.results);
+        // One format applies to all columns. Text is the same in both formats.
+        shorts(out, &bind.results, if bind.results.len() > 1 { added_columns } else { 0 });
     });
 }
 
@@ -94,6 +108,14 @@ pub fn one_column(out: &mut Vec<u8>, name: &str) {
         out.extend((-1_i16).to_be_bytes());
         out.extend((-1_i32).to_be_bytes());
         out.extend([0; 2]);
+    });
+}
+
+/// A RowDescription of this many columns, which are encoded already.
+pub fn row_description(out: &mut Vec<u8>, count: u16, columns: &[u8]) {
+    message(out, b'T', |out| {
+        out.put_u16(count);
+        out.put_slice(columns);
     });
 }
 

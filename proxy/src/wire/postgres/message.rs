@@ -60,7 +60,7 @@ impl<'a> Reader<'a> {
 
     /// A zero-terminated string. The terminator is consumed.
     pub fn text(&mut self) -> Option<&'a [u8]> {
-        let end = self.0.iter().position(|b| *b == 0)?;
+        let end = memchr::memchr(0, self.0)?;
         let text = &self.0[..end];
         self.0 = &self.0[end + 1..];
         Some(text)
@@ -85,25 +85,35 @@ impl<'a> Reader<'a> {
             length => self.take(usize::try_from(length).ok()?).map(Some),
         }
     }
+
+    /// A count, and then as many items.
+    fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        let count = usize::from(self.short()?);
+        // An item takes at least two bytes.
+        let mut items = Vec::with_capacity(count.min(self.0.len() / 2));
+        for _ in 0..count {
+            items.push(item(self)?);
+        }
+        Some(items)
+    }
 }
 
 /// A Parse message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Parse {
+pub struct Parse<'a> {
     /// The statement's name; empty for the unnamed one.
-    pub name: Vec<u8>,
-    pub text: Vec<u8>,
+    pub name: &'a [u8],
+    pub text: &'a [u8],
     /// Types of its parameters, as far as given; 0 leaves one to the server.
     pub types: Vec<u32>,
 }
 
-impl Parse {
-    pub fn read(body: &[u8]) -> Option<Self> {
+impl<'a> Parse<'a> {
+    pub fn read(body: &'a [u8]) -> Option<Self> {
         let mut reader = Reader(body);
-        let name = reader.text()?.to_vec();
-        let text = reader.text()?.to_vec();
-        let count = reader.short()?;
-        let types = (0..count).map(|_| reader.int().map(|t| t as u32)).collect::<Option<_>>()?;
+        let name = reader.text()?;
+        let text = reader.text()?;
+        let types = reader.list(|reader| reader.int().map(i32::cast_unsigned))?;
         reader.0.is_empty().then_some(Self { name, text, types })
     }
 }
@@ -127,15 +137,9 @@ impl Bind {
         let mut reader = Reader(body);
         let portal = reader.text()?.to_vec();
         let statement = reader.text()?.to_vec();
-        let shorts = |reader: &mut Reader<'_>| {
-            let count = reader.short()?;
-            (0..count).map(|_| reader.short()).collect::<Option<Vec<u16>>>()
-        };
-        let formats = shorts(&mut reader)?;
-        let count = reader.short()?;
-        let values =
-            (0..count).map(|_| reader.value().map(|v| v.map(<[u8]>::to_vec))).collect::<Option<_>>()?;
-        let results = shorts(&mut reader)?;
+        let formats = reader.list(Reader::short)?;
+        let values = reader.list(|reader| Some(reader.value()?.map(<[u8]>::to_vec)))?;
+        let results = reader.list(Reader::short)?;
         reader.0.is_empty().then_some(Self { portal, statement, formats, values, results })
     }
 
@@ -212,8 +216,7 @@ impl Fault {
 /// The values of a DataRow.
 pub fn row(body: &[u8]) -> Option<Vec<Option<&[u8]>>> {
     let mut reader = Reader(body);
-    let count = reader.short()?;
-    let values = (0..count).map(|_| reader.value()).collect::<Option<Vec<_>>>()?;
+    let values = reader.list(Reader::value)?;
     reader.0.is_empty().then_some(values)
 }
 

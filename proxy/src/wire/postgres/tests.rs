@@ -118,7 +118,7 @@ proptest! {
         prop_assert_eq!(Bind::read(body(&out)), Some(bind));
         let mut out = Vec::new();
         build::parse(&mut out, &statement, b"SELECT 1", &types);
-        let parse = Parse { name: statement.into_bytes(), text: b"SELECT 1".to_vec(), types };
+        let parse = Parse { name: statement.as_bytes(), text: b"SELECT 1", types };
         prop_assert_eq!(Parse::read(body(&out)), Some(parse));
     }
 

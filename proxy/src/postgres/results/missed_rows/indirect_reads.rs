@@ -9,7 +9,7 @@ use crate::postgres::{
     transaction::{Transaction, mark_class},
 };
 use crate::{txn::ClientError, wire::postgres::text_at};
-use atone_undo_log::postgres::{Class, code_without, may_search};
+use atone_undo_log::postgres::{Class, may_search};
 
 /// The OID of the statement's table, and the names of the marked tables with their partitions and ancestors.
 const MARKED: &str = "WITH RECURSIVE marked(id) AS (SELECT objid FROM pg_catalog.pg_locks WHERE pid IS NULL \
@@ -37,8 +37,7 @@ const SOURCES: &str = "WITH RECURSIVE used AS (SELECT relation, mode = 'RowExclu
 pub async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement) -> Result<(), Stop> {
     let Some(xid) = txn.binding.xid() else { return Ok(()) };
     let write = if let Class::Write(write) = statement.class() { Some(write) } else { None };
-    let target = write.map_or(0..0, |write| write.table.clone());
-    let name = &statement.text[target.clone()];
+    let name = write.map_or("", |_| &statement.tables()[0]);
     let known = txn.targets.written.get(name).copied();
     if write.is_some_and(|write| write.contained.is_some()) && !runs_code(link, statement, known).await? {
         return Ok(());
@@ -46,15 +45,14 @@ pub async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement
     let rows = queries::run(link, MARKED, &[mark_class(xid), Param::text(name)]).await?;
     let oid = rows.first().and_then(|row| text_at(row, 0)?.parse().ok());
     match (oid, runs_code(link, statement, oid).await?) {
-        (Some(oid), false) => txn.targets.written.insert(name.to_owned(), oid),
+        (Some(oid), false) => txn.targets.note_written(name, oid),
         _ => txn.writes.marks.note_opaque(),
     }
     let marked: Vec<&str> = rows.iter().filter_map(|row| text_at(row, 1)).collect();
     if marked.is_empty() {
         return Ok(());
     }
-    let code = code_without(&statement.text, statement.standard_strings(), target);
-    let sources = queries::run(link, SOURCES, &[Param::text(&code)]).await?;
+    let sources = queries::run(link, SOURCES, &[Param::text(statement.plan.code())]).await?;
     let mut sources = sources.iter().filter_map(|row| text_at(row, 0));
     match sources.any(|source| marked.iter().any(|table| may_search(source, table))) {
         true => Err(Stop::Refused(ClientError::behind_prepared_branch())),

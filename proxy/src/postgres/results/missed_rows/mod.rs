@@ -8,6 +8,7 @@ mod prepared_rows;
 mod queries;
 mod skipped_inserts;
 
+use super::prediction::confirm_afterwards;
 use crate::isolation::unreserved::Unreserved;
 use crate::postgres::{
     link::{Completion, End, Link, Stop},
@@ -15,6 +16,7 @@ use crate::postgres::{
     transaction::{MissedRows, PendingCheck, Transaction},
 };
 use atone_undo_log::postgres::{Class, Verb};
+pub use queries::syncs;
 
 /// Notes the statement that was queued last. `unreserved`: its hidden rows, if it has no reservations.
 pub async fn note(
@@ -26,7 +28,7 @@ pub async fn note(
     let statement = &execution.statement;
     let (matches_rows, may_insert) = match statement.class() {
         Class::Write(write) => (write.verb != Verb::Insert, write.verb == Verb::Insert),
-        Class::Counted(_) => (may_change_existing_rows(&statement.text), true),
+        Class::Counted(_) => (statement.plan.traits.may_change_existing_rows, true),
         _ => (false, false),
     };
     let mut checks = Vec::from_iter(unreserved.map(MissedRows::Hidden));
@@ -38,7 +40,7 @@ pub async fn note(
             checks.extend(matches_rows.then_some(MissedRows::Prepared));
             checks.push(MissedRows::IndirectReads);
         }
-        if may_insert && !statement.skipping_inserts().is_empty() {
+        if may_insert && !statement.plan.skipping_inserts().is_empty() {
             checks.push(MissedRows::SkippedInserts(
                 Box::pin(skipped_inserts::mark(link, txn, statement)).await,
             ));
@@ -48,14 +50,6 @@ pub async fn note(
         let pending = |position| PendingCheck { execution: execution.clone(), position, rows };
         txn.writes.to_check.extend(link.pipeline.last_statement().map(pending));
     }
-}
-
-/// A test by keywords, with false positives, for a statement whose tables are not known.
-fn may_change_existing_rows(sql: &str) -> bool {
-    // BEGIN opens the body of a DO.
-    const VERBS: [&str; 6] = ["UPDATE", "DELETE", "MERGE", "CALL", "EXECUTE", "BEGIN"];
-    sql.split(|c: char| !c.is_alphanumeric() && c != '_')
-        .any(|word| VERBS.iter().any(|verb| word.eq_ignore_ascii_case(verb)))
 }
 
 /// Checks statements that have run. An error replaces the first failing statement's completion, and all that follows.
@@ -73,6 +67,9 @@ pub async fn check(
             }
             MissedRows::Hidden(unreserved) => hidden_rows::check(link, txn, &execution, &unreserved).await,
             MissedRows::IndirectReads => indirect_reads::check(link, txn, &execution.statement).await,
+            MissedRows::Unconfirmed(table) => {
+                confirm_afterwards(link, txn, &execution.statement, table).await
+            }
             MissedRows::Prepared => prepared_rows::check(link, txn, &execution, completion.rows).await,
         };
         match checked {

@@ -10,7 +10,7 @@ use crate::postgres::{
 };
 use crate::{txn::ClientError, wire::postgres::text_at};
 use atone_protocol::Xid;
-use atone_undo_log::postgres::{Class, Write};
+use atone_undo_log::postgres::{Class, Filled};
 
 /// The table's OID, whether it has prepared inserts, and the server's ids of the branches that have updated it. There is
 /// one row for each key column that they have left unchanged, if the role may read row versions. The last column says
@@ -50,10 +50,11 @@ pub async fn check(
 ) -> Result<(), Stop> {
     let statement = &*execution.statement;
     let Some(xid) = txn.binding.xid() else { return Ok(()) };
-    let Class::Write(write) = statement.class() else { return refuse_after_any_write(link, xid).await };
-    let name = &statement.text[write.table.clone()];
+    let (Class::Write(_), [name]) = (statement.class(), statement.tables()) else {
+        return refuse_after_any_write(link, xid).await;
+    };
     let known = txn.targets.written.get(name).copied();
-    if found_all(link, known, (statement, write), count).await? {
+    if found_all(link, known, statement, count).await? {
         return Ok(());
     }
 
@@ -63,15 +64,15 @@ pub async fn check(
     if column(4) == Some("t") {
         return refuse_after_any_write(link, xid).await;
     }
-    txn.targets.written.insert(name.to_owned(), oid);
+    txn.targets.note_written(name, oid);
     let (inserted, updaters) = (column(1) == Some("t"), column(2));
-    if !inserted && updaters.is_none() || found_all(link, Some(oid), (statement, write), count).await? {
+    if !inserted && updaters.is_none() || found_all(link, Some(oid), statement, count).await? {
         return Ok(());
     }
     let unchanged: Vec<&str> = rows.iter().filter_map(|row| text_at(row, 3)).collect();
     if let Some(branches) = updaters.filter(|_| !inserted)
-        && let Some((condition, used)) =
-            write.condition_on(&statement.text, statement.standard_strings(), &unchanged)
+        && let Some(Filled { sql: condition, params: used }) =
+            statement.plan.comparisons().condition_on(statement.values(), &unchanged)
     {
         // This condition holds for the visible version of any row whose prepared version would match.
         let mut params = execution.params(&used);
@@ -108,12 +109,11 @@ async fn refuse_after_any_write(link: &mut Link, xid: Xid) -> Result<(), Stop> {
 async fn found_all(
     link: &Link,
     oid: Option<u32>,
-    (statement, write): (&Statement, &Write),
+    statement: &Statement,
     count: Option<u64>,
 ) -> Result<bool, Stop> {
     let entry = entry_of(&link.resource, oid).await?;
     let table = entry.as_ref().and_then(|entry| entry.table.as_ref().ok());
-    let limit =
-        table.and_then(|table| write.max_matches(&statement.text, statement.standard_strings(), table));
+    let limit = table.and_then(|table| statement.plan.comparisons().max_matches(table));
     Ok(limit.is_some() && limit == count)
 }

@@ -37,7 +37,7 @@ const RESOLVE: &str = concat!(
 
 /// The current undo mark. With an older one, an undo from before the statement could fail it.
 pub async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Option<UndoMark> {
-    if let [insert] = statement.skipping_inserts()
+    if let [insert] = statement.plan.skipping_inserts()
         && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
         && link.resource.rules.excludes(&entry.name)
     {
@@ -62,8 +62,11 @@ pub async fn check(
     mark: Option<UndoMark>,
 ) -> Result<(), Stop> {
     let statement = &execution.statement;
-    for insert in
-        statement.skipping_inserts().iter().filter(|insert| count.is_none() || insert.full_count != count)
+    for insert in statement
+        .plan
+        .skipping_inserts()
+        .iter()
+        .filter(|insert| count.is_none() || insert.full_count != count)
     {
         let (oid, readable) = resolve(link, txn, &insert.table).await?;
         let entry = entry_of(&link.resource, oid).await?;
@@ -77,7 +80,7 @@ pub async fn check(
             continue;
         }
         let table = entry.table.as_ref().ok().filter(|_| readable && statement.is_utf8());
-        if let Some(query) = table.and_then(|table| insert.conflict_query(&statement.text, table))
+        if let Some(query) = table.and_then(|table| insert.conflict_query(statement.values(), table))
             && check.by_row(&query.sql, &execution.params(&query.params), mark).await?
         {
             continue;

@@ -1,11 +1,12 @@
-//! Recognizes the statements that change a setting on which the proxy depends.
+//! The part of a plan that says what its statement changes in the session: the settings on which the proxy depends, the meaning of
+//! names, and the statements that are prepared in SQL.
 
-use super::scan::{skip_comments, starts_with};
+use crate::postgres::statement::first_word::{skip_comments, starts_with};
 use crate::{
     isolation::{lock_wait, read_committed},
-    wire::text::{fields, mentions, mentions_atone, places},
+    wire::text::{mentions, mentions_atone, places},
 };
-use atone_undo_log::postgres::tokens;
+use atone_undo_log::postgres::{prepared_names, prepares_read, stream, tokens};
 use std::time::Duration;
 
 /// The setting that decides how string literals are lexed.
@@ -18,54 +19,163 @@ pub const ENCODING: &str = "client_encoding";
 pub const ISOLATION: &str = "atone.isolation";
 pub const LOCK_WAIT: &str = "atone.lock_wait";
 
-/// Whether every change of `setting` in the text keeps `value`. Dumps start by setting values that usually
-/// hold already.
-pub fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
+/// What a statement changes in its session.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SessionChanges {
+    /// Its changes to `standard_conforming_strings`.
+    pub strings: Assigned,
+    /// It mentions that setting in any way.
+    pub mentions_strings: bool,
+    /// Its changes to `client_encoding`.
+    pub encoding: Assigned,
+    /// The new value in `SET atone.lock_wait`, or the error for an invalid `atone` setting. A later query confirms the value, since
+    /// a rollback may revert it.
+    pub lock_wait: Option<Result<Option<Duration>, String>>,
+    /// By its kind, it may change what names mean or what the session may do.
+    changes_names: bool,
+    /// It calls `set_config`. The first argument decides whether that changes what names mean.
+    calls_set_config: bool,
+    /// It may drop prepared statements.
+    pub may_deallocate: bool,
+    /// It may drop all of them.
+    pub may_deallocate_all: bool,
+    pub prepares: Prepares,
+    /// The prepared statements that its EXECUTE or DEALLOCATE names.
+    pub named_statements: Vec<NamedStatement>,
+}
+
+/// What SQL's PREPARE does in a statement.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Prepares {
+    /// It may prepare statements under these names. `only_reads`: they are certainly reads.
+    Named { names: Vec<String>, only_reads: bool },
+    /// It may prepare a statement under any name.
+    Anything,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct NamedStatement {
+    pub name: Vec<u8>,
+    /// It is executed, and not deallocated.
+    pub is_executed: bool,
+}
+
+/// The values that a statement assigns to one setting, in lower case and without punctuation. An empty one stands for a value
+/// that is not known.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Assigned(Vec<Vec<u8>>);
+
+impl Assigned {
+    /// Whether the setting has this value afterwards if it had it before. Dumps start by setting values that usually hold already.
+    pub fn keeps(&self, value: &str) -> bool {
+        self.0.iter().all(|assigned| !assigned.is_empty() && *assigned == plain(value.as_bytes()))
+    }
+}
+
+impl SessionChanges {
+    pub(super) fn of(text: &[u8], names_atone: bool) -> Self {
+        const MAY_CHANGE_NAMES: &str = "SET RESET DISCARD CREATE ALTER DROP GRANT REVOKE ROLLBACK CALL DO";
+        let says = |word: &str| mentions(text, word.as_bytes());
+        let mentions_strings = says(STRINGS);
+        let mentions_encoding = says(ENCODING) || starts_with(text, "SET") && says("NAMES");
+        let discards = says("DISCARD");
+        let deallocates = says("DEALLOCATE");
+
+        let prepares = if !says("PREPARE") {
+            Prepares::Named { names: Vec::new(), only_reads: false }
+        } else if let Some(names) = prepared_names(text) {
+            Prepares::Named { names, only_reads: prepares_read(text) }
+        } else {
+            Prepares::Anything
+        };
+        Self {
+            strings: if mentions_strings { assigned(text, STRINGS) } else { Assigned::default() },
+            mentions_strings,
+            encoding: if mentions_encoding { assigned(text, ENCODING) } else { Assigned::default() },
+            lock_wait: if names_atone { assigned_lock_wait(text) } else { None },
+            changes_names: starts_with(text, MAY_CHANGE_NAMES) && !keeps_names(text),
+            calls_set_config: says("set_config"),
+            may_deallocate: discards || deallocates,
+            may_deallocate_all: discards || deallocates && says(" ALL"),
+            prepares,
+            named_statements: if deallocates || says("EXECUTE") {
+                named_statements(text)
+            } else {
+                Vec::new()
+            },
+        }
+    }
+
+    /// Whether a statement with this plan may change name resolution. `text` is its own, with its values.
+    pub fn changes_names(&self, text: &[u8]) -> bool {
+        self.changes_names || self.calls_set_config && configures(text)
+    }
+}
+
+/// Whether a string names a setting whose changes a plan records. The analysis must see such a string.
+pub fn names_followed_setting(string: &[u8]) -> bool {
+    [STRINGS, ENCODING].iter().any(|name| string.len() > name.len() && mentions(string, name.as_bytes()))
+}
+
+fn plain(text: &[u8]) -> Vec<u8> {
+    text.iter().filter(|byte| byte.is_ascii_alphanumeric()).map(u8::to_ascii_lowercase).collect()
+}
+
+/// The values that the text assigns to a setting.
+fn assigned(text: &[u8], setting: &str) -> Assigned {
     let all = match tokens(text, true).or_else(|_| tokens(text, false)) {
         Ok(all) => all,
-        Err(error) => return !(error.is_limit() && mentions(text, setting.as_bytes())),
+        Err(error) if error.is_limit() => return Assigned(vec![Vec::new()]),
+        // The server does not run it.
+        Err(_) => return Assigned::default(),
     };
     let says = |at: Option<usize>, word: &str| {
         at.and_then(|at| all.get(at)).is_some_and(|token| token.is_word(text, word))
     };
     let sign = |at: usize, sign: u8| all.get(at).is_some_and(|token| token.is_punct(text, sign));
-    let plain = |text: &[u8]| -> Vec<u8> {
-        text.iter().filter(|b| b.is_ascii_alphanumeric()).map(u8::to_ascii_lowercase).collect()
-    };
-    let is = |at: usize, what: &str| {
-        all.get(at).is_some_and(|token| plain(token.text(text)) == plain(what.as_bytes()))
-    };
-    (0..all.len()).all(|at| {
+    let value = |at: usize| all.get(at).map(|token| plain(token.text(text))).unwrap_or_default();
+
+    let mut values = Vec::new();
+    for at in 0..all.len() {
         let before = at.checked_sub(1);
         if says(Some(at), setting) {
-            let set = ["SET", "LOCAL", "SESSION"].iter().any(|word| says(before, word));
-            !says(before, "RESET") && (!set || is(at + 2, value))
-        } else if says(Some(at), "set_config") && sign(at + 1, b'(') && is(at + 2, setting) {
-            is(at + 4, value)
+            if says(before, "RESET") {
+                values.push(Vec::new());
+            } else if ["SET", "LOCAL", "SESSION"].iter().any(|word| says(before, word)) {
+                values.push(value(at + 2));
+            }
+        } else if says(Some(at), "set_config")
+            && sign(at + 1, b'(')
+            && value(at + 2) == plain(setting.as_bytes())
+        {
+            values.push(value(at + 4));
         } else if setting == ENCODING && says(Some(at), "NAMES") && says(before, "SET") {
             // `SET names = …` assigns a column in an UPDATE.
-            sign(at + 1, b'=') || is(at + 1, value)
-        } else {
-            true
+            if !sign(at + 1, b'=') {
+                values.push(value(at + 1));
+            }
         }
-    })
+    }
+    Assigned(values)
 }
 
-/// Whether it may change the client encoding from `current`.
-pub fn changes_encoding(text: &[u8], current: &str) -> bool {
-    let names_it =
-        mentions(text, ENCODING.as_bytes()) || starts_with(text, "SET") && mentions(text, b"NAMES");
-    names_it && !keeps(text, ENCODING, current)
+fn named_statements(text: &[u8]) -> Vec<NamedStatement> {
+    let all = stream(text, true).map_while(Result::ok).filter(|token| !token.is_word(text, "PREPARE"));
+    let all = Vec::from_iter(all);
+    let mut named = Vec::new();
+    for two in all.windows(2) {
+        let is_executed = two[0].is_word(text, "EXECUTE");
+        if is_executed || two[0].is_word(text, "DEALLOCATE") {
+            let written = two[1].text(text);
+            let quoted = written.strip_prefix(b"\"").and_then(|name| name.strip_suffix(b"\""));
+            let name = quoted.map_or_else(|| written.to_ascii_lowercase(), <[u8]>::to_vec);
+            named.push(NamedStatement { name, is_executed });
+        }
+    }
+    named
 }
 
-/// Whether a message mentions the isolation setting.
-pub fn mentions_isolation(body: &[u8]) -> bool {
-    mentions_atone(body) && mentions(body, b"isolation")
-}
-
-/// The new value in `SET atone.lock_wait`, or the error for an invalid `atone` setting. A later query
-/// confirms the value, since a rollback may revert it.
-pub fn assigned_lock_wait(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
+fn assigned_lock_wait(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
     let all = tokens(text, true).ok()?;
     let word = |at: usize, word: &str| all.get(at).is_some_and(|t| t.is_word(text, word));
     let at = 1 + usize::from(word(1, "LOCAL") || word(1, "SESSION"));
@@ -111,15 +221,17 @@ fn configures(body: &[u8]) -> bool {
     })
 }
 
-/// Whether a Query or Parse body may change name resolution.
-pub fn changes_names(body: &[u8]) -> bool {
-    const WORDS: &str = "SET RESET DISCARD CREATE ALTER DROP GRANT REVOKE ROLLBACK CALL DO";
-    fields(body).take(3).any(|text| starts_with(text, WORDS) && !keeps_names(text)) || configures(body)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
+        assigned(text, setting).keeps(value)
+    }
+
+    fn changes_names(text: &[u8]) -> bool {
+        SessionChanges::of(text, false).changes_names(text)
+    }
 
     #[test]
     fn setting_the_current_value_changes_nothing() {

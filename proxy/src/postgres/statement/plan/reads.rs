@@ -1,9 +1,13 @@
 //! What the tokens of a read say about its rows and its cursor.
 
+use crate::postgres::statement::first_word::starts_with;
 use atone_undo_log::{postgres::tokens, token::Token};
 
 /// Whether a text returns table rows and has no write in it.
 pub fn returns_table_rows(text: &[u8]) -> bool {
+    if starts_with(text, "SELECT VALUES TABLE FETCH COPY") {
+        return true;
+    }
     let Ok(all) = tokens(text, true) else { return true };
     let first = all.iter().find(|t| !t.is_punct(text, b'('));
     let first = first.map_or(&b""[..], |t| t.text(text)).to_ascii_uppercase();
@@ -27,8 +31,18 @@ pub fn reads_unlocked_tables(text: &[u8]) -> bool {
     count("SELECT") != 1 || count("OF") > 0
 }
 
-/// The cursor in a DECLARE or FETCH, and whether a DECLARE makes it binary.
-pub fn cursor_of(text: &[u8]) -> Option<(String, bool)> {
+/// The cursor that a DECLARE or FETCH names.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Cursor {
+    pub name: String,
+    /// The DECLARE makes it binary.
+    pub is_binary: bool,
+}
+
+pub fn cursor_of(text: &[u8]) -> Option<Cursor> {
+    if !starts_with(text, "DECLARE FETCH") {
+        return None;
+    }
     let all = tokens(text, true).ok()?;
     let declares = all.first()?.is_word(text, "DECLARE");
     let name = match declares {
@@ -40,5 +54,6 @@ pub fn cursor_of(text: &[u8]) -> Option<(String, bool)> {
         Some(quoted) => quoted.replace("\"\"", "\""),
         None => name.to_ascii_lowercase(),
     };
-    Some((folded, declares && all.iter().skip(2).take(3).any(|t| t.is_word(text, "BINARY"))))
+    let is_binary = declares && all.iter().skip(2).take(3).any(|t| t.is_word(text, "BINARY"));
+    Some(Cursor { name: folded, is_binary })
 }

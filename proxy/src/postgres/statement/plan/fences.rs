@@ -1,6 +1,6 @@
 //! Recognizes the statements that need a fence.
 
-use crate::postgres::statement::starts_with;
+use crate::postgres::statement::first_word::starts_with;
 use crate::{
     backend::Follow,
     wire::text::{mentions, places},

@@ -1,0 +1,64 @@
+//! Reads the first word of SQL text, without the lexer. Plans are built with it, and it can look at a message that is still ahead.
+
+/// The first word after whitespace and comments; empty if something else comes first.
+pub fn first_word(text: &[u8]) -> &[u8] {
+    let text = skip_comments(text);
+    &text[..text.iter().take_while(|b| b.is_ascii_alphabetic()).count()]
+}
+
+/// Whether the first word is among these, which are separated by spaces.
+pub fn starts_with(text: &[u8], words: &str) -> bool {
+    let first = first_word(text);
+    !first.is_empty() && words.as_bytes().split(|b| *b == b' ').any(|word| first.eq_ignore_ascii_case(word))
+}
+
+/// Skips leading whitespace, semicolons and nested comments. Empty if a comment is not closed.
+pub fn skip_comments(text: &[u8]) -> &[u8] {
+    let mut rest = text.trim_ascii_start();
+    loop {
+        if let Some(behind) = rest.strip_prefix(b";") {
+            rest = behind.trim_ascii_start();
+        } else if rest.starts_with(b"--") {
+            let end = rest.iter().position(|b| matches!(b, b'\n' | b'\r')).unwrap_or(rest.len());
+            rest = rest[end..].trim_ascii_start();
+        } else if rest.starts_with(b"/*") {
+            let (mut at, mut depth) = (0, 0_usize);
+            while at == 0 || depth > 0 {
+                let Some(two) = rest.get(at..at + 2) else { return b"" };
+                match two {
+                    b"/*" => (at, depth) = (at + 2, depth + 1),
+                    b"*/" => (at, depth) = (at + 2, depth - 1),
+                    _ => at += 1,
+                }
+            }
+            rest = rest[at..].trim_ascii_start();
+        } else {
+            return rest;
+        }
+    }
+}
+
+/// Whether it begins or ends a block. In a pipeline the server reports that only at the Sync.
+pub fn moves_block(text: &[u8]) -> bool {
+    starts_with(text, "BEGIN START COMMIT END ROLLBACK ABORT")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_hide_no_word() {
+        for text in [
+            "-- name: x :exec\nUPDATE t",
+            "--\r\n/* a /* b */ -- */ update t",
+            "  /**/UPDATE t",
+            "; ;UPDATE t",
+        ] {
+            assert!(starts_with(text.as_bytes(), "UPDATE"), "{text}");
+        }
+        for text in ["-- UPDATE", "/* x", "/*/ UPDATE", "(UPDATE", "", "-"] {
+            assert_eq!(first_word(text.as_bytes()), b"", "{text}");
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! The part of a plan for DDL, and for the other statements that a check at commit would reach too late.
+
+use super::fences::{Need, fences_needed, naming};
+use crate::postgres::statement::first_word::starts_with;
+use crate::wire::text::mentions;
+use atone_undo_log::{
+    alter::Extension,
+    postgres::{Class, Counted, Ddl, NestedDdl, defines_temporary_function, tokens},
+};
+
+/// What a statement does to the definitions of tables. For a query or a write, nothing is set.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Definition {
+    /// It is a CREATE, ALTER or DROP.
+    pub may_define: bool,
+    /// It may truncate, drop or alter tables, after which an undo might not find its rows.
+    pub takes_tables: bool,
+    /// It creates something that references other tables.
+    pub adds_reference: bool,
+    /// It creates or drops one temporary function, and nothing else.
+    pub is_temporary_function: bool,
+    /// Set if it is DDL on tables or indexes.
+    pub on_tables: Option<TableDdl>,
+    /// The DDL in the body of a DO.
+    pub nested: Option<NestedDdl>,
+    /// The fences that it needs.
+    pub fences: Vec<Need>,
+    /// The text in which to search for the tables to fence. It is empty if no fence is needed.
+    pub fenced_names: String,
+}
+
+/// DDL on tables or indexes. [`Ddl`] explains the fields.
+#[derive(Debug, PartialEq, Eq)]
+pub struct TableDdl {
+    pub relations: Vec<String>,
+    pub altered: Option<String>,
+    pub extension: Option<Extension>,
+    pub reaches_further: bool,
+    /// It has CONCURRENTLY, and so lets others keep writing.
+    pub is_concurrent: bool,
+}
+
+impl Definition {
+    pub(super) fn of(sql: &str, class: &Class) -> Self {
+        let text = sql.as_bytes();
+        if !matches!(class, Class::Unsupported(_) | Class::Counted(Counted::Procedure)) {
+            return Self::default();
+        }
+        let on_tables = Ddl::read(sql).map(|ddl| TableDdl {
+            relations: ddl.relations.into_iter().map(str::to_owned).collect(),
+            altered: ddl.altered,
+            extension: ddl.extension,
+            reaches_further: ddl.reaches_further,
+            is_concurrent: mentions(text, b"CONCURRENTLY"),
+        });
+        let fences = fences_needed(text);
+        Self {
+            may_define: starts_with(text, "CREATE ALTER DROP"),
+            takes_tables: takes_tables(sql),
+            adds_reference: starts_with(text, "CREATE") && mentions(text, b"REFERENCES"),
+            is_temporary_function: defines_temporary_function(text),
+            on_tables,
+            nested: if starts_with(text, "DO") { NestedDdl::of(sql) } else { None },
+            fenced_names: if fences.is_empty() { String::new() } else { naming(text) },
+            fences,
+        }
+    }
+
+    /// The table that it alters, or gives a trigger or an index.
+    pub fn altered_table(&self) -> Option<&str> {
+        self.on_tables.as_ref()?.altered.as_deref()
+    }
+}
+
+/// Whether it may truncate, drop or alter tables. CONCURRENTLY is excluded, since it commits internally.
+fn takes_tables(text: &str) -> bool {
+    let sql = text.as_bytes();
+    let Ok(tokens) = tokens(sql, true).or_else(|_| tokens(sql, false)) else { return false };
+    let is = |at: usize, words: &[&str]| {
+        tokens.get(at).is_some_and(|token| words.iter().any(|word| token.is_word(sql, word)))
+    };
+    let takes = is(0, &["TRUNCATE"])
+        || is(0, &["ALTER", "DROP"]) && is(1, &["TABLE"])
+        || is(0, &["DROP"]) && is(1, &["SCHEMA", "OWNED", "TYPE", "DOMAIN", "INDEX"])
+        || is(0, &["DROP"]) && !is(1, &["SUBSCRIPTION"]) && (2..tokens.len()).any(|at| is(at, &["CASCADE"]))
+        || is(0, &["CREATE"]) && (is(1, &["RULE"]) || is(2, &["REPLACE"]) && is(3, &["RULE"]))
+        || is(0, &["CREATE"])
+            && Ddl::read(text).is_some_and(|ddl| ddl.altered.is_some() && ddl.extension.is_none());
+    takes && !tokens.iter().any(|token| token.is_word(sql, "CONCURRENTLY"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn destructive_ddl_is_recognized() {
+        for text in [
+            "TRUNCATE t",
+            "truncate table only t, u cascade",
+            "/* x */ ALTER TABLE t ADD v int",
+            "DROP TABLE IF EXISTS t",
+            "DROP SCHEMA s CASCADE",
+            "DROP TYPE m CASCADE;",
+            "CREATE UNIQUE INDEX ON t (v)",
+            "CREATE INDEX ON t (lower(v))",
+            "CREATE OR REPLACE TRIGGER a AFTER DELETE ON t FOR EACH ROW EXECUTE FUNCTION f()",
+        ] {
+            assert!(takes_tables(text), "{text}");
+        }
+        for text in [
+            "CREATE TABLE t (id int REFERENCES u)",
+            "CREATE INDEX ON t (v)",
+            "CREATE UNIQUE INDEX CONCURRENTLY ON t (v)",
+            "ALTER INDEX i RENAME TO j",
+            "DROP INDEX CONCURRENTLY i",
+            "ALTER TABLE t DETACH PARTITION p CONCURRENTLY",
+            "DROP VIEW v",
+            "VACUUM FULL t",
+            "SELECT 'TRUNCATE'",
+            "DROP",
+            "",
+        ] {
+            assert!(!takes_tables(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_table_that_is_named_is_found() {
+        for (text, name) in [
+            ("ALTER TABLE IF EXISTS ONLY s.\"T\" ADD FOREIGN KEY (a) REFERENCES u", Some("T")),
+            ("create unique index i on T (v)", Some("t")),
+            ("CREATE CONSTRAINT TRIGGER a AFTER INSERT ON s.t FOR EACH ROW EXECUTE FUNCTION f()", Some("t")),
+            ("CREATE TABLE t (id int)", None),
+        ] {
+            let class = atone_undo_log::postgres::classify(text.as_bytes(), true);
+            assert_eq!(Definition::of(text, &class).altered_table(), name, "{text}");
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The part of a plan that depends on the database's views, functions, operators and policies.
+//!
+//! The service account reloads those when they change, as a new [`SideEffects`] snapshot. A plan's effects name the snapshot that
+//! they came from, so a prepared statement notices a view that was replaced after its Parse.
+
+use super::Plan;
+use atone_undo_log::{
+    condition::Search,
+    postgres::{Hidden, Reached, SideEffects},
+};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock, PoisonError, Weak},
+};
+
+/// The side effects of one statement under one snapshot of the catalog.
+pub struct Effects {
+    /// The snapshot. A weak reference keeps its address from being reused, but lets its content go.
+    catalog: Weak<SideEffects>,
+    pub reached: Reached,
+    /// It is a CALL that leaves the meaning of the session's names as it is.
+    pub keeps_names: bool,
+    /// [`Plan::searches`], by whether the statement's own searches are left out.
+    searches: [OnceLock<BTreeSet<Search>>; 2],
+}
+
+impl Effects {
+    /// What the statement does without saying so, inside a global transaction or outside.
+    pub fn hidden(&self, is_global: bool) -> Hidden {
+        if is_global { self.reached.global } else { self.reached.local }
+    }
+}
+
+impl Plan {
+    /// Its side effects under this snapshot.
+    pub fn effects(&self, catalog: &Arc<SideEffects>) -> Arc<Effects> {
+        let latest = || self.effects.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = latest().as_ref().filter(|known| known.catalog.as_ptr() == Arc::as_ptr(catalog))
+        {
+            return known.clone();
+        }
+
+        let mut reached = catalog.reached_by(self.sql.as_bytes());
+        if self.starts_with(&["DO"]) {
+            // Its body is a string, in which the lexer sees no names.
+            reached.local = catalog.within_block(&self.sql, false);
+            reached.global = catalog.within_block(&self.sql, true);
+        }
+        let effects = Arc::new(Effects {
+            catalog: Arc::downgrade(catalog),
+            reached,
+            keeps_names: self.starts_with(&["CALL"]) && catalog.keep_names(&self.sql),
+            searches: Default::default(),
+        });
+        *latest() = Some(effects.clone());
+        effects
+    }
+
+    /// How the routines that it calls choose the rows that they write or lock. Unless `only_routines` is set, its own searches are
+    /// included.
+    pub fn searches(&self, catalog: &Arc<SideEffects>, only_routines: bool) -> BTreeSet<Search> {
+        let effects = self.effects(catalog);
+        effects.searches[usize::from(only_routines)]
+            .get_or_init(|| catalog.searches(&self.sql, only_routines))
+            .clone()
+    }
+}

@@ -1,0 +1,293 @@
+//! The plan of a statement: all that the proxy can work out without knowing its values.
+//!
+//! A plan is built from a [template](atone_undo_log::template), and serves every statement that has this template, in every session of
+//! the database. Nothing that a run does can change it. What it says holds under these conditions:
+//!
+//! | It depends on | How that is kept right |
+//! |---|---|
+//! | The tokens of the template | They are its key in [`Plans`]. |
+//! | `standard_conforming_strings` | It is part of that key. |
+//! | The views and functions of the database | [`Effects`] belong to one snapshot of the catalog, and are made again for the next. |
+//! | The definitions of its tables | A [`TablePlan`] belongs to the catalog entries that it was made from. |
+//! | A value | The plan has the index of its marker, and each run looks the value up. If the analysis must see the value itself, the statement does without a template. |
+//!
+//! The parts that only some sessions need, such as the conditions for `read_committed`, are made when the first one asks.
+
+mod definition;
+mod effects;
+mod fences;
+mod reads;
+mod session;
+mod tables;
+mod traits;
+
+use super::first_word::first_word;
+use crate::{
+    plan_cache::{PlanCache, PlanMetrics},
+    txn::HasShape,
+    wire::text::{mentions, mentions_atone},
+};
+use atone_protocol::activity::MAX_TEXT;
+use atone_undo_log::{
+    carrier::{self, Setting},
+    condition::Conditions,
+    counter::{SetItem, set_list},
+    postgres::{
+        Class, Columns, Comparisons, ExpectedRows, KeyParts, Rewrite, SkippingInsert, Verb, classify,
+        classify_either_way, code_without, conditions, skipping_inserts, stream, tokens,
+    },
+    redact::redact,
+    shape::Shape,
+    template::Lexed,
+    token::Kind,
+};
+pub use definition::Definition;
+pub use effects::Effects;
+pub use fences::Need;
+use reads::{Cursor, cursor_of};
+use session::SessionChanges;
+pub use session::{ENCODING, ISOLATION, LOCK_WAIT, Prepares, STRINGS, names_followed_setting};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, OnceLock},
+};
+pub use tables::TablePlan;
+use traits::Traits;
+pub use traits::{BlockRole, has_inner_semicolon};
+
+/// The most words of a statement that are followed to tables.
+const MAX_WORDS: usize = 256;
+
+/// The value of `standard_conforming_strings`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Strings {
+    /// `on`: a backslash is an ordinary character.
+    Standard,
+    /// `off`: a backslash escapes the next character.
+    Escaped,
+    /// It may be either.
+    Unknown,
+}
+
+/// The plans that the sessions of one database share.
+pub struct Plans(PlanCache<Strings, Plan>);
+
+impl Plans {
+    pub fn new(metrics: Arc<PlanMetrics>) -> Self {
+        Self(PlanCache::new(metrics))
+    }
+
+    /// The plan for a text that has been lexed. If the text has no template, the plan is its own.
+    pub(super) fn plan_of(&self, text: &Arc<str>, lexed: &Lexed, strings: Strings) -> Arc<Plan> {
+        let template = lexed.template.as_deref();
+        self.0.get_or_build(&strings, template, || {
+            let sql =
+                template.map_or_else(|| text.clone(), |template| String::from_utf8_lossy(template).into());
+            Plan::new(sql, template.is_some(), strings)
+        })
+    }
+}
+
+pub struct Plan {
+    /// The template, or the text of a statement that has none. All offsets in the plan refer to it.
+    sql: Arc<str>,
+    is_template: bool,
+    strings: Strings,
+    /// Its first word. It is empty if something else comes first.
+    first_word: String,
+    /// Its class by its text alone. Views and functions may add to that.
+    pub class: Class,
+    /// The names of the table that it writes or of those that it locks, as written.
+    pub tables: Vec<String>,
+    pub traits: Traits,
+    pub session: SessionChanges,
+    pub definition: Definition,
+    /// The cursor of a DECLARE or FETCH.
+    pub cursor: Option<Cursor>,
+    /// `atone` occurs outside its comments.
+    pub(super) names_atone: bool,
+    /// Its assignments that may be to `atone.xid`.
+    pub(super) xid_settings: Vec<Setting>,
+    on_demand: OnDemand,
+    /// Its side effects under the latest catalog snapshot.
+    effects: Mutex<Option<Arc<Effects>>>,
+    /// What follows from the definitions of the tables that its names have meant lately.
+    table_parts: Mutex<Vec<Arc<tables::Parts>>>,
+}
+
+/// The parts of a plan that are made on first use. The methods of the same names explain them.
+#[derive(Default)]
+struct OnDemand {
+    shape: OnceLock<Arc<Shape>>,
+    redacted: OnceLock<String>,
+    highest_parameter: OnceLock<usize>,
+    expected_rows: OnceLock<Option<ExpectedRows>>,
+    conditions: OnceLock<Option<Conditions>>,
+    comparisons: OnceLock<Comparisons>,
+    set_list: OnceLock<Option<Vec<SetItem>>>,
+    skipping_inserts: OnceLock<Vec<SkippingInsert>>,
+    skipped_tables: OnceLock<Vec<String>>,
+    words: OnceLock<String>,
+    code: OnceLock<String>,
+    /// By [`Columns::old_rows`] and [`Columns::stamp`].
+    rewrites: [[OnceLock<Option<Arc<Rewrite>>>; 2]; 2],
+}
+
+impl Plan {
+    fn new(sql: Arc<str>, is_template: bool, strings: Strings) -> Self {
+        let text = sql.as_bytes();
+        let standard_strings = strings != Strings::Escaped;
+        let class = match strings {
+            Strings::Standard | Strings::Escaped => classify(text, standard_strings),
+            Strings::Unknown => classify_either_way(text),
+        };
+        let tables = match &class {
+            Class::Write(write) => vec![sql[write.table.clone()].to_owned()],
+            Class::Locking(Some(locking)) => {
+                locking.tables.iter().map(|(name, _)| sql[name.clone()].to_owned()).collect()
+            }
+            _ => Vec::new(),
+        };
+        let may_carry = mentions_atone(text) || mentions(text, b"set_config");
+        let carried =
+            if may_carry { carrier::in_postgres(text, standard_strings) } else { Default::default() };
+        Self {
+            is_template,
+            strings,
+            first_word: String::from_utf8_lossy(first_word(text)).into_owned(),
+            tables,
+            traits: Traits::of(&sql, &class, carried.names_atone),
+            session: SessionChanges::of(text, carried.names_atone),
+            definition: Definition::of(&sql, &class),
+            cursor: cursor_of(text),
+            names_atone: carried.names_atone,
+            xid_settings: carried.settings,
+            on_demand: OnDemand::default(),
+            effects: Mutex::default(),
+            table_parts: Mutex::default(),
+            class,
+            sql,
+        }
+    }
+
+    /// Whether its text is lexed with `standard_conforming_strings` on.
+    pub fn standard_strings(&self) -> bool {
+        self.strings != Strings::Escaped
+    }
+
+    /// Whether its first word is one of these.
+    pub fn starts_with(&self, words: &[&str]) -> bool {
+        words.iter().any(|word| self.first_word.eq_ignore_ascii_case(word))
+    }
+
+    /// The beginning of its text with `?` for each literal that the template has kept.
+    pub(super) fn redacted(&self) -> &str {
+        let text = self.sql.as_bytes();
+        self.on_demand.redacted.get_or_init(|| redact(text, stream(text, self.standard_strings()), MAX_TEXT))
+    }
+
+    /// The highest `$n` in its text, or 0.
+    pub(super) fn highest_parameter(&self) -> usize {
+        *self.on_demand.highest_parameter.get_or_init(|| {
+            let all = stream(self.sql.as_bytes(), self.standard_strings()).map_while(Result::ok);
+            let parameters = all.filter(|token| token.kind == Kind::Param);
+            parameters
+                .filter_map(|token| self.sql[token.start + 1..token.end].parse().ok())
+                .max()
+                .unwrap_or(0)
+        })
+    }
+
+    /// What its text says of the rows that it will lock. `None` if it waits for no rows, or its tables are not known.
+    pub fn expected_rows(&self) -> Option<&ExpectedRows> {
+        let make = || ExpectedRows::of(&self.sql, self.standard_strings(), &self.class);
+        self.on_demand.expected_rows.get_or_init(make).as_ref()
+    }
+
+    /// The conditions by which it chooses the rows of each table. `None` if they are not understood.
+    pub fn conditions(&self) -> Option<&Conditions> {
+        self.on_demand.conditions.get_or_init(|| conditions(&self.sql, self.standard_strings())).as_ref()
+    }
+
+    /// The comparisons with constants in the WHERE clause of a write.
+    pub fn comparisons(&self) -> &Comparisons {
+        self.on_demand.comparisons.get_or_init(|| match &self.class {
+            Class::Write(write) => Comparisons::of(&self.sql, self.standard_strings(), write),
+            _ => Comparisons::default(),
+        })
+    }
+
+    /// The SET list of a plain UPDATE, which says whether it only adds to columns.
+    pub(super) fn set_list(&self) -> Option<&[SetItem]> {
+        let read = || {
+            let text = self.sql.as_bytes();
+            let is_update = matches!(&self.class, Class::Write(write) if write.verb == Verb::Update);
+            if is_update { set_list(text, &tokens(text, self.standard_strings()).ok()?) } else { None }
+        };
+        self.on_demand.set_list.get_or_init(read).as_deref()
+    }
+
+    /// Its inserts that may skip rows.
+    pub fn skipping_inserts(&self) -> &[SkippingInsert] {
+        self.on_demand.skipping_inserts.get_or_init(|| {
+            if !mentions(self.sql.as_bytes(), b"CONFLICT") {
+                return Vec::new();
+            }
+            skipping_inserts(&self.sql, self.standard_strings())
+        })
+    }
+
+    /// The tables that its text reads with SKIP LOCKED, as written.
+    pub fn skipped_tables(&self) -> &[String] {
+        self.on_demand.skipped_tables.get_or_init(|| {
+            if !mentions(self.sql.as_bytes(), b"LOCKED") {
+                return Vec::new();
+            }
+            let uses = self.conditions().into_iter().flat_map(Conditions::uses);
+            let names = uses.filter(|one| one.skips_locked()).map(|one| one.text().to_owned());
+            BTreeSet::from_iter(names).into_iter().collect()
+        })
+    }
+
+    /// Its distinct names and keywords, separated by spaces. The catalog says which tables they lead to.
+    pub fn words(&self) -> &str {
+        self.on_demand.words.get_or_init(|| {
+            let all = stream(self.sql.as_bytes(), self.standard_strings()).map_while(Result::ok);
+            let words = all.filter(|token| matches!(token.kind, Kind::Word | Kind::Quoted)).take(MAX_WORDS);
+            let distinct = BTreeSet::from_iter(words.map(|token| &self.sql[token.span()]));
+            Vec::from_iter(distinct).join(" ")
+        })
+    }
+
+    /// Its text without strings, comments and the name of the table that it writes.
+    pub fn code(&self) -> &str {
+        self.on_demand.code.get_or_init(|| {
+            let target = if let Class::Write(write) = &self.class { write.table.clone() } else { 0..0 };
+            code_without(&self.sql, self.standard_strings(), target)
+        })
+    }
+
+    /// How a write or locking read comes to return its whole rows. `None` for any other statement.
+    pub fn rewrite(&self, columns: Columns) -> Option<&Arc<Rewrite>> {
+        let made = &self.on_demand.rewrites[usize::from(columns.old_rows)][usize::from(columns.stamp)];
+        made.get_or_init(|| self.make_rewrite(columns, &[])).as_ref()
+    }
+
+    /// `keys` limits the rows of each table to these parts.
+    fn make_rewrite(&self, columns: Columns, keys: &[Option<KeyParts<'_>>]) -> Option<Arc<Rewrite>> {
+        let rewrite = match &self.class {
+            Class::Write(write) => write.rewrite(&self.sql, columns, keys.first().and_then(Option::as_ref)),
+            Class::Locking(Some(locking)) => locking.rewrite(&self.sql, columns, keys),
+            _ => return None,
+        };
+        Some(Arc::new(rewrite))
+    }
+}
+
+/// The shape identifies the statement in the reports of coverage and of failed writes.
+impl HasShape for Plan {
+    fn shape(&self) -> &Arc<Shape> {
+        let text = self.sql.as_bytes();
+        self.on_demand.shape.get_or_init(|| Arc::new(Shape::of(text, stream(text, self.standard_strings()))))
+    }
+}

@@ -1,0 +1,325 @@
+//! The plain yes-or-no answers that a plan gives about its statement.
+//!
+//! Several rest on words that occur anywhere in the template. A false yes only makes the proxy more careful.
+
+use super::reads::{reads_unlocked_tables, returns_table_rows};
+use crate::postgres::statement::first_word::{moves_block, skip_comments, starts_with};
+use crate::wire::text::{mentions, places};
+use atone_undo_log::{
+    postgres::{Class, Counted, locks_beside_write, stream, tokens},
+    token::{Kind, Token},
+};
+
+/// First words of statements that write no rows by themselves.
+const READS: &str = "SELECT SHOW VALUES TABLE BEGIN START COMMIT END ROLLBACK ABORT SAVEPOINT RELEASE SET RESET FETCH MOVE \
+    CLOSE DEALLOCATE LISTEN UNLISTEN NOTIFY DISCARD VACUUM CHECKPOINT";
+
+/// First words of unparsed statements whose writes the counters reveal.
+const WRITES: &str = "WITH INSERT UPDATE DELETE MERGE SELECT VALUES EXPLAIN DECLARE CALL DO EXECUTE REFRESH";
+
+/// The server truncates longer identifiers.
+const MAX_NAME: usize = 63;
+
+/// What a statement means for the start of a transaction block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BlockRole {
+    /// BEGIN or START TRANSACTION.
+    Begins,
+    /// SET TRANSACTION ISOLATION LEVEL.
+    SetsLevel,
+    /// Any other single statement.
+    Other,
+    /// The text has several statements.
+    Several,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Traits {
+    /// It may write or lock rows. The relay forwards other statements without a check.
+    pub may_write: bool,
+    /// It may have a locking clause.
+    pub may_lock: bool,
+    /// It begins or ends a block. In a pipeline the server reports that only at the Sync.
+    pub moves_block: bool,
+    pub block_role: BlockRole,
+    /// It is a ROLLBACK TO, whether or not the savepoint's name can be read.
+    pub rolls_back_to: bool,
+    /// It returns table rows, and has no write in its text.
+    pub returns_table_rows: bool,
+    /// It is a locking read that also returns rows of tables which it does not lock.
+    pub reads_unlocked_tables: bool,
+    /// It may select `*`, so that a new column changes its result.
+    pub may_select_all: bool,
+    /// It may call functions that write.
+    pub calls: bool,
+    /// It has more than one opening parenthesis. The arguments of an EXECUTE take one, so another may be a call.
+    pub has_second_parenthesis: bool,
+    /// It is of a kind that may write rows. If it is not a plain write, the server's row counters reveal them.
+    pub is_counted: bool,
+    /// It may update or delete rows. This matters for a statement whose tables are not known.
+    pub may_change_existing_rows: bool,
+    /// It has one of the words that begin a write.
+    pub names_write: bool,
+    /// It writes, and contains a read that locks rows of another table.
+    pub locks_beside_write: bool,
+    /// It asks for an error instead of a lock wait.
+    pub is_nowait: bool,
+    /// It may take advisory locks, which a rollback does not always release.
+    pub takes_advisory_locks: bool,
+    /// It may use `dblink`, whose effects a rollback does not undo.
+    pub reaches_other_server: bool,
+    /// It may advance a sequence or change a setting, so that a second run would show.
+    pub changes_session_state: bool,
+    /// It may insert into `atone.undo_log`.
+    pub inserts_undo_row: bool,
+    /// The column in the RETURNING clause of a write, if the clause has nothing else.
+    pub returned_column: Option<String>,
+    /// The table of a write that calls no function, as the catalog names it and without its schema.
+    pub plain_target: Option<String>,
+}
+
+impl Traits {
+    pub(super) fn of(sql: &str, class: &Class, names_atone: bool) -> Self {
+        let text = sql.as_bytes();
+        let says = |words: &str| words.split(' ').any(|word| mentions(text, word.as_bytes()));
+        let is_several = has_inner_semicolon(text);
+        let may_lock = may_lock(text);
+        let is_write = matches!(class, Class::Write(_));
+        let is_unparsed = matches!(class, Class::Counted(_) | Class::Unsupported(_));
+
+        let may_call =
+            text.contains(&b'(') && matches!(class, Class::Counted(Counted::Plain) | Class::Unsupported(_));
+        let may_write = if starts_with(text, READS) {
+            is_several || may_lock || may_call
+        } else {
+            *class != Class::Empty
+        };
+        let block_role = if is_several {
+            BlockRole::Several
+        } else if starts_with(text, "BEGIN START") {
+            BlockRole::Begins
+        } else if starts_with(text, "SET") && mentions(text, b"SET TRANSACTION ISOLATION") {
+            BlockRole::SetsLevel
+        } else {
+            BlockRole::Other
+        };
+        let calls = match class {
+            Class::Write(write) => write.calls,
+            Class::Locking(Some(locking)) => locking.calls,
+            Class::Counted(_) => true,
+            _ => text.contains(&b'('),
+        };
+        let plain_target = match class {
+            Class::Write(write) if !write.calls => {
+                target(text).filter(|(_, end)| *end == write.table.end).map(|(name, _)| name)
+            }
+            _ => None,
+        };
+
+        Self {
+            may_write,
+            may_lock,
+            moves_block: moves_block(text),
+            block_role,
+            rolls_back_to: starts_with(text, "ROLLBACK") && mentions(text, b" TO "),
+            returns_table_rows: !is_write && returns_table_rows(text),
+            reads_unlocked_tables: matches!(class, Class::Locking(Some(_))) && reads_unlocked_tables(text),
+            may_select_all: text.contains(&b'*'),
+            calls,
+            has_second_parenthesis: places(text, b"(").nth(1).is_some(),
+            is_counted: is_counted(sql),
+            may_change_existing_rows: !is_write && may_change_existing_rows(sql),
+            names_write: says("INSERT UPDATE DELETE MERGE"),
+            locks_beside_write: (is_write || is_unparsed) && says_lock(sql),
+            is_nowait: says("NOWAIT"),
+            takes_advisory_locks: says("advisory"),
+            reaches_other_server: says("dblink"),
+            changes_session_state: says("nextval setval set_config"),
+            inserts_undo_row: names_atone && inserts_undo_row(text),
+            returned_column: match class {
+                Class::Write(write) if write.returning => returned_column(&sql[..write.end]),
+                _ => None,
+            },
+            plain_target,
+        }
+    }
+}
+
+/// Whether a semicolon is followed by anything but whitespace and more semicolons.
+pub fn has_inner_semicolon(text: &[u8]) -> bool {
+    let end = text.iter().rposition(|byte| !byte.is_ascii_whitespace() && *byte != b';').unwrap_or(0);
+    memchr::memchr(b';', &text[..end]).is_some()
+}
+
+fn returned_column(write: &str) -> Option<String> {
+    let (before, last) = write.rsplit_once(' ')?;
+    let column = last.rsplit('.').next()?.trim_matches('"');
+    let is_alone =
+        before.rsplit(|c: char| !c.is_ascii_alphabetic()).next()?.eq_ignore_ascii_case("RETURNING");
+    is_alone.then(|| column.to_owned())
+}
+
+fn says_lock(text: &str) -> bool {
+    let says = |word: &[u8]| mentions(text.as_bytes(), word);
+    // ANALYZE or ANALYSE.
+    let only_planned = starts_with(text.as_bytes(), "EXPLAIN") && !says(b"ANALY");
+    !only_planned && says(b"FOR") && says(b"SELECT") && locks_beside_write(text)
+}
+
+fn may_change_existing_rows(sql: &str) -> bool {
+    // BEGIN opens the body of a DO.
+    const VERBS: [&str; 6] = ["UPDATE", "DELETE", "MERGE", "CALL", "EXECUTE", "BEGIN"];
+    sql.split(|c: char| !c.is_alphanumeric() && c != '_')
+        .any(|word| VERBS.iter().any(|verb| word.eq_ignore_ascii_case(verb)))
+}
+
+/// A quick test for a locking clause, with false positives.
+fn may_lock(text: &[u8]) -> bool {
+    let follows = |rest: &[u8]| {
+        let rest = rest.trim_ascii_start();
+        let words = [&b"UPDATE"[..], b"SHARE", b"NO", b"KEY", b"/*", b"--"];
+        words.iter().any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
+    };
+    places(text, b"FOR").any(|at| follows(&text[at + 3..]))
+}
+
+/// Whether an unparsed statement may write rows, which the counters then reveal.
+fn is_counted(text: &str) -> bool {
+    let mut rest = skip_comments(text.as_bytes());
+    while let Some(inside) = rest.strip_prefix(b"(") {
+        rest = skip_comments(inside);
+    }
+    starts_with(rest, WRITES) || starts_with(rest, "CREATE") && fills_table(rest)
+}
+
+/// CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write, or a partition whose bounds call a
+/// function.
+fn fills_table(sql: &[u8]) -> bool {
+    let all = match tokens(sql, true).or_else(|_| tokens(sql, false)) {
+        Ok(all) => all,
+        Err(error) => return error.is_limit(),
+    };
+    let is = |token: &Token, words: &str| words.split(' ').any(|word| token.is_word(sql, word));
+    let runs = |two: &[Token]| is(&two[1], "SELECT RETURNING EXECUTE TABLE VALUES") && !is(&two[0], "FOR");
+    let made = all.iter().take(4).position(|token| is(token, "TABLE MATERIALIZED"));
+    let bounds =
+        all.iter().skip_while(|token| !is(token, "VALUES")).take_while(|token| !is(token, "PARTITION"));
+    let calls = |(name, next): (&Token, &Token)| {
+        name.kind != Kind::Punct && next.is_punct(sql, b'(') && !is(name, "FROM TO IN WITH")
+    };
+    made.is_some_and(|at| all[at..].windows(2).any(runs) || bounds.clone().zip(bounds.skip(1)).any(calls))
+}
+
+/// Whether it contains `INTO atone.undo_log`.
+fn inserts_undo_row(text: &[u8]) -> bool {
+    const WORDS: [&[u8]; 4] = [b"INTO", b"atone", b".", b"undo_log"];
+    let mut matched = 0;
+    stream(text, true).map_while(Result::ok).any(|token| {
+        let word = token.text(text);
+        let word = if token.kind == Kind::Quoted { &word[1..word.len() - 1] } else { word };
+        matched = if word.eq_ignore_ascii_case(WORDS[matched]) { matched + 1 } else { 0 };
+        matched == WORDS.len()
+    })
+}
+
+/// The name of the table that a write begins with, as the catalog has it, and where it ends.
+fn target(text: &[u8]) -> Option<(String, usize)> {
+    if !starts_with(text, "UPDATE INSERT DELETE") {
+        return None;
+    }
+    let tokens = stream(text, true).map_while(Result::ok).skip(1);
+    let mut tokens =
+        tokens.skip_while(|token| ["INTO", "FROM", "ONLY"].iter().any(|word| token.is_word(text, word)));
+    let mut last = tokens.next()?;
+    while tokens.next().is_some_and(|token| token.is_punct(text, b'.')) {
+        last = tokens.next()?;
+    }
+    let written = std::str::from_utf8(last.text(text)).ok().filter(|name| name.is_ascii())?;
+    let name = match last.kind {
+        Kind::Word => written.to_ascii_lowercase(),
+        _ => written.strip_prefix('"')?.strip_suffix('"').filter(|name| !name.contains('"'))?.to_owned(),
+    };
+    (name.len() <= MAX_NAME).then_some((name, last.end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use atone_undo_log::postgres::classify;
+
+    #[test]
+    fn comments_and_parentheses_hide_no_write() {
+        for text in [
+            "-- name: x :exec\nUPDATE t",
+            "--\r\n/* a /* b */ -- */ update t",
+            "; ;UPDATE t",
+            "( -- x\n(SELECT pg_notify('a', 'b')))",
+        ] {
+            assert!(is_counted(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_partition_is_counted_only_if_its_bounds_call_something() {
+        for (bounds, calls) in [
+            ("FROM (1) TO (2) PARTITION BY LIST (lower(a))", false),
+            ("WITH (MODULUS 2, REMAINDER 0)", false),
+            ("IN (1, s.f())", true),
+        ] {
+            assert_eq!(
+                is_counted(&format!("CREATE TABLE p PARTITION OF t FOR VALUES {bounds}")),
+                calls,
+                "{bounds}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_plain_reads_skip_inspection() {
+        let may_write = |text: &str| Traits::of(text, &classify(text.as_bytes(), true), false).may_write;
+        for text in [
+            "SELECT substring(a FOR 3), 'for'",
+            "SELECT count(*) FROM t WHERE v IN (1)",
+            "SELECT 1",
+            " /* x */ select 1 ;  ",
+            "BEGIN",
+            "",
+            "  ",
+            "commit;",
+            "SHOW a",
+        ] {
+            assert!(!may_write(text), "{text}");
+        }
+        for text in [
+            "SELECT * FROM t\nfor\n update",
+            "SELECT f(1)",
+            "SELECT f(1), pg_notify('c', 'x')",
+            "SELECT f(1) INTO TEMP x",
+            "UPDATE t SET v = 1",
+            "SELECT 1; DELETE FROM t",
+            "WITH a AS (DELETE FROM t) SELECT 1",
+            "(SELECT 1)",
+            "EXPLAIN ANALYZE DELETE FROM t",
+            "COPY t FROM STDIN",
+            "CALL f()",
+        ] {
+            assert!(may_write(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_target_is_named_as_in_the_catalog() {
+        let name = |sql: &str| target(sql.as_bytes()).map(|(name, _)| name);
+        for sql in
+            ["UPDATE ONLY s.Log SET v = 1", "/* c */ insert into \"S\" . \"log\" (a)", "DELETE FROM log"]
+        {
+            assert_eq!(name(sql).as_deref(), Some("log"), "{sql}");
+        }
+        assert_eq!(name("DELETE FROM \"Log\"").as_deref(), Some("Log"));
+        for sql in
+            ["WITH a AS (SELECT 1) DELETE FROM log", "DELETE FROM \"a\"\"b\"", "UPDATE é SET v = 1", "UPDATE"]
+        {
+            assert_eq!(name(sql), None, "{sql}");
+        }
+    }
+}

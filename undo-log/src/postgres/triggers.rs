@@ -1,0 +1,105 @@
+//! Finds the tables that a PL/pgSQL trigger function writes, from the tokens of its body.
+
+use super::{analyze::Tokens, lexer::tokens};
+use crate::token::Kind;
+use std::collections::BTreeSet;
+
+/// Statements whose effects the body does not show: dynamic SQL, procedures, cursors and DDL.
+const OPAQUE: [&str; 10] =
+    ["EXECUTE", "CALL", "FETCH", "MOVE", "COPY", "TRUNCATE", "REFRESH", "CREATE", "ALTER", "DROP"];
+
+/// Words of PL/pgSQL and of writes that may precede a parenthesis without being a function.
+const BEFORE_PARENTHESIS: [&str; 7] = ["IF", "ELSIF", "ELSEIF", "WHILE", "RETURN", "PERFORM", "CONFLICT"];
+
+/// The names of the tables that a function with this body inserts into, updates or deletes from, without their schemas.
+/// The set may also have names of other things.
+///
+/// `None` if it may write other tables too, because it calls a function or builds SQL.
+pub fn tables_written_by(body: &str) -> Option<BTreeSet<String>> {
+    // The end of a string with a backslash depends on the settings of the session that runs the trigger.
+    if body.contains('\\') {
+        return None;
+    }
+    let all = tokens(body.as_bytes(), true).ok()?;
+    let words = Tokens { sql: body.as_bytes(), tokens: &all };
+
+    let mut names = BTreeSet::new();
+    let mut last_target = None;
+    for at in 0..all.len() {
+        let is_block = words.is(at, "DO") && !words.is(at + 1, "UPDATE") && !words.is(at + 1, "NOTHING");
+        if is_block || words.is_any(at, &OPAQUE) {
+            return None;
+        }
+        if let Some(target) = words.target_after(at) {
+            names.insert(words.name(target)?);
+            last_target = Some(target);
+        }
+        // The name of an INSERT's table is followed by its column list.
+        let is_call = words.is_punct(at + 1, b'(')
+            && last_target != Some(at)
+            && !words.is_any(at, &BEFORE_PARENTHESIS)
+            && words.is_unknown(at);
+        if is_call {
+            return None;
+        }
+    }
+    Some(names)
+}
+
+impl Tokens<'_> {
+    /// If a write begins at this token, the position of the last part of its table's name.
+    fn target_after(&self, at: usize) -> Option<usize> {
+        if !self.is_any(at, &["INSERT", "UPDATE", "DELETE", "MERGE"]) {
+            return None;
+        }
+        let mut target = at + 1;
+        while self.is_any(target, &["INTO", "FROM", "ONLY"]) || self.is_punct(target, b'(') {
+            target += 1;
+        }
+        while self.is_punct(target + 1, b'.') {
+            target += 2;
+        }
+        // `FOR UPDATE` may end its statement.
+        let is_name = matches!(self.tokens.get(target)?.kind, Kind::Word | Kind::Quoted);
+        is_name.then_some(target)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn written(statements: &str) -> Option<String> {
+        let names = tables_written_by(&format!("BEGIN {statements}; RETURN NEW; END"))?;
+        Some(Vec::from_iter(names).join(" "))
+    }
+
+    #[test]
+    fn the_targets_of_plain_writes_are_listed() {
+        for (statements, expected) in [
+            ("NEW.updated_at = now()", ""),
+            ("IF (TG_OP = 'UPDATE') THEN NEW.n := coalesce(OLD.n, 0) + 1; END IF", ""),
+            ("INSERT INTO audit.\"Log\" (id) VALUES (NEW.id) ON CONFLICT (id) DO NOTHING", "Log"),
+            ("UPDATE ONLY (total) SET n = n + 1; DELETE FROM s.Old", "old total"),
+            ("PERFORM FROM t FOR UPDATE", ""),
+        ] {
+            assert_eq!(written(statements).as_deref(), Some(expected), "{statements}");
+        }
+    }
+
+    #[test]
+    fn a_body_that_may_write_anywhere_has_no_list() {
+        for statements in [
+            "PERFORM audit(NEW.id)",
+            "NEW.n := s.f()",
+            "EXECUTE 'DELETE FROM ' || TG_ARGV[0]",
+            "CALL p()",
+            "DO $$BEGIN DELETE FROM t; END$$",
+            "TRUNCATE t",
+            "UPDATE U&\"t\" SET n = 1",
+            "RAISE NOTICE 'a\\'; DELETE FROM t; --'",
+        ] {
+            assert_eq!(written(statements), None, "{statements}");
+        }
+    }
+}
