@@ -59,23 +59,30 @@ pub enum Function {
     SetXid,
 }
 
+/// The functions that have a name.
+const NAMES: [(&str, Function); 11] = [
+    ("atone_begin", Function::Begin),
+    ("atone_create", Function::Create),
+    ("atone_join_local", Function::JoinLocal),
+    ("atone_xid", Function::Xid),
+    ("atone_join", Function::Join),
+    ("atone_leave", Function::Leave),
+    ("atone_commit", Function::Commit),
+    ("atone_rollback", Function::Rollback),
+    ("atone_tcc", Function::Tcc),
+    ("atone_barrier", Function::Barrier),
+    ("atone_publish", Function::Publish),
+];
+
 impl Function {
+    /// Its name in SQL.
+    pub(crate) fn name(self) -> &'static str {
+        NAMES.into_iter().find(|(_, function)| *function == self).map_or("SET @atone_xid", |(name, _)| name)
+    }
+
     /// The SQL function with this name, in any case.
     pub(crate) fn named(name: &[u8]) -> Option<Self> {
-        let functions = [
-            ("atone_begin", Self::Begin),
-            ("atone_create", Self::Create),
-            ("atone_join_local", Self::JoinLocal),
-            ("atone_xid", Self::Xid),
-            ("atone_join", Self::Join),
-            ("atone_leave", Self::Leave),
-            ("atone_commit", Self::Commit),
-            ("atone_rollback", Self::Rollback),
-            ("atone_tcc", Self::Tcc),
-            ("atone_barrier", Self::Barrier),
-            ("atone_publish", Self::Publish),
-        ];
-        let found = functions.into_iter().find(|(known, _)| name.eq_ignore_ascii_case(known.as_bytes()));
+        let found = NAMES.into_iter().find(|(known, _)| name.eq_ignore_ascii_case(known.as_bytes()));
         found.map(|(_, function)| function)
     }
 

@@ -78,6 +78,11 @@ impl Chosen {
         }
     }
 
+    /// What it says of each use of a table.
+    pub fn restrictions_mut(&mut self) -> impl Iterator<Item = &mut Restriction> {
+        self.tables.iter_mut().map(|table| &mut table.by)
+    }
+
     pub fn has_limit(&self) -> bool {
         self.has_limit
     }

@@ -1,13 +1,10 @@
 //! The MySQL side of a listener: admits a client, connects it to the database and starts its session.
 
-use super::{handshake::authenticate, session::Session, shared::Frontend};
-use crate::{
-    mysql::error,
-    net::{
-        HANDSHAKE_TIMEOUT, Packets, Stream,
-        admission::{Full, Ticket},
-        route::Origin,
-    },
+use super::{error, handshake::authenticate, session::Session, shared::Frontend};
+use crate::net::{
+    HANDSHAKE_TIMEOUT, Packets, Stream,
+    admission::{Full, Ticket},
+    route::Origin,
 };
 use std::sync::Arc;
 use tokio::{net::TcpStream, time::timeout};

@@ -8,16 +8,19 @@
 //! A module imports only from the floors below its own.
 //!
 //! 1. `frontend`: accepts a client, and starts its session.
-//! 2. `session`: the loop, which classifies a command, routes it and calls one stage.
-//! 3. `write`, `handshake`: the path of a write in either scope; authentication.
+//! 2. `session`: the loop, which finds a command's plan and route, and the driver, which runs it as often as necessary.
+//! 3. `write`, `handshake`: one run of a write in either scope; authentication.
 //! 4. `global`, `local`: the stages in a global transaction, and outside one.
-//! 5. `isolation`: what both need for locking reads, SKIP LOCKED and second runs.
+//! 5. `isolation`: what both need for locking reads, SKIP LOCKED and further runs.
 //! 6. `reserve`, `capture`: the wait for a statement's keys; its run, and the rows that it has changed.
 //! 7. `transaction`: what the open local transaction has written, read and reserved.
-//! 8. `plan`: what a statement will write, by its text and the catalog.
-//! 9. `statement`: classification and the route. It is pure.
-//! 10. `link`: both sockets and the protocol state.
-//! 11. `shared`, `error`: what the sessions of a database share; error codes.
+//! 8. `reach`, `service_reads`: what a statement may touch through views and routines; reads with a client's condition.
+//! 9. `sql_prepare`: the statements that the SQL command PREPARE has defined.
+//! 10. `statement`: a command with its plan and values, and its route.
+//! 11. `link`: both sockets and the protocol state.
+//! 12. `shared`: what the sessions of a database share.
+//! 13. `plan`: all that follows from a statement's template, the session's settings and the catalog.
+//! 14. `settings`, `error`: the session variables that change what a statement means; error codes.
 
 mod capture;
 mod error;
@@ -28,9 +31,13 @@ mod isolation;
 mod link;
 mod local;
 mod plan;
+mod reach;
 mod reserve;
+mod service_reads;
 mod session;
+mod settings;
 mod shared;
+mod sql_prepare;
 mod statement;
 mod transaction;
 mod write;

@@ -114,6 +114,11 @@ impl WriteLog {
         state.writing = None;
     }
 
+    /// The current statement has been read again, now that the session's settings are known.
+    pub fn statement_read_again(&self, statement: Arc<dyn HasShape>) {
+        self.state().running = Some(statement);
+    }
+
     /// The client has its reply, so the text is no longer needed.
     pub fn statement_ended(&self) {
         let mut state = self.state();

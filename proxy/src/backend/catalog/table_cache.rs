@@ -4,7 +4,7 @@
 //! reading it again. Once a local transaction has used a table, the server's locks prevent changes to it.
 
 use super::schema_version::MAX_AGE;
-use quick_cache::sync::Cache;
+use quick_cache::{Equivalent, sync::Cache};
 use std::{
     hash::Hash,
     time::{Duration, Instant},
@@ -34,7 +34,7 @@ impl<K: Eq + Hash, V: Clone> TableCache<K, V> {
         self.0.insert(table, Cached { value, loaded: asked, renewed: asked });
     }
 
-    pub fn recent(&self, table: &K) -> Option<V> {
+    pub fn recent(&self, table: &(impl Hash + Equivalent<K>)) -> Option<V> {
         self.0.get(table).filter(|known| known.renewed.elapsed() < TTL).map(|known| known.value)
     }
 

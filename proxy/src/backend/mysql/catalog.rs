@@ -32,6 +32,16 @@ pub struct Catalog {
     pub(super) footprint: TtlCache<Footprint>,
 }
 
+/// The key of a table in the cache, without a copy of its schema and name. It hashes as the pair of strings does.
+#[derive(Hash)]
+struct NameRef<'a>(&'a str, &'a str);
+
+impl quick_cache::Equivalent<(String, String)> for NameRef<'_> {
+    fn equivalent(&self, (schema, name): &(String, String)) -> bool {
+        self.0 == schema && self.1 == name
+    }
+}
+
 impl Catalog {
     pub(super) fn new(mariadb: bool) -> Self {
         let (writers, footprint) = (TtlCache::new(TTL), TtlCache::new(TTL));
@@ -57,7 +67,7 @@ impl Catalog {
     }
 
     pub(super) fn recent(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
-        self.tables.recent(&(schema.to_owned(), table.to_owned()))
+        self.tables.recent(&NameRef(schema, table))
     }
 
     /// The entry of a refused table is read again, because a grant may be the fix.

@@ -7,7 +7,7 @@ use crate::{
             BEGIN, DiagnosticsReplies, End, FOUND_ROWS_QUERY, Link, QueryResult, settings_query,
             store_settings,
         },
-        plan::Plan,
+        plan::RunPlan,
     },
     txn::ServerError,
     wire::mysql::reply::OkPacket,
@@ -96,7 +96,7 @@ pub enum KeyedOutcome {
 
 impl KeyedOutcome {
     pub fn of(
-        plan: &Plan,
+        plan: &RunPlan,
         mut before: Vec<QueryResult>,
         own: QueryResult,
         behind: Option<Trailing>,

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     mysql::{
         link::{Diagnostics, NO_ROWS, QueryResult, ServerConnection},
-        plan::{Key, Plan, auto_increment},
+        plan::{Key, RunPlan, auto_increment},
     },
     txn::ClientError,
     wire::mysql::reply::OkPacket,
@@ -34,7 +34,7 @@ pub struct Moving<'p> {
 pub async fn plan_move<'p>(
     server: &mut ServerConnection,
     table: &Table,
-    plan: &'p Plan,
+    plan: &'p RunPlan,
     captured: &[Captured],
     computed: &[Computed],
 ) -> Result<Option<Moving<'p>>, WriteError> {
@@ -64,7 +64,7 @@ pub async fn plan_move<'p>(
 pub async fn keys_are_taken(
     server: &mut ServerConnection,
     table: &Table,
-    plan: &Plan,
+    plan: &RunPlan,
     keys: &[Key],
 ) -> Result<bool, WriteError> {
     if plan.key_expressions.is_empty() {
@@ -165,7 +165,7 @@ fn distinct(keys: Vec<Vec<String>>) -> Vec<Vec<String>> {
 }
 
 /// The keys of an INSERT's rows, given the results of its key queries.
-pub fn resolved_keys(plan: &Plan, table: &Table, reply: Vec<QueryResult>) -> Result<Vec<Key>, WriteError> {
+pub fn resolved_keys(plan: &RunPlan, table: &Table, reply: Vec<QueryResult>) -> Result<Vec<Key>, WriteError> {
     let refuse = |why: &str| refused(&plan.entry.name, why);
     let mut values = Vec::new();
     for result in reply {

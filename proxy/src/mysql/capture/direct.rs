@@ -62,7 +62,7 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
     let occupied = keys_are_taken(&mut link.server, description, plan, &keys).await?;
     let unstable = !write.stable && plan.image.is_some() && image_error.is_none();
     let rewritten =
-        unstable.then(|| capture::on_captured_rows(description, job.sql, write, &plan.params, &captured));
+        unstable.then(|| capture::on_captured_rows(description, job.sql(), write, &plan.params, &captured));
     let mut ran = send_write(link, job, rewritten.flatten(), auto_increment::generated(&keys) > 0).await?;
     if let (Some(why), 1..) = (image_error, ran.ok.affected) {
         return Err(WriteError::Aborted(ClientError::no_before_image(&plan.entry.name, &why)));

@@ -21,14 +21,11 @@ use crate::{
     mysql::{
         error::LOCKED,
         link::{Link, QueryResult, TextRow},
-        plan::{GivenValues, Prediction, RowEffect},
+        plan::{GivenValues, Prediction},
     },
     txn::Branch,
 };
-use atone_undo_log::mysql::{
-    analyze::{Conflict, Selection, assigned_on_conflict},
-    capture::probe,
-};
+use atone_undo_log::mysql::{analyze::Conflict, capture::probe};
 use std::collections::{BTreeSet, HashSet};
 
 const HINT: &str =
@@ -60,9 +57,7 @@ pub async fn capture_inserted(
         let existing: BTreeSet<_> = existing.into_iter().flat_map(|hit| hit.lookups).collect();
         hits =
             find_by_values(link, &probes, &Vec::from_iter(existing), Reader::Session("FOR UPDATE")).await?;
-        let columns =
-            assigned_on_conflict(job.sql, job.settings.mode, write).into_iter().map(|a| a.0).collect();
-        let effect = RowEffect { deletes: write.conflict == Conflict::Replace, columns };
+        let effect = given.effect.clone();
         let written = Written {
             entry: plan.entry.clone(),
             rows: hits.iter().map(|hit| hit.row.clone()).collect(),
@@ -71,15 +66,7 @@ pub async fn capture_inserted(
         watch_with_children(link, branch, &mut watch, vec![written]).await?;
         read_before(link, &mut watch).await?;
     }
-    let mut rewritten = given.rewritten(plan, job.sql, &probes.rows);
-    if given.prediction == Prediction::Current
-        && write.conflict != Conflict::Keep
-        && write.rows.query.is_some()
-    {
-        // At READ COMMITTED the query would lock nothing, and could not be checked afterwards.
-        let sql = probe::text_of(job.sql, 0..job.sql.len(), write, &plan.params);
-        rewritten = Some(Selection::of(&sql, job.settings.mode).locked(!link.mysql.is_mariadb()));
-    }
+    let rewritten = given.locked_statement.clone().or_else(|| given.rewritten(plan, job.sql(), &probes.rows));
     let mut ran = send_write(link, job, rewritten, table.auto_increment.is_some()).await?;
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     let compared = compare_inserted(link, branch, job, &probes, (watch, hits), &ran).await;

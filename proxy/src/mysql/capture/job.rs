@@ -2,19 +2,24 @@
 
 use super::write_error::WriteError;
 use crate::{
-    mysql::{error::DUPLICATE_KEY, link::Diagnostics, plan::Plan, shared::Settings, statement::Statement},
-    wire::{mysql::reply::OkPacket, text::mentions},
+    mysql::{
+        error::DUPLICATE_KEY,
+        link::Diagnostics,
+        plan::{Plan, RunPlan},
+        settings::Settings,
+        statement::Statement,
+    },
+    wire::mysql::reply::OkPacket,
 };
 use bytes::Bytes;
 
 /// A planned write, and how the client sent it.
 #[derive(Clone, Copy)]
 pub struct Job<'a> {
-    pub plan: &'a Plan,
+    pub plan: &'a RunPlan,
     pub statement: &'a Statement,
-    /// Its text in UTF-8.
-    pub sql: &'a str,
-
+    /// The plan for all of its runs. The offsets in `plan.write` refer to the text of this one.
+    pub shared: &'a Plan,
     pub settings: &'a Settings,
     /// It is a local transaction of its own.
     pub autocommit: bool,
@@ -23,9 +28,13 @@ pub struct Job<'a> {
 impl Job<'_> {
     /// Whether it can run again after a rollback, without the client noticing the first run.
     pub fn is_repeatable(&self) -> bool {
-        const STATEFUL: [&[u8]; 6] =
-            [b"NEXT", b"SETVAL", b"_LOCK", b"LAST_INSERT_ID", b"ROW_COUNT", b"FOUND_ROWS"];
-        !self.plan.write.assigns_variable && !STATEFUL.iter().any(|word| mentions(self.sql.as_bytes(), word))
+        !self.plan.write.assigns_variable && !self.shared.may_be_stateful()
+    }
+
+    /// The text from which the proxy's own versions of the write are built.
+    pub fn sql(&self) -> &str {
+        // A write that is not UTF-8 has no plan.
+        self.shared.sql().unwrap_or_default()
     }
 }
 

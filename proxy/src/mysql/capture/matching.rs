@@ -17,7 +17,6 @@ use crate::{
     mysql::{
         link::{Link, QueryResult, ServerConnection, TextRow},
         plan::{Prediction, Target},
-        statement::has_skip_locked,
     },
     txn::Branch,
     wire::mysql::reply::OkPacket,
@@ -180,12 +179,12 @@ fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &
     }
     if write.join.is_none() {
         return (overlaps || !write.stable && job.plan.prediction != Prediction::Stale)
-            .then(|| capture::on_captured_rows(tables[0].1, job.sql, write, params, &rows[0]))?;
+            .then(|| capture::on_captured_rows(tables[0].1, job.sql(), write, params, &rows[0]))?;
     }
     let joined = tables
         .into_iter()
         .map(|(target, table, rows)| Some((target.source.as_ref()?, table, rows.as_slice())));
     // SKIP LOCKED may skip other rows the second time.
-    (overlaps || has_skip_locked(&job.statement.text, job.settings.mode))
-        .then(|| capture::join_on_rows(job.sql, write, params, &joined.collect::<Option<Vec<_>>>()?))?
+    (overlaps || job.shared.has_skip_locked())
+        .then(|| capture::join_on_rows(job.sql(), write, params, &joined.collect::<Option<Vec<_>>>()?))?
 }

@@ -5,7 +5,7 @@ use crate::{
     backend::Visibility,
     mysql::{
         link::{Link, TextRow},
-        plan::{GivenValues, Values},
+        plan::{GivenValues, RowLiterals},
     },
 };
 use atone_undo_log::{
@@ -39,7 +39,7 @@ pub enum Reader {
 pub struct Probes<'a> {
     pub table: &'a Table,
     pub given: &'a GivenValues,
-    pub rows: Vec<Values>,
+    pub rows: Vec<RowLiterals>,
 }
 
 impl Probes<'_> {

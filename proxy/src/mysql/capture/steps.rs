@@ -9,7 +9,7 @@ use crate::{
     backend::Entry,
     mysql::{
         link::{Link, QueryResult, ServerConnection, TextRow, show_create},
-        plan::Plan,
+        plan::RunPlan,
     },
     resource::Resource,
     txn::{BRANCH_BYTES, Branch, ClientError},
@@ -155,7 +155,7 @@ pub fn rows_matched(server: &ServerConnection, verb: Verb, ok: &OkPacket) -> u64
 
 /// Splits the rows of the image query into before images and the new key values computed for each.
 pub fn before_images(
-    plan: &Plan,
+    plan: &RunPlan,
     table: &Table,
     rows: Vec<TextRow>,
 ) -> Result<(Vec<Captured>, Vec<Computed>), WriteError> {
@@ -170,7 +170,7 @@ pub fn before_images(
 /// Fails unless the write has matched as many rows as were captured.
 pub fn verify_count(
     server: &ServerConnection,
-    plan: &Plan,
+    plan: &RunPlan,
     captured: usize,
     ok: &OkPacket,
 ) -> Result<(), WriteError> {

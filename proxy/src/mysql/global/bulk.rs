@@ -9,8 +9,8 @@ use crate::{
     mysql::{
         capture::{Job, Ran, WriteError, aborted, capture_and_run, save_diagnostics},
         link::{Command, End, Link, QueryResult},
-        plan::plan_write,
-        statement::{PREPARED_BEFORE, Scope, Statement, is_never_captured},
+        plan::Scope,
+        statement::{PREPARED_BEFORE, Statement, WriteInput, is_never_captured},
         transaction::Transaction,
     },
     txn::{Branch, ClientError},
@@ -22,12 +22,10 @@ const SAVEPOINT: &str = "atone_bulk";
 
 /// Runs a bulk execution, in an XA branch if the database's mode calls for that.
 pub async fn run_bulk(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
-    let Statement { text, command, .. } = statement;
+    let command = &statement.command;
+    let plan = statement.plan();
     tx.open_branch(link);
-    let mode = link.settings.mode();
-    if link.state.aborted().is_none()
-        && is_never_captured(link.resource.backend.mode(), &statement.facts(mode).class, text, mode)
-    {
+    if link.state.aborted().is_none() && is_never_captured(link.resource.backend.mode(), plan) {
         link.statements.note_types(&command.payload, false);
         return run_uncaptured(link, tx, statement).await;
     }
@@ -45,8 +43,9 @@ pub async fn run_bulk(link: &mut Link, tx: &mut Transaction, statement: &Stateme
     if !link.reads_as(command, &settings) {
         return link.unsupported(PREPARED_BEFORE).await;
     }
-    match &statement.facts(settings.mode).class {
-        Class::Write => tx.show_statement(text, settings.mode),
+    let sql = link.sql_under(&statement.sql, &settings);
+    match &sql.plan.facts().class {
+        Class::Write => tx.show_statement(&sql.plan),
         Class::Unsupported(what) => return link.fail(&ClientError::unsupported(what)).await,
         _ => return link.unsupported("a bulk execution of a statement that is not a write").await,
     }
@@ -54,29 +53,28 @@ pub async fn run_bulk(link: &mut Link, tx: &mut Transaction, statement: &Stateme
         let what = format!("the bulk execution has over {} rows (max_rows)", link.resource.max_rows);
         return link.fail(&ClientError::too_large(&what)).await;
     }
-    let (utf8, mut planned) = (settings.in_utf8(text), Vec::with_capacity(rows.len()));
+    let mut planned = Vec::with_capacity(rows.len());
     for payload in rows {
-        let params = link.statements.params(&payload, false).unwrap_or_default();
-        let row = Statement::with_text(Command::new(payload), text.clone());
-        match plan_write(link, &utf8, &params, &settings, Scope::Global).await {
+        let row = Statement::derived(Command::new(payload), sql.clone());
+        let input = WriteInput::new(link, &row, settings.clone());
+        match input.plan(link, Scope::Global).await {
             Ok(plan) if plan.write.returning => {
                 let what = "a bulk execution with RETURNING (execute its rows one by one)";
                 return link.unsupported(what).await;
             }
-            Ok(plan) => planned.push((plan, row)),
+            Ok(plan) => planned.push((plan, row, input.sql.plan)),
             Err(no) => return refuse_unplanned(link, tx, statement, no).await,
         }
     }
     let (autocommit, opened_before) = (link.state.autocommits(), tx.branch.is_some());
     let mut branch = tx.take_branch();
-    let sql = std::str::from_utf8(&utf8).unwrap_or_default();
     let settings = &*settings;
     let jobs: Vec<Job> = planned
         .iter()
-        .map(|(plan, statement)| Job { plan, statement, sql, settings, autocommit: false })
+        .map(|(plan, statement, shared)| Job { plan, statement, shared, settings, autocommit: false })
         .collect();
     let ran = run_atomically(link, &mut branch, &jobs, autocommit).await;
-    finish_write(link, tx, branch, ran, opened_before, autocommit).await.map(drop)
+    finish_write(link, tx, branch, ran, opened_before, autocommit, None).await.map(drop)
 }
 
 async fn run_atomically(

@@ -5,7 +5,7 @@ use crate::{
     mysql::{
         capture::recapture,
         link::{COMMIT, Diagnostics, End, Link, Relayed, ended_outside},
-        statement::{Statement, sole_statement},
+        statement::Statement,
         transaction::Transaction,
     },
     net::Packet,
@@ -19,19 +19,26 @@ use std::time::Instant;
 pub struct Committed {
     /// The server's reply to COMMIT, unless it was lost.
     pub reply: Result<Option<Bytes>, ClientError>,
-    is_connection_lost: bool,
+    /// Why it has failed, if it has.
+    pub error: Option<CommitError>,
+    is_unanswered: bool,
 }
 
 impl Committed {
     /// Ends the session if its connection is lost. The client must have its reply first.
     pub fn check_connection(&self) -> Result<(), End> {
-        if self.is_connection_lost { Err(End::Done) } else { Ok(()) }
+        // Without a reply to its COMMIT, the branch was found committed on another connection.
+        if self.is_unanswered || self.error.as_ref().is_some_and(CommitError::ends_session) {
+            Err(End::Done)
+        } else {
+            Ok(())
+        }
     }
 }
 
 /// Runs a statement that commits the open transaction.
 pub async fn run_commit(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
-    let Statement { text, command, .. } = statement;
+    let command = &statement.command;
     if let Some(branch) = tx.branch.take_if(|branch| branch.is_empty())
         && let Err(failure) = check_empty(link, tx, branch).await
     {
@@ -46,8 +53,7 @@ pub async fn run_commit(link: &mut Link, tx: &mut Transaction, statement: &State
         }
         return Ok(());
     };
-    let text = sole_statement(text, link.settings.mode());
-    let Ok(commit) = std::str::from_utf8(&text) else {
+    let Ok(commit) = std::str::from_utf8(&statement.sql.text()[statement.sql.body()]) else {
         return link.unsupported("a COMMIT that is not UTF-8").await;
     };
     let committed = commit_branch(link, &mut tx.binding, branch, commit).await?;
@@ -94,9 +100,11 @@ pub async fn commit_relayed(
     link.state.transaction_ended();
     let committed = match branch.filter(|_| !relayed.failed()) {
         Some(branch) => commit_branch(link, &mut tx.binding, branch, COMMIT).await?,
-        None => {
-            tx.roll_back(link).await.map(|()| Committed { reply: Ok(None), is_connection_lost: false })?
-        }
+        None => tx.roll_back(link).await.map(|()| Committed {
+            reply: Ok(None),
+            error: None,
+            is_unanswered: false,
+        })?,
     };
     match (&committed.reply, held) {
         (Ok(_), held) => {
@@ -152,11 +160,17 @@ pub async fn commit_branch(
     let settled = Box::pin(phase_one.commit_branch(branch)).await;
     binding.open_branch.after_phase_one(&settled, &mut link.client);
     binding.set_paused(false);
-    settled.as_ref().err().into_iter().for_each(|error| binding.retry.note(error));
-    let (reply, is_connection_lost) = match settled {
-        Ok(CommitOutcome::Committed(payload)) => (Ok(Some(payload)), false),
-        Ok(CommitOutcome::CommittedWithoutReply) => (Ok(None), true),
-        Err(error) => (Err(ClientError::commit_failed(Some(xid), &error)), error.ends_session()),
-    };
-    Ok(Committed { reply, is_connection_lost })
+    Ok(match settled {
+        Ok(CommitOutcome::Committed(payload)) => {
+            Committed { reply: Ok(Some(payload)), error: None, is_unanswered: false }
+        }
+        Ok(CommitOutcome::CommittedWithoutReply) => {
+            Committed { reply: Ok(None), error: None, is_unanswered: true }
+        }
+        Err(error) => Committed {
+            reply: Err(ClientError::commit_failed(Some(xid), &error)),
+            error: Some(error),
+            is_unanswered: false,
+        },
+    })
 }

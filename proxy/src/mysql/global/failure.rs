@@ -9,7 +9,6 @@ use crate::{
         transaction::Transaction,
     },
     txn::ClientError,
-    wire::mysql::scan::may_be_multi_statement,
 };
 use atone_undo_log::{
     Unsupported,
@@ -64,9 +63,10 @@ pub async fn no_table(link: &mut Link, table: &TableName) -> Result<(), End> {
 
 /// Refuses a statement. If the server cannot parse it either, the client gets the server's syntax error.
 pub async fn refuse_unknown(link: &mut Link, statement: &Statement, what: &Unsupported) -> Result<(), End> {
-    let Statement { text, command, .. } = statement;
-    let mode = link.settings.mode();
-    let is_multi_statement = may_be_multi_statement(text);
+    let command = &statement.command;
+    let text = statement.sql.text();
+    let mode = statement.plan().mode();
+    let is_multi_statement = statement.plan().may_be_multi_statement();
     if command.is_query()
         && (is_multi_statement && !link.server.multi_statements()
             || !is_multi_statement && may_be_syntax_error(text, mode))

@@ -20,5 +20,5 @@ pub use commit::run_commit;
 pub use failure::refuse_unknown;
 pub use read::read_in_global;
 pub use uncaptured::run_in_xa;
-pub use write::{execute_global, plan_global};
+pub use write::write_in_global;
 pub use xa::{own_results, start_xa};

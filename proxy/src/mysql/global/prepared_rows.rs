@@ -7,39 +7,35 @@ use crate::{
     backend::BackendError,
     mysql::{
         capture::{WriteError, rows_of},
-        link::{IsolationLevel, Link},
-        plan::Planner,
-        shared::Settings,
-        statement::Statement,
+        link::Link,
+        plan::{Plan, Scope},
+        settings::{IsolationLevel, Settings},
+        statement::{Statement, WriteInput},
     },
     txn::ClientError,
-    wire::{mysql::params, text::mentions},
 };
 use atone_protocol::Xid;
 use atone_undo_log::mysql::{
     analyze::{Selection, Verb, Write, names_in},
     capture::lock_matching,
 };
-use bytes::Bytes;
 use std::sync::Arc;
 
 /// Refuses a write with a join, subquery, trigger or routine that could miss such rows. They cannot be locked ahead.
 pub async fn refuse_indirect_reads(
     link: &mut Link,
     xid: Option<Xid>,
-    text: &Bytes,
+    plan: &Plan,
     settings: &Arc<Settings>,
 ) -> Result<(), WriteError> {
-    let (mysql, text) = (link.mysql.clone(), settings.in_utf8(text));
     if !link.may_be_read_committed(settings).await? {
         return Ok(());
     }
-    let write = link.frontend.analyses.get(&text, settings.mode);
-    let has_query =
-        write.map_or(true, |write| write.has_query || write.join.is_some() || write.rows.query.is_some());
-    let schema = settings.lowercase_schema();
-    let reads = match names_in(&text, settings.mode) {
-        Some(names) if !has_query => mysql.runs_queries(&names, schema.as_deref()).await?,
+    let has_query = plan
+        .write()
+        .map_or(true, |write| write.has_query || write.join.is_some() || write.rows.query.is_some());
+    let reads = match plan.names() {
+        Some(names) if !has_query => link.mysql.runs_queries(names, settings.lowercase_schema()).await?,
         _ => true,
     };
     if reads && has_prepared_branch(link, xid).await? {
@@ -55,29 +51,25 @@ pub async fn lock_ahead(
     statement: &Statement,
     settings: &Arc<Settings>,
 ) -> Result<(), WriteError> {
-    let Statement { text, command, .. } = statement;
-    let mysql = link.mysql.clone();
-    refuse_indirect_reads(link, xid, text, settings).await?;
-    if !mentions(text, b"UPDATE") || link.isolation_level(settings).await? == IsolationLevel::RepeatableRead {
+    let input = WriteInput::new(link, statement, settings.clone());
+    let plan = &*input.sql.plan;
+    refuse_indirect_reads(link, xid, plan, settings).await?;
+    if !plan.says(b"UPDATE") || link.isolation_level(settings).await? == IsolationLevel::RepeatableRead {
         return Ok(());
     }
-    let text = settings.in_utf8(text);
-    let write = link.frontend.analyses.get(&text, settings.mode);
-    let (Ok(write), Ok(sql)) = (write, std::str::from_utf8(&text)) else { return Ok(()) };
-    let needed = may_skip_own_rows(link, xid, &write, settings).await;
+    let (Ok(write), Ok(sql)) = (plan.write(), plan.sql()) else { return Ok(()) };
+    let needed = may_skip_own_rows(link, xid, write, settings).await;
     if !needed.map_err(|error| WriteError::Refused(ClientError::backend(&error)))? {
         return Ok(());
     }
-    let values = link.params_of(command).unwrap_or_default();
+    // A condition that must not be evaluated twice is left out, and all rows of the table are locked.
     let tail = write.tail.clone().map_or("", |tail| &sql[tail]);
-    let planner = Planner::new(&mysql, settings);
-    let repeatable = values.len() == write.params.len()
-        && !write.assigns_variable
+    let planner = link.frontend.planner(settings, Scope::Global);
+    let repeatable = !write.assigns_variable
         && Selection::of(sql, settings.mode).unrepeatable_call().is_none()
-        && planner.refuse_writers(tail.as_bytes()).await.is_ok();
-    let literals =
-        repeatable.then(|| params::literals(&values, &write.params, write.limit, &settings.charset));
-    rows_of(link.server.query_one(&lock_matching(sql, &write, literals.as_deref())).await?)?;
+        && planner.refuse_writers(names_in(tail.as_bytes(), settings.mode).as_ref()).await.is_ok();
+    let literals = input.values.as_ref().ok().filter(|_| repeatable).map(|values| &values.literals()[..]);
+    rows_of(link.server.query_one(&lock_matching(sql, write, literals)).await?)?;
     Ok(())
 }
 

@@ -8,17 +8,25 @@ use crate::{
     backend::{Reach, Tables},
     isolation::lock_check::LockRequest,
     mysql::{
-        isolation::{LockFailure, analyze_read, found_others, lock_and_wait, reserve_read, send_locked_rows},
+        capture::Attempt,
+        isolation::{
+            LockFailure, Locked, LockedRows, NoRead, Read, Rerun, analyze_read, found_others, lock_and_wait,
+            reserve_read, send_locked_rows,
+        },
         link::{Diagnostics, End, Link, NO_ROWS},
-        plan::{Planner, no_plan_error},
+        plan::{Scope, no_plan_error},
+        reach::reach_of,
         reserve::Reserved,
-        shared::Settings,
+        settings::Settings,
         statement::Statement,
         transaction::Transaction,
     },
     txn::{Branch, Change, ClientError},
     wire::mysql::reply::OkPacket,
 };
+use std::collections::BTreeSet;
+
+const UNCLEAR: &str = "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)";
 
 /// Runs a read, unless it calls a function that may write. `locks`: it has FOR UPDATE or FOR SHARE.
 pub async fn read_in_global(
@@ -26,91 +34,122 @@ pub async fn read_in_global(
     tx: &mut Transaction,
     statement: &Statement,
     locks: bool,
-) -> Result<(), End> {
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
     let settings = link.settings().await?;
-    if locks {
-        tx.show_statement(&statement.text, settings.mode);
+    if locks && rerun.begin() {
+        tx.show_statement(statement.plan());
     }
-    let sole = locks.then(|| statement.trimmed(settings.mode)).flatten();
-    let statement = sole.as_ref().unwrap_or(statement);
-    match Planner::new(&link.mysql, &settings).refuse_writers(&statement.text).await.map_err(no_plan_error) {
-        Ok(()) if locks => lock_and_read(link, tx, statement, &settings).await,
-        Ok(()) => tx.relay(link, &statement.command).await.map(drop),
-        Err(why) if runs_uncaptured(&link.resource, &why) => run_in_xa(link, tx, statement).await,
-        Err(why) => link.fail(&why).await,
+    let allowed =
+        link.frontend.planner(&settings, Scope::Global).refuse_writers(statement.plan().names()).await;
+    match allowed.map_err(no_plan_error) {
+        Ok(()) if locks => {
+            // More than a semicolon after it would make the server send a second result.
+            let unterminated = statement.unterminated().filter(|_| statement.plan().may_be_multi_statement());
+            let unterminated = unterminated
+                .and_then(|command| Some(Statement::derived(command.clone(), link.sql_of(&command)?)));
+            return lock_and_read(link, tx, unterminated.as_ref().unwrap_or(statement), &settings, rerun)
+                .await;
+        }
+        Ok(()) => drop(tx.relay(link, &statement.command).await?),
+        Err(why) if runs_uncaptured(&link.resource, &why) => run_in_xa(link, tx, statement).await?,
+        Err(why) => link.fail(&why).await?,
     }
+    Ok(Attempt::Answered)
 }
 
-/// Runs a locking read in a global transaction.
+/// One run of a locking read in a global transaction.
 async fn lock_and_read(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
-
     settings: &Settings,
-) -> Result<(), End> {
-    let command = &statement.command;
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let answered = |()| Attempt::Answered;
     let autocommit = link.state.autocommits();
-    let read = match analyze_read(link, tx.xid(), statement, settings).await? {
-        Ok(Some(read)) => read,
+    let read = match analyze_read(link, tx.xid(), statement, settings).await {
+        Ok(read) => read,
         // It reads a temporary table.
-        Ok(None) => return tx.relay(link, command).await.map(drop),
-        Err(what) => return link.fail(&ClientError::unsupported(&what)).await,
+        Err(NoRead::NoTable) => return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered),
+        Err(NoRead::Unclear) => return link.unsupported(UNCLEAR).await.map(answered),
     };
-    if let Err(reach) = &read.tables {
-        let keyless = match reach {
-            Reach::Tables(tables) => Some(&tables.written).filter(|all| all.is_subset(&read.keyless)),
-            Reach::Everything => None,
-        };
-        let Some(keyless) = keyless else {
-            let what = "a locking read of a view, or of tables that cannot all be protected,";
-            return link.unsupported(what).await;
-        };
-        // These tables may hold locks from when they could be protected.
-        let wanted = LockRequest::tables(Tables::only(keyless.clone()));
-        return match link.await_free(tx.xid(), wanted).await {
-            Ok(()) => tx.relay(link, command).await.map(drop),
-            Err(failure) => tx.abort(link, failure, autocommit).await,
-        };
+    if !read.plan.keyless.is_empty() {
+        return Box::pin(read_unprotected(link, tx, statement, &read.plan.keyless)).await.map(answered);
     }
-    for (entry, _) in read.tables.iter().flatten() {
+
+    // Wait for its rows, and lock them.
+    for (entry, _) in read.tables() {
         link.resource.enlist(&entry.name).await;
     }
     let reserved = reserve_read(link, tx, &read, settings).await?;
     if reserved == Reserved::Refused {
-        return Ok(());
+        return Ok(Attempt::Answered);
     }
     let max_rows = link.resource.max_rows.saturating_sub(tx.branch.as_ref().map_or(0, Branch::rows));
-    let mut taken = match lock_and_wait(link, tx, (&read, settings, reserved), Some(max_rows)).await {
-        Ok(Some(taken)) => taken,
-        Ok(None) => return Ok(()),
+    match lock_and_wait(link, tx, &read, reserved, Some(max_rows), rerun).await {
+        Ok(Locked::Rows(taken)) => return_rows(link, tx, &read, taken, autocommit).await?,
+        Ok(Locked::RunAgain) => return Ok(Attempt::Repeat),
         Err(LockFailure::End(end)) => return Err(end),
-        Err(LockFailure::Server(error)) => return tx.report_server_error(link, error, autocommit).await,
-        Err(LockFailure::Refused(failure)) => return tx.abort(link, failure, autocommit).await,
+        Err(LockFailure::Server(error)) => tx.report_server_error(link, error, autocommit).await?,
+        Err(LockFailure::Refused(failure)) => tx.abort(link, failure, autocommit).await?,
         Err(LockFailure::Unreadable(why)) => {
             if autocommit {
                 tx.roll_back(link).await?;
             }
-            let what = format!("a locking read whose keys cannot be queried ({why})");
-            return link.unsupported(&what).await;
+            link.unsupported(&format!("a locking read whose keys cannot be queried ({why})")).await?;
+        }
+    }
+    Ok(Attempt::Answered)
+}
+
+/// Runs a locking read that names `keyless` tables, if it reaches no others. Their rows get no global locks.
+async fn read_unprotected(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    keyless: &BTreeSet<String>,
+) -> Result<(), End> {
+    let autocommit = link.state.autocommits();
+    let tables = match reach_of(link, statement).await? {
+        Reach::Tables(tables) if tables.written.is_subset(keyless) => tables.written,
+        Reach::Tables(_) | Reach::Everything => {
+            return link
+                .unsupported("a locking read of a view, or of tables that cannot all be protected,")
+                .await;
         }
     };
+    // These tables may hold locks from when they could be protected.
+    match link.await_free(tx.xid(), LockRequest::tables(Tables::only(tables))).await {
+        Ok(()) => tx.relay(link, &statement.command).await.map(drop),
+        Err(failure) => tx.abort(link, failure, autocommit).await,
+    }
+}
+
+/// Adds the locked rows to the branch, and gives the client its reply. In autocommit, phase one comes first.
+async fn return_rows(
+    link: &mut Link,
+    tx: &mut Transaction,
+    read: &Read<'_>,
+    mut taken: LockedRows,
+    autocommit: bool,
+) -> Result<(), End> {
     // A read-only transaction cannot insert an undo record, so it has no branch.
     let kept = if !link.state.read_only() { taken.rows.as_slice() } else { &[] };
     for (entry, row) in kept {
         let branch = tx.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
-        let (table, key, shared) = (branch.table(entry), row.key.clone(), !read.locking.exclusive);
+        let (table, key, shared) = (branch.table(entry), row.key.clone(), !read.plan.locking.exclusive);
         branch.changes.push(Change::Locked { table, key, shared });
         taken.image.take().into_iter().for_each(|image| branch.keep_image(table, image));
     }
     if autocommit {
         link.client.hold();
     }
-    let given = send_locked_rows(link, &read, &taken, autocommit).await;
+    let given = send_locked_rows(link, read, &mut taken, autocommit).await;
     let held = if autocommit { link.client.release() } else { Vec::new() };
     let (relayed, end, run) = given?;
     if relayed.outcome.error.is_none()
-        && found_others(link, &read, &relayed, &taken, run).await?.unwrap_or(true)
+        && found_others(link, read, &relayed, &taken, run).await?.unwrap_or(true)
     {
         let failure = ClientError::rows_changed(&read.first(), taken.count, relayed.rows);
         if !autocommit {

@@ -8,21 +8,17 @@ use crate::{
     mysql::{
         capture::read_inserts,
         link::{Diagnostics, End, Link, NO_ROWS},
-        plan::{no_plan_error, reach_by, stays_within},
+        plan::{Plan, no_plan_error},
+        reach::reach_by,
+        sql_prepare::stays_within,
         statement::Statement,
         transaction::Transaction,
     },
     resource::Resource,
     txn::{ClientError, CommitError, ErrorKind},
-    wire::mysql::{
-        reply::OkPacket,
-        scan::{effect, starts_with},
-    },
+    wire::mysql::reply::OkPacket,
 };
-use atone_undo_log::mysql::{
-    analyze::{TableName, sole_target},
-    sql::{SqlMode, tokens},
-};
+use atone_undo_log::mysql::analyze::TableName;
 
 const NOT_XA: &str = "the statement needs an XA branch, but this local transaction cannot become one: it is read-only, or \
     it has written, locked or protected rows without the xid. Give the xid with its first statement";
@@ -41,9 +37,11 @@ pub async fn run_in_xa(link: &mut Link, tx: &mut Transaction, statement: &Statem
 
 /// Runs a statement in an XA branch. In autocommit, phase one follows at once.
 pub async fn run_uncaptured(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
-    let Statement { text, command, .. } = statement;
+    let command = &statement.command;
     let (settings, autocommit) = (link.settings().await?, link.state.autocommits());
-    if let Some(TableName { schema, name }) = target(text, settings.mode)
+    let sql = link.sql_under(&statement.sql, &settings);
+    let plan = &*sql.plan;
+    if let Some(TableName { schema, name }) = target(plan)
         && let Some(schema) = schema.as_ref().or(settings.schema.as_ref())
     {
         match link.mysql.table(schema, &name).await {
@@ -60,15 +58,15 @@ pub async fn run_uncaptured(link: &mut Link, tx: &mut Transaction, statement: &S
         Ok(()) => return link.fail(&ClientError::misuse(NOT_XA)).await,
         Err(stop) => return link.stop(stop).await,
     }
-    tx.show_statement(text, settings.mode);
+    tx.show_statement(plan);
     if let Err(stopped) = Box::pin(lock_ahead(link, tx.xid(), statement, &settings)).await {
         return stop_write(link, tx, stopped, autocommit).await.map(drop);
     }
     let reach = reach_by(link, &settings, statement).await;
-    if !stays_within(link, text) {
-        link.settings.note_effect(effect(text), Some(text));
+    if !stays_within(link, plan) {
+        link.settings.note_effect(plan.effect(), Some(sql.text()));
     }
-    link.settings.note_unchecked(Some(text), || link.mysql.catalog.had_writing_views());
+    link.settings.note_unchecked(Some(plan), || link.mysql.catalog.had_writing_views());
     let mut branch = tx.take_branch();
     // It counts even if it fails: a procedure may have written before its error.
     branch.xa.get_or_insert_default().reach(&reach);
@@ -90,11 +88,6 @@ pub async fn run_uncaptured(link: &mut Link, tx: &mut Transaction, statement: &S
 }
 
 /// The table of a LOAD, or of a write that names only one.
-fn target(text: &[u8], mode: SqlMode) -> Option<TableName> {
-    if !starts_with(text, &["LOAD"]) {
-        return sole_target(text, mode);
-    }
-    let all = tokens(text, mode).ok()?;
-    let into = all.windows(2).find(|pair| pair[0].is_word(text, "INTO") && pair[1].is_word(text, "TABLE"))?;
-    sole_target(&[b"INSERT ", &text[into[1].end..]].concat(), mode)
+fn target(plan: &Plan) -> Option<TableName> {
+    if plan.starts_with(&["LOAD"]) { plan.loaded_table() } else { plan.sole_target().cloned() }
 }

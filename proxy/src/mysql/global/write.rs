@@ -2,7 +2,7 @@
 //! autocommit, phase one follows at once.
 
 use super::{
-    claim::Claim,
+    claim::{is_checked_at_once, run_and_check},
     commit::{check_empty, commit_branch},
     failure::{no_table, refuse_unknown, stop_write},
     prepared_rows::refuse_indirect_reads,
@@ -16,79 +16,69 @@ use crate::{
         },
         isolation::Rerun,
         link::{COMMIT, End, Link},
-        plan::{NoPlan, Plan, Planned, no_plan_error, plan_write},
-        reserve::{Reserved, await_keys, reserve_write},
-        statement::{Scope, Statement},
+        plan::{NoPlan, RunPlan, Scope, no_plan_error},
+        statement::{Statement, WriteInput},
         transaction::{Transaction, check_sources},
     },
-    txn::{Branch, Retry},
-    wire::mysql::params::Param,
+    txn::Branch,
 };
 
-/// Plans a write. One that cannot be captured has no plan: it is refused or runs in an XA branch, and the client has its reply.
-pub async fn plan_global(
+/// Runs a write with capture, and replies. One that cannot be captured is refused, or runs in an XA branch.
+pub async fn write_in_global(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
-    params: Option<&[Param]>,
-) -> Result<Option<Planned>, End> {
-    let (settings, params) = (link.settings().await?, params.unwrap_or_default());
-    match plan_write(link, &settings.in_utf8(&statement.text), params, &settings, Scope::Global).await {
-        Ok(plan) => Ok(Some((plan, settings))),
-        Err(no) => refuse_unplanned(link, tx, statement, no).await.map(|()| None),
-    }
-}
-
-/// Runs a planned write with capture, and replies. It runs again if it has lost a race for its rows.
-pub async fn execute_global(
-    link: &mut Link,
-    tx: &mut Transaction,
-    job: Job<'_>,
-    params: Option<&[Param]>,
-    rerun: Rerun,
+    input: &WriteInput,
+    rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
-    let (Job { statement, autocommit, .. }, write) = (job, &job.plan.write);
-    enlist(link, job.plan).await;
-    if !write.has_query && write.join.is_none() && write.rows.query.is_none() {
-        tx.used.uses_only(Some(&job.plan.entry));
-    } else if link.resource.backend.mode().may_prepare() {
-        let (settings, text) = (link.settings().await?, &statement.text);
-        if let Err(stopped) = Box::pin(refuse_indirect_reads(link, tx.xid(), text, &settings)).await {
-            return stop_write(link, tx, stopped, autocommit).await;
-        }
-    }
-    tx.binding.retry =
-        Retry::new(autocommit && job.is_repeatable() && !link.has_long_data(&statement.command));
-    let mut claim = Claim::of(link, job, tx.has_written(), rerun).await?;
-    let attempt = loop {
-        let (opened_before, mut branch) = (tx.branch.is_some(), tx.take_branch());
-        let ran = match &mut claim {
-            None => Some(Box::pin(capture_and_run(link, &mut branch, job)).await),
-            Some(claim) => Box::pin(claim.run(link, tx, &mut branch, job)).await.transpose(),
-        };
-        let attempt = match ran {
-            Some(Err(WriteError::Refused(why))) if runs_uncaptured(&link.resource, &why) => {
-                tx.branch = (!autocommit).then_some(branch);
-                if autocommit {
-                    tx.roll_back(link).await?;
-                }
-                Box::pin(run_uncaptured(link, tx, statement)).await.map(|()| Attempt::Answered)?
-            }
-            Some(ran) => Box::pin(finish_write(link, tx, branch, ran, opened_before, autocommit)).await?,
-            None => Attempt::Repeat,
-        };
-        if attempt != Attempt::Repeat
-            || Box::pin(reserve_write(link, tx, statement, params)).await? == Reserved::Refused
-        {
-            break attempt;
+    let plan = match input.plan(link, Scope::Global).await {
+        Ok(plan) => plan,
+        Err(no) => {
+            return Box::pin(refuse_unplanned(link, tx, statement, no)).await.map(|()| Attempt::Answered);
         }
     };
-    tx.binding.retry = Retry::default();
-    Ok(attempt)
+    let autocommit = link.state.autocommits();
+    let job = Job { plan: &plan, statement, shared: &input.sql.plan, settings: &input.settings, autocommit };
+
+    // Prepare the tables that it writes and reads.
+    enlist(link, &plan).await;
+    let write = &plan.write;
+    if !write.has_query && write.join.is_none() && write.rows.query.is_none() {
+        tx.used.uses_only(Some(&plan.entry));
+    } else if link.resource.backend.mode().may_prepare()
+        && let Err(stopped) =
+            Box::pin(refuse_indirect_reads(link, tx.xid(), job.shared, &input.settings)).await
+    {
+        return Box::pin(stop_write(link, tx, stopped, autocommit)).await;
+    }
+
+    // Run it. Most writes are checked for global locks only by phase one.
+    let is_checked_at_once = is_checked_at_once(link, job, tx.has_written(), rerun).await?;
+    let opened_before = tx.branch.is_some();
+    let mut branch = tx.take_branch();
+    let ran = if is_checked_at_once {
+        match Box::pin(run_and_check(link, tx, &mut branch, job, input, rerun)).await.transpose() {
+            Some(ran) => ran,
+            None => return Ok(Attempt::Repeat),
+        }
+    } else {
+        capture_and_run(link, &mut branch, job).await
+    };
+
+    // Reply, or run it without capture if it has turned out too large or otherwise unsuitable for that.
+    if matches!(&ran, Err(WriteError::Refused(why)) if runs_uncaptured(&link.resource, why)) {
+        tx.branch = (!autocommit).then_some(branch);
+        if autocommit {
+            tx.roll_back(link).await?;
+        }
+        return Box::pin(run_uncaptured(link, tx, statement)).await.map(|()| Attempt::Answered);
+    }
+    let may_repeat = autocommit && job.is_repeatable() && !link.has_long_data(&statement.command);
+    finish_write(link, tx, branch, ran, opened_before, autocommit, may_repeat.then_some(rerun)).await
 }
 
 /// Enlists the tables that a global write may change. Register would have to wait for unchecked writes that wait for its rows.
-async fn enlist(link: &Link, plan: &Plan) {
+async fn enlist(link: &Link, plan: &RunPlan) {
     let joined = plan.targets();
     for entry in joined.iter().map(|target| &target.entry).chain([&plan.entry]) {
         link.resource.enlist(&entry.name).await;
@@ -98,7 +88,8 @@ async fn enlist(link: &Link, plan: &Plan) {
     }
 }
 
-/// Keeps or commits the branch, and replies. `opened_before`: the session had the branch before this write.
+/// Keeps or commits the branch, and replies. `opened_before`: the session had the branch before this write. With `rerun`,
+/// an autocommit write may run again after its phase one has met a global lock.
 pub async fn finish_write(
     link: &mut Link,
     tx: &mut Transaction,
@@ -106,6 +97,7 @@ pub async fn finish_write(
     ran: Result<Ran, WriteError>,
     opened_before: bool,
     autocommit: bool,
+    rerun: Option<&mut Rerun>,
 ) -> Result<Attempt, End> {
     match ran {
         Ok(ran) if !autocommit => {
@@ -115,7 +107,7 @@ pub async fn finish_write(
             link.diagnostics.statement_left(ran.diagnostics);
             Ok(Attempt::Answered)
         }
-        Ok(ran) => Box::pin(commit_autocommit_write(link, tx, branch, ran)).await,
+        Ok(ran) => Box::pin(commit_autocommit_write(link, tx, branch, ran, rerun)).await,
         Err(stopped) => {
             tx.branch = (!autocommit && (opened_before || !branch.is_empty())).then_some(branch);
             Box::pin(stop_write(link, tx, stopped, autocommit)).await
@@ -129,6 +121,7 @@ async fn commit_autocommit_write(
     tx: &mut Transaction,
     branch: Branch,
     mut ran: Ran,
+    rerun: Option<&mut Rerun>,
 ) -> Result<Attempt, End> {
     link.state.server_replied(ran.ok.status);
     link.state.transaction_ended();
@@ -156,8 +149,8 @@ async fn commit_autocommit_write(
             send_autocommit_reply(link, &ran, commit.as_deref()).await?;
         }
         Err(failure) => {
-            if let Some((locks, begun)) = tx.binding.retry.due(link.lock_wait())
-                && Box::pin(await_keys(link, tx, locks, begun)).await?
+            if let (Some(rerun), Some(error)) = (rerun, &committed.error)
+                && rerun.after_failed_commit(link, tx, error).await?
             {
                 return Ok(Attempt::Repeat);
             }

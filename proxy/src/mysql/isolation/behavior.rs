@@ -4,26 +4,14 @@ use super::rerun::{Rerun, Restart, Skips};
 use crate::{
     mysql::{
         link::{Command, End, Link},
-        plan::executed_in,
-        shared::Settings,
-        statement::{has_skip_locked, may_lock},
+        plan::{Plan, Sql, Values},
+        settings::Settings,
+        sql_prepare::executed_in,
         transaction::Trace,
     },
-    wire::mysql::{
-        params::Param,
-        reply::OkPacket,
-        scan::{may_be_multi_statement, starts_with},
-    },
+    wire::mysql::{params::Param, reply::OkPacket},
 };
-use atone_undo_log::{
-    condition::Search,
-    mysql::{
-        analyze::{names_in, objects_in, variables_in},
-        capture::calls,
-        sql::SqlMode,
-    },
-};
-use bytes::Bytes;
+use atone_undo_log::{condition::Search, mysql::capture::calls};
 use std::collections::BTreeSet;
 
 /// A rollback does not take these back.
@@ -51,21 +39,29 @@ pub struct Behavior {
 }
 
 impl Behavior {
-    pub async fn of(link: &Link, settings: Option<&Settings>, text: &Bytes, params: &[Param]) -> Self {
+    /// `params` are those of a prepared statement's execution.
+    pub async fn of(link: &Link, settings: Option<&Settings>, sql: &Sql, params: Vec<Param>) -> Self {
         let known = async {
-            let (Settings { mode, schema, charset, .. }, mysql) = (settings?, &link.mysql);
-            let (text, schema) = executed_in(link, text, settings?).unwrap_or((text, schema));
-            let (objects, schema) = (objects_in(text, *mode)?, schema.as_ref().map(|s| s.to_lowercase()));
-            let inner = mysql.words_reached(&objects, schema.as_deref()).await?;
-            let mut behavior = Self::of_text(text, *mode, &inner)?;
+            let settings = settings?;
+            let mysql = &link.mysql;
+            let own = link.sql_under(sql, settings);
+            let (sql, schema) = executed_in(link, &own.plan, settings).unwrap_or((own, &settings.schema));
+            let schema = schema.as_ref().map(|schema| schema.to_lowercase());
+            let plan = &sql.plan;
+            let objects = plan.objects()?;
+            let inner = mysql.words_reached(objects, schema.as_deref()).await?;
+            let mut behavior = Self::of_plan(plan, &inner)?;
             if !inner.is_empty() {
-                let literals: Vec<_> = params.iter().map(|param| param.literal(charset)).collect();
-                let calls = calls(&String::from_utf8_lossy(&settings?.in_utf8(text)), *mode, &literals);
-                behavior.searches = mysql.searches_reached(&objects, schema.as_deref(), &calls).await;
+                // The routines that it calls may search by its values. Without those, any row of their tables may match.
+                let sql = link.frontend.plans.in_utf8(&sql, settings);
+                let values = Values::of(&sql, params, 0..0, settings);
+                let literals = values.as_ref().map_or(&[][..], |values| values.literals());
+                let calls = calls(&String::from_utf8_lossy(sql.plan.text()), settings.mode, literals);
+                behavior.searches = mysql.searches_reached(objects, schema.as_deref(), &calls).await;
             }
             // MySQL ignores SKIP LOCKED in a function.
-            let is_call = starts_with(text, &["CALL"]);
-            if !(mysql.is_mariadb() || is_call || objects.called.is_empty() || has_skip_locked(text, *mode)) {
+            let is_call = plan.starts_with(&["CALL"]);
+            if !(mysql.is_mariadb() || is_call || objects.called.is_empty() || plan.has_skip_locked()) {
                 behavior.skips = None;
             }
             Some(behavior)
@@ -74,16 +70,15 @@ impl Behavior {
     }
 
     /// `inner`: the words of what it reaches. None if the text cannot be read.
-    pub fn of_text(text: &[u8], mode: SqlMode, inner: &BTreeSet<String>) -> Option<Self> {
-        let own: BTreeSet<String> =
-            names_in(text, mode)?.all.into_iter().chain(variables_in(text, mode)).collect();
+    pub fn of_plan(plan: &Plan, inner: &BTreeSet<String>) -> Option<Self> {
+        let own = plan.vocabulary()?;
         let says = |words: &BTreeSet<String>, any: &str| any.split(' ').any(|word| words.contains(word));
-        let has = |any: &str| says(&own, any) || says(inner, any);
-        let is_single = !may_be_multi_statement(text);
-        let is = |verb| is_single && starts_with(text, &[verb]);
+        let has = |any: &str| says(own, any) || says(inner, any);
+        let is_single = !plan.may_be_multi_statement();
+        let is = |verb| is_single && plan.starts_with(&[verb]);
         // An UPDATE or DELETE that reads only its own table writes the rows that it selects with a lock.
         let has_one_table = || {
-            objects_in(text, mode).is_some_and(|names| {
+            plan.objects().is_some_and(|names| {
                 names
                     .all
                     .iter()
@@ -93,7 +88,7 @@ impl Behavior {
                     == 1
             })
         };
-        let only_locks = may_lock(text) && !((is("UPDATE") || is("DELETE")) && has_one_table());
+        let only_locks = plan.may_lock() && !((is("UPDATE") || is("DELETE")) && has_one_table());
         let leaves_rows = only_locks || says(inner, "update") || has("replace duplicate");
         let trace = match () {
             // LOAD DATA LOCAL skips duplicates, and so may a routine's error handler.
@@ -108,7 +103,7 @@ impl Behavior {
         let are_plain = variables
             .iter()
             .all(|name| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"@_$.".contains(&b)));
-        let lasts = has(LASTING) || has("next") && has("value") || says(&own, DIAGNOSTICS);
+        let lasts = has(LASTING) || has("next") && has("value") || says(own, DIAGNOSTICS);
         let state = variables.into_iter().chain(has("last_insert_id").then(|| "LAST_INSERT_ID()".into()));
         Some(Self {
             trace,
@@ -123,7 +118,16 @@ impl Behavior {
 
     /// Prepares for a second run. Only a claim is worth the round trip that saves session state, and in a transaction only a
     /// claim is checked in time.
-    pub async fn rerun(&self, link: &mut Link, command: &Command, has_written: bool) -> Result<Rerun, End> {
+    pub async fn set_up(
+        &self,
+        rerun: &mut Rerun,
+        link: &mut Link,
+        command: &Command,
+        has_written: bool,
+    ) -> Result<(), End> {
+        if rerun.is_tailored() {
+            return Ok(());
+        }
         let mut restart = None;
         if let Some(state) = self.session_state.as_ref().filter(|_| !link.has_long_data(command))
             && (self.is_claim || state.is_empty() && link.state.autocommits())
@@ -131,7 +135,8 @@ impl Behavior {
         {
             restart = plain.keeping(link, state).await?;
         }
-        Ok(Rerun::new(restart, self.skips))
+        rerun.tailor(restart, self.skips);
+        Ok(())
     }
 
     /// Its trace, given the packet that has ended its reply.

@@ -10,19 +10,25 @@ use super::{
 use crate::{
     backend::Entry,
     mysql::{
-        link::{End, Link, Relayed, prepare_once},
+        link::{End, HeldReply, Link, Relayed, prepare_once},
+        plan::ReadPlan,
         reserve::{Expected, Reserved, may_reserve, reserve_expected},
-        shared::Settings,
+        settings::Settings,
         transaction::Transaction,
     },
     net::Packet,
     txn::{ClientError, ServerError},
 };
-use atone_undo_log::{mysql::capture::ExpectedRows, table::Captured};
+use atone_undo_log::table::Captured;
 use std::{collections::BTreeSet, sync::Arc};
 
-/// How often a read reserves its rows again because one of them has a row lock.
-const MAX_TRIES: u32 = 8;
+/// How one attempt to lock a read's rows has ended.
+pub enum Locked {
+    /// They are locked, and no other global transaction holds one.
+    Rows(LockedRows),
+    /// It has taken no row lock, or has given them back. The statement must run again.
+    RunAgain,
+}
 
 /// How the read was run.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,20 +48,21 @@ pub async fn reserve_read(
     read: &Read<'_>,
     settings: &Settings,
 ) -> Result<Reserved, End> {
-    let reserves = !read.locking.skips && may_reserve(link, tx);
-    let (Some(queries), Ok(tables), true) = (read.queries(), &read.tables, reserves) else {
+    let ReadPlan { sql, locking, reservation, .. } = &*read.plan;
+    let Some(reservation) = reservation.as_ref().filter(|_| !locking.skips && may_reserve(link, tx)) else {
         return Ok(Reserved::AtOnce);
     };
-    let (is_nowait, statement) = (!read.locking.waits, (queries.sql, &read.literals[..]));
-    let rows = ExpectedRows::of_read(queries, settings.mode);
-    let expected = Expected { rows, tables, settings, is_counter_update: false, is_nowait, statement };
+    let values = &read.values;
+    let expected =
+        Expected { reservation, sql, values, settings, is_counter_update: false, is_nowait: !locking.waits };
     Box::pin(reserve_expected(link, tx, expected)).await
 }
 
 /// Whether [`try_lock_rows`] suits the read, and another row may have come first since it reserved its rows, as in a queue.
 fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
-    let locking = &read.locking;
+    let locking = &read.plan.locking;
     locking.limit.is_some()
+        && read.added_at.is_none()
         && locking.waits
         && locking.exclusive
         && locking.nested.is_none()
@@ -64,55 +71,58 @@ fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
         && may_reserve(link, tx)
 }
 
-/// Locks the rows, and waits until no other global transaction holds them. `None`: the client has its error.
+/// Locks the rows, and waits until no other global transaction holds them. `reserved` is how this run's reservation has ended.
 ///
 /// If the read is the first statement of its transaction, it frees its row locks for a holder's undo, and runs again. A later
 /// one cannot, so it reserves again before it waits for a row lock.
 pub async fn lock_and_wait(
     link: &mut Link,
     tx: &mut Transaction,
-    (read, settings, reserved): (&Read<'_>, &Settings, Reserved),
+    read: &Read<'_>,
+    reserved: Reserved,
     max_rows: Option<usize>,
-) -> Result<Option<LockedRows>, LockFailure> {
-    let (autocommit, xid) = (link.state.autocommits(), read.xid);
-    // Otherwise it takes a round trip to learn whether a transaction is open.
-    let is_known = link.state.autocommit() || link.state.in_transaction() || reserved == Reserved::AfterWait;
-    let restart = match read.locking.skips || read.locking.waits && is_known {
-        true => Restart::of(link, tx.has_written()).await?,
-        false => None,
-    };
-    let taken = if read.locking.skips {
-        Box::pin(skip_locked(link, read, (autocommit, max_rows), restart)).await?
-    } else {
-        let mut tries = if restart.is_none() && may_meet_new_rows(link, tx, read) { MAX_TRIES } else { 0 };
-        let mut rerun = Rerun::new(restart, None);
-        loop {
-            let taken = if tries == 0 {
-                lock_rows(link, read, (autocommit, max_rows), &[]).await?
-            } else if let Some(taken) = try_lock_rows(link, read, max_rows).await? {
-                taken
-            } else {
-                tries = match reserve_read(link, tx, read, settings).await? {
-                    Reserved::AfterWait => tries - 1,
-                    // The row lock is not that of a global transaction's matching row.
-                    Reserved::AtOnce => 0,
-                    Reserved::Refused => return Ok(None),
-                };
-                continue;
-            };
-            let wait = read.wait_limit(link.lock_wait());
-            let Err(error) = link.lock_check(xid).await_free(wanted(read, &taken), wait).await else {
-                break taken;
-            };
-            if !Box::pin(rerun.is_due(link, tx, &error, wait)).await? {
-                return Err(LockFailure::Refused(ClientError::lock_check(xid, &error)));
-            } else if reserve_read(link, tx, read, settings).await? == Reserved::Refused {
-                return Ok(None);
-            }
+    rerun: &mut Rerun,
+) -> Result<Locked, LockFailure> {
+    let locking = &read.plan.locking;
+    let autocommit = link.state.autocommits();
+    if !rerun.is_set_up() {
+        // Otherwise it takes a round trip to learn whether a transaction is open.
+        let is_known =
+            link.state.autocommit() || link.state.in_transaction() || reserved == Reserved::AfterWait;
+        let may_restart = locking.skips || locking.waits && is_known;
+        rerun.set_up(if may_restart { Restart::of(link, tx.has_written()).await? } else { None });
+    }
+    if locking.skips {
+        let locked = Box::pin(skip_locked(link, read, (autocommit, max_rows), rerun)).await?;
+        if let Locked::Rows(taken) = &locked {
+            tx.reservations.keep(read.xid, wanted(read, taken).locks);
         }
+        return Ok(locked);
+    }
+
+    // Take the row locks.
+    let taken = if !rerun.is_possible() && may_meet_new_rows(link, tx, read) && rerun.may_probe(reserved) {
+        let Some(taken) = try_lock_rows(link, read, max_rows).await? else {
+            rerun.met_row_lock();
+            return Ok(Locked::RunAgain);
+        };
+        taken
+    } else {
+        lock_rows(link, read, (autocommit, max_rows), &[]).await?
     };
-    tx.reservations.keep(xid, wanted(read, &taken).locks);
-    Ok(Some(taken))
+
+    // Check the rows for global locks.
+    let request = wanted(read, &taken);
+    let locks = request.locks.clone();
+    let wait = read.wait_limit(link.lock_wait());
+    match link.lock_check(read.xid).await_free(request, wait).await {
+        Ok(()) => {
+            tx.reservations.keep(read.xid, locks);
+            Ok(Locked::Rows(taken))
+        }
+        Err(error) if Box::pin(rerun.after_conflict(link, tx, &error, wait)).await? => Ok(Locked::RunAgain),
+        Err(error) => Err(LockFailure::Refused(ClientError::lock_check(read.xid, &error))),
+    }
 }
 
 /// Whether the read returned other rows than were locked. At READ COMMITTED, rows may have appeared
@@ -126,14 +136,20 @@ pub async fn found_others(
     run: ReadRun,
 ) -> Result<Result<bool, ServerError>, End> {
     // The replacement of a read opens no cursor, and clients then read its rows at once.
-    let counted = read.locking.plain && (run == ReadRun::OnItsRows || !read.statement.command.opens_cursor());
+    let counted =
+        read.plan.locking.plain && (run == ReadRun::OnItsRows || !read.statement.command.opens_cursor());
     let restricted = run == ReadRun::OnItsRows
-        && read.locking.nested.as_ref().is_none_or(|nested| nested.tables == read.locking.tables.len());
+        && read
+            .plan
+            .locking
+            .nested
+            .as_ref()
+            .is_none_or(|nested| nested.tables == read.plan.locking.tables.len());
     if run == ReadRun::Unverified || counted && relayed.rows != taken.count {
         return Ok(Ok(true));
     }
     // With too many rows the whole table was checked.
-    if restricted || counted && !read.locking.outer || taken.count == u64::MAX {
+    if restricted || counted && !read.plan.locking.outer || taken.count == u64::MAX {
         return Ok(Ok(false));
     }
     let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
@@ -150,18 +166,24 @@ pub async fn found_others(
     })
 }
 
-/// Runs the read, restricted to the locked rows if it might find others.
+/// Sends the reply of a read that has run already. Any other read runs now, restricted to the locked rows if it might find others.
 pub async fn send_locked_rows(
     link: &mut Link,
     read: &Read<'_>,
-    taken: &LockedRows,
+    taken: &mut LockedRows,
     autocommit: bool,
 ) -> Result<(Relayed, Packet, ReadRun), End> {
     link.server.found.replaced_by_client();
+    if let Some(HeldReply { frames, relayed, end }) = taken.reply.take() {
+        link.client.write(&frames).await?;
+        return Ok((relayed, end, ReadRun::OnItsRows));
+    }
     let (mut command, mut run) = (read.statement.command.clone(), ReadRun::AsItCame);
     if read.may_find_others(taken) {
         let restricted = match read.on_rows(taken) {
-            Some(sql) if command.is_query() => Some(command.with_text(&read.statement.text, sql.as_bytes())),
+            Some(sql) if command.is_query() => {
+                Some(command.with_text(read.statement.sql.text(), sql.as_bytes()))
+            }
             Some(sql) => prepare_once(&mut link.server, &sql).await?,
             None => None,
         };

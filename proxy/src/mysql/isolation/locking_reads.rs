@@ -3,154 +3,122 @@
 //! In a global transaction they take global locks. Outside one they wait until their rows have none. Only
 //! then does the client get the rows, so what it reads under a lock is never undone.
 //!
-//! A key query takes the same row locks first. The rows that the read then returns are counted against it.
+//! A read that names its row by key runs once, with added columns that identify the row, and its reply is held back. For any
+//! other read a key query takes the same row locks first. The rows that the read then returns are counted against it.
 
 use crate::{
-    backend::{Entry, Reach},
+    backend::Entry,
     mysql::{
-        link::{End, Link},
-        plan::{NoPlan, Planner, reach_of},
-        shared::Settings,
-        statement::{Statement, reads_more},
+        link::{Command, HeldReply, Link},
+        plan::{Keyed, NoReadPlan, ReadPlan, Reservation, Scope, Sql, Values},
+        settings::Settings,
+        statement::Statement,
     },
-    wire::mysql::params,
 };
 use atone_protocol::Xid;
 use atone_undo_log::{
-    Unsupported,
-    mysql::{
-        analyze::{Locking, Locks, locks, nested_locks, with_inner_clause},
-        capture::{ExpectedRows, LockingRead},
-    },
-    table::{Captured, ColumnKind, Table},
+    mysql::{analyze::Locks, capture::LockingRead},
+    table::Captured,
 };
-use bytes::Bytes;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-/// An analysed locking read.
+/// One run of a locking read.
 pub struct Read<'a> {
     /// `None` outside a global transaction.
     pub xid: Option<Xid>,
     pub statement: &'a Statement,
-    /// The text that was analyzed, in UTF-8.
-    pub sql: Bytes,
-
-    pub locking: Locking,
-    pub literals: Vec<String>,
-
-    /// Its tables with their keys, or the tables to check as a whole.
-    pub tables: Result<Vec<(Arc<Entry>, Table)>, Reach>,
-    /// Tables that cannot be protected, whose rows are never locked globally.
-    pub keyless: BTreeSet<String>,
-    /// The key query also takes the whole image of its one row, which is likely to be written next.
+    pub plan: Arc<ReadPlan>,
+    pub values: Values,
+    /// Where the client's text has its FROM, if the read runs once, with added columns.
+    pub added_at: Option<usize>,
+    /// Those columns are the whole image of its row, which is likely to be written next.
     pub takes_image: bool,
 }
 
-/// Whether the text reliably shows what the read locks.
-fn can_tell_locks(link: &Link, statement: &Statement, settings: &Settings) -> bool {
-    let Statement { text, command, .. } = statement;
-    settings.unreadable.is_none() && settings.readable(text) && link.reads_as(command, settings)
+/// Why a locking read cannot lock its rows one by one.
+pub enum NoRead {
+    /// It reads no known table.
+    NoTable,
+    /// Its locks cannot be determined.
+    Unclear,
 }
 
-/// Whether a locking read returns only rows that it is known to lock.
-pub fn only_locks(link: &Link, statement: &Statement, settings: &Settings) -> bool {
-    let Statement { text, command, .. } = statement;
+/// Whether the text reliably shows what the read locks.
+fn can_tell_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings) -> bool {
+    settings.unreadable.is_none() && sql.is_readable() && link.reads_as(command, settings)
+}
+
+/// Whether a locking read returns only rows that it is known to lock. `sql` is the read under these settings.
+pub fn only_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings) -> bool {
     !link.state.tables_locked()
         && !link.state.is_tracked()
         && settings.select_limit().is_none()
         && !command.opens_cursor()
-        && can_tell_locks(link, statement, settings)
-        && matches!(locks(text, settings.mode), Locks::Of(_))
-        && !reads_more(text, settings.mode)
+        && can_tell_locks(link, command, sql, settings)
+        && matches!(sql.plan.locks(), Locks::Of(_))
+        && !sql.plan.reads_more()
 }
 
-/// Analyses a locking read. `None`: it reads no known table. `Err`: its locks cannot be determined.
+/// Finds the plan of a locking read, and its values.
 pub async fn analyze_read<'a>(
     link: &mut Link,
     xid: Option<Xid>,
     statement: &'a Statement,
-
     settings: &Settings,
-) -> Result<Result<Option<Read<'a>>, Unsupported>, End> {
-    let Statement { text, command, .. } = statement;
-    let unclear = || {
-        Unsupported::new(
-            "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)",
-        )
-    };
-
-    // Outside a global transaction, cursors and derived tables are checked by table.
-    let global = xid.is_some();
-    let readable = can_tell_locks(link, statement, settings) && (global || !command.opens_cursor());
-    let mut sql = settings.in_utf8(text);
-    let locking = match locks(&sql, settings.mode) {
-        Locks::Of(locking) => with_session_limit(&mut sql, locking, settings),
-        Locks::Unclear if global && settings.select_limit().is_none() => {
-            sql = with_inner_clause(&sql, settings.mode).map_or(sql, Bytes::from);
-            nested_locks(&sql, settings.mode)
-        }
-        Locks::Unclear | Locks::None => None,
-    };
-    let Some(locking) = locking.filter(|_| readable) else { return Ok(Err(unclear())) };
-    let Some(given) = link.params_of(command).filter(|given| given.len() == locking.params.len()) else {
-        return Ok(Err(unclear()));
-    };
-    let limit = locking.limit.as_ref().map(|limit| limit.start);
-    let mut literals = params::literals(&given, &locking.params, limit, &settings.charset);
-    // Parameters after a derived table are not part of its LIMIT.
-    let inner = locking.params.partition_point(|at| *at < locking.clause.end);
-    literals.splice(inner.., given[inner..].iter().map(|param| param.literal(&settings.charset)));
-    let mysql = link.mysql.clone();
-    let planner = Planner::new(&mysql, settings);
-    let (mut tables, mut keyless) = (Ok(Vec::new()), BTreeSet::new());
-    for locked in &locking.tables {
-        match planner.keyed(&locked.name).await {
-            Ok((entry, Ok(table))) => {
-                if let Ok(tables) = &mut tables {
-                    tables.push((entry, table));
-                }
-            }
-            Ok((entry, Err(_))) => {
-                keyless.insert(entry.name.clone());
-                tables = Err(reach_of(link, statement).await?);
-            }
-            Err(NoPlan::NoTable(_)) if locking.single && locking.nested.is_none() => return Ok(Ok(None)),
-            Err(_) => return Ok(Err(unclear())),
-        }
+) -> Result<Read<'a>, NoRead> {
+    let command = &statement.command;
+    let scope = if xid.is_some() { Scope::Global } else { Scope::Local };
+    // Outside a global transaction, a cursor is checked by table.
+    let own = link.sql_under(&statement.sql, settings);
+    if !can_tell_locks(link, command, &own, settings) || scope == Scope::Local && command.opens_cursor() {
+        return Err(NoRead::Unclear);
     }
-    let mut read = Read { xid, statement, sql, locking, literals, tables, keyless, takes_image: false };
-    read.takes_image = global && !link.state.autocommits() && locks_one_row(link, &read, settings);
-    Ok(Ok(Some(read)))
-}
-
-/// Whether a read locks one row exclusively, by its key, and a write could use that row's image as it is.
-fn locks_one_row(link: &Link, read: &Read<'_>, settings: &Settings) -> bool {
-    let (Ok([(entry, _)]), Some(queries)) = (read.tables.as_deref(), read.queries()) else { return false };
-    // JSON needs a check of its own.
-    let is_plain = |table: &Table| table.columns.iter().all(|column| column.kind != ColumnKind::Json);
-    read.locking.exclusive
-        && !read.locking.skips
-        && entry.protectable().is_ok_and(is_plain)
-        && link.settings.is_real_table(&entry.name)
-        && ExpectedRows::of_read(queries, settings.mode).complete
-}
-
-/// Writes the session's `sql_select_limit` into a read, so that only the rows which it returns are locked.
-fn with_session_limit(sql: &mut Bytes, locking: Locking, settings: &Settings) -> Option<Locking> {
-    let Some(limit) = settings.select_limit().filter(|_| locking.plain && locking.limit.is_none()) else {
-        return Some(locking);
+    let sql = link.frontend.plans.in_utf8(&own, settings);
+    let plan = match link.frontend.planner(settings, scope).locking_read(&sql.plan).await {
+        Ok(plan) => plan,
+        Err(NoReadPlan::NoTable) => return Err(NoRead::NoTable),
+        Err(NoReadPlan::Unclear) => return Err(NoRead::Unclear),
     };
-    let (read, clause) = sql.split_at(locking.clause.start);
-    *sql = [read, format!(" LIMIT {limit} ").as_bytes(), clause].concat().into();
-    match locks(sql, settings.mode) {
-        Locks::Of(locking) => Some(locking),
-        Locks::Unclear | Locks::None => None,
+    let values =
+        link.params_of(command).map(|params| Values::of(&sql, params, plan.counts.clone(), settings));
+    let values = match values {
+        Some(Ok(values)) if values.literals().len() == plan.locking.params.len() => values,
+        Some(_) | None => return Err(NoRead::Unclear),
+    };
+    let mut read = Read { xid, statement, plan, values, added_at: None, takes_image: false };
+
+    // The reply to a read with added columns is held back and edited, so it must be one plain result of one row.
+    let is_own_text = sql.text().as_ptr() == statement.sql.text().as_ptr();
+    let has_plain_reply = !command.opens_cursor() && !link.has_long_data(command) && !link.state.is_tracked();
+    if let (Some(added), [(entry, _)]) = (&read.plan.added, read.tables())
+        && is_own_text
+        && has_plain_reply
+        && read.names_its_row()
+    {
+        let from = read.plan.locking.from;
+        let may_be_written = scope == Scope::Global && !link.state.autocommits();
+        read.takes_image =
+            may_be_written && added.image.is_some() && link.settings.is_real_table(&entry.name);
+        read.added_at = Some(sql.source_of(from..from).start);
     }
+    Ok(read)
 }
 
 impl Read<'_> {
+    /// Its tables with their keys. Empty if one of them cannot be protected.
+    pub fn tables(&self) -> &[Keyed] {
+        self.plan.reservation.as_ref().map_or(&[], |reservation| &reservation.tables)
+    }
+
+    /// Whether its condition gives the key of its only table.
+    fn names_its_row(&self) -> bool {
+        let Some(Reservation { tables, rows, .. }) = &self.plan.reservation else { return false };
+        let table = &tables[0].1;
+        rows.is_complete(table, &rows.given(table, self.values.literals()))
+    }
+
     pub fn names(&self) -> BTreeSet<String> {
-        self.tables.iter().flatten().map(|(entry, _)| entry.name.clone()).collect()
+        self.tables().iter().map(|(entry, _)| entry.name.clone()).collect()
     }
 
     pub fn first(&self) -> String {
@@ -158,26 +126,26 @@ impl Read<'_> {
     }
 
     pub fn wait_limit(&self, wait: Duration) -> Duration {
-        if self.locking.waits { wait } else { Duration::ZERO }
+        if self.plan.locking.waits { wait } else { Duration::ZERO }
     }
 
     /// Whether only the clock or a subquery makes its rows unstable. Restricting it could then list very many
     /// rows and change their order.
     pub fn only_drifts(&self) -> bool {
-        let locking = &self.locking;
+        let locking = &self.plan.locking;
         locking.drifts && !locking.skips && locking.limit.is_none()
     }
 
     /// Whether it is an unordered join with LIMIT. The key query may have chosen other rows than the read
     /// would.
     pub fn is_left_to_the_server(&self, taken: &LockedRows) -> bool {
-        let locking = &self.locking;
+        let locking = &self.plan.locking;
         !locking.single && !locking.skips && locking.order.is_none() && self.may_find_others(taken)
     }
 
     /// Whether the unchanged read may return the same number of rows, but different ones.
     pub fn may_find_others(&self, taken: &LockedRows) -> bool {
-        let locking = &self.locking;
+        let locking = &self.plan.locking;
         let all_fit = !locking.single
             && locking.nested.is_none()
             && self.row_limit().is_some_and(|limit| taken.count < limit);
@@ -186,10 +154,10 @@ impl Read<'_> {
 
     /// The LIMIT, if it is a single number.
     fn row_limit(&self) -> Option<u64> {
-        let limit = self.locking.limit.as_ref()?;
-        let number = std::str::from_utf8(self.sql.get(limit.clone())?.get(b"LIMIT".len()..)?).ok()?.trim();
-        let param = self.locking.params.iter().position(|at| limit.contains(at));
-        let number = if number == "?" { self.literals.get(param?)? } else { number };
+        let limit = self.plan.locking.limit.as_ref()?;
+        let number = self.plan.sql.get(limit.clone())?.get("LIMIT".len()..)?.trim();
+        let param = self.plan.locking.params.iter().position(|at| limit.contains(at));
+        let number = if number == "?" { self.values.literals().get(param?)? } else { number };
         number.trim().parse().ok()
     }
 
@@ -202,21 +170,28 @@ impl Read<'_> {
 
     /// The query for the read's keys, excluding the rows in `passed`.
     pub fn keys(&self, passed: &[(Arc<Entry>, Captured)]) -> Option<String> {
+        if passed.is_empty() {
+            return Some(self.plan.key_query.as_ref()?.fill(self.values.literals()));
+        }
         let rows_of = |entry: &Entry| {
             passed.iter().filter(|(of, _)| of.name == entry.name).map(|(_, row)| row).collect()
         };
-        let passed: Vec<_> = self.tables.iter().flatten().map(|(entry, _)| rows_of(entry)).collect();
+        let passed: Vec<_> = self.tables().iter().map(|(entry, _)| rows_of(entry)).collect();
         self.queries()?.keys(&passed)
     }
 
-    pub fn queries(&self) -> Option<LockingRead<'_>> {
-        let tables = self.tables.as_ref().ok()?.iter().map(|(_, table)| table).collect();
-        let sql = std::str::from_utf8(&self.sql).ok()?;
-        Some(LockingRead { sql, locking: &self.locking, params: &self.literals, tables })
+    fn queries(&self) -> Option<LockingRead<'_>> {
+        let tables = self.plan.reservation.as_ref()?.tables.iter().map(|(_, table)| table).collect();
+        Some(LockingRead {
+            sql: &self.plan.sql,
+            locking: &self.plan.locking,
+            params: self.values.literals(),
+            tables,
+        })
     }
 }
 
-/// The rows that the key query locked.
+/// The rows that a read has locked.
 #[derive(Default)]
 pub struct LockedRows {
     pub rows: Vec<(Arc<Entry>, Captured)>,
@@ -228,4 +203,6 @@ pub struct LockedRows {
     pub whole: BTreeSet<String>,
     /// The whole image of the only row, if the read takes it.
     pub image: Option<Captured>,
+    /// The client's reply, if the read itself has locked the rows.
+    pub reply: Option<HeldReply>,
 }

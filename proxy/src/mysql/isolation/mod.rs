@@ -13,9 +13,9 @@ mod skip_locked;
 mod skipping;
 
 pub use behavior::{Behavior, trace_of_update};
-pub use locked_rows::{found_others, lock_and_wait, reserve_read, send_locked_rows};
-pub use locking_reads::{analyze_read, only_locks};
+pub use locked_rows::{Locked, found_others, lock_and_wait, reserve_read, send_locked_rows};
+pub use locking_reads::{LockedRows, NoRead, Read, analyze_read, only_locks};
 pub use lookups::{Lookup, Lookups, RowKey};
 pub use rerun::{Rerun, Restart};
 pub use row_locks::LockFailure;
-pub use skipping::{Skipped, literals_of};
+pub use skipping::Skipped;

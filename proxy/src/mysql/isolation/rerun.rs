@@ -1,27 +1,36 @@
-//! Runs a statement again that has met a global lock after it took its row locks.
+//! [`Rerun`]: whether a statement may run again, and the one budget for all reasons to do so.
+//!
+//! The session's driver runs a statement until a stage answers the client. A stage that has met a reason for another run asks
+//! here. If the answer is yes, it takes the run back and returns `Attempt::Repeat`. The reasons are:
+//!
+//! | Reason | Limit |
+//! |---|---|
+//! | The run has met a global lock that it had not reserved | The session's lock wait timeout, since the next run waits for the key |
+//! | A claim has taken a row that a global transaction holds, or a read of a queue has met a row lock | Half of [`MAX_REPEATS`]. Then it waits, as other statements do |
+//! | The run has missed rows, or has read rows that were undone | [`MAX_REPEATS`] |
 //!
 //! InnoDB keeps row locks after ROLLBACK TO SAVEPOINT, so the statement must be the whole of its transaction: it
 //! autocommits, or is the first one. The proxy rolls back before the client has seen anything, waits for the key without
 //! row locks, and begins the transaction again. A statement with SKIP LOCKED does not wait: its next run skips the row.
 
 use crate::{
-    isolation::lock_check::CheckError,
+    backend::Hold,
+    isolation::{lock_check::CheckError, skip_locked::SkipAttempts},
     mysql::{
         link::{End, Link, QueryResult, ROLLBACK},
-        reserve::await_keys,
+        reserve::{Reserved, await_keys},
         transaction::Transaction,
     },
-    txn::Retry,
+    txn::{CommitError, Retry},
     wire::mysql::capability::{AUTOCOMMIT, IN_TRANS},
 };
 use atone_protocol::{CallError, Refusal};
 use std::time::{Duration, Instant};
 
-/// For how long after its start, and how often, a statement with SKIP LOCKED runs again at once. Then it waits, as others do.
+/// How often a statement runs again without having waited for a key, for all reasons together.
+const MAX_REPEATS: u32 = 32;
+/// For how long after its start a statement with SKIP LOCKED runs again at once. Then it waits, as others do.
 const SKIPPING: Duration = Duration::from_secs(2);
-const MAX_SKIPS: u32 = 16;
-/// See [`Rerun::after_miss`].
-const MAX_MISSES: u32 = 4;
 
 /// How a statement with SKIP LOCKED locks the rows that it takes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,28 +102,82 @@ impl Restart {
 /// The runs of one statement.
 #[derive(Default)]
 pub struct Rerun {
-    /// `None`: it runs only once.
+    progress: Progress,
+    /// How to take a run back. `None`: that is not possible.
     restart: Option<Restart>,
     retry: Retry,
+    /// How it skips locked rows, and when it began to.
     skips: Option<(Skips, Instant)>,
-    skipped: u32,
-    misses: u32,
+    /// How much of [`MAX_REPEATS`] it has used.
+    repeats: u32,
+    /// Its last run has stopped at a row lock, without waiting.
+    has_met_row_lock: bool,
+    /// The rows that the service account holds, so that the next run of a read with SKIP LOCKED passes them.
+    pub(super) held_rows: Option<Box<HeldRows>>,
+}
+
+/// The steps that happen once for a statement, in their order.
+#[derive(Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Progress {
+    #[default]
+    New,
+    /// A stage has announced the statement.
+    Begun,
+    /// It is decided how a run is taken back.
+    SetUp,
+    /// That was decided again, from all that the statement may do to its session.
+    Tailored,
+}
+
+/// What the runs of a read with SKIP LOCKED have found so far.
+#[derive(Default)]
+pub(super) struct HeldRows {
+    pub hold: Option<Hold>,
+    /// These runs are bounded by their progress, since each passes further rows.
+    pub attempts: SkipAttempts,
 }
 
 impl Rerun {
-    /// For a statement that begins now.
-    pub fn new(restart: Option<Restart>, skips: Option<Skips>) -> Self {
-        Self {
-            restart,
-            retry: Retry::new(true),
-            skips: skips.map(|skips| (skips, Instant::now())),
-            skipped: 0,
-            misses: 0,
-        }
+    /// A stage begins a run. Returns whether it is the statement's first.
+    pub fn begin(&mut self) -> bool {
+        let is_first = self.progress == Progress::New;
+        self.progress = self.progress.max(Progress::Begun);
+        is_first
+    }
+
+    pub fn is_set_up(&self) -> bool {
+        self.progress >= Progress::SetUp
+    }
+
+    /// Says how a run is taken back. The statement's lock wait timeout counts from now.
+    pub fn set_up(&mut self, restart: Option<Restart>) {
+        self.progress = Progress::SetUp;
+        self.restart = restart;
+        self.retry = Retry::new(true);
+    }
+
+    pub(super) fn is_tailored(&self) -> bool {
+        self.progress == Progress::Tailored
+    }
+
+    /// Like [`Self::set_up`], for a statement whose behavior is known.
+    pub(super) fn tailor(&mut self, restart: Option<Restart>, skips: Option<Skips>) {
+        self.set_up(restart);
+        self.progress = Progress::Tailored;
+        self.skips = skips.map(|skips| (skips, Instant::now()));
+    }
+
+    /// The local transaction has begun anew, so the next run takes all steps of a first one. The budget stays as it is.
+    pub fn start_over(&mut self) {
+        *self = Self { repeats: self.repeats, ..Self::default() };
     }
 
     pub fn is_possible(&self) -> bool {
         self.restart.is_some()
+    }
+
+    pub(super) fn restart(&self) -> Option<&Restart> {
+        self.restart.as_ref()
     }
 
     /// The last run cannot be taken back.
@@ -122,10 +185,33 @@ impl Rerun {
         self.restart = None;
     }
 
+    /// Takes one run from the budget. Returns false if none is left.
+    pub fn spend(&mut self) -> bool {
+        self.repeats += 1;
+        self.repeats <= MAX_REPEATS
+    }
+
+    /// Whether a run may still try to avoid a wait.
+    fn may_avoid_waits(&self) -> bool {
+        self.repeats < MAX_REPEATS / 2
+    }
+
+    /// Whether a read should stop at a row lock, to reserve that row before it waits for it. After one such stop, a
+    /// reservation that has not waited shows that the row lock is no global transaction's.
+    pub(super) fn may_probe(&self, reserved: Reserved) -> bool {
+        self.may_avoid_waits() && !(self.has_met_row_lock && reserved == Reserved::AtOnce)
+    }
+
+    /// A read has stopped at a row lock, and runs again.
+    pub(super) fn met_row_lock(&mut self) {
+        self.has_met_row_lock = true;
+        self.repeats += 1;
+    }
+
     /// How the next run skips undecided rows, if it does.
     pub fn skips(&self) -> Option<Skips> {
         let (skips, begun) = self.skips?;
-        (self.skipped < MAX_SKIPS && begun.elapsed() < SKIPPING).then_some(skips)
+        (self.may_avoid_waits() && begun.elapsed() < SKIPPING).then_some(skips)
     }
 
     /// How long a run's lock check waits with its row locks.
@@ -133,9 +219,9 @@ impl Rerun {
         if self.skips().is_some() && self.restart.is_some() { Duration::ZERO } else { link.lock_wait() }
     }
 
-    /// After a check that has `waited` at most that long and failed: whether the statement runs again. If not, the caller
-    /// must roll back.
-    pub async fn is_due(
+    /// A lock check has failed, after waiting for at most `waited`. If the statement may run again, this rolls back, waits for
+    /// the key, and returns true. If not, the caller must roll back.
+    pub async fn after_conflict(
         &mut self,
         link: &mut Link,
         tx: &mut Transaction,
@@ -147,21 +233,36 @@ impl Rerun {
         let due = self.retry.due(link.lock_wait());
         let is_conflict = matches!(**error, CallError::Refused(Refusal::Conflict { .. }));
         if is_conflict && (self.skips().is_some() || waited < link.lock_wait()) {
-            self.skipped += 1;
+            self.repeats += 1;
             return restart.run(link).await;
         }
         let Some((key, begun)) = due else { return Ok(false) };
         Ok(restart.run(link).await? && Box::pin(await_keys(link, tx, key, begun)).await?)
     }
 
+    /// Phase one of an autocommit write has failed, and has rolled it back. If the cause was a global lock, this waits for the
+    /// key, and returns whether the write runs again.
+    pub async fn after_failed_commit(
+        &mut self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        error: &CommitError,
+    ) -> Result<bool, End> {
+        self.retry.note(error);
+        let Some((key, begun)) = self.retry.due(link.lock_wait()) else { return Ok(false) };
+        Box::pin(await_keys(link, tx, key, begun)).await
+    }
+
     /// Takes back a statement that has missed rows through no fault of its own: they were hidden, it was the victim of a
     /// deadlock, perhaps with an undo, or it has lost its hold. Returns whether it runs again.
     pub async fn after_miss(&mut self, link: &mut Link) -> Result<bool, End> {
-        let Some(restart) = self.restart.as_ref().filter(|_| self.misses < MAX_MISSES) else {
+        if !self.is_possible() || !self.spend() {
             return Ok(false);
-        };
-        self.misses += 1;
-        // The caller could not report the first run any more.
-        if restart.run(link).await? { Ok(true) } else { Err(End::Done) }
+        }
+        match &self.restart {
+            Some(restart) if restart.run(link).await? => Ok(true),
+            // The caller could not report the first run any more.
+            Some(_) | None => Err(End::Done),
+        }
     }
 }

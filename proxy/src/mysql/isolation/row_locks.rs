@@ -1,4 +1,4 @@
-//! The key query of a locking read: takes its row locks and identifies the rows.
+//! Takes the row locks of a locking read and identifies its rows, by a key query or by the read itself.
 
 use super::locking_reads::{LockedRows, Read};
 use crate::{
@@ -6,11 +6,15 @@ use crate::{
     isolation::{lock_check::LockRequest, locks::lock_key},
     mysql::{
         error::{LOCK_NOWAIT, LOCKED},
-        link::{End, Link, QueryResult},
+        link::{BEGIN, End, ExtendedRead, Link, QueryResult, read_with_added_columns},
+        statement::Statement,
     },
     txn::{ClientError, ServerError},
 };
-use atone_undo_log::{mysql::capture, table::Captured};
+use atone_undo_log::{
+    mysql::capture,
+    table::{Captured, References, Row},
+};
 use std::sync::Arc;
 
 /// Why the rows could not be locked.
@@ -31,7 +35,7 @@ impl From<End> for LockFailure {
 pub fn wanted(read: &Read<'_>, taken: &LockedRows) -> LockRequest {
     let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
     let mut wanted = LockRequest::tables(Tables::only(taken.whole.clone()));
-    *(match read.locking.exclusive {
+    *(match read.plan.locking.exclusive {
         true => &mut wanted.locks.exclusive,
         false => &mut wanted.locks.shared,
     }) = keys;
@@ -46,13 +50,61 @@ pub async fn lock_rows(
     (autocommit, max_rows): (bool, Option<usize>),
     passed: &[(Arc<Entry>, Captured)],
 ) -> Result<LockedRows, LockFailure> {
-    let mut taken = LockedRows::default();
     link.server.found.will_be_replaced();
-    let keys = match keys_with_image(link, read, &mut taken).await? {
-        None => query_keys(link, read.keys(passed), autocommit).await?,
-        keys => keys,
+    let mut begins = autocommit;
+    if let Some(at) = read.added_at {
+        if std::mem::take(&mut begins) {
+            let result = link.server.query_one(BEGIN).await.map_err(End::Broken)?;
+            note_begin(link, result)?;
+        }
+        if let Some(taken) = read_once(link, read, at, autocommit, max_rows).await? {
+            return Ok(taken);
+        }
+    }
+    let keys = query_keys(link, read.keys(passed), begins).await?;
+    identify(link, read, keys, LockedRows::default(), max_rows)
+}
+
+/// Runs the read itself, with the columns that identify its row added at the offset `at`. `None`: that has not worked, and a key
+/// query must lock the row.
+async fn read_once(
+    link: &mut Link,
+    read: &Read<'_>,
+    at: usize,
+    autocommit: bool,
+    max_rows: Option<usize>,
+) -> Result<Option<LockedRows>, LockFailure> {
+    let (Some(added), [(entry, keys)]) = (&read.plan.added, read.tables()) else { return Ok(None) };
+    let (columns, table) = match (&added.image, &entry.table) {
+        (Some(image), Ok(whole)) if read.takes_image => (image, whole),
+        _ => (&added.key, keys),
     };
-    identify(link, read, keys, taken, max_rows)
+    let Statement { command, sql, .. } = read.statement;
+    let count = capture::widths_of_keys(table);
+    let (reply, rows) =
+        match read_with_added_columns(link, command, sql.text(), at, columns, count, autocommit).await? {
+            ExtendedRead::Rows(reply, rows) => (reply, rows),
+            ExtendedRead::Failed(error) if LOCKED.contains(&error.code) => {
+                return Err(LockFailure::Server(error));
+            }
+            // If the error is the read's own, the client gets it when the read runs unchanged.
+            ExtendedRead::Failed(_) | ExtendedRead::Impossible => return Ok(None),
+        };
+
+    let mut taken = LockedRows { count: rows.len() as u64, reply: Some(reply), ..LockedRows::default() };
+    for row in rows {
+        let Some(row) = capture::decode(table, row) else { return Ok(None) };
+        // Of a locked row only the key is used.
+        let key = Captured {
+            key: row.key.clone(),
+            row: Row(Vec::new()),
+            uniques: Vec::new(),
+            references: References::default(),
+        };
+        taken.rows.push((entry.clone(), key));
+        taken.image = read.takes_image.then_some(row);
+    }
+    refuse_too_many(link, taken, max_rows).map(Some)
 }
 
 /// Like [`lock_rows`] in an open transaction, but returns `None` instead of waiting for a row lock. It needs MySQL's
@@ -77,7 +129,7 @@ fn identify(
     mut taken: LockedRows,
     max_rows: Option<usize>,
 ) -> Result<LockedRows, LockFailure> {
-    let tables = read.tables.as_deref().unwrap_or_default();
+    let tables = read.tables();
     let rows = match keys {
         Some(QueryResult::Rows(rows)) => rows,
         Some(QueryResult::Error(error)) if LOCKED.contains(&error.code) => {
@@ -110,6 +162,14 @@ fn identify(
         }
         taken.matches.push(places);
     }
+    refuse_too_many(link, taken, max_rows)
+}
+
+fn refuse_too_many(
+    link: &Link,
+    taken: LockedRows,
+    max_rows: Option<usize>,
+) -> Result<LockedRows, LockFailure> {
     if max_rows.is_some_and(|max_rows| !taken.whole.is_empty() || taken.rows.len() > max_rows) {
         let what = format!("the read would lock over {} rows (max_rows)", link.resource.max_rows);
         return Err(LockFailure::Refused(ClientError::too_large(&what)));
@@ -128,34 +188,18 @@ async fn query_keys(
     let queries = Vec::from_iter(autocommit.then(|| "BEGIN".into()).into_iter().chain([query]));
     let mut results = link.server.query(&queries).await.map_err(End::Broken)?;
     let keys = results.pop();
-    match results.pop() {
-        Some(QueryResult::Error(error)) => return Err(LockFailure::Server(error)),
-        Some(QueryResult::Ok(ok, _)) => link.state.server_replied(ok.status),
-        _ => {}
+    if let Some(result) = results.pop() {
+        note_begin(link, result)?;
     }
     Ok(keys)
 }
 
-/// The result of the key query of a read that takes its row's image. `None`: it takes none, or may not read all columns.
-async fn keys_with_image(
-    link: &mut Link,
-    read: &Read<'_>,
-    taken: &mut LockedRows,
-) -> Result<Option<QueryResult>, End> {
-    let table = read.tables.iter().flatten().find_map(|(entry, _)| entry.table.as_ref().ok());
-    let Some(table) = table.filter(|_| read.takes_image) else { return Ok(None) };
-    let Some(query) = read.queries().and_then(|queries| queries.images_and_keys(table)) else {
-        return Ok(None);
-    };
-    Ok(match link.server.query_one(&query).await? {
-        QueryResult::Rows(mut rows) => {
-            for row in &mut rows {
-                let keys = row.split_off(capture::widths_of_keys(table).min(row.len()));
-                taken.image = capture::decode(table, std::mem::replace(row, keys));
-            }
-            Some(QueryResult::Rows(rows))
-        }
-        QueryResult::Error(error) if LOCKED.contains(&error.code) => Some(QueryResult::Error(error)),
-        QueryResult::Error(_) | QueryResult::Ok(..) | QueryResult::TooMany => None,
-    })
+/// Follows the result of the BEGIN before an autocommit read.
+fn note_begin(link: &mut Link, result: QueryResult) -> Result<(), LockFailure> {
+    match result {
+        QueryResult::Error(error) => return Err(LockFailure::Server(error)),
+        QueryResult::Ok(ok, _) => link.state.server_replied(ok.status),
+        QueryResult::Rows(_) | QueryResult::TooMany => {}
+    }
+    Ok(())
 }

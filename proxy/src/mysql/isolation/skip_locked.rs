@@ -8,8 +8,9 @@
 //! locked and are excluded by key. Their holder's undo must then wait for this transaction to end.
 
 use super::{
+    locked_rows::Locked,
     locking_reads::{LockedRows, Read},
-    rerun::Restart,
+    rerun::{HeldRows, Rerun},
     row_locks::{LockFailure, lock_rows, wanted},
 };
 use crate::{
@@ -17,7 +18,6 @@ use crate::{
     isolation::{
         lock_check::{CheckError, HELD_ROWS_PER_ATTEMPT},
         locks::lock_key,
-        skip_locked::SkipAttempts,
     },
     mysql::link::Link,
     resource::Resource,
@@ -33,50 +33,60 @@ struct HeldLocks {
     failure: ClientError,
 }
 
-/// Locks the read's rows that have neither a row lock nor a global lock. `bounds` are those of [`lock_rows`].
+/// One run: locks the read's rows that have neither a row lock nor a global lock. `bounds` are those of [`lock_rows`].
 pub async fn skip_locked(
     link: &mut Link,
     read: &Read<'_>,
     bounds: (bool, Option<usize>),
-    restart: Option<Restart>,
-) -> Result<LockedRows, LockFailure> {
-    let mut hold = None;
-    let taken = lock_free_rows(link, read, bounds, restart, &mut hold).await;
-    if let Some(hold) = hold {
+    rerun: &mut Rerun,
+) -> Result<Locked, LockFailure> {
+    let mut held = rerun.held_rows.take().unwrap_or_default();
+    let locked = lock_free_rows(link, read, bounds, rerun, &mut held).await;
+    if matches!(locked, Ok(Locked::RunAgain)) {
+        rerun.held_rows = Some(held);
+    } else if let Some(hold) = held.hold {
         hold.end().await;
     }
-    taken
+    locked
 }
 
 async fn lock_free_rows(
     link: &mut Link,
     read: &Read<'_>,
     (autocommit, max_rows): (bool, Option<usize>),
-    mut how: Option<Restart>,
-    hold: &mut Option<Hold>,
-) -> Result<LockedRows, LockFailure> {
-    let (mut attempts, mut passed, mut begins) = (SkipAttempts::default(), Vec::new(), autocommit);
-    loop {
-        let (taken, met) =
-            Hold::during(hold, lock_and_check(link, read, (begins, max_rows), &passed)).await?;
-        let Some(met) = met else { return Ok(taken) };
-        let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
-        if let Some(way) = how.as_ref().filter(|_| attempts.with(met.rows.iter().map(key)).is_ok()) {
-            if !Hold::during(hold, way.run(link)).await? {
-                return Err(LockFailure::Refused(met.failure.because("Its row lock could not be released")));
-            }
-            if !hold_rows(&link.resource, read, &taken, &met, hold).await {
-                how = None;
-            }
-            continue;
+    rerun: &mut Rerun,
+    HeldRows { hold, attempts }: &mut HeldRows,
+) -> Result<Locked, LockFailure> {
+    let (mut taken, met) =
+        Hold::during(hold, lock_and_check(link, read, (autocommit, max_rows), &[])).await?;
+    let Some(mut met) = met else { return Ok(Locked::Rows(taken)) };
+
+    // If the row locks can be given back, the service account holds these rows, and the next run passes them.
+    let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
+    if let Some(restart) = rerun.restart().filter(|_| attempts.with(met.rows.iter().map(key)).is_ok()) {
+        if !Hold::during(hold, restart.run(link)).await? {
+            return Err(LockFailure::Refused(met.failure.because("Its row lock could not be released")));
         }
-        (how, begins) = (None, false);
+        if !hold_rows(&link.resource, read, &taken, &met, hold).await {
+            rerun.stop();
+        }
+        return Ok(Locked::RunAgain);
+    }
+
+    // Otherwise this run keeps their row locks, and searches on without them.
+    let mut passed = Vec::new();
+    loop {
         passed.extend(met.rows.iter().map(|at| taken.rows[*at].clone()));
         if passed.len() > link.resource.max_rows {
             let why =
                 format!("SKIP LOCKED found over {} globally locked rows (max_rows)", link.resource.max_rows);
             return Err(LockFailure::Refused(met.failure.because(&why)));
         }
+        (taken, met) =
+            match Hold::during(hold, lock_and_check(link, read, (false, max_rows), &passed)).await? {
+                (taken, Some(met)) => (taken, met),
+                (taken, None) => return Ok(Locked::Rows(taken)),
+            };
     }
 }
 
@@ -108,12 +118,12 @@ async fn hold_rows(
         *hold = Hold::begin(&resource.backend).await.ok();
     }
     let Some(held) = hold else { return false };
-    for (entry, table) in read.tables.iter().flatten() {
+    for (entry, table) in read.tables() {
         let own = met.rows.iter().map(|at| &taken.rows[*at]).filter(|(of, _)| of.name == entry.name);
         let rows: Vec<&Captured> = own.map(|(_, row)| row).collect();
         let keys = capture::keys_of(table, rows);
         if !keys.is_empty()
-            && !held.take((entry, table), &keys, !read.locking.exclusive).await.unwrap_or(false)
+            && !held.take((entry, table), &keys, !read.plan.locking.exclusive).await.unwrap_or(false)
         {
             return false;
         }

@@ -11,16 +11,12 @@ use crate::{
     backend::{Hold, Reach},
     isolation::lock_check::LockRequest,
     mysql::{
-        link::{Command, End, Link},
-        statement::Statement,
+        link::{Command, Link},
+        statement::{Statement, WriteInput},
     },
-    wire::mysql::params::Param,
 };
 use atone_protocol::Xid;
-use atone_undo_log::mysql::{
-    analyze::{Write, analyze_write},
-    capture::touched::excluding,
-};
+use atone_undo_log::mysql::capture::touched::excluding;
 
 /// The most keys that are written into a statement.
 const MAX_EXCLUDED: usize = 5_000;
@@ -54,36 +50,37 @@ impl Skipped {
         Some(hold)
     }
 
-    /// The write with the rows excluded, as a query. `None` if there are none, or it must stay as it is.
-    pub async fn exclude(
-        &self,
-        link: &mut Link,
-        Statement { text, command, .. }: &Statement,
-        literals: impl FnOnce(&Write, &str) -> Option<Vec<String>>,
-    ) -> Result<Option<Statement>, End> {
-        if self.tables.is_empty() || link.state.is_tracked() || link.has_long_data(command) {
-            return Ok(None);
-        }
-        let settings = link.settings().await?;
-        let rewritten = || {
-            let is_plain = settings.unreadable.is_none() && settings.is_utf8() && !settings.converts();
-            let write = analyze_write(text, settings.mode).ok().filter(|_| is_plain)?;
-            // A query would not return binary rows.
-            (command.is_query() || !write.returning).then_some(())?;
-            let (sql, literals) = (std::str::from_utf8(text).ok()?, literals(&write, &settings.charset)?);
-            self.tables.iter().filter(|lookup| lookup.rows.len() <= MAX_EXCLUDED).find_map(|lookup| {
-                let rows =
-                    (lookup.entry.table.as_ref().ok()?, &Vec::from_iter(lookup.rows.iter().cloned())[..]);
-                excluding(sql, settings.mode, (&write, &literals), settings.schema.as_deref(), rows)
-            })
-        };
-        let sql = rewritten().filter(|sql| sql.len() + 1024 <= settings.max_allowed_packet);
-        Ok(sql.map(|sql| Statement::with_text(Command::new(link.server.query_payload(&sql)), sql.into())))
+    pub fn is_empty(&self) -> bool {
+        self.tables.is_empty()
     }
-}
 
-/// A write's parameters as literals, if it has these.
-pub fn literals_of(params: &[Param], write: &Write, charset: &str) -> Option<Vec<String>> {
-    (params.len() == write.params.len())
-        .then(|| crate::wire::mysql::params::literals(params, &write.params, write.limit, charset))
+    /// The write with the rows excluded, as a query. `None` if there are none, or it must stay as it is.
+    pub fn exclude(&self, link: &Link, command: &Command, write: &WriteInput) -> Option<Statement> {
+        let WriteInput { sql, settings, values } = write;
+        if self.tables.is_empty() || link.state.is_tracked() || link.has_long_data(command) {
+            return None;
+        }
+        if settings.unreadable.is_some() || !settings.is_utf8() || settings.converts() {
+            return None;
+        }
+        let analysis = sql.plan.write().ok()?;
+        // The rewritten write is sent as text, and a prepared RETURNING must give binary rows.
+        if !command.is_query() && analysis.returning {
+            return None;
+        }
+        let text = sql.plan.sql().ok()?;
+        let literals = values.as_ref().ok()?.literals();
+        let exclude_from = |lookup: &Lookup| {
+            let keys = Vec::from_iter(lookup.rows.iter().cloned());
+            let table = lookup.entry.table.as_ref().ok()?;
+            excluding(text, settings.mode, (analysis, literals), settings.schema.as_deref(), (table, &keys))
+        };
+        let rewritten =
+            self.tables.iter().filter(|lookup| lookup.rows.len() <= MAX_EXCLUDED).find_map(exclude_from)?;
+        if rewritten.len() + 1024 > settings.max_allowed_packet {
+            return None;
+        }
+        let query = Command::new(link.server.query_payload(&rewritten));
+        Some(Statement::derived(query, link.frontend.plans.read(rewritten.into(), Some(settings))))
+    }
 }

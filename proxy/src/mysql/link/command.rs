@@ -4,10 +4,6 @@ use crate::{
     txn::control::ControlError,
     wire::mysql::{command, packet},
 };
-use atone_undo_log::mysql::{
-    analyze::split,
-    sql::{SqlMode, is_unconditional},
-};
 use bytes::Bytes;
 use std::io;
 
@@ -82,13 +78,5 @@ impl Command {
     /// The same query with `new` in place of its `text`. Its attributes stay.
     pub fn with_text(&self, text: &[u8], new: &[u8]) -> Self {
         Self::new([&self.payload[..self.payload.len() - text.len()], new].concat())
-    }
-}
-
-/// One statement without the comments before and after it.
-pub fn without_outer_comments(text: Bytes, mode: SqlMode) -> Bytes {
-    match split(&text, mode).as_deref() {
-        Ok([one]) if is_unconditional(&text, mode) => text.slice(one.clone()),
-        _ => text,
     }
 }

@@ -4,7 +4,6 @@ use super::{
     command::{Command, End, Stop},
     diagnostics::{Diagnostics, DiagnosticsArea},
     handles::Resolved,
-    isolation_level::IsolationLevel,
     prepared::Statements,
     relay::{Relayed, await_whole, relay_reply, reply_but_end, stream_command},
     result_set::QueryResult,
@@ -21,7 +20,9 @@ use crate::{
     },
     mysql::{
         error::DEADLOCK,
-        shared::{Frontend, SETTINGS_QUERY, Settings},
+        plan::{Plan, Sql},
+        settings::{IsolationLevel, SETTINGS_QUERY, Settings},
+        shared::Frontend,
     },
     net::{Packet, Packets},
     resource::Resource,
@@ -32,17 +33,11 @@ use crate::{
         packet,
         params::{self, Param},
         reply::{Expect, OkPacket},
-        scan::{self, may_be_multi_statement, same_in_any_mode, starts_with},
+        scan,
     },
 };
 use atone_protocol::Xid;
-use atone_undo_log::{
-    Unsupported,
-    mysql::{
-        analyze::Verb,
-        sql::{SqlMode, stream},
-    },
-};
+use atone_undo_log::{Unsupported, mysql::analyze::Verb};
 use bytes::Bytes;
 use std::{io, sync::Arc, time::Duration};
 
@@ -62,6 +57,8 @@ pub struct Link {
     pub diagnostics: DiagnosticsArea,
     pub transaction_start: TransactionStart,
     pub write_log: Arc<WriteLog>,
+    /// The plan of the client's current command.
+    running: Arc<Plan>,
 }
 
 /// A COM_STMT_EXECUTE that may or may not reach the server.
@@ -83,6 +80,7 @@ impl Link {
         client.set_hook(write_log.clone());
         let schema = answer.schema.map(|schema| String::from_utf8_lossy(&schema).into_owned());
         Self {
+            running: frontend.plans.empty().plan,
             resource: frontend.resource.clone(),
             mysql: frontend.mysql.clone(),
             frontend,
@@ -141,20 +139,37 @@ impl Link {
     }
 
     /// Follows a command before it is routed.
-    pub fn command_received(&mut self, command: &Command) {
-        self.settings.take_effect();
+    pub fn command_received(&mut self, command: &Command, plan: &Arc<Plan>) {
+        self.running = plan.clone();
         self.statements.note(&command.payload);
         // These commands do nothing in the transaction.
         let idle = [command::PING, command::STMT_PREPARE, command::STMT_CLOSE, command::STMT_RESET];
         if !idle.contains(&command.code()) && command.code() != command::STMT_SEND_LONG_DATA {
-            let (text, in_transaction) = (self.text_of(command), self.state.in_transaction());
-            text.iter().for_each(|text| self.settings.isolation.note(text, in_transaction));
-            self.transaction_start.command_received(text.as_ref(), in_transaction);
+            let in_transaction = self.state.in_transaction();
+            self.settings.isolation.note(plan.session_text(), in_transaction);
+            self.transaction_start.command_received(plan.session_text(), in_transaction);
         }
+    }
+
+    /// Sends the client's COM_STMT_CLOSE, and closes what the proxy has prepared for that statement. Neither has a reply.
+    pub async fn close_statement(&mut self, command: &Command) -> Result<(), End> {
+        self.close_extended(command).await?;
+        self.statements.note(&command.payload);
+        Ok(self.server.send(command).await?)
+    }
+
+    /// Closes the statement with added columns that the proxy has prepared beside the one that a command names, if any.
+    pub(super) async fn close_extended(&mut self, command: &Command) -> Result<(), End> {
+        if let Some(id) = self.statements.take_extended(&command.payload) {
+            self.server.packets.send(&[&[command::STMT_CLOSE], &id.to_le_bytes()[..]].concat(), 0).await?;
+        }
+        Ok(())
     }
 
     /// The client has its reply.
     pub fn command_answered(&mut self) {
+        // A plan without a template holds the whole text.
+        self.running = self.frontend.plans.empty().plan;
         self.server.found.saved().into_iter().for_each(|found| self.diagnostics.save_found_rows(found));
     }
 
@@ -206,12 +221,27 @@ impl Link {
         params::query_text(&command.payload, self.server.has_attributes())
     }
 
-    /// The SQL text that a command runs.
-    pub fn text_of(&self, command: &Command) -> Option<Bytes> {
-        match command.is_query() {
-            true => self.text_at(command).map(|at| command.payload.slice(at..)),
-            false => self.statements.text(&command.payload),
+    /// The SQL that a command runs. A query is lexed here, and a prepared statement was when it was prepared.
+    pub fn sql_of(&self, command: &Command) -> Option<Sql> {
+        if command.is_query() {
+            return self.text_at(command).map(|at| self.read_sql(command.payload.slice(at..)));
         }
+        let prepared = self.statements.sql(&command.payload)?;
+        Some(
+            self.settings
+                .current()
+                .map_or_else(|| prepared.clone(), |now| self.frontend.plans.under(prepared, now)),
+        )
+    }
+
+    /// Lexes a text, and finds its plan under the session's settings, as far as they are known.
+    pub fn read_sql(&self, text: Bytes) -> Sql {
+        self.frontend.plans.read(text, self.settings.current().map(Arc::as_ref))
+    }
+
+    /// The same SQL as these settings read it.
+    pub fn sql_under(&self, sql: &Sql, settings: &Settings) -> Sql {
+        self.frontend.plans.under(sql, settings)
     }
 
     /// The values of a command's parameters. `None`: they cannot be decoded, or it is a bulk execution.
@@ -231,9 +261,9 @@ impl Link {
     /// Whether the command's text means what it would under `now`. A prepared statement keeps its earlier settings.
     pub fn reads_as(&self, command: &Command, now: &Settings) -> bool {
         let prepared =
-            || self.statements.text(&command.payload).zip(self.statements.reading(&command.payload));
+            || self.statements.sql(&command.payload).zip(self.statements.reading(&command.payload));
         command.is_query()
-            || prepared().is_some_and(|(sql, then)| self.settings.means_the_same(&sql, then, now))
+            || prepared().is_some_and(|(sql, then)| self.settings.means_the_same(sql.text(), then, now))
     }
 
     /// The settings, queried from the server if they may have changed. The first query also identifies the server.
@@ -272,19 +302,23 @@ impl Link {
         self.settings.current().cloned().or_else(|| self.predicted_settings())
     }
 
-    /// The lexer mode for this text. The settings are queried only if they matter.
-    pub async fn mode_of(&mut self, text: &[u8]) -> Result<SqlMode, End> {
+    /// The same SQL with the tokens that the server will see. The settings are queried only if they decide that.
+    pub async fn certain_sql(&mut self, sql: &Sql) -> Result<Sql, End> {
+        if !sql.is_guessed() {
+            return Ok(sql.clone());
+        }
         // A statement that starts like a write is checked in any mode, and that confirms the predicted settings.
-        let writes =
-            starts_with(text, &["INSERT", "UPDATE", "DELETE", "REPLACE"]) && !may_be_multi_statement(text);
-        let predicted = if writes { self.predicted_settings() } else { None };
-        let predicted = predicted.filter(|predicted| stream(text, predicted.mode).all(|token| token.is_ok()));
-        Ok(match (self.settings.current(), predicted) {
-            (Some(known), _) => known.mode,
-            _ if text.is_ascii() && same_in_any_mode(text) => SqlMode::default(),
-            (None, Some(predicted)) => predicted.mode,
-            (None, None) => self.settings().await?.mode,
-        })
+        if sql.plan.is_write()
+            && !sql.plan.may_be_multi_statement()
+            && let Some(predicted) = self.predicted_settings()
+        {
+            let predicted = self.sql_under(sql, &predicted);
+            if predicted.is_lexed() {
+                return Ok(predicted);
+            }
+        }
+        let settings = self.settings().await?;
+        Ok(self.sql_under(sql, &settings))
     }
 
     /// The isolation level of the next statement.
@@ -347,7 +381,7 @@ impl Link {
         self.note_counts(command, relayed.failed());
         self.state.reply_relayed(&relayed.outcome);
         if !relayed.failed() && command.is_query() && self.state.in_transaction() {
-            self.text_of(command).iter().for_each(|text| self.transaction_start.query_succeeded(text));
+            self.transaction_start.query_succeeded(self.running.session_text());
         }
         Ok(relayed)
     }
@@ -372,9 +406,7 @@ impl Link {
             return;
         }
         let keeps = match command.code() {
-            command::QUERY | command::STMT_EXECUTE => {
-                self.text_of(command).is_some_and(|text| scan::keeps_found(&text, self.mysql.is_mariadb()))
-            }
+            command::QUERY | command::STMT_EXECUTE => self.running.keeps_found_rows(self.mysql.is_mariadb()),
             code => matches!(code, command::PING | command::INIT_DB | command::STMT_RESET),
         };
         if !keeps {

@@ -10,7 +10,7 @@ use super::{
     server::one_row,
 };
 use crate::{
-    mysql::shared::Settings,
+    mysql::settings::Settings,
     wire::mysql::{changes::STATE_CHANGED, packet},
 };
 use atone_undo_log::mysql::sql::identifier;

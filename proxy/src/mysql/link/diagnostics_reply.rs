@@ -8,9 +8,9 @@ use super::{
     relay::buffer_reply,
     result_set::{QueryResult, count_in, first_rows, with_values},
 };
-use crate::wire::{
-    mysql::{command, reply::Expect},
-    text::mentions,
+use crate::{
+    mysql::plan::Sql,
+    wire::mysql::{command, reply::Expect},
 };
 use atone_undo_log::{
     mysql::sql::{SqlMode, tokens},
@@ -72,7 +72,7 @@ pub(super) fn asks_only_diagnostics(text: &[u8]) -> bool {
 }
 
 /// Starts a command. Returns true if it has asked for the previous statement's diagnostics, and has its reply.
-pub async fn reply_from_diagnostics(link: &mut Link, command: &Command) -> Result<bool, End> {
+pub async fn reply_from_diagnostics(link: &mut Link, command: &Command, sql: &Sql) -> Result<bool, End> {
     let saved = link.diagnostics.begin_command();
     link.server.found = FoundRows::new(saved.as_ref().and_then(|diagnostics| diagnostics.found));
     let Some(diagnostics) = saved else { return Ok(false) };
@@ -80,8 +80,10 @@ pub async fn reply_from_diagnostics(link: &mut Link, command: &Command) -> Resul
         return ping(link, diagnostics, command).await.map(|()| true);
     }
     let (prepared, deprecate_eof) = (command.code() == command::STMT_EXECUTE, link.server.deprecates_eof());
-    let text = link.text_of(command).filter(|_| command.is_query() || prepared && !command.opens_cursor());
-    match (text.and_then(|text| diagnostics.parse_query(&text, deprecate_eof)), &diagnostics.reply) {
+    let may_ask =
+        sql.plan.may_ask_diagnostics() && (command.is_query() || prepared && !command.opens_cursor());
+    let text = may_ask.then(|| sql.text());
+    match (text.and_then(|text| diagnostics.parse_query(text, deprecate_eof)), &diagnostics.reply) {
         (Some(DiagnosticsQuery::Show(which, limit)), Some(reply)) if !prepared => {
             let cut = limit.and_then(|limit| first_rows(&reply[which], limit, deprecate_eof));
             link.client.write(cut.as_ref().unwrap_or(&reply[which])).await?;
@@ -126,8 +128,6 @@ async fn ping(link: &mut Link, diagnostics: Diagnostics, command: &Command) -> R
 impl Diagnostics {
     /// Parses a client's query for the saved values that it wants.
     fn parse_query(&self, text: &[u8], deprecate_eof: bool) -> Option<DiagnosticsQuery> {
-        let words: [&[u8]; 4] = [b"WARNING", b"ERROR", b"ROW", b"LAST_INSERT"];
-        words.iter().find(|word| mentions(text, word))?;
         let mut tokens = tokens(text, SqlMode::default()).ok()?;
         while tokens.last().is_some_and(|token| token.is_punct(text, b';')) {
             tokens.pop();

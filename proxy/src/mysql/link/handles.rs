@@ -3,14 +3,48 @@
 //! A driver that caches statements by their text prepares each anew for every global transaction. The proxy answers that
 //! itself, with an id of its own, and keeps only the tag and the parameter types under it.
 
-use crate::{txn::tag::Comments, wire::mysql::params::ParamType};
+use crate::{backend::Entry, txn::tag::Comments, wire::mysql::params::ParamType};
 use bytes::Bytes;
-use std::{collections::HashMap, ops::Range};
+use std::{
+    collections::HashMap,
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 /// The server counts its own ids from 1. Drivers read them as signed numbers.
 const IDS: Range<u32> = 0x7000_0000..0x7fff_0000;
+/// Where the reply to a COM_STMT_PREPARE has the number of columns.
+const COLUMN_COUNT: Range<usize> = 9..11;
 /// Further statements are prepared on the server, whose own limit is usually lower.
 const MAX_HANDLES: usize = 1 << 16;
+
+/// How long a reply is repeated whose columns do not all come from known tables. The catalog trusts a definition as long.
+const UNKNOWN_SOURCE_TTL: Duration = Duration::from_secs(1);
+
+/// What the columns in the reply to a COM_STMT_PREPARE follow from. The proxy repeats that reply only while this is unchanged.
+pub enum ColumnSource {
+    /// The definitions of these tables.
+    Tables(Vec<Arc<Entry>>),
+    /// Views, functions or temporary tables, as they were at this time.
+    Unknown(Instant),
+}
+
+impl ColumnSource {
+    /// Whether the server would give the same columns `now`.
+    fn still_holds(&self, now: &Self) -> bool {
+        let is_same = |(then, now): (&Arc<Entry>, &Arc<Entry>)| {
+            Arc::ptr_eq(then, now) || then.table == now.table && then.mysql.created == now.mysql.created
+        };
+        match (self, now) {
+            (Self::Tables(then), Self::Tables(now)) => {
+                then.len() == now.len() && then.iter().zip(now).all(is_same)
+            }
+            (Self::Unknown(then), Self::Unknown(now)) => now.duration_since(*then) < UNKNOWN_SOURCE_TTL,
+            (Self::Tables(_), Self::Unknown(_)) | (Self::Unknown(_), Self::Tables(_)) => false,
+        }
+    }
+}
 
 /// What a command's handle stands for.
 pub struct Resolved {
@@ -32,6 +66,7 @@ struct Shared {
     text: Bytes,
     /// The server's reply to its COM_STMT_PREPARE.
     reply: Vec<u8>,
+    source: ColumnSource,
     handles: usize,
     /// The handle that has used it last.
     user: u32,
@@ -67,16 +102,26 @@ impl Handles {
     }
 
     /// The statement for a new handle. A text that comes again with the same tag gets a new one: the client may want two
-    /// cursors, or the columns of a table that has changed.
-    pub fn find(&self, text: &[u8], comments: Comments) -> Option<u32> {
+    /// cursors. So does one whose tables have changed, since its columns may be others `now`.
+    pub fn find(&self, text: &[u8], comments: Comments, now: &ColumnSource) -> Option<u32> {
         let statement = *self.by_text.get(text)?;
-        (self.shared.get(&statement)?.newest.tag != comments.tag).then_some(statement)
+        let shared = self.shared.get(&statement)?;
+        let has_columns = shared.reply.get(COLUMN_COUNT) != Some(&[0, 0]);
+        (shared.newest.tag != comments.tag && (!has_columns || shared.source.still_holds(now)))
+            .then_some(statement)
     }
 
     /// The server has prepared a statement, which is about to get its first handle.
-    pub fn share(&mut self, statement: u32, text: Bytes, reply: Vec<u8>, newest: Comments) {
+    pub fn share(
+        &mut self,
+        statement: u32,
+        text: Bytes,
+        reply: Vec<u8>,
+        newest: Comments,
+        source: ColumnSource,
+    ) {
         self.by_text.insert(text.clone(), statement);
-        self.shared.insert(statement, Shared { text, reply, handles: 0, user: 0, newest });
+        self.shared.insert(statement, Shared { text, reply, source, handles: 0, user: 0, newest });
     }
 
     /// Adds a handle. Returns it, and the server's reply.

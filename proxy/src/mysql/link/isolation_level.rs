@@ -5,23 +5,13 @@
 
 use super::server::ServerConnection;
 use crate::{
-    mysql::shared::Settings,
+    mysql::settings::{IsolationLevel, Settings},
     wire::{
         mysql::scan::{Effect, effect, starts_with},
         text::mentions,
     },
 };
 use std::{io, sync::Arc};
-
-/// What is known of the level.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IsolationLevel {
-    /// Or READ UNCOMMITTED: each statement has a fresh snapshot, and no gaps are locked.
-    ReadCommitted,
-    /// Or SERIALIZABLE: locking reads also keep new rows out.
-    RepeatableRead,
-    Unknown,
-}
 
 /// Follows the statements that may set the level.
 #[derive(Default)]

@@ -15,6 +15,7 @@
 //! | `TransactionStart` | How the open transaction began |
 //! | `MultiOption`, `Interrupts` | The multi-statement option; KILL QUERY for a deadlock victim |
 
+mod added_columns;
 mod autocommit;
 mod command;
 mod connection;
@@ -41,17 +42,18 @@ mod tracking;
 mod transaction_start;
 mod xa;
 
+pub use added_columns::{ExtendedRead, HeldReply, read_with_added_columns};
 pub use autocommit::{
     BEGIN, COMMIT, combined, ended_outside, log_unchecked_commit, run_in_transaction,
     run_large_in_transaction,
 };
-pub use command::{Command, End, STATEMENT_LIMIT, Stop, without_outer_comments};
+pub use command::{Command, End, STATEMENT_LIMIT, Stop};
 pub use connection::Link;
 pub use control_result::{ControlResults, send_control_result};
 pub use diagnostics::{Diagnostics, DiagnosticsReplies, NO_ROWS, PendingDiagnostics};
 pub use diagnostics_reply::reply_from_diagnostics;
 pub use found_rows::FOUND_ROWS_QUERY;
-pub use isolation_level::IsolationLevel;
+pub use handles::ColumnSource;
 pub use relay::{Relayed, await_whole, reply_but_end};
 pub use result_set::{QueryResult, TextRow, edit_statuses, edit_statuses_of, end_packet};
 pub use row_counts::{pin_row_counts, with_pinned_counts};

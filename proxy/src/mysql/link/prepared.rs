@@ -5,14 +5,17 @@
 
 use super::{
     command::Command,
-    handles::{Handles, Resolved},
+    handles::{ColumnSource, Handles, Resolved},
     session_settings::Epochs,
 };
-use crate::txn::tag::Comments;
-use crate::wire::mysql::{
-    command,
-    packet::HEADER,
-    params::{self, Param, ParamType},
+use crate::{
+    mysql::plan::Sql,
+    txn::tag::Comments,
+    wire::mysql::{
+        command,
+        packet::HEADER,
+        params::{self, Param, ParamType},
+    },
 };
 use atone_undo_log::{carrier::Carried, control::Control};
 use bytes::Bytes;
@@ -51,9 +54,11 @@ pub struct Statements {
     by_name: BTreeMap<String, (u64, Bytes)>,
 }
 
-#[derive(Default)]
 struct Prepared {
-    text: Bytes,
+    /// Its text, lexed once for all executions.
+    sql: Sql,
+    /// The same statement with columns of the proxy, if that has been prepared too.
+    extended: Option<Extended>,
     params: u16,
     control: Option<Control>,
     carried: Carried,
@@ -65,20 +70,66 @@ struct Prepared {
     reading: Epochs,
 }
 
+/// A prepared locking read with added columns (`super::added_columns`).
+struct Extended {
+    columns: String,
+    id: u32,
+}
+
 impl Statements {
     /// Records a prepared statement, with the settings epochs that decide its meaning.
     pub fn prepared(
         &mut self,
         (id, params): (u32, u16),
-        text: &[u8],
+        sql: Sql,
         meaning: (Option<Control>, Carried, Epochs),
     ) {
-        // Copy the text: a slice would keep the whole read buffer alive.
-        let (text, long) = (Bytes::copy_from_slice(text), vec![None; usize::from(params)]);
         let (control, carried, reading) = meaning;
+        let prepared = Prepared {
+            sql,
+            extended: None,
+            params,
+            control,
+            carried,
+            types: Vec::new(),
+            types_unsent: false,
+            long: vec![None; usize::from(params)],
+            too_long: false,
+            reading,
+        };
         self.last = Some(id);
-        self.known
-            .insert(id, Prepared { text, params, control, carried, long, reading, ..Prepared::default() });
+        self.known.insert(id, prepared);
+    }
+
+    /// The id of the statement that a command names, with these columns added, if that has been prepared.
+    pub(super) fn extended(&self, payload: &[u8], columns: &str) -> Option<u32> {
+        self.get(payload)?
+            .extended
+            .as_ref()
+            .filter(|extended| extended.columns == columns)
+            .map(|extended| extended.id)
+    }
+
+    /// The server has prepared that statement.
+    pub(super) fn extended_prepared(&mut self, payload: &[u8], columns: &str, id: u32) {
+        if let Some(prepared) = self.get_mut(payload) {
+            prepared.extended = Some(Extended { columns: columns.to_owned(), id });
+        }
+    }
+
+    /// Forgets that statement, and returns its id for the caller to close.
+    pub(super) fn take_extended(&mut self, payload: &[u8]) -> Option<u32> {
+        Some(self.get_mut(payload)?.extended.take()?.id)
+    }
+
+    /// An execution with its parameter types, so that another statement can take it. `None` if they are not known.
+    pub(super) fn with_types(&self, payload: &[u8], attributes: bool) -> Option<Vec<u8>> {
+        let prepared = self.get(payload)?;
+        let count = usize::from(prepared.params);
+        if params::has_types(payload, count, attributes) {
+            return Some(payload.to_vec());
+        }
+        params::with_types(payload, count, attributes, &prepared.types)
     }
 
     pub(super) fn has_handles(&self) -> bool {
@@ -94,15 +145,15 @@ impl Statements {
         !self.handles.is_full()
     }
 
-    /// The statement that a tagged text can share, and the epochs at which it was prepared.
-    pub fn find_shared(&self, text: &[u8], comments: Comments) -> Option<(u32, Epochs)> {
-        let id = self.handles.find(text, comments)?;
+    /// The statement that a tagged text can share, and the epochs at which it was prepared. `now` is what its columns follow from.
+    pub fn find_shared(&self, text: &[u8], comments: Comments, now: &ColumnSource) -> Option<(u32, Epochs)> {
+        let id = self.handles.find(text, comments, now)?;
         Some((id, self.known.get(&id)?.reading))
     }
 
     /// Lets later texts share a statement that has just been prepared, with this reply.
-    pub fn share(&mut self, id: u32, text: &[u8], reply: Vec<u8>, comments: Comments) {
-        self.handles.share(id, Bytes::copy_from_slice(text), reply, comments);
+    pub fn share(&mut self, id: u32, text: &[u8], reply: Vec<u8>, comments: Comments, source: ColumnSource) {
+        self.handles.share(id, Bytes::copy_from_slice(text), reply, comments, source);
     }
 
     /// Gives a shared statement a new handle. Returns the reply to the client's COM_STMT_PREPARE.
@@ -268,8 +319,8 @@ impl Statements {
         self.get(payload).is_some_and(|p| p.too_long || p.long.iter().any(Option::is_some))
     }
 
-    pub fn text(&self, payload: &[u8]) -> Option<Bytes> {
-        self.get(payload).map(|p| p.text.clone())
+    pub fn sql(&self, payload: &[u8]) -> Option<&Sql> {
+        self.get(payload).map(|prepared| &prepared.sql)
     }
 
     pub fn control(&self, payload: &[u8]) -> Option<Control> {
@@ -340,7 +391,8 @@ mod tests {
     #[test]
     fn long_data_lasts_for_one_execution_and_close_frees_it() {
         let mut statements = Statements::default();
-        statements.prepared((7, 1), b"SELECT ?", Default::default());
+        let sql = crate::mysql::plan::Plans::new(Default::default()).read("SELECT ?".into(), None);
+        statements.prepared((7, 1), sql, Default::default());
         let (execute, data) =
             (command(command::STMT_EXECUTE, 7, b""), command(command::STMT_SEND_LONG_DATA, 7, b"\0\0abc"));
         statements.note(&data);
@@ -349,6 +401,6 @@ mod tests {
         assert!(!statements.sent_ahead(&execute));
         statements.note(&data);
         statements.note(&command(command::STMT_CLOSE, 7, b""));
-        assert_eq!((statements.long_data, statements.text(&execute)), (0, None));
+        assert_eq!((statements.long_data, statements.sql(&execute).is_some()), (0, false));
     }
 }

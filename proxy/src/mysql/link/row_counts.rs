@@ -8,7 +8,7 @@ use super::{
     connection::Link,
     diagnostics_reply::asks_only_diagnostics,
 };
-use crate::wire::text::mentions;
+use crate::{mysql::plan::Sql, wire::text::mentions};
 use atone_undo_log::{
     mysql::sql::{SqlMode, tokens},
     token::{Kind, Token},
@@ -50,10 +50,14 @@ const AFTER_LIST: [&str; 12] = [
 const MAX_ALIAS: usize = 255;
 
 /// The text with the calls of its first statement rewritten. `None` if there are none.
-pub fn with_pinned_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
-    if !mentions(text, b"ROW") || !COUNTS.iter().any(|(function, _)| mentions(text, function.as_bytes())) {
+pub fn with_pinned_counts(sql: &Sql) -> Option<Vec<u8>> {
+    if !sql.plan.may_read_counts() {
         return None;
     }
+    pin_counts(sql.text(), sql.plan.mode())
+}
+
+fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let all = tokens(text, mode).ok().filter(|_| !asks_only_diagnostics(text))?;
     let all = all.split(|token| token.is_punct(text, b';')).next()?;
     let is_any = |token: &Token, words: &[&str]| words.iter().any(|word| token.is_word(text, word));
@@ -125,18 +129,17 @@ fn has_alias(text: &[u8], item: &[Token]) -> bool {
 }
 
 /// Sets the variables that a statement reads. A query is rewritten here, and a prepared statement was before.
-pub async fn pin_row_counts(link: &mut Link, command: &mut Command) -> Result<(), End> {
-    let Some(mut text) = link.text_of(command).filter(|text| command.runs_sql() && mentions(text, b"ROW"))
-    else {
+pub async fn pin_row_counts(link: &mut Link, command: &mut Command, sql: &mut Sql) -> Result<(), End> {
+    if !command.runs_sql() || !sql.plan.may_read_counts() {
         return Ok(());
-    };
+    }
     if command.is_query() {
-        let Some(pinned) = with_pinned_counts(&text, link.settings.mode()) else { return Ok(()) };
-        *command = command.with_text(&text, &pinned);
-        text = pinned.into();
+        let Some(pinned) = with_pinned_counts(sql) else { return Ok(()) };
+        *command = command.with_text(sql.text(), &pinned);
+        *sql = link.read_sql(pinned.into());
     }
     let saved = [link.diagnostics.previous_rows(), link.server.found.saved()];
-    let read = COUNTS.iter().zip(saved).filter(|((_, variable), _)| mentions(&text, variable.as_bytes()));
+    let read = COUNTS.iter().zip(saved).filter(|((_, variable), _)| sql.plan.says(variable.as_bytes()));
     let assignments = Vec::from_iter(read.map(|((function, variable), saved)| {
         format!("{variable} = {}", saved.map_or_else(|| format!("{function}()"), |count| count.to_string()))
     }));
@@ -151,7 +154,7 @@ mod tests {
     use super::*;
 
     fn pinned(text: &str) -> Option<String> {
-        let pinned = String::from_utf8(with_pinned_counts(text.as_bytes(), SqlMode::default())?).unwrap();
+        let pinned = String::from_utf8(pin_counts(text.as_bytes(), SqlMode::default())?).unwrap();
         Some(
             pinned
                 .replace("CAST(CAST(@`proxy row count` AS CHAR(19)) AS SIGNED)", "R")

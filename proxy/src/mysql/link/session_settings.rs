@@ -5,13 +5,15 @@
 
 use super::isolation_level::LevelTracker;
 use crate::{
-    mysql::shared::{ChangeLog, Settings, SettingsCache, joined},
+    mysql::{
+        plan::Plan,
+        settings::{ChangeLog, Settings, SettingsCache, joined},
+    },
     wire::{
         mysql::scan::{Effect, starts_with},
         text::mentions,
     },
 };
-use atone_undo_log::mysql::{analyze::names_in, sql::SqlMode};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -105,11 +107,6 @@ impl SessionSettings {
         matches!(self.pending, Effect::TemporaryTables | Effect::Everything)
     }
 
-    /// The lexer mode of the current settings, or the default if they are unknown.
-    pub fn mode(&self) -> SqlMode {
-        self.current.as_ref().map_or_else(SqlMode::default, |settings| settings.mode)
-    }
-
     pub fn epochs(&self) -> Epochs {
         self.epochs
     }
@@ -151,18 +148,15 @@ impl SessionSettings {
 
     /// Records a statement outside a global transaction. There, a stored function or trigger may create a temporary table.
     /// `views_call`: some view may call a stored function.
-    pub fn note_unchecked(&mut self, sql: Option<&[u8]>, views_call: impl FnOnce() -> bool) {
-        let calls_nothing = |sql: &[u8]| {
-            let plain = !sql.contains(&b'(');
-            let names_none = |now: &Arc<Settings>| {
-                plain || names_in(sql, now.mode).is_some_and(|names| names.called.is_empty())
-            };
-            match starts_with(sql, &["SELECT"]) {
-                true => !views_call() && self.current.as_ref().is_some_and(names_none),
-                false => plain && starts_with(sql, &["BEGIN", "START", "COMMIT", "ROLLBACK", "SET"]),
+    pub fn note_unchecked(&mut self, plan: Option<&Plan>, views_call: impl FnOnce() -> bool) {
+        let calls_nothing = |plan: &Plan| {
+            if plan.starts_with(&["SELECT"]) {
+                !views_call() && self.current.is_some() && (!plan.may_call() || plan.calls_only_built_ins())
+            } else {
+                !plan.may_call() && plan.starts_with(&["BEGIN", "START", "COMMIT", "ROLLBACK", "SET"])
             }
         };
-        if !self.real_tables.is_empty() && !sql.is_some_and(calls_nothing) {
+        if !self.real_tables.is_empty() && !plan.is_some_and(calls_nothing) {
             self.real_tables.clear();
         }
     }
@@ -226,7 +220,7 @@ impl SessionSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{mysql::shared::sample, wire::mysql::scan::effect};
+    use crate::{mysql::settings::sample, wire::mysql::scan::effect};
 
     fn run(session: &mut SessionSettings, sql: &str) {
         session.note_effect(effect(sql.as_bytes()), Some(sql.as_bytes()));
@@ -239,7 +233,7 @@ mod tests {
         session.confirm(sample("ANSI_QUOTES"), &SettingsCache::default());
         run(&mut session, "SELECT 1");
         session.note_effect(Effect::Reading, Some(b"SET sql_mode = ''"));
-        assert!(session.mode().ansi_quotes && session.may_have_changed());
+        assert!(session.current().unwrap().mode.ansi_quotes && session.may_have_changed());
         session.take_effect();
         assert!(session.current.is_none() && !session.may_have_changed());
     }

@@ -12,7 +12,10 @@ use crate::wire::mysql::{
 };
 
 /// The server's reply to a COM_STMT_PREPARE, and the statement's id if it has succeeded.
-async fn prepare(server: &mut ServerConnection, text: &[u8]) -> Result<(Vec<u8>, Option<[u8; 4]>), End> {
+pub(super) async fn prepare(
+    server: &mut ServerConnection,
+    text: &[u8],
+) -> Result<(Vec<u8>, Option<[u8; 4]>), End> {
     server.packets.send(&[&[command::STMT_PREPARE], text].concat(), 0).await?;
     let reply = buffer_reply(server, Expect::Prepared).await?;
     let id = reply.get(HEADER..).and_then(|payload| payload.strip_prefix(&[0])?.first_chunk().copied());

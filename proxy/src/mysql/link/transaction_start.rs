@@ -2,10 +2,7 @@
 //!
 //! That is possible only while nothing has run in it but a plain BEGIN, perhaps after a SET TRANSACTION ISOLATION LEVEL.
 
-use super::command::without_outer_comments;
 use crate::wire::{mysql::scan::starts_with, text::mentions};
-use atone_undo_log::mysql::sql::SqlMode;
-use bytes::Bytes;
 
 /// Statements that only open a transaction.
 const OPENS: [&str; 5] = [
@@ -51,14 +48,16 @@ impl TransactionStart {
     }
 
     /// A command with this text arrives, `in_one` transaction or outside.
-    pub(super) fn command_received(&mut self, text: Option<&Bytes>, in_one: bool) {
+    pub(super) fn command_received(&mut self, text: &[u8], in_one: bool) {
         let ended = std::mem::replace(&mut self.in_one, in_one) && !in_one;
         self.characterized &= !ended;
         self.saved &= !ended;
         // A level that no BEGIN has followed may have applied to the last command, or may still be pending.
         self.characterized |= self.by.iter().any(|by| LEVELS.contains(by)) && self.last.is_empty() && !ended;
         self.by = std::mem::take(&mut self.last);
-        let Some(text) = text else { return };
+        if text.is_empty() {
+            return;
+        }
         if characterizes(text) {
             self.last.extend(canonical(text, &LEVELS).filter(|_| !in_one));
             self.characterized |= self.last.is_empty();
@@ -67,7 +66,7 @@ impl TransactionStart {
     }
 
     /// A relayed query has succeeded, and a transaction is open.
-    pub(super) fn query_succeeded(&mut self, text: &Bytes) {
+    pub(super) fn query_succeeded(&mut self, text: &[u8]) {
         if let Some(opens) = canonical(text, &OPENS) {
             self.last = self.by.iter().copied().filter(|_| !self.in_one).chain([opens]).collect();
         }
@@ -85,13 +84,18 @@ impl TransactionStart {
     }
 }
 
-/// The one of these statements that the text is, apart from comments around it.
-fn canonical(text: &Bytes, statements: &[&'static str]) -> Option<&'static str> {
-    let text = starts_with(text, &["BEGIN", "START", "SET"])
-        .then(|| without_outer_comments(text.clone(), SqlMode::default()))?;
-    let words = std::str::from_utf8(&text).ok()?.trim().trim_end_matches(';').split_ascii_whitespace();
-    let words = words.map(str::to_ascii_uppercase).collect::<Vec<_>>().join(" ");
-    statements.iter().copied().find(|statement| *statement == words)
+/// The one of these statements that a plan's text is.
+fn canonical(text: &[u8], statements: &[&'static str]) -> Option<&'static str> {
+    let text = text.strip_suffix(b" /**/").unwrap_or(text);
+    let text = std::str::from_utf8(text).ok()?.trim().trim_end_matches(';');
+    let is_text = |statement: &&str| {
+        let mut words = text.split_ascii_whitespace();
+        let starts_alike = statement
+            .split(' ')
+            .all(|expected| words.next().is_some_and(|word| word.eq_ignore_ascii_case(expected)));
+        starts_alike && words.next().is_none()
+    };
+    statements.iter().copied().find(is_text)
 }
 
 /// Whether it may set characteristics for the next transaction only.
@@ -115,7 +119,8 @@ mod tests {
     use super::*;
 
     fn opens(text: &'static [u8]) -> Option<&'static str> {
-        canonical(&text.into(), &OPENS)
+        let sql = crate::mysql::plan::Plans::new(Default::default()).read(text.into(), None);
+        canonical(sql.plan.session_text(), &OPENS)
     }
 
     #[test]
@@ -128,10 +133,10 @@ mod tests {
             ("COMMIT", (true, false), None),
             ("DELETE FROM t", (false, false), Some(vec![])),
         ] {
-            start.command_received(Some(&sql.into()), before);
+            start.command_received(sql.as_bytes(), before);
             assert_eq!(start.opening(before), opening, "{sql}");
             if after {
-                start.query_succeeded(&sql.into());
+                start.query_succeeded(sql.as_bytes());
             }
         }
     }

@@ -61,7 +61,7 @@ pub async fn check_statement(
     let wait = rerun.lock_wait(link);
     Ok(match check(link, entries, left, wait).await {
         Ok(()) => Ok(true),
-        Err(CheckFailure::Lock(error)) if rerun.is_due(link, tx, &error, wait).await? => Ok(false),
+        Err(CheckFailure::Lock(error)) if rerun.after_conflict(link, tx, &error, wait).await? => Ok(false),
         Err(CheckFailure::Missed) if rerun.after_miss(link).await? => Ok(false),
         Err(failure) => Err(failure.for_client()?),
     })

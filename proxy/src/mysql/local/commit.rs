@@ -13,8 +13,9 @@ use crate::{
             COMMIT, End, Link, NO_ROWS, PendingDiagnostics, QueryResult, combined, ended_outside,
             store_settings,
         },
-        shared::SETTINGS_QUERY,
-        statement::{Commits, Statement},
+        plan::Commits,
+        settings::SETTINGS_QUERY,
+        statement::Statement,
         transaction::{Transaction, WriteEntry, check_sources},
     },
     net::Packet,
@@ -40,9 +41,9 @@ pub async fn run_committing(
     statement: &Statement,
     how: Commits,
 ) -> Result<(), End> {
-    let Statement { text, command, .. } = statement;
+    let command = &statement.command;
     if how == Commits::AndLock {
-        Box::pin(queue_table_lock(link, tx, text)).await?;
+        Box::pin(queue_table_lock(link, tx, statement.plan())).await?;
     }
     let mut succeeded = false;
     match (check_writes(link, tx.writes.entries()).await?, &how) {

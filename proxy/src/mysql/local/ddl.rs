@@ -14,6 +14,7 @@ use crate::{
     },
     mysql::{
         link::{Command, End, Link, QueryResult, ServerConnection},
+        plan::Plan,
         transaction::Transaction,
     },
     txn::ClientError,
@@ -136,8 +137,8 @@ pub async fn run_ddl(
 
 /// Gives the holders of the tables of a LOCK TABLES … WRITE time to finish. No undo can run under that lock, and gh-ost's
 /// RENAME in another session would wait for one.
-pub async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, text: &[u8]) -> Result<(), End> {
-    let affected = Affected::of(link, write_locked(text, link.settings.mode())).await?;
+pub async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan: &Plan) -> Result<(), End> {
+    let affected = Affected::of(link, write_locked(plan.text(), plan.mode())).await?;
     tx.table_lock = (!affected.tables.is_empty()).then(|| Box::new(affected.queue(link)));
     if let Some(queued) = &tx.table_lock
         && let Err(error) = queued.drain(link.lock_wait().min(OPTIONAL_WAIT)).await

@@ -6,8 +6,8 @@ use crate::{
         capture::{Seen, Trailing, resolved_keys},
         isolation::trace_of_update,
         link::{QueryResult, ServerConnection},
-        plan::{MAX_LOCAL_KEYS, Plan, auto_increment},
-        shared::Settings,
+        plan::{MAX_LOCAL_KEYS, RunPlan, auto_increment},
+        settings::Settings,
         transaction::{Trace, WriteEntry},
     },
     wire::mysql::reply::OkPacket,
@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 /// The entries for one write.
 pub fn write_entries(
     server: &ServerConnection,
-    plan: &Plan,
+    plan: &RunPlan,
     settings: &Settings,
     ok: &OkPacket,
     seen: Seen,
@@ -39,7 +39,7 @@ pub fn write_entries(
 ///
 /// If an UPDATE touches no unique column and no foreign key, only the row's key must be free. A holder of one
 /// of its other values also holds the row, unless the value came from a write that was itself checked.
-pub fn entry_by_key(plan: &Plan) -> Option<WriteEntry> {
+pub fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
     let (named, table) = (plan.named.as_ref()?, plan.table()?);
     let mut keys = capture::key_of_numbers(table, named).map(|key| vec![key]);
     match plan.write.verb {
@@ -52,7 +52,7 @@ pub fn entry_by_key(plan: &Plan) -> Option<WriteEntry> {
 }
 
 /// The entries for an INSERT. `None`: its rows cannot be identified.
-fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>> {
+fn inserted(plan: &RunPlan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>> {
     let (table, entry) = (plan.table()?, plan.entry.clone());
     let found = seen.behind.and_then(|behind| read_behind(table, behind));
     if let Some(rows) = found.filter(|rows| rows.len() as u64 == ok.affected) {
@@ -75,7 +75,7 @@ fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Opti
 }
 
 /// The entries for an UPDATE or DELETE of `written` rows. `None`: they cannot be identified.
-fn matched(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
+fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
     let (table, entry) = (plan.table()?, plan.entry.clone());
     if plan.image.is_none() && written <= 1 {
         return entry_by_key(plan).map(|entry| Vec::from_iter((written == 1).then_some(entry)));

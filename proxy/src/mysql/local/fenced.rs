@@ -7,47 +7,43 @@ use crate::{
     isolation::{ddl_queue, fence::Fence},
     mysql::{
         link::{End, Link, ServerConnection},
-        plan::{executed_text, invalidate_prepared, reach_of, stays_within},
-        statement::{Statement, ends_plainly},
+        plan::Sql,
+        reach::reach_of,
+        sql_prepare::{executed_sql, invalidate_prepared, stays_within},
+        statement::Statement,
         transaction::Transaction,
     },
     txn::ClientError,
-    wire::mysql::scan::{may_be_multi_statement, starts_with},
 };
-use atone_undo_log::mysql::{
-    analyze::{may_commit, names_in},
-    sql::SqlMode,
-};
-use bytes::Bytes;
 
 /// Whether the statement may end the transaction that it runs in.
-pub async fn commits_by_itself(link: &Link, text: &Bytes) -> bool {
+pub async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
     let settings = link.likely_settings();
-    let mode = settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
-    if may_be_multi_statement(text) && settings.as_ref().is_some_and(|settings| !settings.readable(text)) {
+    let sql = settings.as_ref().map_or_else(|| sql.clone(), |settings| link.sql_under(sql, settings));
+    if sql.plan.may_be_multi_statement() && !sql.is_readable() {
         return link.server.multi_statements();
     }
-    let is_multi_statement = may_be_multi_statement(text) && !ends_plainly(text, mode);
-    if !is_multi_statement && stays_within(link, text) {
+    let is_multi_statement = sql.plan.may_be_multi_statement() && !sql.plan.ends_plainly();
+    if !is_multi_statement && stays_within(link, &sql.plan) {
         return false;
     }
-    let text = executed_text(link, text).unwrap_or(text);
-    let schema = settings.and_then(|settings| Some(settings.schema.as_ref()?.to_lowercase()));
-    let Some(names) = names_in(text, mode) else {
-        return is_multi_statement || starts_with(text, &["CALL"]);
+    let plan = executed_sql(link, &sql.plan).unwrap_or(sql).plan;
+    let schema = settings.as_ref().and_then(|settings| settings.lowercase_schema());
+    let Some(names) = plan.names() else {
+        return is_multi_statement || plan.starts_with(&["CALL"]);
     };
-    may_commit(text, mode) == Some(true) || link.mysql.calls_commit(&names, schema.as_deref()).await
+    plan.may_commit() || link.mysql.calls_commit(names, schema).await
 }
 
 /// Runs a statement behind a fence.
 pub async fn run_fenced(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
-    let Statement { text, command, .. } = statement;
+    let command = &statement.command;
     let reach = reach_of(link, statement).await?;
     let fence = match check_and_fence(link, tx, reach.clone()).await? {
         Ok(fence) => fence,
         Err(failure) => return link.fail(&failure).await,
     };
-    invalidate_prepared(link, text, &reach);
+    invalidate_prepared(link, statement.plan(), &reach);
     // It needs no BEGIN and no later check: anything left uncommitted keeps its row locks, so nobody can
     // lock those rows globally.
     let relayed = tx.relay(link, command).await;

@@ -8,77 +8,107 @@ use super::{
 use crate::{
     backend::Reach,
     mysql::{
-        isolation::{LockFailure, analyze_read, found_others, lock_and_wait, reserve_read, send_locked_rows},
+        capture::Attempt,
+        isolation::{
+            LockFailure, Locked, LockedRows, NoRead, Read, Rerun, analyze_read, found_others, lock_and_wait,
+            reserve_read, send_locked_rows,
+        },
         link::{End, Link, report_failure},
-        plan::{SideEffect, side_effect},
+        reach::{SideEffect, side_effect},
         reserve::Reserved,
-        statement::{Statement, may_lock, surely_free},
+        statement::Statement,
         transaction::{Trace, Transaction, WriteEntry},
     },
     wire::mysql::reply::OkPacket,
 };
-use atone_undo_log::mysql::analyze::{Locks, locks};
+use atone_undo_log::mysql::analyze::Locks;
 
 /// Runs a read, by what the functions and views in it may do.
-pub async fn read_in_local(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
-    let Statement { text, command, .. } = statement;
-    match side_effect(link, text).await? {
-        SideEffect::Writes => Box::pin(run_unparsed(link, tx, statement, None)).await,
-        SideEffect::Locks => Box::pin(lock_by_table(link, tx, statement)).await,
-        SideEffect::Nothing if may_lock(text) => lock_in_local(link, tx, statement).await,
-        SideEffect::Nothing => tx.relay(link, command).await.map(drop),
+pub async fn read_in_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    match side_effect(link, &statement.sql).await? {
+        SideEffect::Writes => Box::pin(run_unparsed(link, tx, statement, false, rerun)).await,
+        SideEffect::Locks => Box::pin(lock_by_table(link, tx, statement, rerun)).await,
+        SideEffect::Nothing if statement.plan().may_lock() => {
+            Box::pin(lock_in_local(link, tx, statement, rerun)).await
+        }
+        SideEffect::Nothing => tx.relay(link, &statement.command).await.map(|_| Attempt::Answered),
     }
 }
 
-/// Runs a locking read. It is only relayed if it reads no known table.
-pub async fn lock_in_local(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
-    let Statement { text, command, .. } = statement;
-    if surely_free(text) {
-        return tx.relay(link, command).await.map(drop);
+/// One run of a locking read. It is only relayed if it reads no known table.
+pub async fn lock_in_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let command = &statement.command;
+    if statement.plan().is_surely_free() {
+        return tx.relay(link, command).await.map(|_| Attempt::Answered);
     }
     if link.state.tables_locked() || link.state.is_tracked() {
-        return lock_by_table(link, tx, statement).await;
+        return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
     }
     let settings = link.settings().await?;
-    if locks(&settings.in_utf8(text), settings.mode) == Locks::None {
-        return tx.relay(link, command).await.map(drop);
+    if *link.frontend.plans.in_utf8(&statement.sql, &settings).plan.locks() == Locks::None {
+        return tx.relay(link, command).await.map(|_| Attempt::Answered);
     }
-    let read = match analyze_read(link, None, statement, &settings).await? {
-        Ok(Some(read)) => read,
-        Ok(None) => return tx.relay(link, command).await.map(drop),
-        Err(_) => return lock_by_table(link, tx, statement).await,
+    let read = match analyze_read(link, None, statement, &settings).await {
+        Ok(read) => read,
+        Err(NoRead::NoTable) => return tx.relay(link, command).await.map(|_| Attempt::Answered),
+        Err(NoRead::Unclear) => return Box::pin(lock_by_table(link, tx, statement, rerun)).await,
     };
+
+    // Wait for its rows, and lock them.
     let reserved = reserve_read(link, tx, &read, &settings).await?;
     if reserved == Reserved::Refused {
-        return Ok(());
-    } else if read.tables.is_err() || read.only_drifts() {
-        return lock_by_table(link, tx, statement).await;
+        return Ok(Attempt::Answered);
+    } else if !read.plan.keyless.is_empty() || read.only_drifts() {
+        return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
     }
     let autocommit = link.state.autocommits();
-    let taken = match lock_and_wait(link, tx, (&read, &settings, reserved), None).await {
-        Ok(Some(taken)) if !read.is_left_to_the_server(&taken) => taken,
-        Ok(None) => return Ok(()),
+    match lock_and_wait(link, tx, &read, reserved, None, rerun).await {
+        Ok(Locked::Rows(taken)) if !read.is_left_to_the_server(&taken) => {
+            return_rows(link, tx, &read, taken, autocommit).await?;
+        }
+        Ok(Locked::RunAgain) => return Ok(Attempt::Repeat),
         Err(LockFailure::End(end)) => return Err(end),
-        Err(LockFailure::Server(error)) => return report_failure(link, error, None, autocommit).await,
+        Err(LockFailure::Server(error)) => report_failure(link, error, None, autocommit).await?,
         Err(LockFailure::Refused(failure)) => {
             let failure = if autocommit { failure } else { failure.for_whole_transaction() };
-            return tx.fail_local(link, &failure).await;
+            tx.fail_local(link, &failure).await?;
         }
-        Ok(_) | Err(LockFailure::Unreadable(_)) => {
+        Ok(Locked::Rows(_)) | Err(LockFailure::Unreadable(_)) => {
             if autocommit {
                 link.roll_back().await?;
             }
-            return lock_by_table(link, tx, statement).await;
+            return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
         }
-    };
-    let (relayed, end, run) = send_locked_rows(link, &read, &taken, autocommit).await?;
+    }
+    Ok(Attempt::Answered)
+}
+
+/// Gives the client its reply. Rows that the read returns beyond the locked ones are checked by table.
+async fn return_rows(
+    link: &mut Link,
+    tx: &mut Transaction,
+    read: &Read<'_>,
+    mut taken: LockedRows,
+    autocommit: bool,
+) -> Result<(), End> {
+    let (relayed, end, run) = send_locked_rows(link, read, &mut taken, autocommit).await?;
     let failed = relayed.failed();
     let warned = has_warnings(&end.payload, link.server.deprecates_eof());
     let others = match failed {
         true => Ok(false),
         // Another key query would clear the read's warnings.
-        false if warned && !read.locking.plain => Ok(true),
-        false => found_others(link, &read, &relayed, &taken, run).await?,
+        false if warned && !read.plan.locking.plain => Ok(true),
+        false => found_others(link, read, &relayed, &taken, run).await?,
     };
     let others = match others {
         Ok(others) => others,
@@ -93,7 +123,7 @@ pub async fn lock_in_local(link: &mut Link, tx: &mut Transaction, statement: &St
             return Ok(());
         }
     };
-    let trace = if read.locking.exclusive { Trace::ExclusiveLocks } else { Trace::AnyLocks };
+    let trace = if read.plan.locking.exclusive { Trace::ExclusiveLocks } else { Trace::AnyLocks };
     let more = others.then(|| WriteEntry::Unknown(Reach::only(read.names()), trace));
     if autocommit {
         if !failed {

@@ -35,5 +35,5 @@ pub use locking_read::{lock_in_local, read_in_local};
 pub use observe::observe_local;
 pub use opaque_read::{checked_autocommit_read, run_unanalysed, stop_checked};
 pub use unenlisted::admit_unchecked;
-pub use unparsed::run_oversized;
-pub use write::{execute_local, plan_local};
+pub use unparsed::{run_oversized, run_unparsed};
+pub use write::write_in_local;

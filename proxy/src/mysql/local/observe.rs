@@ -3,40 +3,34 @@
 use crate::{
     mysql::{
         link::{End, Link},
-        plan::{executed_text, note_prepared},
-        statement::{Body, Inspection, Statement, inspection, is_read, may_lock},
+        plan::{Inspection, Sql},
+        sql_prepare::{executed_sql, note_prepared},
+        statement::{Body, Statement},
         transaction::Transaction,
     },
-    wire::mysql::{
-        command,
-        scan::{self, Effect},
-    },
+    wire::mysql::{command, scan::Effect},
 };
-use atone_undo_log::mysql::sql::SqlMode;
 
 /// Follows what the statement may do to the session, and finds out whether an earlier error has ended the transaction.
-/// Returns the lexer mode for its route. A plain read causes no query.
-pub async fn observe_local(
-    link: &mut Link,
-    tx: &mut Transaction,
-    statement: &Statement,
-) -> Result<SqlMode, End> {
-    let Statement { text, command, .. } = statement;
+/// Returns its SQL as the route must see it. A plain read causes no query.
+pub async fn observe_local(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<Sql, End> {
+    let command = &statement.command;
+    let plan = statement.plan();
     note_effect(link, statement);
     if !link.resource.checks_writes {
         if command.code() == command::STMT_BULK_EXECUTE {
             link.statements.note_types(&command.payload, link.server.has_attributes());
         }
-        link.state.unchecked_statement_sent(text);
-        return Ok(link.settings.mode());
+        link.state.unchecked_statement_sent(plan.session_text());
+        return Ok(statement.sql.clone());
     }
-    let depth = inspection(text, !tx.writes.is_clear() || link.state.tables_locked());
-    let matters = || depth != Inspection::None || may_lock(text);
-    let names_view = || is_read(text) && link.mysql.catalog.had_writing_views();
-    if !command.is_query() && (text.is_empty() || !matters() && !names_view()) {
-        return Ok(link.settings.mode());
+    let depth = plan.inspection(!tx.writes.is_clear() || link.state.tables_locked());
+    let matters = || depth != Inspection::None || plan.may_lock();
+    let names_view = || plan.is_read() && link.mysql.catalog.had_writing_views();
+    if !command.is_query() && (plan.text().is_empty() || !matters() && !names_view()) {
+        return Ok(statement.sql.clone());
     }
-    link.state.checked_statement_sent(text);
+    link.state.checked_statement_sent(plan.session_text());
     if link.state.unverified_error().is_some()
         && matters()
         && let Some(code) = link.state.error_handled()
@@ -46,21 +40,20 @@ pub async fn observe_local(
     if link.state.autocommits() {
         tx.writes.clear();
     }
-    note_prepared(link, text).await?;
-    if depth == Inspection::Full { link.mode_of(text).await } else { Ok(link.settings.mode()) }
+    note_prepared(link, &statement.sql).await?;
+    if depth == Inspection::Full { link.certain_sql(&statement.sql).await } else { Ok(statement.sql.clone()) }
 }
 
 /// Records what a statement may do to the session's settings.
-fn note_effect(link: &mut Link, Statement { text, command, body, .. }: &Statement) {
-    let executed = executed_text(link, text).filter(|_| command.is_query());
-    let is_quiet = executed.is_some_and(|executed| scan::effect(executed) == Effect::None);
-    let text = matches!(body, Body::Text).then_some(&text[..]);
-    if let Some((text, effect)) = text.filter(|_| !is_quiet).map(|text| (text, scan::effect(text)))
-        && effect != Effect::None
-    {
-        // The parameters follow the statement id.
-        let values = command.payload.get(5..).filter(|_| !command.is_query()).unwrap_or_default();
-        link.settings.note_effect(effect, Some(&[text, values].concat()));
+fn note_effect(link: &mut Link, Statement { command, body, sql }: &Statement) {
+    let plan = matches!(body, Body::Text).then_some(&*sql.plan);
+    if let Some(plan) = plan.filter(|plan| plan.effect() != Effect::None) {
+        let executed = executed_sql(link, plan).filter(|_| command.is_query());
+        if executed.is_none_or(|executed| executed.plan.effect() != Effect::None) {
+            // The parameters follow the statement id.
+            let values = command.payload.get(5..).filter(|_| !command.is_query()).unwrap_or_default();
+            link.settings.note_effect(plan.effect(), Some(&[sql.text(), values].concat()));
+        }
     }
-    link.settings.note_unchecked(text, || link.mysql.catalog.had_writing_views());
+    link.settings.note_unchecked(plan, || link.mysql.catalog.had_writing_views());
 }

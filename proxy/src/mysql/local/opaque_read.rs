@@ -7,41 +7,53 @@ use super::{
     unparsed::{is_locking_read, run_unparsed, skips_locked},
 };
 use crate::{
-    isolation::{
-        lock_check::CheckError,
-        read_committed::{BUFFER_LIMIT, MAX_READS},
-        read_set::Writers,
-    },
+    isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT, read_set::Writers},
     mysql::{
+        capture::Attempt,
+        isolation::Rerun,
         link::{BEGIN, Command, End, Link, QueryResult, Relayed},
-        plan::reach_of,
-        shared::SETTING,
+        reach::reach_of,
+        settings::SETTING,
         statement::Statement,
         transaction::{Reading, RowsRead, Transaction, WriteEntry, check_read, is_being_undone},
     },
     net::Packet,
     txn::ClientError,
-    wire::text::mentions,
 };
 
 /// Runs a local locking read whose rows cannot be identified. It waits for every current lock holder in
 /// the tables that it may reach.
-pub async fn lock_by_table(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
-    let Statement { text, command, .. } = statement;
+pub async fn lock_by_table(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let command = &statement.command;
     if link.state.tables_locked() {
-        return run_unparsed(link, tx, statement, None).await;
+        return run_unparsed(link, tx, statement, false, rerun).await;
     }
     let reach = reach_of(link, statement).await?;
     if reach.is_nothing() {
-        return link.relay(command).await.map(drop);
-    } else if skips_locked(link, text).await {
-        return run_unparsed(link, tx, statement, None).await;
+        return link.relay(command).await.map(|_| Attempt::Answered);
+    } else if skips_locked(link, &statement.sql).await {
+        return run_unparsed(link, tx, statement, false, rerun).await;
     }
     let plain = Reading::new(None, RowsRead::whole(reach), false, !link.has_long_data(command));
-    let reading = Reading { locks: true, nowait: mentions(text, b"NOWAIT"), ..plain };
+    let reading = Reading { locks: true, nowait: statement.plan().says(b"NOWAIT"), ..plain };
     if link.state.autocommits() {
-        return checked_autocommit_read(link, tx, &reading, command).await;
+        return checked_autocommit_read(link, tx, &reading, command, rerun).await;
     }
+    read_and_await_holders(link, tx, &reading, command).await.map(|()| Attempt::Answered)
+}
+
+/// Runs such a read in the client's transaction.
+async fn read_and_await_holders(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reading: &Reading,
+    command: &Command,
+) -> Result<(), End> {
     let since = link.resource.marks.known();
     let Some((relayed, held, end)) = relay_buffered(link, tx, command, false).await? else { return Ok(()) };
     if !relayed.failed() {
@@ -56,41 +68,42 @@ pub async fn lock_by_table(link: &mut Link, tx: &mut Transaction, statement: &St
     end_read(link, tx, &relayed, &[], &end).await
 }
 
-/// Runs an autocommit read that may write or lock, in a transaction that can be rolled back. If a writer
+/// One run of an autocommit read that may write or lock, in a transaction that can be rolled back. If a writer
 /// is being undone, the read releases its row locks first and runs again afterwards.
 pub async fn checked_autocommit_read(
     link: &mut Link,
     tx: &mut Transaction,
     reading: &Reading,
     command: &Command,
-) -> Result<(), End> {
-    for round in 1.. {
-        let since = link.resource.marks.known();
-        if let QueryResult::Error(error) = link.server.query_one(BEGIN).await? {
-            return link.send_reply(&error.payload).await;
-        }
-        let Some((relayed, held, end)) = relay_buffered(link, tx, command, true).await? else {
-            return Ok(());
-        };
-        let failed = relayed.failed();
-        let mut checked =
-            if failed && reading.locks { Ok(None) } else { check_read(link, reading, since, true).await? };
-        if let Ok(None) = checked {
-            let calls = link.resource.checks_writes && reading.calls;
-            let written = calls.then(|| WriteEntry::anything(reading.rows.reach().clone()));
-            return finish_relayed(link, tx, written.as_slice(), held, &end, failed).await;
-        }
-        link.roll_back().await?;
-        if checked.as_ref().is_err_and(is_being_undone) {
-            checked = check_read(link, reading, since, false).await?;
-        }
-        match checked {
-            Ok(_) if reading.repeats && round < MAX_READS => {}
-            Ok(_) => return stop_checked(link, tx, ClientError::undone(SETTING, true), true).await,
-            Err(error) => return stop_checked(link, tx, reading.failure(&error), true).await,
-        }
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let answered = |()| Attempt::Answered;
+    let since = link.resource.marks.known();
+    if let QueryResult::Error(error) = link.server.query_one(BEGIN).await? {
+        return link.send_reply(&error.payload).await.map(answered);
     }
-    Ok(())
+    let Some((relayed, held, end)) = relay_buffered(link, tx, command, true).await? else {
+        return Ok(Attempt::Answered);
+    };
+    let failed = relayed.failed();
+    let mut checked =
+        if failed && reading.locks { Ok(None) } else { check_read(link, reading, since, true).await? };
+    if let Ok(None) = checked {
+        let calls = link.resource.checks_writes && reading.calls;
+        let written = calls.then(|| WriteEntry::anything(reading.rows.reach().clone()));
+        return finish_relayed(link, tx, written.as_slice(), held, &end, failed).await.map(answered);
+    }
+
+    link.roll_back().await?;
+    if checked.as_ref().is_err_and(is_being_undone) {
+        checked = check_read(link, reading, since, false).await?;
+    }
+    let failure = match checked {
+        Ok(_) if reading.repeats && rerun.spend() => return Ok(Attempt::Repeat),
+        Ok(_) => ClientError::undone(SETTING, true),
+        Err(error) => reading.failure(&error),
+    };
+    stop_checked(link, tx, failure, true).await.map(answered)
 }
 
 /// Runs a read, and buffers its reply up to the final packet. `None`: that is too large, and the client has its error.
@@ -147,10 +160,14 @@ pub async fn end_read(
 }
 
 /// Runs a statement that the proxy does not analyse. It may still be a locking read.
-pub async fn run_unanalysed(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
-    let text = &statement.text;
-    match is_locking_read(link, text).await? {
-        true => lock_by_table(link, tx, statement).await,
-        false => run_unparsed(link, tx, statement, None).await,
+pub async fn run_unanalysed(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    match is_locking_read(link, &statement.sql).await? {
+        true => lock_by_table(link, tx, statement, rerun).await,
+        false => run_unparsed(link, tx, statement, false, rerun).await,
     }
 }

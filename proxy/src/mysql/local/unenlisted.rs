@@ -2,27 +2,21 @@
 
 use crate::{
     isolation::enlistment::Unchecked,
-    mysql::{
-        link::Link,
-        plan::Planner,
-        statement::{Scope, Statement, may_lock},
-    },
+    mysql::{link::Link, plan::Scope, statement::Statement},
 };
-use atone_undo_log::mysql::analyze::sole_target;
 
 /// Admits a write to one table that has no triggers or cascades, and that calls no stored function.
 pub async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unchecked> {
-    let Statement { text, command, .. } = statement;
-    let target = sole_target(text, link.settings.mode())?;
+    let command = &statement.command;
+    let target = statement.plan().sole_target()?;
     if !link.resource.enlistment.may_admit(&target.name) {
         return None;
     }
-    let settings = link
-        .settings
-        .current()
-        .filter(|settings| settings.unreadable.is_none() && settings.readable(text))?;
+    let settings = link.settings.current().filter(|settings| settings.unreadable.is_none())?;
+    let sql = link.sql_under(&statement.sql, settings);
+    let target = sql.plan.sole_target().filter(|_| sql.is_readable())?;
     let as_read = command.is_query() || link.reads_as(command, settings);
-    if !as_read || !target.name.is_ascii() || may_lock(text) {
+    if !as_read || !target.name.is_ascii() || sql.plan.may_lock() {
         return None;
     }
     let (schema, mysql) = (target.schema.as_ref().or(settings.schema.as_ref())?, &link.mysql);
@@ -30,7 +24,7 @@ pub async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unche
     if entry.protectable().is_err() || !entry.cascades.is_empty() {
         return None;
     }
-    let planner = Planner { mysql, settings, scope: Scope::Local };
-    planner.refuse_writers(text).await.ok()?;
+    // A write that is not admitted is checked.
+    link.frontend.planner(settings, Scope::Local).refuse_writers(sql.plan.names()).await.ok()?;
     link.resource.enlistment.admit(entry.neighborhood().collect())
 }

@@ -15,45 +15,38 @@ use crate::{
     mysql::{
         capture::Attempt,
         error::DEADLOCK,
-        isolation::{Behavior, Rerun, Skipped, literals_of},
+        isolation::{Behavior, Rerun, Skipped},
         link::{Command, End, Link, NO_ROWS, PendingDiagnostics, run_in_transaction},
-        plan::{
-            SideEffect, executed_text, invalidate_prepared, named_by, reach_by, reach_of, reach_unless,
-            side_effect, stays_within,
-        },
-        reserve::{Reserved, reserve_for_routines, reserve_write},
-        shared::{SETTING, Settings},
-        statement::{Statement, is_plain_read, is_write, may_lock, surely_free},
+        plan::Sql,
+        reach::{SideEffect, reach_by, reach_of, reach_unless, side_effect},
+        reserve::reserve_for_routines,
+        settings::{SETTING, Settings},
+        sql_prepare::{executed_sql, invalidate_prepared, named_or_own, stays_within},
+        statement::{Statement, WriteInput},
         transaction::{Transaction, WriteEntry},
     },
     txn::ClientError,
     wire::{
-        mysql::{
-            packet::HEADER,
-            params::Param,
-            reply::OkPacket,
-            scan::{may_be_multi_statement, starts_with},
-        },
-        text::{mentions, places},
+        mysql::{packet::HEADER, reply::OkPacket},
+        text::places,
     },
 };
-use atone_undo_log::mysql::analyze::names_in;
-use bytes::Bytes;
 use std::sync::Arc;
 
 /// Errors that reveal no data: lock wait timeout, deadlock, KILL QUERY and NOWAIT.
 const REVEALS_NOTHING: [u16; 4] = [1205, 1213, 1317, 3572];
 
-/// Runs a statement, and checks the tables that it may reach. With `params`, it is a write that has reserved its rows.
+/// One run of a statement, and the check of the tables that it may reach. `is_write`: it is one INSERT, UPDATE or DELETE,
+/// whose text the proxy may rewrite.
 pub async fn run_unparsed(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
-    params: Option<&[Param]>,
-) -> Result<(), End> {
-    let text = &statement.text;
-    if !link.state.tables_locked() && commits_by_itself(link, text).await {
-        return Box::pin(run_fenced(link, tx, statement)).await;
+    is_write: bool,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    if !link.state.tables_locked() && commits_by_itself(link, &statement.sql).await {
+        return Box::pin(run_fenced(link, tx, statement)).await.map(|()| Attempt::Answered);
     }
     let predicted = link.predicted_settings();
     let mut reach = match &predicted {
@@ -64,111 +57,127 @@ pub async fn run_unparsed(
         // With the session's real default schema it may reach some tables.
         reach = reach_of(link, statement).await?;
     }
-    run_reaching(link, tx, reach, predicted.as_deref(), statement, params).await
+    run_reaching(link, tx, reach, predicted.as_deref(), statement, is_write, rerun).await
 }
 
 /// Executes a prepared statement that was too large to keep.
-pub async fn run_oversized(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
-    run_reaching(link, tx, Reach::Everything, None, statement, None).await?;
+pub async fn run_oversized(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let attempt = run_reaching(link, tx, Reach::Everything, None, statement, false, rerun).await?;
     // It may have been DDL.
     link.mysql.catalog.forget();
-    Ok(())
+    Ok(attempt)
 }
 
 /// Whether it is a read that returns rows which it locks.
-pub async fn is_locking_read(link: &mut Link, text: &Bytes) -> Result<bool, End> {
-    let mode = link.settings.mode();
-    let text = &executed_text(link, text).unwrap_or(text).clone();
-    let reads = !may_be_multi_statement(text) && is_plain_read(text, mode);
-    Ok(reads && (may_lock(text) && !surely_free(text) || side_effect(link, text).await? == SideEffect::Locks))
+pub async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+    let sql = executed_sql(link, &sql.plan).unwrap_or_else(|| sql.clone());
+    let plan = &sql.plan;
+    if plan.may_be_multi_statement() || !plan.is_plain_read() {
+        return Ok(false);
+    }
+    Ok(plan.may_lock() && !plan.is_surely_free() || side_effect(link, &sql).await? == SideEffect::Locks)
 }
 
 /// Whether a statement has SKIP LOCKED, itself or in what it reaches.
-pub async fn skips_locked(link: &Link, text: &Bytes) -> bool {
-    Box::pin(Behavior::of(link, link.settings.current().map(Arc::as_ref), text, &[])).await.skips.is_some()
+pub async fn skips_locked(link: &Link, sql: &Sql) -> bool {
+    Box::pin(Behavior::of(link, link.settings.current().map(Arc::as_ref), sql, Vec::new()))
+        .await
+        .skips
+        .is_some()
 }
 
-/// Runs a statement whose `reach` was computed from settings that may be only `predicted`.
+/// One run of a statement whose `reach` was computed from settings that may be only `predicted`.
 async fn run_reaching(
     link: &mut Link,
     tx: &mut Transaction,
     reach: Reach,
     predicted: Option<&Settings>,
     statement: &Statement,
-    params: Option<&[Param]>,
-) -> Result<(), End> {
-    let Statement { text, command, .. } = statement;
-    let executes = starts_with(text, &["EXECUTE"]);
-    let unclear = may_be_multi_statement(text) || !stays_within(link, text);
+    is_write: bool,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let answered = |()| Attempt::Answered;
+    let command = &statement.command;
+    let plan = statement.plan();
+
+    // Forget what it may invalidate unseen.
+    let executes = plan.starts_with(&["EXECUTE"]);
+    let unclear = plan.may_be_multi_statement() || !stays_within(link, plan);
     if unclear {
         tx.writes.forget_savepoints();
-        invalidate_prepared(link, text, &reach);
+        invalidate_prepared(link, plan, &reach);
     }
     if link.state.tables_locked() {
         // A multi-statement may release the table locks.
-        let says = |word: &[u8]| mentions(text, word);
-        if may_be_multi_statement(text) && (says(b"UNLOCK") || says(b"BEGIN") || says(b"START")) {
+        if plan.may_be_multi_statement()
+            && (plan.says(b"UNLOCK") || plan.says(b"BEGIN") || plan.says(b"START"))
+        {
             link.state.tables_unlocked();
         }
-        return run_under_table_locks(link, tx, &reach, command).await;
+        return run_under_table_locks(link, tx, &reach, command).await.map(answered);
     }
     // It may commit the earlier writes with a statement that the proxy does not see.
-    if (may_be_multi_statement(text) || executes && unclear)
+    if (plan.may_be_multi_statement() || executes && unclear)
         && let Err(failure) = check_so_far(link, tx).await?
     {
-        return link.fail(&failure).await;
+        return link.fail(&failure).await.map(answered);
     }
     if reach.is_nothing() {
-        return tx.relay(link, command).await.map(drop);
+        return tx.relay(link, command).await.map(|_| Attempt::Answered);
     }
+
+    // Find out what it may do, and wait for the rows that its routines search for.
     let current = link.settings.current().cloned();
     let settings = predicted.or(current.as_deref()).filter(|_| reach != Reach::Everything);
-    let arguments = link.params_of(command);
-    let behavior = Box::pin(Behavior::of(link, settings, text, &arguments.unwrap_or_default())).await;
+    let arguments = link.params_of(command).unwrap_or_default();
+    let behavior = Box::pin(Behavior::of(link, settings, &statement.sql, arguments)).await;
     // LOAD DATA requests a file midway, so its reply cannot be buffered.
-    let is_checked_at_once =
-        (behavior.is_claim || Box::pin(returns_locked_rows(link, text)).await) && !may_load(text);
-    let mut rerun = behavior.rerun(link, command, !tx.writes.is_clear()).await?;
+    let is_checked_at_once = (behavior.is_claim || Box::pin(returns_locked_rows(link, &statement.sql)).await)
+        && !may_load(plan.text());
+    behavior.set_up(rerun, link, command, !tx.writes.is_clear()).await?;
     let mut run = Run { statement, reach, predicted, behavior, is_checked_at_once, searched: Vec::new() };
-    loop {
-        if let Some(settings) = settings.filter(|_| !run.behavior.searches.is_empty()) {
-            let reserved = reserve_for_routines(link, tx, (&run.behavior.searches, settings), &run.reach);
-            let Some(searched) = Box::pin(reserved).await? else { return Ok(()) };
-            run.searched = searched;
-        }
-        let skipped = Box::pin(Skipped::of(link, None, &run.reach, &rerun)).await;
-        let literals = |write: &_, charset: &_| {
-            literals_of(params.filter(|_| run.behavior.writes_what_it_locks)?, write, charset)
-        };
-        let rewritten = Box::pin(skipped.exclude(link, statement, literals)).await?;
-        // The locks of an autocommit statement delay no undo for long.
-        let hold = if rewritten.is_some() && link.state.autocommits() {
-            None
-        } else {
-            Box::pin(skipped.hold(link)).await
-        };
-        let sent = (rewritten.as_ref().map_or(command, |query| &query.command), hold);
-        let attempt = match link.state.autocommits() {
-            true => run.in_autocommit(link, tx, sent, &mut rerun).await?,
-            false => run.in_transaction(link, tx, sent, &mut rerun).await?,
-        };
-        if attempt != Attempt::Repeat
-            || Box::pin(reserve_write(link, tx, statement, params)).await? == Reserved::Refused
-        {
-            return Ok(());
-        }
+    if let Some(settings) = settings.filter(|_| !run.behavior.searches.is_empty()) {
+        let reserved = reserve_for_routines(link, tx, (&run.behavior.searches, settings), &run.reach);
+        let Some(searched) = Box::pin(reserved).await? else { return Ok(Attempt::Answered) };
+        run.searched = searched;
+    }
+
+    // With SKIP LOCKED, keep it from the undecided rows. Rows are excluded by key only under settings that are certain.
+    let skipped = Box::pin(Skipped::of(link, None, &run.reach, rerun)).await;
+    let mut rewritten = None;
+    if is_write && run.behavior.writes_what_it_locks && !skipped.is_empty() && !link.state.is_tracked() {
+        let settings = link.settings().await?;
+        let input = WriteInput::new(link, statement, settings);
+        rewritten = skipped.exclude(link, command, &input);
+    }
+    // The locks of an autocommit statement delay no undo for long.
+    let hold = if rewritten.is_some() && link.state.autocommits() {
+        None
+    } else {
+        Box::pin(skipped.hold(link)).await
+    };
+
+    let sent = (rewritten.as_ref().map_or(command, |query| &query.command), hold);
+    if link.state.autocommits() {
+        run.in_autocommit(link, tx, sent, rerun).await
+    } else {
+        run.in_transaction(link, tx, sent, rerun).await
     }
 }
 
 /// Whether it may return the result of a locking read, directly or from a routine.
-async fn returns_locked_rows(link: &Link, text: &Bytes) -> bool {
-    let text = named_by(link, text).map_or(text, |(_, prepared)| prepared);
-    if is_write(text) {
+async fn returns_locked_rows(link: &Link, sql: &Sql) -> bool {
+    let plan = named_or_own(link, sql).plan;
+    if plan.is_write() {
         return false;
     }
-    let mode = link.settings.mode();
-    match names_in(text, mode) {
-        Some(names) => link.mysql.calls_lock(&names).await,
+    match plan.names() {
+        Some(names) => link.mysql.calls_lock(names).await,
         None => true,
     }
 }
@@ -228,7 +237,7 @@ impl Run<'_> {
             match check_statement(link, tx, &entries, &mut left, rerun).await? {
                 Ok(true) => {
                     link.diagnostics.statement_left(left.known());
-                    let has_written = !is_locking_read(link, &self.statement.text).await?;
+                    let has_written = !is_locking_read(link, &self.statement.sql).await?;
                     entries = Vec::from_iter(has_written.then(|| WriteEntry::Keys(Locks::default())));
                 }
                 Ok(false) => return Ok(Attempt::Repeat),
@@ -250,13 +259,15 @@ impl Run<'_> {
         (sent, hold): (&Command, Option<Hold>),
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
-        let (Statement { text, command, .. }, reads_settings) = (self.statement, self.reads_settings(link));
+        let command = &self.statement.command;
+        let plan = self.statement.plan();
+        let reads_settings = self.reads_settings(link);
         // A multi-statement that fails midway has still written.
-        let one = is_write(text) || starts_with(text, &["LOAD", "WITH"]);
-        let more = link.server.multi_statements() && may_be_multi_statement(text);
+        let one = plan.is_write() || plan.starts_with(&["LOAD", "WITH"]);
+        let more = link.server.multi_statements() && plan.may_be_multi_statement();
         // No result is sent before all statements are committed. LOAD DATA requests a file midway, so the results before it
         // cannot be buffered.
-        let buffers = (more || self.is_checked_at_once) && !may_load(text);
+        let buffers = (more || self.is_checked_at_once) && !may_load(plan.text());
         if buffers {
             link.client.hold_up_to(if more { usize::MAX } else { BUFFER_LIMIT });
         }

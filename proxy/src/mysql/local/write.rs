@@ -14,64 +14,58 @@ use crate::{
         capture::{Attempt, Job, KeyedOutcome, Ran, capture_keys},
         isolation::Rerun,
         link::{End, Link, PendingDiagnostics, report_failure},
-        plan::{NoPlan, Planned, calls_writers, plan_write, reach_of, reach_unless},
-        statement::{Scope, Statement, has_skip_locked},
+        plan::{NoPlan, Scope},
+        reach::{calls_writers, reach_of, reach_unless},
+        statement::{Statement, WriteInput},
         transaction::{Transaction, WriteEntry},
     },
-    wire::mysql::params::Param,
 };
 
-/// Plans a write, perhaps with predicted settings that the server must confirm. One whose keys cannot be read in advance has
-/// no plan: it is run here, and the client has its reply.
-pub async fn plan_local(
+/// One run of a write. If its keys cannot be read in the round trip that runs it, it is checked by table.
+pub async fn write_in_local(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
-    params: Option<&[Param]>,
-) -> Result<Option<Planned>, End> {
-    let Statement { text, command, .. } = statement;
-    let needs_no_check = loop {
-        if link.state.is_tracked() && !link.state.autocommits() {
-            break false;
-        }
-        let predicted = link.predicted_settings();
-        let settings = match &predicted {
-            Some(predicted) => predicted.clone(),
-            None => link.settings().await?,
-        };
-        let readable = settings.readable(text) && link.reads_as(command, &settings);
-        let is_plain = readable && !has_skip_locked(text, settings.mode) && !link.state.read_only();
-        let Some(params) = params.filter(|_| is_plain) else { break false };
-        let fits = |query: &String| query.len() + 1024 <= settings.max_allowed_packet;
-        match plan_write(link, &settings.in_utf8(text), params, &settings, Scope::Local).await {
-            Ok(mut plan)
-                if !plan.write.returning && plan.key_queries().iter().chain(&plan.image).all(fits) =>
-            {
-                if entry_by_key(&plan).is_some() {
-                    plan.image = None;
-                }
-                return Ok(Some((plan, settings)));
-            }
-            // The table may exist in the session's real default schema.
-            Err(NoPlan::NoTable(_)) if predicted.is_some() => drop(link.settings().await?),
-            // A temporary or missing table, and no function that writes.
-            Err(NoPlan::NoTable(_)) => break !calls_writers(link, text).await?,
-            // Such a table never has global locks, but its triggers may reach other tables.
-            Err(NoPlan::NonTransactional(table, _)) => {
-                let reach = reach_of(link, statement).await?;
-                break matches!(reach, Reach::Tables(tables) if tables.written.iter().all(|name| *name == table));
-            }
-            Ok(_) | Err(_) => break false,
-        }
-    };
-    match needs_no_check {
-        true => tx.relay(link, command).await.map(|_| None),
-        false => Box::pin(run_unparsed(link, tx, statement, params)).await.map(|()| None),
+    input: &WriteInput,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let WriteInput { sql, settings, .. } = input;
+    let is_readable =
+        link.sql_under(&statement.sql, settings).is_readable() && link.reads_as(&statement.command, settings);
+    if !is_readable || sql.plan.has_skip_locked() || link.state.read_only() {
+        return Box::pin(run_unparsed(link, tx, statement, true, rerun)).await;
     }
+    let fits = |query: &String| query.len() + 1024 <= settings.max_allowed_packet;
+    let needs_no_check = match input.plan(link, Scope::Local).await {
+        Ok(mut plan) if !plan.write.returning && plan.key_queries().iter().chain(&plan.image).all(fits) => {
+            if entry_by_key(&plan).is_some() {
+                plan.image = None;
+            }
+            let autocommit = link.state.autocommits();
+            let job = Job { plan: &plan, statement, shared: &sql.plan, settings, autocommit };
+            return execute_local(link, tx, job, rerun).await;
+        }
+        // The settings were predicted, and the table may exist in the session's real default schema.
+        Err(NoPlan::NoTable(_)) if link.settings.current().is_none() => {
+            return link.settings().await.map(|_| Attempt::Repeat);
+        }
+        // A temporary or missing table, and no function that writes.
+        Err(NoPlan::NoTable(_)) => !calls_writers(link, &statement.sql).await?,
+        // Such a table never has global locks, but its triggers may reach other tables.
+        Err(NoPlan::NonTransactional(table, _)) => {
+            let reach = reach_of(link, statement).await?;
+            matches!(reach, Reach::Tables(tables) if tables.written.iter().all(|name| *name == table))
+        }
+        Ok(_) | Err(_) => false,
+    };
+    if needs_no_check {
+        return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
+    }
+    Box::pin(run_unparsed(link, tx, statement, true, rerun)).await
 }
 
-/// Runs a planned write. After [`Attempt::Repeat`] it must be planned again.
-pub async fn execute_local(
+/// Runs a planned write, and reads its keys.
+async fn execute_local(
     link: &mut Link,
     tx: &mut Transaction,
     job: Job<'_>,
@@ -95,7 +89,7 @@ pub async fn execute_local(
                 // The predicted settings were wrong.
                 return link.settings().await.map(|_| Attempt::Repeat);
             }
-            run_unparsed(link, tx, statement, None).await?;
+            return Box::pin(run_unparsed(link, tx, statement, false, rerun)).await;
         }
         KeyedOutcome::Done { ok, payload, mut seen } => {
             link.note_matched(plan.write.verb, &ok);

@@ -1,24 +1,13 @@
 //! Whether a write takes counter locks.
 
+use super::{statement_plan::Plan, values::Values};
 use crate::backend::{Backend, Entry};
-use atone_undo_log::{
-    counter::{assignments, sign_of},
-    mysql::{
-        analyze::{Verb, Write},
-        sql::{SqlMode, tokens},
-    },
-};
+use atone_undo_log::{counter::sign_of, mysql::analyze::Verb};
 
-/// `literals` are its parameters.
-pub fn is_counter_update(
-    backend: &Backend,
-    entry: &Entry,
-    write: &Write,
-    (sql, mode): (&[u8], SqlMode),
-    literals: &[String],
-) -> bool {
-    let sign = |at: usize| sign_of(literals.get(at)?.as_bytes());
-    write.verb == Verb::Update
-        && write.join.is_none()
-        && backend.counters().is_counter_update(entry, || assignments(sql, &tokens(sql, mode).ok()?, &sign))
+/// Whether this run only adds to the table's counters. That depends on the signs of its values, so each run asks.
+pub fn is_counter_update(backend: &Backend, entry: &Entry, plan: &Plan, values: &Values) -> bool {
+    let sign = |at: usize| sign_of(values.literals().get(at)?.as_bytes());
+    let assignments = || Some(plan.set_list()?.iter().map(|item| item.assignment(&sign)).collect());
+    plan.write().is_ok_and(|write| write.verb == Verb::Update && write.join.is_none())
+        && backend.counters().is_counter_update(entry, assignments)
 }

@@ -2,17 +2,19 @@
 //! values first. One that would differ the second time, such as `UUID()`, is then written into the statement.
 
 use super::{
-    keys::{Text, VALUES_PER_QUERY, check_width, is_zero},
-    method::Plan,
+    keys::{Run, Text, VALUES_PER_QUERY, check_width, is_zero},
+    method::RunPlan,
     planner::{NoPlan, Planner},
     reads::{Prediction, refuse_unrepeatable},
+    row_effect::RowEffect,
+    table_plans::Catalog,
 };
-use crate::mysql::link::{IsolationLevel, TextRow};
+use crate::mysql::settings::IsolationLevel;
 use atone_undo_log::{
     mysql::{
-        analyze::{Conflict, Evaluation, Row, Selection, ValueKind, assigned_on_conflict, evaluation},
+        analyze::{Conflict, Evaluation, Row, Selection, Value, ValueKind, assigned_on_conflict, evaluation},
         capture::{
-            Scope, key_literal,
+            Fragments, Scope, key_literal,
             probe::{self, Place},
         },
     },
@@ -21,7 +23,7 @@ use atone_undo_log::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How to learn what an INSERT gives to some columns.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct GivenValues {
     /// The unique keys by which its rows are found.
     pub keys: Vec<Key>,
@@ -31,6 +33,10 @@ pub struct GivenValues {
     pub queries: Vec<String>,
     /// How reliably the INSERT will store those values.
     pub prediction: Prediction,
+    /// What it may do to a row that conflicts.
+    pub effect: RowEffect,
+    /// The statement with a locking clause in each of its queries, if it must run in that form.
+    pub locked_statement: Option<String>,
     /// The literals that ON DUPLICATE KEY UPDATE assigns to key columns.
     assigned_key: BTreeMap<usize, String>,
     /// The values that are written into the statement: the row, the index into `columns`, and the place.
@@ -39,8 +45,41 @@ pub struct GivenValues {
     added: Vec<String>,
 }
 
+/// The table plan from which each run gets its [`GivenValues`].
+pub struct GivenPlan {
+    /// What all runs have in common.
+    common: GivenValues,
+    queries: Vec<Fragments>,
+    locked_statement: Option<Fragments>,
+    /// The key columns that ON DUPLICATE KEY UPDATE assigns, each with its value.
+    assigned_key: Vec<(usize, Value)>,
+}
+
+impl GivenPlan {
+    /// Fills in the values of one run. It fails if ON DUPLICATE KEY UPDATE gives a key column anything but a plain value.
+    pub fn fill(&self, table: &Table, run: &Run<'_>) -> Result<GivenValues, NoPlan> {
+        let literals = run.values.literals();
+        let mut given = self.common.clone();
+        given.queries = self.queries.iter().map(|query| query.fill(literals)).collect();
+        given.locked_statement = self.locked_statement.as_ref().map(|statement| statement.fill(literals));
+        for (at, value) in &self.assigned_key {
+            let column = &table.columns[*at];
+            let Some(Ok(literal)) =
+                run.plain(value).map(|value| key_literal(&column.name, &column.kind, &value))
+            else {
+                let name = column.name.to_lowercase();
+                let why =
+                    format!("ON DUPLICATE KEY UPDATE computes its key column {name} (use a separate UPDATE)");
+                return Err(NoPlan::Table(table.full_name(), why));
+            };
+            given.assigned_key.insert(*at, literal);
+        }
+        Ok(given)
+    }
+}
+
 /// The literals of one row, in the order of [`GivenValues::columns`]. None is NULL or a number yet to be generated.
-pub type Values = Vec<Option<String>>;
+pub type RowLiterals = Vec<Option<String>>;
 
 /// What the statement gives to one column.
 struct Column {
@@ -52,51 +91,56 @@ struct Column {
     omitted: bool,
 }
 
-impl Planner<'_> {
+impl<C: Catalog> Planner<'_, C> {
     /// Plans an INSERT whose keys are not all plain, or that may conflict.
-    pub async fn given(
+    pub(super) async fn given(
         &self,
         table: &Table,
         text: &Text<'_>,
+        effect: RowEffect,
         level: IsolationLevel,
-    ) -> Result<GivenValues, NoPlan> {
+    ) -> Result<GivenPlan, NoPlan> {
         let (write, mode) = (text.write, self.settings.mode);
         let mut given = self.unique_values(table, text)?;
-        let source =
-            write.rows.query.clone().map(|span| probe::text_of(text.sql, span, write, text.literals));
+        let source = write.rows.query.clone().map(|span| probe::text_of(text.sql, span, write, text.markers));
         for query in given.queries.iter_mut().filter(|_| write.has_query) {
             let selection = Selection::of(source.as_ref().unwrap_or(query), mode);
             if source.is_some() {
                 refuse_unrepeatable(&selection)?;
             }
             given.prediction = given.prediction.max(self.prediction(&selection, level).await?);
-            *query = Selection::of(query, mode).locked(!self.mysql.is_mariadb());
+            *query = Selection::of(query, mode).locked(!self.catalog.is_mariadb());
         }
         let overwrites = write.conflict != Conflict::Keep && !given.keys.is_empty();
         if given.prediction == Prediction::Stale && (overwrites || given.pins()) {
             let why = "the statement takes its keys from a view, whose rows cannot be locked (select from the view's tables)";
             return Err(NoPlan::Table(table.full_name(), why.into()));
         }
-        Ok(given)
+
+        let mut locked_statement = None;
+        if given.prediction == Prediction::Current && write.conflict != Conflict::Keep && source.is_some() {
+            // At READ COMMITTED the query would lock nothing, and could not be checked afterwards.
+            let sql = probe::text_of(text.sql, 0..text.sql.len(), write, text.markers);
+            locked_statement =
+                Some(Fragments::of(Selection::of(&sql, mode).locked(!self.catalog.is_mariadb()), mode));
+        }
+        let queries = given.queries.drain(..).map(|query| Fragments::of(query, mode)).collect();
+        let assigned_key = self.assigned_key(table, text);
+        Ok(GivenPlan { common: GivenValues { effect, ..given }, queries, locked_statement, assigned_key })
     }
 
-    /// The literals that ON DUPLICATE KEY UPDATE assigns to key columns. `Err`: it computes one.
-    fn assigned_key(&self, table: &Table, text: &Text<'_>) -> Result<BTreeMap<usize, String>, String> {
-        let mut literals = BTreeMap::new();
+    /// The key columns to which ON DUPLICATE KEY UPDATE assigns something other than the new row's value.
+    fn assigned_key(&self, table: &Table, text: &Text<'_>) -> Vec<(usize, Value)> {
+        let mut assigned = Vec::new();
         for (name, given) in assigned_on_conflict(text.sql, self.settings.mode, text.write) {
             let in_key = |column: &usize| table.key.parts.iter().any(|part| part.column == *column);
             let Some(column) = table.column(&name).filter(|column| !given && in_key(column)) else {
                 continue;
             };
             let last = text.write.assigned.iter().rposition(|other| table.column(other) == Some(column));
-            let value = last.and_then(|at| self.plain(text, &text.write.values[at]));
-            let literal =
-                value.and_then(|value| key_literal(&name, &table.columns[column].kind, &value).ok());
-            let computed =
-                || format!("ON DUPLICATE KEY UPDATE computes its key column {name} (use a separate UPDATE)");
-            literals.insert(column, literal.ok_or_else(computed)?);
+            assigned.extend(last.map(|at| (column, text.write.values[at].clone())));
         }
-        Ok(literals)
+        assigned
     }
 
     /// Chooses the unique keys by which the rows are found, and plans how to evaluate them.
@@ -112,7 +156,6 @@ impl Planner<'_> {
         if let Some(why) = table.conflicts_unknown().filter(|_| overwrites) {
             return Err(refused(why));
         }
-        let assigned_key = self.assigned_key(table, text).map_err(refused)?;
         let place = |column: usize| names.iter().position(|name| table.column(name) == Some(column));
         let column = |at: usize, pins: bool| self.column(table, text, &rows, (at, place(at)), pins);
         let (mut keys, mut columns) = (Vec::new(), BTreeMap::new());
@@ -143,10 +186,7 @@ impl Planner<'_> {
                 return Err(refused(why));
             }
         }
-        Ok(GivenValues {
-            assigned_key,
-            ..self.evaluating(table, text, names.len(), keys, columns).map_err(refused)?
-        })
+        self.evaluating(table, text, names.len(), keys, columns).map_err(refused)
     }
 
     /// The plan that evaluates these columns. `width` is the number of values in a row.
@@ -166,7 +206,7 @@ impl Planner<'_> {
         let all: Vec<String> = all.collect();
         match text.write.rows.query.as_ref().filter(|_| count > 0) {
             Some(query) => {
-                let sql = probe::text_of(text.sql, query.clone(), text.write, text.literals);
+                let sql = probe::text_of(text.sql, query.clone(), text.write, text.markers);
                 if evaluation(&sql, self.settings.mode, text.write) > Evaluation::Volatile {
                     return Err(
                         "the query of the INSERT has side effects, so it cannot be run in advance to learn \
@@ -220,7 +260,7 @@ impl Planner<'_> {
                 (Some(value), _) if value.kind == ValueKind::Default => {
                     if table.auto_increment == Some(column) { "0" } else { default }.to_owned()
                 }
-                (Some(value), _) => probe::text_of(text.sql, value.span.clone(), write, text.literals),
+                (Some(value), _) => probe::text_of(text.sql, value.span.clone(), write, text.markers),
             };
             match evaluation(&expression, self.settings.mode, write) {
                 Evaluation::Repeatable => {}
@@ -257,8 +297,8 @@ impl GivenValues {
     }
 
     /// Whether two evaluations gave the same rows, in any order. Pinned values do not count.
-    pub fn agree(&self, first: Vec<Values>, second: Vec<Values>) -> bool {
-        let comparable = |mut rows: Vec<Values>| {
+    pub fn agree(&self, first: Vec<RowLiterals>, second: Vec<RowLiterals>) -> bool {
+        let comparable = |mut rows: Vec<RowLiterals>| {
             self.pinned.iter().for_each(|(row, at, _)| rows[*row][*at] = None);
             rows.sort();
             rows
@@ -267,7 +307,12 @@ impl GivenValues {
     }
 
     /// The values of each row, from the rows that the queries returned.
-    pub fn values(&self, plan: &Plan, table: &Table, results: Vec<TextRow>) -> Vec<Values> {
+    pub fn values(
+        &self,
+        plan: &RunPlan,
+        table: &Table,
+        results: Vec<Vec<Option<Vec<u8>>>>,
+    ) -> Vec<RowLiterals> {
         if self.columns.is_empty() {
             return vec![Vec::new(); plan.write.rows.count];
         }
@@ -278,14 +323,14 @@ impl GivenValues {
                 && is_zero(&String::from_utf8_lossy(value));
             table.columns[*column].kind.literal(value).filter(|_| !generates)
         };
-        let all: TextRow = results.into_iter().flatten().collect();
+        let all: Vec<_> = results.into_iter().flatten().collect();
         all.chunks(self.columns.len())
             .map(|row| self.columns.iter().zip(row).map(literal).collect())
             .collect()
     }
 
     /// The value that a row gives to a key. None if it cannot conflict.
-    pub fn of_key(&self, key: &Key, row: &Values) -> Option<Vec<String>> {
+    pub fn of_key(&self, key: &Key, row: &RowLiterals) -> Option<Vec<String>> {
         key.parts
             .iter()
             .map(|part| row.get(self.columns.binary_search(&part.column).ok()?)?.clone())
@@ -293,7 +338,7 @@ impl GivenValues {
     }
 
     /// The statement with the pinned values written in. None if there are none.
-    pub fn rewritten(&self, plan: &Plan, sql: &str, rows: &[Values]) -> Option<String> {
+    pub fn rewritten(&self, plan: &RunPlan, sql: &str, rows: &[RowLiterals]) -> Option<String> {
         let values =
             self.pinned.iter().map(|(row, at, place)| (place, rows[*row][*at].as_deref().unwrap_or("NULL")));
         (!self.pinned.is_empty())
@@ -301,7 +346,7 @@ impl GivenValues {
     }
 
     /// Without a key: a scope that holds the new rows. A column that is given NULL may store something else.
-    pub fn scope(&self, rows: &[Values]) -> Scope {
+    pub fn scope(&self, rows: &[RowLiterals]) -> Scope {
         let mut scope = Scope::default();
         for (at, column) in self.columns.iter().enumerate() {
             let values: Option<BTreeSet<&String>> = rows.iter().map(|row| row[at].as_ref()).collect();

@@ -1,189 +1,272 @@
 //! Plans how to find the keys that a statement writes: from its literals, by a query for its expressions, or
 //! from generated numbers.
 
-use super::planner::{NoPlan, Planner};
-use crate::wire::mysql::params::Param;
+use super::{
+    planner::NoPlan,
+    values::{Values, constant_key_value},
+};
+use crate::mysql::settings::Settings;
 use atone_undo_log::{
     Unsupported,
     mysql::{
         analyze::{Value, ValueKind, Write, assigns_itself, check_insert_key, check_update_key},
-        capture::{self, KeyChange, KeyValue, NewPart, key_literal, naming_literal},
+        capture::{self, Fragments, KeyChange, KeyValue, NewPart, key_literal, naming_literal},
     },
     table::{ColumnDefault, KeyPart, Storage, Table},
 };
 
-/// The key parts of an INSERT's rows, and the expressions to evaluate first.
-pub type InsertedKeys = (Vec<Inserted>, Vec<KeyExpression>);
-
-/// A statement with its parameters, both as values and as literals.
+/// A write while its table plan is built. Its values are not known, so numbered markers stand for them.
 pub struct Text<'a> {
     pub sql: &'a str,
     pub write: &'a Write,
-    pub params: &'a [Param],
-    pub literals: &'a [String],
+    pub markers: &'a [String],
+    pub settings: &'a Settings,
 }
 
-impl Planner<'_> {
-    /// Plans how to find the rows of an INSERT.
-    pub fn inserted(&self, table: &Table, text: &Text<'_>) -> Result<InsertedKeys, NoPlan> {
+/// A write in one of its runs.
+pub struct Run<'a> {
+    /// The plan's text.
+    pub sql: &'a str,
+    pub values: &'a Values,
+    pub settings: &'a Settings,
+}
+
+impl Run<'_> {
+    /// The value of a literal or parameter. `None` for NULL, DEFAULT and expressions.
+    pub fn plain(&self, value: &Value) -> Option<KeyValue> {
+        self.values.key_value(self.sql, value, &self.settings.charset)
+    }
+}
+
+/// Where an INSERT has the keys of its rows.
+pub struct InsertedKeys {
+    /// For each row, the source of each key part.
+    rows: Vec<Vec<KeySource>>,
+    /// The key expressions to evaluate before it, each with the index of its column.
+    expressions: Vec<(Fragments, usize)>,
+}
+
+enum KeySource {
+    /// The part is the same in every run.
+    Constant(KeyGiven),
+    /// Each run has a value for it here.
+    Value(Value),
+}
+
+impl InsertedKeys {
+    pub fn plan(table: &Table, text: &Text<'_>) -> Result<Self, NoPlan> {
         let names = text.write.rows.columns.as_ref().unwrap_or(&table.insert_order);
-        let places: Vec<(usize, Option<usize>)> = table
-            .key
-            .parts
-            .iter()
-            .map(|part| {
-                let name = table.columns[part.column].name.to_lowercase();
-                (part.column, names.iter().position(|n| n.to_lowercase() == name))
-            })
-            .collect();
-        let (mut rows, mut expressions) = (Vec::with_capacity(text.write.rows.count), Vec::new());
-        for row in text.write.rows.iter(text.sql.as_bytes(), self.settings.mode) {
+        let place_of = |part: &KeyPart| {
+            let name = table.columns[part.column].name.to_lowercase();
+            names.iter().position(|given| given.to_lowercase() == name)
+        };
+        let places: Vec<Option<usize>> = table.key.parts.iter().map(place_of).collect();
+        let mut keys = Self { rows: Vec::with_capacity(text.write.rows.count), expressions: Vec::new() };
+        for row in text.write.rows.iter(text.sql.as_bytes(), text.settings.mode) {
             check_width(row.len(), names.len())?;
-            let mut keys = Inserted::with_capacity(places.len());
-            for (column, place) in &places {
-                let value = place.and_then(|p| row.get(p));
-                keys.push(self.key(table, *column, text, value, &mut expressions)?);
+            let mut sources = Vec::with_capacity(places.len());
+            for (part, place) in table.key.parts.iter().zip(&places) {
+                sources.push(keys.plan_part(
+                    table,
+                    part.column,
+                    text,
+                    place.and_then(|place| row.get(place)),
+                )?);
             }
-            rows.push(keys);
+            keys.rows.push(sources);
         }
-        Ok((rows, expressions))
+        Ok(keys)
     }
 
-    fn key(
-        &self,
+    /// `value` is what a row gives to this key column, if it has the column at all.
+    fn plan_part(
+        &mut self,
         table: &Table,
         column: usize,
         text: &Text<'_>,
         value: Option<&Value>,
-        expressions: &mut Vec<KeyExpression>,
-    ) -> Result<KeyGiven, NoPlan> {
-        let (name, kind) = (&table.columns[column].name, &table.columns[column].kind);
-        let auto = table.auto_increment == Some(column);
-        let given = match value.map(|v| (v.kind, v)) {
+    ) -> Result<KeySource, NoPlan> {
+        let name = &table.columns[column].name;
+        let is_numbered = table.auto_increment == Some(column);
+        let given = match value.map(|value| (value.kind, value)) {
+            Some((ValueKind::Param(_), value)) => return Ok(KeySource::Value(value.clone())),
+            Some((ValueKind::Expression, value)) => {
+                check_insert_key(text.sql, text.settings.mode, text.write, value, name)?;
+                let kind = &table.columns[column].kind;
+                let Some(expression) =
+                    capture::computed(kind, text.sql, value.span.clone(), text.write, text.markers)
+                else {
+                    let why = format!("the INSERT computes its key column {name}; give a plain value");
+                    return Err(NoPlan::Table(table.full_name(), why));
+                };
+                self.expressions.push((Fragments::of(expression, text.settings.mode), column));
+                return Ok(KeySource::Constant(KeyGiven::Computed(self.expressions.len() - 1)));
+            }
+            // In this mode DEFAULT generates nothing: the server stores 0.
+            Some((ValueKind::Default, _)) if is_numbered && text.settings.no_auto_value_on_zero => {
+                Some(KeyValue::Number("0".into()))
+            }
             None | Some((ValueKind::Default, _)) => match table.defaults.get(column) {
-                Some(Some(ColumnDefault::Literal(default))) if !auto => {
-                    return Ok(KeyGiven::Literal(default.clone()));
+                Some(Some(ColumnDefault::Literal(default))) if !is_numbered => {
+                    return Ok(KeySource::Constant(KeyGiven::Literal(default.clone())));
                 }
                 _ => None,
             },
-            Some((ValueKind::Expression, v)) => {
-                check_insert_key(text.sql, self.settings.mode, text.write, v, name)?;
-                let expression = capture::computed(kind, text.sql, v.span.clone(), text.write, text.literals);
-                let why = || {
-                    let why = format!("the INSERT computes its key column {name}; give a plain value");
-                    NoPlan::Table(table.full_name(), why)
-                };
-                expressions.push(KeyExpression { expression: expression.ok_or_else(why)?, column, auto });
-                return Ok(KeyGiven::Computed(expressions.len() - 1));
+            Some((ValueKind::Number | ValueKind::Text | ValueKind::Null, value)) => {
+                constant_key_value(text.sql, value)
             }
-            Some((_, v)) => self.plain(text, v),
         };
-        // In this mode DEFAULT generates nothing: the server stores 0.
-        let given = match value.map(|v| v.kind) {
-            Some(ValueKind::Default) if auto && self.settings.no_auto_value_on_zero => {
-                Some(KeyValue::Number("0".into()))
-            }
-            _ => given,
-        };
-        let zero = |v: &KeyValue| match v {
-            KeyValue::Number(text) | KeyValue::String { text: Some(text), .. } => is_zero(text),
-            KeyValue::String { text: None, .. } => false,
-        };
-        let year = matches!(table.storage(column), Storage::Year);
-        if given.as_ref().is_some_and(|v| year && matches!(v, KeyValue::String { .. }) && zero(v)) {
-            let why =
-                format!("the INSERT gives a string of zeros to its key column {name}, a YEAR; give a number");
-            return Err(NoPlan::Table(table.full_name(), why));
-        }
-        match given {
-            Some(value) if !(auto && zero(&value) && !self.settings.no_auto_value_on_zero) => {
-                Ok(KeyGiven::Literal(key_literal(name, kind, &value)?))
-            }
-            _ if auto => Ok(KeyGiven::Generated),
-            _ => {
-                let why = format!("the INSERT gives no value for its key column {name}");
-                Err(NoPlan::Table(table.full_name(), why))
-            }
-        }
+        key_given(table, column, given, text.settings).map(KeySource::Constant)
     }
 
-    /// The key, if the WHERE clause gives all of its columns.
-    pub fn named(&self, table: &Table, text: &Text<'_>) -> Option<Vec<String>> {
-        let part = |part: &KeyPart| {
-            let column = &table.columns[part.column];
-            let name = column.name.to_lowercase();
-            let (_, value) = text.write.pinned.iter().find(|(pinned, _)| pinned.to_lowercase() == name)?;
-            let value = self.plain(text, value).filter(|_| part.prefix.is_none())?;
-            naming_literal(&column.kind, table.storage(part.column), &value)
+    /// The key parts of each row in one run. This is a guard: it fails if the column would convert a value in a way that is not
+    /// modelled, such as a number for a date.
+    pub fn keys(&self, table: &Table, run: &Run<'_>) -> Result<Vec<Inserted>, NoPlan> {
+        let part = |(source, part): (&KeySource, &KeyPart)| match source {
+            KeySource::Constant(given) => Ok(given.clone()),
+            KeySource::Value(value) => key_given(table, part.column, run.plain(value), run.settings),
         };
-        table.key.parts.iter().map(part).collect()
+        self.rows.iter().map(|sources| sources.iter().zip(&table.key.parts).map(part).collect()).collect()
     }
 
-    /// The value of a literal or parameter. `None` for NULL, DEFAULT and expressions.
-    pub fn plain(&self, text: &Text<'_>, value: &Value) -> Option<KeyValue> {
-        match value.kind {
-            ValueKind::Param(at) => text.params.get(at).and_then(|p| p.key_value(&self.settings.charset)),
-            ValueKind::Number => {
-                Some(KeyValue::Number(text.sql[value.span.clone()].split_whitespace().collect()))
-            }
-            ValueKind::Text => {
-                let literal = text.sql[value.span.clone()].to_owned();
-                let inner = literal.get(1..literal.len() - 1).filter(|t| !t.contains(['\\', '\'', '"']));
-                let text = inner.map(str::to_owned);
-                Some(KeyValue::String { literal, text })
-            }
-            ValueKind::Null | ValueKind::Default | ValueKind::Expression => None,
+    /// The key expressions of one run.
+    pub fn expressions(&self, table: &Table, run: &Run<'_>) -> Vec<KeyExpression> {
+        let fill = |(expression, column): &(Fragments, usize)| KeyExpression {
+            expression: expression.fill(run.values.literals()),
+            column: *column,
+            auto: table.auto_increment == Some(*column),
+        };
+        self.expressions.iter().map(fill).collect()
+    }
+}
+
+/// The key part that an INSERT stores for a plain value. `None` stands for NULL, or for no value.
+fn key_given(
+    table: &Table,
+    column: usize,
+    given: Option<KeyValue>,
+    settings: &Settings,
+) -> Result<KeyGiven, NoPlan> {
+    let name = &table.columns[column].name;
+    let refused = |why: String| Err(NoPlan::Table(table.full_name(), why));
+    let is_numbered = table.auto_increment == Some(column);
+    let is_zero = |value: &KeyValue| match value {
+        KeyValue::Number(text) | KeyValue::String { text: Some(text), .. } => is_zero(text),
+        KeyValue::String { text: None, .. } => false,
+    };
+    match given {
+        Some(value @ KeyValue::String { .. })
+            if table.storage(column) == Storage::Year && is_zero(&value) =>
+        {
+            refused(format!(
+                "the INSERT gives a string of zeros to its key column {name}, a YEAR; give a number"
+            ))
         }
+        Some(value) if is_numbered && is_zero(&value) && !settings.no_auto_value_on_zero => {
+            Ok(KeyGiven::Generated)
+        }
+        Some(value) => Ok(KeyGiven::Literal(key_literal(name, &table.columns[column].kind, &value)?)),
+        None if is_numbered => Ok(KeyGiven::Generated),
+        None => refused(format!("the INSERT gives no value for its key column {name}")),
+    }
+}
+
+/// Where the condition of an UPDATE or DELETE has a value for each part of the key.
+pub struct NamedKey(Vec<Value>);
+
+impl NamedKey {
+    /// `None` unless the condition gives all of the key's columns.
+    pub fn plan(table: &Table, write: &Write) -> Option<Self> {
+        let value_of = |part: &KeyPart| {
+            let name = table.columns[part.column].name.to_lowercase();
+            let (_, value) = write.pinned.iter().find(|(pinned, _)| pinned.to_lowercase() == name)?;
+            part.prefix.is_none().then(|| value.clone())
+        };
+        table.key.parts.iter().map(value_of).collect::<Option<_>>().map(Self)
     }
 
-    /// Plans an UPDATE's effect on the key. `None` if it does not assign the key.
-    pub fn key_change(&self, table: &Table, text: &Text<'_>) -> Result<Option<KeyChange>, NoPlan> {
-        let Text { sql, write, .. } = *text;
+    /// The key literals of the only row that a run can match. This is a guard: `None` if a value may match several rows, as the
+    /// number 0 does in a column of strings.
+    pub fn literals(&self, table: &Table, run: &Run<'_>) -> Option<Vec<String>> {
+        let literal = |(value, part): (&Value, &KeyPart)| {
+            naming_literal(&table.columns[part.column].kind, table.storage(part.column), &run.plain(value)?)
+        };
+        self.0.iter().zip(&table.key.parts).map(literal).collect()
+    }
+}
+
+/// The key columns that an UPDATE assigns.
+pub struct AssignedKey {
+    /// What all runs have in common. Its expressions have numbered markers, and belong into the image query.
+    pub change: KeyChange,
+    /// Each assigned value, with the index of its part in the key.
+    values: Vec<(usize, Value)>,
+}
+
+impl AssignedKey {
+    /// `None` if the UPDATE does not assign the key.
+    pub fn plan(table: &Table, text: &Text<'_>) -> Result<Option<Self>, NoPlan> {
+        let Text { sql, write, markers, settings } = *text;
+        let refused = |why: String| Err(NoPlan::Table(table.full_name(), why));
         let mut change = KeyChange {
             parts: vec![NewPart::Kept; table.key.parts.len()],
             expressions: Vec::new(),
             plain: true,
-            assigned: write.assigned.iter().filter_map(|a| table.column(a)).collect(),
+            assigned: write.assigned.iter().filter_map(|name| table.column(name)).collect(),
         };
-        for (at, (column, value)) in write.assigned.iter().zip(&write.values).enumerate() {
-            let Some(index) = table.column(column) else { continue };
-            let Some(part) = table.key.parts.iter().position(|p| p.column == index) else { continue };
-            if assigns_itself(sql, self.settings.mode, write, at) {
+        let mut values = Vec::new();
+        for (at, (name, value)) in write.assigned.iter().zip(&write.values).enumerate() {
+            let Some(column) = table.column(name) else { continue };
+            let Some(part) = table.key.parts.iter().position(|part| part.column == column) else { continue };
+            if assigns_itself(sql, settings.mode, write, at) {
                 continue;
             }
-            let refused = |why: String| NoPlan::Table(table.full_name(), why);
             if table.key.parts[part].prefix.is_some() {
-                let why = format!("the statement assigns {column}, whose key is a prefix index");
-                return Err(refused(why));
+                return refused(format!("the statement assigns {name}, whose key is a prefix index"));
             }
-            check_update_key(sql, self.settings.mode, write, at)?;
-            let kind = &table.columns[index].kind;
-            let no_value =
-                || refused(format!("the statement assigns NULL or DEFAULT to its key column {column}"));
-            if matches!(value.kind, ValueKind::Null | ValueKind::Default) {
+            check_update_key(sql, settings.mode, write, at)?;
+            match capture::computed(&table.columns[column].kind, sql, value.span.clone(), write, markers) {
+                Some(expression) => {
+                    change.parts[part] = NewPart::Computed(change.expressions.len());
+                    change.expressions.push(expression);
+                }
+                None if value.kind == ValueKind::Expression => {
+                    return refused(format!(
+                        "the statement computes its key column {name}; give a plain value"
+                    ));
+                }
+                // Each run gives the part its literal.
+                None => {}
+            }
+            values.push((part, value.clone()));
+        }
+        Ok((!values.is_empty()).then_some(Self { change, values }))
+    }
+
+    /// How one run changes the key.
+    pub fn change(&self, table: &Table, run: &Run<'_>) -> Result<KeyChange, NoPlan> {
+        let mut change = self.change.clone();
+        for (part, value) in &self.values {
+            let column = table.key.parts[*part].column;
+            let name = &table.columns[column].name;
+            let no_value = || {
+                NoPlan::Table(
+                    table.full_name(),
+                    format!("the statement assigns NULL or DEFAULT to its key column {name}"),
+                )
+            };
+            if run.values.is_null_or_default(value) {
                 return Err(no_value());
             }
             // A plain value is one that would be accepted as the key of an INSERT.
-            change.plain &= table.storage(index) != Storage::Year
-                && self.plain(text, value).is_some_and(|given| key_literal(column, kind, &given).is_ok());
-            let expression = capture::computed(kind, sql, value.span.clone(), write, text.literals);
-            change.parts[part] = match expression {
-                Some(expression) => {
-                    change.expressions.push(expression);
-                    NewPart::Computed(change.expressions.len() - 1)
-                }
-                None if value.kind == ValueKind::Expression => {
-                    return Err(refused(format!(
-                        "the statement computes its key column {column}; give a plain value"
-                    )));
-                }
-                None => {
-                    let given = self.plain(text, value).ok_or_else(no_value)?;
-                    NewPart::Literal(key_literal(column, kind, &given)?)
-                }
-            };
+            let literal =
+                run.plain(value).map(|given| key_literal(name, &table.columns[column].kind, &given));
+            change.plain &= table.storage(column) != Storage::Year && matches!(literal, Some(Ok(_)));
+            if change.parts[*part] == NewPart::Kept {
+                change.parts[*part] = NewPart::Literal(literal.ok_or_else(no_value)??);
+            }
         }
-        Ok(change.parts.iter().any(|p| *p != NewPart::Kept).then_some(change))
+        Ok(change)
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`Plan`]: the queries and keys by which the rows of one write are found.
+//! [`RunPlan`]: the queries and keys by which the rows of one write are found.
 
 use super::{
     given::GivenValues,
@@ -6,7 +6,7 @@ use super::{
     reads::Prediction,
     row_effect::RowEffect,
 };
-use crate::{backend::Entry, mysql::shared::Settings};
+use crate::backend::Entry;
 use atone_undo_log::{
     mysql::{
         analyze::{Conflict, Source, Verb, Write},
@@ -16,9 +16,9 @@ use atone_undo_log::{
 };
 use std::sync::Arc;
 
-/// How to capture one write.
+/// How to capture one run of a write. It is the write's table plan, with the run's values filled in.
 #[derive(Debug)]
-pub struct Plan {
+pub struct RunPlan {
     /// The table written. In a join, the first target.
     pub entry: Arc<Entry>,
     pub write: Arc<Write>,
@@ -39,13 +39,10 @@ pub struct Plan {
     pub key_expressions: Vec<KeyExpression>,
     /// INSERT: `NO_AUTO_VALUE_ON_ZERO` is set.
     pub zero_is_zero: bool,
-    /// The parameters as literals.
-    pub params: Vec<String>,
+    /// The run's values, as literals.
+    pub params: Arc<[String]>,
     pub is_counter_update: bool,
 }
-
-/// A plan, and the settings that it was made under.
-pub type Planned = (Plan, Arc<Settings>);
 
 /// How the rows of a write are found.
 #[derive(Debug)]
@@ -53,9 +50,9 @@ pub enum Method {
     /// They are the rows of the image query, or those at the inserted keys.
     Direct,
     /// They are among the rows that its condition matches in these tables, and their children.
-    Matching(Vec<Target>),
+    Matching(Arc<[Target]>),
     /// They are among the rows that have the values which the INSERT gives, and their children.
-    Given(GivenValues),
+    Given(Box<GivenValues>),
 }
 
 /// A table that an UPDATE or DELETE writes.
@@ -67,7 +64,7 @@ pub struct Target {
     pub effect: RowEffect,
 }
 
-impl Plan {
+impl RunPlan {
     /// The table's definition, if it has usable keys.
     pub fn table(&self) -> Option<&Table> {
         self.entry.table.as_ref().ok()

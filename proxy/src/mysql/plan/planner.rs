@@ -1,18 +1,36 @@
-//! [`Planner`]: looks up the tables and functions that a statement names, as the session would resolve them.
+//! [`Planner`]: builds table plans. It looks up the tables that a statement names, as the session would resolve them.
 
+use super::{
+    sql::Plans,
+    statement_plan::Plan,
+    table_plans::{Catalog, Slot, UsedTable},
+};
 use crate::{
     backend::{BackendError, Entry, MySql},
-    mysql::{shared::Settings, statement::Scope},
+    mysql::settings::{IsolationLevel, Settings},
     txn::ClientError,
 };
 use atone_undo_log::{
     Unsupported,
-    mysql::analyze::{TableName, names_in},
+    mysql::analyze::{Names, TableName},
     table::Table,
 };
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
-#[derive(Debug)]
+/// The kind of transaction that a statement runs in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Its writes are captured as row images, for a branch.
+    Global,
+    /// Of its writes only the keys are needed, for the lock check.
+    Local,
+}
+
+/// A table's entry, and its definition with only the key columns.
+pub type Keyed = (Arc<Entry>, Table);
+
+/// Why a write cannot be captured.
+#[derive(Debug, Clone)]
 pub enum NoPlan {
     Unsupported(Unsupported),
     /// The table cannot be protected: its name and the reason.
@@ -24,12 +42,12 @@ pub enum NoPlan {
     /// The INSERT has more rows than this limit.
     TooManyRows(usize),
     /// The catalog query failed.
-    Backend(BackendError),
+    Backend(Arc<BackendError>),
 }
 
 impl From<BackendError> for NoPlan {
     fn from(error: BackendError) -> Self {
-        Self::Backend(error)
+        Self::Backend(Arc::new(error))
     }
 }
 
@@ -39,29 +57,58 @@ impl From<Unsupported> for NoPlan {
     }
 }
 
-/// Plans writes under one session's settings.
-pub struct Planner<'a> {
-    pub mysql: &'a MySql,
-    pub settings: &'a Settings,
-    pub scope: Scope,
+/// Finds or builds the table plans of statements, under one session's settings.
+pub struct Planner<'a, C = MySql> {
+    pub(super) catalog: &'a C,
+    plans: &'a Plans,
+    pub(super) settings: &'a Settings,
+    pub(super) scope: Scope,
+    /// The lookups for the table plan that is being built. `None` after one has failed.
+    used: Mutex<Option<Vec<UsedTable>>>,
 }
 
-impl<'a> Planner<'a> {
-    /// A planner with the rules of a global transaction.
-    pub fn new(mysql: &'a MySql, settings: &'a Settings) -> Self {
-        Self { mysql, settings, scope: Scope::Global }
+impl<'a, C: Catalog> Planner<'a, C> {
+    pub fn new(catalog: &'a C, plans: &'a Plans, settings: &'a Settings, scope: Scope) -> Self {
+        Self { catalog, plans, settings, scope, used: Mutex::new(Some(Vec::new())) }
     }
 
-    /// A table's catalog entry, and its definition reduced to key columns. The inner `Err`: it has no usable
-    /// key.
-    pub async fn keyed(&self, name: &TableName) -> Result<(Arc<Entry>, Result<Table, String>), NoPlan> {
-        let entry = Planner::new(self.mysql, self.settings).entry(name).await?;
-        // A locking read needs only the row's own key.
-        let keys_only = |table: &Table| Table { derived: Vec::new(), ..table.keys_only() };
-        let keys = entry.table.as_ref().map(keys_only).map_err(String::clone);
+    /// Keeps a table plan that has just been built, with the lookups that it follows from. One that follows from a failed lookup
+    /// is not kept.
+    pub(super) fn keep<T: Clone>(&self, plan: &Plan, slot: &Slot<T>, built: &T, level: IsolationLevel) {
+        debug_assert_eq!(plan.context(), Some(self.settings.plan_context()));
+        let used = self.used.lock().unwrap_or_else(PoisonError::into_inner).replace(Vec::new());
+        if let Some(used) = used {
+            slot.store(built.clone(), used, level);
+            self.plans.tables_planned(plan);
+        }
+    }
+
+    /// Looks a table up, and records that.
+    pub(super) async fn look_up(&self, schema: &str, name: &str) -> Result<Option<Arc<Entry>>, BackendError> {
+        let found = self.catalog.table(schema, name).await;
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        match (&found, &mut *used) {
+            (Ok(entry), Some(used)) => {
+                used.push(UsedTable {
+                    schema: schema.to_owned(),
+                    name: name.to_owned(),
+                    entry: entry.clone(),
+                });
+            }
+            (Ok(_), None) => {}
+            (Err(_), used) => *used = None,
+        }
+        found
+    }
+
+    /// A table's entry, and its definition reduced to the columns of its own keys. That is `None` if it has no usable key.
+    pub(super) async fn keyed(&self, name: &TableName) -> Result<(Arc<Entry>, Option<Table>), NoPlan> {
+        let entry = self.entry(name).await?;
+        let keys = entry.table.as_ref().ok().map(|table| Table { derived: Vec::new(), ..table.keys_only() });
         Ok((entry, keys))
     }
 
+    /// The entry of a table that a statement names.
     pub async fn entry(&self, name: &TableName) -> Result<Arc<Entry>, NoPlan> {
         let schema = name.schema.as_ref().or(self.settings.schema.as_ref());
         let schema = schema
@@ -69,7 +116,7 @@ impl<'a> Planner<'a> {
         if schema.eq_ignore_ascii_case("atone") {
             return Err(NoPlan::Table(name.to_string(), "it is reserved for the proxy".into()));
         }
-        let entry = self.mysql.table(schema, &name.name).await?.ok_or_else(|| {
+        let entry = self.look_up(schema, &name.name).await?.ok_or_else(|| {
             NoPlan::NoTable(TableName { schema: Some(schema.clone()), name: name.name.clone() })
         })?;
         let foreign =
@@ -81,6 +128,12 @@ impl<'a> Planner<'a> {
             );
             return Err(NoPlan::Table(entry.name.clone(), why));
         }
+        Ok(entry)
+    }
+
+    /// The entry of a table that a write changes. Outside a global transaction it has only the key columns.
+    pub(super) async fn written_entry(&self, name: &TableName) -> Result<Arc<Entry>, NoPlan> {
+        let entry = self.entry(name).await?;
         Ok(match &entry.table {
             Ok(table) if self.scope == Scope::Local => Arc::new(Entry {
                 non_transactional: false,
@@ -98,10 +151,12 @@ impl<'a> Planner<'a> {
             _ => entry,
         })
     }
+}
 
-    /// Refuses stored functions and views that call them, because their writes are not captured.
-    pub async fn refuse_writers(&self, sql: &[u8]) -> Result<(), NoPlan> {
-        let names = names_in(sql, self.settings.mode);
+impl Planner<'_> {
+    /// Refuses stored functions and views that call them, because their writes are not captured. `names` are those of a
+    /// statement. The catalog has no version for its list of functions, so each run asks.
+    pub async fn refuse_writers(&self, names: Option<&Names>) -> Result<(), NoPlan> {
         let names = names.ok_or_else(|| Unsupported::new("a statement with names that are not UTF-8"))?;
         if !self.settings.is_utf8() && names.all.iter().any(|n| !n.is_ascii()) {
             return Err(Unsupported::new("a non-ASCII name in a session that does not use UTF-8").into());
@@ -109,12 +164,11 @@ impl<'a> Planner<'a> {
         // A possible call of a stored function needs a fresh lookup. For views the cache is enough.
         let now = self.scope == Scope::Global && !names.called.is_empty();
         let schema = self.settings.lowercase_schema();
-        let writers = self.mysql.writers(&names, schema.as_deref(), now).await?;
-        if let Some(view) = writers.locking(&names, schema.as_deref()).filter(|_| self.scope == Scope::Global)
-        {
+        let writers = self.catalog.writers(names, schema, now).await?;
+        if let Some(view) = writers.locking(names, schema).filter(|_| self.scope == Scope::Global) {
             return Err(Unsupported::new(format!("view {view}, whose definition locks rows,")).into());
         }
-        match writers.mentioned(&names, schema.as_deref()) {
+        match writers.mentioned(names, schema) {
             None => Ok(()),
             Some(name) => Err(Unsupported::new(format!(
                 "{name}, which is or calls a stored function and may write rows,"

@@ -3,8 +3,11 @@
 //! InnoDB reads the subqueries, derived tables and joined tables of a write with shared locks, and so sees their current
 //! rows. Those of a SELECT see the snapshot unless each has a locking clause. No clause reaches into a view's own queries.
 
-use super::planner::{NoPlan, Planner};
-use crate::mysql::link::IsolationLevel;
+use super::{
+    planner::{NoPlan, Planner},
+    table_plans::Catalog,
+};
+use crate::mysql::settings::IsolationLevel;
 use atone_undo_log::{Unsupported, mysql::analyze::Selection};
 
 /// How far the result of such a query predicts the write. Later variants promise less.
@@ -21,9 +24,9 @@ pub enum Prediction {
     Stale,
 }
 
-impl Planner<'_> {
+impl<C: Catalog> Planner<'_, C> {
     /// How reliably a query predicts the write, once all its blocks have a locking clause.
-    pub async fn prediction(
+    pub(super) async fn prediction(
         &self,
         query: &Selection<'_>,
         level: IsolationLevel,
@@ -43,7 +46,7 @@ impl Planner<'_> {
         let Some(tables) = query.tables() else { return Ok(true) };
         for table in Vec::from_iter(tables) {
             let Some(schema) = table.schema.as_ref().or(self.settings.schema.as_ref()) else { continue };
-            let is_view = match self.mysql.table(schema, &table.name).await? {
+            let is_view = match self.look_up(schema, &table.name).await? {
                 Some(entry) => entry.is_view(),
                 // A common table expression or a temporary table, unless its schema is hidden from the service account.
                 None => Some(schema) != self.settings.schema.as_ref(),

@@ -1,74 +1,70 @@
-//! Plans a write: its tables, the method that finds its rows, and its image query.
+//! The table plan for the capture of a write: its tables, the method that finds its rows, and its image query.
 
 use super::{
     counter_update::is_counter_update,
-    keys::Text,
-    method::{Method, Plan, Target},
-    planner::{NoPlan, Planner},
+    given::GivenPlan,
+    keys::{AssignedKey, InsertedKeys, NamedKey, Run, Text},
+    method::{Method, RunPlan, Target},
+    planner::{NoPlan, Planner, Scope},
     reads::{Prediction, keeping_variables, refuse_unrepeatable},
     row_effect::RowEffect,
+    statement_plan::Plan,
+    table_plans::Catalog,
+    values::Values,
 };
-use crate::{
-    backend::Entry,
-    mysql::{
-        link::{IsolationLevel, Link},
-        shared::Settings,
-        statement::Scope,
-    },
-    wire::mysql::params::{self, Param},
-};
+use crate::{backend::Entry, mysql::settings::IsolationLevel, resource::Resource};
 use atone_undo_log::{
     Unsupported,
     mysql::{
         analyze::{Conflict, Selection, Verb, Write, assigned_on_conflict, assigns_itself},
-        capture,
+        capture::{self, Fragments, numbered_markers},
     },
     table::Table,
 };
-use bytes::Bytes;
 use std::sync::Arc;
 
 /// The most keys kept for one local write. With more rows its keys count as unknown.
 pub const MAX_LOCAL_KEYS: usize = 10_000;
 
-/// Plans a write, given in UTF-8.
-pub async fn plan_write(
-    link: &mut Link,
-    text: &Bytes,
-    params: &[Param],
-    settings: &Arc<Settings>,
-    scope: Scope,
-) -> Result<Plan, NoPlan> {
-    if let Some(what) = &settings.unreadable {
-        return Err(what.clone().into());
-    }
-    let sql = std::str::from_utf8(text)
-        .map_err(|_| Unsupported::new("a statement with names that are not valid UTF-8"))?;
-    let write = link.frontend.analyses.get(text, settings.mode)?;
-    let max_rows = if scope == Scope::Local { MAX_LOCAL_KEYS } else { link.resource.max_rows };
-    if write.rows.count > max_rows {
-        return Err(NoPlan::TooManyRows(max_rows));
-    }
-    // A system variable such as `@@warning_count` would see the effect of the proxy's queries.
-    let is_plain = write.join.is_none() && write.rows.query.is_none() && !write.ignore && !write.is_upsert();
-    if scope == Scope::Local && (!is_plain || !write.stable || sql.contains("@@")) {
-        return Err(unknown_keys());
-    }
-    let mut level = IsolationLevel::Unknown;
-    if scope == Scope::Global && (write.has_query || write.join.is_some()) {
-        // A broken connection fails the next query too.
-        level = link.isolation_level(settings).await.unwrap_or(level);
-    }
-    let mysql = &*link.mysql;
-    let mut plan = Planner { mysql, settings, scope }.plan(sql, write, params, level).await?;
-    let backend = &link.resource.backend;
-    if backend.counters().covers(&plan.entry.name) {
-        // The entry of a local plan has only the key columns.
-        let (entry, _) = Planner::new(mysql, settings).keyed(&plan.write.table).await?;
-        plan.is_counter_update =
-            is_counter_update(backend, &entry, &plan.write, (text, settings.mode), &plan.params);
-    }
-    Ok(plan)
+/// How a write is captured, in all of its runs. [`WritePlan::fill`] gives the plan for one run.
+pub struct WritePlan {
+    /// The table written. In a join, the first target.
+    entry: Arc<Entry>,
+    /// The catalog's own entry for that table, which in a local plan has more columns than `entry`.
+    whole_entry: Arc<Entry>,
+    write: Arc<Write>,
+    rows: WrittenRows,
+}
+
+/// How the rows of a write are found.
+enum WrittenRows {
+    /// An INSERT gives their keys.
+    Inserted(InsertedKeys),
+    /// An INSERT gives values by which they are looked up, before and after it.
+    Given(GivenPlan),
+    /// A query with the condition of an UPDATE or DELETE finds them.
+    Matched(MatchedRows),
+}
+
+struct MatchedRows {
+    /// The query that locks and reads the rows.
+    image: Fragments,
+    prediction: Prediction,
+    /// The statements around the image query that keep the user variables as they are.
+    keep_variables: Option<[String; 2]>,
+    /// The tables whose rows are compared before and after the write. `None`: the image query suffices.
+    compared: Option<Arc<[Target]>>,
+    assigned_key: Option<AssignedKey>,
+    named_key: Option<NamedKey>,
+}
+
+/// Which table plan of a write is wanted. The number is its index in `TablePlans::writes`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Variant {
+    Local = 0,
+    Global = 1,
+    /// For a run of an INSERT whose key values fail their guard.
+    Compared = 2,
 }
 
 /// Why a local write has no plan: its keys cannot be read in the round trip that runs it.
@@ -77,111 +73,173 @@ fn unknown_keys() -> NoPlan {
 }
 
 impl Planner<'_> {
-    async fn plan(
+    /// How to capture one run of a write. `level` is the transaction's, if [`Plan::needs_isolation_level`].
+    pub async fn write(
         &self,
-        sql: &str,
-        write: Arc<Write>,
-        params: &[Param],
+        plan: &Plan,
+        values: &Values,
         level: IsolationLevel,
-    ) -> Result<Plan, NoPlan> {
-        if params.len() != write.params.len() {
-            return Err(Unsupported::new("a statement with unbound parameters").into());
+        resource: &Resource,
+    ) -> Result<RunPlan, NoPlan> {
+        let max_rows = if self.scope == Scope::Local { MAX_LOCAL_KEYS } else { resource.max_rows };
+        if plan.write()?.rows.count > max_rows {
+            return Err(NoPlan::TooManyRows(max_rows));
         }
-        if self.settings.converts() && params.iter().any(Param::is_foreign_text) {
+        let planned = self.plan_run(plan, values, level).await;
+        // A stored function is the first reason to give, unless the table itself is the problem.
+        if !matches!(planned, Err(NoPlan::NoTable(_) | NoPlan::NonTransactional(..) | NoPlan::Backend(_))) {
+            self.refuse_writers(plan.names()).await?;
+        }
+        let (mut run, table_plan) = planned?;
+        run.is_counter_update = is_counter_update(&resource.backend, &table_plan.whole_entry, plan, values);
+        Ok(run)
+    }
+}
+
+impl<C: Catalog> Planner<'_, C> {
+    /// Finds the table plan whose guards these values pass, and fills them in.
+    pub(super) async fn plan_run(
+        &self,
+        plan: &Plan,
+        values: &Values,
+        level: IsolationLevel,
+    ) -> Result<(RunPlan, Arc<WritePlan>), NoPlan> {
+        if self.settings.converts() && values.has_foreign_text() {
             let what = "a text parameter when character_set_client differs from character_set_connection";
             return Err(Unsupported::new(what).into());
         }
-        let literals = params::literals(params, &write.params, write.limit, &self.settings.charset);
-        let text = Text { sql, write: &write, params, literals: &literals };
-        let local = self.scope == Scope::Local;
+        let run = Run { sql: plan.sql()?, values, settings: self.settings };
+        let variant = if self.scope == Scope::Local { Variant::Local } else { Variant::Global };
+        let mut table_plan = self.write_plan(plan, variant, level).await?;
+        let mut filled = table_plan.fill(&run);
+        if filled.is_err()
+            && variant == Variant::Global
+            && matches!(table_plan.rows, WrittenRows::Inserted(_))
+        {
+            table_plan = Box::pin(self.write_plan(plan, Variant::Compared, level)).await?;
+            filled = table_plan.fill(&run);
+        }
+        Ok((filled?, table_plan))
+    }
+
+    async fn write_plan(
+        &self,
+        plan: &Plan,
+        variant: Variant,
+        level: IsolationLevel,
+    ) -> Result<Arc<WritePlan>, NoPlan> {
+        let slot = &plan.tables.writes[variant as usize];
+        if let Some(current) = slot.current(self.catalog, level).await {
+            return current;
+        }
+        let built = Box::pin(self.build_write(plan, variant, level)).await.map(Arc::new);
+        self.keep(plan, slot, &built, level);
+        built
+    }
+
+    async fn build_write(
+        &self,
+        plan: &Plan,
+        variant: Variant,
+        level: IsolationLevel,
+    ) -> Result<WritePlan, NoPlan> {
+        let sql = plan.sql()?;
+        let write = plan.write()?.clone();
+        let is_local = variant == Variant::Local;
+        // A system variable such as `@@warning_count` would see the effect of the proxy's queries.
+        let is_plain =
+            write.join.is_none() && write.rows.query.is_none() && !write.ignore && !write.is_upsert();
+        if is_local && (!is_plain || !write.stable || sql.contains("@@")) {
+            return Err(unknown_keys());
+        }
+
+        // Look up the tables. A write is direct if it changes no rows but those that it names or matches in one table.
+        let markers = numbered_markers(write.params.len());
+        let text = Text { sql, write: &write, markers: &markers, settings: self.settings };
         let targets = self.targets(&text).await?;
-        self.refuse_writers(sql.as_bytes()).await?;
         let entry = targets[0].entry.clone();
         let table = protectable(&entry)?;
         let cascades = targets[0].effect.cascades(&entry).next().is_some();
-        let direct = !(table.is_keyless() || cascades || write.ignore || write.join.is_some());
-        if local && !direct {
+        let is_direct = !(table.is_keyless() || cascades || write.ignore || write.join.is_some());
+        if is_local && !is_direct {
             return Err(unknown_keys());
         }
-        let mut plan = Plan {
-            entry: entry.clone(),
-            write: write.clone(),
-            method: Method::Direct,
-            image: None,
-            prediction: Prediction::Locked,
-            keep_variables: None,
-            key_change: None,
-            named: None,
-            inserted: Vec::new(),
-            key_expressions: Vec::new(),
-            zero_is_zero: self.settings.no_auto_value_on_zero,
-            params: Vec::new(),
-            is_counter_update: false,
-        };
-        match write.verb {
-            Verb::Insert if local => (plan.inserted, plan.key_expressions) = self.inserted(table, &text)?,
+
+        // Choose how its rows are found.
+        let rows = match write.verb {
+            Verb::Insert if is_local => WrittenRows::Inserted(InsertedKeys::plan(table, &text)?),
             Verb::Insert => {
-                let plain = direct && !write.is_upsert() && write.rows.query.is_none();
-                match plain.then(|| self.inserted(table, &text)) {
-                    Some(Ok(given)) => (plan.inserted, plan.key_expressions) = given,
+                let may_give_keys = is_direct && is_plain && variant != Variant::Compared;
+                match may_give_keys.then(|| InsertedKeys::plan(table, &text)) {
+                    Some(Ok(keys)) => WrittenRows::Inserted(keys),
                     Some(Err(_)) | None => {
-                        plan.method = Method::Given(self.given(table, &text, level).await?)
+                        WrittenRows::Given(self.given(table, &text, targets[0].effect.clone(), level).await?)
                     }
                 }
             }
-            Verb::Update | Verb::Delete if write.join.is_some() => {
-                let tables =
-                    targets.iter().filter_map(|t| Some((t.source.as_ref()?, t.entry.table.as_ref().ok()?)));
-                let (tables, by_table) = (Vec::from_iter(tables), !self.mysql.is_mariadb());
-                plan.image = Some(capture::keys_of_join(sql, &write, &literals, &tables, by_table));
-                self.lock_image(&mut plan, level).await?;
-                plan.method = Method::Matching(targets);
-            }
             Verb::Update | Verb::Delete => {
-                plan.key_change = self.key_change(table, &text)?;
-                plan.named = self.named(table, &text).filter(|_| direct);
-                let more = plan.key_change.as_ref().map_or(&[][..], |change| &change.expressions);
-                let max_rows = local.then_some(MAX_LOCAL_KEYS + 1);
-                plan.image = Some(capture::image_of_write(table, sql, &write, &literals, more, max_rows));
-                // At READ COMMITTED the subqueries of an UPDATE read a fresh snapshot, as those of a SELECT do.
-                if write.has_query
-                    && !write.stable
-                    && !(write.verb == Verb::Update && level == IsolationLevel::ReadCommitted)
-                {
-                    self.lock_image(&mut plan, level).await?;
-                }
-                if !direct || plan.prediction == Prediction::Stale {
-                    plan.method = Method::Matching(targets);
-                }
+                WrittenRows::Matched(self.matched(&text, targets, is_direct, level).await?)
             }
-        }
-        if !matches!(plan.method, Method::Direct)
-            && self.settings.sql_mode.contains("PAD_CHAR_TO_FULL_LENGTH")
-        {
+        };
+        let is_compared = matches!(
+            &rows,
+            WrittenRows::Given(_) | WrittenRows::Matched(MatchedRows { compared: Some(_), .. })
+        );
+        if is_compared && self.settings.sql_mode.contains("PAD_CHAR_TO_FULL_LENGTH") {
             // A CHAR value would not find its own row.
             let what = "an upsert, join or cascade under PAD_CHAR_TO_FULL_LENGTH (remove it from sql_mode)";
             return Err(Unsupported::new(what).into());
         }
-        plan.params = literals;
-        Ok(plan)
+        let whole_entry = if is_local { self.entry(&write.table).await? } else { entry.clone() };
+        Ok(WritePlan { entry, whole_entry, write, rows })
     }
 
-    /// Makes the image query lock all that it reads.
-    async fn lock_image(&self, plan: &mut Plan, level: IsolationLevel) -> Result<(), NoPlan> {
-        let Some(image) = &plan.image else { return Ok(()) };
-        let query = Selection::of(image, self.settings.mode);
-        let (locked, prediction) =
-            (query.locked(!self.mysql.is_mariadb()), self.prediction(&query, level).await?);
-        // Other writes run on the captured keys, without their condition.
-        if plan.write.join.is_some()
-            || prediction == Prediction::Stale
-            || protectable(&plan.entry)?.is_keyless()
-        {
-            refuse_unrepeatable(&query)?;
-            plan.keep_variables = keeping_variables(&query);
+    /// Plans the image query of an UPDATE or DELETE.
+    async fn matched(
+        &self,
+        text: &Text<'_>,
+        targets: Vec<Target>,
+        is_direct: bool,
+        level: IsolationLevel,
+    ) -> Result<MatchedRows, NoPlan> {
+        let Text { sql, write, markers, settings } = *text;
+        let table = protectable(&targets[0].entry)?;
+        let by_table = !self.catalog.is_mariadb();
+
+        // Build the query from the write's own tables and condition.
+        let mut assigned_key = None;
+        let mut image = if write.join.is_some() {
+            let sources = targets
+                .iter()
+                .filter_map(|target| Some((target.source.as_ref()?, target.entry.table.as_ref().ok()?)));
+            capture::keys_of_join(sql, write, markers, &Vec::from_iter(sources), by_table)
+        } else {
+            assigned_key = AssignedKey::plan(table, text)?;
+            let new_keys = assigned_key.as_ref().map_or(&[][..], |key| &key.change.expressions);
+            let max_rows = (self.scope == Scope::Local).then_some(MAX_LOCAL_KEYS + 1);
+            capture::image_of_write(table, sql, write, markers, new_keys, max_rows)
+        };
+
+        // Make it lock all that it reads. At READ COMMITTED the subqueries of an UPDATE read a fresh snapshot, as those of a
+        // SELECT do, so they need no locks.
+        let reads_snapshot = write.verb == Verb::Update && level == IsolationLevel::ReadCommitted;
+        let mut prediction = Prediction::Locked;
+        let mut keep_variables = None;
+        if write.join.is_some() || write.has_query && !write.stable && !reads_snapshot {
+            let query = Selection::of(&image, settings.mode);
+            prediction = self.prediction(&query, level).await?;
+            // Other writes run on the captured keys, without their condition.
+            if write.join.is_some() || prediction == Prediction::Stale || table.is_keyless() {
+                refuse_unrepeatable(&query)?;
+                keep_variables = keeping_variables(&query);
+            }
+            image = query.locked(by_table);
         }
-        (plan.image, plan.prediction) = (Some(locked), prediction);
-        Ok(())
+
+        let named_key = if is_direct { NamedKey::plan(table, write) } else { None };
+        let compared = (!is_direct || prediction == Prediction::Stale).then(|| targets.into());
+        let image = Fragments::of(image, settings.mode);
+        Ok(MatchedRows { image, prediction, keep_variables, compared, assigned_key, named_key })
     }
 
     /// The tables that the statement writes, at least one.
@@ -189,7 +247,7 @@ impl Planner<'_> {
         let Text { sql, write, .. } = *text;
         let deletes = write.verb == Verb::Delete || write.conflict == Conflict::Replace;
         let Some(join) = &write.join else {
-            let entry = self.entry(&write.table).await?;
+            let entry = self.written_entry(&write.table).await?;
             protectable(&entry)?;
             let columns = match write.verb {
                 Verb::Insert => {
@@ -218,7 +276,7 @@ impl Planner<'_> {
                 continue;
             }
             let certain = deletes || own.iter().any(|at| write.qualifiers[*at].is_some());
-            let entry = match self.entry(&source.name).await {
+            let entry = match self.written_entry(&source.name).await {
                 Err(NoPlan::NoTable(_)) if !certain => continue,
                 entry => entry?,
             };
@@ -252,6 +310,44 @@ impl Planner<'_> {
             ))
             .into()),
         }
+    }
+}
+
+impl WritePlan {
+    /// The plan for a run with these values. It fails if one of them fails its guard.
+    fn fill(&self, run: &Run<'_>) -> Result<RunPlan, NoPlan> {
+        let table = protectable(&self.entry)?;
+        let mut plan = RunPlan {
+            entry: self.entry.clone(),
+            write: self.write.clone(),
+            method: Method::Direct,
+            image: None,
+            prediction: Prediction::Locked,
+            keep_variables: None,
+            key_change: None,
+            named: None,
+            inserted: Vec::new(),
+            key_expressions: Vec::new(),
+            zero_is_zero: run.settings.no_auto_value_on_zero,
+            params: run.values.literals().clone(),
+            is_counter_update: false,
+        };
+        match &self.rows {
+            WrittenRows::Inserted(keys) => {
+                plan.inserted = keys.keys(table, run)?;
+                plan.key_expressions = keys.expressions(table, run);
+            }
+            WrittenRows::Given(given) => plan.method = Method::Given(Box::new(given.fill(table, run)?)),
+            WrittenRows::Matched(rows) => {
+                plan.method = rows.compared.clone().map_or(Method::Direct, Method::Matching);
+                plan.image = Some(rows.image.fill(run.values.literals()));
+                plan.prediction = rows.prediction;
+                plan.keep_variables = rows.keep_variables.clone();
+                plan.key_change = rows.assigned_key.as_ref().map(|key| key.change(table, run)).transpose()?;
+                plan.named = rows.named_key.as_ref().and_then(|key| key.literals(table, run));
+            }
+        }
+        Ok(plan)
     }
 }
 

@@ -6,7 +6,7 @@ use crate::{
         reservations::MAX_KEYS,
         row_wait::LockMode,
     },
-    mysql::{error::DEADLOCK, link::Link, statement::Scope, transaction::Transaction},
+    mysql::{error::DEADLOCK, link::Link, plan::Scope, transaction::Transaction},
     txn::{Branch, Change},
 };
 use atone_undo_log::mysql::capture::key_of_numbers;

@@ -1,36 +1,34 @@
 //! Finds the keys that a statement is expected to lock: in its text and parameters, or by a read without locks.
 
 use crate::{
-    backend::{Entry, Visibility},
+    backend::Visibility,
     isolation::locks::{Locks, lock_key},
     mysql::{
         link::{End, Link, TextRow},
-        plan::service_reads,
-        shared::{Frontend, Settings},
+        plan::{Reservation, Values},
+        service_reads,
+        settings::Settings,
+        shared::Frontend,
     },
 };
 use atone_protocol::LockKey;
 use atone_undo_log::{
-    mysql::capture::{self, ExpectedRows},
+    mysql::capture::{self, GivenRow},
     table::{Canonical, Table},
 };
-use std::sync::Arc;
 
 /// The most rows of a statement whose string keys the server is asked for.
 const MAX_IMAGES: usize = 200;
 
-/// A table's entry, and its definition with only the key columns.
-pub type Keyed = (Arc<Entry>, Table);
-
-/// A statement that is about to run. It has at least one table.
+/// One run of a statement that is about to wait for its rows.
 pub struct Expected<'a> {
-    pub rows: ExpectedRows<'a>,
-    pub tables: &'a [Keyed],
+    pub reservation: &'a Reservation,
+    /// The text that the reservation was planned from.
+    pub sql: &'a str,
+    pub values: &'a Values,
     pub settings: &'a Settings,
     pub is_counter_update: bool,
     pub is_nowait: bool,
-    /// Its text, and its parameters as literals.
-    pub statement: (&'a str, &'a [String]),
 }
 
 /// The keys whose values a statement gives.
@@ -43,15 +41,22 @@ pub struct Given {
     pub names_rows: bool,
 }
 
-impl Expected<'_> {
+impl<'a> Expected<'a> {
     fn schema(&self) -> &str {
-        self.settings.schema.as_ref().unwrap_or(&self.tables[0].1.schema)
+        self.settings.schema.as_ref().unwrap_or(&self.reservation.tables[0].1.schema)
     }
 
-    /// The keys whose values the statement gives and, `with_parents`, those of the rows that they reference.
-    pub async fn given(&self, link: &Link, with_parents: bool) -> Given {
-        let (mut given, (entry, table), rows) = (Given::default(), &self.tables[0], &self.rows);
-        let computed = rows.given.iter().filter_map(|row| Some((row, rows.image_query(table, row)?)));
+    /// The values that the statement gives for rows of its first table.
+    pub fn given_rows(&self) -> Vec<GivenRow<'a>> {
+        self.reservation.rows.given(&self.reservation.tables[0].1, self.values.literals())
+    }
+
+    /// The keys of those rows and, `with_parents`, the keys of the rows that they reference.
+    pub async fn given(&self, link: &Link, given_rows: &[GivenRow<'_>], with_parents: bool) -> Given {
+        let (entry, table) = &self.reservation.tables[0];
+        let rows = &self.reservation.rows;
+        let mut given = Given::default();
+        let computed = given_rows.iter().filter_map(|row| Some((row, rows.image_query(table, row)?)));
         let (computed, queries): (Vec<_>, Vec<_>) = computed.take(MAX_IMAGES).unzip();
         let images = if queries.is_empty() {
             Vec::new()
@@ -59,7 +64,7 @@ impl Expected<'_> {
             self.query(&link.frontend, &queries.join(" UNION ALL "), &[Visibility::Latest]).await
         };
         let computed = computed.into_iter().zip(images.into_iter().map(Some));
-        for (row, image) in rows.given.iter().map(|row| (row, None)).chain(computed) {
+        for (row, image) in given_rows.iter().map(|row| (row, None)).chain(computed) {
             let keys = rows.keys(table, row, image);
             given.locks.given(&entry.name, &keys, rows.intent);
             given.names_rows |= keys.names_rows;
@@ -76,23 +81,26 @@ impl Expected<'_> {
     /// the statement would wait for their row locks, and either version may be the one that lasts.
     pub async fn read(&self, link: &mut Link, names_rows: bool) -> Result<Locks, End> {
         let mut locks = Locks::default();
-        let Some(query) = self.rows.query() else { return Ok(locks) };
-        if !service_reads::is_allowed(link, self.settings, &query).await? {
+        let Reservation { tables, rows, query_names, .. } = self.reservation;
+        let query = rows.query().and_then(|query| query.fill(self.values.literals()));
+        let (Some(query), Some(names)) = (query, query_names) else { return Ok(locks) };
+        if !service_reads::is_allowed(link, self.settings, names, &query).await? {
             return Ok(locks);
         }
         let versions: &[_] =
             if names_rows { &[Visibility::Latest] } else { &[Visibility::Committed, Visibility::Latest] };
+        let selected = rows.selected(&tables[0].1);
         for row in self.query(&link.frontend, &query, versions).await {
-            if let Some(selected) = &self.rows.selected {
-                let (entry, table) = &self.tables[0];
-                locks.given(&entry.name, &self.rows.keys(table, selected, Some(row)), self.rows.intent);
+            if let Some(selected) = &selected {
+                let (entry, table) = &tables[0];
+                locks.given(&entry.name, &rows.keys(table, selected, Some(row)), rows.intent);
                 continue;
             }
             let mut values = row.into_iter();
-            for (entry, table) in self.tables {
+            for (entry, table) in tables {
                 let own = values.by_ref().take(capture::widths_of_keys(table)).collect();
                 if let Some(row) = capture::decode(table, own) {
-                    locks.matched(&entry.name, &row, self.rows.intent);
+                    locks.matched(&entry.name, &row, rows.intent);
                 }
             }
         }

@@ -6,8 +6,8 @@ use crate::{
     isolation::{hidden_rows::Chosen, matching::Restricted, row_wait::Wait, unreserved::Unreserved},
     mysql::{
         link::{End, Link},
-        plan::ImageReads,
-        shared::Settings,
+        service_reads::ImageReads,
+        settings::Settings,
         transaction::{Transaction, WriteEntry},
     },
     txn::ClientError,

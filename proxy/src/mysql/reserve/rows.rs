@@ -10,25 +10,20 @@ use crate::{
         lock_check::LockRequest,
         locks::Locks,
         matching::{Evaluator, Restricted},
-        reservations::{MAX_KEYS, Reservations},
+        reservations::Reservations,
         row_wait::{LockMode, RowWait, Wait, Waiter},
     },
     mysql::{
         link::{End, Link},
-        plan::{ImageReads, Planner, is_counter_update},
-        statement::{Statement, has_skip_locked},
+        plan::{Plan, Reservation, Values, is_counter_update},
+        service_reads::ImageReads,
+        settings::Settings,
         transaction::{Transaction, renew_sources},
     },
     txn::ClientError,
-    wire::mysql::params::{self, Param},
 };
-use atone_undo_log::{
-    mysql::{
-        analyze::{Source, Write},
-        capture::{ExpectedRows, conditions},
-    },
-    table::{Row, Table},
-};
+use atone_protocol::LockKey;
+use atone_undo_log::table::{Intent, Row};
 use std::time::{Duration, Instant};
 
 /// How the wait for a statement's rows has ended.
@@ -46,64 +41,30 @@ struct Waiting<'a> {
     link: &'a mut Link,
     tx: &'a mut Transaction,
     expected: &'a Expected<'a>,
-    given: &'a Given,
+    /// The rows that its new values reference.
+    parents: Vec<LockKey>,
+    /// Its condition gives a unique key.
+    names_rows: bool,
     begun: Instant,
     has_waited: bool,
 }
 
-/// Waits for the rows of a write, before each of its runs. `params` is `None` if they cannot be decoded.
+/// Waits for the rows of a write, before each of its runs.
 pub async fn reserve_write(
     link: &mut Link,
     tx: &mut Transaction,
-    Statement { text, .. }: &Statement,
-    params: Option<&[Param]>,
+    plan: &Plan,
+    values: &Values,
+    settings: &Settings,
 ) -> Result<Reserved, End> {
-    let params = params.filter(|_| !has_skip_locked(text, link.settings.mode()));
-    let (Some(params), true) = (params, may_reserve(link, tx) && !link.state.read_only()) else {
-        return Ok(Reserved::AtOnce);
-    };
-    let settings = match link.predicted_settings() {
-        Some(predicted) => predicted,
-        None => link.settings().await?,
-    };
-    let (text, mode, mysql) = (settings.in_utf8(text), settings.mode, link.mysql.clone());
-    let write = link.frontend.analyses.get(&text, mode);
-    let (Ok(sql), Ok(write)) = (std::str::from_utf8(&text), write) else { return Ok(Reserved::AtOnce) };
-    if params.len() != write.params.len() {
+    if plan.has_skip_locked() || !may_reserve(link, tx) || link.state.read_only() {
         return Ok(Reserved::AtOnce);
     }
-    let (mut tables, mut references) = (Vec::new(), Vec::new());
-    let sources = write.join.as_ref().map_or(vec![None], |join| join.sources.iter().map(Some).collect());
-    for source in sources {
-        if let Ok((entry, Ok(table))) =
-            Planner::new(&mysql, &settings).keyed(source.map_or(&write.table, |source| &source.name)).await
-            && source
-                .zip(entry.table.as_ref().ok())
-                .is_none_or(|(source, whole)| is_target(&write, source, whole))
-        {
-            tables.push((entry, table));
-            references.push(source.map(|source| &sql[source.reference.clone()]));
-        }
-    }
-    let literals = params::literals(params, &write.params, write.limit, &settings.charset);
-    let qualified = tables.iter().map(|(_, table)| table).zip(references).collect();
-    let rows = ExpectedRows::of_write(sql, mode, &write, &literals, qualified, MAX_KEYS);
-    let is_counter_update = tables.first().is_some_and(|(entry, _)| {
-        is_counter_update(&link.resource.backend, entry, &write, (&text, mode), &literals)
-    });
-    let (tables, settings, statement) = (&tables, &settings, (sql, &literals[..]));
-    let expected = Expected { rows, tables, settings, is_counter_update, is_nowait: false, statement };
+    let reservation = link.frontend.planner(settings, tx.scope()).reservation(plan).await;
+    let (Some(reservation), Ok(sql)) = (&reservation, plan.sql()) else { return Ok(Reserved::AtOnce) };
+    let is_counter_update = is_counter_update(&link.resource.backend, &reservation.tables[0].0, plan, values);
+    let expected = Expected { reservation, sql, values, settings, is_counter_update, is_nowait: false };
     reserve_expected(link, tx, expected).await
-}
-
-/// Whether a multi-table write changes this table of its join.
-fn is_target(write: &Write, source: &Source, table: &Table) -> bool {
-    let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
-    let mut assigned = write.assigned.iter().zip(&write.qualifiers);
-    write.join.iter().flat_map(|join| &join.deleted).any(is_named)
-        || assigned.any(|(column, qualifier)| {
-            qualifier.as_ref().map_or_else(|| table.column(column).is_some(), is_named)
-        })
 }
 
 /// Waits for the rows that a statement is expected to lock.
@@ -112,16 +73,22 @@ pub async fn reserve_expected(
     tx: &mut Transaction,
     mut expected: Expected<'_>,
 ) -> Result<Reserved, End> {
-    let is_excluded = expected.tables.iter().all(|(entry, _)| link.resource.rules.excludes(&entry.name));
+    let Reservation { tables, rows, .. } = expected.reservation;
+    let given_rows = expected.given_rows();
+    let is_complete = rows.is_complete(&tables[0].1, &given_rows);
+    let is_excluded = tables.iter().all(|(entry, _)| link.resource.rules.excludes(&entry.name));
     expected.is_nowait |= expected.settings.lock_wait == Some(Duration::ZERO);
-    if is_excluded || expected.is_nowait && expected.rows.complete || expected.settings.unreadable.is_some() {
+    if is_excluded || expected.is_nowait && is_complete || expected.settings.unreadable.is_some() {
         return Ok(Reserved::AtOnce);
     }
-    let (begun, xid) = (Instant::now(), tx.xid());
+    let begun = Instant::now();
+    let xid = tx.xid();
     // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo.
-    let given = expected.given(link, xid.is_some() && !link.state.autocommits() && !expected.is_nowait).await;
-    let mut waiting = Waiting { link, tx, expected: &expected, given: &given, begun, has_waited: false };
-    match waiting.run().await {
+    let with_parents = xid.is_some() && !link.state.autocommits() && !expected.is_nowait;
+    let Given { locks, parents, names_rows } = expected.given(link, &given_rows, with_parents).await;
+    let mut waiting =
+        Waiting { link, tx, expected: &expected, parents, names_rows, begun, has_waited: false };
+    match waiting.run(locks, is_complete).await {
         Ok(()) if waiting.has_waited => Box::pin(renew_sources(link, tx)).await.map(|_| Reserved::AfterWait),
         Ok(()) => Ok(Reserved::AtOnce),
         Err(WaitError::Refused(refusal)) => {
@@ -132,25 +99,21 @@ pub async fn reserve_expected(
 }
 
 impl Waiting<'_> {
-    async fn run(&mut self) -> Result<(), WaitError> {
-        let Expected { rows, tables, settings, statement: (sql, literals), .. } = self.expected;
-        let (given, mode) =
-            (self.given.locks.clone(), LockMode::of(rows.intent, self.expected.is_counter_update));
-        if rows.complete
+    /// `given` are the keys whose values it gives. `is_complete`: it can match no other rows.
+    async fn run(&mut self, given: Locks, is_complete: bool) -> Result<(), WaitError> {
+        let Expected { reservation, sql, values, settings, .. } = *self.expected;
+        let rows = &reservation.rows;
+        let mode = LockMode::of(rows.intent, self.expected.is_counter_update);
+        if is_complete
             && !(mode.may_spare_counter(rows.intent) && self.tx.reservations.may_be_counter(&given))
         {
             return self.reserve(mode.applied_to(given), Wait::Visible).await.map(drop);
         }
-        let is_use_of = |path: &[String], table: &Table| {
-            path.last().is_some_and(|name| name.eq_ignore_ascii_case(&table.name))
-        };
-        let conditions = match rows.complete || self.given.names_rows || rows.selected.is_some() {
-            true => Chosen::default(),
-            false => Chosen::new(
-                conditions(sql, settings.mode, literals).as_ref(),
-                tables.iter().map(|(entry, _)| entry),
-                is_use_of,
-            ),
+        // An undecided change can hide a row only from a condition that is not on a unique key.
+        let conditions = if is_complete || self.names_rows || rows.intent == Intent::Insert {
+            Chosen::default()
+        } else {
+            reservation.conditions(sql, settings.mode, values)
         };
         let (resource, xid, is_nowait) = (self.link.resource.clone(), self.tx.xid(), self.expected.is_nowait);
         let wait = RowWait {
@@ -185,25 +148,29 @@ impl Waiter for Waiting<'_> {
     }
 
     async fn read_keys(&mut self) -> Result<Locks, WaitError> {
-        Ok(self.expected.read(self.link, self.given.names_rows).await?)
+        Ok(self.expected.read(self.link, self.names_rows).await?)
     }
 
     async fn check(&mut self, locks: Locks) -> Result<(), WaitError> {
         let wanted = LockRequest { locks, ..LockRequest::default() };
         match self.link.lock_check(self.tx.xid()).await_free(wanted, Duration::ZERO).await {
             // Without a right on the table, the client learns nothing of its rows.
-            Err(error) => match (error.into_refusal(), wait_limit(self.link, self.expected.tables).await?) {
-                (Some(refusal), Some(_)) => Err(WaitError::Refused(refusal)),
-                _ => Ok(()),
-            },
+            Err(error) => {
+                match (error.into_refusal(), wait_limit(self.link, &self.expected.reservation.tables).await?)
+                {
+                    (Some(refusal), Some(_)) => Err(WaitError::Refused(refusal)),
+                    _ => Ok(()),
+                }
+            }
             Ok(()) => Ok(()),
         }
     }
 
     async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, WaitError> {
-        let (xid, keys) = (self.tx.xid(), (locks, &self.given.parents[..]));
+        let (xid, keys) = (self.tx.xid(), (locks, &self.parents[..]));
         let limit = (self.begun, |timeout| kind.limit(timeout));
-        let waited = wait_for_keys(self.link, self.tx, xid, keys, limit, self.expected.tables).await?;
+        let waited =
+            wait_for_keys(self.link, self.tx, xid, keys, limit, &self.expected.reservation.tables).await?;
         self.has_waited |= waited;
         Ok(waited)
     }

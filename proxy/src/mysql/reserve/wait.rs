@@ -1,11 +1,10 @@
 //! The wait for reserved keys, how long it may last, and what its failure does to the transaction.
 
-use super::keys::Keyed;
 use crate::{
     isolation::{ddl_queue::keys_to_await, lock_wait, locks::Locks, reservations::Progress},
     mysql::{
         link::{End, Link, QueryResult, show_create},
-        statement::Scope,
+        plan::{Keyed, Plan, Scope},
         transaction::Transaction,
     },
     txn::{ClientError, ErrorKind},
@@ -111,11 +110,11 @@ async fn await_keys_of(
 
 /// In a global transaction, waits for queued DDL on the statement's tables. A read waits too if its local transaction may
 /// write later, because its metadata lock would hold the DDL up.
-pub async fn await_ddl(link: &mut Link, tx: &mut Transaction, text: &[u8], writes: bool) -> Result<(), End> {
+pub async fn await_ddl(link: &mut Link, tx: &mut Transaction, plan: &Plan, writes: bool) -> Result<(), End> {
     let Some(xid) = tx.binding.joined().filter(|_| writes || !link.state.autocommits()) else {
         return Ok(());
     };
-    let mut tables = link.resource.ddl.mentioned_in(text);
+    let mut tables = link.resource.ddl.mentioned_in(plan.text());
     if tables.is_empty() || link.state.tables_locked() || link.state.read_only() {
         return Ok(());
     }

@@ -13,11 +13,11 @@ use atone_undo_log::control::{Argument, Control, Function};
 
 impl Session {
     /// Executes a control statement and replies.
-    pub(super) async fn run_control(&mut self, control: Control, command: &Command) -> Result<(), End> {
+    pub(super) async fn run_control(&mut self, control: &Control, command: &Command) -> Result<(), End> {
         let Some(params) = self.link.params_of(command) else {
             return self.link.fail(&ClientError::misuse("the statement's parameters cannot be read")).await;
         };
-        let values = (0..control.arguments.len()).map(|at| value(&control, at, &params));
+        let values = (0..control.arguments.len()).map(|at| value(control, at, &params));
         let arguments = match values.collect::<Result<Vec<_>, _>>() {
             Ok(arguments) => arguments,
             Err(error) => return self.link.fail(&error).await,

@@ -8,9 +8,10 @@ use super::{
 use crate::{
     mysql::{
         link::{End, Link, Stop},
-        plan::calls_writers,
+        plan::{Role, Sql},
+        reach::calls_writers,
         reserve::release_if_ended,
-        statement::{Body, Role, Statement, may_lock, role_of},
+        statement::{Body, Statement},
     },
     txn::{Branch, tag},
 };
@@ -18,7 +19,8 @@ use crate::{
 impl Session {
     /// Joins the statement's local transaction if a tag calls for it. After an error the statement must not run.
     pub(super) async fn before_statement(&mut self, statement: &Statement) -> Result<Role, Stop> {
-        let Statement { text, command, .. } = statement;
+        let command = &statement.command;
+        let plan = statement.plan();
         let rules = &self.link.resource.rules;
         let concerned = self.tags.xid != Ok(None)
             || self.tx.binding.is_local()
@@ -29,11 +31,12 @@ impl Session {
         }
 
         let role = match statement.body {
-            Body::Text | Body::Control(_) => role_of(statement, self.link.settings.mode()),
+            Body::Text | Body::Control(_) => plan.role(),
             Body::Oversized => Role::Write,
             Body::Missing => Role::Neutral,
         };
-        let is_excluded = role == Role::Write && writes_excluded_table(&mut self.link, text).await?;
+        let is_excluded =
+            role == Role::Write && writes_excluded_table(&mut self.link, &statement.sql).await?;
         let role = if is_excluded { Role::Excluded } else { role };
         let tag = match self.tags.xid.clone() {
             // Nothing may keep a client from rolling back.
@@ -47,7 +50,8 @@ impl Session {
         let unbound = !self.tx.binding.is_bound();
         let checks_calls =
             unbound && role == Role::Read && (joins || self.link.resource.rules.may_require_xid());
-        let writes = role == Role::Write || checks_calls && read_may_write(&mut self.link, text).await?;
+        let writes =
+            role == Role::Write || checks_calls && read_may_write(&mut self.link, &statement.sql).await?;
         if !joins {
             if writes && let Some(failure) = missing_xid(&mut self.link, statement).await? {
                 return Err(failure.into());
@@ -58,7 +62,7 @@ impl Session {
         // A read under `read_committed` must know which uncommitted rows are its own transaction's.
         let enters = writes
             || role == Role::Other
-            || role == Role::Read && (self.reads.are_checked() || may_lock(text));
+            || role == Role::Read && (self.reads.are_checked() || plan.may_lock());
         let requires_xid = unbound && enters && missing_xid(&mut self.link, statement).await?.is_some();
         tag::follow(self, tag, enters, requires_xid).await?;
         self.may_have_written |= role >= Role::Other && !self.tx.binding.is_bound();
@@ -101,19 +105,19 @@ impl Session {
     }
 }
 
-async fn read_may_write(link: &mut Link, text: &[u8]) -> Result<bool, End> {
-    let may_call = text.contains(&b'(') || link.mysql.catalog.had_writing_views();
-    Ok(may_call && calls_writers(link, text).await?)
+async fn read_may_write(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+    let may_call = sql.plan.may_call() || link.mysql.catalog.had_writing_views();
+    Ok(may_call && calls_writers(link, sql).await?)
 }
 
 /// Whether a write changes one excluded table, and no other by a trigger, cascade or function.
-async fn writes_excluded_table(link: &mut Link, text: &[u8]) -> Result<bool, End> {
+async fn writes_excluded_table(link: &mut Link, sql: &Sql) -> Result<bool, End> {
     let listed = |listed: &String| {
         let name = listed.split_once('.').map_or(listed.as_str(), |(_, name)| name);
-        crate::wire::text::mentions(text, name.as_bytes())
+        sql.plan.says(name.as_bytes())
     };
     if link.state.aborted().is_some() || !link.resource.rules.excluded().iter().any(listed) {
         return Ok(false);
     }
-    Ok(sole_table(link, text).await?.is_some_and(|table| link.resource.rules.excludes(&table)))
+    Ok(sole_table(link, sql).await?.is_some_and(|table| link.resource.rules.excludes(&table)))
 }

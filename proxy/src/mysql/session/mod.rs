@@ -1,12 +1,14 @@
 //! The session loop: reads each command, and hands it to the stages. Only this module knows them all.
 //!
-//! `dispatch` is the way of a statement. Three steps come before its route, because they may change the state that the route
-//! depends on: `joining` binds the local transaction to a tag's xid, `xa` begins or ends an XA transaction, and
-//! `read_committed` decides whether the reply is held back, in which case `checked` runs the statement.
+//! `tags` lexes a command, once, which gives its tag and its plan. `dispatch` then takes three steps before the statement's route,
+//! because they may change the state that the route depends on: `joining` binds the local transaction to a tag's xid, `xa`
+//! begins or ends an XA transaction, and `read_committed` decides whether the reply is held back. `driver` follows the route, as
+//! often as the statement must run.
 
 mod checked;
 mod control_calls;
 mod dispatch;
+mod driver;
 mod halt;
 mod joining;
 mod multi_statement;
@@ -140,8 +142,8 @@ impl Session {
             }
         }
         let command = self.link.read_command(length, limit).await?;
-        let command = read_tags(&mut self.link, &self.tx.binding, &mut self.tags, command).await?;
-        self.dispatch(command).await
+        let (command, sql) = read_tags(&mut self.link, &self.tx.binding, &mut self.tags, command).await?;
+        self.dispatch(command, sql).await
     }
 
     /// Runs a large untagged command without analysing it. Returns false if it must be analysed instead.

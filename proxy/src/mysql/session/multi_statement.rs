@@ -6,7 +6,8 @@ use crate::{
     mysql::{
         error::SYNTAX,
         link::{End, Link, edit_statuses, syntax_error},
-        statement::{Parts, Statement},
+        plan::Parts,
+        statement::Statement,
     },
     wire::mysql::{
         capability::MORE_RESULTS,
@@ -19,9 +20,10 @@ impl Session {
     pub(super) async fn run_multi_statement(
         &mut self,
         statement: &Statement,
-        parts: Parts,
+        parts: &Parts,
     ) -> Result<(), End> {
-        let Statement { text, command, .. } = statement;
+        let command = &statement.command;
+        let text = statement.sql.text();
         if !self.link.server.multi_statements() && parts.ranges.len() > 1 {
             // The server rejects it with its own error.
             return self.link.relay(command).await.map(drop);
@@ -31,7 +33,11 @@ impl Session {
         let mut sequence = self.link.state.reply_sequence();
         for (at, part) in parts.ranges.iter().enumerate() {
             self.link.client.hold();
-            let done = Box::pin(self.dispatch(command.with_text(text, &text[part.clone()]))).await;
+            // The statement before it may have changed how this one is read.
+            self.link.settings.take_effect();
+            let query = command.with_text(text, &text[part.clone()]);
+            let sql = self.link.sql_of(&query);
+            let done = Box::pin(self.dispatch(query, sql)).await;
             let reply = self.link.client.release();
             done?;
             let more = at + 1 < parts.ranges.len() || empty;

@@ -4,8 +4,8 @@
 use super::{read_committed::Reads, tags::carried_by};
 use crate::{
     mysql::{
-        link::{Command, End, Link, edit_statuses_of, with_pinned_counts, without_outer_comments},
-        statement::Mentions,
+        link::{ColumnSource, Command, End, Link, edit_statuses_of, with_pinned_counts},
+        plan::{Mentions, Plan, Scope, Sql},
         transaction::Transaction,
     },
     txn::{ClientError, tag::Comments},
@@ -24,6 +24,7 @@ use atone_undo_log::{
     mysql::sql::identifier,
 };
 use bytes::Bytes;
+use std::time::Instant;
 
 pub async fn prepare(
     link: &mut Link,
@@ -31,40 +32,63 @@ pub async fn prepare(
     reads: &mut Reads,
     command: &Command,
 ) -> Result<(), End> {
-    let (text, mut control) = (command.payload.slice(1..), None);
-    let carried = carried_by(link, &text).await?;
-    if carried.names_atone {
-        reads.note_mention(&text);
-        let checked = match Mentions::of(&text, link.settings.mode()) {
-            Mentions { invalid_value: Some(why), .. } => Err(ClientError::invalid_value(&why)),
-            Mentions { control: None, names_schema: true, .. } => Err(ClientError::reserved_schema()),
-            Mentions { control, .. } => control.transpose().map_err(|what| ClientError::unsupported(&what)),
-        };
-        match checked {
-            Ok(found) => control = found,
-            Err(failure) => {
-                link.statements.refused();
-                return link.fail(&failure).await;
-            }
+    // Copy the text: a slice would keep the whole read buffer alive.
+    let mut sql = link.read_sql(Bytes::copy_from_slice(&command.payload[1..]));
+    let carried = carried_by(link, &mut sql).await?;
+    reads.note_mention(&sql.plan);
+    let control = match control_of(&sql) {
+        Ok(control) => control,
+        Err(failure) => {
+            link.statements.refused();
+            return link.fail(&failure).await;
+        }
+    };
+    let comments = Comments::of(sql.text(), &carried).filter(|_| link.statements.has_room_for_handle());
+
+    // The server may have to prepare another text than the client's.
+    let mut instead = control.as_ref().map(|control| placeholder(control, command));
+    if let Some(pinned) = with_pinned_counts(&sql) {
+        instead = instead.or_else(|| Some(preparing(&pinned)));
+        sql = link.read_sql(pinned.into());
+    }
+
+    // Texts that differ only in the tags around them share one statement.
+    let untagged = sql.text().slice(sql.body());
+    match comments.filter(|_| sql.plan.is_one_statement() && !may_carry_xid(&untagged)) {
+        Some(comments) => prepare_shared(link, tx, untagged, &sql.plan, comments).await,
+        None => relay(link, tx, instead.as_ref().unwrap_or(command), (sql, control, carried)).await.map(drop),
+    }
+}
+
+/// The call of one of Atone's functions that a text is, if it is one. It fails if the text addresses Atone in another way.
+fn control_of(sql: &Sql) -> Result<Option<Control>, ClientError> {
+    match sql.plan.mentions() {
+        Some(Mentions { invalid_value: Some(why), .. }) => Err(ClientError::invalid_value(why)),
+        Some(Mentions { control: Some(control), .. }) => {
+            let call = control.as_ref().map_err(Clone::clone).and_then(|control| sql.call(control));
+            call.map(Some).map_err(|what| ClientError::unsupported(&what))
+        }
+        Some(Mentions { names_schema: true, .. }) => Err(ClientError::reserved_schema()),
+        Some(_) | None => Ok(None),
+    }
+}
+
+/// What the columns of a statement's result follow from.
+async fn column_source(link: &Link, plan: &Plan) -> ColumnSource {
+    let unknown = || ColumnSource::Unknown(Instant::now());
+    let (Some(settings), Some(names)) = (link.settings.current(), plan.tables_read()) else {
+        return unknown();
+    };
+    let planner = link.frontend.planner(settings, Scope::Global);
+    let mut tables = Vec::with_capacity(names.len());
+    for name in names {
+        match planner.entry(name).await {
+            Ok(entry) if !entry.is_view() => tables.push(entry),
+            // The server is then asked again within a second.
+            Ok(_) | Err(_) => return unknown(),
         }
     }
-    let comments = Comments::of(&text, &carried).filter(|_| link.statements.has_room_for_handle());
-    let pinned = with_pinned_counts(&text, link.settings.mode());
-    let instead = control
-        .as_ref()
-        .map(|control| placeholder(control, command))
-        .or_else(|| Some(preparing(pinned.as_ref()?)));
-    let mut text = pinned.map_or(text, Bytes::from);
-    if !carried.tags.is_empty() {
-        // Statements that differ only in their tags also share one analysis.
-        text = without_outer_comments(text, link.settings.mode());
-    }
-    match comments.filter(|_| !may_carry_xid(&text)) {
-        Some(comments) => prepare_shared(link, tx, &text, comments).await,
-        None => {
-            relay(link, tx, instead.as_ref().unwrap_or(command), (&text, control, carried)).await.map(drop)
-        }
-    }
+    ColumnSource::Tables(tables)
 }
 
 fn preparing(text: &[u8]) -> Command {
@@ -76,7 +100,7 @@ async fn relay(
     link: &mut Link,
     tx: &mut Transaction,
     command: &Command,
-    (text, control, carried): (&[u8], Option<Control>, Carried),
+    (sql, control, carried): (Sql, Option<Control>, Carried),
 ) -> Result<Option<u32>, End> {
     let relayed = link.relay(command).await?;
     if let Some(code) = relayed.outcome.error {
@@ -87,7 +111,7 @@ async fn relay(
     if link.statements.is_handle(id) {
         return Err(End::Done);
     }
-    link.statements.prepared(prepared, text, (control, carried, link.settings.epochs()));
+    link.statements.prepared(prepared, sql, (control, carried, link.settings.epochs()));
     Ok(Some(id))
 }
 
@@ -95,22 +119,25 @@ async fn relay(
 async fn prepare_shared(
     link: &mut Link,
     tx: &mut Transaction,
-    text: &[u8],
+    text: Bytes,
+    plan: &Plan,
     comments: Comments,
 ) -> Result<(), End> {
-    let mut found = link.statements.find_shared(text, comments);
+    let source = column_source(link, plan).await;
+    let mut found = link.statements.find_shared(&text, comments, &source);
     if let Some((_, then)) = found.filter(|(_, then)| *then != link.settings.epochs()) {
         let now = link.settings().await?;
-        found = found.filter(|_| link.settings.means_the_same(text, then, &now));
+        found = found.filter(|_| link.settings.means_the_same(&text, then, &now));
     }
     let id = match found {
         Some((id, _)) => id,
         None => {
             link.client.hold();
-            let prepared = relay(link, tx, &preparing(text), (text, None, Carried::default())).await;
+            let sql = link.read_sql(text.clone());
+            let prepared = relay(link, tx, &preparing(&text), (sql, None, Carried::default())).await;
             let reply = link.client.release();
             let Some(id) = prepared? else { return Ok(link.client.write(&reply).await?) };
-            link.statements.share(id, text, reply, comments);
+            link.statements.share(id, &text, reply, comments, source);
             id
         }
     };

@@ -9,25 +9,18 @@ use crate::{
     mysql::{
         isolation::only_locks,
         link::{End, Link, QueryResult},
-        plan::{calls_writers, executed_text, reach_of},
-        shared::{SETTING, Settings},
-        statement::{
-            Body, Facts, ReadKind, Statement, defines_routine, ends_plainly, names_setting, parts,
-            reads_nothing,
-        },
+        plan::{Plan, ReadKind},
+        reach::{calls_writers, reach_of},
+        settings::{SETTING, Settings},
+        sql_prepare::executed_sql,
+        statement::{Body, Statement},
         transaction::{Reading, RowsRead},
     },
     txn::ClientError,
-    wire::{
-        mysql::{
-            command, params,
-            scan::{may_be_multi_statement, names_schema, starts_with},
-        },
-        text::{mentions, mentions_atone},
-    },
+    wire::mysql::{command, params},
 };
 use atone_protocol::{UndoMark, Xid};
-use atone_undo_log::mysql::{analyze::Class, capture::conditions, sql::SqlMode};
+use atone_undo_log::mysql::analyze::Class;
 use std::sync::Arc;
 
 /// A session's state for checked reads.
@@ -49,14 +42,14 @@ impl Reads {
         self.enabled
     }
 
-    /// A statement arrives that mentions `atone`. In a multi-statement, reads may follow the SET.
-    pub fn note_arrival(&mut self, text: &[u8]) {
-        self.enabled |= may_be_multi_statement(text) && names_setting(text);
+    /// A query arrives. In a multi-statement, reads may follow the SET.
+    pub fn note_arrival(&mut self, plan: &Plan) {
+        self.enabled |= plan.may_be_multi_statement() && plan.may_name_isolation();
     }
 
-    /// A statement that mentions `atone` is about to run.
-    pub fn note_mention(&mut self, text: &[u8]) {
-        if names_setting(text) {
+    /// A statement is about to run, or to be prepared.
+    pub fn note_mention(&mut self, plan: &Plan) {
+        if plan.may_name_isolation() {
             (self.enabled, self.named) = (true, true);
         }
     }
@@ -69,10 +62,10 @@ impl Reads {
     }
 
     /// Remembers the undo mark before a transaction begins. Any session may turn `read_committed` on within it.
-    pub async fn note_mark(&mut self, link: &Link, text: &[u8]) {
+    pub async fn note_mark(&mut self, link: &Link, plan: &Plan) {
         if !link.state.in_transaction() {
             if self.enabled {
-                let begins = starts_with(text, &["BEGIN", "START"]) || !link.state.autocommit();
+                let begins = plan.starts_with(&["BEGIN", "START"]) || !link.state.autocommit();
                 link.resource.refresh_mark(begins).await;
             }
             self.since = link.resource.marks.known();
@@ -88,31 +81,35 @@ pub async fn plan_check(
     statement: &Statement,
 ) -> Result<Option<Reading>, Halt> {
     let command = &statement.command;
-    let text = match statement.body {
-        Body::Text if command.runs_sql() && !reads_nothing(&statement.text) => Some(&statement.text),
-        Body::Missing | Body::Oversized if command.is_query() => None,
+    let has_text = match statement.body {
+        Body::Text if command.runs_sql() && !statement.plan().reads_nothing() => true,
+        Body::Missing | Body::Oversized if command.is_query() => false,
         Body::Missing | Body::Oversized
             if command.runs_sql() && params::statement_id(&command.payload) == Some(u32::MAX) =>
         {
-            None
+            false
         }
         Body::Text | Body::Control(_) | Body::Missing | Body::Oversized => return Ok(None),
     };
-    if let Some(text) = text.filter(|text| mentions_atone(text)) {
+    if let Some(mentions) = statement.plan().mentions() {
         // The statement may set the variable without changing any other setting.
-        reads.named |= names_setting(text);
+        let names_setting = statement.plan().may_name_isolation();
+        reads.named |= names_setting;
         // Reads may follow the SET in the same query.
-        if names_setting(text)
+        if names_setting
             && command.is_query()
             && link.server.multi_statements()
-            && may_be_multi_statement(text)
-            && let Some(parts) = parts(text, link.settings().await?.mode)
-            && parts.ranges.len() > 1
+            && statement.plan().may_be_multi_statement()
         {
-            return Err(Halt::Split(parts));
+            let settings = link.settings().await?;
+            if let Some(parts) =
+                link.sql_under(&statement.sql, &settings).parts().filter(|parts| parts.ranges.len() > 1)
+            {
+                return Err(Halt::Split(parts));
+            }
         }
         // The proxy itself executes the first kind and refuses the second.
-        if statement.facts(link.settings.mode()).mentions.control.is_some() || names_schema(text) {
+        if mentions.control.is_some() || mentions.names_schema {
             return Ok(None);
         }
     }
@@ -120,42 +117,48 @@ pub async fn plan_check(
     if let Ok(false) = wants {
         return Ok(None);
     }
+
+    // Find out what the statement returns, under the session's real settings.
     let uncheckable = |what: &str| Err(ClientError::uncheckable(SETTING, what).into());
-    let Some(text) = text else { return uncheckable("a statement that the proxy has not seen") };
+    if !has_text {
+        return uncheckable("a statement that the proxy has not seen");
+    }
     let settings = link.settings().await?;
+    let sql = link.sql_under(&statement.sql, &settings);
+    let plan = &*sql.plan;
     if let Err(failure) = wants {
         // With an invalid value the client must still be able to SET it again and to end its transaction.
-        let reads = !matches!(statement.facts(settings.mode).returns, ReadKind::Other)
-            && !starts_with(text, &["SET"]);
+        let reads = plan.facts().returns != ReadKind::Other && !plan.starts_with(&["SET"]);
         return if reads { Err(failure.into()) } else { Ok(None) };
     }
-    if !settings.readable(text) {
+    if !sql.is_readable() {
         return uncheckable("non-ASCII text in a character set that may hide quotes");
     }
-    if command.is_query() && may_be_multi_statement(text) {
-        match parts(text, settings.mode) {
+    if command.is_query() && plan.may_be_multi_statement() {
+        match sql.parts() {
             Some(parts) if link.server.multi_statements() => return Err(Halt::Split(parts)),
             // The server will reject the multi-statement.
             Some(parts) if parts.ranges.len() > 1 => return Ok(None),
             Some(_) => {}
-            None if defines_routine(text, settings.mode) => return Ok(None),
-            None if ends_plainly(text, settings.mode) => {}
+            None if plan.defines_routine() => return Ok(None),
+            None if plan.ends_plainly() => {}
             None => return uncheckable("a multi-statement query that cannot be split"),
         }
     }
-    let (facts, is_bulk) = (statement.facts(settings.mode), command.code() == command::STMT_BULK_EXECUTE);
-    let (writes, mut executed) = (facts.class == Class::Write, None);
-    match facts.returns {
-        ReadKind::Other if writes && !is_bulk && has_sources(text, settings.mode) => {}
+    let is_bulk = command.code() == command::STMT_BULK_EXECUTE;
+    let writes = plan.facts().class == Class::Write;
+    let mut executed = None;
+    match plan.facts().returns {
+        ReadKind::Other if writes && !is_bulk && plan.has_sources() => {}
         ReadKind::Other => return Ok(None),
         // In a global transaction a locking read takes global locks or is refused.
-        ReadKind::Locks if xid.is_some() || only_locks(link, statement, &settings) => return Ok(None),
+        ReadKind::Locks if xid.is_some() || only_locks(link, command, &sql, &settings) => return Ok(None),
         ReadKind::Uncheckable(what) => return uncheckable(what),
         ReadKind::Read | ReadKind::Locks => {}
-        ReadKind::Executes => match executed_text(link, text).cloned() {
-            Some(prepared) => match Facts::of(&prepared, settings.mode).returns {
+        ReadKind::Executes => match executed_sql(link, plan) {
+            Some(prepared) => match prepared.plan.facts().returns {
                 ReadKind::Read if !calls_writers(link, &prepared).await? => {
-                    executed = Some(Statement::with_text(command.clone(), prepared))
+                    executed = Some(Statement::derived(command.clone(), prepared));
                 }
                 ReadKind::Other => return Ok(None),
                 ReadKind::Read | ReadKind::Locks | ReadKind::Executes | ReadKind::Uncheckable(_) => {
@@ -168,6 +171,8 @@ pub async fn plan_check(
     if is_bulk {
         return uncheckable("a bulk execution of a read");
     }
+
+    // Find the rows that it reads.
     let statement = executed.as_ref().unwrap_or(statement);
     let rows = match Box::pin(RowsRead::of(link, &settings, statement)).await? {
         Some(rows) => rows,
@@ -176,20 +181,10 @@ pub async fn plan_check(
     if !writes && rows.reach().is_nothing() {
         return Ok(None);
     }
-    let calls = calls_writers(link, &statement.text).await?;
-    let has_lasting_effect = writes && (calls || mentions(text, b":="));
-    Ok(Some(Reading {
-        writes,
-        ..Reading::new(xid, rows, calls, !link.has_long_data(command) && !has_lasting_effect)
-    }))
-}
-
-/// Whether a write reads other rows than it writes.
-fn has_sources(text: &[u8], mode: SqlMode) -> bool {
-    match std::str::from_utf8(text).ok().and_then(|sql| conditions(sql, mode, &[])) {
-        Some(all) => all.uses().any(|one| one.is_only_read()),
-        None => mentions(text, b"SELECT") || mentions(text, b"JOIN"),
-    }
+    let calls = calls_writers(link, &statement.sql).await?;
+    let has_lasting_effect = writes && (calls || plan.says(b":="));
+    let repeats = !link.has_long_data(command) && !has_lasting_effect;
+    Ok(Some(Reading { writes, ..Reading::new(xid, rows, calls, repeats) }))
 }
 
 /// Whether the session wants `read_committed`. It is queried again whenever the settings may have

@@ -5,12 +5,12 @@ use crate::{
     config::WriteRules,
     mysql::{
         link::{End, Link},
-        plan::{Planner, reach_of},
+        plan::{Scope, Sql},
+        reach::reach_of,
         statement::Statement,
     },
     txn::ClientError,
 };
-use atone_undo_log::mysql::analyze::sole_target;
 
 /// What the session's account may write only with an xid.
 pub enum Required {
@@ -42,7 +42,7 @@ pub async fn missing_xid(link: &mut Link, statement: &Statement) -> Result<Optio
         Required::Everything => return Ok(Some(ClientError::xid_required(None))),
         Required::Tables(listed) => listed,
     };
-    let written = match sole_table(link, &statement.text).await? {
+    let written = match sole_table(link, &statement.sql).await? {
         Some(table) => [table].into(),
         None => match reach_of(link, statement).await? {
             Reach::Tables(tables) => tables.written,
@@ -54,14 +54,15 @@ pub async fn missing_xid(link: &mut Link, statement: &Statement) -> Result<Optio
 }
 
 /// The table of a write that changes no other by a trigger, cascade or function.
-pub async fn sole_table(link: &mut Link, text: &[u8]) -> Result<Option<String>, End> {
+pub async fn sole_table(link: &mut Link, sql: &Sql) -> Result<Option<String>, End> {
     let (settings, mysql) = (link.settings().await?, link.mysql.clone());
-    let target = sole_target(text, settings.mode).filter(|_| settings.readable(text));
+    let sql = link.sql_under(sql, &settings);
+    let target = sql.plan.sole_target().filter(|_| sql.is_readable());
     let Some(target) = target else { return Ok(None) };
     let Some(schema) = target.schema.as_ref().or(settings.schema.as_ref()) else { return Ok(None) };
     let Ok(Some(entry)) = mysql.table(schema, &target.name).await else { return Ok(None) };
     let is_sole = entry.triggers.is_empty()
         && entry.cascades.is_empty()
-        && Planner::new(&mysql, &settings).refuse_writers(text).await.is_ok();
+        && link.frontend.planner(&settings, Scope::Global).refuse_writers(sql.plan.names()).await.is_ok();
     Ok(is_sole.then(|| entry.name.clone()))
 }

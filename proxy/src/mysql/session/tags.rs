@@ -2,24 +2,23 @@
 
 use super::required_xid::{Required, required};
 use crate::{
-    mysql::link::{Command, End, Link, STATEMENT_LIMIT, await_whole},
+    mysql::{
+        link::{Command, End, Link, STATEMENT_LIMIT, await_whole},
+        plan::Sql,
+    },
     net::Packets,
     txn::{Binding, ClientError, tag},
     wire::{
         mysql::{
             attributes, command,
             packet::{self, HEADER, MAX_PAYLOAD},
-            scan::may_be_multi_statement,
         },
         text::{may_carry_xid, mentions_atone},
     },
 };
 use atone_undo_log::{
     carrier::{self, Carried},
-    mysql::{
-        analyze::split,
-        sql::{SqlMode, is_unconditional},
-    },
+    mysql::sql::SqlMode,
 };
 
 /// No tag's key is longer, so this much around a frame boundary shows one that is split.
@@ -32,8 +31,6 @@ pub struct Tags {
     /// The server has none, so they are removed.
     removes_attributes: bool,
     pub xid: Result<Option<tag::Tag>, ClientError>,
-    /// Its text mentions `atone` outside comments, so it may be a control statement.
-    pub names_atone: bool,
 }
 
 /// How a large command is handled.
@@ -49,49 +46,57 @@ pub enum LargeCommand {
 impl Tags {
     pub fn new(client_attributes: bool, server_attributes: bool) -> Self {
         let removes_attributes = client_attributes && !server_attributes;
-        Self { client_attributes, removes_attributes, xid: Ok(None), names_atone: false }
+        Self { client_attributes, removes_attributes, xid: Ok(None) }
     }
 }
 
-/// Reads the tags of a new command, and returns the command for the server.
+/// Lexes a new command and reads its tags. Returns the command for the server, and its SQL if the proxy has that.
 pub async fn read_tags(
     link: &mut Link,
     binding: &Binding,
     tags: &mut Tags,
     command: Command,
-) -> Result<Command, End> {
-    let (payload, code) = (command.payload.clone(), command.code());
-    let (mut sent, mut plain, mut carried) = (Some(Vec::new()), None, Carried::default());
+) -> Result<(Command, Option<Sql>), End> {
+    // Find its query attributes, and remove them if the server has none. `sent` is `None` if they are malformed.
+    let payload = command.payload.clone();
+    let code = command.code();
+    let mut sent = Some(Vec::new());
+    let mut plain = None;
     match code {
-        command::QUERY => {
-            let found = match tags.client_attributes {
-                true => attributes::of_query(&payload),
-                false => Some((Vec::new(), 1)),
-            };
+        command::QUERY if tags.client_attributes => {
+            let found = attributes::of_query(&payload);
             let at = found.as_ref().map_or(payload.len(), |(_, at)| *at);
             // The server reports malformed attributes itself, if it knows them.
             sent = found.map(|(sent, _)| sent).or((!tags.removes_attributes).then(Vec::new));
             plain = tags.removes_attributes.then(|| attributes::query_without(&payload, at));
-            carried = carried_by(link, &payload[at..]).await?;
         }
-        command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => {
-            carried = link.statements.carried(&payload);
-            let reads = tags.removes_attributes || tags.client_attributes && mentions_atone(&payload);
-            if reads && code == command::STMT_EXECUTE {
-                let unknown = || vec![false; attributes::value_count(&payload)];
-                let long = link.statements.long_parameters(&payload).unwrap_or_else(unknown);
-                sent = attributes::of_execution(&payload, &long);
-                if tags.removes_attributes {
-                    plain = attributes::execution_without(&payload, &long);
-                    // The server would misread a command that cannot be converted.
-                    sent = sent.filter(|_| plain.is_some());
-                }
+        command::STMT_EXECUTE
+            if tags.removes_attributes || tags.client_attributes && mentions_atone(&payload) =>
+        {
+            let unknown = || vec![false; attributes::value_count(&payload)];
+            let long = link.statements.long_parameters(&payload).unwrap_or_else(unknown);
+            sent = attributes::of_execution(&payload, &long);
+            if tags.removes_attributes {
+                plain = attributes::execution_without(&payload, &long);
+                // The server would misread a command that cannot be converted.
+                sent = sent.filter(|_| plain.is_some());
             }
         }
         _ => {}
     }
-    tags.names_atone = carried.names_atone;
-    carried.traceparent.iter().for_each(|value| binding.activity().note_trace(value));
+    let command = plain.map_or(command, Command::new);
+
+    // Read its comments. Those of a prepared statement were read when it was prepared.
+    let mut sql = link.sql_of(&command);
+    let mut carried = match (code, &mut sql) {
+        (command::QUERY, Some(sql)) => carried_by(link, sql).await?,
+        (command::STMT_EXECUTE | command::STMT_BULK_EXECUTE, _) => link.statements.carried(&payload),
+        _ => Carried::default(),
+    };
+    let concerns_atone = !carried.tags.is_empty() || carried.names_atone || binding.joined().is_some();
+    if let Some(trace) = carried.traceparent.as_ref().filter(|_| concerns_atone) {
+        binding.activity().note_trace(trace);
+    }
     tags.xid = match sent {
         Some(sent) => {
             let traces = sent.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"traceparent"));
@@ -104,26 +109,30 @@ pub async fn read_tags(
         }
         None => Err(ClientError::misuse("the statement's query attributes are malformed")),
     };
-    let command = plain.map_or(command, Command::new);
+
     let is_tagged = command.is_query() && matches!(tags.xid, Ok(Some(_)));
-    Ok(is_tagged.then(|| without_terminator(link, &command)).flatten().unwrap_or(command))
+    match sql.as_ref().filter(|_| is_tagged).and_then(|sql| without_terminator(&command, sql)) {
+        Some(command) => {
+            let sql = link.sql_of(&command);
+            Ok((command, sql))
+        }
+        None => Ok((command, sql)),
+    }
 }
 
-/// What a text carries. The session's settings are queried only if they may decide where a string ends.
-pub async fn carried_by(link: &mut Link, text: &[u8]) -> Result<Carried, End> {
-    if !mentions_atone(text) {
-        return Ok(Carried::default());
+/// What a text carries. If the session's settings decide where a string ends and thus what is a comment, they are queried, and
+/// the text is read again.
+pub async fn carried_by(link: &mut Link, sql: &mut Sql) -> Result<Carried, End> {
+    let text = sql.text();
+    if sql.is_guessed() && text.contains(&b'\\') && mentions_atone(text) {
+        let other = SqlMode { no_backslash_escapes: true, ..SqlMode::default() };
+        let may_be_double_byte = text.windows(2).any(|pair| !pair[0].is_ascii() && pair[1] == b'\\');
+        if may_be_double_byte || carrier::in_mysql(text, SqlMode::default()) != carrier::in_mysql(text, other)
+        {
+            *sql = Box::pin(link.settings()).await.map(|settings| link.sql_under(sql, &settings))?;
+        }
     }
-    let carried = carrier::in_mysql(text, link.settings.mode());
-    let other = SqlMode { no_backslash_escapes: true, ..SqlMode::default() };
-    if link.settings.current().is_some()
-        || !text.contains(&b'\\')
-        || carried == carrier::in_mysql(text, other)
-            && !text.windows(2).any(|pair| !pair[0].is_ascii() && pair[1] == b'\\')
-    {
-        return Ok(carried);
-    }
-    Ok(carrier::in_mysql(text, link.settings().await?.mode))
+    Ok(sql.carried())
 }
 
 /// Looks for tags in a large command. A tag may be at its very end, so a statement is buffered first.
@@ -167,11 +176,11 @@ pub fn blank_attributes(client: &mut Packets, tags: &Tags) {
 }
 
 /// The query without the semicolon between its statement and its tag, which would make it a multi-statement.
-fn without_terminator(link: &Link, command: &Command) -> Option<Command> {
-    let (text, mode) =
-        (link.text_of(command).filter(|text| may_be_multi_statement(text))?, link.settings.mode());
-    let [one] = &split(&text, mode).ok().filter(|_| is_unconditional(&text, mode))?[..] else { return None };
-    let (statement, rest) = text.split_at(one.end);
+fn without_terminator(command: &Command, sql: &Sql) -> Option<Command> {
+    if !sql.plan.may_be_multi_statement() || !sql.plan.is_one_statement() {
+        return None;
+    }
+    let (statement, rest) = sql.text().split_at(sql.body().end);
     let comments = rest.trim_ascii_start().strip_prefix(b";")?;
-    Some(command.with_text(&text, &[statement, b" ", comments].concat()))
+    Some(command.with_text(sql.text(), &[statement, b" ", comments].concat()))
 }

@@ -4,18 +4,15 @@
 //! because the server would refuse that.
 
 use super::halt::Halt;
-use crate::{
-    mysql::{
-        global::{own_results, start_xa},
-        link::{End, Link, Stop},
-        local::check_so_far,
-        statement::{Body, Commits, Facts, Kind, Statement, is_never_captured, is_read, is_write, parts},
-        transaction::{Beginning, Transaction, reads_table},
-    },
-    wire::mysql::scan::may_be_multi_statement,
+use crate::mysql::{
+    global::{own_results, start_xa},
+    link::{End, Link, Stop},
+    local::check_so_far,
+    plan::{Commits, Facts, Kind, Plan},
+    statement::{Body, Statement, is_never_captured},
+    transaction::{Beginning, Transaction},
 };
-use atone_undo_log::mysql::analyze::{Class, classify, may_commit, split};
-use bytes::Bytes;
+use atone_undo_log::mysql::analyze::{Class, split};
 
 /// Starts or ends the XA transaction before a statement. `written`: the transaction has local writes.
 pub async fn follow_xa(
@@ -24,65 +21,67 @@ pub async fn follow_xa(
     statement: &Statement,
     written: bool,
 ) -> Result<(), Halt> {
-    let Statement { text, command, .. } = statement;
+    let command = &statement.command;
+    let plan = statement.plan();
     if !command.runs_sql() || matches!(statement.body, Body::Oversized | Body::Missing) {
         return Ok(());
     }
 
-    let (mode, open) = (link.settings.mode(), link.state.in_transaction());
+    let open = link.state.in_transaction();
     if !open {
         (tx.beginning.has_read, tx.beginning.pinned) = (false, false);
     }
-    // Most statements outside global transactions end here, before they are lexed.
-    let plain = !may_be_multi_statement(text) && (is_read(text) || is_write(text));
+    // Most statements outside global transactions end here.
+    let plain = !plan.may_be_multi_statement() && (plan.is_read() || plan.is_write());
     if plain && link.state.autocommits() && tx.beginning.level.is_none() {
         return Ok(());
     }
-    if command.is_query() && link.server.multi_statements() && may_be_multi_statement(text) {
+    if command.is_query() && link.server.multi_statements() && plan.may_be_multi_statement() {
         let concerned = link.server.xa().is_some() || tx.binding.joined().is_some();
         if concerned {
             let settings = link.settings().await?;
-            if let Some(parts) = parts(text, settings.mode).filter(|_| settings.readable(text)) {
+            let sql = link.sql_under(&statement.sql, &settings);
+            if let Some(parts) = sql.parts().filter(|_| sql.is_readable()) {
                 return Err(Halt::Split(parts));
             }
         }
-        for part in split(text, mode).unwrap_or_default() {
-            tx.beginning.note(&classify(&text[part.clone()], mode), &text[part], mode, open);
+        let text = statement.sql.text();
+        for part in split(text, plan.mode()).unwrap_or_default() {
+            tx.beginning.note(&link.read_sql(text.slice(part)).plan, open);
         }
         return Ok(());
     }
-    let facts = statement.facts(mode);
-    let class = &facts.class;
-    start_or_end_xa(link, tx, &facts, text, written).await?;
+    let class = &plan.facts().class;
+    start_or_end_xa(link, tx, plan, written).await?;
     // In autocommit a write takes its level from the server, and uses it up.
-    if link.state.autocommits() && (*class == Class::Write || *class == Class::Read && reads_table(text)) {
+    if link.state.autocommits() && (*class == Class::Write || *class == Class::Read && plan.may_read_table())
+    {
         tx.beginning = Beginning::default();
     }
-    tx.beginning.note(class, text, mode, open);
+    tx.beginning.note(plan, open);
     Ok(())
 }
 
 async fn start_or_end_xa(
     link: &mut Link,
     tx: &mut Transaction,
-    Facts { class, kind, .. }: &Facts,
-    text: &Bytes,
+    plan: &Plan,
     written: bool,
 ) -> Result<(), Stop> {
-    let mode = link.settings.mode();
+    let Facts { class, kind, .. } = plan.facts();
     let (starts, commits) = match class {
         Class::Rollback(_) if link.server.xa().is_some() => return Ok(tx.roll_back(link).await?),
         Class::Begin | Class::Commit(_) => (false, true),
         Class::Autocommit(on) => (false, *on && !link.state.autocommit()),
         Class::Write => (true, false),
-        Class::Read | Class::Set => (reads_table(text), false),
+        Class::Read | Class::Set => (plan.may_read_table(), false),
         Class::Control(control) => (control.function.carries_data(), false),
         // The session has left its global transaction, so DDL is not refused.
         Class::Unsupported(_) if link.server.xa().is_some() && !tx.binding.is_bound() => {
             let ends = matches!(kind, Kind::Commits(Commits::Perhaps | Commits::AndLock) | Kind::Ddl(_));
-            (false, ends && may_commit(text, mode) == Some(true))
+            (false, ends && plan.may_commit())
         }
-        Class::Unsupported(_) => (is_never_captured(link.resource.backend.mode(), class, text, mode), false),
+        Class::Unsupported(_) => (is_never_captured(link.resource.backend.mode(), plan), false),
         Class::Empty
         | Class::Rollback(_)
         | Class::Savepoint(_)

@@ -3,52 +3,30 @@
 //! In a global transaction a statement is a read, is protected, or is refused. Outside one nothing is refused: what cannot
 //! be analysed is checked by table, or runs behind a fence.
 
-use super::{
-    control::Mentions,
-    facts::{Body, Facts, Statement},
-    kind::{Commits, Kind, Savepoint},
-    parts::{Parts, parts},
-    words::{
-        Inspection, computes, defines_routine, ends_plainly, has_more_statements, inspection, is_read,
-        is_write, may_lock, surely_free,
-    },
-};
+use super::command::{Body, Statement};
 use crate::{
     config::Mode,
+    mysql::plan::{Commits, Inspection, Kind, Mentions, Parts, Plan, Savepoint, Scope},
     txn::ClientError,
     wire::mysql::{
         command,
-        scan::{Effect, effect, may_be_multi_statement, same_in_any_mode, starts_with},
+        scan::{Effect, same_in_any_mode},
     },
 };
 use atone_undo_log::{
     Unsupported,
     control::{Control, Function},
-    mysql::{
-        analyze::{Class, Taken, classify, split},
-        sql::{SqlMode, is_unconditional},
-    },
+    mysql::analyze::{Class, Taken},
 };
-use std::ops::Range;
 
 /// Such a statement may no longer mean what the proxy would read in its text.
 pub const PREPARED_BEFORE: &str =
     "a statement prepared before the session's schema or sql_mode may have changed (prepare it again)";
 
-/// The kind of transaction that a statement runs in.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
-    /// Its writes are captured as row images, for a branch.
-    Global,
-    /// Of its writes only the keys are needed, for the lock check.
-    Local,
-}
-
 /// What the route depends on, besides the statement.
 #[derive(Clone, Copy)]
 pub struct RouteState<'a> {
     pub scope: Scope,
-    pub sql_mode: SqlMode,
     /// The database's `mode`.
     pub mode: Mode,
     pub is_mariadb: bool,
@@ -121,7 +99,8 @@ pub enum Route {
 const RELAY: Route = Route::Relay(Effect::None);
 
 pub fn route(statement: &Statement, state: RouteState<'_>) -> Route {
-    let (text, code) = (&statement.text, statement.command.code());
+    let plan = statement.plan();
+    let code = statement.command.code();
     let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
     match (state.scope, code, &statement.body) {
         _ if state.is_excluded => RELAY,
@@ -129,7 +108,9 @@ pub fn route(statement: &Statement, state: RouteState<'_>) -> Route {
             refuse("a query with unreadable attributes")
         }
         (Scope::Global, command::STMT_EXECUTE, Body::Control(control)) => match state.aborted {
-            Some(why) => when_aborted(&Class::Control(control.clone()), why),
+            Some(why) => {
+                when_aborted(&Class::Control(control.clone()), why, |control| Route::Control(control.clone()))
+            }
             None => Route::Control(control.clone()),
         },
         (Scope::Global, command::STMT_EXECUTE, _) if state.lacks_params => {
@@ -141,29 +122,29 @@ pub fn route(statement: &Statement, state: RouteState<'_>) -> Route {
         (Scope::Global, ..) => refuse(&format!("command 0x{code:02x}")),
 
         (Scope::Local, _, Body::Control(control)) if executes => Route::Control(control.clone()),
-        (Scope::Local, _, Body::Text) if statement.is_for_proxy(state.sql_mode) => {
-            match statement.facts(state.sql_mode).into_owned().mentions {
-                Mentions { invalid_value: Some(why), .. } => Route::Refuse(ClientError::invalid_value(&why)),
-                Mentions { control: Some(Ok(control)), .. } => Route::Control(control),
-                Mentions { control: Some(Err(what)), .. } => {
-                    Route::Refuse(ClientError::misuse(what.to_string()))
+        (Scope::Local, _, Body::Text) if statement.is_for_proxy() => match statement.mentions() {
+            Some(Mentions { invalid_value: Some(why), .. }) => Route::Refuse(ClientError::invalid_value(why)),
+            Some(Mentions { control: Some(control), .. }) => {
+                match control.as_ref().map_err(Clone::clone).and_then(|control| statement.sql.call(control)) {
+                    Ok(control) => Route::Control(control),
+                    Err(what) => Route::Refuse(ClientError::misuse(what.to_string())),
                 }
-                Mentions { .. } => Route::Refuse(ClientError::reserved_schema()),
             }
-        }
+            Some(_) | None => Route::Refuse(ClientError::reserved_schema()),
+        },
         (Scope::Local, ..) if !state.checks_writes => RELAY,
         (Scope::Local, _, Body::Oversized) if executes => Route::Oversized,
         (Scope::Local, _, Body::Text) if executes || code == command::QUERY => {
-            match inspection(text, state.has_writes || state.tables_locked) {
-                Inspection::None if state.views_call && is_read(text) => Route::Read(Effect::None),
-                Inspection::None if may_lock(text) => Route::LockingRead,
+            match plan.inspection(state.has_writes || state.tables_locked) {
+                Inspection::None if state.views_call && plan.is_read() => Route::Read(Effect::None),
+                Inspection::None if plan.may_lock() => Route::LockingRead,
                 Inspection::None => RELAY,
                 Inspection::Calls => Route::Read(Effect::None),
-                Inspection::Full if executes || !may_be_multi_statement(text) => {
+                Inspection::Full if executes || !plan.may_be_multi_statement() => {
                     in_local(statement, state, false)
                 }
                 Inspection::Full if state.unreadable.is_some() => Route::Unparsed,
-                Inspection::Full if is_quiet(text, state) => {
+                Inspection::Full if plan.is_quiet(state.has_writes, state.tables_locked) => {
                     Route::BySideEffect(Box::new([RELAY, in_local(statement, state, true)]))
                 }
                 Inspection::Full => in_local(statement, state, true),
@@ -182,60 +163,69 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
     if let Some(charset) = state.unreadable {
         return refuse(&format!("a non-ASCII name or malformed text in {charset} (use utf8mb4)"));
     }
-    let (text, mode) = (&statement.text, state.sql_mode);
-    let Facts { class, locks_rows, mentions, .. } = statement.facts(mode).into_owned();
+    let plan = statement.plan();
+    let class = &plan.facts().class;
+    let locks_rows = plan.facts().locks_rows;
+    let mentions = statement.mentions();
     if let Some(why) = state.aborted {
-        return when_aborted(&class, why);
-    } else if let Some(why) = mentions.invalid_value {
-        return Route::Refuse(ClientError::invalid_value(&why));
-    } else if mentions.names_schema {
+        return when_aborted(class, why, |control| call(statement, control));
+    } else if let Some(why) = mentions.and_then(|mentions| mentions.invalid_value.as_ref()) {
+        return Route::Refuse(ClientError::invalid_value(why));
+    } else if mentions.is_some_and(|mentions| mentions.names_schema) {
         return Route::Refuse(ClientError::reserved_schema());
     } else if statement.command.is_query()
         && state.multi_statements
-        && may_be_multi_statement(text)
-        && !only_reads(text, mode)
-        && let Some(parts) = parts(text, mode)
+        && plan.may_be_multi_statement()
+        && !plan.only_reads()
+        && let Some(parts) = statement.sql.parts()
     {
         return Route::Split(parts);
     }
     match class {
-        _ if is_never_captured(state.mode, &class, text, mode) => Route::Uncaptured,
+        _ if is_never_captured(state.mode, plan) => Route::Uncaptured,
         Class::Write if state.stale => refuse(PREPARED_BEFORE),
-        Class::Read | Class::Set | Class::Autocommit(_) if state.stale && !same_in_any_mode(text) => {
+        Class::Read | Class::Set | Class::Autocommit(_)
+            if state.stale && !same_in_any_mode(statement.sql.text()) =>
+        {
             refuse(PREPARED_BEFORE)
         }
         Class::Write => Route::Write,
         Class::Read if locks_rows => Route::LockingRead,
         Class::Read => Route::Read(Effect::None),
         Class::Set if locks_rows => refuse("a SET with a locking read (FOR UPDATE, FOR SHARE)"),
-        Class::Set => Route::Read(effect(text)),
+        Class::Set => Route::Read(plan.effect()),
         Class::Empty => RELAY,
         Class::Use => Route::Relay(Effect::Reading),
         Class::Autocommit(on) => {
-            let others = if text.contains(&b',') { effect(text) } else { Effect::None };
-            if on && !state.autocommit { Route::Commit(others) } else { Route::Relay(others) }
+            let others = if plan.text().contains(&b',') { plan.effect() } else { Effect::None };
+            if *on && !state.autocommit { Route::Commit(others) } else { Route::Relay(others) }
         }
         Class::Begin | Class::Commit(_) => Route::Commit(Effect::None),
         Class::Rollback(_) => Route::Rollback,
-        Class::Savepoint(name) => Route::Savepoint(Savepoint::Set(name)),
-        Class::RollbackTo(name) => Route::Savepoint(Savepoint::RollbackTo(name)),
-        Class::Release(name) => Route::Savepoint(Savepoint::Release(name)),
-        Class::Control(control) => Route::Control(control),
-        Class::Unsupported(_) if only_reads(text, mode) => Route::Read(Effect::None),
-        Class::Unsupported(what) => Route::Unknown(what),
+        Class::Savepoint(name) => Route::Savepoint(Savepoint::Set(name.clone())),
+        Class::RollbackTo(name) => Route::Savepoint(Savepoint::RollbackTo(name.clone())),
+        Class::Release(name) => Route::Savepoint(Savepoint::Release(name.clone())),
+        Class::Control(control) => call(statement, control),
+        Class::Unsupported(_) if plan.only_reads() => Route::Read(Effect::None),
+        Class::Unsupported(what) => Route::Unknown(what.clone()),
     }
 }
 
+/// The route of a call of one of Atone's functions, which gets the statement's literals as its arguments.
+fn call(statement: &Statement, control: &Control) -> Route {
+    statement.sql.call(control).map_or_else(Route::Unknown, Route::Control)
+}
+
 /// After a rollback that the client did not request, every statement fails with `why` until the client ends the transaction.
-fn when_aborted(class: &Class, why: &ClientError) -> Route {
+fn when_aborted(class: &Class, why: &ClientError, call: impl Fn(&Control) -> Route) -> Route {
     let ends = |route| Route::EndsAborted(Box::new(route));
     match class {
         Class::Rollback(_) | Class::Begin => ends(RELAY),
         Class::Commit(_) => ends(Route::Refuse(why.clone())),
         Class::Control(control) if matches!(control.function, Function::Rollback | Function::Leave) => {
-            ends(Route::Control(control.clone()))
+            ends(call(control))
         }
-        Class::Control(control) if control.function == Function::Xid => Route::Control(control.clone()),
+        Class::Control(control) if control.function == Function::Xid => call(control),
         Class::Control(_)
         | Class::Empty
         | Class::Read
@@ -253,17 +243,17 @@ fn when_aborted(class: &Class, why: &ClientError) -> Route {
 /// The route of SQL outside a global transaction, if its first word does not decide. `may_split`: it came as text, and has a
 /// semicolon before its end.
 fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Route {
-    let (text, mode) = (&statement.text, state.sql_mode);
-    if may_split && let Some(parts) = parts(text, mode) {
+    let plan = statement.plan();
+    if may_split && let Some(parts) = statement.sql.parts() {
         return Route::Split(parts);
     }
-    let defines = may_split && defines_routine(text, mode);
-    if defines && state.multi_statements && !state.tables_locked && has_more_statements(text, mode) {
+    let defines = may_split && plan.defines_routine();
+    if defines && state.multi_statements && !state.tables_locked && plan.has_more_statements() {
         return Route::Fenced;
-    } else if may_split && !defines && !ends_plainly(text, mode) {
+    } else if may_split && !defines && !plan.ends_plainly() {
         return Route::Unparsed;
     }
-    let committing = match statement.facts(mode).kind.clone() {
+    let committing = match plan.facts().kind.clone() {
         Kind::Ddl(taken) => Route::Ddl(taken),
         // Of the routines, only a trigger's definition concerns a table.
         _ if defines => Route::CheckAndCommit(Commits::Perhaps),
@@ -279,47 +269,22 @@ fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Ro
     };
     // It commits whatever a query in it locks or writes.
     let guarded = if state.tables_locked { Route::Unparsed } else { Route::Fenced };
-    match computes(text, mode) {
+    match plan.computes() {
         false => committing,
-        true if may_lock(text) && !surely_free(text) => guarded,
+        true if plan.may_lock() && !plan.is_surely_free() => guarded,
         true => Route::BySideEffect(Box::new([committing, guarded])),
     }
 }
 
-/// Whether no part of a multi-statement writes or ends a transaction, except through what it calls.
-fn is_quiet(text: &[u8], state: RouteState<'_>) -> bool {
-    let mode = state.sql_mode;
-    let parts = split(text, mode).unwrap_or_default();
-    let Some((_, before)) = parts.split_last() else { return false };
-    let quiet = |part: &Range<usize>| {
-        let part = &text[part.clone()];
-        !may_lock(part)
-            && (matches!(Facts::of(part, mode).kind, Kind::Inert | Kind::Read)
-                || !state.tables_locked && inspection(part, state.has_writes) == Inspection::None)
-    };
-    // A SET may change how the rest is lexed. A piece of a version comment means something else on its own.
-    before.iter().all(|part| effect(&text[part.clone()]) == Effect::None)
-        && is_unconditional(text, mode)
-        && parts.iter().all(quiet)
-}
-
 /// Whether the database's mode has this statement run in an XA branch, without an attempt to capture it.
-pub fn is_never_captured(mode: Mode, class: &Class, text: &[u8], sql_mode: SqlMode) -> bool {
-    match (mode, class) {
+pub fn is_never_captured(mode: Mode, plan: &Plan) -> bool {
+    match (mode, &plan.facts().class) {
         (Mode::Xa, Class::Write) => true,
         (Mode::Xa | Mode::Auto, Class::Unsupported(_)) => {
-            (starts_with(text, &["CALL", "LOAD"]) || is_write(text)) && ends_plainly(text, sql_mode)
+            (plan.starts_with(&["CALL", "LOAD"]) || plan.is_write()) && plan.ends_plainly()
         }
         (Mode::At | Mode::Xa | Mode::Auto, _) => false,
     }
-}
-
-/// Whether this is a multi-statement of plain reads.
-fn only_reads(text: &[u8], mode: SqlMode) -> bool {
-    let Ok(parts) = split(text, mode) else { return false };
-    let reads = |part: &[u8]| matches!(classify(part, mode), Class::Read | Class::Empty) && !may_lock(part);
-    // A piece of a version comment means something else on its own.
-    is_unconditional(text, mode) && parts.len() > 1 && parts.into_iter().all(|part| reads(&text[part]))
 }
 
 #[cfg(test)]
@@ -329,7 +294,6 @@ mod tests {
     fn idle(scope: Scope) -> RouteState<'static> {
         RouteState {
             scope,
-            sql_mode: SqlMode::default(),
             mode: Mode::At,
             is_mariadb: true,
             checks_writes: true,
@@ -347,7 +311,9 @@ mod tests {
     }
 
     fn route_of(sql: &'static str, state: RouteState<'_>) -> String {
-        format!("{:?}", route(&Statement::query(sql.into()), state))
+        let command = crate::mysql::link::Command::new([&[command::QUERY], sql.as_bytes()].concat());
+        let sql = crate::mysql::plan::Plans::new(Default::default()).read(sql.into(), None);
+        format!("{:?}", route(&Statement::derived(command, sql), state))
     }
 
     #[test]

@@ -1,9 +1,6 @@
 //! What a local transaction has done so far, as far as that decides whether it can begin again as an XA transaction.
 
-use crate::{
-    mysql::statement::may_lock,
-    wire::{mysql::scan::starts_with, text::mentions},
-};
+use crate::mysql::plan::Plan;
 use atone_undo_log::mysql::{
     analyze::{Class, Completion},
     sql::{SqlMode, tokens},
@@ -25,16 +22,17 @@ pub struct Beginning {
 
 impl Beginning {
     /// Records a statement that is about to run. `open`: a transaction is open.
-    pub fn note(&mut self, class: &Class, text: &[u8], mode: SqlMode, open: bool) {
+    pub fn note(&mut self, plan: &Plan, open: bool) {
+        let class = &plan.facts().class;
         match class {
             Class::Begin => {
-                let has_read = mentions(text, b"SNAPSHOT");
+                let has_read = plan.says(b"SNAPSHOT");
                 *self = Self { level: self.level.filter(|_| !open), has_read, ..Self::default() };
             }
             Class::Commit(next) | Class::Rollback(next) => {
                 *self = Self { level: self.level.filter(|_| *next == Completion::Chain), ..Self::default() };
             }
-            Class::Set if !open => self.level = level(text, mode).or(self.level),
+            Class::Set if !open => self.level = level(plan.text(), plan.mode()).or(self.level),
             Class::Savepoint(name) => {
                 self.savepoints.retain(|earlier| earlier != name);
                 self.pinned |= self.savepoints.len() >= MAX_SAVEPOINTS;
@@ -46,8 +44,8 @@ impl Beginning {
                 }
             }
             Class::Read | Class::Set => {
-                self.has_read |= reads_table(text);
-                self.pinned |= may_lock(text);
+                self.has_read |= plan.may_read_table();
+                self.pinned |= plan.may_lock();
             }
             Class::Control(control) => self.pinned |= control.function.carries_data(),
             Class::Write | Class::Unsupported(_) => self.pinned = true,
@@ -62,8 +60,4 @@ fn level(text: &[u8], mode: SqlMode) -> Option<&'static str> {
         tokens(text, mode).ok().filter(|all| all.get(1).is_some_and(|t| t.is_word(text, "TRANSACTION")))?;
     let has = |level: &&str| level.split(' ').all(|word| all.iter().any(|t| t.is_word(text, word)));
     ["SERIALIZABLE", "REPEATABLE READ", "READ COMMITTED", "READ UNCOMMITTED"].into_iter().find(has)
-}
-
-pub fn reads_table(text: &[u8]) -> bool {
-    mentions(text, b"FROM") && !starts_with(text, &["SHOW"])
 }

@@ -10,7 +10,7 @@ mod state;
 mod used_tables;
 mod write_set;
 
-pub use beginning::{Beginning, reads_table};
+pub use beginning::Beginning;
 pub use rows_read::{Reading, RowsRead, Sources, check_read, is_being_undone};
 pub use sources::{check_sources, renew_sources};
 pub use state::Transaction;

@@ -11,17 +11,15 @@ use crate::{
     },
     mysql::{
         link::{End, Link},
-        plan::{ImageReads, NoPlan, Planner},
-        shared::{SETTING, Settings},
+        plan::{NoPlan, Scope, Values},
+        service_reads::ImageReads,
+        settings::{SETTING, Settings},
         statement::Statement,
     },
     txn::ClientError,
 };
 use atone_protocol::{CallError, Refusal, TxStatus, UndoMark, Xid};
-use atone_undo_log::mysql::{
-    analyze::{TableName, names_in},
-    capture::conditions,
-};
+use atone_undo_log::mysql::{analyze::TableName, capture::Fragments};
 use std::time::Duration;
 
 /// A read set whose conditions the service account may evaluate.
@@ -43,27 +41,31 @@ impl RowsRead {
         settings: &Settings,
         statement: &Statement,
     ) -> Result<Option<Self>, End> {
-        let Statement { text, command, .. } = statement;
+        let command = &statement.command;
+        let sql = link.sql_under(&statement.sql, settings);
         let params = if link.reads_as(command, settings) { link.params_of(command) } else { None };
-        let is_plain = settings.unreadable.is_none()
-            && names_in(text, settings.mode).is_some_and(|names| names.called.is_empty());
-        let (Ok(sql), Some(params), true) = (std::str::from_utf8(text), params, is_plain) else {
+        if settings.unreadable.is_some() || !sql.plan.calls_only_built_ins() {
+            return Ok(None);
+        }
+        // Without its values or conditions, the caller waits for the writers of any row.
+        let Some(Ok(values)) = params.map(|params| Values::of(&sql, params, 0..0, settings)) else {
             return Ok(None);
         };
-        let literals: Vec<_> = params.iter().map(|param| param.literal(&settings.charset)).collect();
-        let Some(conditions) = conditions(sql, settings.mode, &literals) else { return Ok(None) };
+        let Some(conditions) = sql.plan.conditions(&values) else { return Ok(None) };
         let mut uses = Vec::new();
         for place in conditions.uses().filter(|place| place.is_only_read()) {
             let mut path = place.path();
             let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
-            match Planner::new(&link.mysql, settings).keyed(&name).await {
-                Ok((entry, _)) if !entry.is_view() => uses.push((place, entry)),
+            match link.frontend.planner(settings, Scope::Global).entry(&name).await {
+                Ok(entry) if !entry.is_view() => uses.push((place, entry)),
                 Err(NoPlan::NoTable(_)) if place.may_be_common_table() => {}
                 Ok(_) | Err(_) => return Ok(None),
             }
         }
         let (mut rows, mut images) = (ReadSet::of(uses), ImageReads::new(link, settings));
         for table in rows.filtered() {
+            let fill = |filter| Fragments::of(filter, settings.mode).fill(values.literals());
+            table.by.filter = table.by.filter.take().map(fill);
             if !images.admit(link, settings, table).await? {
                 table.by.filter = None;
             }

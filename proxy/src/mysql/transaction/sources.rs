@@ -7,7 +7,7 @@ use super::{
 use crate::{
     mysql::{
         link::{End, Link},
-        shared::SETTING,
+        settings::SETTING,
     },
     txn::ClientError,
 };

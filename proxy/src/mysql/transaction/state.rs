@@ -6,14 +6,13 @@ use crate::{
     mysql::{
         error::{TOO_LARGE, UNDOES_ITSELF},
         link::{Command, End, Link, report_failure, send_between},
-        statement::{Savepoint, Scope},
+        plan::{Plan, Savepoint, Scope},
     },
     resource::Resource,
     txn::{Binding, Branch, ClientError, ServerError},
     wire::mysql::packet,
 };
 use atone_protocol::Xid;
-use atone_undo_log::mysql::sql::{SqlMode, stream};
 use std::sync::Arc;
 
 /// The open local transaction of a session, and its part in a global one.
@@ -231,14 +230,10 @@ impl Transaction {
     }
 
     /// Records a write or locking read of a global transaction.
-    pub fn show_statement(&self, text: &[u8], mode: SqlMode) {
+    pub fn show_statement(&self, plan: &Plan) {
         if let Some(xid) = self.binding.xid() {
             let is_new = self.binding.write_log.writes(true);
-            let shown = is_new.then(|| crate::activity::shown_statement(text, stream(text, mode)));
-            if let Some(trace) = atone_undo_log::carrier::traceparent(text) {
-                self.binding.activity().note_trace(trace);
-            }
-            self.binding.activity().note_statement(xid, shown.as_deref());
+            self.binding.activity().note_statement(xid, is_new.then(|| plan.shown()));
         }
     }
 }

@@ -3,7 +3,7 @@
 //! DDL on those waits for the transaction, so the transaction must not queue behind that DDL. The server does not report
 //! them. They are known only while the transaction has run nothing but captured writes of single tables.
 
-use crate::{backend::Entry, wire::mysql::scan::starts_with};
+use crate::{backend::Entry, mysql::plan::Plan, wire::mysql::scan::starts_with};
 use atone_protocol::FENCE;
 use std::sync::Arc;
 
@@ -17,9 +17,10 @@ pub struct UsedTables {
 }
 
 impl UsedTables {
-    pub fn statement_begins(&mut self, text: &[u8], in_transaction: bool) {
+    pub fn statement_begins(&mut self, plan: &Plan, in_transaction: bool) {
         self.any = in_transaction && (self.any || !self.is_current_known);
         self.written.retain(|_| in_transaction);
+        let text = plan.session_text();
         self.is_current_known = starts_with(text, &["BEGIN", "START", "SAVEPOINT"]) && !text.contains(&b';');
     }
 

@@ -3,7 +3,7 @@
 use crate::{
     backend::{Entry, Reach, Tables},
     isolation::{locks::Locks, unreserved::Unreserved},
-    mysql::plan::ImageReads,
+    mysql::service_reads::ImageReads,
 };
 use atone_undo_log::table::{Captured, Table};
 use std::sync::Arc;

@@ -2,6 +2,7 @@
 //!
 //! Only what the proxy needs is decoded. Everything else is counted and relayed.
 
+pub mod added_columns;
 pub mod attributes;
 pub mod auth;
 pub mod capability;

@@ -87,15 +87,6 @@ impl Param {
     }
 }
 
-/// The literals of a statement's parameters, given their offsets and the offset of its LIMIT.
-pub fn literals(params: &[Param], places: &[usize], limit: Option<usize>, charset: &str) -> Vec<String> {
-    let literal = |(param, place): (&Param, &usize)| match limit {
-        Some(limit) if *place > limit => param.count(charset),
-        _ => param.literal(charset),
-    };
-    params.iter().zip(places).map(literal).collect()
-}
-
 /// Whether the bytes are valid in this character set, as far as it is known here.
 fn is_proper(bytes: &[u8], charset: &str) -> bool {
     match charset {
@@ -145,6 +136,12 @@ fn sent(payload: &[u8], count: usize, attributes: bool) -> Option<(Reader<'_>, u
 pub fn note_types(payload: &[u8], count: usize, attributes: bool, types: &mut Vec<ParamType>) -> Option<()> {
     let (mut reader, sent) = sent(payload, count, attributes)?;
     head(&mut reader, sent, attributes, types).map(drop)
+}
+
+/// Whether an execution has its parameter types, or needs none.
+pub fn has_types(payload: &[u8], count: usize, attributes: bool) -> bool {
+    sent(payload, count, attributes)
+        .is_some_and(|(reader, sent)| sent == 0 || reader.0.get(sent.div_ceil(8)) == Some(&1))
 }
 
 /// The same execution with explicit parameter types, if it relies on those of an earlier one. None if it has

@@ -8,6 +8,7 @@ use crate::{
     Unsupported,
     control::{Argument, Control, Function},
     mysql::sql::{SqlMode, content},
+    template::{Value, ValueKind},
     token::{Kind, Token},
 };
 
@@ -61,11 +62,7 @@ fn set(sql: &[u8], tokens: &[Token], at: usize) -> Result<Control, Unsupported> 
 
 fn function(sql: &[u8], mode: SqlMode, tokens: &[Token], at: usize) -> Result<Control, Unsupported> {
     let function = names::name(sql, &tokens[at]).unwrap_or_default().to_ascii_lowercase();
-    let wrong = || {
-        Unsupported::control(format!(
-            "{function}() anywhere but alone, as SELECT {function}(…) [AS name], with literals or ? as arguments"
-        ))
-    };
+    let wrong = || misplaced(&function);
     if at != 1 || !tokens[0].is_word(sql, "SELECT") {
         return Err(wrong());
     }
@@ -78,15 +75,11 @@ fn function(sql: &[u8], mode: SqlMode, tokens: &[Token], at: usize) -> Result<Co
         let read = match part {
             [] if close == at + 2 => break,
             [binary, token] if takes_bytes && binary.is_word(sql, "_binary") => {
-                bytes(sql, mode, token).map(Argument::Bytes)
+                // In a template a marker stands for the string.
+                let marker = || argument(sql, token, &mut params).filter(|_| token.kind == Kind::Param);
+                bytes(sql, mode, token).map(Argument::Bytes).or_else(marker)
             }
-            [token] if takes_bytes => {
-                bytes(sql, mode, token).map(Argument::Bytes).or_else(|| argument(sql, token, &mut params))
-            }
-            [token] if token.kind == Kind::String => {
-                bytes(sql, mode, token).and_then(|bytes| String::from_utf8(bytes).ok()).map(Argument::Text)
-            }
-            [token] => argument(sql, token, &mut params),
+            [token] => call_argument(sql, mode, token, takes_bytes, &mut params),
             _ => None,
         };
         arguments.push(read.ok_or_else(wrong)?);
@@ -107,6 +100,57 @@ fn function(sql: &[u8], mode: SqlMode, tokens: &[Token], at: usize) -> Result<Co
         _ => return Err(wrong()),
     };
     Ok(Control { function: known, arguments, column })
+}
+
+fn misplaced(function: &str) -> Unsupported {
+    Unsupported::control(format!(
+        "{function}() anywhere but alone, as SELECT {function}(…) [AS name], with literals or ? as arguments"
+    ))
+}
+
+/// The argument that one token of a call gives. `params` counts the parameters before it.
+fn call_argument(
+    sql: &[u8],
+    mode: SqlMode,
+    token: &Token,
+    takes_bytes: bool,
+    params: &mut usize,
+) -> Option<Argument> {
+    if takes_bytes {
+        bytes(sql, mode, token).map(Argument::Bytes).or_else(|| argument(sql, token, params))
+    } else if token.kind == Kind::String {
+        bytes(sql, mode, token).and_then(|bytes| String::from_utf8(bytes).ok()).map(Argument::Text)
+    } else {
+        argument(sql, token, params)
+    }
+}
+
+/// The call of a template, with the `values` of the statement `sql` in place of its markers.
+pub fn control_with_values(
+    control: &Control,
+    sql: &[u8],
+    mode: SqlMode,
+    values: &[Value],
+) -> Result<Control, Unsupported> {
+    let mut control = control.clone();
+    for (at, argument) in control.arguments.iter_mut().enumerate() {
+        let Argument::Param(marker) = *argument else { continue };
+        let Some(value) = values.get(marker) else { continue };
+        let literal = |kind| {
+            let token = Token { kind, start: value.source.start, end: value.source.end, conditional: false };
+            call_argument(sql, mode, &token, control.function.takes_bytes(at), &mut 0)
+        };
+        let filled = match value.kind {
+            ValueKind::Parameter(index) => Some(Argument::Param(index)),
+            ValueKind::Null => Some(Argument::Null),
+            ValueKind::String => literal(Kind::String),
+            // No function takes a number with a sign.
+            ValueKind::Number if matches!(sql[value.source.start], b'-' | b'+') => None,
+            ValueKind::Number => literal(Kind::Number),
+        };
+        *argument = filled.ok_or_else(|| misplaced(control.function.name()))?;
+    }
+    Ok(control)
 }
 
 /// The content of a string or of a hexadecimal literal.

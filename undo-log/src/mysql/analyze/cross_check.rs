@@ -20,15 +20,6 @@ use sqlparser::{
     dialect::MySqlDialect,
     parser::{Parser, ParserError},
 };
-use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
-
-const MAX_SHAPES: usize = 128;
-const MAX_SHAPE_LENGTH: usize = 1 << 10;
-
-thread_local! {
-    /// The parses of recent normalized texts. Most statements differ only in their literals.
-    static SHAPES: RefCell<BTreeMap<String, Rc<[Statement]>>> = RefCell::default();
-}
 
 /// Interval units that sqlparser does not know. They are reserved words, so none is a name.
 const UNITS: [&str; 11] = [
@@ -49,7 +40,7 @@ pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), 
     let omitted = omissions(sql.as_bytes(), tokens, write)?;
     let statements = read(sql, tokens, &omitted)
         .map_err(|e| Unsupported::new(format!("a statement that the proxy cannot parse ({e})")))?;
-    let [statement] = &*statements else {
+    let [statement] = &statements[..] else {
         return Err(Unsupported::new("a multi-statement query"));
     };
     let agreed = match (write.verb, statement) {
@@ -64,26 +55,9 @@ pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), 
 }
 
 /// Parses a small statement, or the outline of a large one.
-pub(super) fn read(
-    sql: &str,
-    tokens: &[Token],
-    omitted: &[Omission],
-) -> Result<Rc<[Statement]>, ParserError> {
+pub(super) fn read(sql: &str, tokens: &[Token], omitted: &[Omission]) -> Result<Vec<Statement>, ParserError> {
     let plain = respell(sql, tokens, omitted);
-    if let Some(known) = SHAPES.with_borrow(|shapes| shapes.get(&plain).cloned()) {
-        return Ok(known);
-    }
-    let parser = Parser::new(&MySqlDialect {}).with_recursion_limit(200);
-    let statements: Rc<[Statement]> = parser.try_with_sql(&plain)?.parse_statements()?.into();
-    if plain.len() <= MAX_SHAPE_LENGTH {
-        SHAPES.with_borrow_mut(|shapes| {
-            if shapes.len() >= MAX_SHAPES {
-                shapes.clear();
-            }
-            shapes.insert(plain, statements.clone());
-        });
-    }
-    Ok(statements)
+    Parser::new(&MySqlDialect {}).with_recursion_limit(200).try_with_sql(&plain)?.parse_statements()
 }
 
 fn respell(sql: &str, tokens: &[Token], omitted: &[Omission]) -> String {
@@ -116,6 +90,8 @@ fn respell(sql: &str, tokens: &[Token], omitted: &[Omission]) -> String {
             }
             Kind::Word if UNITS.iter().any(|unit| text.eq_ignore_ascii_case(unit)) => plain.push_str("DAY"),
             Kind::String => plain.push_str("'s'"),
+            // A template has a marker for the literal in `DATE '…'` or `_binary '…'`, where no parameter may stand.
+            Kind::Param if at > 0 && tokens[at - 1].kind == Kind::Word => plain.push_str(" 's'"),
             Kind::Number if text.contains('\'') => plain.push_str("'s'"),
             Kind::Number if text.bytes().all(|b| b.is_ascii_digit()) => plain.push('1'),
             Kind::Quoted if text.starts_with('"') => {

@@ -33,6 +33,7 @@ pub use classify::{Class, Completion, classify, classify_tokens, split};
 pub use commits::may_commit;
 pub use computed::{Evaluation, assigns_itself, check_insert_key, check_update_key, evaluation};
 
+pub use control::control_with_values;
 pub use ddl::{Taken, taken, widens_column, write_locked};
 pub use functions::{Names, names_in, variables_in};
 pub use join::{Join, Source};

@@ -39,23 +39,35 @@ impl ColumnKind {
     }
 
     /// Like [`Self::expression`], for an SQL expression in place of the column.
-    pub(super) fn expression_of(&self, c: String) -> String {
-        match self {
-            Self::Number | Self::Temporal | Self::Text(_) => ["CAST(", &c, " AS BINARY)"].concat(),
+    pub(super) fn expression_of(&self, column: String) -> String {
+        let mut expression = String::with_capacity(column.len() + 24);
+        self.push_expression(&mut expression, &column);
+        expression
+    }
+
+    /// Appends [`Self::expression_of`] to `sql`.
+    pub(super) fn push_expression(&self, sql: &mut String, column: &str) {
+        let (before, after) = match self {
+            Self::Number | Self::Temporal | Self::Text(_) => ("CAST(", " AS BINARY)"),
             // A product, because a sum would turn -0 into 0.
-            Self::Float => format!("CAST({c} * 1e0 AS BINARY)"),
-            Self::Ordinal | Self::Labels(_) => format!("CAST(CAST({c} AS UNSIGNED) AS BINARY)"),
-            Self::Char(_) => ["CAST(TRIM(TRAILING ' ' FROM ", &c, ") AS BINARY)"].concat(),
-            Self::Timestamp => format!("CAST(UNIX_TIMESTAMP({c}) AS BINARY)"),
+            Self::Float => ("CAST(", " * 1e0 AS BINARY)"),
+            Self::Ordinal | Self::Labels(_) => ("CAST(CAST(", " AS UNSIGNED) AS BINARY)"),
+            Self::Char(_) => ("CAST(TRIM(TRAILING ' ' FROM ", ") AS BINARY)"),
+            Self::Timestamp => ("CAST(UNIX_TIMESTAMP(", ") AS BINARY)"),
+            Self::Name => ("CAST(CAST(", " AS CHAR CHARACTER SET utf8mb4) AS BINARY)"),
+            Self::Binary | Self::Geometry | Self::Postgres(_) => ("", ""),
             Self::Json => {
-                let text = format!("CAST({c} AS CHAR CHARACTER SET utf8mb4)");
+                let text = format!("CAST({column} AS CHAR CHARACTER SET utf8mb4)");
                 let again = format!("CAST({text} AS JSON)");
-                let exact = format!("{again} = {c} AND CAST({again} AS CHAR CHARACTER SET utf8mb4) = {text}");
-                format!("IF({exact}, CAST({text} AS BINARY), CONCAT(x'00', CAST({text} AS BINARY)))")
+                let exact =
+                    format!("{again} = {column} AND CAST({again} AS CHAR CHARACTER SET utf8mb4) = {text}");
+                sql.push_str(&format!(
+                    "IF({exact}, CAST({text} AS BINARY), CONCAT(x'00', CAST({text} AS BINARY)))"
+                ));
+                return;
             }
-            Self::Name => format!("CAST(CAST({c} AS CHAR CHARACTER SET utf8mb4) AS BINARY)"),
-            Self::Binary | Self::Geometry | Self::Postgres(_) => c,
-        }
+        };
+        sql.extend([before, column, after]);
     }
 
     /// The value without the spaces that PAD_CHAR_TO_FULL_LENGTH adds, which NO PAD collations would compare.

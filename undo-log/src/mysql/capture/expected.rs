@@ -2,9 +2,10 @@
 
 use super::{
     LockingRead,
+    fragments::numbered_markers,
     key::canonical,
-    query::{ALL_ROWS, image_of, name_of, splice, splice_at},
-    restricted::restricted,
+    query::{ALL_ROWS, image_of, name_of, splice},
+    restricted::{RestrictedQuery, restricted_literal},
 };
 use crate::{
     mysql::{
@@ -12,159 +13,196 @@ use crate::{
         sql::{SqlMode, identifier, tokens},
     },
     table::{ColumnKind, GivenKeys, Intent, Key, Row, Storage, Table},
+    token::Token,
 };
 
-/// A statement with its tables, which have only their key columns.
-pub struct ExpectedRows<'a> {
+/// Where a statement has the values of its keys, and how to read the keys that it does not give. This holds for all of its
+/// runs. Its tables have only their key columns.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ExpectedRows {
     /// What happens to the rows.
     pub intent: Intent,
     /// The values that it gives for rows of its only table.
-    pub given: Vec<GivenRow>,
+    given: Vec<GivenColumns>,
     /// `INSERT … SELECT`: the key columns that it selects. [`Self::query`] then returns an image for each new row.
-    pub selected: Option<GivenRow>,
-    /// The given values name all rows that it can match.
-    pub complete: bool,
-    query: Box<dyn Fn() -> Option<String> + Send + Sync + 'a>,
+    selected: Option<GivenColumns>,
+    /// It matches no rows, or none that a query could find.
+    needs_no_query: bool,
+    query: Option<RestrictedQuery>,
     mode: SqlMode,
 }
 
-/// The literals that a statement gives for some columns of a row.
-pub struct GivenRow {
-    values: Vec<Option<String>>,
+/// Where a statement has its values for the key columns of one row.
+#[derive(Debug, PartialEq, Eq)]
+struct GivenColumns {
+    /// Each with the index of its column.
+    operands: Vec<(usize, Operand)>,
     /// The row will get them. Otherwise it has them.
     new: bool,
 }
 
-impl<'a> ExpectedRows<'a> {
-    /// For a write. Each table comes with the text that qualifies its columns in a join. At most `most` rows are given.
+#[derive(Debug, PartialEq, Eq)]
+enum Operand {
+    /// The run's value with this index.
+    Value(usize),
+    /// SQL that is the same in every run.
+    Constant(String),
+}
+
+/// The literals that one run gives for some columns of a row.
+pub struct GivenRow<'a> {
+    values: Vec<Option<&'a str>>,
+    /// The row will get them. Otherwise it has them.
+    new: bool,
+}
+
+impl ExpectedRows {
+    /// For a write. Each table comes with the text that qualifies its columns in a join. At most `max_rows` rows are given.
     pub fn of_write(
-        sql: &'a str,
+        sql: &str,
         mode: SqlMode,
-        write: &'a Write,
-        params: &'a [String],
-        tables: Vec<(&'a Table, Option<&'a str>)>,
-        most: usize,
+        write: &Write,
+        tables: &[(&Table, Option<&str>)],
+        max_rows: usize,
     ) -> Self {
-        let literal = |value: &Value| {
-            matches!(value.kind, ValueKind::Number | ValueKind::Text | ValueKind::Param(_))
-                .then(|| splice(sql, value.span.clone(), write, params))
-        };
-        if let ([(table, None)], Some(source)) = (&tables[..], write.rows.query.clone()) {
+        let markers = numbered_markers(write.params.len());
+        if let ([(table, None)], Some(source)) = (tables, write.rows.query.clone()) {
             let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
-            return Self::of_selected(table, names, splice(sql, source, write, params), mode);
+            return Self::of_selected(table, names, &splice(sql, source, write, &markers), mode);
         }
-        let (mut given, mut complete) = (Vec::new(), write.verb == Verb::Insert);
-        if let [(table, None)] = tables[..] {
+
+        // Find the values that it gives: in its new rows, its assignments and its condition.
+        let mut given = Vec::new();
+        if let [(table, None)] = *tables {
             let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
-            let rows = write.rows.iter(sql.as_bytes(), mode).take(most);
-            given.extend(rows.map(|row| GivenRow::new(table, names.iter().zip(row.iter()), literal, true)));
-            given.push(GivenRow::new(table, write.assigned.iter().zip(&write.values), literal, true));
-            let matched =
-                GivenRow::new(table, write.pinned.iter().map(|(name, value)| (name, value)), literal, false);
-            complete |= matched.has(&table.key);
-            given.push(matched);
+            for row in write.rows.iter(sql.as_bytes(), mode).take(max_rows) {
+                given.extend(GivenColumns::of(table, sql, names.iter().zip(row.iter()), true));
+            }
+            given.extend(GivenColumns::of(table, sql, write.assigned.iter().zip(&write.values), true));
+            given.extend(GivenColumns::of(
+                table,
+                sql,
+                write.pinned.iter().map(|(name, value)| (name, value)),
+                false,
+            ));
         }
-        let query = move || {
+
+        // Build the query for the keys of the rows that match.
+        let mut query = None;
+        if write.verb != Verb::Insert && write.with.is_none() {
             let keys = tables.iter().flat_map(|(table, reference)| {
                 let qualifier = reference.map(|reference| format!("{reference}.")).unwrap_or_default();
                 image_of(table, &|column| format!("{qualifier}{}", identifier(&table.columns[column].name)))
             });
-            let [from, tail] = [Some(&write.target), write.tail.as_ref()]
-                .map(|part| part.map(|part| splice(sql, part.clone(), write, params)).unwrap_or_default());
-            write
-                .with
-                .is_none()
-                .then(|| format!("SELECT {} FROM {from} {tail}", keys.collect::<Vec<_>>().join(", ")))
-        };
+            let keys = keys.collect::<Vec<_>>().join(", ");
+            let from = splice(sql, write.target.clone(), write, &markers);
+            let tail = write.tail.clone().map(|tail| splice(sql, tail, write, &markers)).unwrap_or_default();
+            query = RestrictedQuery::of(&format!("SELECT {keys} FROM {from} {tail}"), mode);
+        }
         let intent = match write.verb {
             Verb::Insert => Intent::Insert,
             Verb::Update => Intent::Update,
             Verb::Delete => Intent::Delete,
         };
-        Self { intent, given, selected: None, complete, query: Box::new(query), mode }
+        Self { intent, given, selected: None, needs_no_query: write.verb == Verb::Insert, query, mode }
     }
 
     /// For an insert of these columns from a query.
-    fn of_selected(table: &'a Table, names: &[String], source: String, mode: SqlMode) -> Self {
-        let mut row = GivenRow { values: vec![None; table.columns.len()], new: true };
-        for (at, column) in names.iter().enumerate().filter_map(|(at, name)| Some((at, table.column(name)?)))
-        {
-            row.values[column] = Some(format!("s.c{at}"));
-        }
+    fn of_selected(table: &Table, names: &[String], source: &str, mode: SqlMode) -> Self {
+        let operand =
+            |(at, name): (usize, &String)| Some((table.column(name)?, Operand::Constant(format!("s.c{at}"))));
+        let columns =
+            GivenColumns { operands: names.iter().enumerate().filter_map(operand).collect(), new: true };
+        let row = columns.spelled(table, &[]);
         let has_key = std::iter::once(&table.key).chain(&table.uniques).any(|key| row.has(key));
-        let (values, width) = (row.values.clone(), names.len());
-        let query = move || {
-            // The union names the columns.
-            let names: Vec<String> = (0..width).map(|at| format!("NULL AS c{at}")).collect();
-            let rows = format!("((SELECT {} LIMIT 0) UNION ALL ({source})) s", names.join(", "));
-            Some(images_of_values(table, &rows, |column| values[column].clone()))
-        };
-        let selected = has_key.then_some(row);
+        // The union names the columns.
+        let aliases: Vec<String> = (0..names.len()).map(|at| format!("NULL AS c{at}")).collect();
+        let rows = format!("((SELECT {} LIMIT 0) UNION ALL ({source})) s", aliases.join(", "));
+        let query = images_of_values(table, &rows, |column| row.values[column].map(str::to_owned));
         Self {
             intent: Intent::Insert,
             given: Vec::new(),
-            selected,
-            complete: !has_key,
-            query: Box::new(query),
+            selected: has_key.then_some(columns),
+            needs_no_query: !has_key,
+            query: RestrictedQuery::of(&query, mode),
             mode,
         }
     }
 
-    /// For a locking read.
-    pub fn of_read(read: LockingRead<'a>, mode: SqlMode) -> Self {
+    /// For a locking read, whose `params` must be numbered markers.
+    pub fn of_read(read: &LockingRead<'_>, mode: SqlMode) -> Self {
         let locking = read.locking;
-        let filter = locking.filter.clone().filter(|_| locking.single && locking.nested.is_none());
-        let matched = filter.zip(read.tables.first()).map(|(filter, table)| {
-            let text = format!("WHERE {}", splice_at(read.sql, filter, &locking.params, read.params));
-            let values = pinned(text.as_bytes(), &tokens(text.as_bytes(), mode).unwrap_or_default(), 0);
-            GivenRow::new(
+        let mut given = Vec::new();
+        if let (Some(filter), [table]) = (&locking.filter, &read.tables[..])
+            && locking.single
+            && locking.nested.is_none()
+        {
+            // The condition runs from its WHERE, which is the token before it.
+            let all = tokens(read.sql.as_bytes(), mode).unwrap_or_default();
+            let index_of = |offset: usize| all.partition_point(|token: &Token| token.start < offset);
+            let condition = all.get(index_of(filter.start).saturating_sub(1)..index_of(filter.end));
+            let values_before = locking.params.partition_point(|at| *at < filter.start);
+            let values = pinned(read.sql.as_bytes(), condition.unwrap_or_default(), values_before);
+            given.extend(GivenColumns::of(
                 table,
+                read.sql,
                 values.iter().map(|(name, value)| (name, value)),
-                |value| Some(text[value.span.clone()].to_owned()),
                 false,
-            )
-        });
-        let complete = matched.as_ref().is_some_and(|row| row.has(&read.tables[0].key));
-        let query = move || {
-            let unlocked = Locking { clause: locking.clause.start..locking.clause.start, ..locking.clone() };
-            let query = LockingRead { locking: &unlocked, tables: read.tables.clone(), ..read }.keys(&[])?;
-            locking.nested.is_none().then(|| query.trim_end().trim_end_matches(ALL_ROWS).to_owned())
-        };
-        let intent = if locking.exclusive { Intent::Update } else { Intent::Share };
-        Self {
-            intent,
-            given: matched.into_iter().collect(),
-            selected: None,
-            complete,
-            query: Box::new(query),
-            mode,
+            ));
         }
+        let unlocked = Locking { clause: locking.clause.start..locking.clause.start, ..locking.clone() };
+        let keys = LockingRead { locking: &unlocked, tables: read.tables.clone(), ..*read }.keys(&[]);
+        let query = keys
+            .filter(|_| locking.nested.is_none())
+            .and_then(|keys| RestrictedQuery::of(keys.trim_end().trim_end_matches(ALL_ROWS), mode));
+        let intent = if locking.exclusive { Intent::Update } else { Intent::Share };
+        Self { intent, given, selected: None, needs_no_query: false, query, mode }
+    }
+
+    /// The values that a run with these `literals` gives for rows of the only table.
+    pub fn given<'a>(&'a self, table: &Table, literals: &'a [String]) -> Vec<GivenRow<'a>> {
+        self.given.iter().map(|columns| columns.row(table, literals)).collect()
+    }
+
+    /// `INSERT … SELECT`: the key columns that it selects. [`Self::query`] then returns an image for each new row.
+    pub fn selected(&self, table: &Table) -> Option<GivenRow<'_>> {
+        self.selected.as_ref().map(|columns| columns.spelled(table, &[]))
+    }
+
+    /// Whether these given values name all rows that the run can match.
+    pub fn is_complete(&self, table: &Table, given: &[GivenRow<'_>]) -> bool {
+        self.needs_no_query || given.iter().any(|row| !row.new && row.has(&table.key))
     }
 
     /// The query for the keys of the rows that match, table after table. It locks nothing and calls no stored function by
     /// name. `None` if the condition cannot be written so.
-    pub fn query(&self) -> Option<String> {
-        restricted(&(self.query)()?, self.mode)
+    pub fn query(&self) -> Option<&RestrictedQuery> {
+        self.query.as_ref()
     }
 
     /// The query for the image of a given row, if that has other values than integers. It reads no row.
-    pub fn image_query(&self, table: &Table, row: &GivenRow) -> Option<String> {
+    pub fn image_query(&self, table: &Table, row: &GivenRow<'_>) -> Option<String> {
         if (0..row.values.len())
             .all(|column| row.values[column].is_none() || row.integer(table, column).is_some())
         {
             return None;
         }
         Some(images_of_values(table, "(SELECT 1) one", |column| {
-            restricted(row.values[column].as_ref()?, self.mode)
+            Some(restricted_literal(row.values[column]?, false, self.mode)?.into_owned())
         }))
     }
 
     /// The keys of a given row. Without the result of [`Self::image_query`], only those of integers.
-    pub fn keys(&self, table: &Table, given: &GivenRow, image: Option<Vec<Option<Vec<u8>>>>) -> GivenKeys {
+    pub fn keys(
+        &self,
+        table: &Table,
+        given: &GivenRow<'_>,
+        image: Option<Vec<Option<Vec<u8>>>>,
+    ) -> GivenKeys {
         let width = table.columns.len();
-        let mut values = image
-            .filter(|image| image.len() >= width)
-            .unwrap_or_else(|| (0..width).map(|column| Some(given.integer(table, column)?.into())).collect());
+        let mut values = image.filter(|image| image.len() >= width).unwrap_or_else(|| {
+            (0..width).map(|column| Some(given.integer(table, column)?.to_string().into())).collect()
+        });
         let weights = values.split_off(width);
         let (row, mut weights) = (Row(values), weights.iter());
         let mut value =
@@ -213,46 +251,83 @@ fn images_of_values(table: &Table, from: &str, value: impl Fn(usize) -> Option<S
     )
 }
 
-impl GivenRow {
-    /// Keeps the values that complete a key.
-    fn new<'v>(
+impl GivenColumns {
+    /// The plain values among these that may complete a key. `None` if there are none.
+    fn of<'v>(
         table: &Table,
+        sql: &str,
         named: impl Iterator<Item = (&'v String, &'v Value)>,
-        literal: impl Fn(&Value) -> Option<String>,
         new: bool,
-    ) -> Self {
-        let mut row = Self { values: vec![None; table.columns.len()], new };
+    ) -> Option<Self> {
+        let mut operands: Vec<(usize, Operand)> = Vec::new();
         for (column, value) in named.filter_map(|(name, value)| Some((table.column(name)?, value))) {
-            let is_generated =
-                |text: &str| new && table.auto_increment == Some(column) && text.trim_matches('\'') == "0";
-            row.values[column] = literal(value).filter(|text| text != "NULL" && !is_generated(text));
+            // The last value for a column counts.
+            operands.retain(|(earlier, _)| *earlier != column);
+            match value.kind {
+                ValueKind::Param(index) => operands.push((column, Operand::Value(index))),
+                ValueKind::Number | ValueKind::Text => {
+                    operands.push((column, Operand::Constant(sql[value.span.clone()].to_owned())));
+                }
+                ValueKind::Null | ValueKind::Default | ValueKind::Expression => {}
+            }
         }
-        let parents = table.parents.iter().filter(|_| new).map(|parent| &parent.key);
-        let keys =
-            std::iter::once(&table.key).chain(&table.uniques).chain(parents).filter(|key| row.has(key));
-        let used: Vec<usize> = keys.flat_map(|key| &key.parts).map(|part| part.column).collect();
-        for (column, value) in row.values.iter_mut().enumerate() {
-            value.take_if(|_| !used.contains(&column));
+        let is_given = |column: usize| operands.iter().any(|(given, _)| *given == column);
+        let completes_key = keys_of(table, new).any(|key| has_all_parts(key, is_given));
+        completes_key.then_some(Self { operands, new })
+    }
+
+    /// The row with all of its operands.
+    fn spelled<'a>(&'a self, table: &Table, literals: &'a [String]) -> GivenRow<'a> {
+        let mut row = GivenRow { values: vec![None; table.columns.len()], new: self.new };
+        for (column, operand) in &self.operands {
+            row.values[*column] = match operand {
+                Operand::Value(index) => literals.get(*index).map(String::as_str),
+                Operand::Constant(sql) => Some(sql),
+            };
         }
         row
     }
 
+    /// The row with those of a run's values that complete a key.
+    fn row<'a>(&'a self, table: &Table, literals: &'a [String]) -> GivenRow<'a> {
+        let mut row = self.spelled(table, literals);
+        for (column, value) in row.values.iter_mut().enumerate() {
+            let is_numbered = self.new && table.auto_increment == Some(column);
+            value.take_if(|text| *text == "NULL" || is_numbered && text.trim_matches('\'') == "0");
+        }
+        // Dropping a column that completes no key leaves the complete keys as they are.
+        for column in 0..row.values.len() {
+            let uses_column = |key: &&Key| key.parts.iter().any(|part| part.column == column);
+            if row.values[column].is_some()
+                && !keys_of(table, self.new).filter(uses_column).any(|key| row.has(key))
+            {
+                row.values[column] = None;
+            }
+        }
+        row
+    }
+}
+
+/// The keys that are reserved for a row. Its parents count only if it gets new values.
+fn keys_of(table: &Table, new: bool) -> impl Iterator<Item = &Key> {
+    let parents = table.parents.iter().filter(move |_| new).map(|parent| &parent.key);
+    std::iter::once(&table.key).chain(&table.uniques).chain(parents)
+}
+
+fn has_all_parts(key: &Key, is_given: impl Fn(usize) -> bool) -> bool {
+    !key.parts.is_empty() && key.parts.iter().all(|part| is_given(part.column))
+}
+
+impl GivenRow<'_> {
     fn has(&self, key: &Key) -> bool {
-        !key.parts.is_empty() && key.parts.iter().all(|part| self.values[part.column].is_some())
+        has_all_parts(key, |column| self.values[column].is_some())
     }
 
-    /// The value of an integer column, as its image has it.
-    fn integer(&self, table: &Table, column: usize) -> Option<String> {
-        let plain =
-            table.columns[column].kind == ColumnKind::Number && table.storage(column) == Storage::Plain;
-        Some(
-            self.values[column]
-                .as_ref()
-                .filter(|_| plain)?
-                .trim_matches('\'')
-                .parse::<i128>()
-                .ok()?
-                .to_string(),
-        )
+    /// The value of an integer column.
+    fn integer(&self, table: &Table, column: usize) -> Option<i128> {
+        if table.columns[column].kind != ColumnKind::Number || table.storage(column) != Storage::Plain {
+            return None;
+        }
+        self.values[column]?.trim_matches('\'').parse().ok()
     }
 }

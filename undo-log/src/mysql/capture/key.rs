@@ -4,8 +4,11 @@ use super::{column::is_number, derived::weight};
 use crate::{
     Unsupported,
     mysql::sql::{hex, identifier, quoted},
-    table::{Canonical, Captured, ColumnKind, Derived, Key, Parent, References, Row, Storage, Table},
+    table::{
+        Canonical, Captured, ColumnKind, Derived, Key, KeyPart, Parent, References, Row, Storage, Table,
+    },
 };
+use std::borrow::Cow;
 
 const SHOWN_LIMIT: usize = 120;
 
@@ -13,6 +16,15 @@ const SHOWN_LIMIT: usize = 120;
 /// derived keys.
 pub(super) fn weight_expressions(table: &Table) -> Vec<String> {
     weight_expressions_of(table, &|column| identifier(&table.columns[column].name))
+}
+
+/// The number of [`weight_expressions`].
+pub(super) fn weight_count(table: &Table) -> usize {
+    let is_string = |part: &&KeyPart| {
+        matches!(table.columns[part.column].kind, ColumnKind::Char(_) | ColumnKind::Text(_))
+    };
+    let strings = table.keys().flat_map(|key| &key.parts).filter(is_string).count();
+    strings + table.derived.iter().map(|key| key.parts.len() + 1).sum::<usize>()
 }
 
 /// Like [`weight_expressions`], with an SQL expression in place of each column.
@@ -60,7 +72,9 @@ pub(super) fn canonical<'w>(
     weights: &mut impl Iterator<Item = &'w Option<Vec<u8>>>,
     across: bool,
 ) -> Option<Canonical> {
-    let (mut bytes, mut shown, mut complete) = (Vec::new(), Vec::new(), true);
+    let mut bytes = Vec::with_capacity(12 * key.parts.len());
+    let mut shown = String::with_capacity(8 * key.parts.len());
+    let mut complete = true;
     for part in &key.parts {
         let kind = &table.columns[part.column].kind;
         let value = row.0[part.column].as_deref();
@@ -76,9 +90,12 @@ pub(super) fn canonical<'w>(
             continue;
         };
         push_part(&mut bytes, kind, compared, across);
-        shown.push(show(kind, value));
+        if !shown.is_empty() {
+            shown.push_str(", ");
+        }
+        shown.push_str(&show(kind, value));
     }
-    complete.then(|| Canonical { index: key.name.clone(), bytes, shown: cut(shown.join(", ")) })
+    complete.then(|| Canonical { index: key.name.clone(), bytes, shown: cut(shown) })
 }
 
 /// Appends a column to a key's bytes. `across` means that it is compared across a foreign key.
@@ -101,7 +118,9 @@ pub(super) fn push_part(bytes: &mut Vec<u8>, kind: &ColumnKind, compared: &[u8],
 
 /// Truncates a key for display.
 pub(super) fn cut(mut shown: String) -> String {
-    if let Some((cut, _)) = shown.char_indices().nth(SHOWN_LIMIT) {
+    if shown.len() > SHOWN_LIMIT
+        && let Some((cut, _)) = shown.char_indices().nth(SHOWN_LIMIT)
+    {
         shown.truncate(cut);
         shown.push('…');
     }
@@ -150,22 +169,22 @@ fn row_of_numbers(table: &Table, digits: &[String]) -> Option<Row> {
     Some(row)
 }
 
-fn show(kind: &ColumnKind, value: &[u8]) -> String {
+fn show<'v>(kind: &ColumnKind, value: &'v [u8]) -> Cow<'v, str> {
     match kind {
         ColumnKind::Number
         | ColumnKind::Float
         | ColumnKind::Ordinal
         | ColumnKind::Labels(_)
-        | ColumnKind::Timestamp => String::from_utf8_lossy(value).into_owned(),
+        | ColumnKind::Timestamp => String::from_utf8_lossy(value),
         ColumnKind::Binary | ColumnKind::Geometry | ColumnKind::Postgres(_) => {
-            hex(&value[..value.len().min(SHOWN_LIMIT)])
+            hex(&value[..value.len().min(SHOWN_LIMIT)]).into()
         }
         ColumnKind::Char(_)
         | ColumnKind::Text(_)
         | ColumnKind::Temporal
         | ColumnKind::Json
         | ColumnKind::Name => {
-            format!("'{}'", String::from_utf8_lossy(&value[..value.len().min(4 * SHOWN_LIMIT)]))
+            format!("'{}'", String::from_utf8_lossy(&value[..value.len().min(4 * SHOWN_LIMIT)])).into()
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use super::{
     key,
-    query::{ALL_ROWS, image_of, select_list, splice_at},
+    query::{ALL_ROWS, image_of, splice_at},
     whole_row::rows_condition,
 };
 use crate::{
@@ -26,7 +26,20 @@ pub struct LockingRead<'a> {
 
 /// The number of columns that a table takes in [`LockingRead::keys`].
 pub fn widths_of_keys(table: &Table) -> usize {
-    table.columns.len() + key::weight_expressions(table).len()
+    table.columns.len() + key::weight_count(table)
+}
+
+/// The text that adds the image of each row to the select list of a read of this one table. It goes before FROM, and adds
+/// [`widths_of_keys`] columns.
+pub fn added_columns(table: &Table) -> String {
+    let mut columns = String::new();
+    // Short aliases keep the column definitions small, and ORDER BY from taking them for the table's columns.
+    for (at, expression) in
+        image_of(table, &|column| identifier(&table.columns[column].name)).iter().enumerate()
+    {
+        let _ = write!(columns, ", {expression} AS `atone {at}`");
+    }
+    columns + " "
 }
 
 impl LockingRead<'_> {
@@ -74,11 +87,6 @@ impl LockingRead<'_> {
             list.join(", "),
             self.text(self.locking.from, edits, &conditions, behind)
         ))
-    }
-
-    /// The query of [`Self::keys`] for a read of this one table, with the whole image of each row first.
-    pub fn images_and_keys(&self, table: &Table) -> Option<String> {
-        Some(format!("SELECT {},{}", select_list(table), self.keys(&[])?.strip_prefix("SELECT")?))
     }
 
     /// The number of tables, without those that only the read around a derived table locks.

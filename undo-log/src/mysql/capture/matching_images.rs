@@ -3,8 +3,9 @@
 //! The images are literals in a union with the table itself, which gives each value its column's type and collation.
 
 use super::{
+    fragments::{marker_number, numbered_markers},
     query::{name_of, splice_at},
-    restricted::restricted,
+    restricted::{restricted, restricted_literal, restricted_with_markers},
 };
 use crate::{
     condition::{Conditions, Restriction, Routine, Syntax},
@@ -19,7 +20,35 @@ use crate::{
 /// The column that numbers the images.
 const NUMBER: &str = "`atone image`";
 
-struct MySql(SqlMode);
+/// What decides whether a condition with this value can be evaluated on images.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ValueClass {
+    /// A string in quotes, or NULL.
+    Text,
+    /// A number, or anything else that may compare with an ENUM as one.
+    Number,
+    /// The service account may not run a query with it.
+    Unusable,
+}
+
+impl ValueClass {
+    /// The class of a literal.
+    pub fn of(literal: &str, mode: SqlMode) -> Self {
+        if restricted_literal(literal, false, mode).is_none() {
+            Self::Unusable
+        } else if literal.starts_with(['\'', '"']) || literal == "NULL" {
+            Self::Text
+        } else {
+            Self::Number
+        }
+    }
+}
+
+struct MySql {
+    mode: SqlMode,
+    /// The class of the value for each numbered marker.
+    classes: Vec<ValueClass>,
+}
 
 impl Syntax for MySql {
     fn name(&self, sql: &[u8], token: &Token) -> Option<String> {
@@ -34,16 +63,27 @@ impl Syntax for MySql {
         // In the union an ENUM or SET is a string, and no longer compares or sorts by its number.
         let has_labels =
             columns.iter().any(|column| matches!(table.columns[*column].kind, ColumnKind::Labels(_)));
-        let has_number =
-            || tokens(expression.as_bytes(), self.0).iter().flatten().any(|token| token.kind == Kind::Number);
-        !(has_labels && (is_order || has_number())) && restricted(expression, self.0).is_some()
+        let class_of = |token: &Token| match token.kind {
+            Kind::Number => ValueClass::Number,
+            Kind::Param => marker_number(token.text(expression.as_bytes()))
+                .and_then(|number| self.classes.get(number).copied())
+                .unwrap_or(ValueClass::Unusable),
+            Kind::Word | Kind::Quoted | Kind::String | Kind::Variable | Kind::Punct => ValueClass::Text,
+        };
+        let all = tokens(expression.as_bytes(), self.mode).unwrap_or_default();
+        let has = |class: ValueClass| all.iter().any(|token| class_of(token) == class);
+        if has(ValueClass::Unusable) || has_labels && (is_order || has(ValueClass::Number)) {
+            return false;
+        }
+        restricted_with_markers(expression, self.mode).is_some()
     }
 }
 
-/// The conditions of a statement. `params` are its parameters as literals.
-pub fn conditions(sql: &str, mode: SqlMode, params: &[String]) -> Option<Conditions> {
-    let (sql, all) = with_literals(sql, mode, params)?;
-    Conditions::new(sql, all, Box::new(MySql(mode)))
+/// The conditions of a statement, for all runs whose values have these classes. Their text has a numbered marker for each
+/// value.
+pub fn conditions(sql: &str, mode: SqlMode, classes: &[ValueClass]) -> Option<Conditions> {
+    let (sql, all) = with_literals(sql, mode, &numbered_markers(classes.len()))?;
+    Conditions::new(sql, all, Box::new(MySql { mode, classes: classes.to_vec() }))
 }
 
 fn with_literals(sql: &str, mode: SqlMode, params: &[String]) -> Option<(String, Vec<Token>)> {

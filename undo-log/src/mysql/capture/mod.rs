@@ -6,6 +6,7 @@
 mod column;
 mod derived;
 mod expected;
+mod fragments;
 mod joined;
 mod json;
 mod key;
@@ -19,17 +20,19 @@ pub mod touched;
 mod whole_row;
 
 pub use expected::{ExpectedRows, GivenRow};
+pub use fragments::{Fragments, numbered_markers};
 pub use joined::{identifying, join_on_rows, keys_of_join};
 pub use json::restorable;
 pub use key::{KeyValue, key_literal, key_of_numbers, naming_literal, referenced_by_numbers};
 pub use key_change::{Computed, KeyChange, NewPart};
-pub use locking_read::{LockingRead, widths_of_keys};
-pub use matching_images::{MatchingImages, calls, conditions, routine};
+pub use locking_read::{LockingRead, added_columns, widths_of_keys};
+pub use matching_images::{MatchingImages, ValueClass, calls, conditions, routine};
 pub(crate) use query::where_key;
 pub use query::{
     ALL_ROWS, computed, decode, generated_keys, hold_rows, image_of_inserts, image_of_rows, image_of_several,
     image_of_write, image_without_lock, inserts_at_once, is_named_by, keys_of, lock_matching,
     on_captured_rows,
 };
+pub use restricted::RestrictedQuery;
 pub use whole_row::Scope;
 pub(crate) use whole_row::{is_row, rows_condition};

@@ -4,12 +4,12 @@ use super::key;
 use crate::{
     mysql::{
         analyze::{Verb, Write},
-        sql::{SqlMode, identifier, tokens},
+        sql::{SqlMode, identifier, push_identifier, tokens},
     },
     table::{Captured, ColumnKind, Key, KeyPart, Moment, Row, Storage, Table},
     token::Kind,
 };
-use std::{collections::HashSet, fmt::Write as _, ops::Range};
+use std::{borrow::Cow, collections::HashSet, fmt::Write as _, ops::Range};
 
 /// Maximum rows per query.
 pub(super) const ROWS_PER_QUERY: usize = 500;
@@ -34,7 +34,21 @@ pub(super) fn with_clause(sql: &str, write: &Write, params: &[String]) -> String
 }
 
 pub(super) fn select_list(table: &Table) -> String {
-    image_of(table, &|column| identifier(&table.columns[column].name)).join(", ")
+    let mut list = String::with_capacity(40 * table.columns.len());
+    let mut name = String::new();
+    for column in &table.columns {
+        if !list.is_empty() {
+            list.push_str(", ");
+        }
+        name.clear();
+        push_identifier(&mut name, &column.name);
+        column.kind.push_expression(&mut list, &name);
+    }
+    for weight in key::weight_expressions(table) {
+        list.push_str(", ");
+        list.push_str(&weight);
+    }
+    list
 }
 
 /// The expressions of an image, given an SQL expression for each column.
@@ -307,54 +321,65 @@ pub(super) fn condition(table: &Table, keys: &[Vec<String>]) -> String {
 }
 
 pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec<String>]) -> String {
-    let name = |column: usize| format!("{qualifier}{}", identifier(&table.columns[column].name));
-    let names: Vec<String> = by.parts.iter().map(|p| name(p.column)).collect();
-    let storage: Vec<Storage> = by.parts.iter().map(|p| table.storage(p.column)).collect();
     if keys.is_empty() {
         return "FALSE".into();
     }
-    let zoned = |part: &KeyPart| table.columns[part.column].kind == ColumnKind::Timestamp;
-    if let ([name], false) = (names.as_slice(), by.parts.iter().any(zoned)) {
-        let list: Vec<String> = keys.iter().map(|k| filled(&k[0], storage[0])).collect();
-        return format!("{name} IN ({})", list.join(", "));
+    let mut sql = String::with_capacity(32 * by.parts.len() * keys.len());
+    let push_name = |sql: &mut String, part: &KeyPart| {
+        sql.push_str(qualifier);
+        push_identifier(sql, &table.columns[part.column].name);
+    };
+    if let [part] = &by.parts[..]
+        && table.columns[part.column].kind != ColumnKind::Timestamp
+    {
+        push_name(&mut sql, part);
+        for (at, key) in keys.iter().enumerate() {
+            sql.push_str(if at == 0 { " IN (" } else { ", " });
+            sql.push_str(&filled(&key[0], table.storage(part.column)));
+        }
+        return sql + ")";
     }
     // MariaDB does not use an index for (a, b) IN (…).
-    let row = |key: &Vec<String>| {
-        let parts = names.iter().zip(key).zip(&storage);
-        let parts: Vec<String> = parts.map(|((n, v), w)| equals(n, v, *w)).collect();
-        format!("({})", parts.join(" AND "))
-    };
-    keys.iter().map(row).collect::<Vec<_>>().join(" OR ")
-}
-
-fn equals(name: &str, literal: &str, storage: Storage) -> String {
-    match literal.strip_prefix("FROM_UNIXTIME") {
-        // When clocks go back, the session's local time may name another instant.
-        Some(seconds) => format!("{name} = {literal} AND UNIX_TIMESTAMP({name}) = {seconds}"),
-        None => format!("{name} = {}", filled(literal, storage)),
+    for (at, key) in keys.iter().enumerate() {
+        sql.push_str(if at == 0 { "(" } else { " OR (" });
+        for (at, (part, literal)) in by.parts.iter().zip(key).enumerate() {
+            sql.push_str(if at == 0 { "" } else { " AND " });
+            push_name(&mut sql, part);
+            sql.push_str(" = ");
+            if let Some(seconds) = literal.strip_prefix("FROM_UNIXTIME") {
+                // When clocks go back, the session's local time may name another instant.
+                sql.extend([literal, " AND UNIX_TIMESTAMP("]);
+                push_name(&mut sql, part);
+                sql.extend([") = ", seconds]);
+            } else {
+                sql.push_str(&filled(literal, table.storage(part.column)));
+            }
+        }
+        sql.push(')');
     }
+    sql
 }
 
 /// Pads or rounds a literal as the column does.
-pub(super) fn filled(literal: &str, storage: Storage) -> String {
+pub(super) fn filled(literal: &str, storage: Storage) -> Cow<'_, str> {
     let fraction =
         literal.rsplit_once('.').map_or(0, |(_, rest)| rest.bytes().take_while(u8::is_ascii_digit).count());
-    let cast = || format!("CAST({literal} AS {})", storage.cast().unwrap_or_default());
+    let cast = || format!("CAST({literal} AS {})", storage.cast().unwrap_or_default()).into();
     match storage {
         Storage::Moment(Moment::Day, _) if literal.contains(':') => cast(),
         Storage::Scaled(_, digits) | Storage::Moment(_, digits) if fraction > digits.into() => cast(),
         // Already full width, as in images.
         Storage::Filled(n) if literal.starts_with("x'") && literal.len() == 2 * n as usize + 3 => {
-            literal.to_owned()
+            literal.into()
         }
-        Storage::Filled(n) => format!("CAST({literal} AS BINARY({n}))"),
-        _ => literal.to_owned(),
+        Storage::Filled(n) => format!("CAST({literal} AS BINARY({n}))").into(),
+        _ => literal.into(),
     }
 }
 
 /// Decodes one row of an image query. None if it does not have the expected columns.
 pub fn decode(table: &Table, mut values: Vec<Option<Vec<u8>>>) -> Option<Captured> {
-    if values.len() != table.columns.len() + key::weight_expressions(table).len() {
+    if values.len() != table.columns.len() + key::weight_count(table) {
         return None;
     }
     let weights = values.split_off(table.columns.len());

@@ -3,6 +3,7 @@
 //! The result has only listed keywords and functions, quoted names that are never called, operators, numbers and strings
 //! without escapes. It has no comment, variable, locking clause or second statement, and lexes alike in every `sql_mode`.
 
+use super::fragments::{Fragments, marker_number};
 use crate::{
     mysql::{
         analyze::name,
@@ -10,6 +11,7 @@ use crate::{
     },
     token::{Kind, Token},
 };
+use std::borrow::Cow;
 
 /// The longest query.
 const MAX_LENGTH: usize = 256 << 10;
@@ -26,8 +28,55 @@ const FUNCTIONS: &str = "ABS AVG CAST CEIL CHAR_LENGTH COALESCE CONCAT COUNT CUR
     FLOOR GREATEST HEX IFNULL ISNULL JSON_CONTAINS JSON_EXTRACT JSON_UNQUOTE LEAST LENGTH LOWER MAX MIN MONTH NOW NULLIF \
     ROUND SUBSTR SUBSTRING SUM TRIM UNHEX UNIX_TIMESTAMP UPPER UTC_TIMESTAMP WEIGHT_STRING YEAR";
 
+/// A query that was written anew once, with holes for a statement's values. Each value is written anew for each run.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RestrictedQuery {
+    fragments: Fragments,
+    /// The mode in which the values are read.
+    mode: SqlMode,
+}
+
+impl RestrictedQuery {
+    /// `sql` has numbered markers. `None` if it has anything that is not allowed.
+    pub(super) fn of(sql: &str, mode: SqlMode) -> Option<Self> {
+        Some(Self { fragments: Fragments::of(restricted_with_markers(sql, mode)?, SqlMode::default()), mode })
+    }
+
+    /// The query for a run with these values. `None` if one of them is not allowed.
+    pub fn fill(&self, literals: &[String]) -> Option<String> {
+        let literal =
+            |value: usize, is_introduced| restricted_literal(literals.get(value)?, is_introduced, self.mode);
+        self.fragments.fill_with(literal).filter(|query| query.len() <= MAX_LENGTH)
+    }
+}
+
+/// One literal, written anew. `is_introduced`: a character set precedes it. `None` if it is not allowed.
+pub(super) fn restricted_literal(literal: &str, is_introduced: bool, mode: SqlMode) -> Option<Cow<'_, str>> {
+    // Most values need no change, and no lexer.
+    let digits = literal.strip_prefix('-').unwrap_or(literal);
+    let is_number = digits.starts_with(|first: char| first.is_ascii_digit())
+        && digits.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let is_plain = |byte: u8| (b' '..0x7f).contains(&byte) && byte != b'\'' && byte != b'\\';
+    let string = literal.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
+    if is_number || literal == "NULL" || string.is_some_and(|string| string.bytes().all(is_plain)) {
+        return Some(Cow::Borrowed(literal));
+    }
+    let introducer = if is_introduced { "_binary " } else { "" };
+    let rewritten = restricted(&format!("{introducer}{literal}"), mode)?;
+    Some(Cow::Owned(rewritten.strip_prefix(introducer)?.to_owned()))
+}
+
 /// `None` if the text has anything else.
 pub(super) fn restricted(sql: &str, mode: SqlMode) -> Option<String> {
+    rewrite(sql, mode, |_| false)
+}
+
+/// Like [`restricted`], for a text that may have numbered markers.
+pub(super) fn restricted_with_markers(sql: &str, mode: SqlMode) -> Option<String> {
+    rewrite(sql, mode, |parameter| marker_number(parameter).is_some())
+}
+
+fn rewrite(sql: &str, mode: SqlMode, is_marker: impl Fn(&[u8]) -> bool) -> Option<String> {
     let sql = Some(sql.as_bytes()).filter(|sql| sql.len() <= MAX_LENGTH)?;
     let tokens: Vec<Token> = stream(sql, mode).collect::<Result<_, _>>().ok()?;
     let mut out = String::with_capacity(sql.len() * 2);
@@ -48,6 +97,7 @@ pub(super) fn restricted(sql: &str, mode: SqlMode) -> Option<String> {
                 out += &identifier(&name(sql, token).filter(|name| name.is_ascii())?)
             }
             Kind::Number if is_number(text) && !called => out += text,
+            Kind::Param if is_marker(text.as_bytes()) && !called => out += text,
             Kind::String => {
                 let value = String::from_utf8(content(text.as_bytes(), mode)?).ok()?;
                 let introduced = before.is_some_and(|before| before.text(sql).starts_with(b"_"));

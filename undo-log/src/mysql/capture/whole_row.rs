@@ -92,7 +92,7 @@ impl Scope {
         for (column, values) in &self.0 {
             let name = identifier(&table.columns[*column].name);
             let list: Vec<String> =
-                values.iter().flatten().map(|v| filled(v, table.storage(*column))).collect();
+                values.iter().flatten().map(|v| filled(v, table.storage(*column)).into_owned()).collect();
             let listed = (!list.is_empty()).then(|| format!("{name} IN ({})", list.join(", ")));
             let null = values.contains(&None).then(|| format!("{name} IS NULL"));
             conditions.push(format!("({})", listed.into_iter().chain(null).collect::<Vec<_>>().join(" OR ")));

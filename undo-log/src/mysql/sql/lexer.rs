@@ -138,7 +138,7 @@ impl Lexer<'_> {
             b'"' if self.mode.ansi_quotes => self.quoted(b'"', Kind::Quoted)?,
             b'"' => self.quoted(b'"', Kind::String)?,
             b'`' => self.quoted(b'`', Kind::Quoted)?,
-            b'?' => self.one(Kind::Param),
+            b'?' => self.parameter(),
             b'@' => self.variable()?,
             // A dot is followed by a name.
             byte if word_byte(byte) && self.behind_dot() => self.word(),
@@ -170,6 +170,16 @@ impl Lexer<'_> {
     fn one(&mut self, kind: Kind) -> Kind {
         self.at += 1;
         kind
+    }
+
+    /// `?`, or one of the proxy's numbered markers such as `?12`, which no server accepts.
+    fn parameter(&mut self) -> Kind {
+        self.at += 1;
+        let digits = self.sql[self.at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+        if !word_byte(self.peek(digits)) {
+            self.at += digits;
+        }
+        Kind::Param
     }
 
     fn word(&mut self) -> Kind {

@@ -2,8 +2,20 @@
 
 /// A name in back quotes.
 pub fn identifier(name: &str) -> String {
-    let escaped = name.contains('`').then(|| name.replace('`', "``"));
-    ["`", escaped.as_deref().unwrap_or(name), "`"].concat()
+    let mut quoted = String::with_capacity(name.len() + 2);
+    push_identifier(&mut quoted, name);
+    quoted
+}
+
+/// Appends a name in back quotes.
+pub(crate) fn push_identifier(sql: &mut String, name: &str) {
+    sql.push('`');
+    if name.bytes().any(|byte| byte == b'`') {
+        sql.push_str(&name.replace('`', "``"));
+    } else {
+        sql.push_str(name);
+    }
+    sql.push('`');
 }
 
 /// Any bytes, as `x'…'`.

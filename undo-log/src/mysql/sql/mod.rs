@@ -7,5 +7,6 @@ mod utf8;
 
 pub use double_byte::DoubleByte;
 pub use lexer::{SqlMode, is_unconditional, stream, tokens};
+pub(crate) use literal::push_identifier;
 pub use literal::{hex, identifier, quoted};
 pub use utf8::{content, in_utf8, without_escapes};

@@ -3,24 +3,21 @@
 //! In the client's session, such a read would fix the snapshot before a wait, or use an old one. The service account runs
 //! only text that was written anew, and only what the client could run itself.
 
-use super::planner::Planner;
+use super::{
+    link::{End, Link, QueryResult, TextRow, syntax_error},
+    plan::{QueryNames, Scope},
+    settings::Settings,
+    shared::Frontend,
+};
 use crate::{
     backend::Visibility,
     isolation::{
         matching::{Evaluator, Restricted},
         reservations::MAX_KEYS,
     },
-    mysql::{
-        link::{End, Link, QueryResult, TextRow, syntax_error},
-        shared::{Frontend, Settings},
-    },
 };
 use atone_undo_log::{
-    mysql::{
-        analyze::{Selection, names_in},
-        capture::MatchingImages,
-        sql::SqlMode,
-    },
+    mysql::{capture::MatchingImages, sql::SqlMode},
     table::Row,
 };
 use std::{
@@ -36,20 +33,20 @@ const RIGHTS_TTL: Duration = Duration::from_secs(60);
 const TIME_ZONE: &str = "SELECT CAST(@@time_zone AS BINARY) LIMIT 1";
 
 /// Whether the query reads only base tables, and the client could run it. A view may depend on who reads it.
-pub async fn is_allowed(link: &mut Link, settings: &Settings, query: &str) -> Result<bool, End> {
+pub async fn is_allowed(
+    link: &mut Link,
+    settings: &Settings,
+    names: &QueryNames,
+    query: &str,
+) -> Result<bool, End> {
     let frontend = link.frontend.clone();
-    let names =
-        Selection::of(query, SqlMode::default()).tables().map(|tables| tables.cloned().collect::<Vec<_>>());
-    let (Some(tables), Some(names)) = (names, names_in(query.as_bytes(), SqlMode::default())) else {
-        return Ok(false);
-    };
-    for table in &tables {
-        if !matches!(Planner::new(&frontend.mysql, settings).keyed(table).await, Ok((_, Ok(_)))) {
+    for table in &names.tables {
+        let entry = frontend.planner(settings, Scope::Global).entry(table).await;
+        if !entry.is_ok_and(|entry| entry.table.is_ok()) {
             return Ok(false);
         }
     }
-    let names = tables.iter().map(ToString::to_string).chain(names.all).collect();
-    let key = (settings.account.clone(), settings.schema.clone(), names);
+    let key = (settings.account.clone(), settings.schema.clone(), names.all.clone());
     if frontend.service_reads.allowed.get(&key).is_some_and(|checked| checked.elapsed() < RIGHTS_TTL) {
         return Ok(true);
     }
@@ -106,7 +103,9 @@ impl ImageReads {
             };
             self.time_zone = result.text(0);
         }
-        is_allowed(link, settings, &query.on_table()).await
+        let query = query.on_table();
+        let Some(names) = QueryNames::of(&query) else { return Ok(false) };
+        is_allowed(link, settings, &names, &query).await
     }
 
     async fn chosen(&self, table: &Restricted, images: &[Row]) -> Option<Vec<usize>> {

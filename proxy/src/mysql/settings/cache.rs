@@ -3,7 +3,7 @@
 //! Pools send the same statements on every connection, so the last result is usually right. A local write is
 //! planned with the prediction and confirms it in its own round trip. Nothing else relies on it.
 
-use super::settings::Settings;
+use super::Settings;
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 

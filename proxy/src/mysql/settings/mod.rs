@@ -2,13 +2,16 @@
 //!
 //! The proxy cannot follow every SET, so it queries them from the server. [`Settings`] is one such reading.
 
+mod cache;
+
+pub use cache::{ChangeLog, SettingsCache, joined};
+
 use crate::isolation::lock_wait;
 use atone_undo_log::{
     Unsupported,
-    mysql::sql::{DoubleByte, SqlMode, in_utf8, stream},
+    mysql::sql::{DoubleByte, SqlMode},
 };
-use bytes::Bytes;
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 /// The variable for the session's lock wait.
 pub const WAIT: &str = "@atone_lock_wait_ms";
@@ -41,6 +44,18 @@ pub struct Settings {
     connection: String,
     /// `character_set_results`; empty for NULL.
     results: String,
+    lowercase_schema: Option<String>,
+    plan_context: Arc<str>,
+}
+
+/// What is known of the isolation level of a local transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IsolationLevel {
+    /// READ COMMITTED or READ UNCOMMITTED: each statement has a fresh snapshot, and no gaps are locked.
+    ReadCommitted,
+    /// REPEATABLE READ or SERIALIZABLE: locking reads also keep new rows out.
+    RepeatableRead,
+    Unknown,
 }
 
 /// Returns the settings as binary strings, which `character_set_results` does not affect.
@@ -68,8 +83,13 @@ impl Settings {
     }
 
     /// The default schema, as the catalog's lists of routines spell it.
-    pub fn lowercase_schema(&self) -> Option<String> {
-        self.schema.as_ref().map(|schema| schema.to_lowercase())
+    pub fn lowercase_schema(&self) -> Option<&str> {
+        self.lowercase_schema.as_deref()
+    }
+
+    /// All of the settings that a plan depends on, as one string. Sessions that have the same one share their plans.
+    pub fn plan_context(&self) -> &Arc<str> {
+        &self.plan_context
     }
 
     /// Whether the client sends UTF-8.
@@ -80,24 +100,6 @@ impl Settings {
     /// Whether the server converts the client's strings to another character set, which changes their bytes.
     pub fn converts(&self) -> bool {
         !self.is_utf8() && self.connection != self.charset
-    }
-
-    /// Whether the proxy's lexer agrees with the server's on this text. In some character sets a non-ASCII
-    /// name may hide a quote.
-    pub fn readable(&self, text: &[u8]) -> bool {
-        text.is_ascii()
-            || self.mode.double_byte.is_none()
-            || stream(text, self.mode).all(|token| token.is_ok())
-    }
-
-    /// The text in UTF-8 if possible, for analysis and for the proxy's queries. The server still gets the
-    /// client's original bytes.
-    pub fn in_utf8(&self, text: &Bytes) -> Bytes {
-        // With conversion, literals pass through the connection's character set before the column's.
-        if std::str::from_utf8(text).is_ok() || self.converts() {
-            return text.clone();
-        }
-        in_utf8(text, self.mode, &self.charset).map_or_else(|| text.clone(), Bytes::from)
     }
 
     /// Parses the row of [`SETTINGS_QUERY`].
@@ -114,7 +116,12 @@ impl Settings {
         if let Err(why) = &lock_wait {
             unreadable = Some(Unsupported::new(format!("a session whose {why},")));
         }
+        let schema = text(7);
+        let select_limit = known(5)?;
+        let plan_context = format!("{modes}|{charset}|{connection}|{select_limit}|{schema:?}").into();
         Ok(Self {
+            lowercase_schema: schema.as_ref().map(|schema| schema.to_lowercase()),
+            plan_context,
             mode: SqlMode {
                 ansi_quotes: has("ANSI_QUOTES"),
                 no_backslash_escapes: has("NO_BACKSLASH_ESCAPES"),
@@ -127,10 +134,10 @@ impl Settings {
             auto_increment_increment: known(3)?.parse().map_err(|_| malformed())?,
             max_allowed_packet: known(4)?.parse().map_err(|_| malformed())?,
             account: known(6)?,
-            schema: text(7),
+            schema,
             lock_wait: lock_wait.unwrap_or_default(),
             unreadable,
-            select_limit: known(5)?,
+            select_limit,
             connection,
             results,
         })

@@ -1,20 +1,15 @@
 //! What all sessions of one database share: its resource, its service account and a few caches.
 
-mod analysis_cache;
-mod settings;
-mod settings_cache;
-
+use super::{
+    plan::{Planner, Plans, Scope},
+    settings::{Settings, SettingsCache},
+};
 use crate::{
     backend::MySql,
     net::{password_key::PasswordKey, route::Route},
     resource::Resource,
 };
-use analysis_cache::AnalysisCache;
 use quick_cache::sync::Cache;
-#[cfg(test)]
-pub use settings::sample;
-pub use settings::{SETTING, SETTINGS_QUERY, Settings, WAIT};
-pub use settings_cache::{ChangeLog, SettingsCache, joined};
 use std::{sync::Arc, time::Instant};
 use tokio::sync::Semaphore;
 
@@ -22,7 +17,7 @@ use tokio::sync::Semaphore;
 pub struct Frontend {
     pub resource: Arc<Resource>,
     pub mysql: Arc<MySql>,
-    pub analyses: AnalysisCache,
+    pub plans: Plans,
     pub settings_cache: SettingsCache,
     pub service_reads: ServiceReads,
     /// Decrypts the passwords of clients without TLS.
@@ -37,8 +32,15 @@ impl Frontend {
         password_key: Arc<PasswordKey>,
         route: Route,
     ) -> Self {
-        let (analyses, settings_cache, service_reads) = Default::default();
-        Self { resource, mysql, analyses, settings_cache, service_reads, password_key, route }
+        let plans = Plans::new(resource.backend.metrics().plans.clone());
+        let settings_cache = SettingsCache::default();
+        let service_reads = ServiceReads::default();
+        Self { resource, mysql, plans, settings_cache, service_reads, password_key, route }
+    }
+
+    /// A planner for a session with these settings.
+    pub fn planner<'a>(&'a self, settings: &'a Settings, scope: Scope) -> Planner<'a> {
+        Planner::new(&self.mysql, &self.plans, settings, scope)
     }
 }
 
@@ -51,7 +53,7 @@ const REMEMBERED_RIGHTS: usize = 2000;
 pub struct ServiceReads {
     pub running: Semaphore,
     /// By account, default schema and the names in a query.
-    pub allowed: Cache<(String, Option<String>, Vec<String>), Instant>,
+    pub allowed: Cache<(String, Option<String>, Arc<[String]>), Instant>,
 }
 
 impl Default for ServiceReads {

@@ -2,7 +2,9 @@
 
 use super::parts::ROUTINES;
 use crate::wire::{
-    mysql::scan::{may_be_multi_statement, same_in_any_mode, skip_comments, starts_with},
+    mysql::scan::{
+        Effect, effect, keeps_found, may_be_multi_statement, same_in_any_mode, skip_comments, starts_with,
+    },
     text::{mentions, places},
 };
 use atone_undo_log::{
@@ -52,6 +54,63 @@ pub enum Inspection {
     Calls,
     /// Completely.
     Full,
+}
+
+/// The functions whose result or effect would show that a write has run twice.
+const STATEFUL: [&[u8]; 6] = [b"NEXT", b"SETVAL", b"_LOCK", b"LAST_INSERT_ID", b"ROW_COUNT", b"FOUND_ROWS"];
+
+/// The results of the byte scans that the session needs for every statement. A scan may match inside a name, and in a text
+/// without a template also inside a string or comment. Each errs on the side of more inspection.
+#[derive(Debug, PartialEq)]
+pub struct Words {
+    /// It starts like a read.
+    pub(in crate::mysql::plan) is_read: bool,
+    /// It starts like a write.
+    pub(in crate::mysql::plan) is_write: bool,
+    /// It has a semicolon before its end.
+    pub(in crate::mysql::plan) may_be_multi_statement: bool,
+    pub(in crate::mysql::plan) may_lock: bool,
+    pub(in crate::mysql::plan) may_call: bool,
+    /// It is no single query, write, COMMIT or ROLLBACK, and so may change the state of the session.
+    pub(in crate::mysql::plan) may_concern_session: bool,
+    pub(in crate::mysql::plan) may_read_counts: bool,
+    pub(in crate::mysql::plan) may_ask_diagnostics: bool,
+    pub(in crate::mysql::plan) may_be_stateful: bool,
+    pub(in crate::mysql::plan) may_claim: bool,
+    pub(in crate::mysql::plan) may_read_table: bool,
+    pub(in crate::mysql::plan) effect: Effect,
+    /// [`inspection`] for a session without and with writes.
+    pub(in crate::mysql::plan) inspection: [Inspection; 2],
+    /// [`keeps_found`] on MySQL and on MariaDB.
+    pub(in crate::mysql::plan) keeps_found: [bool; 2],
+}
+
+impl Words {
+    pub fn of(text: &[u8]) -> Self {
+        let says = |words: &[&[u8]]| words.iter().any(|word| mentions(text, word));
+        let may_be_multi_statement = may_be_multi_statement(text);
+        let is_plain = is_write(text) || starts_with(text, &["SELECT", "COMMIT", "ROLLBACK"]);
+        let has_from = says(&[b"FROM"]);
+        Self {
+            is_read: is_read(text),
+            is_write: is_write(text),
+            may_be_multi_statement,
+            may_lock: may_lock(text),
+            may_call: text.contains(&b'('),
+            may_concern_session: may_be_multi_statement || !is_plain,
+            // The last two are the variables that stand for the first two in a prepared statement.
+            may_read_counts: says(&[b"ROW_COUNT", b"FOUND_ROWS", b"proxy row count", b"proxy found rows"]),
+            may_ask_diagnostics: !has_from
+                && !is_write(text)
+                && says(&[b"WARNING", b"ERROR", b"ROW", b"LAST_INSERT"]),
+            may_be_stateful: says(&STATEFUL),
+            may_claim: says(&[b"LIMIT", b"SKIP"]),
+            may_read_table: has_from && !starts_with(text, &["SHOW"]),
+            effect: effect(text),
+            inspection: [false, true].map(|has_writes| inspection(text, has_writes)),
+            keeps_found: [false, true].map(|is_mariadb| keeps_found(text, is_mariadb)),
+        }
+    }
 }
 
 /// Whether it starts like a read.

@@ -11,7 +11,7 @@ use atone_undo_log::{
 };
 
 /// Whether and how a statement returns table rows.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadKind {
     Other,
     Read,

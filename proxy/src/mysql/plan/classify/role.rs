@@ -1,7 +1,7 @@
 //! What a statement means for the binding of its local transaction.
 
 use super::{
-    facts::{Facts, Statement},
+    facts::Facts,
     kind::Kind,
     words::{defines_routine, has_more_statements, is_read, is_write},
 };
@@ -10,7 +10,6 @@ use atone_undo_log::mysql::{
     analyze::{Class, split},
     sql::SqlMode,
 };
-use std::borrow::Cow;
 
 /// What a statement means for the binding. A multi-statement has the greatest of its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,19 +28,14 @@ pub enum Role {
     Write,
 }
 
-pub fn role_of(statement: &Statement, mode: SqlMode) -> Role {
-    role_in(&statement.text, mode, &|| statement.facts(mode))
-}
-
-fn role_in<'a>(text: &[u8], mode: SqlMode, facts: &dyn Fn() -> Cow<'a, Facts>) -> Role {
+pub fn role_of(text: &[u8], mode: SqlMode) -> Role {
     if is_write(text) {
         return Role::Write;
     }
     if may_be_multi_statement(text) {
         let Ok(parts) = split(text, mode) else { return Role::Write };
         if parts.len() > 1 && !defines_routine(text, mode) {
-            let role = |part: &[u8]| role_in(part, mode, &|| Cow::Owned(Facts::of(part, mode)));
-            let strongest = parts.into_iter().map(|part| role(&text[part])).max();
+            let strongest = parts.into_iter().map(|part| role_of(&text[part], mode)).max();
             return strongest
                 .filter(|strongest| *strongest <= Role::Read || *strongest == Role::Write)
                 .unwrap_or(Role::Other);
@@ -53,7 +47,7 @@ fn role_in<'a>(text: &[u8], mode: SqlMode, facts: &dyn Fn() -> Cow<'a, Facts>) -
     if is_read(text) {
         return Role::Read;
     }
-    let facts = facts();
+    let facts = Facts::of(text, mode);
     match facts.class {
         Class::Read | Class::Set => Role::Read,
         Class::Begin => Role::Begin,
@@ -89,7 +83,7 @@ mod tests {
             ("CREATE PROCEDURE p() BEGIN DELETE FROM t; DELETE FROM u; END", Role::Other),
             ("SAVEPOINT a", Role::Neutral),
         ] {
-            assert_eq!(role_of(&Statement::query(sql.into()), SqlMode::default()), expected, "{sql}");
+            assert_eq!(role_of(sql.as_bytes(), SqlMode::default()), expected, "{sql}");
         }
     }
 }

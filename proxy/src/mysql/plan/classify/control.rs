@@ -4,11 +4,8 @@
 use super::words::is_write;
 use crate::{
     isolation::{lock_wait, read_committed},
-    mysql::shared::{SETTING, WAIT},
-    wire::{
-        mysql::scan::{may_be_multi_statement, names_schema, starts_with},
-        text::mentions,
-    },
+    mysql::settings::{SETTING, WAIT},
+    wire::mysql::scan::{may_be_multi_statement, names_schema, starts_with},
 };
 use atone_undo_log::{
     Unsupported,
@@ -21,7 +18,7 @@ use atone_undo_log::{
 };
 
 /// What a text that mentions `atone` wants of the proxy.
-#[derive(Clone, Default)]
+#[derive(Debug, Default)]
 pub struct Mentions {
     /// Why the value that it gives to one of Atone's variables is invalid.
     pub invalid_value: Option<String>,
@@ -58,11 +55,6 @@ fn read_control(text: &[u8], mode: SqlMode) -> Option<Result<Control, Unsupporte
             Err(Unsupported::control("an atone function or SET of the xid in a multi-statement query"))
         }),
     }
-}
-
-/// Whether it mentions the isolation setting.
-pub fn names_setting(text: &[u8]) -> bool {
-    mentions(text, b"atone_isolation")
 }
 
 /// The error for an invalid literal in `SET @atone_isolation` or `SET @atone_lock_wait_ms`.

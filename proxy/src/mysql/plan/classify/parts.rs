@@ -7,7 +7,6 @@ use atone_undo_log::{
     },
     token::Kind as TokenKind,
 };
-use bytes::Bytes;
 use std::ops::Range;
 
 /// Objects whose definition may contain several statements.
@@ -17,7 +16,7 @@ pub const ROUTINES: [&str; 5] = ["PROCEDURE", "FUNCTION", "TRIGGER", "EVENT", "P
 const COMPOUND: [&str; 9] = ["BEGIN", "IF", "CASE", "LOOP", "WHILE", "REPEAT", "FOR", "DECLARE", "LOAD"];
 
 /// The statements of one query.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parts {
     /// Their byte ranges.
     pub ranges: Vec<Range<usize>>,
@@ -51,14 +50,6 @@ pub fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
     let is_multi_statement = ranges.len() > 1 || empty;
     (is_multi_statement && apart && ends.len() <= 1 && ranges.iter().all(whole))
         .then_some(Parts { ranges, empty })
-}
-
-/// The text without the semicolon and comments around it, if it is one statement.
-pub fn sole_statement(text: &Bytes, mode: SqlMode) -> Bytes {
-    match split(text, mode).as_deref() {
-        Ok([one]) => text.slice(one.clone()),
-        _ => text.clone(),
-    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,39 @@
+//! [`Facts`]: what the tokens of a statement say of its effect on rows and transactions.
+
+use super::{
+    kind::{Kind, kind_of},
+    read_kind::{ReadKind, read_kind_of},
+    words::may_lock,
+};
+use atone_undo_log::mysql::{
+    analyze::{Class, Locks, classify, classify_tokens, locks},
+    sql::{SqlMode, tokens},
+};
+
+/// The kind of a statement, from three points of view.
+#[derive(Debug, PartialEq)]
+pub struct Facts {
+    /// What it is to a global transaction.
+    pub class: Class,
+    /// What it is to a local one.
+    pub kind: Kind,
+    /// What it is to `read_committed`.
+    pub returns: ReadKind,
+    /// It is no write, and has FOR UPDATE or FOR SHARE.
+    pub locks_rows: bool,
+}
+
+impl Facts {
+    pub fn of(text: &[u8], mode: SqlMode) -> Self {
+        let Ok(all) = tokens(text, mode) else {
+            // The server either rejects it too, or lexes it differently.
+            let returns = ReadKind::Uncheckable("a statement that the proxy cannot parse");
+            return Self { class: classify(text, mode), kind: Kind::Unparsed, returns, locks_rows: false };
+        };
+        let class = classify_tokens(text, mode, &all);
+        let locks_rows = class != Class::Write && may_lock(text) && locks(text, mode) != Locks::None;
+        let kind = kind_of(text, &all, &class, mode);
+        let returns = read_kind_of(text, &all, &class, locks_rows);
+        Self { class, kind, returns, locks_rows }
+    }
+}

@@ -1,0 +1,24 @@
+//! What kind of statement a text is. These functions are pure, and a plan calls each of them at most once.
+
+mod control;
+mod facts;
+mod kind;
+mod parts;
+mod prepare;
+mod quiet;
+mod read_kind;
+mod role;
+mod words;
+
+pub use control::Mentions;
+pub use facts::Facts;
+pub use kind::{Commits, Kind, Savepoint};
+pub use parts::{Parts, parts};
+pub use prepare::{executes, prepares, prepares_nothing};
+pub use quiet::{is_quiet, only_reads};
+pub use read_kind::{ReadKind, reads_more, reads_nothing};
+pub use role::{Role, role_of};
+pub use words::{
+    Inspection, Words, computes, defines_routine, ends_plainly, has_more_statements, has_skip_locked,
+    surely_free,
+};

@@ -1,0 +1,146 @@
+//! [`Reservation`]: the table plan by which a write or locking read finds the rows to wait for, before it runs.
+
+use super::{
+    planner::{Keyed, Planner},
+    statement_plan::Plan,
+    table_plans::Catalog,
+    values::{Guarded, Values},
+};
+use crate::{
+    isolation::{hidden_rows::Chosen, reservations::MAX_KEYS},
+    mysql::settings::IsolationLevel,
+};
+use atone_undo_log::{
+    condition::Restriction,
+    mysql::{
+        analyze::{Selection, Source, TableName, Write, names_in},
+        capture::{ExpectedRows, Fragments, ValueClass, conditions},
+        sql::SqlMode,
+    },
+    table::Table,
+};
+use std::sync::Arc;
+
+/// Where a statement has its keys, and how to find the rows whose keys it does not give.
+pub struct Reservation {
+    /// The tables whose rows it locks. There is at least one.
+    pub tables: Vec<Keyed>,
+    pub rows: ExpectedRows,
+    /// What the client must be allowed to read for the query of `rows`. `None`: there is no such query, or it may not run.
+    pub query_names: Option<QueryNames>,
+    /// The statement's conditions on `tables`, which find the rows that an undecided change hides from it.
+    conditions: Guarded<Arc<ConditionPlan>>,
+}
+
+/// The names in a query of the service account.
+pub struct QueryNames {
+    pub tables: Vec<TableName>,
+    /// The tables again, and all other names.
+    pub all: Arc<[String]>,
+}
+
+/// A statement's conditions, with holes for its values.
+struct ConditionPlan {
+    /// Its texts have numbered markers.
+    chosen: Chosen,
+    /// For each of its restrictions, the filter and the ORDER BY with its LIMIT.
+    clauses: Vec<[Option<Fragments>; 2]>,
+}
+
+impl QueryNames {
+    /// `None` if the query may use a table in a way that is not understood. It must lex alike in every mode.
+    pub fn of(query: &str) -> Option<Self> {
+        let tables: Vec<TableName> = Selection::of(query, SqlMode::default()).tables()?.cloned().collect();
+        let names = names_in(query.as_bytes(), SqlMode::default())?;
+        let all = tables.iter().map(ToString::to_string).chain(names.all).collect();
+        Some(Self { tables, all })
+    }
+}
+
+impl Reservation {
+    /// `value_count` is the number of the statement's values.
+    pub(super) fn new(tables: Vec<Keyed>, rows: ExpectedRows, value_count: usize) -> Self {
+        // Values hold no names, so any will do.
+        let query = rows.query().and_then(|query| query.fill(&vec!["0".to_owned(); value_count]));
+        let query_names = query.and_then(|query| QueryNames::of(&query));
+        Self { tables, rows, query_names, conditions: Guarded::default() }
+    }
+
+    /// The conditions of one run. `sql` is the text that this reservation was planned from.
+    pub fn conditions(&self, sql: &str, mode: SqlMode, values: &Values) -> Chosen {
+        let build = |classes: &[ValueClass]| Arc::new(self.plan_conditions(sql, mode, classes));
+        let plan = self.conditions.get_or_build(values.classes(mode), build);
+        let fill = |clause: &Option<Fragments>| clause.as_ref().map(|clause| clause.fill(values.literals()));
+        let mut chosen = plan.chosen.clone();
+        for (restriction, [filter, first]) in chosen.restrictions_mut().zip(&plan.clauses) {
+            restriction.filter = fill(filter);
+            restriction.first = fill(first);
+        }
+        chosen
+    }
+
+    fn plan_conditions(&self, sql: &str, mode: SqlMode, classes: &[ValueClass]) -> ConditionPlan {
+        let is_use_of = |path: &[String], table: &Table| {
+            path.last().is_some_and(|name| name.eq_ignore_ascii_case(&table.name))
+        };
+        let locked = self.tables.iter().map(|(entry, _)| entry);
+        let mut chosen = Chosen::new(conditions(sql, mode, classes).as_ref(), locked, is_use_of);
+        let cut = |clause: Option<String>| clause.map(|clause| Fragments::of(clause, mode));
+        let clauses_of =
+            |restriction: &mut Restriction| [cut(restriction.filter.take()), cut(restriction.first.take())];
+        let clauses = chosen.restrictions_mut().map(clauses_of).collect();
+        ConditionPlan { chosen, clauses }
+    }
+}
+
+impl<C: Catalog> Planner<'_, C> {
+    /// How a write finds the rows to wait for. `None` if it cannot. It then runs at once, and the check at its commit decides.
+    pub async fn reservation(&self, plan: &Plan) -> Option<Arc<Reservation>> {
+        let slot = &plan.tables.reservation;
+        if let Some(current) = slot.current(self.catalog, IsolationLevel::Unknown).await {
+            return current;
+        }
+        let built = Box::pin(self.build_reservation(plan)).await.map(Arc::new);
+        self.keep(plan, slot, &built, IsolationLevel::Unknown);
+        built
+    }
+
+    async fn build_reservation(&self, plan: &Plan) -> Option<Reservation> {
+        let sql = plan.sql().ok()?;
+        let write = plan.write().ok()?;
+
+        // Find the tables that it changes. Those without a usable key have no global locks.
+        let mut tables = Vec::new();
+        let mut references = Vec::new();
+        let sources = write.join.as_ref().map_or(vec![None], |join| join.sources.iter().map(Some).collect());
+        for source in sources {
+            let name = source.map_or(&write.table, |source| &source.name);
+            // A failed lookup is repeated for the capture, which reports it.
+            let Ok((entry, Some(keys))) = self.keyed(name).await else { continue };
+            if source
+                .zip(entry.table.as_ref().ok())
+                .is_none_or(|(source, whole)| is_target(write, source, whole))
+            {
+                tables.push((entry, keys));
+                references.push(source.map(|source| &sql[source.reference.clone()]));
+            }
+        }
+        if tables.is_empty() {
+            return None;
+        }
+
+        let qualified: Vec<_> = tables.iter().map(|(_, keys)| keys).zip(references).collect();
+        let rows = ExpectedRows::of_write(sql, plan.mode(), write, &qualified, MAX_KEYS);
+        Some(Reservation::new(tables, rows, write.params.len()))
+    }
+}
+
+/// Whether a multi-table write changes this table of its join.
+fn is_target(write: &Write, source: &Source, table: &Table) -> bool {
+    let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
+    let mut assigned = write.assigned.iter().zip(&write.qualifiers);
+    write.join.iter().flat_map(|join| &join.deleted).any(is_named)
+        || assigned.any(|(column, qualifier)| {
+            qualifier.as_ref().map_or_else(|| table.column(column).is_some(), is_named)
+        })
+}

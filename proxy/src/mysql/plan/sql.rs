@@ -1,0 +1,236 @@
+//! [`Sql`]: one statement's text with its values and its plan. [`Plans`] makes it, in one pass of the lexer.
+//!
+//! # When the settings are not known
+//!
+//! A SET may change `sql_mode` or the character set, and the proxy asks the server for them only when it must. Until then it
+//! cannot be sure where a string with a backslash ends, or whether `"a"` is a string at all. A statement with such a token gets
+//! no template, because a wrong one could hide a second statement inside a supposed value. A stage that has learnt the settings
+//! calls [`Plans::under`], and gets the statement as those settings read it.
+
+use super::{
+    classify::Parts,
+    statement_plan::{Plan, PlanText},
+};
+use crate::{
+    mysql::settings::Settings,
+    plan_cache::{PlanCache, PlanMetrics},
+    wire::mysql::scan::same_in_any_mode,
+};
+use atone_undo_log::{
+    Unsupported,
+    carrier::{self, Carried},
+    control::Control,
+    mysql::{
+        analyze::control_with_values,
+        sql::{SqlMode, in_utf8, stream},
+    },
+    template::{self, Dialect, Lexed},
+};
+use bytes::Bytes;
+use std::{ops::Range, sync::Arc};
+
+/// The plans of one database.
+pub struct Plans {
+    /// The key is `Settings::plan_context`, or `None` for a session whose settings are not known.
+    cache: PlanCache<Option<Arc<str>>, Plan>,
+    /// What a command without SQL has.
+    empty: Sql,
+}
+
+/// A statement as one session reads it. A clone is cheap.
+#[derive(Clone)]
+pub struct Sql {
+    lexed: Arc<LexedText>,
+    pub plan: Arc<Plan>,
+}
+
+/// A text, and the result of the lexer's pass over it.
+struct LexedText {
+    text: Bytes,
+    lexed: Lexed,
+    mode: LexerMode,
+}
+
+/// How far a pass of the lexer holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LexerMode {
+    /// The text has the same tokens in every mode.
+    Any,
+    /// Its tokens depend on the mode, and it was read in this one.
+    Known(SqlMode),
+    /// Its tokens depend on the mode, which was not known.
+    Guessed,
+}
+
+impl Plans {
+    pub fn new(metrics: Arc<PlanMetrics>) -> Self {
+        let lexed = LexedText { text: Bytes::new(), lexed: Lexed::default(), mode: LexerMode::Any };
+        let plan = Plan::new(PlanText::Whole { text: Bytes::new(), end: 0, is_guessed: false }, None);
+        Self { cache: PlanCache::new(metrics), empty: Sql { lexed: Arc::new(lexed), plan: Arc::new(plan) } }
+    }
+
+    /// Stands in for the SQL of a command that has none.
+    pub fn empty(&self) -> Sql {
+        self.empty.clone()
+    }
+
+    /// Lexes a statement, and finds its plan. `settings` are the session's, if they are known.
+    pub fn read(&self, text: Bytes, settings: Option<&Settings>) -> Sql {
+        let mode = settings.map_or_else(SqlMode::default, |settings| settings.mode);
+        let lexed = Lexed::of(&text, stream(&text, mode), Dialect::MySql);
+        let lexed = if !depends_on_mode(&text, &lexed) {
+            LexedText { text, lexed, mode: LexerMode::Any }
+        } else if settings.is_some() {
+            LexedText { text, lexed, mode: LexerMode::Known(mode) }
+        } else {
+            LexedText { text, lexed: lexed.without_template(), mode: LexerMode::Guessed }
+        };
+        self.find_plan(Arc::new(lexed), settings)
+    }
+
+    /// The same statement under these settings. Usually it was read under them already, and this costs one comparison.
+    pub fn under(&self, sql: &Sql, settings: &Settings) -> Sql {
+        if sql.is_under(settings) {
+            sql.clone()
+        } else if [LexerMode::Any, LexerMode::Known(settings.mode)].contains(&sql.lexed.mode) {
+            self.find_plan(sql.lexed.clone(), Some(settings))
+        } else {
+            self.read(sql.lexed.text.clone(), Some(settings))
+        }
+    }
+
+    /// Like [`Self::under`], for a stage that copies parts of the statement into its own queries, which are UTF-8. Strings with
+    /// other bytes become hexadecimal literals, if that keeps their meaning. The server still gets the client's own text.
+    pub fn in_utf8(&self, sql: &Sql, settings: &Settings) -> Sql {
+        let text = sql.text();
+        // With conversion, literals pass through the connection's character set before the column's.
+        if std::str::from_utf8(text).is_err()
+            && !settings.converts()
+            && let Some(converted) = in_utf8(text, settings.mode, &settings.charset)
+        {
+            return self.read(converted.into(), Some(settings));
+        }
+        self.under(sql, settings)
+    }
+
+    fn find_plan(&self, lexed: Arc<LexedText>, settings: Option<&Settings>) -> Sql {
+        let template = lexed.lexed.template.as_deref();
+        let build = || {
+            let text = match template {
+                Some(template) => PlanText::Template(Bytes::copy_from_slice(template)),
+                None => PlanText::Whole {
+                    text: lexed.text.clone(),
+                    end: if lexed.lexed.error.is_some() { lexed.text.len() } else { lexed.lexed.body.end },
+                    is_guessed: lexed.mode == LexerMode::Guessed,
+                },
+            };
+            Plan::new(text, settings)
+        };
+        let context = settings.map(|settings| settings.plan_context().clone());
+        let plan = self.cache.get_or_build(&context, template, build);
+        Sql { lexed, plan }
+    }
+
+    /// One of a plan's table plans has been built, so it takes more memory.
+    pub(super) fn tables_planned(&self, plan: &Plan) {
+        self.cache.tables_planned(&plan.context().cloned(), plan.template(), plan.tables.bytes());
+    }
+
+    /// Reads a statement as if it had no template, so that its plan is built from its own literals.
+    #[cfg(test)]
+    pub(super) fn read_without_template(&self, text: Bytes, settings: &Settings) -> Sql {
+        let lexed = Lexed::of(&text, stream(&text, settings.mode), Dialect::MySql).without_template();
+        self.find_plan(
+            Arc::new(LexedText { text, lexed, mode: LexerMode::Known(settings.mode) }),
+            Some(settings),
+        )
+    }
+}
+
+/// Whether `sql_mode` or the character set may change the tokens of a text.
+fn depends_on_mode(text: &[u8], lexed: &Lexed) -> bool {
+    let has_special_byte = |part: &[u8]| !part.is_ascii() || !same_in_any_mode(part);
+    if lexed.error.is_some() {
+        return has_special_byte(text);
+    }
+    // A comment ends at the same byte in every mode.
+    let mut start = 0;
+    for comment in &lexed.comments {
+        if has_special_byte(&text[start..comment.source.start]) {
+            return true;
+        }
+        start = comment.source.end;
+    }
+    has_special_byte(&text[start..])
+}
+
+impl Sql {
+    /// The text that was read.
+    pub fn text(&self) -> &Bytes {
+        &self.lexed.text
+    }
+
+    /// The bytes of the text from its first token to its last, without a semicolon at the end.
+    pub fn body(&self) -> Range<usize> {
+        self.lexed.lexed.body.clone()
+    }
+
+    /// The bytes of the text that correspond to these of its plan's text.
+    pub fn source_of(&self, range: Range<usize>) -> Range<usize> {
+        self.lexed.lexed.source_of(range)
+    }
+
+    /// Where the text has the value for each marker of its template. `None` if it has no template.
+    pub(super) fn values(&self) -> Option<&[template::Value]> {
+        let lexed = &self.lexed.lexed;
+        lexed.template.as_ref().map(|_| &lexed.values[..])
+    }
+
+    /// The tags in its comments.
+    pub fn carried(&self) -> Carried {
+        let LexedText { text, lexed, .. } = &*self.lexed;
+        let mut carried = carrier::tags_of(text, lexed);
+        let trace = lexed
+            .comments
+            .iter()
+            .rev()
+            .find_map(|comment| carrier::traceparent(&text[comment.source.clone()]));
+        carried.traceparent = trace.map(<[u8]>::to_vec);
+        carried.names_atone |= self.plan.names_atone();
+        carried
+    }
+
+    /// Whether it was read under settings that give it the same plan as these.
+    pub fn is_under(&self, settings: &Settings) -> bool {
+        self.plan.context() == Some(settings.plan_context())
+    }
+
+    /// Whether its tokens may be others than the server's, because the session's settings were not known.
+    pub fn is_guessed(&self) -> bool {
+        self.lexed.mode == LexerMode::Guessed
+    }
+
+    /// Whether the lexer has accepted the whole text.
+    pub fn is_lexed(&self) -> bool {
+        self.lexed.lexed.error.is_none()
+    }
+
+    /// Whether the proxy's lexer agrees with the server's on this text. In some character sets a non-ASCII name may hide a quote.
+    pub fn is_readable(&self) -> bool {
+        self.plan.mode().double_byte.is_none() || self.is_lexed() || self.text().is_ascii()
+    }
+
+    /// A call of one of Atone's functions from its plan, with this statement's literals as its arguments.
+    pub fn call(&self, control: &Control) -> Result<Control, Unsupported> {
+        control_with_values(control, self.text(), self.plan.mode(), self.values().unwrap_or_default())
+    }
+
+    /// Its statements, if it has several and the server definitely splits it at the same places.
+    pub fn parts(&self) -> Option<Parts> {
+        let mut parts = self.plan.parts()?;
+        for range in &mut parts.ranges {
+            *range = self.source_of(range.clone());
+        }
+        Some(parts)
+    }
+}

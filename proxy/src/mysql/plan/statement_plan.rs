@@ -1,0 +1,457 @@
+//! [`Plan`]: all that follows from a statement's template and the session's settings.
+//!
+//! A plan never changes, but most of its parts are computed on first use. A read that is only relayed thus never pays for the
+//! analysis of a locking read, and a statement without a template pays only for what its route needs.
+
+use super::{
+    classify::{self, Facts, Inspection, Kind, Mentions, Parts, Role, Words},
+    table_plans::TablePlans,
+    values::{Guarded, NOT_UTF8, Values},
+};
+use crate::{
+    activity::shown_statement,
+    mysql::settings::Settings,
+    txn::HasShape,
+    wire::{
+        mysql::scan::{Effect, may_be_multi_statement, starts_with},
+        text::{mentions, mentions_atone},
+    },
+};
+use atone_undo_log::{
+    Unsupported, carrier,
+    condition::Conditions,
+    counter::{SetItem, set_list},
+    mysql::{
+        analyze::{
+            Locks, Names, Selection, TableName, Write, analyze_write, locks, may_commit, names_in,
+            objects_in, sole_target, split, variables_in,
+        },
+        capture::{ValueClass, conditions},
+        sql::{SqlMode, is_unconditional, stream, tokens},
+    },
+    shape::Shape,
+    token::{Kind as TokenKind, Token},
+};
+use bytes::Bytes;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+};
+
+/// The text that a plan is built from.
+pub(super) enum PlanText {
+    Template(Bytes),
+    /// The statement has no template. `end` is the end of its last token. `is_guessed`: the lexer's mode may be wrong.
+    Whole {
+        text: Bytes,
+        end: usize,
+        is_guessed: bool,
+    },
+}
+
+/// What holds for every statement with one template, under one set of settings.
+pub struct Plan {
+    text: PlanText,
+    /// The length of the text without the semicolon or comment after its last token.
+    body_length: usize,
+    mode: SqlMode,
+    /// `None`: the session's settings were not known.
+    context: Option<Arc<str>>,
+    words: Words,
+    lazy: LazyParts,
+    /// The parts that also depend on the catalog.
+    pub(super) tables: TablePlans,
+}
+
+/// Each part is explained at its method of [`Plan`].
+#[derive(Default)]
+struct LazyParts {
+    facts: OnceLock<Facts>,
+    role: OnceLock<Role>,
+    mentions: OnceLock<Option<Mentions>>,
+    names: OnceLock<Option<Names>>,
+    objects: OnceLock<Option<Names>>,
+    vocabulary: OnceLock<Option<BTreeSet<String>>>,
+    sole_target: OnceLock<Option<TableName>>,
+    tables_read: OnceLock<Option<Vec<TableName>>>,
+    shape: OnceLock<Arc<Shape>>,
+    shown: OnceLock<String>,
+    write: OnceLock<Result<Arc<Write>, Unsupported>>,
+    set_list: OnceLock<Option<Vec<SetItem>>>,
+    locks: OnceLock<Box<Locks>>,
+    is_surely_free: OnceLock<bool>,
+    has_skip_locked: OnceLock<bool>,
+    reads_nothing: OnceLock<bool>,
+    reads_more: OnceLock<bool>,
+    has_sources: OnceLock<bool>,
+    conditions: Guarded<Option<Arc<Conditions>>>,
+}
+
+/// What the plan is made of.
+impl Plan {
+    pub(super) fn new(text: PlanText, settings: Option<&Settings>) -> Self {
+        let (words, body_length) = match &text {
+            PlanText::Template(template) => (Words::of(template), length_without_terminator(template)),
+            PlanText::Whole { text, end, .. } => (Words::of(text), *end),
+        };
+        Self {
+            text,
+            body_length,
+            mode: settings.map_or_else(SqlMode::default, |settings| settings.mode),
+            context: settings.map(|settings| settings.plan_context().clone()),
+            words,
+            lazy: LazyParts::default(),
+            tables: TablePlans::default(),
+        }
+    }
+
+    /// The template, or the whole text of a statement that has none.
+    pub fn text(&self) -> &[u8] {
+        match &self.text {
+            PlanText::Template(text) | PlanText::Whole { text, .. } => text,
+        }
+    }
+
+    pub(super) fn template(&self) -> Option<&[u8]> {
+        matches!(self.text, PlanText::Template(_)).then(|| self.text())
+    }
+
+    /// The text up to its last token. The offsets in an analysis refer to this.
+    pub fn body(&self) -> &[u8] {
+        &self.text()[..self.body_length]
+    }
+
+    /// The body, if queries can be built from it.
+    pub fn sql(&self) -> Result<&str, Unsupported> {
+        std::str::from_utf8(self.body()).map_err(|_| Unsupported::new(NOT_UTF8))
+    }
+
+    pub fn mode(&self) -> SqlMode {
+        self.mode
+    }
+
+    pub(super) fn context(&self) -> Option<&Arc<str>> {
+        self.context.as_ref()
+    }
+}
+
+/// What its words show, without the lexer. A test named `may_…` has false positives, but no false negatives.
+impl Plan {
+    /// Whether its first word is one of these.
+    pub fn starts_with(&self, words: &[&str]) -> bool {
+        starts_with(self.text(), words)
+    }
+
+    /// Whether these bytes occur anywhere in its text, in any case.
+    pub fn says(&self, word: &[u8]) -> bool {
+        mentions(self.text(), word)
+    }
+
+    /// Whether it starts like a read, which writes only through what it calls.
+    pub fn is_read(&self) -> bool {
+        self.words.is_read
+    }
+
+    /// Whether it starts with INSERT, UPDATE, DELETE or REPLACE.
+    pub fn is_write(&self) -> bool {
+        self.words.is_write
+    }
+
+    pub fn may_be_multi_statement(&self) -> bool {
+        self.words.may_be_multi_statement
+    }
+
+    /// Whether it may have a locking clause.
+    pub fn may_lock(&self) -> bool {
+        self.words.may_lock
+    }
+
+    /// Whether it may call a function.
+    pub fn may_call(&self) -> bool {
+        self.words.may_call
+    }
+
+    /// Whether it may use ROW_COUNT() or FOUND_ROWS().
+    pub fn may_read_counts(&self) -> bool {
+        self.words.may_read_counts
+    }
+
+    /// Whether it may ask for nothing but the warnings or counts of the statement before it.
+    pub fn may_ask_diagnostics(&self) -> bool {
+        self.words.may_ask_diagnostics
+    }
+
+    /// Whether it may call a function whose result or effect a rollback does not take back.
+    pub fn may_be_stateful(&self) -> bool {
+        self.words.may_be_stateful
+    }
+
+    /// Whether it may have LIMIT or SKIP LOCKED.
+    pub fn may_claim(&self) -> bool {
+        self.words.may_claim
+    }
+
+    pub fn may_read_table(&self) -> bool {
+        self.words.may_read_table
+    }
+
+    /// Whether it may set `@atone_isolation`.
+    pub fn may_name_isolation(&self) -> bool {
+        self.names_atone() && self.says(b"atone_isolation")
+    }
+
+    /// Its text for the parts of the link that follow SET, BEGIN, SAVEPOINT and the like. Empty if it is none of those.
+    pub fn session_text(&self) -> &[u8] {
+        if self.words.may_concern_session { self.text() } else { b"" }
+    }
+
+    /// What it may do to the session's settings.
+    pub fn effect(&self) -> Effect {
+        self.words.effect
+    }
+
+    /// How closely it must be inspected outside a global transaction. `is_open`: the session has writes, savepoints or table
+    /// locks.
+    pub fn inspection(&self, is_open: bool) -> Inspection {
+        self.words.inspection[usize::from(is_open)]
+    }
+
+    /// Whether it preserves FOUND_ROWS() when it succeeds.
+    pub fn keeps_found_rows(&self, is_mariadb: bool) -> bool {
+        self.words.keeps_found[usize::from(is_mariadb)]
+    }
+}
+
+/// What its tokens show. Each of these is computed once.
+impl Plan {
+    pub fn facts(&self) -> &Facts {
+        self.lazy.facts.get_or_init(|| Facts::of(self.text(), self.mode))
+    }
+
+    /// What it means for the binding of its local transaction.
+    pub fn role(&self) -> Role {
+        *self.lazy.role.get_or_init(|| classify::role_of(self.text(), self.mode))
+    }
+
+    /// What it wants of the proxy itself. `None` if `atone` occurs nowhere outside its comments.
+    pub fn mentions(&self) -> Option<&Mentions> {
+        let find = || {
+            let names_atone =
+                mentions_atone(self.text()) && carrier::in_mysql(self.text(), self.mode).names_atone;
+            names_atone.then(|| Mentions::of(self.text(), self.mode))
+        };
+        self.lazy.mentions.get_or_init(find).as_ref()
+    }
+
+    pub fn names_atone(&self) -> bool {
+        self.mentions().is_some()
+    }
+
+    /// All of its names. `None` if one cannot be read.
+    pub fn names(&self) -> Option<&Names> {
+        self.lazy.names.get_or_init(|| names_in(self.text(), self.mode)).as_ref()
+    }
+
+    /// Those of its names that may be tables, views or routines.
+    pub fn objects(&self) -> Option<&Names> {
+        self.lazy.objects.get_or_init(|| objects_in(self.text(), self.mode)).as_ref()
+    }
+
+    /// Its keywords and names in lower case, and its user variables.
+    pub fn vocabulary(&self) -> Option<&BTreeSet<String>> {
+        let collect =
+            || Some(self.names()?.all.iter().cloned().chain(variables_in(self.text(), self.mode)).collect());
+        self.lazy.vocabulary.get_or_init(collect).as_ref()
+    }
+
+    /// Whether it is one read that certainly calls no stored function by name.
+    pub fn is_plain_read(&self) -> bool {
+        self.facts().kind == Kind::Read && self.calls_only_built_ins()
+    }
+
+    pub fn calls_only_built_ins(&self) -> bool {
+        self.names().is_some_and(|names| names.called.is_empty())
+    }
+
+    /// The table of a write that names only one target.
+    pub fn sole_target(&self) -> Option<&TableName> {
+        self.lazy.sole_target.get_or_init(|| sole_target(self.text(), self.mode)).as_ref()
+    }
+
+    /// The tables and views that its result's columns may come from. `None` if they are not all known.
+    pub fn tables_read(&self) -> Option<&[TableName]> {
+        let find = || {
+            if !self.calls_only_built_ins() || !self.is_write() && !self.starts_with(&["SELECT"]) {
+                return None;
+            }
+            let query = Selection::of(self.sql().ok()?, self.mode);
+            Some(query.tables()?.chain(self.sole_target()).cloned().collect())
+        };
+        self.lazy.tables_read.get_or_init(find).as_deref()
+    }
+
+    /// Its text as operators see it.
+    pub fn shown(&self) -> &str {
+        self.lazy.shown.get_or_init(|| shown_statement(self.text(), stream(self.text(), self.mode)))
+    }
+
+    /// The analysis of an INSERT, UPDATE or DELETE, or the reason why it cannot be captured.
+    pub fn write(&self) -> Result<&Arc<Write>, Unsupported> {
+        let analyze = || analyze_write(self.sql()?.as_bytes(), self.mode).map(Arc::new);
+        self.lazy.write.get_or_init(analyze).as_ref().map_err(Clone::clone)
+    }
+
+    /// Whether it is a write that reads other rows, so that its capture depends on the isolation level.
+    pub fn needs_isolation_level(&self) -> bool {
+        self.write().is_ok_and(|write| write.has_query || write.join.is_some())
+    }
+
+    /// The SET list of an UPDATE, which says whether it only adds to columns.
+    pub(super) fn set_list(&self) -> Option<&[SetItem]> {
+        self.lazy
+            .set_list
+            .get_or_init(|| set_list(self.body(), &tokens(self.body(), self.mode).ok()?))
+            .as_deref()
+    }
+
+    /// The analysis of its locking clause.
+    pub fn locks(&self) -> &Locks {
+        self.lazy.locks.get_or_init(|| Box::new(locks(self.body(), self.mode)))
+    }
+
+    /// Whether it definitely locks nothing, although [`Self::may_lock`] holds.
+    pub fn is_surely_free(&self) -> bool {
+        *self.lazy.is_surely_free.get_or_init(|| classify::surely_free(self.text()))
+    }
+
+    pub fn has_skip_locked(&self) -> bool {
+        *self.lazy.has_skip_locked.get_or_init(|| classify::has_skip_locked(self.text(), self.mode))
+    }
+
+    /// Whether it definitely reads no table.
+    pub fn reads_nothing(&self) -> bool {
+        *self.lazy.reads_nothing.get_or_init(|| classify::reads_nothing(self.text()))
+    }
+
+    /// Whether a locking read also returns rows of tables that it does not lock.
+    pub fn reads_more(&self) -> bool {
+        *self.lazy.reads_more.get_or_init(|| classify::reads_more(self.text(), self.mode))
+    }
+
+    /// Whether a write reads other rows than it writes.
+    pub fn has_sources(&self) -> bool {
+        *self.lazy.has_sources.get_or_init(|| {
+            match self.sql().ok().and_then(|sql| conditions(sql, self.mode, &[])) {
+                Some(all) => all.uses().any(|one| one.is_only_read()),
+                None => self.says(b"SELECT") || self.says(b"JOIN"),
+            }
+        })
+    }
+
+    /// The conditions by which it chooses the rows of each table, with numbered markers in place of these values.
+    pub fn conditions(&self, values: &Values) -> Option<Arc<Conditions>> {
+        let build = |classes: &[ValueClass]| conditions(self.sql().ok()?, self.mode, classes).map(Arc::new);
+        self.lazy.conditions.get_or_build(values.classes(self.mode), build)
+    }
+}
+
+/// Questions about rare statements, such as multi-statements and DDL. Those seldom have a template, so the answers are not kept.
+impl Plan {
+    pub(super) fn parts(&self) -> Option<Parts> {
+        classify::parts(self.text(), self.mode)
+    }
+
+    /// Whether it is one statement, which means the same to every version of the server.
+    pub fn is_one_statement(&self) -> bool {
+        let is_one = || split(self.text(), self.mode).is_ok_and(|parts| parts.len() == 1);
+        self.template().is_some() || is_one() && is_unconditional(self.text(), self.mode)
+    }
+
+    /// Whether it is one statement, followed at most by comments and then a semicolon.
+    pub fn ends_plainly(&self) -> bool {
+        classify::ends_plainly(self.text(), self.mode)
+    }
+
+    /// Whether it defines a routine, whose body may contain semicolons.
+    pub fn defines_routine(&self) -> bool {
+        classify::defines_routine(self.text(), self.mode)
+    }
+
+    /// Whether more statements follow a routine's definition.
+    pub fn has_more_statements(&self) -> bool {
+        classify::has_more_statements(self.text(), self.mode)
+    }
+
+    /// Whether it is a multi-statement of plain reads.
+    pub fn only_reads(&self) -> bool {
+        self.may_be_multi_statement() && classify::only_reads(self.text(), self.mode)
+    }
+
+    /// Whether no part of a multi-statement writes or ends a transaction, except through what it calls.
+    pub fn is_quiet(&self, has_writes: bool, tables_locked: bool) -> bool {
+        classify::is_quiet(self.text(), self.mode, has_writes, tables_locked)
+    }
+
+    /// Whether it evaluates the queries and calls in it. DDL does so only to fill a table.
+    pub fn computes(&self) -> bool {
+        classify::computes(self.text(), self.mode)
+    }
+
+    /// Whether its text shows a statement that commits, by itself or implicitly.
+    pub fn may_commit(&self) -> bool {
+        may_commit(self.text(), self.mode) == Some(true)
+    }
+
+    /// The table of a LOAD DATA or LOAD XML.
+    pub fn loaded_table(&self) -> Option<TableName> {
+        let text = self.text();
+        let all = tokens(text, self.mode).ok()?;
+        let into =
+            all.windows(2).find(|pair| pair[0].is_word(text, "INTO") && pair[1].is_word(text, "TABLE"))?;
+        sole_target(&[b"INSERT ", &text[into[1].end..]].concat(), self.mode)
+    }
+
+    /// Whether it may be or contain the SQL command PREPARE.
+    pub fn may_prepare(&self) -> bool {
+        !classify::prepares_nothing(self.session_text(), self.mode)
+    }
+
+    /// The name in a PREPARE, and the statement if that is one string literal.
+    pub fn prepares(&self) -> Option<(String, Option<Vec<u8>>)> {
+        classify::prepares(self.text(), self.mode)
+    }
+
+    /// The name in an EXECUTE.
+    pub fn executes(&self) -> Option<String> {
+        let text = self.session_text();
+        if !starts_with(text, &["EXECUTE"]) || may_be_multi_statement(text.trim_ascii_end()) {
+            return None;
+        }
+        classify::executes(text, self.mode)
+    }
+}
+
+impl HasShape for Plan {
+    fn shape(&self) -> &Arc<Shape> {
+        self.lazy.shape.get_or_init(|| {
+            let text = self.text();
+            // Under a guessed mode, a string with a backslash may end elsewhere. What follows it may be the contents of the next
+            // string, which operators must not see.
+            let is_guessed = matches!(self.text, PlanText::Whole { is_guessed: true, .. });
+            let is_doubtful =
+                |token: &Token| token.kind == TokenKind::String && token.text(text).contains(&b'\\');
+            let mut has_ended = false;
+            let certain = stream(text, self.mode).take_while(|token| {
+                let is_last = is_guessed && token.as_ref().is_ok_and(is_doubtful);
+                !std::mem::replace(&mut has_ended, is_last)
+            });
+            Arc::new(Shape::of(text, certain))
+        })
+    }
+}
+
+/// The length of a template without its semicolons, and without the comment that stands for any after them.
+fn length_without_terminator(template: &[u8]) -> usize {
+    let statement = template.strip_suffix(b" /**/").unwrap_or(template);
+    statement.iter().rposition(|byte| *byte != b';' && !byte.is_ascii_whitespace()).map_or(0, |last| last + 1)
+}

@@ -1,0 +1,46 @@
+//! [`WriteInput`]: what the stages of a write's run work from.
+
+use super::command::Statement;
+use crate::mysql::{
+    link::Link,
+    plan::{NoPlan, RunPlan, Scope, Sql, Values},
+    settings::{IsolationLevel, Settings},
+};
+use atone_undo_log::Unsupported;
+use std::sync::Arc;
+
+/// A write as one set of settings reads it.
+pub struct WriteInput {
+    /// In UTF-8, if it can be converted.
+    pub sql: Sql,
+    /// The session's settings. Outside a global transaction they may be predicted ones, which the server confirms with the write.
+    pub settings: Arc<Settings>,
+    /// Its values, or the reason why the write cannot be analysed.
+    pub values: Result<Values, Unsupported>,
+}
+
+impl WriteInput {
+    pub fn new(link: &mut Link, statement: &Statement, settings: Arc<Settings>) -> Self {
+        let sql = link.frontend.plans.in_utf8(&statement.sql, &settings);
+        let values = match (&settings.unreadable, link.params_of(&statement.command)) {
+            (Some(what), _) => Err(what.clone()),
+            (None, Some(params)) => Values::of_write(&sql, params, &settings),
+            (None, None) => Err(Unsupported::new("a statement whose parameters the proxy has not seen")),
+        };
+        Self { sql, settings, values }
+    }
+
+    /// How to capture this run.
+    pub async fn plan(&self, link: &mut Link, scope: Scope) -> Result<RunPlan, NoPlan> {
+        let values = self.values.as_ref().map_err(Clone::clone)?;
+        let mut level = IsolationLevel::Unknown;
+        if scope == Scope::Global && self.sql.plan.needs_isolation_level() {
+            // A broken connection fails the next query too.
+            level = link.isolation_level(&self.settings).await.unwrap_or(level);
+        }
+        link.frontend
+            .planner(&self.settings, scope)
+            .write(&self.sql.plan, values, level, &link.resource)
+            .await
+    }
+}
