@@ -44,6 +44,7 @@ mod locking_reads;
 mod many_rows;
 mod operator;
 mod payload;
+mod plans;
 mod pool_settings;
 mod prepared;
 mod prepared_local_writes;

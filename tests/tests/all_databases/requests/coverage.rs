@@ -65,3 +65,35 @@ pub async fn check(shop: &mut Shop) {
     Tagged::holding(shop, "UPDATE t SET v = 7 WHERE id = 1").await.decide("commit").await;
     assert_eq!(shop.totals().await, "2 9", "{:?}", shop.kind);
 }
+
+/// The list has no line for an installer's write, one line for a bulk insert of any size, and no literal.
+pub async fn check_lines(shop: &Shop) {
+    run(&mut shop.direct().await, "CREATE TABLE country (id INT PRIMARY KEY, name VARCHAR(20))").await;
+    let mut job = pooled(shop).await;
+    run(&mut job, "INSERT INTO country VALUES (1, 'installed')").await;
+    run(&mut job, "UPDATE country SET name = 'renamed'").await;
+
+    // The first global write puts the table in use.
+    Tagged::holding(shop, "DELETE FROM country WHERE id = 1").await.decide("commit").await;
+    for size in 1..=5 {
+        let rows = Vec::from_iter((0..size).map(|row| format!("({size}{row}, NULL)")));
+        run(&mut job, &format!("INSERT INTO country (id, name) VALUES {}", rows.join(", "))).await;
+    }
+    if !shop.kind.is_postgres() {
+        // The proxy has not asked for the new mode yet. In its old one, the first string would end after `name = `.
+        run(&mut job, "SET sql_mode = 'NO_BACKSLASH_ESCAPES'").await;
+        run(&mut job, r"UPDATE country SET id = id + LENGTH('C:\'), name = 'private' WHERE id = 54").await;
+        // In GBK this backslash is the second byte of a character.
+        let mut chinese = pooled(shop).await;
+        run(&mut chinese, "SET NAMES gbk").await;
+        run(&mut chinese, r"UPDATE country SET id = id + 0 * LENGTH('中\'), name = 'private' WHERE id = 10")
+            .await;
+    }
+
+    let page = shop.proxy.coordinator_api().get("/v1/coverage").unwrap().1;
+    let page = page.to_string();
+    let lines = |start: &str| page.matches(&format!("\"statement\":\"{start}")).count();
+    assert_eq!(lines("INSERT INTO country (id, name)"), 1, "{:?}: {page}", shop.kind);
+    assert_eq!(lines("INSERT INTO country VALUES") + lines("UPDATE country SET name"), 0, "{page}");
+    assert!(!page.contains("private"), "{:?}: {page}", shop.kind);
+}

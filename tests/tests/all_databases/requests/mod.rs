@@ -30,6 +30,13 @@ async fn untagged_writes_are_shown_and_can_be_refused() {
 }
 
 #[tokio::test]
+async fn coverage_has_one_line_for_each_statement_that_may_have_lost_its_tag() {
+    for kind in kinds() {
+        coverage::check_lines(&Shop::start(kind).await).await;
+    }
+}
+
+#[tokio::test]
 async fn a_commit_waits_for_a_registered_branch() {
     for kind in kinds() {
         let mut shop = Shop::start(kind).await;
