@@ -36,13 +36,18 @@ pub const MAX_LENGTH: usize = 16 << 10;
 /// inserts and long IN lists out of the caches.
 pub const MAX_VALUES: usize = 256;
 
-/// The SQL dialect, which decides how a marker is written.
+/// What a template must know of a SQL dialect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Dialect {
-    /// Each marker is `?`.
-    MySql,
-    /// The markers are `$1`, `$2` and so on, in the order of the text.
-    Postgres,
+pub struct Dialect {
+    /// The markers are `$1`, `$2` and so on, in the order of the text. Otherwise each is `?`.
+    numbers_markers: bool,
+    /// A word such as `_utf8mb4` or `DATE` may give the value after it a type.
+    has_introducers: bool,
+}
+
+impl Dialect {
+    pub const MYSQL: Self = Self { numbers_markers: false, has_introducers: true };
+    pub const POSTGRES: Self = Self { numbers_markers: true, has_introducers: false };
 }
 
 /// What one pass of the lexer shows of a statement.
@@ -236,9 +241,10 @@ impl<'a> Builder<'a> {
     }
 
     fn replace_parameter(&mut self, token: Token) {
-        let index = match self.dialect {
-            Dialect::MySql => Some(self.parameters),
-            Dialect::Postgres => number_of(token.text(self.sql)).and_then(|number| number.checked_sub(1)),
+        let index = if self.dialect.numbers_markers {
+            number_of(token.text(self.sql)).and_then(|number| number.checked_sub(1))
+        } else {
+            Some(self.parameters)
         };
         self.parameters += 1;
         match index {
@@ -253,9 +259,10 @@ impl<'a> Builder<'a> {
         let Some(template) = self.lexed.template.as_mut().filter(|_| number <= MAX_VALUES) else {
             return self.give_up();
         };
-        match self.dialect {
-            Dialect::MySql => template.push(b'?'),
-            Dialect::Postgres => write!(template, "${number}").expect("a Vec takes any bytes"),
+        if self.dialect.numbers_markers {
+            write!(template, "${number}").expect("a Vec takes any bytes");
+        } else {
+            template.push(b'?');
         }
         if number == 1 {
             self.lexed.values.reserve(12);

@@ -28,12 +28,6 @@ pub trait HasShape: Send + Sync {
     fn shape(&self) -> &Arc<Shape>;
 }
 
-impl HasShape for Arc<Shape> {
-    fn shape(&self) -> &Arc<Shape> {
-        self
-    }
-}
-
 /// Shared by the parts of one session.
 pub struct WriteLog {
     resource: Arc<Resource>,

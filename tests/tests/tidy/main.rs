@@ -86,7 +86,9 @@ fn impurities(paths: &[&str]) -> Vec<String> {
         ".await",
     ];
     let sources = paths.iter().flat_map(|path| sources(path));
-    sources.flat_map(|source| impure.map(|word| source.places(word)).concat()).collect()
+    let found = sources.flat_map(|source| impure.map(|word| source.places(word)).concat());
+    // `Operand::` also ends in `rand::`.
+    found.filter(|place| impure.iter().any(|word| place.replace("Operand::", "").contains(word))).collect()
 }
 
 #[test]

@@ -1,11 +1,14 @@
+//! Which literals become markers, which statements have no template, and how positions map back to the text.
+
 use super::*;
 use crate::{mysql, postgres};
 
 fn lex(sql: &str, dialect: Dialect) -> Lexed {
     let sql = sql.as_bytes();
-    match dialect {
-        Dialect::MySql => Lexed::of(sql, mysql::sql::stream(sql, mysql::sql::SqlMode::default()), dialect),
-        Dialect::Postgres => Lexed::of(sql, postgres::stream(sql, true), dialect),
+    if dialect == Dialect::MYSQL {
+        Lexed::of(sql, mysql::sql::stream(sql, mysql::sql::SqlMode::default()), dialect)
+    } else {
+        Lexed::of(sql, postgres::stream(sql, true), dialect)
     }
 }
 
@@ -33,12 +36,12 @@ fn operands_become_markers() {
         ),
         ("COMMIT; /*tag*/", "COMMIT; /**/"),
     ] {
-        assert_eq!(template(sql, Dialect::MySql).as_deref(), Some(expected));
+        assert_eq!(template(sql, Dialect::MYSQL).as_deref(), Some(expected));
     }
     let sql = "UPDATE t SET a = $2, b = '2020-01-01'::date WHERE id = $1 OR c LIKE'x' OR d = $2";
     let expected = "UPDATE t SET a = $1, b = $2::date WHERE id = $3 OR c LIKE'x' OR d = $4";
-    assert_eq!(template(sql, Dialect::Postgres).as_deref(), Some(expected));
-    let kinds = Vec::from_iter(lex(sql, Dialect::Postgres).values.iter().map(|value| value.kind));
+    assert_eq!(template(sql, Dialect::POSTGRES).as_deref(), Some(expected));
+    let kinds = Vec::from_iter(lex(sql, Dialect::POSTGRES).values.iter().map(|value| value.kind));
     let parameter = ValueKind::Parameter;
     assert_eq!(kinds, [parameter(1), ValueKind::String, parameter(0), parameter(1)]);
 }
@@ -53,7 +56,7 @@ fn other_literals_are_kept() {
         "SELECT a FROM t WHERE b = \"atone\"",
         "SET autocommit = 1",
     ] {
-        assert_eq!(template(sql, Dialect::MySql).as_deref(), Some(sql));
+        assert_eq!(template(sql, Dialect::MYSQL).as_deref(), Some(sql));
     }
 }
 
@@ -70,18 +73,18 @@ fn some_statements_have_no_template_and_still_show_their_comments() {
         &long_text,
     ] {
         let sql = format!("{sql} /*tag*/");
-        let lexed = lex(&sql, Dialect::MySql);
+        let lexed = lex(&sql, Dialect::MYSQL);
         assert_eq!((&lexed.template, &lexed.values[..]), (&None, &[][..]), "{sql}");
         assert!(sql[lexed.comments.last().unwrap().source.clone()].ends_with("/*tag*/"));
     }
-    assert!(lex("SELECT 'a", Dialect::MySql).error.is_some());
+    assert!(lex("SELECT 'a", Dialect::MYSQL).error.is_some());
 }
 
 #[test]
 fn ranges_of_the_template_map_to_the_text() {
     let sql = " /*a*/ UPDATE t /* b */ SET n = 1234 WHERE id = 'x' /*c*/";
-    let lexed = lex(sql, Dialect::Postgres);
-    let template = template(sql, Dialect::Postgres).unwrap();
+    let lexed = lex(sql, Dialect::POSTGRES);
+    let template = template(sql, Dialect::POSTGRES).unwrap();
     assert_eq!(template, "UPDATE t SET n = $1 WHERE id = $2");
     for (part, expected) in [
         ("UPDATE t", "UPDATE t"),

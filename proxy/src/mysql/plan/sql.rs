@@ -77,7 +77,7 @@ impl Plans {
     /// Lexes a statement, and finds its plan. `settings` are the session's, if they are known.
     pub fn read(&self, text: Bytes, settings: Option<&Settings>) -> Sql {
         let mode = settings.map_or_else(SqlMode::default, |settings| settings.mode);
-        let lexed = Lexed::of(&text, stream(&text, mode), Dialect::MySql);
+        let lexed = Lexed::of(&text, stream(&text, mode), Dialect::MYSQL);
         let lexed = if !depends_on_mode(&text, &lexed) {
             LexedText { text, lexed, mode: LexerMode::Any }
         } else if settings.is_some() {
@@ -139,7 +139,7 @@ impl Plans {
     /// Reads a statement as if it had no template, so that its plan is built from its own literals.
     #[cfg(test)]
     pub(super) fn read_without_template(&self, text: Bytes, settings: &Settings) -> Sql {
-        let lexed = Lexed::of(&text, stream(&text, settings.mode), Dialect::MySql).without_template();
+        let lexed = Lexed::of(&text, stream(&text, settings.mode), Dialect::MYSQL).without_template();
         self.find_plan(
             Arc::new(LexedText { text, lexed, mode: LexerMode::Known(settings.mode) }),
             Some(settings),

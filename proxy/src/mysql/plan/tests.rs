@@ -169,8 +169,8 @@ fn random_statement(random: &mut StdRng) -> String {
     text
 }
 
-/// The session in which a statement runs.
-struct Session<'a> {
+/// Where a statement runs.
+struct Context<'a> {
     tables: &'a Tables,
     settings: &'a Settings,
     scope: Scope,
@@ -186,7 +186,7 @@ struct Decisions {
     details: Vec<String>,
 }
 
-impl Session<'_> {
+impl Context<'_> {
     async fn decide(&self, plans: &Plans, sql: &Sql) -> Decisions {
         let plan = &sql.plan;
         let planner = Planner::new(self.tables, plans, self.settings, self.scope);
@@ -276,18 +276,18 @@ async fn a_cached_plan_decides_as_a_fresh_one_does() {
             let scope = *[Scope::Global, Scope::Global, Scope::Local].choose(random).unwrap();
             let level =
                 *[IsolationLevel::ReadCommitted, IsolationLevel::RepeatableRead].choose(random).unwrap();
-            let session = Session { tables: &tables, settings, scope, level };
+            let context = Context { tables: &tables, settings, scope, level };
             let text = random_statement(random);
             let place = format!("seed {seed}, {}, {scope:?}: {text}", settings.plan_context());
 
             // Sometimes the statement arrives before the session's settings are known.
             let first_read = cache.read(text.clone().into(), random.random_bool(0.8).then_some(settings));
-            let cached = session.decide(&cache, &cache.under(&first_read, settings)).await;
+            let cached = context.decide(&cache, &cache.under(&first_read, settings)).await;
 
             let empty = Plans::new(Arc::default());
-            let fresh = session.decide(&empty, &empty.read(text.clone().into(), Some(settings))).await;
+            let fresh = context.decide(&empty, &empty.read(text.clone().into(), Some(settings))).await;
             assert_eq!(cached, fresh, "{place}");
-            let literal = session.decide(&empty, &empty.read_without_template(text.into(), settings)).await;
+            let literal = context.decide(&empty, &empty.read_without_template(text.into(), settings)).await;
             assert_eq!(cached.essentials, literal.essentials, "{place}");
         }
         assert!(metrics.hits.get() > STATEMENTS_PER_SEED / 2, "seed {seed} hardly uses the cache");

@@ -56,7 +56,7 @@ impl Query {
                 splitter.push(*token);
             }
         });
-        let lexed = Lexed::of(&text, tokens, Dialect::Postgres);
+        let lexed = Lexed::of(&text, tokens, Dialect::POSTGRES);
         let parts = splitter.map(Splitter::finish).unwrap_or_default();
 
         let error = if syntax.strings == Strings::Unknown && split_depends_on_strings(&text) {

@@ -264,7 +264,7 @@ fn a_cached_plan_gives_what_a_fresh_analysis_gives() {
 
             // Without a template, the analysis sees the literals themselves, and its plan serves this statement alone.
             let lexed =
-                Lexed::of(text.as_bytes(), stream(text.as_bytes(), syntax.is_standard()), Dialect::Postgres);
+                Lexed::of(text.as_bytes(), stream(text.as_bytes(), syntax.is_standard()), Dialect::POSTGRES);
             let fresh =
                 Statement::from_lexed(text.as_str().into(), lexed.without_template(), strings, &unused);
 

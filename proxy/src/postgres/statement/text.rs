@@ -49,7 +49,7 @@ impl Syntax {
     }
 
     fn lex(self, text: &[u8]) -> Lexed {
-        Lexed::of(text, stream(text, self.is_standard()), Dialect::Postgres)
+        Lexed::of(text, stream(text, self.is_standard()), Dialect::POSTGRES)
     }
 }
 
