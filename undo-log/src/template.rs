@@ -46,7 +46,9 @@ pub struct Dialect {
 }
 
 impl Dialect {
+    /// MySQL and MariaDB.
     pub const MYSQL: Self = Self { numbers_markers: false, has_introducers: true };
+    /// PostgreSQL.
     pub const POSTGRES: Self = Self { numbers_markers: true, has_introducers: false };
 }
 

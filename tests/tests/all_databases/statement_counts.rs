@@ -81,9 +81,9 @@ async fn on_mysql() {
         sent.push([0, 1].map(|at| row[at].parse::<u32>().unwrap()));
     }
     let [all, selects] = [0, 1].map(|at| sent[2][at] - sent[1][at]);
-    // Besides the client's 22: one for each of the 11 locked rows, and one at the commit for each of the 5 tables.
-    assert_eq!(selects, 22 + 11 + 5);
-    assert!(all <= 70, "{all}");
+    // Besides the client's 22: one at the commit for each of the 5 tables. The locking reads return the before images.
+    assert_eq!(selects, 22 + 5);
+    assert!(all <= 59, "{all}");
     let state =
         "SELECT SUM(quantity), (SELECT next_id FROM district), (SELECT COUNT(*) FROM line) FROM stock";
     assert_eq!(session.query(state).await.unwrap().concat(), ["30", "3", "30"]);

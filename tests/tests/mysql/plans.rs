@@ -125,11 +125,9 @@ async fn a_statement_prepared_under_a_new_tag_has_the_columns_of_now() {
     ];
     for kind in Kind::mysql_servers() {
         let schema = Schema::new(Fixture::shared(), "shop_plans_columns");
-        schema
-            .prepare(kind, &format!("{TABLES}; CREATE VIEW stocked AS SELECT item FROM stock"))
-            .await
-            .unwrap();
+        schema.prepare(kind, TABLES).await.unwrap();
         let (app, direct) = (&mut schema.app(kind).await, &mut schema.direct(kind).await);
+        app.query_drop("CREATE VIEW stocked AS SELECT item FROM stock").await.unwrap();
         for (query, change) in CHANGES {
             let mut seen = Vec::new();
             for change in [None, None, Some(change)] {
@@ -188,6 +186,8 @@ async fn a_locking_read_by_key_is_one_read_that_returns_only_its_own_columns() {
             let query = tagged(&query, &xid);
             app.query_drop("BEGIN").await.unwrap();
             let mut found = vec![read(app, &query, 1).await];
+            // The session's first write makes sure that no temporary table has this name.
+            app.query_drop(tagged("UPDATE wide SET a = 8 WHERE id = 1", &xid)).await.unwrap();
             let selects_before = selects(app).await;
             found.push(read(app, &query, 2).await);
             // The read has also fetched the before image of this write.

@@ -218,9 +218,9 @@ impl Context<'_> {
     fn add_reservation(&self, to: &mut Decisions, reservation: &Reservation, sql: &str, values: &Values) {
         let (rows, (_, table)) = (&reservation.rows, &reservation.tables[0]);
         let given = rows.given(table, values.literals());
-        let keys = Vec::from_iter(
-            given.iter().map(|row| (rows.image_query(table, row), rows.keys(table, row, None))),
-        );
+        let keys = given.iter().map(|row| (rows.image_query(table, row), rows.keys(table, row, None)));
+        // A row whose key is NULL reserves nothing, so it does not matter whether it is listed.
+        let keys = Vec::from_iter(keys.filter(|(query, keys)| query.is_some() || !keys.own.is_empty()));
         to.essentials.push(format!("{keys:?} {}", rows.is_complete(table, &given)));
         to.details.push(format!("{:?}", rows.query().map(|query| query.fill(values.literals()))));
         to.details.push(format!("{:?}", reservation.conditions(sql, self.settings.mode, values)));
@@ -261,6 +261,7 @@ fn words_of(query: &str, mode: SqlMode) -> String {
 #[tokio::test]
 async fn a_cached_plan_decides_as_a_fresh_one_does() {
     const STATEMENTS_PER_SEED: u64 = 1500;
+    let mut differences = Vec::new();
     for seed in 0..4 {
         let random = &mut StdRng::seed_from_u64(seed);
         let metrics = Arc::new(PlanMetrics::default());
@@ -288,8 +289,11 @@ async fn a_cached_plan_decides_as_a_fresh_one_does() {
             let fresh = context.decide(&empty, &empty.read(text.clone().into(), Some(settings))).await;
             assert_eq!(cached, fresh, "{place}");
             let literal = context.decide(&empty, &empty.read_without_template(text.into(), settings)).await;
-            assert_eq!(cached.essentials, literal.essentials, "{place}");
+            if cached.essentials != literal.essentials {
+                differences.push(format!("{place}\n{:?}\n{:?}", cached.essentials, literal.essentials));
+            }
         }
         assert!(metrics.hits.get() > STATEMENTS_PER_SEED / 2, "seed {seed} hardly uses the cache");
     }
+    assert!(differences.is_empty(), "with and without a template:\n{}", differences.join("\n"));
 }
