@@ -49,11 +49,13 @@ const CONCURRENT_READS: usize = 4;
 
 const REMEMBERED_RIGHTS: usize = 2000;
 
+/// An account, its default schema and the names in a query.
+type ReadRight = (String, Option<String>, Arc<[String]>);
+
 /// What the sessions of one database share for these reads.
 pub struct ServiceReads {
     pub running: Semaphore,
-    /// By account, default schema and the names in a query.
-    pub allowed: Cache<(String, Option<String>, Arc<[String]>), Instant>,
+    pub allowed: Cache<ReadRight, Instant>,
 }
 
 impl Default for ServiceReads {

@@ -23,6 +23,10 @@ use atone_undo_log::table::Captured;
 use std::{collections::BTreeSet, sync::Arc};
 
 /// How one attempt to lock a read's rows has ended.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the large variant is the usual one, and a box would cost an allocation"
+)]
 pub enum Locked {
     /// They are locked, and no other global transaction holds one.
     Rows(LockedRows),
