@@ -18,7 +18,13 @@ use atone_undo_log::{
     },
 };
 use mysql_async::{Conn, prelude::Queryable};
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Instant,
+};
 
 pub struct Catalog {
     mariadb: bool,
@@ -30,6 +36,8 @@ pub struct Catalog {
     pub(super) writers: TtlCache<Writers>,
     /// The dependencies between tables, views and routines.
     pub(super) footprint: TtlCache<Footprint>,
+    /// How many schema changes have cleared the cache.
+    generation: AtomicU64,
 }
 
 /// The key of a table in the cache, without a copy of its schema and name. It hashes as the pair of strings does.
@@ -44,9 +52,16 @@ impl quick_cache::Equivalent<(String, String)> for NameRef<'_> {
 
 impl Catalog {
     pub(super) fn new(mariadb: bool) -> Self {
-        let (writers, footprint) = (TtlCache::new(TTL), TtlCache::new(TTL));
-        let (turns, version, for_undo) = Default::default();
-        Self { mariadb, tables: TableCache::new(), turns, version, for_undo, writers, footprint }
+        Self {
+            mariadb,
+            tables: TableCache::new(),
+            turns: LoadTurns::default(),
+            version: SharedVersion::default(),
+            for_undo: UndoEntries::default(),
+            writers: TtlCache::new(TTL),
+            footprint: TtlCache::new(TTL),
+            generation: AtomicU64::new(0),
+        }
     }
 
     /// Whether the entry is still accurate. Call it while the local transaction holds the table's metadata
@@ -91,6 +106,12 @@ impl Catalog {
         self.tables.clear();
         self.writers.forget();
         self.footprint.forget();
+        self.generation.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// A number that changes with each schema change that this proxy learns of.
+    pub fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Relaxed)
     }
 
     /// Whether the last load found views that write or lock. True if there was no load yet.

@@ -26,8 +26,8 @@ const UNKNOWN_SOURCE_TTL: Duration = Duration::from_secs(1);
 pub enum ColumnSource {
     /// The definitions of these tables.
     Tables(Vec<Arc<Entry>>),
-    /// Views, functions or temporary tables, as they were at this time.
-    Unknown(Instant),
+    /// Views, functions or temporary tables, as they were at this time and in this generation of the catalog.
+    Unknown { at: Instant, generation: u64 },
 }
 
 impl ColumnSource {
@@ -40,8 +40,10 @@ impl ColumnSource {
             (Self::Tables(then), Self::Tables(now)) => {
                 then.len() == now.len() && then.iter().zip(now).all(is_same)
             }
-            (Self::Unknown(then), Self::Unknown(now)) => now.duration_since(*then) < UNKNOWN_SOURCE_TTL,
-            (Self::Tables(_), Self::Unknown(_)) | (Self::Unknown(_), Self::Tables(_)) => false,
+            (Self::Unknown { at: then, generation }, Self::Unknown { at: now, generation: current }) => {
+                generation == current && now.duration_since(*then) < UNKNOWN_SOURCE_TTL
+            }
+            (Self::Tables(_), Self::Unknown { .. }) | (Self::Unknown { .. }, Self::Tables(_)) => false,
         }
     }
 }

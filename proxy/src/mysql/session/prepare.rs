@@ -75,7 +75,8 @@ fn control_of(sql: &Sql) -> Result<Option<Control>, ClientError> {
 
 /// What the columns of a statement's result follow from.
 async fn column_source(link: &Link, plan: &Plan) -> ColumnSource {
-    let unknown = || ColumnSource::Unknown(Instant::now());
+    let generation = link.mysql.catalog.generation();
+    let unknown = || ColumnSource::Unknown { at: Instant::now(), generation };
     let (Some(settings), Some(names)) = (link.settings.current(), plan.tables_read()) else {
         return unknown();
     };
@@ -84,7 +85,7 @@ async fn column_source(link: &Link, plan: &Plan) -> ColumnSource {
     for name in names {
         match planner.entry(name).await {
             Ok(entry) if !entry.is_view() => tables.push(entry),
-            // The server is then asked again within a second.
+            // The server is then asked again after the next schema change, or within a second.
             Ok(_) | Err(_) => return unknown(),
         }
     }
