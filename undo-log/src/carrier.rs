@@ -11,6 +11,7 @@ use crate::{
     template::Lexed,
     token::{Kind, LexError, Token},
 };
+use std::borrow::Cow;
 
 /// The key whose value is the xid itself.
 const XID: &[u8] = b"atone_xid";
@@ -195,13 +196,14 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
     let mut at = 0;
     while at < comments.len() {
         let length = comments[at..].iter().take_while(|byte| in_key(byte)).count();
+        if length == 0 {
+            at += 1;
+            continue;
+        }
         let (key, rest) = comments[at..].split_at(length);
         let separated =
             comments[..at].last().is_none_or(|byte| byte.is_ascii_whitespace() || SEPARATORS.contains(byte));
-        at += length.max(1);
-        if key.is_empty() {
-            continue;
-        }
+        at += length;
         let assigned = match rest.strip_prefix(b"\"").unwrap_or(rest).trim_ascii_start() {
             [b'=' | b':', assigned @ ..] => Some(assigned.trim_ascii_start()),
             _ => None,
@@ -235,12 +237,13 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
 }
 
 fn in_key(byte: &u8) -> bool {
-    byte.is_ascii_alphanumeric() || b"_@".contains(byte)
+    byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'@')
 }
 
 /// Whether a list seems to have this member, even with the wrong separators or encoded twice.
 fn names_member(list: &[u8], member: &str) -> bool {
-    let list = percent_decoded(&percent_decoded(list));
+    let decoded_once = percent_decoded(list);
+    let list = percent_decoded(&decoded_once);
     let mut members = list.split(|byte| b",;&|'\" ".contains(byte));
     members.any(|text| {
         text.split(|byte| b"=:".contains(byte))
@@ -276,12 +279,15 @@ fn value(text: &[u8]) -> &[u8] {
 }
 
 /// Python's commenter doubles each `%`, and its drivers undo that only if the statement has parameters.
-fn percent_decoded(mut text: &[u8]) -> Vec<u8> {
+fn percent_decoded(mut text: &[u8]) -> Cow<'_, [u8]> {
+    if memchr::memchr2(b'%', b'+', text).is_none() {
+        return Cow::Borrowed(text);
+    }
     let digit = |byte: u8| char::from(byte).to_digit(16);
     let mut decoded = Vec::with_capacity(text.len());
     loop {
         text = match text {
-            [] => return decoded,
+            [] => return Cow::Owned(decoded),
             [b'%', b'%', ..] => &text[1..],
             [b'%', high, low, rest @ ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
                 decoded.extend(digit(*high).zip(digit(*low)).map(|(high, low)| (high << 4 | low) as u8));

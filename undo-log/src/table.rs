@@ -179,9 +179,11 @@ impl Table {
     /// The stored column with this name. An exact match wins, because PostgreSQL's names are case-sensitive
     /// and MySQL's are not.
     pub fn column(&self, name: &str) -> Option<usize> {
-        let lower = name.to_lowercase();
         let exact = self.columns.iter().position(|c| c.name == name);
-        exact.or_else(|| self.columns.iter().position(|c| c.name.to_lowercase() == lower))
+        exact.or_else(|| {
+            let lower = name.to_lowercase();
+            self.columns.iter().position(|c| c.name.to_lowercase() == lower)
+        })
     }
 
     /// A column's storage conversion.

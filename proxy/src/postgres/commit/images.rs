@@ -27,18 +27,16 @@ pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterIm
             branch.postgres.uncaptured.insert(name);
         }
     }
-    loop {
+    // A table whose keys have changed unnoticed is scanned, which may need other before images of the remaining tables.
+    let sources = loop {
         drop_uncaptured(branch, &mut after);
-        match replay(branch, before(link, backend, branch).await?)? {
-            Replayed::Known(changes, mut more) => {
-                branch.changes.retain(|change| !matches!(change, Change::Left { .. }));
-                branch.changes.splice(..0, changes);
-                after.append(&mut more);
-                break;
-            }
-            Replayed::Moved(name) => branch.postgres.uncaptured.insert(name),
+        let sources = find_before_images(link, backend, branch).await?;
+        match table_with_changed_key(branch, &sources.fetched) {
+            Some(name) => branch.postgres.uncaptured.insert(name),
+            None => break sources,
         };
-    }
+    };
+    after.append(&mut replay(branch, sources)?);
     let explained = branch.postgres.unexplained.is_empty()
         || branch.postgres.uncaptured.is_empty()
             && Box::pin(follow_cascades(link, backend, branch, &mut after)).await?;
@@ -59,12 +57,23 @@ fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
     after.retain(|(table, _), _| stays(*table));
 }
 
+/// A row as one statement returned it.
+struct Left<'a> {
+    /// Its index in [`Branch::changes`].
+    place: usize,
+    table: usize,
+    row: &'a Captured,
+    gone: bool,
+    new: bool,
+    /// The server has also returned the row as it was before the statement, or said that it did not exist.
+    has_old: bool,
+}
+
 /// The returned rows in order. A row that was written again appears again.
 fn left(branch: &Branch) -> impl Iterator<Item = Left<'_>> {
-    branch.changes.iter().filter_map(|change| match change {
+    branch.changes.iter().enumerate().filter_map(|(place, change)| match change {
         Change::Left { table, row, gone, new, old, .. } => {
-            let old = if *gone { Some(Some(row)) } else { old.as_ref().map(Option::as_ref) };
-            Some(Left { table: *table, row, gone: *gone, new: *new, old })
+            Some(Left { place, table: *table, row, gone: *gone, new: *new, has_old: *gone || old.is_some() })
         }
         Change::Updated(..)
         | Change::Deleted(..)
@@ -81,17 +90,35 @@ const READ_AT_ONCE: usize = 1_000;
 /// Before images by table index and canonical key.
 type Before = BTreeMap<(usize, Vec<u8>), Captured>;
 
-async fn before(link: &mut Link, backend: &Postgres, branch: &Branch) -> Result<Before, CommitError> {
+/// Where the before images of the returned rows are.
+#[derive(Default)]
+struct BeforeImages {
+    /// The indexes of the changes that hold their row's before image, because RETURNING gave it.
+    returned: Vec<usize>,
+    /// The others, which the service account has read.
+    fetched: Before,
+}
+
+/// Reads the before images that RETURNING has not given.
+async fn find_before_images(
+    link: &mut Link,
+    backend: &Postgres,
+    branch: &Branch,
+) -> Result<BeforeImages, CommitError> {
+    let mut images = BeforeImages::default();
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
-    let (mut before, mut bytes, mut seen) = (Before::new(), 0, BTreeSet::new());
+    let mut seen = BTreeSet::new();
     // If nothing else has written, the first statement on a row saw its before image.
     let all_returned = branch.postgres.uncaptured.is_empty() && branch.postgres.unexplained.is_empty();
     for left in left(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
-        match left.old.filter(|_| all_returned && branch.tables[left.table].postgres.self_contained) {
-            Some(old) => before.extend(old.map(|old| ((left.table, old.key.bytes.clone()), old.clone()))),
-            None => drop(wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row)),
+        if left.has_old && all_returned && branch.tables[left.table].postgres.self_contained {
+            images.returned.push(left.place);
+        } else {
+            wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row);
         }
     }
+
+    let mut bytes = 0;
     for (table, rows) in wanted {
         let rows: Vec<&Captured> = rows.into_values().collect();
         for rows in rows.chunks(READ_AT_ONCE) {
@@ -101,53 +128,67 @@ async fn before(link: &mut Link, backend: &Postgres, branch: &Branch) -> Result<
             if bytes > BRANCH_BYTES {
                 return Err(CommitError::TooLarge);
             }
-            before.extend(found.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
+            images.fetched.extend(found.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
         }
     }
-    Ok(before)
+    Ok(images)
 }
 
-/// The result of replaying the returned rows over the before images.
-enum Replayed {
-    /// The changes and the after images.
-    Known(Vec<Change>, AfterImages),
-    /// A row of this table has no before image, so a trigger or cascade changed its key.
-    Moved(String),
-}
-
-fn replay(branch: &Branch, mut state: Before) -> Result<Replayed, CommitError> {
-    let (mut changes, mut after) = (Vec::new(), AfterImages::new());
+/// The first table in which an updated or deleted row has no before image, because a trigger or cascade has changed its
+/// key. All before images of such tables are `fetched`.
+fn table_with_changed_key(branch: &Branch, fetched: &Before) -> Option<String> {
+    let mut exists = BTreeMap::new();
     for left in left(branch) {
-        let id = (left.table, left.row.key.bytes.clone());
         let entry = &branch.tables[left.table];
-        match (state.remove(&id), left.gone) {
-            (None, gone) if (gone || !left.new) && branch.postgres.unexplained.contains_key(&entry.name) => {
-                return Ok(Replayed::Moved(entry.name.clone()));
-            }
-            (None, true) => return Err(CommitError::Malformed("a deleted row has no before image")),
-            (None, false) if left.new => {
-                changes.push(Change::Resolved(left.table, vec![left.row.clone()]));
-            }
-            (None, false) if entry.postgres.fires => return Ok(Replayed::Moved(entry.name.clone())),
-            (None, false) => return Err(CommitError::Malformed("an updated row has no before image")),
-            (Some(was), true) => changes.push(Change::Deleted(left.table, was)),
-            (Some(was), false) => changes.push(Change::Updated(left.table, was)),
+        let is_unexplained = branch.postgres.unexplained.contains_key(&entry.name);
+        if !is_unexplained && !entry.postgres.fires {
+            continue;
         }
-        after.remove(&id);
-        if !left.gone {
-            after.insert(id.clone(), left.row.clone());
-            state.insert(id, left.row.clone());
+        let key = &left.row.key.bytes;
+        let existed = exists
+            .insert((left.table, key), !left.gone)
+            .unwrap_or_else(|| fetched.contains_key(&(left.table, key.clone())));
+        let must_have_existed = if left.gone { is_unexplained } else { !left.new };
+        if must_have_existed && !existed {
+            return Some(entry.name.clone());
         }
     }
-    Ok(Replayed::Known(changes, after))
+    None
 }
 
-/// A row as one statement returned it.
-struct Left<'a> {
-    table: usize,
-    row: &'a Captured,
-    gone: bool,
-    new: bool,
-    /// The row before the statement, if the server returned it. `Some(None)`: it did not exist.
-    old: Option<Option<&'a Captured>>,
+/// Replaces the returned rows in the branch with the updates, deletions and inserts that they stand for. Returns the after
+/// images. The images are moved, because a branch may have many.
+fn replay(branch: &mut Branch, images: BeforeImages) -> Result<AfterImages, CommitError> {
+    // Start from the state before the branch.
+    let mut before = images.fetched;
+    for place in images.returned {
+        let Change::Left { table, row, gone, old, .. } = &mut branch.changes[place] else { continue };
+        let old = if *gone { Some(row.clone()) } else { old.take().flatten() };
+        before.extend(old.map(|old| ((*table, old.key.bytes.clone()), old)));
+    }
+
+    // Each returned row follows the newest image of its key.
+    let mut after = AfterImages::new();
+    let mut changes = Vec::with_capacity(branch.changes.len());
+    let mut other_changes = Vec::new();
+    for change in std::mem::take(&mut branch.changes) {
+        let Change::Left { table, row, gone, new, .. } = change else {
+            other_changes.push(change);
+            continue;
+        };
+        let id = (table, row.key.bytes.clone());
+        changes.push(match (after.remove(&id).or_else(|| before.remove(&id)), gone) {
+            (Some(was), true) => Change::Deleted(table, was),
+            (Some(was), false) => Change::Updated(table, was),
+            (None, false) if new => Change::Resolved(table, vec![row.clone()]),
+            (None, false) => return Err(CommitError::Malformed("an updated row has no before image")),
+            (None, true) => return Err(CommitError::Malformed("a deleted row has no before image")),
+        });
+        if !gone {
+            after.insert(id, row);
+        }
+    }
+    changes.append(&mut other_changes);
+    branch.changes = changes;
+    Ok(after)
 }
