@@ -5,8 +5,7 @@ use crate::{
     config::WriteRules,
     isolation::{
         ddl_queue::DdlWatch, deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite,
-        lock_check::LockCheck, read_committed::UndoMarks, reservations::Reservations,
-        undecided::UndecidedRows,
+        lock_check::LockCheck, reservations::Reservations, undecided::UndecidedRows,
     },
     net::Packets,
     phase_two::RollbackSignals,
@@ -29,8 +28,6 @@ pub struct Resource {
     pub rules: WriteRules,
     /// The default wait for global locks.
     pub lock_wait: Duration,
-    /// Undo marks for `read_committed`.
-    pub marks: Arc<UndoMarks>,
     pub undecided: UndecidedRows,
     pub enlistment: Arc<Enlistment>,
     pub ddl: DdlWatch,
@@ -48,7 +45,7 @@ impl Resource {
         LockCheck {
             coordinator: &self.coordinator,
             backend: &self.backend,
-            marks: &self.marks,
+            undecided: &self.undecided,
             xid,
             connection,
             client,
@@ -81,10 +78,5 @@ impl Resource {
         if !self.backend.is_read_only() {
             self.enlistment.keep_lease(&self.coordinator, self.backend.name()).await;
         }
-    }
-
-    /// Fetches an undo mark if none is known, or none fresh enough for a local transaction that `begins`.
-    pub async fn refresh_mark(&self, begins: bool) {
-        self.marks.prepare(&self.coordinator, self.backend.name(), begins).await;
     }
 }

@@ -158,6 +158,7 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         | Answer::Undelivered(_)
         | Answer::Accepted
         | Answer::Lease(_)
+        | Answer::Newest(_)
         | Answer::Reserved { .. }
         | Answer::Retryable(_)
         | Answer::Undecided(_)

@@ -239,6 +239,8 @@ impl Cluster {
                 async move { driven.sweep_open_branches().await },
             );
             let driven = Arc::clone(&leader);
+            while_leading(&spawner, "view leases", &leader, async move { driven.end_view_leases().await });
+            let driven = Arc::clone(&leader);
             while_leading(&spawner, "primaries", &leader, async move { driven.maintain_primaries().await });
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "targets", &leader, async move { driven.call_targets().await });

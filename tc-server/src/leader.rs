@@ -6,7 +6,7 @@
 //! # Floors
 //!
 //! 1. `driver`, `requests`: the background tasks, and the handlers of requests that change or wait for transactions.
-//! 2. `operators`, `primaries`, `streams`, `upgrade`: the other handlers.
+//! 2. `feed_requests`, `operators`, `primaries`, `streams`, `upgrade`: the other handlers.
 //! 3. `mod`: [`Leader`], which owns the parts below.
 //! 4. `memory`, `observations`: the parts behind the two large locks.
 //! 5. `locks`: the wait queues and the wait-for graph.
@@ -15,6 +15,7 @@
 mod accepted;
 mod driver;
 mod failing_calls;
+mod feed_requests;
 mod leases;
 mod locks;
 mod memory;
@@ -29,6 +30,7 @@ mod streams;
 mod upgrade;
 
 pub use locks::wait::{Actor, Wait, WaitKind};
+pub use memory::feed::Delivery;
 pub use observations::Sample;
 pub use operators::{
     counts::{ProxyInfo, Waiting},
@@ -45,6 +47,7 @@ use crate::raft::Environment;
 use crate::raft::{Node, Proposer};
 use crate::state::{Effects, State};
 use crate::targets::Targets;
+use atone_protocol::Xid;
 use atone_protocol::client::LogPosition;
 use memory::Memory;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -56,6 +59,8 @@ use tokio::sync::{Notify, mpsc, watch};
 pub struct Inbox {
     effects: Mutex<Effects>,
     wake: Notify,
+    /// The transactions whose locks may have changed since the feed last looked.
+    unfed: Mutex<Vec<Xid>>,
     exporter: OnceLock<mpsc::Sender<Finished>>,
     targets: Mutex<Targets>,
     seata: OnceLock<SeataTransport>,
@@ -64,6 +69,7 @@ pub struct Inbox {
 impl Inbox {
     /// Queues effects. Called as entries are applied, before any caller gets its reply.
     pub fn absorb(&self, effects: Effects) {
+        self.unfed().extend(effects.decided.iter().chain(&effects.moved));
         self.effects.lock().unwrap_or_else(PoisonError::into_inner).merge(effects);
         self.wake.notify_one();
     }
@@ -85,6 +91,10 @@ impl Inbox {
 
     fn targets(&self) -> MutexGuard<'_, Targets> {
         self.targets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn unfed(&self) -> MutexGuard<'_, Vec<Xid>> {
+        self.unfed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn take(&self) -> Effects {
@@ -112,6 +122,10 @@ pub struct Leader {
     reported: Notify,
     /// Signalled when calls to targets are due.
     due: Notify,
+    /// Signalled when a proxy has acknowledged an event of its feed, or has given up a lease on its view.
+    acknowledged: watch::Sender<()>,
+    /// Signalled when such a lease begins.
+    view_leased: Notify,
     clock: Arc<Clock>,
     /// Random id of this run. Undo counts of different runs cannot be compared.
     run: u64,
@@ -148,6 +162,8 @@ impl Leader {
             round_ended: watch::Sender::default(),
             reported,
             due: Notify::new(),
+            acknowledged: watch::Sender::default(),
+            view_leased: Notify::new(),
             clock,
             run,
             since,
@@ -155,6 +171,7 @@ impl Leader {
         });
         leader.with(|state, memory| {
             memory.open = memory::open_branches::OpenTable::new(state);
+            memory.view_leases.inherit(state, tokio::time::Instant::now());
             for (xid, _) in state.unfinished() {
                 memory.refresh(state, xid);
             }
@@ -214,13 +231,24 @@ impl Leader {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the state and the memory, in that order.
+    /// Locks the state and the memory, in that order. The proxies are told of released locks before `act` can use that knowledge,
+    /// and of changed reservations afterwards.
     fn with<T>(&self, act: impl FnOnce(&State, &mut Memory) -> T) -> T {
         self.node.read(|state| {
-            let mut memory = self.memory();
-            let done = act(state, &mut memory);
+            let memory = &mut *self.memory();
+            let unfed = std::mem::take(&mut *self.inbox.unfed());
+            for xid in unfed {
+                memory.feed.sync(state, &memory.changes, xid);
+            }
+            let done = act(state, memory);
+            memory.feed.send_reservations(&mut memory.waiters.reservations);
             memory.send_queries();
             done
         })
+    }
+
+    /// Sends the events of all entries that have been applied and answered so far.
+    fn update_feed(&self) {
+        self.with(|_, _| ());
     }
 }

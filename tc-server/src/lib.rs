@@ -40,7 +40,7 @@ pub mod parts {
     pub use crate::clock::Clock;
     pub use crate::cluster::{Addresses, Cluster};
     pub use crate::drain::{Drain, Spawner, drain};
-    pub use crate::leader::{LeaderRef, Saga, SessionId};
+    pub use crate::leader::{Delivery, LeaderRef, Saga, SessionId};
     pub use crate::raft::Environment;
     pub use crate::raft::{Disk, Peers, Writer};
     pub use crate::targets::{Call, Failure, Receipt, Target, Targets, Transport};

@@ -7,10 +7,11 @@ mod stream;
 
 use crate::cluster::Cluster;
 use crate::drain::Spawner;
-use crate::leader::LeaderRef;
+use crate::leader::{Delivery, LeaderRef};
 use crate::raft::{ApiRequest, ApiResponse, PeerMessage, PeerReply, PeerRequest, decode, encode};
 use crate::seata::Seata;
 use atone_protocol::client::Hello;
+use atone_protocol::feed::Event;
 use atone_protocol::messages::{Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
@@ -20,6 +21,7 @@ use atone_protocol::{BLOCKED, LEADER, LOG, Refusal, convert};
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt, TryStreamExt};
+use prost::Message;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +34,10 @@ use tonic::{Request, Response, Status, Streaming};
 const MAX_PENDING: usize = 16_384;
 /// Maximum messages in one frame.
 const FRAME: usize = 512;
+/// The approximate maximum of the events in one frame, in bytes.
+const FRAME_EVENT_BYTES: usize = 1 << 20;
+/// A stream ends when its proxy has not read this many events. Its next stream starts with a snapshot.
+const EVENT_BACKLOG: usize = 1 << 20;
 /// Frames handed to the transport and not yet written.
 const FRAMES: usize = 8;
 /// Timeout for the hello of a new stream.
@@ -152,7 +158,10 @@ impl Service {
             .read(|state| state.blocked_rollbacks().filter(|(_, tx)| *tx.tenant == *stream.tenant).count());
         let clock = stream.leader.now();
         let (frames, outbound) = mpsc::channel(FRAMES);
+        let (event_queue, events) = mpsc::channel(EVENT_BACKLOG);
         let session = Session {
+            event_queue: Some(event_queue),
+            events,
             members: Vec::new(),
             stream,
             pending: FuturesUnordered::new(),
@@ -182,6 +191,9 @@ struct Session {
     /// Messages that came in the hello's frame.
     ready: Vec<wire::ProxyMessage>,
     pushed: mpsc::Receiver<ToProxy>,
+    /// The other end of `events`, until the proxy subscribes to the feed.
+    event_queue: Option<mpsc::Sender<Event>>,
+    events: mpsc::Receiver<Event>,
     frames: mpsc::Sender<Result<wire::ToProxy, Status>>,
 }
 
@@ -194,6 +206,7 @@ impl Session {
         }
         let mut member_check = tokio::time::interval(MEMBER_CHECK);
         loop {
+            let mut first_event = None;
             let first = tokio::select! {
                 _ = member_check.tick() => {
                     if self.send_members().await.is_err() {
@@ -212,23 +225,58 @@ impl Session {
                     continue;
                 }
                 Some(answer) = self.pending.next() => match answer {
-                    Ok(answer) => answer,
+                    Ok(answer) => Some(answer),
                     // The request was cancelled.
                     Err(_) => continue,
                 },
-                Some(reply) = self.pushed.recv() => convert::push_to_wire(reply),
+                Some(reply) = self.pushed.recv() => Some(convert::push_to_wire(reply)),
+                event = self.events.recv() => {
+                    // The leader drops its end when the backlog is too long.
+                    let Some(event) = event else { return };
+                    first_event = Some(event);
+                    None
+                }
                 () = self.frames.closed() => return,
                 // Close the stream. The proxy sends its state to the next leader.
                 () = self.stream.leader.leadership_lost() => return,
             };
-            let frame = self.gather(first).await;
-            for message in &frame.messages {
+            let messages = self.gather(first).await;
+            for message in &messages {
                 self.handles.remove(&message.id);
             }
-            if self.frames.send(Ok(frame)).await.is_err() {
+            if self.send_after_events(first_event, messages).await.is_err() {
                 return;
             }
         }
+    }
+
+    /// Sends the feed's events so far, and then these messages. The answers among them were given after those events.
+    async fn send_after_events(
+        &mut self,
+        first: Option<Event>,
+        mut messages: Vec<CoordinatorMessage>,
+    ) -> Result<(), ()> {
+        let mut events = Vec::from_iter(first);
+        for _ in 0..self.events.len() {
+            events.extend(self.events.try_recv());
+        }
+        // An answer must not follow an event that was dropped.
+        if self.events.is_closed() {
+            return Err(());
+        }
+        let mut frame = Vec::new();
+        let mut bytes = 0;
+        for event in events {
+            if bytes >= FRAME_EVENT_BYTES {
+                self.frames.send(Ok(self.frame(std::mem::take(&mut frame)))).await.map_err(drop)?;
+                bytes = 0;
+            }
+            let message = convert::event_to_wire(event);
+            bytes += message.encoded_len();
+            frame.push(message);
+        }
+        frame.append(&mut messages);
+        self.frames.send(Ok(self.frame(frame))).await.map_err(drop)
     }
 
     /// Tells the proxy of changed members, so that it still finds the cluster when all configured nodes are gone.
@@ -271,6 +319,14 @@ impl Session {
                     handle.abort();
                 }
             }
+            Ok(FromProxy::Subscribe(subscription)) => {
+                let queue = self
+                    .event_queue
+                    .take()
+                    .ok_or_else(|| Status::invalid_argument("a second subscription"))?;
+                let sink = Box::new(move |event| queue.try_send(event).is_ok());
+                leader.subscribe(self.stream.id, subscription, sink, Delivery::Queued);
+            }
             Ok(FromProxy::Hello { .. }) => return Err(Status::invalid_argument("a second hello")),
             Ok(report) => self.stream.report(report),
             Err(error) if id != 0 => {
@@ -283,13 +339,13 @@ impl Session {
         Ok(())
     }
 
-    /// Collects everything that is ready into one frame.
-    async fn gather(&mut self, first: CoordinatorMessage) -> wire::ToProxy {
+    /// Collects the answers and tasks that are ready, for one frame.
+    async fn gather(&mut self, first: Option<CoordinatorMessage>) -> Vec<CoordinatorMessage> {
         // One applied command answers many requests. Yield, so that they all make this frame.
-        if self.handles.len() > 1 {
+        if self.handles.len() > usize::from(first.is_some()) {
             tokio::task::yield_now().await;
         }
-        let mut messages = vec![first];
+        let mut messages = Vec::from_iter(first);
         while messages.len() < FRAME
             && let Some(Some(answer)) = self.pending.next().now_or_never()
         {
@@ -300,6 +356,6 @@ impl Session {
         {
             messages.push(convert::push_to_wire(reply));
         }
-        self.frame(messages)
+        messages
     }
 }

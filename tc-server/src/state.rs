@@ -26,6 +26,7 @@ mod topology;
 mod transaction;
 mod undo_counts;
 mod view;
+mod view_leases;
 
 pub use callbacks::{Callback, CallbackData, Kind, NewSaga, SagaId, Step, StoredKinds};
 pub use enlistment::{EnlistedTable, Enlistment, EnlistmentChange, Enlistments};
@@ -41,6 +42,7 @@ pub use topology::{Primary, Reporter, TOPOLOGY_FORMAT, Topology, TopologyChange}
 pub use transaction::{Branch, BranchStatus, Decision, Event, EventKind, Transaction};
 pub use undo_counts::UndoCounts;
 pub use view::{LockRow, Totals};
+pub use view_leases::{ReleaseCounts, VIEW_LEASES_FORMAT, ViewLeases};
 
 use atone_protocol::{BranchId, UndoKey, Xid, XidPrefix};
 use serde::{Deserialize, Serialize};
@@ -51,7 +53,7 @@ use std::sync::Arc;
 pub type Millis = u64;
 
 /// The newest format of log and snapshot.
-pub const FORMAT: u8 = 7;
+pub const FORMAT: u8 = 8;
 /// The first format that is switched on by [`Entry::Upgrade`].
 pub const FIRST_UPGRADE: u8 = 5;
 
@@ -119,6 +121,9 @@ pub struct State {
     /// Snapshots store them after the failed writes.
     #[serde(skip_serializing)]
     losses: Losses,
+    /// Snapshots store them after the losses.
+    #[serde(skip_serializing)]
+    view_leases: ViewLeases,
 }
 
 impl State {
@@ -179,7 +184,7 @@ impl State {
             format: self.format,
             clock: self.clock,
             transactions: self.transactions.clone(),
-            locks: Locks::default(),
+            locks: self.locks.image(),
             totals: self.totals,
             deadlines: self.deadlines.clone(),
             expiries: self.expiries.clone(),
@@ -193,6 +198,7 @@ impl State {
             callback_data: self.callback_data.clone(),
             failed_writes: self.failed_writes.clone(),
             losses: self.losses.clone(),
+            view_leases: self.view_leases.clone(),
         }
     }
 
@@ -214,6 +220,12 @@ impl State {
         }
         if self.losses != Losses::default() {
             bytes = postcard::to_extend(&self.losses, bytes).unwrap_or_default();
+        }
+        if !self.view_leases.is_empty() {
+            bytes = postcard::to_extend(&self.view_leases, bytes).unwrap_or_default();
+        }
+        if let Some(releases) = self.releases().filter(|all| !all.is_empty()) {
+            bytes = postcard::to_extend(releases, bytes).unwrap_or_default();
         }
         crc32fast::hash(&bytes)
     }

@@ -70,6 +70,25 @@ pub struct Restriction {
     pub is_exact: bool,
     /// All columns on which its choice of rows depends. `None` if they are not known.
     pub depends_on: Option<Vec<String>>,
+    /// The conjuncts of the filter that equate a column with a constant. The proxy can test those without the server.
+    pub equalities: Vec<Equality>,
+}
+
+/// A conjunct `column = constant`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Equality {
+    /// The index into [`Table::columns`].
+    pub column: usize,
+    /// The constant as it stands in the filter: a literal or a marker.
+    pub value: String,
+}
+
+impl Restriction {
+    /// All its pieces of SQL, in a fixed order. Each may have markers for the statement's values.
+    pub fn texts_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        let values = self.equalities.iter_mut().map(|equality| &mut equality.value);
+        self.filter.iter_mut().chain(&mut self.first).chain(values)
+    }
 }
 
 /// The tokens of a statement.
@@ -142,6 +161,22 @@ impl Words<'_> {
             at += 2;
         }
         at
+    }
+
+    /// The constant of a conjunct `name = constant` or `constant = name`.
+    fn equated_constant(&self, conjunct: Range<usize>) -> Option<Range<usize>> {
+        let sign = conjunct.clone().find(|at| self.is_punct(*at, b'='))?;
+        let is_name =
+            |side: &Range<usize>| self.is_name(side.start) && self.end_of_name(side.start) + 1 == side.end;
+        let is_constant = |side: &Range<usize>| {
+            !side.is_empty()
+                && side.clone().all(|at| self.is_kind(at, &[Kind::Number, Kind::String, Kind::Param]))
+        };
+        let (left, right) = (conjunct.start..sign, sign + 1..conjunct.end);
+        if is_name(&left) && is_constant(&right) {
+            return Some(right);
+        }
+        (is_constant(&left) && is_name(&right)).then_some(left)
     }
 
     /// The operands of a condition's AND operators.
@@ -272,9 +307,14 @@ impl<'a> TableUse<'a> {
         let Self { conditions, block, source } = *self;
         let words = conditions.words();
         let (mut kept, mut columns, mut is_exact) = (Vec::new(), Vec::new(), block.is_single);
+        let mut equalities = Vec::new();
         for conjunct in block.conditions_on(source).flat_map(|condition| words.conjuncts(condition)) {
-            match self.expression(conjunct, table, false) {
+            match self.expression(conjunct.clone(), table, false) {
                 Some((text, used)) => {
+                    if let ([column], Some(value)) = (&used[..], words.equated_constant(conjunct)) {
+                        equalities
+                            .push(Equality { column: *column, value: conditions.text(value).to_owned() });
+                    }
                     kept.push(format!("({text})"));
                     columns.extend(used);
                 }
@@ -296,6 +336,7 @@ impl<'a> TableUse<'a> {
             first,
             columns,
             depends_on: self.depends_on(table),
+            equalities,
         }
     }
 

@@ -89,6 +89,11 @@ impl Coordinators {
         connection
     }
 
+    /// Gives up the leases on the views of the global locks. The other proxies' commits would wait for their end.
+    pub async fn return_leases(&self) {
+        futures_util::future::join_all(self.open.values().map(|one| one.client.return_lease())).await;
+    }
+
     /// The client of a tenant, which may have no database here.
     pub fn client(&mut self, tenant: &str) -> Client {
         let open = self.open.get(tenant).cloned();

@@ -5,7 +5,7 @@
 
 use super::{
     address, bind,
-    coordinators::{Coordinators, TenantConnection, keep_running, until},
+    coordinators::{Coordinators, TenantConnection, keep_running},
     http::Status,
     listener::{Listener, Listeners},
     monitor::{watch, watch_catalog},
@@ -14,9 +14,7 @@ use super::{
 use crate::{
     backend::{Backend, Claim, keep},
     config::{Account, Database},
-    isolation::{
-        ddl_queue::DdlWatch, deadlock::DeadlockMonitor, read_committed::UndoMarks, undecided::UndecidedRows,
-    },
+    isolation::{ddl_queue::DdlWatch, deadlock::DeadlockMonitor, undecided::UndecidedRows},
     metrics::sessions::SessionCounter,
     phase_two::{Backends, RollbackSignals, await_deletions},
     resource::Resource,
@@ -380,7 +378,6 @@ impl Databases {
         let (closing, stop) = (shared.accepting.child_token(), shared.stop.child_token());
         let (backend, sessions) = (ready.backend.clone(), Arc::new(SessionCounter::default()));
         let monitor = Arc::new(DeadlockMonitor::new(backend.name(), connection.client.clone()));
-        let marks = Arc::new(UndoMarks::default());
         let resource = Arc::new(Resource {
             backend: backend.clone(),
             coordinator: connection.client.clone(),
@@ -391,17 +388,11 @@ impl Databases {
             checks_writes: ready.config.checks_writes(),
             rules: ready.config.write_rules(),
             lock_wait: shared.lock_wait,
-            undecided: UndecidedRows::new(backend.clone(), connection.client.clone(), marks.clone()),
-            marks,
+            undecided: UndecidedRows::new(backend.clone(), connection.client.clone()),
             enlistment: Arc::default(),
             ddl: DdlWatch::new(connection.client.closed_tables(backend.name()), backend.clone()),
             monitor: monitor.clone(),
         });
-        // A session may turn on `read_committed` inside a transaction that it began earlier, so a mark must
-        // exist.
-        let marked = resource.clone();
-        let mark = async move { marked.refresh_mark(false).await };
-        tasks::spawn("initial undo mark", until(stop.clone(), mark));
         let leasing = resource.clone();
         keep_running("lease", &stop, move || leasing.clone().keep_lease());
         if !backend.is_read_only() {

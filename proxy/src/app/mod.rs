@@ -125,6 +125,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
                 "drain timeout: the databases will roll back the open transactions"
             );
         }
+        coordinators.return_leases().await;
         served.flush_deletions().await;
         stop.cancel();
         // This comes first: each PostgreSQL connection is a task that ends only when it is closed.

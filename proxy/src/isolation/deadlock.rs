@@ -12,6 +12,7 @@
 //!
 //! Sessions that wait in that queue behind a global transaction cause no query, however long they wait.
 
+use super::cancels::Cancels;
 use super::interrupt::{InterruptGate, InterruptOutcome};
 use crate::backend::{Backend, BackendError, RETRY_PAUSE};
 use atone_protocol::{Bound, Client, DeadlockRequest, DeadlockRequests, Interrupt, RowLockWait, Xid};
@@ -48,6 +49,8 @@ pub struct DeadlockMonitor {
     coordinator: Client,
     state: Mutex<State>,
     begun: Notify,
+    /// The clients' own requests to end a statement. They come from the coordinator in the same way as its interrupts.
+    pub cancels: Cancels,
 }
 
 #[derive(Default)]
@@ -122,7 +125,13 @@ pub struct Registration {
 
 impl DeadlockMonitor {
     pub fn new(resource: &str, coordinator: Client) -> Self {
-        Self { resource: resource.to_owned(), coordinator, state: Mutex::default(), begun: Notify::new() }
+        Self {
+            resource: resource.to_owned(),
+            coordinator,
+            state: Mutex::default(),
+            begun: Notify::new(),
+            cancels: Cancels::default(),
+        }
     }
 
     /// Registers a bound session, whose row locks now count as held by `xid`.
@@ -354,6 +363,11 @@ pub async fn serve_requests(
             DeadlockRequest::WatchRowWaits { resource } => {
                 if let Some((monitor, _)) = databases.borrow().get(&resource) {
                     monitor.watch_all();
+                }
+            }
+            DeadlockRequest::Cancel(cancelled) => {
+                if let Some((monitor, _)) = databases.borrow().get(&cancelled.resource) {
+                    monitor.cancels.cancel(cancelled.session);
                 }
             }
             DeadlockRequest::Interrupt(reported) => {

@@ -8,12 +8,13 @@ use super::{
 };
 use crate::backend::Entry;
 use atone_protocol::{
-    BranchId, LockKey, UndoMark, Xid,
+    BranchId, CallError, LockKey, UndoMark, Xid,
     planted::{Bug, planted},
     undecided::{Scope, TableColumns, Undecided, UndecidedBranch},
 };
 use atone_undo_log::{
     condition::{Conditions, Restriction},
+    record::UndoRecord,
     table::{Canonical, Table},
 };
 use std::{collections::BTreeSet, sync::Arc};
@@ -26,6 +27,8 @@ pub struct Hidden {
     pub holders: BTreeSet<Xid>,
     /// The branches that hide none.
     pub harmless: BTreeSet<BranchId>,
+    /// Those that hide the rows in `keys`.
+    pub hiders: BTreeSet<BranchId>,
     /// Those that have just been undone.
     pub undone: Vec<BranchId>,
 }
@@ -78,6 +81,11 @@ impl Chosen {
         }
     }
 
+    /// Each use of a table, with what it says of it.
+    pub fn restricted(&self) -> &[Restricted] {
+        &self.tables
+    }
+
     /// What it says of each use of a table.
     pub fn restrictions_mut(&mut self) -> impl Iterator<Item = &mut Restriction> {
         self.tables.iter_mut().map(|table| &mut table.by)
@@ -94,18 +102,27 @@ impl Chosen {
         }
     }
 
-    /// The branches that have deleted rows of its tables, or changed a column of its conditions. Like a reservation, this is
-    /// skipped without a coordinator.
+    /// Whether it has no table in which a row could be hidden.
+    pub fn is_empty(&self) -> bool {
+        self.tables.is_empty()
+    }
+
+    /// The columns on which its choice of rows depends.
+    pub fn columns(&self) -> &[TableColumns] {
+        &self.depends_on
+    }
+
+    /// The branches that have deleted rows of its tables, or changed a column of its conditions. `None` if it has no such table.
     pub async fn changes(
         &self,
         undecided: &UndecidedRows,
         xid: Option<Xid>,
         since: Option<UndoMark>,
-    ) -> Option<Undecided> {
+    ) -> Result<Option<Undecided>, CallError> {
         if self.tables.is_empty() || planted(Bug::IgnoreHiddenRows) {
-            return None;
+            return Ok(None);
         }
-        undecided.list(xid, Scope::Changed(self.depends_on.clone()), since, 1).await.ok()
+        undecided.list(xid, Scope::Changed(self.depends_on.clone()), since, 1).await.map(Some)
     }
 
     /// Whether an undecided row of its tables may meet its conditions as that row is now. `None` if there is no such row.
@@ -115,6 +132,7 @@ impl Chosen {
         evaluator: &mut E,
     ) -> Result<Option<bool>, E::Stop> {
         let tables = self.tables.iter().map(|table| table.entry.name.clone()).collect();
+        // The answer only decides whether a large write closes its tables first.
         let Ok(listed) = undecided.list(None, Scope::Tables(tables), None, 1).await else { return Ok(None) };
         let (records, mut matches) = (undecided.images(&listed.branches).await, Vec::new());
         for table in &self.tables {
@@ -143,12 +161,14 @@ impl Chosen {
         if branches.is_empty() {
             return Ok(Hidden::default());
         }
-        let (mut hidden, mut records) = (Hidden::default(), Vec::new());
+        let mut hidden = Hidden::default();
+        let mut records = Vec::new();
         for (branch, images) in branches.iter().zip(undecided.images(branches).await) {
             match images {
                 Images::Known(record) => records.push((branch, record)),
                 Images::Unreadable if least == Match::Perhaps => {
-                    hidden.keys.extend(branch.keys.iter().cloned())
+                    hidden.keys.extend(branch.keys.iter().cloned());
+                    hidden.hiders.insert(branch.id);
                 }
                 Images::Undone => hidden.undone.push(branch.id),
                 // Without a record its rows are still visible, or it has committed.
@@ -156,33 +176,71 @@ impl Chosen {
             }
         }
         hidden.harmless.extend(records.iter().map(|(branch, _)| branch.id));
+        for HiddenRow { owner: branch, key, found } in self.judge(evaluator, &records).await? {
+            hidden.harmless.remove(&branch.id);
+            if found == Match::Yes || found == least {
+                hidden.keys.insert(key);
+                hidden.hiders.insert(branch.id);
+                hidden.holders.extend((found == Match::Yes).then_some(branch.xid));
+            }
+        }
+        Ok(hidden)
+    }
+
+    /// Whether one of these undone branches may have hidden a matching row. An undo erases its record, so only a cached one can
+    /// show that it has not.
+    pub async fn may_have_been_hidden<E: Evaluator>(
+        &self,
+        undecided: &UndecidedRows,
+        evaluator: &mut E,
+        undone: &[BranchId],
+    ) -> Result<bool, E::Stop> {
+        let records = undone.iter().map(|branch| Some(((), undecided.cached(*branch)?)));
+        let Some(records) = records.collect::<Option<Vec<_>>>() else { return Ok(true) };
+        Ok(!self.judge(evaluator, &records).await?.is_empty())
+    }
+
+    /// The rows whose before image in these records may meet the conditions.
+    async fn judge<T: Copy, E: Evaluator>(
+        &self,
+        evaluator: &mut E,
+        records: &[(T, Arc<UndoRecord>)],
+    ) -> Result<Vec<HiddenRow<T>>, E::Stop> {
+        let mut hidden = Vec::new();
         for (table, depends_on) in self.tables.iter().zip(self.depends_on.iter()) {
-            let (mut rows, mut images) = (Vec::new(), Vec::new());
-            for (branch, record) in &records {
+            let Some(index) = table.table().map(|table| &table.key.name) else { continue };
+            let mut rows = Vec::new();
+            let mut images = Vec::new();
+            for (owner, record) in records {
                 for effect in record.effects() {
                     let shape = &record.tables[effect.row.table as usize];
-                    if let Some(before) = effect.hidden().filter(|_| {
-                        table.entry.is(shape) && effect.changes(shape, depends_on.columns.as_deref())
-                    }) {
-                        rows.push((*branch, effect.row));
+                    let concerns =
+                        table.entry.is(shape) && effect.changes(shape, depends_on.columns.as_deref());
+                    if let Some(before) = effect.hidden().filter(|_| concerns) {
+                        rows.push((*owner, effect.row));
                         images.push((shape, before));
                     }
                 }
             }
-            let Some(index) = table.table().map(|table| &table.key.name) else { continue };
-            for ((branch, row), found) in rows.into_iter().zip(table.matches(evaluator, &images).await?) {
-                if found == Match::Yes || found == least {
+            for ((owner, row), found) in rows.into_iter().zip(table.matches(evaluator, &images).await?) {
+                if found != Match::No {
                     let key = Canonical {
                         index: index.clone(),
                         bytes: row.canonical.clone(),
                         shown: row.shown.clone(),
                     };
-                    hidden.keys.insert(lock_key(&table.entry.name, &key));
-                    hidden.holders.extend((found == Match::Yes).then_some(branch.xid));
-                    hidden.harmless.remove(&branch.id);
+                    hidden.push(HiddenRow { owner, key: lock_key(&table.entry.name, &key), found });
                 }
             }
         }
         Ok(hidden)
     }
+}
+
+/// A row whose before image matches, or may.
+struct HiddenRow<T> {
+    /// The label of its record.
+    owner: T,
+    key: LockKey,
+    found: Match,
 }

@@ -1,10 +1,10 @@
-//! The global lock check: asks the coordinator whether a global transaction holds rows, without locking them.
+//! The global lock check: finds out whether a global transaction holds rows, without locking them.
 //!
+//! The proxy's view answers if it is current and the rows are free. Every wait happens at the leader, which finds deadlocks.
 //! Local writes, locking reads and `read_committed` reads of both dialects go through [`LockCheck`].
 
 use super::{
     locks::{CHECK_LIMIT, Locks},
-    read_committed::UndoMarks,
     read_set::Writers,
     undecided::UndecidedRows,
 };
@@ -13,21 +13,18 @@ use crate::{
     net::Packets,
 };
 use atone_protocol::{
-    CallError, Check, CheckRead, Client, LockKey, Refusal, UndoMark, Xid,
+    CallError, Check, CheckRead, Client, LockKey, Refusal, UndoMark, Xid, failpoint,
     undecided::{MAX_LISTED_KEYS, Scope, UndecidedBranch},
+    view::{Database, ReadState},
 };
 use atone_undo_log::table::Captured;
 use std::{
-    collections::BTreeMap,
-    pin::pin,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
 /// How many globally locked rows one SKIP LOCKED attempt looks for.
 pub const HELD_ROWS_PER_ATTEMPT: usize = 64;
-
-/// How often a check without an answer looks whether the coordinator is gone.
-const OUTAGE_POLL: Duration = Duration::from_millis(250);
 
 /// The keys and tables that must be free of global locks.
 #[derive(Debug, Clone, Default)]
@@ -63,11 +60,14 @@ impl LockRequest {
         }
     }
 
-    /// Every table that it concerns. `None` stands for all.
-    fn table_names(&self) -> Option<Vec<String>> {
+    /// Every table that it concerns.
+    pub fn scope(&self) -> Scope {
+        if self.everything {
+            return Scope::Everything;
+        }
         let mut names = self.locks.tables();
         names.extend(self.tables.written.union(&self.tables.referred).map(String::as_str));
-        (!self.everything).then(|| names.into_iter().map(str::to_owned).collect())
+        Scope::Tables(names.into_iter().map(str::to_owned).collect())
     }
 
     fn is_empty(&self) -> bool {
@@ -137,6 +137,12 @@ pub enum CheckError {
     ClientGone,
 }
 
+impl From<CallError> for CheckError {
+    fn from(error: CallError) -> Self {
+        Self::Call(Box::new(error))
+    }
+}
+
 impl CheckError {
     /// The coordinator's refusal, if it replied.
     pub fn into_refusal(self) -> Option<Box<Refusal>> {
@@ -159,7 +165,7 @@ impl CheckError {
 pub struct LockCheck<'a> {
     pub coordinator: &'a Client,
     pub backend: &'a Backend,
-    pub marks: &'a UndoMarks,
+    pub undecided: &'a UndecidedRows,
     /// The session's global transaction. Its own locks are no conflict.
     pub xid: Option<Xid>,
     /// The database's id of the session's connection, for deadlock detection.
@@ -174,9 +180,15 @@ impl LockCheck<'_> {
         if wanted.is_empty() {
             return Ok(());
         }
-        let tables = wanted.table_names();
+        self.refuse_on_replica()?;
         let request = wanted.into_request(self.backend, self.xid, self.connection, wait);
-        self.answer(tables, pin!(self.coordinator.check(request))).await
+        if self.undecided.view().read_leased(|view| view.is_free(&request)) == Some(true) {
+            return Ok(());
+        }
+        // The leader's own check costs no more than a question, and its answer is never late about a release.
+        let tables = tables_of(&request);
+        let check = self.undecided.unless_unenlisted(tables.as_deref(), self.coordinator.check(request));
+        Box::pin(unless_gone(self.client, check)).await.map(drop)
     }
 
     /// Waits until the current writers of a read's tables are decided. `Some`: rows were undone, so read again with this mark.
@@ -194,6 +206,7 @@ impl LockCheck<'_> {
             Reach::Tables(tables) => (tables.written.iter().cloned().collect(), false),
             Reach::Everything => (Vec::new(), true),
         };
+        self.refuse_on_replica()?;
         let request = CheckRead {
             xid: self.xid,
             resource: self.backend.name().to_owned(),
@@ -205,49 +218,20 @@ impl LockCheck<'_> {
             holds_rows: read.holds_rows,
             only,
         };
-        let tables = (!everything).then(|| request.tables.clone());
-        self.answer(tables, pin!(self.marks.check(self.coordinator, request))).await
+        failpoint::reach("proxy.before_check_read").await;
+        Box::pin(unless_gone(self.client, await_writers(self.coordinator, self.undecided, request))).await
     }
 
-    /// The other transactions' undecided branches in the tables of `scope`, with their keys there. It does not wait.
-    pub async fn undecided(
-        &mut self,
-        rows: &UndecidedRows,
-        scope: &LockRequest,
-    ) -> Result<Vec<UndecidedBranch>, CheckError> {
-        let (tables, xid) = (scope.table_names(), self.xid);
-        let scope = tables.clone().map_or(Scope::Everything, Scope::Tables);
-        let list = async { Ok(rows.list(xid, scope, None, MAX_LISTED_KEYS as u32).await?.branches) };
-        self.answer(tables, pin!(list)).await
+    /// The other transactions' undecided branches in the tables of `scope`, with their keys there. It does not wait for them.
+    pub async fn undecided(&mut self, scope: &LockRequest) -> Result<Vec<UndecidedBranch>, CheckError> {
+        self.refuse_on_replica()?;
+        let list = self.undecided.list(self.xid, scope.scope(), None, MAX_LISTED_KEYS as u32);
+        Ok(unless_gone(self.client, list).await?.branches)
     }
 
-    /// The coordinator's answer. Without a coordinator, a check passes if none of its `tables` is enlisted. `None` stands for all.
-    async fn answer<T: Default>(
-        &mut self,
-        tables: Option<Vec<String>>,
-        mut request: impl Future<Output = Result<T, CallError>> + Unpin,
-    ) -> Result<T, CheckError> {
-        let (backend, coordinator) = (self.backend, self.coordinator);
-        if backend.is_read_only() {
-            return Err(CheckError::Call(Box::new(read_only(backend))));
-        }
-        let is_unenlisted = async || {
-            let Ok(enlisted) = Box::pin(backend.enlisted_tables()).await else { return false };
-            tables
-                .as_ref()
-                .map_or(enlisted.is_empty(), |tables| !tables.iter().any(|table| enlisted.contains(table)))
-        };
-        let answer = async {
-            while coordinator.connected() {
-                match tokio::time::timeout(OUTAGE_POLL, &mut request).await {
-                    Ok(Err(CallError::Unavailable(_))) if is_unenlisted().await => return Ok(T::default()),
-                    Ok(answer) => return answer,
-                    Err(_) => {}
-                }
-            }
-            if is_unenlisted().await { Ok(T::default()) } else { request.await }
-        };
-        unless_gone(self.client, answer).await
+    /// A replica's name has no locks, so every check would pass.
+    fn refuse_on_replica(&self) -> Result<(), CheckError> {
+        if self.backend.is_read_only() { Err(read_only(self.backend).into()) } else { Ok(()) }
     }
 
     /// Waits until those of `writers` that hold rows of these tables now are decided. Later ones are not waited for.
@@ -261,18 +245,6 @@ impl LockCheck<'_> {
         wait: Duration,
     ) -> Result<(), CheckError> {
         if reach.is_nothing() {
-            return Ok(());
-        }
-        if let Writers::Undecided(only) = &writers
-            && !only.is_empty()
-        {
-            // The reply comes at once if one of them has been undone, however often it is asked.
-            let deadline = Instant::now() + wait;
-            for writer in only {
-                let read =
-                    ReadCheck { reach, since, holds_rows: true, writers: Writers::Undecided(vec![*writer]) };
-                self.read(read, deadline.saturating_duration_since(Instant::now())).await?;
-            }
             return Ok(());
         }
         // An earlier undo is harmless here, but the reply that reports one has not waited for anybody.
@@ -312,7 +284,51 @@ impl LockCheck<'_> {
     }
 }
 
-/// A replica's name has no locks, so every check would pass.
+/// Every table that a check concerns. `None` stands for all.
+fn tables_of(check: &Check) -> Option<Vec<String>> {
+    let of_keys = check.keys.iter().chain(&check.shared).map(LockKey::table);
+    let names: BTreeSet<&str> =
+        of_keys.chain(check.tables.iter().chain(&check.referred).map(String::as_str)).collect();
+    (!check.everything).then(|| names.into_iter().map(str::to_owned).collect())
+}
+
+/// Waits until the writers that a read may have seen are decided. `Some`: the read is void, and the next needs this mark.
+async fn await_writers(
+    coordinator: &Client,
+    undecided: &UndecidedRows,
+    mut read: CheckRead,
+) -> Result<Option<UndoMark>, CallError> {
+    let deadline = Instant::now() + read.wait;
+    let tables = (!read.everything).then(|| read.tables.clone());
+    loop {
+        let look =
+            |view: &Database| (view.read_state(&read), read.xid.filter(|own| view.is_rolled_back(*own)));
+        let Some((state, rolled_back)) = undecided.look(|| tables.clone(), look).await? else {
+            return Ok(None);
+        };
+        read.only = match (state, rolled_back) {
+            // The reader's own changes may have been undone. The leader refuses its check with the reason.
+            (_, Some(own)) => vec![own],
+            (ReadState::Committed, None) => return Ok(None),
+            (ReadState::Void(mark), None) => return Ok(Some(mark)),
+            // Later writers cannot have changed what it has read.
+            (ReadState::Undecided(writers), None) => writers,
+        };
+
+        // The leader answers when one of them is decided, or all. The view has those events by then.
+        read.wait = deadline.saturating_duration_since(Instant::now());
+        let waited =
+            undecided.unless_unenlisted(tables.as_deref(), coordinator.check_read(read.clone())).await?;
+        if waited.is_none() {
+            return Ok(None);
+        }
+        if rolled_back.is_some() {
+            return Ok(undecided.mark());
+        }
+    }
+}
+
+/// The error of a check on a replica.
 pub(super) fn read_only(backend: &Backend) -> CallError {
     CallError::Refused(Refusal::Invalid(backend.read_only_error().to_string()))
 }
@@ -322,7 +338,8 @@ async fn unless_gone<T>(
     request: impl Future<Output = Result<T, CallError>>,
 ) -> Result<T, CheckError> {
     tokio::select! {
-        reply = request => reply.map_err(|error| CheckError::Call(Box::new(error))),
+        biased;
+        reply = request => Ok(reply?),
         () = client.gone() => Err(CheckError::ClientGone),
     }
 }

@@ -1,8 +1,13 @@
 //! Finds the undecided rows that meet a statement's condition. The database evaluates it on their images.
+//!
+//! Most conditions equate a column with a constant. The proxy tests that itself, so the database sees only the few images that pass.
 
+use super::locks::lock_key;
 use crate::backend::Entry;
+use atone_protocol::LockKey;
 use atone_undo_log::{
-    condition::Restriction,
+    condition::{Equality, Restriction},
+    mysql::capture::key_of_numbers,
     record::Shape,
     table::{Row, Table},
 };
@@ -24,6 +29,9 @@ pub struct Restricted {
 pub trait Evaluator {
     /// What ends the statement or the session.
     type Stop;
+
+    /// The bytes that an image has in the equality's column exactly if the equality holds. `None` if only the server can tell.
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>>;
 
     /// The indexes of the images that the restriction chooses. `None` if it cannot be evaluated.
     fn choose(
@@ -47,6 +55,33 @@ impl Restricted {
         self.entry.table.as_ref().ok()
     }
 
+    /// The columns whose value the condition fixes, each with that value as an image has it.
+    fn fixed_values(&self, evaluator: &impl Evaluator) -> Vec<(usize, Vec<u8>)> {
+        // Without its filter, the session may not evaluate any of it.
+        let equalities = self.by.equalities.iter().filter(|_| self.by.filter.is_some());
+        equalities.filter_map(|one| Some((one.column, evaluator.image_value(self, one)?))).collect()
+    }
+
+    /// The lock key of the only row that can match, if the condition fixes the whole row key.
+    pub fn only_row(&self, evaluator: &impl Evaluator) -> Option<LockKey> {
+        let table = self.table().filter(|table| !table.is_keyless())?;
+        let mut row = Row(vec![None; table.columns.len()]);
+        for (column, value) in self.fixed_values(evaluator) {
+            row.0[column] = Some(value);
+        }
+        let values: Vec<_> =
+            table.key.parts.iter().map(|part| row.0[part.column].as_deref()).collect::<Option<_>>()?;
+        let key = match &self.entry.postgres.layout {
+            Some(layout) => layout.row_key(table, &row)?,
+            None => {
+                let digits =
+                    Vec::from_iter(values.iter().map(|value| String::from_utf8_lossy(value).into_owned()));
+                key_of_numbers(table, &digits)?
+            }
+        };
+        Some(lock_key(&self.entry.name, &key))
+    }
+
     /// Judges each of these images of the table.
     pub async fn matches<E: Evaluator>(
         &self,
@@ -57,8 +92,24 @@ impl Restricted {
         let Some(table) = self.table().filter(|_| self.by.filter.is_some() || self.by.first.is_some()) else {
             return Ok(vec![chosen; images.len()]);
         };
-        let mut matches = vec![Match::Perhaps; images.len()];
-        let projected = images.iter().enumerate().take(MAX_IMAGES);
+        if images.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        // Rule out the images that have another value in a column that the condition fixes.
+        let fixed = self.fixed_values(evaluator);
+        let differs = |(shape, image): &(&Shape, &Row)| {
+            fixed.iter().any(|(column, value)| {
+                shape.place_of(table, *column).is_some_and(|at| image.0[at].as_deref() != Some(value))
+            })
+        };
+        let mut matches = Vec::from_iter(
+            images.iter().map(|image| if differs(image) { Match::No } else { Match::Perhaps }),
+        );
+
+        // The server judges the others.
+        let projected =
+            images.iter().enumerate().filter(|(at, _)| matches[*at] != Match::No).take(MAX_IMAGES);
         let (places, rows): (Vec<_>, Vec<_>) = projected
             .filter_map(|(at, (shape, image))| Some((at, shape.project(image, table, &self.by.columns)?)))
             .unzip();

@@ -1,8 +1,11 @@
 //! Isolation between transactions, for both dialects: the global lock check, fences, reservations and the deadlock monitor.
 
+pub mod cancels;
+pub mod cascades;
 pub mod closure;
 pub mod ddl_queue;
 pub mod deadlock;
+pub mod duplicates;
 pub mod enlistment;
 pub mod fence;
 pub mod hidden_rows;
@@ -11,10 +14,10 @@ pub mod lock_check;
 pub mod lock_wait;
 pub mod locks;
 pub mod matching;
+pub mod missed_rows;
 pub mod read_committed;
 pub mod read_set;
 pub mod reservations;
 pub mod row_wait;
 pub mod skip_locked;
 pub mod undecided;
-pub mod unreserved;

@@ -75,10 +75,14 @@ impl ReadSet {
         if self.uses.iter().all(|one| one.by.filter.is_none()) || !undecided.can_list() {
             return any;
         }
-        let tables: BTreeSet<_> = self.uses.iter().map(|one| one.entry.name.clone()).collect();
-        let list = async |since| {
-            undecided.list(xid, Scope::Tables(tables.iter().cloned().collect()), since, 1).await
-        };
+        // A read by key meets only the holders of that key, however many branches its table has.
+        let keys: Option<Vec<_>> = self.uses.iter().map(|one| one.only_row(evaluator)).collect();
+        let scope = keys.map(Scope::Keys).unwrap_or_else(|| {
+            let tables: BTreeSet<_> = self.uses.iter().map(|one| one.entry.name.clone()).collect();
+            Scope::Tables(tables.into_iter().collect())
+        });
+        let list = async |since| undecided.list(xid, scope.clone(), since, 1).await;
+        // The caller's check by tables then waits for a leader, or fails.
         let Ok(mut listed) = list(since).await else { return any };
         listed.branches.retain(|branch| !branch.keys.is_empty());
         let repeat = Ok(Writers::Undone(listed.mark));

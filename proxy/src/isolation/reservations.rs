@@ -1,7 +1,8 @@
 //! The reservations of a session's local transaction: its places in the leader's queue for keys.
 //!
 //! A statement reserves the keys that it is expected to lock, and waits for them without their row locks. Afterwards
-//! the keys that it did lock take their place. Without a coordinator nothing is reserved.
+//! the keys that it did lock take their place. Only a key that somebody else wants is awaited at the leader. Without a
+//! leader nothing is awaited, and the check after the statement decides.
 
 use super::{
     closure::{BRIEF_CLOSURE, Closure, OPTIONAL_WAIT, Users},
@@ -11,7 +12,7 @@ use super::{
 use crate::backend::{Backend, DeclaredCounters};
 use atone_protocol::{
     CallError, Client, LockKey, Refusal, Xid,
-    client::Call,
+    client::{Call, DatabaseView, Reserving},
     failpoint,
     reservations::{MAX_WAIT, Reserve, Ticket},
 };
@@ -32,6 +33,7 @@ const OUTAGE_SECONDS: u32 = 4;
 /// One session's reservations. Dropping them releases them.
 pub struct Reservations {
     coordinator: Client,
+    view: DatabaseView,
     monitor: Arc<DeadlockMonitor>,
     resource: Arc<str>,
     counters: DeclaredCounters,
@@ -46,6 +48,8 @@ pub struct Reservations {
     superseded: Vec<Ticket>,
     /// For a running statement with too many keys.
     closure: Option<Closure>,
+    /// The running statement takes the first rows in some order, as the workers of a queue do.
+    takes_first_rows: bool,
 }
 
 #[derive(Default)]
@@ -84,6 +88,7 @@ pub struct Queued {
 impl Reservations {
     pub fn new(coordinator: Client, monitor: Arc<DeadlockMonitor>, backend: &Backend, session: u64) -> Self {
         Self {
+            view: coordinator.view(backend.name()),
             coordinator,
             monitor,
             resource: backend.name().into(),
@@ -94,12 +99,13 @@ impl Reservations {
             entered: Reserved::default(),
             superseded: Vec::new(),
             closure: None,
+            takes_first_rows: false,
         }
     }
 
     /// Whether it is worth finding a statement's keys.
     pub fn are_possible(&self) -> bool {
-        self.coordinator.connected() && failpoint::fail("proxy.reserve").is_ok()
+        failpoint::fail("proxy.reserve").is_ok()
     }
 
     fn request(&self, xid: Option<Xid>, locks: Locks) -> Reserve {
@@ -122,6 +128,17 @@ impl Reservations {
         let progress = self.request_new(xid, locks, parents).await;
         self.coordinator.release(std::mem::take(&mut self.superseded));
         progress
+    }
+
+    /// Makes the next request for these keys wait for their global locks, even if they are reserved already.
+    pub fn request_again(&mut self, locks: &Locks) {
+        self.kept.locks.subtract(locks);
+        self.expected.locks.subtract(locks);
+    }
+
+    /// The running statement has a limit. See [`DatabaseView::reserve_first_rows`].
+    pub fn expect_first_rows(&mut self) {
+        self.takes_first_rows = true;
     }
 
     /// Marks the start of a statement's requests, for [`Self::supersede`].
@@ -151,16 +168,26 @@ impl Reservations {
             wanted.subtract(&self.entered.locks);
             wanted.subtract(&self.expected.locks);
         }
-        if locks.is_empty() && parents.is_empty()
-            || !self.coordinator.connected()
-            || self.expected.locks.len() >= MAX_KEYS
-        {
+        if locks.is_empty() && parents.is_empty() || self.expected.locks.len() >= MAX_KEYS {
             return Progress::Granted { waited: false };
         }
         self.expected.locks.extend(&locks);
         self.expected.locks.extend(&parents);
         let request = Reserve { parents: parents.shared.into_iter().collect(), ..self.request(xid, locks) };
         self.expected.tickets.push(request.ticket);
+        let reserving = if self.takes_first_rows {
+            self.view.reserve_first_rows(request)
+        } else {
+            self.view.reserve(request)
+        };
+        match reserving {
+            Reserving::Contended(request) => Box::pin(self.queue(request)).await,
+            Reserving::Held => Progress::Granted { waited: false },
+        }
+    }
+
+    /// Takes a place in the leader's queue, and waits briefly.
+    async fn queue(&self, request: Reserve) -> Progress {
         let mut answer = match self.coordinator.start_reserve(request.clone()) {
             Call::Answered(answer) => return Progress::of(answer),
             Call::Waiting(answer) => answer,
@@ -209,16 +236,18 @@ impl Reservations {
     pub fn keep(&mut self, xid: Option<Xid>, mut locked: Locks) {
         self.coordinator.release(std::mem::take(&mut self.superseded));
         self.closure = None;
+        self.takes_first_rows = false;
         let mut expected = std::mem::take(&mut self.expected);
         locked.subtract(&self.kept.locks);
         if !locked.is_empty() && self.kept.locks.len() < MAX_KEYS && self.are_possible() {
             self.kept.locks.extend(&locked);
             if locked == expected.locks {
+                self.coordinator.note_granted(&expected.tickets);
                 return self.kept.tickets.append(&mut expected.tickets);
             }
             let request = self.request(xid, locked);
             self.kept.tickets.push(request.ticket);
-            self.coordinator.hold(request);
+            self.view.hold(request);
         }
         self.coordinator.release(expected.tickets);
     }

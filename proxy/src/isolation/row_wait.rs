@@ -4,21 +4,24 @@
 //! it, and that an undecided branch has changed or deleted. Each round has these steps:
 //!
 //! 1. Read the keys of the rows that match now, without locks.
-//! 2. Reserve them. In the same round trip, list the branches that have deleted rows of the table or changed a column of
-//!    the condition. Usually there are none.
+//! 2. Reserve them. Then list the branches that have deleted rows of the table or changed a column of the condition. The
+//!    proxy's view has that list, and usually it is empty.
 //! 3. Have the database evaluate the condition on those branches' before images, and reserve the matches.
 //!
 //! A row that was hidden at step 1 was registered before step 2, and one that was visible is reserved. After a wait, or an
 //! undo since step 1, the rows may be others, and the next round begins.
+//!
+//! A reservation can be lost or passed. So the wait ends with the keys that `missed_rows` must check after the statement.
 
 use super::{
     hidden_rows::Chosen,
     locks::Locks,
     matching::{Evaluator, Match},
+    missed_rows::{MissCheck, row_keys},
     reservations::{MAX_KEYS, Reservations},
     undecided::UndecidedRows,
 };
-use atone_protocol::{TxStatus, Xid, failpoint, undecided::Scope};
+use atone_protocol::{CallError, TxStatus, Xid, failpoint, undecided::Scope};
 use atone_undo_log::table::Intent;
 use std::{collections::BTreeSet, time::Duration};
 
@@ -56,8 +59,11 @@ impl Wait {
 pub trait Waiter: Evaluator {
     fn reservations(&mut self) -> &mut Reservations;
 
-    /// The keys of the rows that match now.
-    fn read_keys(&mut self) -> impl Future<Output = Result<Locks, Self::Stop>> + Send;
+    /// The keys of the rows that match now. `None` if they cannot be read before the statement.
+    fn read_keys(&mut self) -> impl Future<Output = Result<Option<Locks>, Self::Stop>> + Send;
+
+    /// What stops the statement if no leader can say which rows are hidden.
+    fn unavailable(&self, error: &CallError) -> Self::Stop;
 
     /// Reserves keys. Returns whether others had them first.
     fn reserve(&mut self, locks: Locks, wait: Wait) -> impl Future<Output = Result<bool, Self::Stop>> + Send;
@@ -80,11 +86,13 @@ pub struct RowWait<'a> {
     pub xid: Option<Xid>,
     /// The keys whose values it gives.
     pub given: Locks,
+    /// It can match no rows besides those of the given keys.
+    pub names_all_rows: bool,
     /// Its conditions on the tables whose rows it locks. Empty if no row can be hidden from it.
     pub conditions: Chosen,
     pub intent: Intent,
     pub mode: LockMode,
-    /// With NOWAIT it reserves nothing, and fails if a row is hidden.
+    /// With NOWAIT it reserves nothing, and fails if a matching row is hidden.
     pub is_nowait: bool,
 }
 
@@ -133,6 +141,7 @@ impl RowWait<'_> {
         }
         let Some(xid) = self.xid else { return false };
         let tables = Scope::Tables(self.given.tables().into_iter().map(str::to_owned).collect());
+        // Without a list it asks for the exclusive lock, which is always safe.
         let listed = Box::pin(self.undecided.list(None, tables, None, MAX_COUNTER_KEYS)).await;
         let mut own = listed.iter().flat_map(|listed| &listed.branches).filter(|branch| branch.xid == xid);
         own.any(|branch| branch.shared.iter().any(|key| keys.contains(key)))
@@ -153,51 +162,67 @@ impl RowWait<'_> {
         Ok(meets.unwrap_or(self.intent != Intent::Delete))
     }
 
-    /// Waits until the statement's rows are reserved, and none is hidden.
-    pub async fn run<W: Waiter>(&self, waiter: &mut W) -> Result<(), W::Stop> {
+    /// Waits until the statement's rows are reserved, and none is hidden. Returns what must be checked once it has run.
+    pub async fn run<W: Waiter>(self, waiter: &mut W) -> Result<Option<MissCheck>, W::Stop> {
         let rounds = if self.conditions.has_limit() { MAX_ROUNDS_WITH_LIMIT } else { MAX_ROUNDS };
-        let (position, mut reserved) = (waiter.reservations().position(), Locks::default());
+        if self.conditions.has_limit() {
+            waiter.reservations().expect_first_rows();
+        }
+        let position = waiter.reservations().position();
+        let mut reserved = Locks::default();
+        let mut has_all_keys = true;
+        let mut harmless = BTreeSet::new();
         // Under steady traffic some row always matches perhaps, so such rows are awaited only once.
-        let (mut least, mut restarts) = (Match::Perhaps, 0);
+        let mut least = Match::Perhaps;
+        let mut restarts = 0;
         for round in 1..=rounds {
+            // Step 1: read the keys.
             let since = self.undecided.mark();
-            let mut locks = Locks::default();
-            if !self.is_nowait {
-                locks = waiter.read_keys().await?;
-                if !locks.is_empty() || !self.shares_its_row(waiter.reservations()).await {
-                    locks.extend(&self.given);
-                }
+            let read = if self.is_nowait && self.names_all_rows {
+                Some(Locks::default())
+            } else {
+                waiter.read_keys().await?
+            };
+            has_all_keys = self.names_all_rows || read.as_ref().is_some_and(|keys| keys.len() < MAX_KEYS);
+            let mut locks = read.unwrap_or_default();
+            if !locks.is_empty() || !self.shares_its_row(waiter.reservations()).await {
+                locks.extend(&self.given);
             }
             failpoint::reach("proxy.after_read_keys").await;
-            if round == 1 && self.xid.is_none() && self.is_large(waiter, &locks).await? {
+            if round == 1 && self.xid.is_none() && !self.is_nowait && self.is_large(waiter, &locks).await? {
                 waiter.reservations().close_tables(locks.tables()).await;
             }
+
+            // Step 2: reserve them. Without a limit it keeps its earlier keys, so that those behind it cannot bring a matching row
+            // back first. It does not queue again for the same keys, since it may have got them by overtaking in a cycle.
             let locks = self.mode.applied_to(locks);
-            // Without a limit it keeps its earlier keys, so that those behind it cannot bring a matching row back first.
-            // It does not queue again for the same keys, since it may have got them by overtaking in a cycle.
-            if self.conditions.has_limit() && locks != reserved {
+            if !self.conditions.has_limit() {
+                reserved.extend(&locks);
+            } else if locks != reserved {
                 waiter.reservations().supersede(position, &reserved, &locks);
+                reserved = locks.clone();
             }
-            reserved = locks.clone();
-            let list = self.conditions.changes(self.undecided, self.xid, since);
-            let (waited, listed) = tokio::join!(waiter.reserve(locks, Wait::Visible), list);
-            if waited? {
+            if !self.is_nowait && waiter.reserve(locks, Wait::Visible).await? {
                 waiter.before_next_round(&BTreeSet::new()).await?;
                 if round < rounds {
                     continue;
                 }
             }
-            let Some(listed) = listed else { break };
+            let listed = self.conditions.changes(self.undecided, self.xid, since).await;
+            let Some(listed) = listed.map_err(|error| waiter.unavailable(&error))? else { break };
+
+            // Step 3: find the hidden rows, and wait for them.
             let hidden = self.conditions.hidden(self.undecided, waiter, &listed.branches, least).await?;
+            harmless = hidden.harmless;
             // A row that an undo is just restoring competes with its own before image for a place within the limit.
             let is_undoing = self.conditions.has_limit()
                 && restarts == 0
                 && listed.branches.iter().any(|branch| branch.status == TxStatus::RollingBack);
-            if hidden.keys.is_empty()
-                && !is_undoing
-                && hidden.undone.is_empty()
-                && listed.undone.is_some_and(|undone| undone.is_empty())
-            {
+            let was_undone =
+                !hidden.undone.is_empty() || listed.undone.is_none_or(|undone| !undone.is_empty());
+            // The view may learn of these undos only after the statement has begun, although they are complete.
+            harmless.extend(hidden.undone);
+            if hidden.keys.is_empty() && !is_undoing && !was_undone {
                 break;
             }
             let locks = self.mode.applied_to(Locks { exclusive: hidden.keys, ..Locks::default() });
@@ -205,16 +230,26 @@ impl RowWait<'_> {
             if !locks.is_empty() {
                 least = Match::Yes;
             }
-            if self.is_nowait {
-                return waiter.check(locks).await;
-            }
-            let waited = waiter.reserve(locks, Wait::Hidden).await?;
-            waiter.before_next_round(&hidden.holders).await?;
+            let waited = if self.is_nowait {
+                waiter.check(locks).await?;
+                false
+            } else {
+                // A cascade or trigger may have hidden a row that the statement has reserved already.
+                waiter.reservations().request_again(&locks);
+                let waited = waiter.reserve(locks, Wait::Hidden).await?;
+                waiter.before_next_round(&hidden.holders).await?;
+                waited
+            };
             restarts += usize::from(!waited);
             if restarts > MAX_RESTARTS {
                 break;
             }
         }
-        Ok(())
+
+        if self.intent == Intent::Insert {
+            return Ok(None);
+        }
+        let keys = (has_all_keys || self.conditions.is_empty()).then(|| row_keys(&reserved));
+        Ok(Some(MissCheck::after_wait(self.undecided, self.xid, keys, (self.conditions, harmless))))
     }
 }

@@ -2,24 +2,32 @@
 //!
 //! The database shows such changes as committed. The true committed state is each table with its undecided rows replaced
 //! by their before images. The set is small, so statements can look at it and need not wait for whole tables. The
-//! leader lists the branches, and their undo records have the images.
+//! proxy's view of the global locks lists the branches, and their undo records have the images.
 
-use super::read_committed::UndoMarks;
 use crate::{
     backend::{Backend, BackendError, Entry, Stored},
     phase_two::{Signer, SigningKey},
 };
 use atone_protocol::{
     BranchId, CallError, Client, UndoMark, Xid,
+    client::DatabaseView,
     undecided::{ListUndecided, Scope, Undecided, UndecidedBranch},
+    view::Database,
 };
 use atone_undo_log::record::UndoRecord;
 use quick_cache::{Weighter, sync::Cache};
-use std::sync::Arc;
+use std::{
+    collections::VecDeque,
+    pin::pin,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 /// The approximate size of all cached records.
 const CACHE_BYTES: u64 = 64 << 20;
 const EXPECTED_RECORDS: usize = 1_000;
+/// How often a request without an answer looks whether the coordinator is gone.
+const OUTAGE_POLL: Duration = Duration::from_millis(250);
 
 /// What is known of a listed branch's rows.
 #[derive(Debug, Clone)]
@@ -68,19 +76,41 @@ impl Weighter<BranchId, Arc<UndoRecord>> for RecordSize {
 pub struct UndecidedRows {
     backend: Arc<Backend>,
     coordinator: Client,
-    marks: Arc<UndoMarks>,
+    view: DatabaseView,
     /// A record never changes, so an entry stays valid until it is evicted.
     records: Cache<BranchId, Arc<UndoRecord>, RecordSize>,
+    /// This proxy's own branches in that cache, oldest first.
+    own: Mutex<VecDeque<(Xid, BranchId)>>,
+}
+
+/// The tables of a scope. `None` stands for all.
+fn tables_of(scope: &Scope) -> Option<Vec<String>> {
+    match scope {
+        Scope::Tables(tables) => Some(tables.clone()),
+        Scope::Changed(changed) => Some(changed.iter().map(|one| one.table.clone()).collect()),
+        Scope::Keys(keys) => Some(keys.iter().map(|key| key.table().to_owned()).collect()),
+        Scope::Everything => None,
+    }
+}
+
+/// The list for tables that have never had a global lock.
+fn no_branches() -> Undecided {
+    Undecided { branches: Vec::new(), mark: UndoMark { run: 0, count: 0 }, undone: Some(Vec::new()) }
 }
 
 impl UndecidedRows {
-    pub fn new(backend: Arc<Backend>, coordinator: Client, marks: Arc<UndoMarks>) -> Self {
+    pub fn new(backend: Arc<Backend>, coordinator: Client) -> Self {
         Self {
+            view: coordinator.view(backend.name()),
             backend,
             coordinator,
-            marks,
             records: Cache::with_weighter(EXPECTED_RECORDS, CACHE_BYTES, RecordSize),
+            own: Mutex::default(),
         }
+    }
+
+    pub fn view(&self) -> &DatabaseView {
+        &self.view
     }
 
     /// Whether a coordinator is connected that knows this database.
@@ -88,12 +118,71 @@ impl UndecidedRows {
         self.coordinator.connected() && !self.backend.is_read_only()
     }
 
-    /// A mark from before any read that starts after this call.
+    /// A mark from before any statement that starts after this call. `None` while no leader feeds the view.
     pub fn mark(&self) -> Option<UndoMark> {
-        self.marks.known()
+        self.view.mark()
     }
 
-    /// The undecided branches of transactions other than `xid`, each with at most `max_keys` of its keys.
+    /// Whether a transaction other than `xid` seems to have global locks in this table. That is only advice.
+    pub fn has_holders(&self, table: &str, xid: Option<Xid>) -> bool {
+        self.view.peek(|view| view.has_holders(table, xid)).unwrap_or(false)
+    }
+
+    /// Like [`Self::mark`], but during an election it waits for the new leader. If none comes, the statement's check fails.
+    pub async fn await_mark(&self) -> Option<UndoMark> {
+        match self.mark() {
+            None if !self.backend.is_read_only() => {
+                Box::pin(self.view.read_confirmed(Database::mark)).await.ok()
+            }
+            mark => mark,
+        }
+    }
+
+    /// Whether the database itself shows that none of these tables can have a global lock. `None` stands for all tables.
+    pub async fn are_unenlisted(&self, tables: Option<&[String]>) -> bool {
+        // If the list cannot be read, any table may be in it.
+        let Ok(enlisted) = Box::pin(self.backend.enlisted_tables()).await else { return false };
+        tables.map_or(enlisted.is_empty(), |tables| !tables.iter().any(|table| enlisted.contains(table)))
+    }
+
+    /// Waits for a request that needs the leader. `Ok(None)`: there is no leader, but none of the `tables` is enlisted, so there is
+    /// nothing to ask about. That keeps the other applications of a database working through an outage.
+    pub async fn unless_unenlisted<T>(
+        &self,
+        tables: Option<&[String]>,
+        request: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<Option<T>, CallError> {
+        let mut request = pin!(request);
+        while self.coordinator.connected() {
+            match tokio::time::timeout(OUTAGE_POLL, &mut request).await {
+                Ok(Err(CallError::Unavailable(_))) if self.are_unenlisted(tables).await => return Ok(None),
+                Ok(answer) => return answer.map(Some),
+                // Look at the connection again.
+                Err(_) => {}
+            }
+        }
+        if self.are_unenlisted(tables).await { Ok(None) } else { request.await.map(Some) }
+    }
+
+    /// Looks at the view once it is current: at once with a lease, and otherwise after a question to the leader. Without a leader
+    /// this waits for one, and then fails. `Ok(None)`: the `tables` have no global locks, because they are not enlisted or the
+    /// database is a replica.
+    pub async fn look<T>(
+        &self,
+        tables: impl FnOnce() -> Option<Vec<String>>,
+        look: impl Fn(&Database) -> T,
+    ) -> Result<Option<T>, CallError> {
+        if self.backend.is_read_only() {
+            return Ok(None);
+        }
+        if let Some(seen) = self.view.read_leased(&look) {
+            return Ok(Some(seen));
+        }
+        Box::pin(self.unless_unenlisted(tables().as_deref(), self.view.read_confirmed(look))).await
+    }
+
+    /// The undecided branches of transactions other than `xid`, each with at most `max_keys` of its keys. None is missing, but
+    /// one may have been decided a moment ago.
     pub async fn list(
         &self,
         xid: Option<Xid>,
@@ -101,10 +190,47 @@ impl UndecidedRows {
         since: Option<UndoMark>,
         max_keys: u32,
     ) -> Result<Undecided, CallError> {
-        let request = ListUndecided { xid, resource: self.backend.name().to_owned(), scope, since, max_keys };
-        let undecided = self.coordinator.list_undecided(request).await?;
-        self.marks.store(undecided.mark);
-        Ok(undecided)
+        let request = ListUndecided { xid, resource: String::new(), scope, since, max_keys };
+        let listed = self.look(|| tables_of(&request.scope), |view| view.list(&request)).await?;
+        Ok(listed.unwrap_or_else(no_branches))
+    }
+
+    /// Like [`Self::list`], for SKIP LOCKED. It must not skip a row whose commit its client has seen, so the leader confirms any
+    /// branch that is listed.
+    pub async fn list_to_skip(
+        &self,
+        xid: Option<Xid>,
+        scope: Scope,
+        max_keys: u32,
+    ) -> Result<Vec<UndecidedBranch>, CallError> {
+        let request = ListUndecided { xid, resource: String::new(), scope, since: None, max_keys };
+        let list = |view: &Database| view.list(&request).branches;
+        if self.backend.is_read_only() || self.view.read_leased(list).is_some_and(|listed| listed.is_empty())
+        {
+            return Ok(Vec::new());
+        }
+        let tables = tables_of(&request.scope);
+        let listed =
+            Box::pin(self.unless_unenlisted(tables.as_deref(), self.view.read_confirmed(list))).await?;
+        Ok(listed.unwrap_or_default())
+    }
+
+    /// Keeps the record of one of this proxy's own branches, so that no statement has to read it from the database.
+    pub fn remember(&self, (xid, branch): (Xid, BranchId), record: Arc<UndoRecord>) {
+        self.records.insert(branch, record);
+
+        // Look at two older branches for each new one, so that the records of committed branches do not pile up.
+        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        for _ in 0..own.len().min(2) {
+            let Some((xid, branch)) = own.pop_front() else { break };
+            match self.view.peek(|view| (view.has_branch(xid, branch), view.has_ended_lately(xid))) {
+                Some((true, _)) => own.push_back((xid, branch)),
+                // A running statement may still ask what it had changed. The cache's bound removes it.
+                Some((false, true)) => {}
+                Some((false, false)) | None => drop(self.records.remove(&branch)),
+            }
+        }
+        own.push_back((xid, branch));
     }
 
     /// The images of each of these branches. It takes one query if any are not cached.

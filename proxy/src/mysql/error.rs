@@ -30,6 +30,11 @@ pub const UNDOES_ITSELF: [u16; 18] = [
     4025,
 ];
 
+/// `max_statement_time` has passed.
+pub const MARIADB_STATEMENT_TIMEOUT: u16 = 1969;
+/// `max_execution_time` has passed.
+pub const MYSQL_STATEMENT_TIMEOUT: u16 = 3024;
+
 /// The error number and SQLSTATE. These are released and must not change.
 fn codes(kind: ErrorKind) -> (u16, &'static str) {
     match kind {
@@ -43,6 +48,7 @@ fn codes(kind: ErrorKind) -> (u16, &'static str) {
             (1213, "40001")
         }
         ErrorKind::Cancelled => (1317, "70100"),
+        ErrorKind::StatementTimeout(MARIADB_STATEMENT_TIMEOUT) => (MARIADB_STATEMENT_TIMEOUT, "70100"),
         ErrorKind::Finished => (1792, "25006"),
         ErrorKind::ResultTooLarge
         | ErrorKind::Unavailable
@@ -50,7 +56,7 @@ fn codes(kind: ErrorKind) -> (u16, &'static str) {
         | ErrorKind::Shutdown
         | ErrorKind::Protocol
         | ErrorKind::Internal => (1105, "HY000"),
-        ErrorKind::Server(code) => (code, "HY000"),
+        ErrorKind::Server(code) | ErrorKind::StatementTimeout(code) => (code, "HY000"),
     }
 }
 

@@ -16,6 +16,7 @@ use crate::{
         reservations::MAX_KEYS,
     },
 };
+use atone_undo_log::{condition::Equality, mysql::capture::image_of_number};
 use atone_undo_log::{
     mysql::{capture::MatchingImages, sql::SqlMode},
     table::Row,
@@ -120,6 +121,10 @@ impl ImageReads {
 
 impl Evaluator for ImageReads {
     type Stop = Infallible;
+
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+        image_of_number(table.table()?, equality.column, &equality.value)
+    }
 
     async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, Infallible> {
         Ok(self.chosen(table, images).await)

@@ -80,6 +80,7 @@ pub async fn run_write(
 
     // Run it, and keep the reservations of the rows that it has changed.
     let recorded_before = tx.recorded();
+    tx.write_mark = link.resource.undecided.mark();
     let attempt = match scope {
         Scope::Global => write_in_global(link, tx, statement, &input, rerun).await?,
         Scope::Local => Box::pin(write_in_local(link, tx, statement, &input, rerun)).await?,

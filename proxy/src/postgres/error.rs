@@ -17,7 +17,7 @@ fn sqlstate(kind: ErrorKind) -> &'static str {
         ErrorKind::InvalidState => "55000",
         ErrorKind::InvalidValue => "22023",
         ErrorKind::LockTimeout => "55P03",
-        ErrorKind::Cancelled => "57014",
+        ErrorKind::Cancelled | ErrorKind::StatementTimeout(_) => "57014",
         ErrorKind::Deadlock => "40P01",
         ErrorKind::Retry | ErrorKind::TableChanged => "40001",
         // read_only_sql_transaction: a finished global transaction accepts no more writes.

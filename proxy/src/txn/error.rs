@@ -3,6 +3,7 @@
 //! `mysql/error.rs` and `postgres/error.rs` map each [`ErrorKind`] to that protocol's codes.
 
 use super::CommitError;
+use crate::isolation::missed_rows::MissError;
 use crate::{
     backend::BackendError,
     isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT},
@@ -31,6 +32,8 @@ pub enum ErrorKind {
     LockTimeout,
     /// The client cancelled the statement during a lock wait, or its statement timeout passed.
     Cancelled,
+    /// The session's statement timeout has passed during a lock wait. MySQL and MariaDB each have an error number for that.
+    StatementTimeout(u16),
     /// The session is a deadlock victim.
     Deadlock,
     /// The local transaction was rolled back, and a retry may succeed.
@@ -226,12 +229,25 @@ impl ClientError {
         timeout.unwrap_or_else(|| Self::refused(xid, refusal))
     }
 
-    /// DDL did not get its turn.
-    pub fn ddl(error: &CallError) -> Self {
+    /// The check for rows that a statement has missed has failed.
+    pub fn miss(xid: Option<Xid>, error: &MissError) -> Self {
+        match error {
+            MissError::Undone => Self::missed_row(),
+            MissError::Lock(error) => Self::lock_check(xid, error),
+        }
+    }
+
+    /// A statement could not learn whether its rows are hidden.
+    pub fn before_statement(xid: Option<Xid>, error: &CallError) -> Self {
         match error {
             CallError::Unavailable(cause) => Self::not_executed(cause),
-            CallError::Refused(refusal) => Self::reservation(None, refusal),
+            CallError::Refused(refusal) => Self::reservation(xid, refusal),
         }
+    }
+
+    /// DDL did not get its turn.
+    pub fn ddl(error: &CallError) -> Self {
+        Self::before_statement(None, error)
     }
 
     /// A statement needs the coordinator before it can run.

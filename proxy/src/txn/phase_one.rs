@@ -4,6 +4,7 @@
 //! branch report. The first two steps run concurrently if all lock keys are known in advance.
 
 use super::{AfterImages, WriteLog, branch::Branch, undo_record::record};
+use crate::isolation::undecided::UndecidedRows;
 use crate::{
     activity::Activity,
     backend::{Backend, BackendError, XaName},
@@ -21,6 +22,7 @@ use atone_protocol::{
 };
 use atone_undo_log::{record::UndoRecord, table::Row};
 use bytes::Bytes;
+use std::sync::Arc;
 use std::{
     io,
     pin::pin,
@@ -178,6 +180,7 @@ pub struct PhaseOne<'a, L> {
     pub local: &'a mut L,
     pub backend: &'a Backend,
     pub coordinator: &'a Client,
+    pub undecided: &'a UndecidedRows,
     pub rules: &'a WriteRules,
     /// The identity of the server that the session is connected to.
     pub primary: &'a str,
@@ -216,7 +219,11 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         let (id, key) = (branch.id, crate::ids::undo_key());
         let (mut registered, mut locks) = (false, Locks::default());
         match self.prepare(&mut branch, key, &mut registered, &mut locks).await {
-            Ok(record) => self.commit(id, key, &record).await,
+            Ok(record) => {
+                let record = Arc::new(record);
+                self.undecided.remember((self.xid, id), record.clone());
+                self.commit(id, key, &record).await
+            }
             Err(CommitError::Call(error))
                 if self.inherited
                     && !locks.tables().into_iter().any(|table| self.rules.may_require_xid_in(table))

@@ -1,9 +1,9 @@
-//! Decides whether an autocommit write runs again, after it has met a global lock that it had not reserved. Its rollback
+//! Decides whether an autocommit write runs again, after it has met a global lock that it had not reserved, or missed a row. Its rollback
 //! has freed its rows, so it can then wait for that key as a reservation does.
 
 use super::CommitError;
-use crate::isolation::locks::Locks;
-use atone_protocol::{CallError, LockKey, Refusal, TxStatus};
+use crate::isolation::{lock_check::CheckError, locks::Locks, missed_rows::MissError};
+use atone_protocol::{CallError, Refusal, TxStatus};
 use std::time::{Duration, Instant};
 
 /// The retry of one write.
@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 pub struct Retry {
     /// The start of its first attempt, if it can be repeated.
     begun: Option<Instant>,
-    /// The key that has failed its last attempt.
-    key: Option<LockKey>,
+    /// If its last attempt has failed in a way that another may not: the keys to wait for first.
+    awaited: Option<Locks>,
 }
 
 impl Retry {
     /// For a write that begins now. It is `repeatable` if a rollback takes back all its effects.
     pub fn new(repeatable: bool) -> Self {
-        Self { begun: repeatable.then(Instant::now), key: None }
+        Self { begun: repeatable.then(Instant::now), awaited: None }
     }
 
     /// Records why the local commit failed.
@@ -31,13 +31,22 @@ impl Retry {
     /// Records why a request to the coordinator failed.
     pub fn note_call(&mut self, error: &CallError) {
         if let CallError::Refused(Refusal::Conflict { key, holder_status, .. }) = error {
-            self.key = (*holder_status != TxStatus::Blocked).then(|| key.clone());
+            let locks = || Locks { exclusive: [key.clone()].into(), ..Locks::default() };
+            self.awaited = (*holder_status != TxStatus::Blocked).then(locks);
+        }
+    }
+
+    /// Records why the check for missed rows has failed.
+    pub fn note_miss(&mut self, error: &MissError) {
+        match error {
+            MissError::Undone => self.awaited = Some(Locks::default()),
+            MissError::Lock(CheckError::Call(error)) => self.note_call(error),
+            MissError::Lock(CheckError::Unskippable(_) | CheckError::ClientGone) => {}
         }
     }
 
     /// If the write is to run again: what to reserve first, and when its lock wait began.
     pub fn due(&mut self, lock_wait: Duration) -> Option<(Locks, Instant)> {
-        let locks = Locks { exclusive: [self.key.take()?].into(), ..Locks::default() };
-        Some((locks, self.begun.filter(|begun| begun.elapsed() < lock_wait)?))
+        Some((self.awaited.take()?, self.begun.filter(|begun| begun.elapsed() < lock_wait)?))
     }
 }

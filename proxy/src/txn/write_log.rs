@@ -76,6 +76,7 @@ fn cause_of(kind: ErrorKind) -> Option<Cause> {
         | ErrorKind::Server(_)
         | ErrorKind::Internal => Some(Cause::Error),
         ErrorKind::Cancelled
+        | ErrorKind::StatementTimeout(_)
         | ErrorKind::InDoubt
         | ErrorKind::Authentication
         | ErrorKind::Shutdown

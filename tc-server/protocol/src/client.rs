@@ -12,6 +12,7 @@ mod connection;
 mod embedded;
 mod enlistment;
 mod failed_writes;
+mod holds;
 mod log_position;
 mod open_branches;
 mod primaries;
@@ -20,12 +21,13 @@ mod pushed;
 mod reservations;
 mod targets;
 mod undecided;
+mod view;
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::coverage::CoverageEntry;
 use crate::messages::{
-    Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Register, Request, Resource, RowLockWait,
-    Task, TaskId, TaskOutcome, UndoMark,
+    Answer, Bound, CancelledSession, Check, CheckRead, DeadlockRequest, FromProxy, Register, Request,
+    Resource, RowLockWait, Task, TaskId, TaskOutcome, UndoMark,
 };
 use crate::reservations::MAX_WAIT_WITH_ROW_LOCKS;
 use crate::tls::Tls;
@@ -43,6 +45,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::Instant;
+pub use view::{DatabaseView, Reserving};
 
 /// Maximum concurrent calls. Further calls wait for a slot within their own timeout.
 const CALLS: usize = 8192;
@@ -143,6 +146,8 @@ struct Shared {
     learned: cluster::Learned,
     closed_tables: closed_tables::Registry,
     open_branches: open_branches::Registry,
+    view: Arc<view::SharedView>,
+    holds: holds::Holds,
     /// Signalled when the stream must be reopened with a new hello.
     reconnect: Notify,
     /// The latest log position that the coordinators reported.
@@ -220,6 +225,8 @@ impl Client {
             calls: Semaphore::new(CALLS),
             primaries: Primaries::new(&options.resources),
             open_branches: open_branches::Registry::new(),
+            view: Arc::new(view::SharedView::new()),
+            holds: holds::Holds::default(),
             reconnect: Notify::new(),
             closed_tables: closed_tables::Registry::default(),
             log: Mutex::default(),
@@ -239,7 +246,7 @@ impl Client {
         let connection = Connection::new(
             options,
             Arc::clone(&shared),
-            outgoing,
+            (queue.downgrade(), outgoing),
             pushed::Queues { tasks, deadlock_requests },
         );
         (Self { shared, queue }, Tasks(received), DeadlockRequests(requested), Driver(connection))
@@ -417,6 +424,14 @@ impl Client {
     pub fn report_binding(&self, bound: Bound) {
         if self.connected() {
             self.send_or_drop(FromProxy::Bound(bound));
+        }
+    }
+
+    /// Tells the other proxies of a database that a client has cancelled a session's statement. If the message is lost, the
+    /// statement goes on, as it may after any cancel request.
+    pub fn report_cancel(&self, cancelled: CancelledSession) {
+        if self.connected() {
+            self.send_or_drop(FromProxy::Cancel(cancelled));
         }
     }
 

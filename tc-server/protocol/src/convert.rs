@@ -1,12 +1,12 @@
 //! Conversion between protobuf messages and domain types. Malformed messages are rejected here, so later code
 //! need not validate them.
 
+use crate::feed::{Event, Subscription};
 use crate::messages::{
-    Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Interrupt, Register, Request, RowLockWait,
-    Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
+    Answer, Bound, CancelledSession, Check, CheckRead, DeadlockRequest, FromProxy, Interrupt, Register,
+    Request, RowLockWait, Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
 };
 use crate::reservations::Ticket;
-
 use crate::wire::{self, answer, coordinator_message, proxy_message, refusal, task_report};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, VERSION, Xid};
 use std::time::Duration;
@@ -146,6 +146,7 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
             only: c.only.iter().map(Xid::to_string).collect(),
         }),
         Request::ListUndecided(request) => Body::ListUndecided(request.into()),
+        Request::Feed(request) => Body::FeedRequest(request.into()),
         Request::Failed { xid, branch } => {
             Body::Failed(wire::Failed { xid: xid.to_string(), branch: branch.as_u64() })
         }
@@ -197,6 +198,13 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
             (0, Body::SessionList(wire::SessionList { request, sessions }))
         }
         FromProxy::Outbox(list) => (0, Body::OutboxList(list)),
+        FromProxy::Subscribe(Subscription { proxy, stream }) => {
+            (0, Body::Subscribe(wire::Subscription { proxy, stream }))
+        }
+        FromProxy::Acknowledged(position) => (0, Body::Acknowledged(position.into())),
+        FromProxy::Cancel(CancelledSession { resource, session }) => {
+            (0, Body::Cancel(wire::CancelledSession { resource, session }))
+        }
         FromProxy::GiveUp(request) => (0, Body::GiveUp(wire::GiveUp { request })),
         FromProxy::Report { task, outcome, primary } => {
             let outcome = Some(outcome_to_wire(outcome));
@@ -257,6 +265,13 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::CoverageList(list) => return Ok(FromProxy::Coverage(list)),
         Body::WritesCommitted(writes) => {
             return failed_writes::committed(writes).map(FromProxy::WritesCommitted);
+        }
+        Body::Subscribe(wire::Subscription { proxy, stream }) => {
+            return Ok(FromProxy::Subscribe(Subscription { proxy, stream }));
+        }
+        Body::Acknowledged(position) => return Ok(FromProxy::Acknowledged(position.into())),
+        Body::Cancel(wire::CancelledSession { resource, session }) => {
+            return Ok(FromProxy::Cancel(CancelledSession { resource, session }));
         }
         Body::GiveUp(given_up) => return Ok(FromProxy::GiveUp(given_up.request)),
         Body::BranchChanges(changes) => return undecided::changes(changes).map(FromProxy::Changes),
@@ -326,6 +341,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             only: c.only.iter().map(|text| xid(text)).collect::<Result<_, _>>()?,
         }),
         Body::ListUndecided(request) => Request::ListUndecided(undecided::request(request)?),
+        Body::FeedRequest(request) => Request::Feed(feed::request(request)?),
         Body::Failed(f) => Request::Failed { xid: xid(&f.xid)?, branch: BranchId::new(f.branch) },
         Body::WritesFailed(failed) => Request::WritesFailed(failed_writes::failed(failed)?),
         Body::IsRetryable(s) => Request::IsRetryable { xid: xid(&s.xid)? },
@@ -356,6 +372,7 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::Retryable(is_retryable) => answer::Body::Retryable(is_retryable),
         Answer::Accepted => answer::Body::Accepted(wire::Done {}),
         Answer::Lease(lease) => answer::Body::Lease(lease.into()),
+        Answer::Newest(position) => answer::Body::Newest(position.into()),
         Answer::ReadChecked { mark, again } => {
             answer::Body::ReadChecked(wire::ReadChecked { mark: Some(mark.into()), again })
         }
@@ -403,6 +420,7 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
         answer::Body::Retryable(is_retryable) => Answer::Retryable(is_retryable),
         answer::Body::Accepted(_) => Answer::Accepted,
         answer::Body::Lease(lease) => Answer::Lease(lease.into()),
+        answer::Body::Newest(position) => Answer::Newest(position.into()),
         answer::Body::ReadChecked(r) => {
             let mark = r.mark.ok_or_else(|| missing("a mark"))?.into();
             Answer::ReadChecked { mark, again: r.again }
@@ -448,6 +466,9 @@ pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
         ToProxy::DeadlockRequest(DeadlockRequest::WatchRowWaits { resource }) => {
             coordinator_message::Body::WatchRowWaits(wire::WatchRowWaits { resource })
         }
+        ToProxy::DeadlockRequest(DeadlockRequest::Cancel(CancelledSession { resource, session })) => {
+            coordinator_message::Body::Cancel(wire::CancelledSession { resource, session })
+        }
         ToProxy::DeadlockRequest(DeadlockRequest::Interrupt(Interrupt { resource, xid, chain, cycle })) => {
             coordinator_message::Body::Interrupt(wire::Interrupt {
                 resource,
@@ -460,12 +481,19 @@ pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
     wire::CoordinatorMessage { id: 0, body: Some(body) }
 }
 
+/// Encodes an event of the feed.
+pub fn event_to_wire(event: Event) -> wire::CoordinatorMessage {
+    wire::CoordinatorMessage { id: 0, body: Some(coordinator_message::Body::FeedEvent(event.into())) }
+}
+
 /// A message from the coordinator.
 pub enum FromCoordinator {
     /// The answer to the request with this id.
     Answer(u64, Answer),
     /// A message that the coordinator has initiated.
     Pushed(ToProxy),
+    /// An event of the feed.
+    Event(Event),
     /// A message of a later protocol version, which is ignored.
     Unknown,
 }
@@ -476,6 +504,10 @@ pub fn coordinator_from_wire(message: wire::CoordinatorMessage) -> Result<FromCo
     let Some(body) = message.body else { return Ok(FromCoordinator::Unknown) };
     Ok(FromCoordinator::Pushed(match body {
         Body::Answer(answer) => return Ok(FromCoordinator::Answer(message.id, answer_from_wire(answer)?)),
+        Body::FeedEvent(event) => return Ok(FromCoordinator::Event(feed::event(event)?)),
+        Body::Cancel(wire::CancelledSession { resource, session }) => {
+            ToProxy::DeadlockRequest(DeadlockRequest::Cancel(CancelledSession { resource, session }))
+        }
         Body::Task(task) => ToProxy::Task(task_from_wire(task)?),
         Body::QueryBindings(query) => ToProxy::DeadlockRequest(query_from_wire(query)),
         Body::WatchRowWaits(watch) => {
@@ -558,6 +590,7 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
 mod activity;
 mod enlistment;
 mod failed_writes;
+mod feed;
 mod inspection;
 mod open_branches;
 mod primaries;

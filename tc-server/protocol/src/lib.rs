@@ -12,6 +12,7 @@ pub mod coverage;
 pub mod enlistment;
 pub mod failed_writes;
 pub mod failpoint;
+pub mod feed;
 mod ids;
 mod inspection;
 mod lock_key;
@@ -27,14 +28,15 @@ mod status;
 pub mod targets;
 pub mod tls;
 pub mod undecided;
+pub mod view;
 
 pub use client::{CallError, Client, ClientOptions, DeadlockRequests, Tasks};
 pub use ids::{BranchId, Lineage, ParseIdError, UndoKey, Xid, XidPrefix};
 pub use inspection::{InspectedColumn, InspectedRow, Inspection};
 pub use lock_key::{EXISTENCE, FENCE, LockKey, is_fence};
 pub use messages::{
-    Bound, Check, CheckRead, DeadlockRequest, Interrupt, Register, Resource, RowLockWait, Task, TaskId,
-    TaskKind, TaskOutcome, UndoMark,
+    Bound, CancelledSession, Check, CheckRead, DeadlockRequest, Interrupt, Register, Resource, RowLockWait,
+    Task, TaskId, TaskKind, TaskOutcome, UndoMark,
 };
 pub use status::{Refusal, TxStatus};
 
@@ -59,6 +61,9 @@ pub const CLOCK: &str = "atone-clock";
 
 /// The protocol version, which a proxy sends in its hello.
 pub const VERSION: u32 = 13;
+
+/// The first protocol version whose proxies subscribe to the [`feed`].
+pub const FEED: u32 = 13;
 
 /// The first protocol version whose proxies report failed writes, coverage, and the end of each local commit.
 pub const WRITE_REPORTS: u32 = 12;

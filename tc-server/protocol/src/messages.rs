@@ -4,6 +4,7 @@ use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::coverage::CoverageList;
 use crate::enlistment::{EnlistmentRequest, Lease};
 use crate::failed_writes::{WritesCommitted, WritesFailed};
+use crate::feed::{FeedRequest, Position, Subscription};
 use crate::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use crate::primaries::{Evidence, Verdict};
 use crate::reservations::{Reserve, Ticket};
@@ -99,10 +100,10 @@ pub struct CheckRead {
     pub only: Vec<Xid>,
 }
 
-/// The number of completed undos that a leader has seen. Marks of different runs cannot be compared.
+/// A point in the sequence of undos, as a proxy's view or a leader has seen it. Marks of different runs cannot be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UndoMark {
-    /// The id of the leader's run.
+    /// The id of the view's feed, or of the leader's run.
     pub run: u64,
     /// Completed undos.
     pub count: u64,
@@ -150,6 +151,17 @@ pub enum DeadlockRequest {
     },
     /// Interrupts a statement if it still waits.
     Interrupt(Interrupt),
+    /// Ends a session's wait for global locks. Proxies before version 13 ignore it.
+    Cancel(CancelledSession),
+}
+
+/// A session whose statement a client has cancelled. The database knows nothing of a statement that still waits in a proxy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CancelledSession {
+    /// The resource name.
+    pub resource: String,
+    /// The database's id of the session's connection.
+    pub session: u64,
 }
 
 /// Names a deadlock victim: a statement that waits in its database.
@@ -230,8 +242,10 @@ pub enum Request {
     Check(Check),
     /// Checks that a read saw only globally committed data.
     CheckRead(CheckRead),
-    /// Lists undecided branches.
+    /// Lists undecided branches. Only proxies before version 13 send it; later ones have the feed.
     ListUndecided(ListUndecided),
+    /// Concerns the stream's feed.
+    Feed(FeedRequest),
     /// A registered branch did not commit locally, and never will.
     Failed {
         /// The transaction.
@@ -337,6 +351,12 @@ pub enum FromProxy {
     Contents(crate::primaries::Contents),
     /// The reply to an [`OutboxRequest`].
     Outbox(OutboxList),
+    /// Starts the stream's feed. It follows the hello.
+    Subscribe(Subscription),
+    /// The proxy's view has this event.
+    Acknowledged(Position),
+    /// A client has cancelled the statement of another session, which may wait at any proxy.
+    Cancel(CancelledSession),
     /// Cancels the request with this id.
     GiveUp(u64),
     /// The outcome of a task.
@@ -382,6 +402,8 @@ pub enum Answer {
     Undecided(Undecided),
     /// A lease on the enlisted tables.
     Lease(Lease),
+    /// The newest event of the stream's feed.
+    Newest(Position),
     /// How a target is called.
     Policy(Policy),
     /// Why a message was not delivered.

@@ -12,7 +12,7 @@ pub const MAX_WAIT: Duration = Duration::from_secs(600);
 pub const MAX_WAIT_WITH_ROW_LOCKS: Duration = Duration::from_secs(3);
 
 /// Identifies a reservation among those of its proxy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
 /// A request for keys. If it is sent again, it keeps its place in the queue.

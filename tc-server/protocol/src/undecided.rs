@@ -1,7 +1,7 @@
 //! The undecided branches of a table: those that hold global locks there and may still be undone.
 //!
 //! The leader knows their keys and which columns they have changed, but no values. A proxy reads those from the
-//! branches' undo records.
+//! branches' undo records. It lists the branches from its own [`crate::view`]; proxies before version 13 ask the leader.
 
 use crate::{BranchId, LockKey, TxStatus, UndoKey, UndoMark, Xid};
 use std::sync::Arc;
@@ -36,6 +36,8 @@ pub enum Scope {
     Tables(Vec<String>),
     /// Those with keys in any table, by a linearizable read.
     Everything,
+    /// Those that hold one of these keys. Only a view can list them; the leader takes all branches of their tables.
+    Keys(Vec<LockKey>),
     /// Those that may have deleted rows or changed these columns. Like a reservation, the answer is advice: the leader
     /// does not confirm its leadership.
     Changed(Arc<[TableColumns]>),

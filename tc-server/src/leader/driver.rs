@@ -11,7 +11,8 @@ use crate::metrics::RetryReason;
 use crate::state::{Decision, Effects, Entry, Lock, State};
 use atone_protocol::messages::ToProxy;
 use atone_protocol::{
-    Bound, BranchId, Refusal, Resource, RowLockWait, TaskId, TaskKind, TaskOutcome, Xid, failpoint,
+    Bound, BranchId, CancelledSession, DeadlockRequest, Refusal, Resource, RowLockWait, TaskId, TaskKind,
+    TaskOutcome, Xid, failpoint,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -100,7 +101,9 @@ impl Leader {
         outbox: mpsc::Sender<ToProxy>,
     ) -> Result<SessionId, String> {
         let id = self.with(|state, memory| {
-            memory.proxies.connect(who, resources, outbox, (state.topology(), self.run))
+            let connected = memory.proxies.connect(who, resources, outbox, (state.topology(), self.run));
+            memory.feed.update_peers(&memory.proxies);
+            connected
         })?;
         self.primary_reported.notify_one();
         self.inbox.wake.notify_one();
@@ -116,6 +119,24 @@ impl Leader {
         });
         self.node.metrics.count_retries(RetryReason::ProxyGone, left);
         self.inbox.wake.notify_one();
+    }
+
+    /// Passes a client's cancel request on to the other proxies of its database. One of them may have the waiting session.
+    pub fn forward_cancel(&self, from: SessionId, cancelled: &CancelledSession) {
+        let proxies = &self.memory().proxies;
+        let is_at_database = |id: SessionId| {
+            proxies.sessions.get(&id).is_some_and(|session| session.resources.contains_key(&cancelled.resource))
+                // The connection ids of a copy mean other sessions on the primary.
+                && proxies.is_at_primary(id, &cancelled.resource)
+        };
+        if !is_at_database(from) {
+            return;
+        }
+        for (_, session) in proxies.sessions.iter().filter(|(id, _)| **id != from && is_at_database(**id)) {
+            // If the queue is full, the statement goes on, as it may after any cancel request.
+            let _ =
+                session.outbox.try_send(ToProxy::DeadlockRequest(DeadlockRequest::Cancel(cancelled.clone())));
+        }
     }
 
     /// Handles a report of a row-lock wait, and breaks any deadlock it completes.

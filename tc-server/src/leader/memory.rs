@@ -1,11 +1,15 @@
 //! The parts of the leader's memory, behind one lock. Each part has its own file.
 
 pub(super) mod changes;
+pub(super) mod feed;
 pub(super) mod inspections;
 pub(super) mod jobs;
 pub(super) mod open_branches;
+#[cfg(feature = "planted-bugs")]
+pub(super) mod planted;
 pub(super) mod readers;
 pub(super) mod replies;
+pub(super) mod view_leases;
 
 use super::{
     locks::{
@@ -22,6 +26,7 @@ use atone_protocol::{
     activity::SessionInfo, coverage::CoverageEntry, messages::ToProxy, targets::OutboxList,
 };
 use changes::Changes;
+use feed::Feed;
 use inspections::Inspections;
 use jobs::{Jobs, Phase, wanted};
 use open_branches::OpenTable;
@@ -30,6 +35,7 @@ use replies::Replies;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use view_leases::ViewLeases;
 
 /// The most keys of a table that are searched for their holders. The others are found once these are free.
 const MAX_SEARCHED: usize = 10_000;
@@ -41,6 +47,8 @@ pub(super) struct Memory {
     pub checks: Checks,
     pub readers: Readers,
     pub changes: Changes,
+    pub feed: Feed,
+    pub view_leases: ViewLeases,
     pub jobs: Jobs,
     pub inspections: Inspections,
     pub session_requests: Replies<Vec<SessionInfo>>,
@@ -122,6 +130,8 @@ impl Memory {
             checks: Checks::default(),
             readers: Readers::default(),
             changes: Changes::default(),
+            feed: Feed::default(),
+            view_leases: ViewLeases::default(),
             jobs: Jobs::new(seed),
             inspections: Inspections::default(),
             session_requests: Replies::default(),
@@ -160,6 +170,7 @@ impl Memory {
                 DeadlockRequest::QueryBindings { resource, .. }
                 | DeadlockRequest::WatchRowWaits { resource } => resource,
                 DeadlockRequest::Interrupt(victim) => &victim.resource,
+                DeadlockRequest::Cancel(cancelled) => &cancelled.resource,
             };
             let meant = |id: &SessionId| match &to {
                 Recipient::Proxy(proxy) => proxy == id,
@@ -253,6 +264,8 @@ impl Memory {
         self.open.disconnect(id);
         self.notify_all();
         let Some(session) = self.proxies.disconnect(id) else { return 0 };
+        self.feed.update_peers(&self.proxies);
+        self.view_leases.disconnect(id);
         let mut left = 0;
         for task in session.outstanding.iter() {
             if let Some(key) = self.jobs.find(task)

@@ -158,6 +158,7 @@ impl Leader {
             Request::Check(check) => self.check(check).await,
             Request::CheckRead(check) => self.check_read(check).await,
             Request::ListUndecided(request) => self.list_undecided("", request).await,
+            Request::Feed(_) => Answer::Refused(Refusal::Invalid("only a stream has a feed".to_owned())),
             Request::Failed { xid, branch } => {
                 let answer = self.propose(Entry::Failed { xid, branch }).await;
                 // The transaction is now rollback-only, so fail the lock waits of its other sessions.

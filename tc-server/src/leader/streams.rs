@@ -72,6 +72,10 @@ impl Leader {
     }
 
     async fn answer_later(self: Arc<Self>, stream: SessionId, tenant: Arc<str>, request: Request) -> Answer {
+        if let Request::Feed(request) = request {
+            return self.answer_feed(stream, request).await;
+        }
+        let locking = branch_with_row_keys(&request);
         let branch = registration(&request);
         if let Some((_, resource, _)) = &branch
             && let Err(refusal) = self.require_primary(stream, resource).await
@@ -94,9 +98,16 @@ impl Leader {
         if let Some((xid, branch)) = committing.filter(|_| !matches!(answer, Answer::Registered(_))) {
             self.report_unconfirmed(xid, branch);
         }
-        if let (Answer::Registered(_), Some((xid, resource, Some(session)))) = (&answer, branch) {
-            self.memory().open.set_registered(xid, &resource, session);
+        if let (Answer::Registered(_), Some((xid, resource, session))) = (&answer, branch) {
+            if let Some(session) = session {
+                self.memory().open.set_registered(xid, &resource, session);
+            }
+            if let Some(id) = locking {
+                self.announce_branch(stream, &resource, (xid, id)).await;
+            }
         }
+        // After a commit, the proxy must not find the transaction's locks in its view.
+        self.update_feed();
         answer
     }
 }
@@ -113,6 +124,12 @@ fn registration(request: &Request) -> Option<(Xid, String, Option<u64>)> {
         TargetRequest::Messages { xid, resource, .. } => Some((*xid, resource.clone(), None)),
         TargetRequest::Tcc(_) | TargetRequest::Policy(_) | TargetRequest::Deliver(_) => None,
     }
+}
+
+/// The branch of a Register that locks more than fences.
+fn branch_with_row_keys(request: &Request) -> Option<BranchId> {
+    let Request::Register(register) = request else { return None };
+    register.keys.iter().chain(&register.shared).any(|key| !key.is_fence()).then_some(register.branch)
 }
 
 /// The branch of a request that precedes a local commit or prepare.

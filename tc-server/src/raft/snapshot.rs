@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// The snapshot format. Version 2 added shared locks and resolutions and dropped the stored lock table.
 /// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records,
 /// the kinds of branches and the enlisted tables. Version 6 added the pivot of a saga, the topology, headers and
-/// the ids of forgotten sagas, and version 7 failed writes and losses.
+/// the ids of forgotten sagas, version 7 failed writes and losses, and version 8 the leases on views and the counts of released branches.
 const VERSION: u8 = FORMAT;
 /// The format that is written until the cluster is upgraded, because a snapshot may be sent to an older node.
 const PREVIOUS: u8 = 4;
@@ -70,7 +70,10 @@ impl Image {
             additions.map_or((PREVIOUS, Vec::new()), |bytes| (self.state.format(), bytes));
         // Empty sections at the end are left out.
         let (origins, kinds) = (self.state.origins(), self.state.kinds());
-        let losses = Some(self.state.losses()).filter(|all| **all != crate::state::Losses::default());
+        let releases = self.state.releases().filter(|all| !all.is_empty());
+        let view_leases = Some(self.state.view_leases()).filter(|all| releases.is_some() || !all.is_empty());
+        let losses = Some(self.state.losses())
+            .filter(|all| view_leases.is_some() || **all != crate::state::Losses::default());
         let failed_writes =
             Some(self.state.all_failed_writes()).filter(|all| losses.is_some() || !all.is_empty());
         let callback_data = Some(self.state.callback_data())
@@ -85,6 +88,12 @@ impl Image {
                 additions = postcard::to_extend(all, additions)?;
             }
             if let Some(all) = losses {
+                additions = postcard::to_extend(all, additions)?;
+            }
+            if let Some(all) = view_leases {
+                additions = postcard::to_extend(all, additions)?;
+            }
+            if let Some(all) = releases {
                 additions = postcard::to_extend(all, additions)?;
             }
         } else if !self.state.enlistments().is_empty() {
@@ -126,6 +135,8 @@ impl Image {
                     image.state.add_callback_data(section(&mut rest)?);
                     image.state.add_failed_writes(section(&mut rest)?);
                     image.state.add_losses(section(&mut rest)?);
+                    image.state.add_view_leases(section(&mut rest)?);
+                    image.state.add_releases(section(&mut rest)?);
                     Ok(image)
                 },
             ),

@@ -3,8 +3,9 @@
 use super::Service;
 use super::stream::{Accepted, ProxyStream, accept};
 use crate::drain::Spawner;
-use crate::leader::Response;
+use crate::leader::{Delivery, Response};
 use atone_protocol::client::{Embedded, EmbeddedLeader, Hello, OpenedStream, Started};
+use atone_protocol::feed::{Sink, Subscription};
 use atone_protocol::messages::{Answer, FromProxy, Request};
 use atone_protocol::tls::Peer;
 use futures_util::FutureExt;
@@ -51,6 +52,10 @@ struct Session {
 impl EmbeddedLeader for Session {
     fn report(&self, message: FromProxy) {
         self.stream.report(message);
+    }
+
+    fn subscribe(&self, subscription: Subscription, sink: Sink) {
+        self.stream.leader.subscribe(self.stream.id, subscription, sink, Delivery::Direct);
     }
 
     fn start(&self, request: &Request) -> Started {

@@ -2,11 +2,11 @@
 
 use crate::cluster::Cluster;
 use crate::leader::{LeaderRef, SessionId};
-use crate::state::{FAILED_WRITES_FORMAT, FIRST_UPGRADE, TOPOLOGY_FORMAT};
+use crate::state::{FAILED_WRITES_FORMAT, FIRST_UPGRADE, TOPOLOGY_FORMAT, VIEW_LEASES_FORMAT};
 use atone_protocol::client::{Hello, LogPosition};
 use atone_protocol::messages::{FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
-use atone_protocol::{OLDEST, SIGNED_UNDO, VERDICTS, VERSION, WRITE_REPORTS};
+use atone_protocol::{FEED, OLDEST, SIGNED_UNDO, VERDICTS, VERSION, WRITE_REPORTS};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -47,6 +47,7 @@ pub(super) async fn accept(
         return Err(Status::failed_precondition(why));
     }
     let format = match version {
+        FEED.. => VIEW_LEASES_FORMAT,
         WRITE_REPORTS.. => FAILED_WRITES_FORMAT,
         VERDICTS.. => TOPOLOGY_FORMAT,
         _ => FIRST_UPGRADE,
@@ -103,8 +104,13 @@ impl ProxyStream {
             FromProxy::Outbox(list) => leader.report_outbox(self.id, list),
             FromProxy::Primary(resource) => leader.report_primary(self.id, resource),
             FromProxy::Report { task, outcome, primary } => leader.report(self.id, task, outcome, &primary),
+            FromProxy::Acknowledged(position) => leader.acknowledge(self.id, position),
+            FromProxy::Cancel(cancelled) => leader.forward_cancel(self.id, &cancelled),
             // These belong to the gRPC transport, which handles them itself.
-            FromProxy::Hello { .. } | FromProxy::Request(..) | FromProxy::GiveUp(_) => {}
+            FromProxy::Hello { .. }
+            | FromProxy::Request(..)
+            | FromProxy::Subscribe(_)
+            | FromProxy::GiveUp(_) => {}
         }
     }
 }

@@ -42,10 +42,7 @@ impl State {
             Entry::Begin { xid, name, timeout_ms } => self.begin(xid, name, timeout_ms, String::new()),
             Entry::BeginFor { xid, name, timeout_ms, tenant } => self.begin(xid, name, timeout_ms, tenant),
             Entry::Led { .. } => Reply::Done,
-            Entry::Upgrade { format } => {
-                self.format = self.format.max(format);
-                Reply::Done
-            }
+            Entry::Upgrade { format } => self.upgrade(format),
             Entry::Number { above } => {
                 self.nodes = self.nodes.max(above) + 1;
                 Reply::Registered(self.nodes)
@@ -118,6 +115,7 @@ impl State {
             Entry::Declined { xid, branch, reason } => self.declined(xid, branch, reason, &mut effects),
             Entry::Succession(lineage, contents) => self.succeed(lineage, &contents, &mut effects),
             Entry::AcknowledgeLoss(number, by) => self.acknowledge_loss(number, by),
+            Entry::ViewLease { holder, is_held } => self.change_view_lease(holder, is_held),
             Entry::Topology(change) => self.change_topology(change),
             Entry::RollbackOnly { xid, reason } => self.set_rollback_only(xid, reason),
             Entry::SeataRegister(xid, branch, new) => {

@@ -278,6 +278,13 @@ pub enum Entry {
     Succession(Option<Lineage>, atone_protocol::primaries::Contents),
     /// An operator acknowledges the loss with this number.
     AcknowledgeLoss(u64, String),
+    /// A stream gets a lease on its view of the global locks, or that lease has ended.
+    ViewLease {
+        /// The stream.
+        holder: atone_protocol::feed::Subscription,
+        /// Otherwise it has ended.
+        is_held: bool,
+    },
 }
 
 /// How an operator ends a branch that cannot finish by itself.
@@ -330,7 +337,7 @@ pub enum Reply {
 pub struct Effects {
     /// Transactions decided by this entry.
     pub decided: Vec<Xid>,
-    /// Decided transactions and sagas in which a branch changed.
+    /// Transactions in which a branch has failed, and decided transactions and sagas in which a branch has changed.
     pub moved: Vec<Xid>,
     /// Keys that were released or downgraded to shared, by resource.
     pub freed: Vec<(String, Keys)>,

@@ -3,6 +3,7 @@
 
 use super::UndoCounts;
 use super::key::{Identity, Key, Keys, Space};
+use atone_protocol::feed::Outcome;
 use atone_protocol::{BranchId, EXISTENCE, LockKey, Xid};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
@@ -82,9 +83,27 @@ pub struct Locks {
     /// Interned table and index names.
     spaces: BTreeSet<Arc<Space>>,
     undone: UndoCounts,
+    /// These alone are stored, after the leases on views.
+    pub(super) releases: super::ReleaseCounts,
 }
 
 impl Locks {
+    /// A copy for a snapshot, without what is derived.
+    pub(super) fn image(&self) -> Self {
+        Self { releases: self.releases.clone(), ..Self::default() }
+    }
+
+    /// Counts a branch that is about to release its locks, if it has any on rows.
+    pub(super) fn count_release(&mut self, branch: &super::Branch, outcome: Outcome) {
+        if branch.every_key().all(Key::is_fence) {
+            return;
+        }
+        match self.releases.get_mut(&branch.resource) {
+            Some(releases) => releases.count(outcome),
+            None => self.releases.entry(branch.resource.clone()).or_default().count(outcome),
+        }
+    }
+
     pub(super) fn undo_counts(&self) -> &UndoCounts {
         &self.undone
     }

@@ -4,6 +4,7 @@ use super::apply::{finished, invalid};
 use super::{
     Branch, BranchStatus, Decision, Effects, EventKind, Key, Keys, MAX_BRANCHES, Reply, State, Transaction,
 };
+use atone_protocol::feed::Outcome;
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::sync::Arc;
 
@@ -161,6 +162,7 @@ impl State {
             tx.rollback_only.get_or_insert(reason);
         }
         release(&mut self.locks, xid, tx, branch, effects);
+        effects.moved.push(xid);
         Reply::Done
     }
 }
@@ -175,12 +177,14 @@ pub(super) fn release(
     effects: &mut Effects,
 ) {
     let Some(gone) = tx.branches.get_mut(&branch) else { return };
+    let is_undone = matches!(tx.decision, Some(Decision::Rollback(_)));
+    locks.count_release(gone, if is_undone { Outcome::Undone } else { Outcome::Failed });
     gone.undo_key = None;
     gone.kind.drop_payload();
     let resource = gone.resource.clone();
     let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
     let others: Vec<_> = tx.branches.values().filter(|other| other.resource == resource).collect();
-    if matches!(tx.decision, Some(Decision::Rollback(_))) {
+    if is_undone {
         locks.count_undo(&resource, branch, &keys);
     }
     let mut freed = Vec::new();

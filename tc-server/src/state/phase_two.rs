@@ -3,6 +3,7 @@
 use super::apply::{finished, invalid};
 use super::phase_one::release;
 use super::{BranchStatus, Decision, Effects, EventKind, Reply, State, Transaction};
+use atone_protocol::feed::Outcome;
 use atone_protocol::planted::{Bug, planted};
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
 use std::sync::Arc;
@@ -51,6 +52,7 @@ impl State {
         }
         // Locks are released in the same entry as the decision.
         for branch in tx.branches.values_mut() {
+            self.locks.count_release(branch, Outcome::Committed);
             let keys = std::mem::take(&mut branch.keys).into_iter();
             let keys = keys.chain(std::mem::take(&mut branch.shared));
             let freed = keys.filter(|key| self.locks.free(&branch.resource, key, xid)).collect();

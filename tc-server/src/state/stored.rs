@@ -110,6 +110,7 @@ impl From<StateV4> for State {
             callback_data: super::CallbackData::default(),
             failed_writes: BTreeMap::new(),
             losses: super::Losses::default(),
+            view_leases: super::ViewLeases::default(),
         }
     }
 }

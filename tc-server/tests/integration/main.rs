@@ -7,6 +7,7 @@ mod common;
 mod embedded;
 mod enlistment;
 mod failed_writes;
+mod feed;
 mod fences;
 mod http_api;
 mod in_doubt;

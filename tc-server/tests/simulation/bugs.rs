@@ -75,6 +75,16 @@ pub enum Bug {
     CounterRestoresImage,
     /// A counter update takes only shared locks, so a reader does not know it as a writer.
     CounterUnmarked,
+    /// A proxy trusts its view of the global locks without a lease or a question.
+    ViewWithoutLease,
+    /// A proxy keeps its view and its lease long after their end.
+    ViewOutlivesItsLease,
+    /// A proxy acknowledges events that it has not applied yet.
+    AcknowledgeBeforeApplied,
+    /// A proxy gives its lease back, so that no Register waits for it, and goes on using it.
+    LeaseUsedAfterReturn,
+    /// A read asks the view only about the undos after it has ended.
+    ViewMarkAfterRead,
 }
 
 /// What a run does besides AT branches. Each part slows the others down, so most seeds leave some out.
@@ -85,6 +95,8 @@ pub struct Mix {
     pub targets: bool,
     /// Leases on the enlisted tables, and tables that are enlisted late.
     pub leases: bool,
+    /// Proxies check locks in their views. Otherwise they ask the leader, as those of release 0.4.0 do.
+    pub views: bool,
     counters: bool,
 }
 
@@ -98,14 +110,28 @@ impl Mix {
         self.counters && row.is_multiple_of(4) && !number.is_multiple_of(3)
     }
 
-    /// Any eight seeds in a row have all mixes. A run with a planted bug has the part that the bug is in.
+    /// Any sixteen seeds in a row have all mixes. A run with a planted bug has the part that the bug is in.
     pub fn of(seed: u64, bug: Option<Bug>) -> Self {
         use Bug::*;
         let Some(bug) = bug else {
-            return Self { xa: seed & 1 == 0, targets: seed & 2 == 0, leases: seed & 4 == 0, counters: true };
+            return Self {
+                xa: seed & 1 == 0,
+                targets: seed & 2 == 0,
+                leases: seed & 4 == 0,
+                views: seed & 8 == 0,
+                counters: true,
+            };
         };
         Self {
             counters: matches!(bug, CounterRestoresImage | CounterUnmarked),
+            views: matches!(
+                bug,
+                ViewWithoutLease
+                    | ViewOutlivesItsLease
+                    | AcknowledgeBeforeApplied
+                    | LeaseUsedAfterReturn
+                    | ViewMarkAfterRead
+            ),
             xa: matches!(bug, XaWithoutCheck | SweepUndecided),
             targets: matches!(
                 bug,
@@ -161,4 +187,9 @@ pub const BUGS: &[(&str, Bug)] = &[
     ("copy_claims_succession", Bug::CopyClaimsSuccession),
     ("counter_restores_image", Bug::CounterRestoresImage),
     ("counter_unmarked", Bug::CounterUnmarked),
+    ("view_without_lease", Bug::ViewWithoutLease),
+    ("view_outlives_its_lease", Bug::ViewOutlivesItsLease),
+    ("acknowledge_before_applied", Bug::AcknowledgeBeforeApplied),
+    ("lease_used_after_return", Bug::LeaseUsedAfterReturn),
+    ("view_mark_after_read", Bug::ViewMarkAfterRead),
 ];

@@ -4,10 +4,13 @@ use crate::bugs::Bug;
 use crate::checker::Checker;
 use crate::coordinators::{Coordinators, Running};
 use crate::environment::{Env, Place, while_alive};
+use crate::view::{InFlight, ProxyView};
 use atone_protocol::Xid;
+use atone_protocol::feed::{FeedRequest, LEASE, Position, Subscription};
 use atone_protocol::messages::{Answer, Request, Resource, ToProxy};
 use atone_protocol::open_branches::{BranchEnd, OpenBranch, OpenBranches, OpenKey};
-use atone_tc_server::parts::{LeaderRef, SessionId};
+use atone_protocol::view::Database;
+use atone_tc_server::parts::{Delivery, LeaderRef, SessionId};
 use atone_tc_server::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -68,6 +71,8 @@ pub struct Stream {
     noticed: CancellationToken,
     /// The arrival time of the last message in each direction, which keeps messages in order.
     last: [Mutex<Instant>; 2],
+    events: Arc<InFlight>,
+    view: Arc<ProxyView>,
 }
 
 /// A proxy's client for the coordinators.
@@ -80,6 +85,7 @@ pub struct CoordinatorClient {
     listed: Mutex<Listed>,
     proxy: usize,
     stream: watch::Sender<Option<Arc<Stream>>>,
+    pub view: Arc<ProxyView>,
 }
 
 impl CoordinatorClient {
@@ -92,6 +98,7 @@ impl CoordinatorClient {
         Self {
             reporter: env.random(0..u64::MAX),
             listed: Mutex::default(),
+            view: Arc::new(ProxyView::new(&env)),
             env,
             coordinators,
             checker: Arc::clone(checker),
@@ -142,7 +149,17 @@ impl CoordinatorClient {
         let (open, noticed) = (CancellationToken::new(), CancellationToken::new());
         let there = Place::Node(node);
         let last = [Mutex::new(Instant::now()), Mutex::new(Instant::now())];
-        let stream = Arc::new(Stream { node, running, leader: Arc::clone(&leader), id, open, noticed, last });
+        let stream = Arc::new(Stream {
+            node,
+            running,
+            leader: Arc::clone(&leader),
+            id,
+            open,
+            noticed,
+            last,
+            events: Arc::default(),
+            view: Arc::clone(&self.view),
+        });
         // The node notices a closed stream only after a delay.
         let (env, ended) = (Arc::clone(&self.env), Arc::clone(&stream));
         tokio::spawn(async move {
@@ -153,6 +170,11 @@ impl CoordinatorClient {
         });
         self.unlogged.lock().retain(|_, (_, accepted)| accepted.elapsed() < RESEND_ACCEPTED);
         leader.report_open_branches(id, self.list());
+        if self.env.mix.views {
+            let subscription = Subscription { proxy: self.reporter, stream: self.listed().streams };
+            leader.subscribe(id, subscription, stream.events.sink(), Delivery::Queued);
+            tokio::spawn(carry_events(Arc::clone(&self.env), self.proxy, Arc::clone(&stream)));
+        }
         for (begin, _) in self.unlogged.lock().values() {
             drop(self.request(&stream, begin.clone()));
         }
@@ -165,8 +187,12 @@ impl CoordinatorClient {
                 () = leader.leadership_lost() => break,
                 said = pushed.recv() => match said {
                     Some(task @ (ToProxy::Task(_) | ToProxy::Verdict(_))) => {
+                        let is_verdict = matches!(task, ToProxy::Verdict(_));
                         if !self.env.travel(there, self.here()).await || tasks.try_send(task).is_err() {
                             break;
+                        }
+                        if is_verdict {
+                            self.view.drop_lease();
                         }
                     }
                     Some(ToProxy::DeadlockRequest(_) | ToProxy::Sessions(_) | ToProxy::Coverage(_) | ToProxy::Outbox(_) | ToProxy::DdlNotice(..)) => {}
@@ -182,7 +208,36 @@ impl CoordinatorClient {
             }
         }
         stream.open.cancel();
+        self.view.end_stream();
         self.stream.send_replace(None);
+    }
+
+    /// Holds a lease on the view for most of the time, forever.
+    pub async fn keep_view_lease(&self) {
+        loop {
+            let request = self.view.lease_request();
+            if let Some(Answer::Newest(newest)) = self.call(Request::Feed(FeedRequest::Lease), LEASE).await {
+                self.view.lease_granted(request, newest);
+                if self.env.has(Bug::LeaseUsedAfterReturn) {
+                    self.call(Request::Feed(FeedRequest::ReturnLease), LEASE).await;
+                }
+            }
+            // Sometimes the proxy is idle, and lets it run out.
+            let is_idle = self.env.with_percent(10);
+            sleep(if is_idle { self.env.ms(1_000..5_000) } else { LEASE / 3 }).await;
+        }
+    }
+
+    /// Looks at the view once it is current. `None` if no leader has confirmed it.
+    pub async fn look<T>(&self, resource: &str, look: impl FnOnce(&Database) -> T) -> Option<T> {
+        if !self.view.is_leased() {
+            let question = Request::Feed(FeedRequest::Position(resource.to_owned()));
+            let Answer::Newest(newest) = self.call(question, BUDGET).await? else { return None };
+            if !self.view.has(newest) {
+                return None;
+            }
+        }
+        self.view.peek(resource, look)
     }
 
     fn listed(&self) -> MutexGuard<'_, Listed> {
@@ -278,9 +333,12 @@ impl CoordinatorClient {
             let logged = back.accept_begin(&request);
             let said =
                 if logged.is_some() { Some(Answer::Accepted) } else { back.answer(request.clone()).await };
+            // The events that were sent before an answer arrive before it.
+            let earlier_events = back.events.newest();
             if let Some(said) = said
                 && carry(Arc::clone(&env), proxy, Arc::clone(&back), false).await
             {
+                receive_events(&env, proxy, &back, earlier_events);
                 unlogged.observe(&request, &said);
                 let _ = reply.send(said);
             }
@@ -330,6 +388,43 @@ impl CoordinatorClient {
             what(&stream.leader, stream.id);
         }
     }
+}
+
+/// Carries the feed's events to the proxy, until the stream ends.
+async fn carry_events(env: Arc<Env>, proxy: usize, stream: Arc<Stream>) {
+    while while_alive(&stream.open, stream.events.sent.notified()).await.is_some() {
+        let newest = stream.events.newest();
+        if env.has(Bug::AcknowledgeBeforeApplied) {
+            acknowledge(&env, proxy, &stream, Position { feed: stream.events.feed(), number: newest });
+        }
+        // The proxy may pause for longer than its lease lasts.
+        if !env.faults_stopped() && env.with_percent(10) {
+            let is_long = env.with_percent(10);
+            sleep(if is_long { env.ms(1_000..3_000) } else { env.ms(1..300) }).await;
+        }
+        if carry(Arc::clone(&env), proxy, Arc::clone(&stream), false).await {
+            receive_events(&env, proxy, &stream, newest);
+        }
+    }
+}
+
+/// Applies the events up to this number to the proxy's view.
+fn receive_events(env: &Arc<Env>, proxy: usize, stream: &Arc<Stream>, number: u64) {
+    if !stream.open.is_cancelled()
+        && let Some(position) = stream.view.receive(&stream.events, number)
+    {
+        acknowledge(env, proxy, stream, position);
+    }
+}
+
+fn acknowledge(env: &Arc<Env>, proxy: usize, stream: &Arc<Stream>, position: Position) {
+    let there = carry(Arc::clone(env), proxy, Arc::clone(stream), true);
+    let stream = Arc::clone(stream);
+    tokio::spawn(async move {
+        if there.await {
+            stream.leader.acknowledge(stream.id, position);
+        }
+    });
 }
 
 /// Carries a message to the node or back, in order and with retransmission. Returns false if the stream closes first.

@@ -19,6 +19,7 @@ mod open_branches;
 mod proxy;
 mod scenario;
 mod targets;
+mod view;
 
 use bugs::{BUGS, Bug};
 use faults::Faults;

@@ -97,6 +97,10 @@ impl Proxy {
         let (tasks, mut given) = mpsc::channel(512);
         let connector = Arc::clone(&me);
         me.run(async move { connector.client.keep(|| connector.resources(), tasks).await });
+        if env.mix.views {
+            let holder = Arc::clone(&me);
+            me.run(async move { holder.client.keep_view_lease().await });
+        }
         let worker = Arc::clone(&me);
         me.run(async move {
             while let Some(task) = given.recv().await {

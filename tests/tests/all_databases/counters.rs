@@ -350,6 +350,20 @@ async fn declarations_may_change_while_updates_are_undecided() {
     }
 }
 
+#[tokio::test]
+async fn a_first_declaration_may_come_between_two_branches_of_a_transaction() {
+    for kind in kinds() {
+        let mut shop = start(kind).await;
+        shop.restart_with("");
+        let xid = undecided(&mut shop.app().await, TAKE).await;
+        shop.restart_with(&declaration("stock", "n", "decrease", &["price"]));
+        let app = &mut shop.app().await;
+        run(app, &format!("/*atone_xid='{xid}'*/ UPDATE stock SET n = n - 1, price = 6 WHERE id = 1")).await;
+        assert_eq!(decide(app, "rollback", &xid).await, "rolled_back", "{kind:?}");
+        assert_eq!(run(app, LEFT).await, "100", "{kind:?}");
+    }
+}
+
 /// Once prepared, it would keep the row locked, and the other update could not be undone.
 #[tokio::test]
 async fn an_xa_branch_does_not_share_a_counter() {

@@ -244,7 +244,7 @@ async fn resolved(fixture: &Fixture, kinds: [Kind; 2], proxies: [usize; 4], alon
     let (xids, [first, second]) = (facing.xids.clone(), facing.kinds);
     let (answer, took, waits, [mut one, mut other]) = facing.meet(alone).await;
     println!("{place}: {took:?}");
-    let (code, message) = answer.expect_err(&place);
+    let Err((code, message)) = answer else { panic!("{place}: the other transaction got {:?}", waits.await) };
     assert!(is_deadlock(first, &code), "{place}: {code} {message}");
     let cycle = format!("deadlock: {0:.14} waits for {1:.14} waits for {0:.14};", xids[1], xids[0]);
     assert!(message.contains(&cycle), "{place}: {message}");

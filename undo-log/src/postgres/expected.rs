@@ -1,23 +1,22 @@
 //! The rows that a write or locking read is expected to lock, before it runs. This is a prediction: it may miss rows.
 
+use super::comparison::Form;
 use super::{
     analyze::{Class, Columns, Tokens, Verb, Write, sent},
     folds::Folds,
     fragment::{Fragment, MarkerValue},
     index_values::KeyParts,
-    layout::Layout,
+    layout::{Layout, quote},
     lexer::tokens,
     locking::Locking,
+    proposed::{ProposedRows, Source, TableKeys},
 };
 use crate::{
-    table::{ColumnKind, GivenKeys, Intent, Key, KeyPart, Row, Table},
+    condition::Equality,
+    table::{ColumnDefault, ColumnKind, Derived, GivenKeys, Intent, Key, KeyPart, Row, Table},
     token::{Kind, LISTED, Token},
 };
-use std::{
-    borrow::Cow,
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-};
+use std::{borrow::Cow, collections::BTreeMap, ops::Range};
 
 /// The most combinations of listed values.
 const MAX_COMBINATIONS: usize = 1000;
@@ -65,6 +64,32 @@ enum Constant {
     Marker(usize),
 }
 
+const TEXT_OID: u32 = 25;
+const VARCHAR_OID: u32 = 1043;
+
+/// The bytes that an image has in the equality's column exactly if the equality holds. `None` if only the server can tell.
+pub fn image_value(
+    equality: &Equality,
+    table: &Table,
+    layout: &Layout,
+    arguments: Arguments<'_, '_>,
+) -> Option<Vec<u8>> {
+    let marker = equality.value.strip_prefix('$')?.parse::<usize>().ok()?.checked_sub(1)?;
+    let kind = &table.columns[equality.column].kind;
+    let ColumnKind::Postgres(name) = kind else { return None };
+    let compares_by_bytes = match name.strip_prefix("pg_catalog.")? {
+        "int2" | "int4" | "int8" | "uuid" => true,
+        // Only a key's collation is known. A parameter of another type, such as `character`, would choose another operator.
+        "text" | "varchar" => {
+            table.key.parts.iter().any(|part| part.column == equality.column)
+                && layout.forms.get(equality.column) == Some(&Form::Plain)
+                && [0, TEXT_OID, VARCHAR_OID].contains(&arguments(marker)?.kind)
+        }
+        _ => false,
+    };
+    compares_by_bytes.then(|| Constant::Marker(marker).binary(kind, arguments))?
+}
+
 /// Which of a statement's values make which keys of one table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct KeySources {
@@ -81,15 +106,6 @@ struct MatchedKey {
     key: usize,
     /// The values that the clause allows for each of its parts.
     alternatives: Vec<Vec<Constant>>,
-}
-
-/// For `INSERT … SELECT`: the query for the values that it gives to key columns.
-#[derive(Debug, PartialEq, Eq)]
-pub struct SourceQuery {
-    /// The query.
-    pub query: Fragment,
-    /// The table's column for each column of the result.
-    columns: Vec<usize>,
 }
 
 /// What the text of a statement says of its rows.
@@ -151,44 +167,152 @@ impl ExpectedRows {
         matches!(self.class, Class::Locking(_))
     }
 
-    /// The query of an `INSERT … SELECT`. `None` if its values complete no unique key, or if it cannot run twice.
-    pub fn source_query(&self, sql: &str, table: &Table) -> Option<SourceQuery> {
-        let Class::Write(write @ Write { verb: Verb::Insert, values: false, .. }) = &self.class else {
-            return None;
-        };
-        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
-        let place = |part: &KeyPart| names.iter().position(|name| *name == table.columns[part.column].name);
-        let keys = std::iter::once(&table.key).chain(&table.uniques);
-        let places: BTreeSet<usize> = keys
-            .filter_map(|key| key.parts.iter().map(place).collect::<Option<Vec<_>>>())
-            .flatten()
-            .collect();
+    /// The rows that a write will store, if the server must compute some of their unique keys. `None` too if that would repeat
+    /// something that cannot run twice.
+    pub fn proposed_rows(&self, sql: &str, keys: &TableKeys<'_>) -> Option<ProposedRows> {
+        let Class::Write(write) = &self.class else { return None };
         let all = statement_tokens(sql, self.standard)?;
         let words = Tokens { sql: sql.as_bytes(), tokens: &all };
-        let target = all.iter().position(|token| token.span() == write.reference)?;
-        let start = words.next_clause(target, &["SELECT", "WITH"]);
+        match write.verb {
+            Verb::Insert => self.inserted_rows(&words, sql, write, keys),
+            Verb::Update => self.updated_rows(&words, sql, write, keys),
+            Verb::Delete => None,
+        }
+    }
+
+    fn inserted_rows(
+        &self,
+        words: &Tokens<'_>,
+        sql: &str,
+        write: &Write,
+        keys: &TableKeys<'_>,
+    ) -> Option<ProposedRows> {
+        let table = keys.table;
+        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
+        let is_written = |column: usize| names.contains(&table.columns[column].name);
+        if !self.needs_server(keys, is_written) {
+            return None;
+        }
+
+        // Find the tokens between the column list and ON CONFLICT or RETURNING.
+        let all = words.tokens;
+        let after_table = all.iter().position(|token| token.span() == write.reference)? + 1;
+        let has_list = !self.columns.is_empty();
+        let start = words.enclosed(after_table).filter(|_| has_list).map_or(after_table, |list| list.end + 1);
         let ends =
             |at: &usize| words.is(*at, "RETURNING") || words.is(*at, "ON") && words.is(at + 1, "CONFLICT");
         let end = words.top_level(start..all.len()).find(ends).unwrap_or(all.len());
+        if let Some(source) = words.listed_rows(sql, start..end) {
+            return Some(ProposedRows { columns: self.columns.clone(), source });
+        }
+
+        // Otherwise a query computes the rows.
+        let start = words.next_clause(after_table, &["SELECT", "WITH"]);
         let insert = words.next_clause(0, &["INSERT"]);
         let is_repeatable = |at: usize| words.may_run_twice(at) && !words.is_locking_clause(at);
         if start >= end || !(0..insert).chain(start..end).all(is_repeatable) {
             return None;
         }
-        let list = |places: &mut dyn Iterator<Item = usize>| {
-            Vec::from_iter(places.map(|at| format!("c{at}"))).join(", ")
+        let type_at = |place: usize| Some(keys.type_of(keys.column_named(names.get(place)?)?));
+        let source = words.with_typed_values(sql, start..end, type_at);
+        let query = format!("{} SELECT * FROM ({source}) s", &sql[..all[insert].start]);
+        Some(ProposedRows { columns: self.columns.clone(), source: Source::Query(self.fragment(&query)?) })
+    }
+
+    fn updated_rows(
+        &self,
+        words: &Tokens<'_>,
+        sql: &str,
+        write: &Write,
+        keys: &TableKeys<'_>,
+    ) -> Option<ProposedRows> {
+        let table = keys.table;
+        let is_written = |column: usize| write.assigned.contains(&table.columns[column].name);
+        if !self.needs_server(keys, is_written) {
+            return None;
+        }
+        let list = words.set_list();
+        let assignments = words.separated(list.start + 1..list.end, |at| words.is_punct(at, b','));
+        let mut columns = Vec::new();
+        let mut values = Vec::new();
+        for column in keys.columns() {
+            let name = &table.columns[column].name;
+            columns.push(name.clone());
+            if !is_written(column) {
+                values.push(format!("{}.{}", &sql[write.reference.clone()], quote(name)));
+                continue;
+            }
+            let assigns_it = |one: &&Range<usize>| {
+                words.name(one.start).as_ref() == Some(name) && words.is_punct(one.start + 1, b'=')
+            };
+            let assignment = assignments.iter().find(assigns_it)?;
+            let value = assignment.start + 2..assignment.end;
+            if value.is_empty()
+                || words.is(value.start, "DEFAULT")
+                || !value.clone().all(|at| words.may_run_twice(at))
+            {
+                return None;
+            }
+            let text = &sql[words.tokens[value.start].start..words.tokens[value.end - 1].end];
+            values.push(format!("({text})::{}", keys.type_of(column)));
+        }
+        Some(ProposedRows { columns, source: Source::Query(self.select(sql, &values.join(", "))?) })
+    }
+
+    /// Whether a write to these columns may give a row a unique value that [`KeySources`] cannot compute.
+    fn needs_server(&self, keys: &TableKeys<'_>, is_written: impl Fn(usize) -> bool) -> bool {
+        let table = keys.table;
+        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
+        let is_given = |column: usize| {
+            let place = names.iter().position(|name| *name == table.columns[column].name);
+            let has_constant =
+                |row: &Vec<Option<Constant>>| place.and_then(|at| row.get(at)).is_some_and(Option::is_some);
+            !self.values.is_empty()
+                && self.values.iter().all(has_constant)
+                && Constant::has_binary_form(&table.columns[column].kind)
         };
-        let query = format!(
-            "{} SELECT {} FROM ({}) s ({})",
-            &sql[..all[insert].start],
-            list(&mut places.iter().copied()),
-            &sql[all[start].start..all[end - 1].end],
-            list(&mut (0..=*places.last()?)),
-        );
-        Some(SourceQuery {
-            query: Fragment::of(&query, &statement_tokens(&query, self.standard)?)?,
-            columns: places.into_iter().map(|at| table.column(&names[at])).collect::<Option<_>>()?,
-        })
+        let needs_plain = |key: &Key| {
+            let columns = || key.parts.iter().map(|part| part.column);
+            // A key with a generated number is new.
+            let has_generated = self.intent == Intent::Insert
+                && columns().any(|column| {
+                    !is_written(column)
+                        && matches!(keys.defaults.get(column), Some(Some(ColumnDefault::Expression(_))))
+                });
+            !has_generated && columns().any(&is_written) && !columns().all(is_given)
+        };
+        let derived = keys.derived().flat_map(Derived::names).filter_map(|name| keys.column_named(name));
+        own_keys(table).any(needs_plain) || derived.chain(keys.inputs()).any(&is_written)
+    }
+
+    /// For an UPDATE or DELETE: the query for all columns of the rows that it would match now.
+    pub fn matching_rows(&self, sql: &str) -> Option<Fragment> {
+        let Class::Write(write @ Write { verb: Verb::Update | Verb::Delete, .. }) = &self.class else {
+            return None;
+        };
+        self.select(sql, &format!("{}.*", &sql[write.reference.clone()]))
+    }
+
+    /// An UPDATE or DELETE as a query for this select list, which waits for no row lock.
+    fn select(&self, sql: &str, list: &str) -> Option<Fragment> {
+        let Class::Write(write) = &self.class else { return None };
+        let all = statement_tokens(sql, self.standard)?;
+        self.unlocked(sql, &Tokens { sql: sql.as_bytes(), tokens: &all }.as_select(sql, write, list)?)
+    }
+
+    /// A query with the statement's condition, without its locking clauses. `None` if the condition cannot be evaluated twice.
+    fn unlocked(&self, sql: &str, select: &str) -> Option<Fragment> {
+        let original = statement_tokens(sql, self.standard)?;
+        let original = Tokens { sql: sql.as_bytes(), tokens: &original };
+        if !original.is_repeatable(&self.class) {
+            return None;
+        }
+        let all = statement_tokens(select, self.standard)?;
+        self.fragment(&Tokens { sql: select.as_bytes(), tokens: &all }.without_waits(select))
+    }
+
+    fn fragment(&self, query: &str) -> Option<Fragment> {
+        Fragment::of(query, &statement_tokens(query, self.standard)?)
     }
 
     /// Works out which of its values make which keys of this table.
@@ -223,27 +347,14 @@ impl ExpectedRows {
     /// The query for the rows that match, which waits for no row lock. It ends with the columns of [`Locking::rewrite`]. `None`
     /// if the condition cannot be evaluated twice.
     pub fn query(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> Option<Fragment> {
-        let select = match &self.class {
+        match &self.class {
             Class::Locking(Some(locking)) => {
-                locking.rewrite(sql, Columns::default(), keys).apply_to_template(sql)
+                self.unlocked(sql, &locking.rewrite(sql, Columns::default(), keys).apply_to_template(sql))
             }
-            Class::Write(write) => {
-                Tokens { sql: sql.as_bytes(), tokens: &statement_tokens(sql, self.standard)? }.as_select(
-                    sql,
-                    write,
-                    keys.first()?.as_ref(),
-                )?
-            }
-            _ => return None,
-        };
-        let original = statement_tokens(sql, self.standard)?;
-        let original = Tokens { sql: sql.as_bytes(), tokens: &original };
-        if !original.is_repeatable(&self.class) {
-            return None;
+            Class::Write(write) => self
+                .select(sql, &format!("{}, ''", sent(&sql[write.reference.clone()], keys.first()?.as_ref()))),
+            _ => None,
         }
-        let all = statement_tokens(&select, self.standard)?;
-        let unlocked = Tokens { sql: select.as_bytes(), tokens: &all }.without_waits(&select);
-        Fragment::of(&unlocked, &statement_tokens(&unlocked, self.standard)?)
     }
 }
 
@@ -253,19 +364,6 @@ fn own_keys(table: &Table) -> impl Iterator<Item = &Key> {
 }
 
 impl KeySources {
-    /// The keys of the rows that a [`SourceQuery`] has returned, in text format.
-    pub fn of_selected(source: &SourceQuery, rows: Vec<Vec<Option<Vec<u8>>>>) -> Self {
-        let constants = |row: Vec<Option<Vec<u8>>>| {
-            let values = source.columns.iter().zip(row);
-            values.filter_map(|(column, value)| Some((*column, Constant::Literal(value?)))).collect()
-        };
-        Self {
-            intent: Intent::Insert,
-            matched: Vec::new(),
-            assigned: rows.into_iter().map(constants).collect(),
-        }
-    }
-
     /// The keys that consist of integers, strings and UUIDs in one run of the statement, and whether they name all rows that it
     /// can match.
     pub fn given_keys(
@@ -337,6 +435,15 @@ fn statement_tokens(sql: &str, standard: bool) -> Option<Vec<Token>> {
 }
 
 impl Constant {
+    /// Whether [`Self::binary`] knows this type.
+    fn has_binary_form(kind: &ColumnKind) -> bool {
+        let ColumnKind::Postgres(name) = kind else { return false };
+        matches!(
+            name.strip_prefix("pg_catalog."),
+            Some("int2" | "int4" | "int8" | "uuid" | "text" | "varchar" | "bpchar")
+        )
+    }
+
     /// The value in the binary format of a column's type.
     fn binary(&self, kind: &ColumnKind, arguments: Arguments<'_, '_>) -> Option<Vec<u8>> {
         let ColumnKind::Postgres(name) = kind else { return None };
@@ -457,7 +564,7 @@ impl Tokens<'_> {
     }
 
     /// An UPDATE or DELETE as a query.
-    fn as_select(&self, sql: &str, write: &Write, keys: Option<&KeyParts<'_>>) -> Option<String> {
+    fn as_select(&self, sql: &str, write: &Write, list: &str) -> Option<String> {
         let start = |at: usize| self.tokens.get(at).map_or(write.end, |token| token.start);
         let verb = self.next_clause(0, &["UPDATE", "DELETE"]);
         let table = verb + 1 + usize::from(write.verb == Verb::Delete);
@@ -469,8 +576,40 @@ impl Tokens<'_> {
         let joins = self.is(rest, "FROM") || self.is(rest, "USING");
         let (with, target) = (&sql[..start(verb)], sql.get(start(table)..start(table_end))?);
         let rest = sql.get(start(rest + usize::from(joins))..start(end))?;
-        let (row, comma) = (sent(&sql[write.reference.clone()], keys), if joins { "," } else { "" });
-        Some(format!("{with} SELECT {row}, '' FROM {target}{comma} {rest}"))
+        let comma = if joins { "," } else { "" };
+        Some(format!("{with} SELECT {list} FROM {target}{comma} {rest}"))
+    }
+
+    /// The text of the query of an INSERT, with a cast for each bare value in its select list. The INSERT would give that value its
+    /// column's type, but in a subquery it would be text.
+    fn with_typed_values<'t>(
+        &self,
+        sql: &str,
+        query: Range<usize>,
+        type_at: impl Fn(usize) -> Option<&'t str>,
+    ) -> String {
+        let mut text = String::new();
+        let mut copied = self.tokens[query.start].start;
+        if self.is(query.start, "SELECT") {
+            let end = self
+                .next_clause(query.start, &["FROM", "WHERE", "UNION", "EXCEPT", "INTERSECT"])
+                .min(query.end);
+            let items = self.separated(query.start + 1..end, |at| self.is_punct(at, b','));
+            // After a star, the positions are unknown.
+            let before_star = items.into_iter().take_while(|item| !self.is_punct(item.end - 1, b'*'));
+            for (place, item) in before_star.enumerate() {
+                // An alias, as in `1 AS n`, cannot stand inside the cast.
+                if item.len() <= 2
+                    && self.is_constant(item.clone())
+                    && let Some(kind) = type_at(place)
+                {
+                    let value = self.tokens[item.start].start..self.tokens[item.end - 1].end;
+                    text += &format!("{}({})::{kind}", &sql[copied..value.start], &sql[value.clone()]);
+                    copied = value.end;
+                }
+            }
+        }
+        text + &sql[copied..self.tokens[query.end - 1].end]
     }
 
     /// The text without its locking clauses. Those with SKIP LOCKED stay, because they choose the rows.

@@ -47,7 +47,30 @@ impl Tokens<'_> {
         }
         // An alias with a column list.
         let named = at > 0 && ["AS", "WITH", "RECURSIVE"].iter().any(|word| self.is(at - 1, word));
-        !(named || passes_for_builtin(&name))
+        !(named || passes_for_builtin(&name) || self.follows_derived_table(at))
+    }
+
+    /// Whether the token before this one closes a query in parentheses, as in `(VALUES (1)) v (k)`. No call can follow that.
+    fn follows_derived_table(&self, at: usize) -> bool {
+        if at == 0 || !self.is_punct(at - 1, b')') {
+            return false;
+        }
+        let mut depth = 0;
+        let opening = (0..at).rev().find(|at| {
+            depth += i32::from(self.is_punct(*at, b')')) - i32::from(self.is_punct(*at, b'('));
+            depth == 0
+        });
+        opening.is_some_and(|at| self.is(at + 1, "VALUES") || self.is(at + 1, "SELECT"))
+    }
+
+    /// For a SELECT that writes nothing by itself: the names of the functions that it calls and that are not built in.
+    pub(super) fn calls_of_read(&self) -> Option<Vec<String>> {
+        let may_write = ["INSERT", "UPDATE", "DELETE", "MERGE", "INTO"].iter().any(|word| self.has(word));
+        if may_write || !(self.is(0, "SELECT") || self.is(0, "WITH")) {
+            return None;
+        }
+        let calls = (0..self.tokens.len()).filter(|at| self.is_punct(at + 1, b'(') && self.is_unknown(*at));
+        calls.map(|at| self.name(at)).collect()
     }
 }
 

@@ -12,7 +12,10 @@ use super::{
     lexer::tokens,
 };
 use crate::token::{Kind, Token};
-use std::{collections::BTreeSet, fmt::Write as _};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
 
 /// The index expressions to evaluate for a table's rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,6 +23,8 @@ pub struct IndexValues {
     expressions: Vec<IndexExpression>,
     /// The columns that they use.
     inputs: Vec<Input>,
+    /// By name, each of them as its index has it. Only in this form can the server use the index for a search.
+    indexed: BTreeMap<String, String>,
 }
 
 /// An index expression or predicate.
@@ -100,6 +105,38 @@ impl IndexValues {
         values
     }
 
+    /// Adds the expressions and predicates as their indexes have them, by name. Those of [`Self::new`] are guarded by their
+    /// index's predicate.
+    pub fn with_indexed(mut self, expressions: impl IntoIterator<Item = (String, String)>) -> Self {
+        for (name, sql) in expressions {
+            if let Ok(tokens) = tokens(sql.as_bytes(), true) {
+                self.indexed.insert(name, in_any_session(&sql, &tokens));
+            }
+        }
+        self
+    }
+
+    /// An expression or predicate as its index has it.
+    pub(super) fn as_indexed(&self, name: &str) -> Option<&str> {
+        self.indexed.get(name).map(String::as_str)
+    }
+
+    /// An expression or predicate, evaluated for the row with this alias. `None` unless any role can evaluate it.
+    pub(super) fn of_row(&self, name: &str, row: &str) -> Option<String> {
+        let position = self.expressions.iter().position(|one| one.name == name && one.common)?;
+        self.of(row).nth(position)
+    }
+
+    /// The names of the columns that the expressions use.
+    pub(super) fn input_names(&self) -> impl Iterator<Item = &str> {
+        self.inputs.iter().map(|input| input.name.as_str())
+    }
+
+    /// The collation of one of those columns, if it differs from its type's default.
+    pub(super) fn collation_of(&self, column: &str) -> Option<&str> {
+        self.inputs.iter().find(|input| input.name == column)?.collation.as_deref()
+    }
+
     /// Keeps the expressions out of writes, because they might fail for rows that the index has never seen.
     pub fn apart_from_writes(mut self) -> Self {
         self.expressions.iter_mut().for_each(|expression| expression.common = false);
@@ -113,7 +150,7 @@ impl IndexValues {
             Some(Input { place, ..input.clone() })
         };
         let inputs: Option<Vec<Input>> = self.inputs.iter().map(input).collect();
-        inputs.map_or_else(Self::default, |inputs| Self { expressions: self.expressions.clone(), inputs })
+        inputs.map_or_else(Self::default, |inputs| Self { inputs, ..self.clone() })
     }
 
     /// Whether there are no expressions.
@@ -202,6 +239,11 @@ pub struct KeyParts<'t> {
 }
 
 impl KeyParts<'_> {
+    /// The expression for the parts as a binary record in hexadecimal, given the row's alias.
+    pub fn in_hexadecimal(&self, row: &str) -> String {
+        super::analyze::sent(row, Some(self))
+    }
+
     /// The parts as a ROW expression, given the row's alias.
     pub(super) fn of(&self, row: &str) -> String {
         let columns = self.columns.iter().map(|name| format!("{row}.{}", quote(name)));

@@ -6,7 +6,9 @@ use super::{
     folds::{Folds, Others},
     index_values::{IndexValues, KeyParts},
 };
-use crate::table::{Canonical, Captured, ColumnKind, Derived, Key, Parent, References, Row, Table};
+use crate::table::{
+    Canonical, Captured, ColumnKind, Derived, GivenKeys, Key, Parent, References, Row, Table,
+};
 use std::{borrow::Cow, collections::BTreeSet, fmt::Write as _};
 
 /// A column of a row in binary form.
@@ -226,6 +228,40 @@ impl Layout {
         bytes: &[u8],
         folds: &Folds,
     ) -> Option<Captured> {
+        let (row, others) = self.split_keys(table, others, bytes)?;
+        self.captured(table, row, &others, folds)
+    }
+
+    /// Decodes a record of [`KeyParts`] of a row that a write is about to store. A key is left out if one of its values is NULL,
+    /// such as a number that is yet to be generated.
+    pub(super) fn decode_proposed(
+        &self,
+        table: &Table,
+        index_values: &IndexValues,
+        bytes: &[u8],
+        folds: &Folds,
+    ) -> Option<GivenKeys> {
+        let (row, others) = self.split_keys(table, index_values, bytes)?;
+        let plain = Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques);
+        let mut own = Vec::from_iter(plain.filter_map(|key| self.canonical(table, key, &row, folds, false)));
+        for index in table.derived.iter().filter(|index| !index.links()) {
+            own.extend(self.derived(table, index, (&row, &others), folds));
+        }
+        let parent = |p: &Parent| Some((p.table.clone(), self.canonical(table, &p.key, &row, folds, true)?));
+        Some(GivenKeys {
+            own,
+            parents: table.parents.iter().filter_map(parent).collect(),
+            ..GivenKeys::default()
+        })
+    }
+
+    /// Splits a record of [`KeyParts`] into its stored columns and its other values.
+    fn split_keys<'r>(
+        &'r self,
+        table: &Table,
+        others: &'r IndexValues,
+        bytes: &'r [u8],
+    ) -> Option<(Row, Others<'r>)> {
         let (values, columns) = (record(bytes)?, self.key_columns(table));
         let fields = self.generated_columns(table);
         let (stored, rest) = values.split_at_checked(columns.len())?;
@@ -248,7 +284,12 @@ impl Layout {
             }
             row[column] = value.map(|value| if field.array { array(value) } else { value.to_vec() });
         }
-        self.captured(table, Row(row), &others, folds)
+        Some((Row(row), others))
+    }
+
+    /// The canonical row key of a row of which only the key's columns are known.
+    pub fn row_key(&self, table: &Table, row: &Row) -> Option<Canonical> {
+        self.canonical(table, &table.key, row, &Folds::default(), false)
     }
 
     /// A key's canonical value. None if it contains a NULL. `across` widens integers, because the two sides

@@ -2,15 +2,14 @@
 
 use super::{
     analyze::{Tokens, sent},
-    fragment::{Filled, Fragment, Values},
+    fragment::{Filled, Values},
+    index_values::is_index_value,
     layout::{equals, quote, target},
     lexer::tokens,
+    proposed::{ProposedRows, Source, TableKeys},
 };
-use crate::{
-    table::{ColumnKind, Key, Table},
-    token::{Kind, LISTED, Token},
-};
-use std::{collections::BTreeMap, ops::Range};
+use crate::table::{ColumnKind, Derived, Key};
+use std::{collections::BTreeSet, ops::Range};
 
 /// An INSERT with `ON CONFLICT DO NOTHING` or `DO UPDATE … WHERE`.
 #[derive(Debug)]
@@ -21,12 +20,8 @@ pub struct SkippingInsert {
     pub full_count: Option<u64>,
     /// It locks the rows that it conflicts with.
     pub locks: bool,
-    /// Empty if it has no column list.
-    columns: Vec<String>,
-    /// The proposed rows, with those of their values that are constant. Empty if a query computes them.
-    rows: Vec<Vec<Option<Fragment>>>,
-    /// The one row holds the arguments of `SELECT * FROM unnest(…)`.
-    unnests: bool,
+    /// The proposed rows, if its text lists them.
+    pub rows: Option<ProposedRows>,
     arbiter: Arbiter,
 }
 
@@ -35,9 +30,18 @@ pub struct SkippingInsert {
 enum Arbiter {
     AnyKey,
     Constraint(String),
-    Columns(Vec<String>),
-    /// An expression, a collation or a predicate.
+    /// The parts of an index. `None` stands for an expression.
+    Parts(Vec<Option<String>>),
+    /// It is not understood.
     Other,
+}
+
+/// The test whether a row of the table conflicts with a proposed row in one unique index.
+struct Conflict {
+    /// A condition on the table `t` and the proposed row `v`.
+    condition: String,
+    /// The stored columns of `v` that it uses.
+    columns: Vec<usize>,
 }
 
 /// The inserts of a statement that may skip rows, also within WITH.
@@ -70,135 +74,136 @@ impl Tokens<'_> {
         let list = self
             .enclosed(at)
             .and_then(|inside| Some((self.column_list(at..inside.end + 1)?, inside.end + 1)));
-        let (columns, mut at) = list.unwrap_or((Vec::new(), at));
-        if self.is(at, "OVERRIDING") && self.is(at + 1, "SYSTEM") {
-            at += 3;
+        let (columns, at) = list.unwrap_or((Vec::new(), at));
+        let rows = self.listed_rows(sql, at..on).map(|source| ProposedRows { columns, source });
+        let full_count = match &rows {
+            Some(ProposedRows { source: Source::Values(rows), .. }) if start == 0 => Some(rows.len() as u64),
+            Some(_) | None => None,
+        };
+        Some(SkippingInsert { table, full_count, locks, rows, arbiter: self.arbiter(on + 2..action) })
+    }
+
+    /// Reads the tokens between ON CONFLICT and DO.
+    fn arbiter(&self, range: Range<usize>) -> Arbiter {
+        if range.is_empty() {
+            return Arbiter::AnyKey;
         }
-        let unnests = self.is(at, "SELECT")
-            && self.is_punct(at + 1, b'*')
-            && self.is(at + 2, "FROM")
-            && self.is(at + 3, "UNNEST");
-        let rows = match unnests {
-            true => self.proposed_rows(sql, at + 4..on).filter(|rows| rows.len() == 1),
-            false => self.is(at, "VALUES").then(|| self.proposed_rows(sql, at + 1..on)).flatten(),
+        if self.is(range.start, "ON") {
+            return self.name(range.start + 2).map_or(Arbiter::Other, Arbiter::Constraint);
+        }
+        let Some(parts) = self.enclosed(range.start).and_then(|list| self.tuple(range.start..list.end + 1))
+        else {
+            return Arbiter::Other;
         };
-        let arbiter = match () {
-            () if on + 2 == action => Arbiter::AnyKey,
-            () if self.is(on + 2, "ON") => self.name(on + 4).map_or(Arbiter::Other, Arbiter::Constraint),
-            () => self.column_list(on + 2..action).map_or(Arbiter::Other, Arbiter::Columns),
-        };
-        let full_count = rows.as_ref().filter(|_| start == 0 && !unnests).map(|rows| rows.len() as u64);
-        Some(SkippingInsert {
-            table,
-            full_count,
-            locks,
-            columns,
-            rows: rows.unwrap_or_default(),
-            unnests,
-            arbiter,
-        })
+        Arbiter::Parts(
+            parts.into_iter().map(|part| self.name(part.start).filter(|_| part.len() == 1)).collect(),
+        )
     }
 
     pub(super) fn column_list(&self, range: Range<usize>) -> Option<Vec<String>> {
         self.tuple(range)?.iter().map(|name| self.name(name.start).filter(|_| name.len() == 1)).collect()
     }
-
-    fn proposed_rows(&self, sql: &str, range: Range<usize>) -> Option<Vec<Vec<Option<Fragment>>>> {
-        // The first use of a parameter decides its type, and so how the client encodes it.
-        let mut first_use = BTreeMap::new();
-        for token in self.tokens[..range.end].iter().filter(|token| token.kind == Kind::Param) {
-            first_use.entry(token.text(self.sql)).or_insert(token.start);
-        }
-        let is_first =
-            |token: &Token| token.kind != Kind::Param || first_use[token.text(self.sql)] == token.start;
-        // The lexer abridges longer lists.
-        let constant = |value: Range<usize>| {
-            let tokens = &self.tokens[value.clone()];
-            let is_constant = value.len() < LISTED && self.is_constant(value) && tokens.iter().all(is_first);
-            if is_constant { Fragment::of(sql, tokens) } else { None }
-        };
-        let rows =
-            Some(self.separated(range, |at| self.is_punct(at, b','))).filter(|rows| rows.len() <= LISTED)?;
-        rows.into_iter().map(|row| Some(self.tuple(row)?.into_iter().map(constant).collect())).collect()
-    }
 }
 
 impl SkippingInsert {
-    /// The query for the rows that have a key value of a proposed row. Its columns are the existing row in binary format and that
-    /// row's version. The row is NULL if there is none. The version is NULL if the snapshot may be too old to show a change.
+    /// The query for the rows that have a key value of one of the proposed `rows`. Its columns are the existing row in binary format
+    /// and that row's version. The row is NULL if there is none. The version is NULL if the snapshot may be too old to show a change.
     ///
     /// `None` if the statement does not give the values of a key on which it may conflict.
-    pub fn conflict_query(&self, given: Values<'_>, table: &Table) -> Option<Filled> {
-        let keys: Vec<&Key> = self.arbiters(table, given).collect();
-        let mut columns: Vec<usize> =
-            keys.iter().flat_map(|key| &key.parts).map(|part| part.column).collect();
-        columns.sort_unstable();
-        columns.dedup();
-        if columns.is_empty() || self.rows.is_empty() {
+    pub fn conflict_query(
+        &self,
+        rows: &ProposedRows,
+        keys: &TableKeys<'_>,
+        given: Values<'_>,
+    ) -> Option<Filled> {
+        let mut params = Vec::new();
+        let relation = rows.relation(keys, &keys.columns(), given, &mut params)?;
+        let table = keys.table;
+        let plain = Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques);
+        let conflicts = plain
+            .filter_map(|key| self.plain_conflict(keys, key))
+            .chain(keys.derived().filter_map(|index| self.derived_conflict(keys, index)))
+            .filter(|conflict| conflict.columns.iter().all(|column| relation.known.contains(column)));
+        let conditions = Vec::from_iter(conflicts.map(|conflict| conflict.condition));
+        if conditions.is_empty() {
             return None;
         }
-        let kind = |column: usize| match &table.columns[column].kind {
-            // Without its length, a cast to this type would keep one bit.
-            ColumnKind::Postgres(kind) if kind == "pg_catalog.bit" => "pg_catalog.varbit",
-            ColumnKind::Postgres(kind) => kind.as_str(),
-            _ => "pg_catalog.bytea",
-        };
-        let (mut params, mut rows) = (Vec::new(), Vec::new());
-        for row in &self.rows {
-            let function = if self.unnests { "pg_catalog.unnest" } else { "" };
-            let values = columns.iter().map(|column| {
-                let value = self.value(row, table, *column)?.fill(given, &mut params)?;
-                Some(format!("{function}({value})::{}", kind(*column)))
-            });
-            rows.push(values.collect::<Option<Vec<_>>>()?.join(", "));
-        }
-        let source = if self.unnests {
-            format!("SELECT {}", rows[0])
-        } else {
-            format!("VALUES ({})", rows.join("), ("))
-        };
-        let names: Vec<String> = columns.iter().map(|column| format!("c{column}")).collect();
-        let same = |column: usize| {
-            format!("t.{} {} v.c{column}", quote(&table.columns[column].name), equals(kind(column)))
-        };
-        let matches = keys
-            .iter()
-            .map(|key| key.parts.iter().map(|part| same(part.column)).collect::<Vec<_>>().join(" AND "));
+        // Within the subquery, an index expression's unqualified columns are those of `t`. OFFSET keeps it a subquery, in which the
+        // values of `v` are constants that an index can look up.
         let sql = format!(
-            "SELECT {}, CASE WHEN t.xmax = '0' OR pg_catalog.current_setting('transaction_isolation') = 'read committed' \
-             THEN t.xmin END FROM ({source}) v({}) LEFT JOIN {} t ON {}",
+            "SELECT found.* FROM {} LEFT JOIN LATERAL (SELECT {}, CASE WHEN t.xmax = '0' \
+             OR pg_catalog.current_setting('transaction_isolation') = 'read committed' THEN t.xmin END \
+             FROM {} t WHERE {} OFFSET 0) found ON true",
+            relation.sql,
             sent("t", None),
-            names.join(", "),
             target(table),
-            matches.collect::<Vec<_>>().join(" OR "),
+            conditions.join(" OR "),
         );
         Some(Filled { sql, params })
     }
 
-    /// The keys in the conflict target for which every proposed row gives its values.
-    fn arbiters<'t>(&self, table: &'t Table, given: Values<'_>) -> impl Iterator<Item = &'t Key> {
-        let keys = Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques);
-        keys.filter(move |key| {
-            let mut columns = key.parts.iter().map(|part| part.column);
-            let named = match &self.arbiter {
-                Arbiter::AnyKey => true,
-                Arbiter::Constraint(name) => key.name == *name,
-                Arbiter::Columns(names) => {
-                    names.len() == key.parts.len()
-                        && columns.clone().all(|column| names.contains(&table.columns[column].name))
-                }
-                Arbiter::Other => false,
-            };
-            let is_usable = |value: &Fragment| !value.repeats_parameter(given);
-            named
-                && columns.all(|column| {
-                    self.rows.iter().all(|row| self.value(row, table, column).is_some_and(is_usable))
-                })
-        })
+    /// Whether the conflict target may mean the index with this name and these parts. `None` stands for an expression.
+    fn may_conflict_in(&self, name: &str, parts: &[Option<&str>]) -> bool {
+        match &self.arbiter {
+            Arbiter::AnyKey => true,
+            Arbiter::Constraint(named) => named == name,
+            Arbiter::Parts(named) => {
+                let named = BTreeSet::from_iter(named.iter().map(Option::as_deref));
+                named == BTreeSet::from_iter(parts.iter().copied())
+            }
+            Arbiter::Other => false,
+        }
     }
 
-    fn value<'r>(&self, row: &'r [Option<Fragment>], table: &Table, column: usize) -> Option<&'r Fragment> {
-        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
-        row.get(names.iter().position(|name| *name == table.columns[column].name)?)?.as_ref()
+    fn plain_conflict(&self, keys: &TableKeys<'_>, key: &Key) -> Option<Conflict> {
+        let columns = Vec::from_iter(key.parts.iter().map(|part| part.column));
+        let names =
+            Vec::from_iter(columns.iter().map(|column| Some(keys.table.columns[*column].name.as_str())));
+        if !self.may_conflict_in(&key.name, &names) {
+            return None;
+        }
+        let condition = Vec::from_iter(columns.iter().map(|column| same_column(keys, *column))).join(" AND ");
+        Some(Conflict { condition, columns })
     }
+
+    fn derived_conflict(&self, keys: &TableKeys<'_>, index: &Derived) -> Option<Conflict> {
+        let values = keys.index_values;
+        let names =
+            index.parts.iter().map(|part| Some(part.value.as_str()).filter(|name| !is_index_value(name)));
+        if !keys.exact_indexes.contains(&index.name)
+            || !self.may_conflict_in(&index.name, &Vec::from_iter(names))
+        {
+            return None;
+        }
+        // Every expression and predicate may use all inputs.
+        let mut columns =
+            values.input_names().map(|name| keys.column_named(name)).collect::<Option<Vec<_>>>()?;
+        let mut conditions = Vec::new();
+        if let Some(predicate) = &index.condition {
+            conditions.push(format!(
+                "({}) AND {}",
+                values.as_indexed(predicate)?,
+                values.of_row(predicate, "v")?
+            ));
+        }
+        for part in &index.parts {
+            if is_index_value(&part.value) {
+                let Some(ColumnKind::Postgres(kind)) = &part.kind else { return None };
+                let (existing, proposed) =
+                    (values.as_indexed(&part.value)?, values.of_row(&part.value, "v")?);
+                conditions.push(format!("({existing}) {} {proposed}", equals(kind)));
+            } else {
+                let column = keys.column_named(&part.value)?;
+                columns.push(column);
+                conditions.push(same_column(keys, column));
+            }
+        }
+        Some(Conflict { condition: conditions.join(" AND "), columns })
+    }
+}
+
+/// The condition that `t` and `v` have the same value in a column.
+fn same_column(keys: &TableKeys<'_>, column: usize) -> String {
+    let name = quote(&keys.table.columns[column].name);
+    format!("t.{name} {} v.{name}", equals(keys.type_of(column)))
 }

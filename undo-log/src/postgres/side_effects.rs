@@ -3,6 +3,7 @@
 //! They come from views, row-level policies, operators, casts, domains, routines with FOR UPDATE, and user
 //! functions that are named like a built-in or called like a column. Matching is by name only, in any schema.
 
+use super::Verb;
 use super::{
     analyze::Tokens,
     bodies::{Locks, calls, locks, skipped_tables, words},
@@ -50,6 +51,8 @@ pub enum Role {
         parameters: Vec<String>,
         /// It takes a row, and `t.name` calls it.
         like_column: bool,
+        /// It is IMMUTABLE, and belongs to an extension or has a body that uses no table or other function.
+        only_computes: bool,
     },
     /// A view, or a table with policies.
     Relation {
@@ -85,6 +88,8 @@ pub struct Reached {
     pub global: Hidden,
     /// It reaches a routine that is known to write, explicitly or not.
     pub leads_to_write: bool,
+    /// It is a SELECT that calls user functions, and all functions of those names only compute a value from their arguments.
+    pub only_computes: bool,
     /// It reaches a routine with SKIP LOCKED, as the claim of a job does.
     pub leads_to_claim: bool,
     /// The tables that it may read with SKIP LOCKED in a routine.
@@ -114,6 +119,22 @@ pub struct SideEffects {
     altering: Vec<(u32, Routes, NestedDdl)>,
     /// The ways to any of them.
     any_altering: Routes,
+    /// The names whose functions all only compute a value.
+    computing: HashSet<String>,
+}
+
+/// The function of a trigger, as far as it chooses rows to write or lock.
+#[derive(Debug, Clone)]
+pub struct TriggerBody {
+    events: i16,
+    routines: Vec<Routine>,
+}
+
+impl TriggerBody {
+    /// `events` is the trigger's `pg_trigger.tgtype`, and `source` the text of its function.
+    pub fn read(events: i16, source: &str) -> Self {
+        Self { events, routines: routines(source, Some(&[])) }
+    }
 }
 
 /// The tokens through which a statement reaches a set of objects.
@@ -185,6 +206,7 @@ impl SideEffects {
         let routes = |to| Routes::to(with_users(to, objects, &saying, &calling));
         Self {
             searching,
+            computing: computing_names(objects),
             any_altering: routes(altering.iter().map(|(object, _)| *object).collect()),
             altering: altering
                 .into_iter()
@@ -218,10 +240,21 @@ impl SideEffects {
             local: hidden(false),
             global: hidden(true),
             leads_to_write: self.all_writing.within(&text),
+            only_computes: self.only_computes(sql) && !self.all_writing.within(&text),
             leads_to_claim,
             claimed_tables: if leads_to_claim { self.claimed.clone() } else { Vec::new() },
             nested_ddl,
         }
+    }
+
+    fn only_computes(&self, sql: &[u8]) -> bool {
+        // With a backslash, the session's settings decide what is a string.
+        if self.computing.is_empty() || !sql.contains(&b'(') || sql.contains(&b'\\') {
+            return false;
+        }
+        let Ok(all) = tokens(sql, true) else { return false };
+        let calls = Tokens { sql, tokens: &all }.calls_of_read().unwrap_or_default();
+        !calls.is_empty() && calls.iter().all(|name| self.computing.contains(name))
     }
 
     /// The searches of a statement that is not understood, such as a MERGE, and of the routines that it calls.
@@ -231,6 +264,27 @@ impl SideEffects {
             own[0] = std::mem::take(&mut own[0]).only_calls();
         }
         Routine::searches(&own, |name| self.searching.get(name).into_iter().flatten().collect())
+    }
+
+    /// The searches of the triggers that a write with this verb may fire, and of the routines that they call.
+    pub fn searches_of_triggers(
+        &self,
+        triggers: &[TriggerBody],
+        verb: Verb,
+        may_update: bool,
+    ) -> BTreeSet<Search> {
+        // These are bits of `pg_trigger.tgtype`.
+        let (on_insert, on_delete, on_update) = (1 << 2, 1 << 3, 1 << 4);
+        let events = match verb {
+            Verb::Insert if may_update => on_insert | on_update,
+            Verb::Insert => on_insert,
+            Verb::Update => on_update,
+            Verb::Delete => on_delete,
+        };
+        let fired = triggers.iter().filter(|trigger| trigger.events & events != 0);
+        Routine::searches(fired.flat_map(|trigger| &trigger.routines), |name| {
+            self.searching.get(name).into_iter().flatten().collect()
+        })
     }
 
     /// Whether a CALL leaves the meaning of the session's names as it is.
@@ -252,6 +306,15 @@ impl SideEffects {
     fn lockers(&self, inside: bool) -> (&Routes, Locks) {
         if inside { (&self.only_locking, Locks::ToRead) } else { (&self.locking, Locks::ToWrite) }
     }
+}
+
+/// The names of which every routine only computes a value.
+fn computing_names(objects: &[Object]) -> HashSet<String> {
+    let names = |wanted: bool| {
+        let is_wanted = move |object: &&Object| matches!(object.role, Role::Routine { only_computes, .. } if only_computes == wanted);
+        HashSet::<String>::from_iter(objects.iter().filter(is_wanted).map(|object| object.name.clone()))
+    };
+    &names(true) - &names(false)
 }
 
 /// A text, and the strings in it that it may run: the body of a DO, and dynamic SQL.
@@ -422,7 +485,7 @@ mod tests {
     }
 
     fn routine(body: &str) -> Role {
-        Role::Routine { body: body.into(), parameters: Vec::new(), like_column: false }
+        Role::Routine { body: body.into(), parameters: Vec::new(), like_column: false, only_computes: false }
     }
 
     #[test]

@@ -22,6 +22,8 @@ pub struct CounterTable {
 pub struct DeclaredColumns {
     /// Those that other counter updates may have changed.
     pub shared: Vec<String>,
+    /// Those of them that are never compared.
+    pub ignored: Vec<String>,
     /// Those that optimistic locks compare.
     pub versions: Vec<String>,
 }
@@ -64,14 +66,25 @@ impl UndoRecord {
                     })?;
                 }
             }
-            for (row, now) in self.rows.iter_mut().zip(current).filter(|(row, _)| row.table == counters.table)
-            {
+            self.ignore(counters.table, &counters.ignored, current);
+        }
+        // A later branch may have set columns that were declared after this record was written.
+        for table in 0..self.tables.len() {
+            self.ignore(table as u32, &declared(table).ignored, current);
+        }
+        Ok(())
+    }
+
+    /// Gives the after images of one table their rows' `current` values in these columns, so that those are not compared.
+    fn ignore(&mut self, table: u32, columns: &[String], current: &[Option<Row>]) {
+        let shape = &self.tables[table as usize];
+        for at in (0..shape.columns.len()).filter(|at| columns.contains(&shape.columns[*at].name)) {
+            for (row, now) in self.rows.iter_mut().zip(current).filter(|(row, _)| row.table == table) {
                 if let (Some(after), Some(now)) = (&mut row.after, now) {
-                    places.ignored.iter().for_each(|at| after.0[*at].clone_from(&now.0[*at]));
+                    after.0[at].clone_from(&now.0[at]);
                 }
             }
         }
-        Ok(())
     }
 }
 

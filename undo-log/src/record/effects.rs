@@ -31,14 +31,16 @@ impl<'r> Effect<'r> {
 }
 
 impl Shape {
-    /// An image's values for some columns of the table as it is now. `None` if one was added or has changed its type.
+    /// Where its images have a column of the table as it is now. `None` if that was added or has changed its type.
+    pub fn place_of(&self, now: &Table, column: usize) -> Option<usize> {
+        let column = &now.columns[column];
+        let is_same = |then: &Column| then.name == column.name && then.kind.means_the_same_as(&column.kind);
+        self.columns.iter().position(is_same)
+    }
+
+    /// An image's values for some columns of the table as it is now. `None` if one has no [`Self::place_of`].
     pub fn project(&self, image: &Row, now: &Table, columns: &[usize]) -> Option<Row> {
-        let value = |column: &usize| {
-            let column = &now.columns[*column];
-            let is_same =
-                |then: &Column| then.name == column.name && then.kind.means_the_same_as(&column.kind);
-            image.0.get(self.columns.iter().position(is_same)?).cloned()
-        };
+        let value = |column: &usize| image.0.get(self.place_of(now, *column)?).cloned();
         columns.iter().map(value).collect::<Option<_>>().map(Row)
     }
 }

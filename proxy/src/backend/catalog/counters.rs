@@ -55,7 +55,8 @@ impl DeclaredCounters {
     pub fn for_undo(&self, entry: &Entry) -> DeclaredColumns {
         let CounterColumns { counters, ignored, versions } = self.of(entry).unwrap_or_default();
         DeclaredColumns {
-            shared: counters.into_iter().map(|(name, _)| name).chain(ignored).collect(),
+            shared: counters.into_iter().map(|(name, _)| name).chain(ignored.iter().cloned()).collect(),
+            ignored,
             versions,
         }
     }

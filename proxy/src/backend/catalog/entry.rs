@@ -3,9 +3,9 @@
 use super::schema_version::Confirmed;
 use atone_protocol::enlistment::enlisted_name;
 use atone_undo_log::{
-    postgres::{IndexValues, Layout},
+    postgres::{IndexValues, Layout, TableKeys, TriggerBody},
     record::Shape,
-    table::{Captured, ColumnKind, Table},
+    table::{Captured, ColumnDefault, ColumnKind, Table},
 };
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -43,6 +43,8 @@ pub struct Entry {
 pub struct MySqlEntry {
     /// The output of SHOW CREATE TABLE.
     pub created: String,
+    /// The generated columns in their order, each with its name and its expression.
+    pub generated: Vec<(String, String)>,
 }
 
 /// What is known only of a PostgreSQL table.
@@ -50,6 +52,8 @@ pub struct MySqlEntry {
 pub struct PostgresEntry {
     /// It has triggers that the undo suppresses.
     pub fires: bool,
+    /// What its triggers' functions search for.
+    pub trigger_bodies: Vec<TriggerBody>,
     /// A write to it has no side effects. It has no triggers, no cascading foreign keys, and no user functions in its
     /// defaults, constraints, indexes or types.
     pub self_contained: bool,
@@ -63,6 +67,10 @@ pub struct PostgresEntry {
     pub layout: Option<Layout>,
     /// The expressions and predicates of its unique indexes, as last read.
     pub index_values: IndexValues,
+    /// The default of each stored column.
+    pub defaults: Vec<Option<ColumnDefault>>,
+    /// See [`TableKeys::exact_indexes`].
+    pub exact_indexes: Vec<String>,
     /// Its owner's code may run as the service account.
     pub trusted: bool,
     /// It is trusted, or has no such code.
@@ -75,6 +83,18 @@ impl Entry {
     /// Whether a table of an undo record is this one.
     pub fn is(&self, shape: &Shape) -> bool {
         self.name.strip_prefix(&shape.schema).and_then(|rest| rest.strip_prefix('.')) == Some(&shape.name)
+    }
+
+    /// PostgreSQL: all that is known of its keys. `None` if it cannot be captured.
+    pub fn table_keys(&self) -> Option<TableKeys<'_>> {
+        let PostgresEntry { layout, index_values, defaults, exact_indexes, .. } = &self.postgres;
+        Some(TableKeys {
+            table: self.table.as_ref().ok()?,
+            layout: layout.as_ref()?,
+            index_values,
+            defaults,
+            exact_indexes,
+        })
     }
 
     /// MySQL: whether it is a view, which has no storage engine.

@@ -212,7 +212,7 @@ pub(super) async fn read(
         parents,
         quiet: checkable.then_some(keys_across),
         confirmed: Default::default(),
-        mysql: MySqlEntry { created },
+        mysql: MySqlEntry { created, generated: generated_columns(&columns, mariadb) },
         postgres: Default::default(),
     }))
 }
@@ -350,6 +350,15 @@ fn describe(
         storage,
         only: false,
     })
+}
+
+/// The generated columns, each with its expression as SQL that is valid in any `sql_mode`.
+fn generated_columns(rows: &[ColumnRow], mariadb: bool) -> Vec<(String, String)> {
+    let column = |row: &ColumnRow| {
+        let text = row.7.as_deref()?;
+        Some((row.0.clone(), if mariadb { without_escapes(text)? } else { derived::expression_of(text)? }))
+    };
+    rows.iter().filter(|row| generated(&row.3)).filter_map(column).collect()
 }
 
 fn generated(extra: &str) -> bool {

@@ -5,8 +5,9 @@ use super::{
     pool::{Connection, Session},
 };
 use crate::backend::{BackendError, Entry, catalog::entry::PostgresEntry};
+use atone_undo_log::postgres::TriggerBody;
 use atone_undo_log::{
-    postgres::{Field, Form, Layout, quote},
+    postgres::{Field, Form, Layout, column_default, quote},
     table::{Column, ColumnKind, Table},
 };
 use tokio_postgres::{
@@ -60,7 +61,9 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
                 ON d.classid = 'pg_attrdef'::regclass AND d.objid = f.oid AND d.refclassid = 'pg_class'::regclass \
                 WHERE f.adrelid = t.oid AND f.adnum = ANY (k.conkey) AND d.refobjid = t.oid AND d.refobjsubid = a.attnum)) \
         ) r(names) WHERE cardinality(r.names) > 1), \
-    EXISTS (SELECT FROM tree t JOIN pg_trigger g ON g.tgrelid = t.oid WHERE NOT g.tgisinternal AND g.tgenabled <> 'D') \
+    EXISTS (SELECT FROM tree t JOIN pg_trigger g ON g.tgrelid = t.oid WHERE NOT g.tgisinternal AND g.tgenabled <> 'D'), \
+    ARRAY(SELECT DISTINCT g.tgtype || ' ' || p.prosrc FROM tree t JOIN pg_trigger g ON g.tgrelid = t.oid \
+        JOIN pg_proc p ON p.oid = g.tgfoid WHERE NOT g.tgisinternal AND g.tgenabled IN ('O', 'A')) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     JOIN pg_class rc ON rc.oid = coalesce(pg_partition_root(c.oid), c.oid) \
     JOIN pg_namespace rn ON rn.oid = rc.relnamespace WHERE c.oid = $1";
@@ -70,7 +73,10 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
 const COLUMNS: &str = "SELECT a.attname, a.atttypid, a.attgenerated <> '', a.attidentity = 'a', a.attnotnull, \
     n.nspname, t.typname, t.typsend::oid = 0 OR t.typreceive::oid = 0 \
         OR coalesce(e.typsend::oid = 0 OR e.typreceive::oid = 0, false) \
-        OR 'tsquery'::regtype IN (t.oid, coalesce(e.oid, 0)), t.typsend = 'array_send'::regproc \
+        OR 'tsquery'::regtype IN (t.oid, coalesce(e.oid, 0)), t.typsend = 'array_send'::regproc, \
+    CASE WHEN a.attidentity <> '' THEN 'identity' WHEN a.attgenerated = '' THEN coalesce( \
+        (SELECT pg_get_expr(d.adbin, 0) FROM pg_attrdef d WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum), \
+        pg_get_expr(t.typdefaultbin, 0)) END \
     FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid JOIN pg_namespace n ON n.oid = t.typnamespace \
     LEFT JOIN pg_type e ON e.oid = CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.typelem END \
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
@@ -81,6 +87,8 @@ pub(super) struct Described {
     /// Its index among the stored columns. None for a generated column.
     pub stored: Option<usize>,
     pub not_null: bool,
+    /// Its default, or its domain's.
+    pub default: Option<String>,
     /// Its type, as a cast names it.
     pub kind: String,
 }
@@ -149,6 +157,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     let (ordinary, can_be_quiet): (Vec<String>, bool) = (row.try_get(10)?, row.try_get(11)?);
     let has_code_only_in_triggers: bool = row.try_get(12)?;
     let has_triggers: bool = row.try_get(16)?;
+    let trigger_bodies: Vec<&str> = row.try_get(17)?;
     let mut entry = Entry {
         name: locked_as.clone(),
         table: Err(String::new()),
@@ -166,6 +175,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
             fires: !ordinary.is_empty(),
             self_contained: has_code_only_in_triggers && !has_triggers && !across.cascades,
             has_code_only_in_triggers,
+            trigger_bodies: trigger_bodies.into_iter().filter_map(trigger_body).collect(),
             stands_alone: kind == "r" && locked_as == format!("{schema}.{name}"),
             foreign_keys: across.keys.parents.clone(),
             ..PostgresEntry::default()
@@ -204,6 +214,11 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
                 storage: Vec::new(),
                 only: kind == "r",
             });
+            let stored = described.iter().filter(|column| column.stored.is_some());
+            entry.postgres.defaults =
+                stored.map(|column| column.default.clone().map(column_default)).collect();
+            entry.postgres.exact_indexes =
+                entry.table.iter().flat_map(|table| keys::exact(&keys, table)).collect();
             entry.table.iter_mut().for_each(|table| across.link(table, &forms));
             if let Ok(table) = &entry.table
                 && let Some(why) = entry.cascades.iter().find_map(|reference| reference.unseen(table))
@@ -233,6 +248,12 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         }
     }
     Ok(Some(entry))
+}
+
+/// Reads a trigger's `tgtype`, a space, and the source of its function.
+fn trigger_body(text: &str) -> Option<TriggerBody> {
+    let (events, source) = text.split_once(' ')?;
+    Some(TriggerBody::read(events.parse().ok()?, source))
 }
 
 /// Why a table cannot be captured, regardless of its columns.
@@ -295,6 +316,7 @@ fn columns_of(rows: &[Row]) -> Result<Result<Columns, String>, Error> {
             name: name.clone(),
             stored,
             not_null: row.try_get(4)?,
+            default: row.try_get(9)?,
             kind: kind.clone(),
         });
         if stored.is_some() {

@@ -145,7 +145,13 @@ impl Session {
                 ))
             },
         );
-        let values = IndexValues::new(&table.schema, &columns, asked);
+        let indexed = fetched
+            .iter()
+            .filter(|fetched| fetched.1 != Some(-1) && fetched.4.is_none())
+            .filter_map(|(index, at, text, ..)| {
+                Some((index_value(index, at.and_then(|at| usize::try_from(at).ok())), text.clone()?))
+            });
+        let values = IndexValues::new(&table.schema, &columns, asked).with_indexed(indexed);
         Ok(if fetched.iter().any(|fetched| fetched.3) { values.apart_from_writes() } else { values })
     }
 

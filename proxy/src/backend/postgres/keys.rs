@@ -7,7 +7,7 @@
 use super::describe::{Described, type_in_full};
 use atone_undo_log::{
     postgres::{Form, index_value},
-    table::{ColumnKind, Derived, DerivedPart, Key, KeyPart, Locked},
+    table::{ColumnKind, Derived, DerivedPart, Key, KeyPart, Locked, Table},
 };
 use tokio_postgres::{Error, Row};
 
@@ -189,6 +189,18 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
     indexes.iter().filter_map(derived).collect()
 }
 
+/// The names of those of the table's derived keys that have every part of their index, and no hash in place of one.
+pub(super) fn exact(indexes: &[Index], table: &Table) -> Vec<String> {
+    let is_exact = |key: &&Derived| {
+        let index = indexes.iter().find(|index| index.name == key.name && !index.excludes);
+        let is_hash =
+            |(at, part): (usize, &DerivedPart)| part.value == index_value(&key.name, Some(HASH + at));
+        index.is_some_and(|index| index.parts.len() == key.parts.len())
+            && !key.parts.iter().enumerate().any(is_hash)
+    };
+    table.derived.iter().filter(is_exact).map(|key| key.name.clone()).collect()
+}
+
 /// Whether an index may have equal values with different bytes. If so, the catalog may say how they compare.
 pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> bool {
     indexes.iter().flat_map(|index| &index.parts).any(|part| {
@@ -292,10 +304,17 @@ mod tests {
             name: (*column).to_owned(),
             stored: Some(at),
             not_null: *column != "maybe",
+            default: None,
             kind: String::new(),
         };
         let mut described: Vec<Described> = columns.iter().enumerate().map(described).collect();
-        described.push(Described { name: "sum".into(), stored: None, not_null: true, kind: String::new() });
+        described.push(Described {
+            name: "sum".into(),
+            stored: None,
+            not_null: true,
+            default: None,
+            kind: String::new(),
+        });
         choose(indexes, &forms, &described)
             .map(|(key, uniques)| (key.name, uniques.into_iter().map(|k| k.name).collect()))
     }
@@ -316,6 +335,7 @@ mod tests {
             name: name.into(),
             stored,
             not_null: true,
+            default: None,
             kind: "pg_catalog.text".into(),
         };
         let forms = [Some(Form::Plain)];

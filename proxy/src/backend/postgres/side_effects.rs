@@ -27,12 +27,16 @@ const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)) FROM 
     UNION ALL SELECT xmin FROM pg_constraint WHERE contypid >= 16384 \
     UNION ALL SELECT (SELECT xmin FROM pg_type WHERE oid = checked.oid) FROM checked) things (made)";
 
-/// OID, name, role, the role's flag, body, dependencies and parameter names. Parse trees are searched in their stored form,
+/// OID, name, role, the role's flag, body, dependencies, parameter names, and whether it only computes. Parse trees are searched in their stored form,
 /// because deparsing them would wait for table locks.
 const OBJECTS: &str = "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
         ARRAY(SELECT refobjid FROM pg_depend WHERE classid = o.class AND objid = o.part AND refobjid >= 16384), \
         coalesce((SELECT proargnames[1 : coalesce(array_position(proargmodes, 'o') - 1, pronargs)] FROM pg_proc \
-            WHERE oid = o.oid AND o.role = 'routine' AND provariadic = 0), '{}') FROM ( \
+            WHERE oid = o.oid AND o.role = 'routine' AND provariadic = 0), '{}'), \
+        EXISTS (SELECT FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang \
+            WHERE p.oid = o.oid AND o.role = 'routine' AND provolatile = 'i' AND prokind = 'f' \
+            AND (lanname IN ('sql', 'plpgsql') AND prosqlbody IS NULL AND prosrc !~* '[[:<:]](from|table|execute)[[:>:]]|[(]' \
+                OR EXISTS (SELECT FROM pg_depend WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e'))) FROM ( \
     SELECT p.oid, proname, 'routine', pronargs - pronargdefaults <= 1 AND coalesce(y.typtype IN ('c', 'p'), false), \
         concat(prosrc, CASE WHEN prosqlbody::text ~ ':commandType [245]' THEN 'update _;' WHEN prosqlbody::text ~ ':commandType 3' THEN 'insert;' END, \
             CASE WHEN prosqlbody::text ~ ':hasForUpdate true' THEN 'from _ for share' END), p.tableoid, p.oid \
@@ -59,7 +63,7 @@ impl Postgres {
     }
 
     /// Reloads them if anything has changed.
-    pub(in crate::backend) async fn refresh_side_effects(&self) -> Result<(), BackendError> {
+    pub async fn refresh_side_effects(&self) -> Result<(), BackendError> {
         let (mut session, _) = self.query_connection().await?;
         let rows = session.query(&format!("{CHECKED} {VERSION}"), &[]).await?;
         let version: String = session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
@@ -81,7 +85,12 @@ impl Postgres {
 fn object(row: &Row) -> Result<Object, Error> {
     let flag = row.try_get(3)?;
     let role = match row.try_get(2)? {
-        "routine" => Role::Routine { body: row.try_get(4)?, parameters: row.try_get(6)?, like_column: flag },
+        "routine" => Role::Routine {
+            body: row.try_get(4)?,
+            parameters: row.try_get(6)?,
+            like_column: flag,
+            only_computes: row.try_get(7)?,
+        },
         "relation" => Role::Relation { locks: flag },
         "operator" => Role::Operator,
         "cast" => Role::Cast { implicit: flag },

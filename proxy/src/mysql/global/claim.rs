@@ -72,7 +72,8 @@ pub async fn run_and_check(
     let (ran, was_held) = Hold::around(hold, capture_and_run(link, branch, job)).await;
     let has_missed = match &ran {
         // Without the hold, the write selects other rows than its image query did, and is kept from changing them.
-        Ok(_) => !was_held && branch.changes.len() == first,
+        // A text that excludes the rows selects the same ones either way.
+        Ok(_) => !was_held && planned.is_none() && branch.changes.len() == first,
         Err(WriteError::Server(error) | WriteError::Failed(error)) => {
             error.code == DEADLOCK && !link.server.interrupts.is_victim()
         }

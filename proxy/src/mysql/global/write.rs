@@ -14,13 +14,13 @@ use crate::{
             Attempt, Job, Ran, WriteError, capture_and_run, save_diagnostics, send_autocommit_reply,
             send_write_reply,
         },
-        isolation::Rerun,
+        isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows},
         link::{COMMIT, End, Link},
         plan::{NoPlan, RunPlan, Scope, no_plan_error},
         statement::{Statement, WriteInput},
         transaction::{Transaction, check_sources},
     },
-    txn::Branch,
+    txn::{Branch, ClientError},
 };
 
 /// Runs a write with capture, and replies. One that cannot be captured is refused, or runs in an XA branch.
@@ -56,7 +56,7 @@ pub async fn write_in_global(
     let is_checked_at_once = is_checked_at_once(link, job, tx.has_written(), rerun).await?;
     let opened_before = tx.branch.is_some();
     let mut branch = tx.take_branch();
-    let ran = if is_checked_at_once {
+    let mut ran = if is_checked_at_once {
         match Box::pin(run_and_check(link, tx, &mut branch, job, input, rerun)).await.transpose() {
             Some(ran) => ran,
             None => return Ok(Attempt::Repeat),
@@ -64,6 +64,34 @@ pub async fn write_in_global(
     } else {
         capture_and_run(link, &mut branch, job).await
     };
+
+    // Check that no row was hidden from it, and that a duplicate which it has met will stay.
+    let may_repeat = autocommit && job.is_repeatable() && !link.has_long_data(&statement.command);
+    if !job.is_repeatable() {
+        rerun.stop();
+    }
+    let after_run = match &ran {
+        Ok(Ran { ok, .. }) => check_missed_rows(link, tx, ok.affected, link.lock_wait(), rerun).await?,
+        Err(WriteError::Failed(error)) => {
+            Box::pin(check_duplicate(link, tx, &plan.entry, error, rerun)).await?
+        }
+        Err(_) => AfterRun::Stands,
+    };
+    match after_run {
+        AfterRun::Stands => {}
+        AfterRun::RunAgain => return Ok(Attempt::Repeat),
+        AfterRun::Failed(error) => {
+            if let Ok(Ran { ok, .. }) = &ran {
+                link.state.server_replied(ok.status);
+            }
+            if may_repeat && Box::pin(rerun.after_autocommit_miss(link, tx, &error)).await? {
+                return Ok(Attempt::Repeat);
+            }
+            let failure = ClientError::miss(tx.xid(), &error);
+            ran =
+                Err(WriteError::Aborted(if autocommit { failure } else { failure.for_whole_transaction() }));
+        }
+    }
 
     // Reply, or run it without capture if it has turned out too large or otherwise unsuitable for that.
     if matches!(&ran, Err(WriteError::Refused(why)) if runs_uncaptured(&link.resource, why)) {
@@ -73,7 +101,6 @@ pub async fn write_in_global(
         }
         return Box::pin(run_uncaptured(link, tx, statement)).await.map(|()| Attempt::Answered);
     }
-    let may_repeat = autocommit && job.is_repeatable() && !link.has_long_data(&statement.command);
     finish_write(link, tx, branch, ran, opened_before, autocommit, may_repeat.then_some(rerun)).await
 }
 

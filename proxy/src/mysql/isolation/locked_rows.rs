@@ -3,6 +3,7 @@
 
 use super::{
     locking_reads::{LockedRows, Read},
+    missed_rows::{AfterRun, check_missed_rows},
     rerun::{Rerun, Restart},
     row_locks::{LockFailure, lock_rows, try_lock_rows, wanted},
     skip_locked::skip_locked,
@@ -57,8 +58,15 @@ pub async fn reserve_read(
         return Ok(Reserved::AtOnce);
     };
     let values = &read.values;
-    let expected =
-        Expected { reservation, sql, values, settings, is_counter_update: false, is_nowait: !locking.waits };
+    let expected = Expected {
+        reservation,
+        sql,
+        values,
+        settings,
+        is_counter_update: false,
+        is_nowait: !locking.waits,
+        is_select: true,
+    };
     Box::pin(reserve_expected(link, tx, expected)).await
 }
 
@@ -120,12 +128,21 @@ pub async fn lock_and_wait(
     let locks = request.locks.clone();
     let wait = read.wait_limit(link.lock_wait());
     match link.lock_check(read.xid).await_free(request, wait).await {
-        Ok(()) => {
+        Ok(()) => {}
+        Err(error) if Box::pin(rerun.after_conflict(link, tx, &error, wait)).await? => {
+            return Ok(Locked::RunAgain);
+        }
+        Err(error) => return Err(LockFailure::Refused(ClientError::lock_check(read.xid, &error))),
+    }
+
+    // Check that no row was hidden from it.
+    match check_missed_rows(link, tx, taken.count, wait, rerun).await? {
+        AfterRun::Stands => {
             tx.reservations.keep(read.xid, locks);
             Ok(Locked::Rows(taken))
         }
-        Err(error) if Box::pin(rerun.after_conflict(link, tx, &error, wait)).await? => Ok(Locked::RunAgain),
-        Err(error) => Err(LockFailure::Refused(ClientError::lock_check(read.xid, &error))),
+        AfterRun::RunAgain => Ok(Locked::RunAgain),
+        AfterRun::Failed(error) => Err(LockFailure::Refused(ClientError::miss(read.xid, &error))),
     }
 }
 

@@ -15,7 +15,7 @@
 
 use crate::{
     backend::Hold,
-    isolation::{lock_check::CheckError, skip_locked::SkipAttempts},
+    isolation::{lock_check::CheckError, missed_rows::MissError, skip_locked::SkipAttempts},
     mysql::{
         link::{End, Link, QueryResult, ROLLBACK},
         reserve::{Reserved, await_keys},
@@ -251,6 +251,23 @@ impl Rerun {
         self.retry.note(error);
         let Some((key, begun)) = self.retry.due(link.lock_wait()) else { return Ok(false) };
         Box::pin(await_keys(link, tx, key, begun)).await
+    }
+
+    /// An autocommit write of a global transaction has failed its check for missed rows. If it may run again, this rolls back,
+    /// waits for the hidden row, and returns true.
+    pub async fn after_autocommit_miss(
+        &mut self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        error: &MissError,
+    ) -> Result<bool, End> {
+        self.retry.note_miss(error);
+        let Some((keys, begun)) = self.retry.due(link.lock_wait()).filter(|_| self.spend()) else {
+            return Ok(false);
+        };
+        link.roll_back().await?;
+        link.write_log.retrying();
+        Box::pin(await_keys(link, tx, keys, begun)).await
     }
 
     /// Takes back a statement that has missed rows through no fault of its own: they were hidden, it was the victim of a

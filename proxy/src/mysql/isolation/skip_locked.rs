@@ -1,7 +1,7 @@
 //! Makes SKIP LOCKED also skip rows that have only a global lock, which the database does not know.
 //!
-//! The session releases the row locks that it just took. The service account briefly locks the rows in
-//! question, and the key query runs again. The database itself then skips them, so LIMIT and ORDER BY keep
+//! The session releases the row locks that it just took. The service account briefly locks all undecided
+//! rows of the read's tables, and the key query runs again. The database itself then skips them, so LIMIT and ORDER BY keep
 //! their meaning.
 //!
 //! The locks can be released only if the read is the whole transaction (see [`super::rerun`]). Otherwise the rows stay
@@ -10,11 +10,12 @@
 use super::{
     locked_rows::Locked,
     locking_reads::{LockedRows, Read},
-    rerun::{HeldRows, Rerun},
+    rerun::{HeldRows, Rerun, Skips},
     row_locks::{LockFailure, lock_rows, wanted},
+    skipping::Skipped,
 };
 use crate::{
-    backend::{Entry, Hold},
+    backend::{Entry, Hold, Reach},
     isolation::{
         lock_check::{CheckError, HELD_ROWS_PER_ATTEMPT},
         locks::lock_key,
@@ -70,6 +71,7 @@ async fn lock_free_rows(
         if !hold_rows(&link.resource, read, &taken, &met, hold).await {
             rerun.stop();
         }
+        hold_undecided(link, read, hold).await;
         return Ok(Locked::RunAgain);
     }
 
@@ -82,6 +84,7 @@ async fn lock_free_rows(
                 format!("SKIP LOCKED found over {} globally locked rows (max_rows)", link.resource.max_rows);
             return Err(LockFailure::Refused(met.failure.because(&why)));
         }
+        hold_undecided(link, read, hold).await;
         (taken, met) =
             match Hold::during(hold, lock_and_check(link, read, (false, max_rows), &passed)).await? {
                 (taken, Some(met)) => (taken, met),
@@ -103,6 +106,21 @@ async fn lock_and_check(
     let failure = |error: &CheckError| ClientError::lock_check(read.xid, error);
     let held = held.map_err(|error| LockFailure::Refused(failure(&error)))?;
     Ok((taken, held.map(|held| HeldLocks { failure: failure(&held.conflict), rows: held.rows })))
+}
+
+/// The read has met an undecided row, and more are likely to follow it. This has the service account lock all undecided rows of the
+/// read's tables, so that the next run skips them at once.
+async fn hold_undecided(link: &mut Link, read: &Read<'_>, hold: &mut Option<Hold>) {
+    let tables = Reach::only(read.names());
+    let skips = if read.plan.locking.exclusive { Skips::Exclusively } else { Skips::Sharing };
+    let skipped = Box::pin(Skipped::in_tables(link, read.xid, &tables, skips)).await;
+    if hold.is_none() && !skipped.is_empty() {
+        // Without a hold, each further run finds the next undecided row.
+        *hold = Hold::begin(&link.resource.backend).await.ok();
+    }
+    if let Some(hold) = hold {
+        skipped.add_to(hold).await;
+    }
 }
 
 /// Has the service account lock those of the rows that are unlocked. Returns false if it cannot, or has

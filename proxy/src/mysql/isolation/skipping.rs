@@ -15,7 +15,7 @@ use crate::{
         statement::{Statement, WriteInput},
     },
 };
-use atone_protocol::Xid;
+use atone_protocol::{Xid, undecided::MAX_LISTED_KEYS};
 use atone_undo_log::mysql::capture::touched::excluding;
 
 /// The most keys that are written into a statement.
@@ -31,9 +31,19 @@ pub struct Skipped {
 impl Skipped {
     pub async fn of(link: &mut Link, xid: Option<Xid>, reach: &Reach, rerun: &Rerun) -> Self {
         let Some(skips) = rerun.skips() else { return Self::default() };
+        Self::in_tables(link, xid, reach, skips).await
+    }
+
+    /// The undecided rows of other transactions in these tables.
+    pub(super) async fn in_tables(link: &mut Link, xid: Option<Xid>, reach: &Reach, skips: Skips) -> Self {
         let (resource, mut scope) = (link.resource.clone(), LockRequest::default());
         scope.reach(reach);
-        let branches = link.lock_check(xid).undecided(&resource.undecided, &scope).await.unwrap_or_default();
+        // Without the list, the check after the run finds the undecided rows.
+        let branches = resource
+            .undecided
+            .list_to_skip(xid, scope.scope(), MAX_LISTED_KEYS as u32)
+            .await
+            .unwrap_or_default();
         let lookups =
             Lookups::of(&link.mysql, &resource.undecided, &branches, &|table| reach.writes(table)).await;
         let tables = lookups.tables.into_values().filter(|lookup| !lookup.rows.is_empty()).collect();
@@ -41,13 +51,23 @@ impl Skipped {
     }
 
     pub async fn hold(&self, link: &Link) -> Option<Hold> {
-        self.tables.first()?;
-        let mut hold = Hold::begin(&link.resource.backend).await.ok()?;
-        for Lookup { entry, rows, .. } in &self.tables {
-            let keys = Vec::from_iter(rows.iter().cloned());
-            hold.take((entry, entry.table.as_ref().ok()?), &keys, self.shares).await.ok()?;
+        if self.tables.is_empty() {
+            return None;
         }
-        Some(hold)
+        let mut hold = Hold::begin(&link.resource.backend).await.ok()?;
+        self.add_to(&mut hold).await.then_some(hold)
+    }
+
+    /// Has the service account lock the rows. Returns false if that has failed, which releases them all.
+    pub(super) async fn add_to(&self, hold: &mut Hold) -> bool {
+        for Lookup { entry, rows, .. } in &self.tables {
+            let Ok(table) = &entry.table else { continue };
+            let keys = Vec::from_iter(rows.iter().cloned());
+            if hold.take((entry, table), &keys, self.shares).await.is_err() {
+                return false;
+            }
+        }
+        true
     }
 
     pub fn is_empty(&self) -> bool {

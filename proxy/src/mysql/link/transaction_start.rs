@@ -39,8 +39,13 @@ pub struct TransactionStart {
 impl TransactionStart {
     /// The statements that begin the current command's transaction again. `None` if it may not be the first in it.
     pub fn opening(&self, in_transaction: bool) -> Option<Vec<&'static str>> {
+        self.is_first(in_transaction).then(|| self.by.clone())
+    }
+
+    /// Whether the current command is certainly the first in its transaction.
+    pub fn is_first(&self, in_transaction: bool) -> bool {
         let is_opened = self.by.last().is_some_and(|last| OPENS.contains(last));
-        (!self.characterized && is_opened == in_transaction).then(|| self.by.clone())
+        !self.characterized && is_opened == in_transaction
     }
 
     pub fn may_have_savepoint(&self) -> bool {

@@ -9,7 +9,7 @@ use crate::{
     isolation::{
         lock_check::{CheckError, LockRequest},
         locks::{CHECK_LIMIT, Locks},
-        unreserved::Missed,
+        missed_rows::MissError,
     },
     mysql::{
         isolation::Rerun,
@@ -79,7 +79,9 @@ async fn check(
     }
     let request = |locks| LockRequest { locks, ..LockRequest::default() };
     link.lock_check(None).await_free(request(locks), wait).await.map_err(CheckFailure::Lock)?;
-    Box::pin(check_searches(link, entries, wait)).await?;
+    if entries.iter().any(|entry| matches!(entry, WriteEntry::Searched(..))) {
+        Box::pin(check_searches(link, entries, wait)).await?;
+    }
     let mut undo_ends = None;
     loop {
         // The coordinator refuses a wait for an undo. If this one finishes, it has needed nothing that the session has locked.
@@ -99,14 +101,15 @@ async fn check(
 
 /// Waits for the branches that may have hidden rows from routines and triggers, and fails if one is undone.
 async fn check_searches(link: &mut Link, entries: &[WriteEntry], wait: Duration) -> Result<(), CheckFailure> {
-    let (resource, missed) = (link.resource.clone(), |Missed| CheckFailure::Missed);
+    let resource = link.resource.clone();
     for entry in entries {
-        let WriteEntry::Searched(unreserved, images) = entry else { continue };
-        let Ok(suspects) = unreserved.after(&resource.undecided, &mut images.clone()).await;
-        let suspects = suspects.map_err(missed)?;
-        let wanted = LockRequest { locks: suspects.locks.clone(), ..LockRequest::default() };
-        link.lock_check(None).await_free(wanted, wait).await.map_err(CheckFailure::Lock)?;
-        unreserved.confirm(&resource.undecided, &suspects).await.map_err(missed)?;
+        let WriteEntry::Searched(check, images) = entry else { continue };
+        let Ok(finding) = check.find(&resource.undecided, &mut images.clone()).await;
+        match link.lock_check(None).settle(check, finding, wait).await {
+            Ok(()) => {}
+            Err(MissError::Undone) => return Err(CheckFailure::Missed),
+            Err(MissError::Lock(error)) => return Err(CheckFailure::Lock(error)),
+        }
     }
     Ok(())
 }

@@ -47,6 +47,8 @@ pub async fn run_fenced(link: &mut Link, tx: &mut Transaction, statement: &State
     // It needs no BEGIN and no later check: anything left uncommitted keeps its row locks, so nobody can
     // lock those rows globally.
     let relayed = tx.relay(link, command).await;
+    // It may have committed, and begun another transaction. Rows that stay locked are still checked at the commit.
+    tx.reservations.release();
     if !lift_fence(&mut link.server, fence, relayed).await? {
         // An error does not show whether a transaction is still open, which the proxy's next BEGIN would
         // commit.

@@ -54,7 +54,7 @@ async fn read_and_await_holders(
     reading: &Reading,
     command: &Command,
 ) -> Result<(), End> {
-    let since = link.resource.marks.known();
+    let since = link.resource.undecided.mark();
     let Some((relayed, held, end)) = relay_buffered(link, tx, command, false).await? else { return Ok(()) };
     if !relayed.failed() {
         let (reach, wait) = (reading.rows.reach(), reading.lock_wait(link));
@@ -78,7 +78,7 @@ pub async fn checked_autocommit_read(
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
     let answered = |()| Attempt::Answered;
-    let since = link.resource.marks.known();
+    let since = link.resource.undecided.mark();
     if let QueryResult::Error(error) = link.server.query_one(BEGIN).await? {
         return link.send_reply(&error.payload).await.map(answered);
     }

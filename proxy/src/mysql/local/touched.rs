@@ -41,7 +41,7 @@ pub enum CheckFailure {
     Lock(CheckError),
     /// A query has failed, which may have ended the transaction.
     Query(ServerError),
-    /// A routine has missed a row that an undecided branch hid.
+    /// A statement has missed a row that an undecided branch hid.
     Missed,
     End(End),
 }
@@ -81,7 +81,7 @@ pub async fn find_touched(
     let (resource, mysql) = (link.resource.clone(), link.mysql.clone());
     let mut scope = LockRequest { locks: known, ..LockRequest::default() };
     unknown.iter().for_each(|(reach, _)| scope.reach(reach));
-    let branches = link.lock_check(None).undecided(&resource.undecided, &scope).await;
+    let branches = link.lock_check(None).undecided(&scope).await;
     let mut branches = branches.map_err(CheckFailure::Lock)?;
     if branches.is_empty() {
         return Ok(Touched::default());

@@ -146,6 +146,8 @@ async fn run_reaching(
         let Some(searched) = Box::pin(reserved).await? else { return Ok(Attempt::Answered) };
         run.searched = searched;
     }
+    run.searched
+        .extend(tx.miss_check.take().map(|(check, images)| WriteEntry::Searched(Box::new(check), images)));
 
     // With SKIP LOCKED, keep it from the undecided rows. Rows are excluded by key only under settings that are certain.
     let skipped = Box::pin(Skipped::of(link, None, &run.reach, rerun)).await;

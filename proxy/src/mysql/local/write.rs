@@ -9,16 +9,17 @@ use super::{
 };
 use crate::{
     backend::Reach,
-    isolation::locks::Locks,
+    isolation::{locks::Locks, missed_rows::MissError},
     mysql::{
         capture::{Attempt, Job, KeyedOutcome, Ran, capture_keys},
-        isolation::Rerun,
+        isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows},
         link::{End, Link, PendingDiagnostics, report_failure},
         plan::{NoPlan, Scope},
         reach::{calls_writers, reach_of, reach_unless},
         statement::{Statement, WriteInput},
         transaction::{Transaction, WriteEntry},
     },
+    txn::ClientError,
 };
 
 /// One run of a write. If its keys cannot be read in the round trip that runs it, it is checked by table.
@@ -78,6 +79,14 @@ async fn execute_local(
     match capture_keys(link, job).await? {
         KeyedOutcome::Committed(payload) => link.send_reply(&payload).await?,
         KeyedOutcome::Failed(error, reply) => {
+            if !job.is_repeatable() {
+                rerun.stop();
+            }
+            match Box::pin(check_duplicate(link, tx, &plan.entry, &error, rerun)).await? {
+                AfterRun::Stands => {}
+                AfterRun::RunAgain => return Ok(Attempt::Repeat),
+                AfterRun::Failed(error) => return fail_check(link, tx, &error, autocommit).await,
+            }
             let attempt = Attempt::failed_with(error.code);
             return report_failure(link, error, reply, autocommit).await.map(|()| attempt);
         }
@@ -106,6 +115,19 @@ async fn execute_local(
     Ok(Attempt::Answered)
 }
 
+/// Rolls back after a write's result has failed its check, and tells the client.
+async fn fail_check(
+    link: &mut Link,
+    tx: &mut Transaction,
+    error: &MissError,
+    autocommit: bool,
+) -> Result<Attempt, End> {
+    tx.abandon_writes(link).await?;
+    let failure = ClientError::miss(None, error);
+    let failure = if autocommit { failure } else { failure.for_whole_transaction() };
+    link.fail(&failure).await.map(|()| Attempt::Answered)
+}
+
 /// Keeps a write's entries or, in autocommit, checks them and commits. Then it replies.
 async fn finish_local(
     link: &mut Link,
@@ -121,6 +143,16 @@ async fn finish_local(
     let Ran { ok, payload, diagnostics, .. } = ran;
     if !job.is_repeatable() {
         rerun.stop();
+    }
+    match check_missed_rows(link, tx, ok.affected, link.lock_wait(), rerun).await? {
+        AfterRun::Stands => {}
+        AfterRun::RunAgain => return Ok(Attempt::Repeat),
+        AfterRun::Failed(error) => {
+            link.state.server_replied(ok.status);
+            // If the transaction cannot be rolled back, as within XA START, its end checks this write too.
+            tx.writes.add(entries);
+            return fail_check(link, tx, &error, job.autocommit).await;
+        }
     }
     if !job.autocommit && !rerun.is_possible() {
         link.state.server_replied(ok.status);

@@ -7,14 +7,16 @@ use super::{
     values::{Guarded, Values},
 };
 use crate::{
-    isolation::{hidden_rows::Chosen, reservations::MAX_KEYS},
+    isolation::{cascades::Cascading, hidden_rows::Chosen, reservations::MAX_KEYS},
     mysql::settings::IsolationLevel,
 };
 use atone_undo_log::{
     condition::Restriction,
     mysql::{
         analyze::{Selection, Source, TableName, Write, names_in},
-        capture::{ExpectedRows, Fragments, ValueClass, conditions},
+        capture::{
+            ExpectedRows, Fragments, ProposedKeys, RestrictedQuery, ValueClass, conditions, matching_rows,
+        },
         sql::SqlMode,
     },
     table::Table,
@@ -28,8 +30,20 @@ pub struct Reservation {
     pub rows: ExpectedRows,
     /// What the client must be allowed to read for the query of `rows`. `None`: there is no such query, or it may not run.
     pub query_names: Option<QueryNames>,
+    /// For a write: how the server computes the unique keys that its text does not give.
+    pub proposed: Option<ProposedKeys>,
+    /// For a write that may set off cascades: the query for its own rows.
+    pub cascading: Option<CascadingRows>,
     /// The statement's conditions on `tables`, which find the rows that an undecided change hides from it.
     conditions: Guarded<Arc<ConditionPlan>>,
+}
+
+/// What is needed to follow the cascades of an UPDATE or DELETE.
+pub struct CascadingRows {
+    /// The query for all columns of the rows that it matches.
+    pub matching: RestrictedQuery,
+    /// The columns that it assigns.
+    pub assigned: Vec<String>,
 }
 
 /// The names in a query of the service account.
@@ -43,8 +57,8 @@ pub struct QueryNames {
 struct ConditionPlan {
     /// Its texts have numbered markers.
     chosen: Chosen,
-    /// For each of its restrictions, the filter and the ORDER BY with its LIMIT.
-    clauses: Vec<[Option<Fragments>; 2]>,
+    /// The texts of its restrictions, in the order of [`Restriction::texts_mut`].
+    clauses: Vec<Fragments>,
 }
 
 impl QueryNames {
@@ -63,18 +77,17 @@ impl Reservation {
         // Values hold no names, so any will do.
         let query = rows.query().and_then(|query| query.fill(&vec!["0".to_owned(); value_count]));
         let query_names = query.and_then(|query| QueryNames::of(&query));
-        Self { tables, rows, query_names, conditions: Guarded::default() }
+        Self { tables, rows, query_names, proposed: None, cascading: None, conditions: Guarded::default() }
     }
 
     /// The conditions of one run. `sql` is the text that this reservation was planned from.
     pub fn conditions(&self, sql: &str, mode: SqlMode, values: &Values) -> Chosen {
         let build = |classes: &[ValueClass]| Arc::new(self.plan_conditions(sql, mode, classes));
         let plan = self.conditions.get_or_build(values.classes(mode), build);
-        let fill = |clause: &Option<Fragments>| clause.as_ref().map(|clause| clause.fill(values.literals()));
         let mut chosen = plan.chosen.clone();
-        for (restriction, [filter, first]) in chosen.restrictions_mut().zip(&plan.clauses) {
-            restriction.filter = fill(filter);
-            restriction.first = fill(first);
+        let texts = chosen.restrictions_mut().flat_map(Restriction::texts_mut);
+        for (text, fragments) in texts.zip(&plan.clauses) {
+            *text = fragments.fill(values.literals());
         }
         chosen
     }
@@ -85,10 +98,8 @@ impl Reservation {
         };
         let locked = self.tables.iter().map(|(entry, _)| entry);
         let mut chosen = Chosen::new(conditions(sql, mode, classes).as_ref(), locked, is_use_of);
-        let cut = |clause: Option<String>| clause.map(|clause| Fragments::of(clause, mode));
-        let clauses_of =
-            |restriction: &mut Restriction| [cut(restriction.filter.take()), cut(restriction.first.take())];
-        let clauses = chosen.restrictions_mut().map(clauses_of).collect();
+        let texts = chosen.restrictions_mut().flat_map(Restriction::texts_mut);
+        let clauses = texts.map(|text| Fragments::of(std::mem::take(text), mode)).collect();
         ConditionPlan { chosen, clauses }
     }
 }
@@ -131,7 +142,23 @@ impl<C: Catalog> Planner<'_, C> {
 
         let qualified: Vec<_> = tables.iter().map(|(_, keys)| keys).zip(references).collect();
         let rows = ExpectedRows::of_write(sql, plan.mode(), write, &qualified, MAX_KEYS);
-        Some(Reservation::new(tables, rows, write.params.len()))
+        let mut reservation = Reservation::new(tables, rows, write.params.len());
+        let entry = reservation.tables[0].0.clone();
+        if let Ok(table) = &entry.table {
+            reservation.proposed = ProposedKeys::of(sql, plan.mode(), write, table, &entry.mysql.generated);
+        }
+        let cascading = Cascading {
+            table: &entry,
+            intent: reservation.rows.intent,
+            assigned: &write.assigned,
+            xid: None,
+        };
+        if cascading.has_cascades() {
+            let matching = matching_rows(sql, plan.mode(), write);
+            reservation.cascading =
+                matching.map(|matching| CascadingRows { matching, assigned: write.assigned.clone() });
+        }
+        Some(reservation)
     }
 }
 

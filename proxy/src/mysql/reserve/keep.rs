@@ -40,6 +40,7 @@ pub fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met_duplic
 
 /// Releases what the last statement has not kept, and everything if the local transaction has ended.
 pub fn release_if_ended(link: &Link, tx: &mut Transaction) {
+    tx.miss_check = None;
     if !link.state.in_transaction() {
         tx.reservations.leave_tables();
     }

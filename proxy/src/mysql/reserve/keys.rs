@@ -1,19 +1,25 @@
 //! Finds the keys that a statement is expected to lock: in its text and parameters, or by a read without locks.
 
 use crate::{
-    backend::Visibility,
-    isolation::locks::{Locks, lock_key},
+    backend::{Reference, Visibility},
+    isolation::{
+        cascades::Cascading,
+        locks::{Locks, lock_key},
+    },
     mysql::{
         link::{End, Link, TextRow},
-        plan::{Reservation, Values},
+        plan::{QueryNames, Reservation, Values},
         service_reads,
         settings::Settings,
         shared::Frontend,
     },
 };
-use atone_protocol::LockKey;
+use atone_protocol::{LockKey, Xid};
 use atone_undo_log::{
-    mysql::capture::{self, GivenRow},
+    mysql::{
+        capture::{self, GivenRow},
+        sql::identifier,
+    },
     table::{Canonical, Table},
 };
 
@@ -29,6 +35,8 @@ pub struct Expected<'a> {
     pub settings: &'a Settings,
     pub is_counter_update: bool,
     pub is_nowait: bool,
+    /// It is a locking read.
+    pub is_select: bool,
 }
 
 /// The keys whose values a statement gives.
@@ -61,7 +69,9 @@ impl<'a> Expected<'a> {
         let images = if queries.is_empty() {
             Vec::new()
         } else {
-            self.query(&link.frontend, &queries.join(" UNION ALL "), &[Visibility::Latest]).await
+            self.query(&link.frontend, &queries.join(" UNION ALL "), &[Visibility::Latest])
+                .await
+                .unwrap_or_default()
         };
         let computed = computed.into_iter().zip(images.into_iter().map(Some));
         for (row, image) in given_rows.iter().map(|row| (row, None)).chain(computed) {
@@ -78,19 +88,20 @@ impl<'a> Expected<'a> {
     }
 
     /// The keys of the rows that match now. Unless the statement `names_rows`, it reads both versions of uncommitted changes:
-    /// the statement would wait for their row locks, and either version may be the one that lasts.
-    pub async fn read(&self, link: &mut Link, names_rows: bool) -> Result<Locks, End> {
+    /// the statement would wait for their row locks, and either version may be the one that lasts. `None` if they cannot be read.
+    pub async fn read(&self, link: &mut Link, names_rows: bool) -> Result<Option<Locks>, End> {
         let mut locks = Locks::default();
         let Reservation { tables, rows, query_names, .. } = self.reservation;
         let query = rows.query().and_then(|query| query.fill(self.values.literals()));
-        let (Some(query), Some(names)) = (query, query_names) else { return Ok(locks) };
+        let (Some(query), Some(names)) = (query, query_names) else { return Ok(None) };
         if !service_reads::is_allowed(link, self.settings, names, &query).await? {
-            return Ok(locks);
+            return Ok(None);
         }
         let versions: &[_] =
             if names_rows { &[Visibility::Latest] } else { &[Visibility::Committed, Visibility::Latest] };
         let selected = rows.selected(&tables[0].1);
-        for row in self.query(&link.frontend, &query, versions).await {
+        let Some(found) = self.query(&link.frontend, &query, versions).await else { return Ok(None) };
+        for row in found {
             if let Some(selected) = &selected {
                 let (entry, table) = &tables[0];
                 locks.given(&entry.name, &rows.keys(table, selected, Some(row)), rows.intent);
@@ -104,12 +115,63 @@ impl<'a> Expected<'a> {
                 }
             }
         }
+        Ok(Some(locks))
+    }
+
+    /// Whether [`Self::further`] may find any keys.
+    pub fn may_have_further_keys(&self) -> bool {
+        self.reservation.proposed.is_some() || self.reservation.cascading.is_some()
+    }
+
+    /// The unique keys that only the server can compute, and the keys of the rows that cascades would reach now. Each costs a
+    /// query, so they are read only for the tables in which transactions other than `xid` have undecided rows.
+    pub async fn further(&self, link: &mut Link, xid: Option<Xid>) -> Result<Locks, End> {
+        let mut locks = Locks::default();
+        let Reservation { tables, rows, proposed, cascading, .. } = self.reservation;
+        let entry = &tables[0].0;
+        let resource = link.resource.clone();
+        if let Some(proposed) = proposed.as_ref().filter(|_| resource.undecided.has_holders(&entry.name, xid))
+            && let Some(values) = proposed.rows.fill(self.values.literals())
+        {
+            for row in self.read_allowed(link, &values, &proposed.query(&values)).await? {
+                locks.exclusive.extend(proposed.keys(row).iter().map(|key| lock_key(&entry.name, key)));
+            }
+        }
+
+        let Some(cascading) = cascading else { return Ok(locks) };
+        let write = Cascading { table: entry, intent: rows.intent, assigned: &cascading.assigned, xid };
+        let mysql = link.mysql.clone();
+        let mysql = &mysql;
+        let child_of =
+            |key: Reference| async move { mysql.table(&key.child.0, &key.child.1).await.ok().flatten() };
+        for cascade in write.contended(&resource.undecided, child_of).await {
+            let Some(matching) = cascading.matching.fill(self.values.literals()) else { break };
+            let Ok(child) = &cascade.child.table else { continue };
+            let keys = Table { derived: Vec::new(), ..child.keys_only() };
+            // The server's own cascade needs no right on the child either.
+            let query = capture::images_of_query(&keys, &cascade.rows(&matching, identifier));
+            for row in self.read_allowed(link, &matching, &query).await? {
+                if let Some(row) = capture::decode(&keys, row) {
+                    locks.matched(&cascade.child.name, &row, cascade.intent);
+                }
+            }
+        }
         Ok(locks)
     }
 
-    /// No rows if it fails.
-    async fn query(&self, frontend: &Frontend, query: &str, versions: &[Visibility]) -> Vec<TextRow> {
-        service_reads::read(frontend, (self.schema(), None), query, versions).await.unwrap_or_default()
+    /// The rows of a query, if the client could run the `part` of it that has the client's text. If not, or if the query fails,
+    /// there are none, and the check at the commit finds their global locks.
+    async fn read_allowed(&self, link: &mut Link, part: &str, query: &str) -> Result<Vec<TextRow>, End> {
+        let Some(names) = QueryNames::of(part) else { return Ok(Vec::new()) };
+        if !service_reads::is_allowed(link, self.settings, &names, part).await? {
+            return Ok(Vec::new());
+        }
+        Ok(self.query(&link.frontend, query, &[Visibility::Latest]).await.unwrap_or_default())
+    }
+
+    /// `None` if it fails.
+    async fn query(&self, frontend: &Frontend, query: &str, versions: &[Visibility]) -> Option<Vec<TextRow>> {
+        service_reads::read(frontend, (self.schema(), None), query, versions).await
     }
 }
 

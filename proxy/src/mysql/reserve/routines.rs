@@ -1,16 +1,15 @@
 //! Reserves the rows that the routines and triggers of a local statement search for.
 
-use super::wait::{WaitError, fail_wait, may_reserve, wait_for_keys};
+use super::wait::{KeyWait, WaitError, fail_wait, may_reserve};
 use crate::{
     backend::Reach,
-    isolation::{hidden_rows::Chosen, matching::Restricted, row_wait::Wait, unreserved::Unreserved},
+    isolation::{hidden_rows::Chosen, matching::Restricted, missed_rows::MissCheck, row_wait::Wait},
     mysql::{
         link::{End, Link},
         service_reads::ImageReads,
         settings::Settings,
         transaction::{Transaction, WriteEntry},
     },
-    txn::ClientError,
 };
 use atone_undo_log::{condition::Search, mysql::capture::conditions};
 use std::{collections::BTreeSet, time::Instant};
@@ -41,18 +40,16 @@ pub async fn reserve_for_routines(
             chosen.add(entry, |_| by);
         }
     }
-    let (resource, mut unreserved) = (link.resource.clone(), Unreserved::new(chosen, None));
-    let Ok(locks) = unreserved.before(&resource.undecided, &mut images).await;
+    let resource = link.resource.clone();
+    let mut check = MissCheck::of_conditions(chosen, None);
+    let Ok(locks) = check.hidden_now(&resource.undecided, &mut images).await;
     if !locks.is_empty() {
-        match wait_for_keys(link, tx, None, (locks, &[]), (begun, |timeout| Wait::Hidden.limit(timeout)), &[])
-            .await
-        {
-            Ok(_) => drop(unreserved.before(&resource.undecided, &mut images).await),
-            Err(WaitError::Refused(refusal)) => {
-                return fail_wait(link, tx, ClientError::reservation(None, &refusal)).await.map(|()| None);
-            }
+        tx.reservations.request_again(&locks);
+        match (KeyWait { kind: Wait::Hidden, ..KeyWait::new(None, begun) }).run(link, tx, locks).await {
+            Ok(_) => drop(check.hidden_now(&resource.undecided, &mut images).await),
             Err(WaitError::End(end)) => return Err(end),
+            Err(error) => return fail_wait(link, tx, error).await.map(|()| None),
         }
     }
-    Ok(Some(vec![WriteEntry::Searched(Box::new(unreserved), images)]))
+    Ok(Some(vec![WriteEntry::Searched(Box::new(check), images)]))
 }

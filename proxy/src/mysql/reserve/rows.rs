@@ -2,7 +2,7 @@
 
 use super::{
     keys::{Expected, Given},
-    wait::{WaitError, fail_wait, may_reserve, wait_for_keys, wait_limit},
+    wait::{KeyWait, WaitError, fail_wait, may_reserve, timeouts},
 };
 use crate::{
     isolation::{
@@ -10,6 +10,7 @@ use crate::{
         lock_check::LockRequest,
         locks::Locks,
         matching::{Evaluator, Restricted},
+        missed_rows::{MissCheck, named_rows},
         reservations::Reservations,
         row_wait::{LockMode, RowWait, Wait, Waiter},
     },
@@ -22,8 +23,9 @@ use crate::{
     },
     txn::ClientError,
 };
-use atone_protocol::LockKey;
+use atone_protocol::{CallError, LockKey};
 use atone_undo_log::table::{Intent, Row};
+use atone_undo_log::{condition::Equality, mysql::capture::image_of_number};
 use std::time::{Duration, Instant};
 
 /// How the wait for a statement's rows has ended.
@@ -63,7 +65,15 @@ pub async fn reserve_write(
     let reservation = link.frontend.planner(settings, tx.scope()).reservation(plan).await;
     let (Some(reservation), Ok(sql)) = (&reservation, plan.sql()) else { return Ok(Reserved::AtOnce) };
     let is_counter_update = is_counter_update(&link.resource.backend, &reservation.tables[0].0, plan, values);
-    let expected = Expected { reservation, sql, values, settings, is_counter_update, is_nowait: false };
+    let expected = Expected {
+        reservation,
+        sql,
+        values,
+        settings,
+        is_counter_update,
+        is_nowait: false,
+        is_select: false,
+    };
     reserve_expected(link, tx, expected).await
 }
 
@@ -78,48 +88,93 @@ pub async fn reserve_expected(
     let is_complete = rows.is_complete(&tables[0].1, &given_rows);
     let is_excluded = tables.iter().all(|(entry, _)| link.resource.rules.excludes(&entry.name));
     expected.is_nowait |= expected.settings.lock_wait == Some(Duration::ZERO);
-    if is_excluded || expected.is_nowait && is_complete || expected.settings.unreadable.is_some() {
+    if is_excluded || expected.settings.unreadable.is_some() {
         return Ok(Reserved::AtOnce);
     }
     let begun = Instant::now();
-    let xid = tx.xid();
     // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo.
-    let with_parents = xid.is_some() && !link.state.autocommits() && !expected.is_nowait;
+    let with_parents = !link.state.autocommits() && !expected.is_nowait;
     let Given { locks, parents, names_rows } = expected.given(link, &given_rows, with_parents).await;
+    let mut further = Locks::default();
+    if expected.may_have_further_keys() && !expected.is_nowait {
+        further = Box::pin(expected.further(link, tx.xid())).await?;
+    }
     let mut waiting =
         Waiting { link, tx, expected: &expected, parents, names_rows, begun, has_waited: false };
-    match waiting.run(locks, is_complete).await {
-        Ok(()) if waiting.has_waited => Box::pin(renew_sources(link, tx)).await.map(|_| Reserved::AfterWait),
-        Ok(()) => Ok(Reserved::AtOnce),
-        Err(WaitError::Refused(refusal)) => {
-            fail_wait(link, tx, ClientError::reservation(xid, &refusal)).await.map(|()| Reserved::Refused)
-        }
-        Err(WaitError::End(end)) => Err(end),
+    let check = match waiting.run(locks, &further, is_complete).await {
+        Ok(check) => check,
+        Err(error) => return Box::pin(fail_wait(link, tx, error)).await.map(|()| Reserved::Refused),
+    };
+    let has_waited = waiting.has_waited;
+    if link.transaction_start.is_first(link.state.in_transaction()) {
+        // No statement has reached the server yet, so the transaction's snapshot comes after this wait.
+        tx.snapshot_mark = link.resource.undecided.mark();
     }
+
+    // After the statement, the proxy can run no query in the session. So it finds out now which conditions it may evaluate.
+    tx.miss_check = None;
+    if let Some(mut check) = check {
+        let mut images = ImageReads::new(link, expected.settings);
+        if let Some(conditions) = check.conditions_to_evaluate() {
+            let mut are_admitted = true;
+            for table in conditions.restricted() {
+                are_admitted &= Box::pin(images.admit(link, expected.settings, table)).await?;
+            }
+            conditions.evaluate_only(|_| are_admitted);
+        }
+        tx.miss_check = Some((check, images));
+    }
+    if !has_waited {
+        return Ok(Reserved::AtOnce);
+    }
+    // A failure comes again at the check of those sources after the write.
+    Box::pin(renew_sources(link, tx)).await.map(|_| Reserved::AfterWait)
 }
 
 impl Waiting<'_> {
-    /// `given` are the keys whose values it gives. `is_complete`: it can match no other rows.
-    async fn run(&mut self, given: Locks, is_complete: bool) -> Result<(), WaitError> {
-        let Expected { reservation, sql, values, settings, .. } = *self.expected;
+    /// `given` are the keys whose values it gives. `is_complete`: it can match no other rows. It needs the `further` keys too, but
+    /// finds no rows by them. Returns what must be checked once it has run.
+    async fn run(
+        &mut self,
+        mut given: Locks,
+        further: &Locks,
+        is_complete: bool,
+    ) -> Result<Option<MissCheck>, WaitError> {
+        let Expected { reservation, sql, values, settings, is_nowait, .. } = *self.expected;
         let rows = &reservation.rows;
         let mode = LockMode::of(rows.intent, self.expected.is_counter_update);
-        if is_complete
-            && !(mode.may_spare_counter(rows.intent) && self.tx.reservations.may_be_counter(&given))
-        {
-            return self.reserve(mode.applied_to(given), Wait::Visible).await.map(drop);
+        let xid = self.tx.xid();
+        let is_insert = rows.intent == Intent::Insert;
+
+        // If it gives all its keys, one request suffices.
+        let may_spare_counter =
+            mode.may_spare_counter(rows.intent) && self.tx.reservations.may_be_counter(&given);
+        if is_complete && (is_nowait || !may_spare_counter) {
+            let keys = (!is_insert).then(|| named_rows(&given, &reservation.tables[0].1));
+            if !is_nowait {
+                let mut locks = mode.applied_to(given);
+                locks.extend(further);
+                self.reserve(locks, Wait::Visible).await?;
+            }
+            return Ok(keys.map(|keys| MissCheck::of_named_rows(&self.link.resource.undecided, xid, keys)));
         }
-        // An undecided change can hide a row only from a condition that is not on a unique key.
-        let conditions = if is_complete || self.names_rows || rows.intent == Intent::Insert {
+        if is_nowait && is_insert {
+            return Ok(None);
+        }
+        given.extend(further);
+
+        // An undecided change cannot hide a row from a statement that has reserved a unique key of it.
+        let conditions = if is_insert || !is_nowait && (is_complete || self.names_rows) {
             Chosen::default()
         } else {
             reservation.conditions(sql, settings.mode, values)
         };
-        let (resource, xid, is_nowait) = (self.link.resource.clone(), self.tx.xid(), self.expected.is_nowait);
+        let resource = self.link.resource.clone();
         let wait = RowWait {
             undecided: &resource.undecided,
             xid,
             given,
+            names_all_rows: is_complete,
             conditions,
             intent: rows.intent,
             mode,
@@ -131,6 +186,10 @@ impl Waiting<'_> {
 
 impl Evaluator for Waiting<'_> {
     type Stop = WaitError;
+
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+        image_of_number(table.table()?, equality.column, &equality.value)
+    }
 
     async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, WaitError> {
         let mut reads = ImageReads::new(self.link, self.expected.settings);
@@ -147,8 +206,12 @@ impl Waiter for Waiting<'_> {
         &mut self.tx.reservations
     }
 
-    async fn read_keys(&mut self) -> Result<Locks, WaitError> {
+    async fn read_keys(&mut self) -> Result<Option<Locks>, WaitError> {
         Ok(self.expected.read(self.link, self.names_rows).await?)
+    }
+
+    fn unavailable(&self, error: &CallError) -> WaitError {
+        WaitError::Stopped(ClientError::before_statement(self.tx.xid(), error))
     }
 
     async fn check(&mut self, locks: Locks) -> Result<(), WaitError> {
@@ -156,9 +219,9 @@ impl Waiter for Waiting<'_> {
         match self.link.lock_check(self.tx.xid()).await_free(wanted, Duration::ZERO).await {
             // Without a right on the table, the client learns nothing of its rows.
             Err(error) => {
-                match (error.into_refusal(), wait_limit(self.link, &self.expected.reservation.tables).await?)
-                {
+                match (error.into_refusal(), timeouts(self.link, &self.expected.reservation.tables).await?) {
                     (Some(refusal), Some(_)) => Err(WaitError::Refused(refusal)),
+                    // Any other failure comes again at the check after the statement.
                     _ => Ok(()),
                 }
             }
@@ -167,10 +230,15 @@ impl Waiter for Waiting<'_> {
     }
 
     async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, WaitError> {
-        let (xid, keys) = (self.tx.xid(), (locks, &self.parents[..]));
-        let limit = (self.begun, |timeout| kind.limit(timeout));
-        let waited =
-            wait_for_keys(self.link, self.tx, xid, keys, limit, &self.expected.reservation.tables).await?;
+        let wait = KeyWait {
+            xid: self.tx.xid(),
+            parents: &self.parents,
+            tables: &self.expected.reservation.tables,
+            begun: self.begun,
+            kind,
+            is_select: self.expected.is_select,
+        };
+        let waited = wait.run(self.link, self.tx, locks).await?;
         self.has_waited |= waited;
         Ok(waited)
     }

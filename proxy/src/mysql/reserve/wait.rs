@@ -1,23 +1,38 @@
 //! The wait for reserved keys, how long it may last, and what its failure does to the transaction.
 
 use crate::{
-    isolation::{ddl_queue::keys_to_await, lock_wait, locks::Locks, reservations::Progress},
+    isolation::{
+        ddl_queue::{Mentioned, keys_to_await},
+        lock_wait,
+        locks::Locks,
+        reservations::Progress,
+        row_wait::Wait,
+    },
     mysql::{
+        error::{INTERRUPTED, MARIADB_STATEMENT_TIMEOUT, MYSQL_STATEMENT_TIMEOUT},
         link::{End, Link, QueryResult, show_create},
         plan::{Keyed, Plan, Scope},
         transaction::Transaction,
     },
     txn::{ClientError, ErrorKind},
 };
-use atone_protocol::{LockKey, Refusal, Xid};
+use atone_protocol::{FENCE, LockKey, Refusal, Xid};
+use atone_undo_log::mysql::sql::identifier;
 use std::time::{Duration, Instant};
 
+/// The session's lock wait timeouts in milliseconds. Its statement timeout follows as a third column.
 const TIMEOUTS: &str =
-    "SELECT CAST(@atone_lock_wait_ms AS BINARY), CAST(@@innodb_lock_wait_timeout * 1000 AS BINARY) LIMIT 1";
+    "SELECT CAST(@atone_lock_wait_ms AS BINARY), CAST(@@innodb_lock_wait_timeout * 1000 AS BINARY)";
+const MARIADB_TIMEOUT: &str = "CAST(CEIL(@@max_statement_time * 1000) AS BINARY)";
+/// It applies only to a SELECT.
+const MYSQL_TIMEOUT: &str = "CAST(@@max_execution_time AS BINARY)";
 
 /// Why a statement does not run.
 pub enum WaitError {
+    /// The leader has refused its keys.
     Refused(Box<Refusal>),
+    /// It was cancelled, its timeout has passed, or there is no leader. Its transaction goes on.
+    Stopped(ClientError),
     End(End),
 }
 
@@ -33,46 +48,95 @@ pub fn may_reserve(link: &Link, tx: &Transaction) -> bool {
     tx.reservations.are_possible() && !link.state.tables_locked() && !is_tracked
 }
 
-/// Returns whether others had the keys first. `limit` turns the session's timeout into that of this wait.
-pub async fn wait_for_keys(
-    link: &mut Link,
-    tx: &mut Transaction,
-    xid: Option<Xid>,
-    (locks, parents): (Locks, &[LockKey]),
-    (begun, limit): (Instant, impl FnOnce(Duration) -> Duration),
-    tables: &[Keyed],
-) -> Result<bool, WaitError> {
-    let queued = match tx.reservations.reserve(xid, locks, parents).await {
-        Progress::Granted { waited } => return Ok(waited),
-        Progress::Refused(refusal) => Err(refusal),
-        Progress::Queued(queued) => Ok(queued),
-    };
-    let Some(timeout) = wait_limit(link, tables).await? else {
-        tx.reservations.keep(xid, Locks::default());
-        return Ok(false);
-    };
-    tokio::select! {
-        granted = async { queued?.wait(begun, limit(timeout)).await } => granted.map_err(WaitError::Refused),
-        () = link.client.gone() => Err(End::Done.into()),
+/// One wait of a statement for keys.
+pub struct KeyWait<'a> {
+    pub xid: Option<Xid>,
+    /// The rows that its new values reference.
+    pub parents: &'a [LockKey],
+    /// The tables that the session must have a right on, because a wait tells it something of their rows.
+    pub tables: &'a [Keyed],
+    /// When the statement began. Its timeouts count from then.
+    pub begun: Instant,
+    pub kind: Wait,
+    pub is_select: bool,
+}
+
+/// How long a session waits.
+pub struct Timeouts {
+    lock_wait: Duration,
+    /// [`Duration::MAX`] if it has none.
+    statement: Duration,
+}
+
+impl KeyWait<'_> {
+    pub fn new(xid: Option<Xid>, begun: Instant) -> Self {
+        Self { xid, parents: &[], tables: &[], begun, kind: Wait::Visible, is_select: false }
+    }
+
+    /// Reserves keys, and returns whether others had them first.
+    pub async fn run(self, link: &mut Link, tx: &mut Transaction, locks: Locks) -> Result<bool, WaitError> {
+        let queued = match tx.reservations.reserve(self.xid, locks, self.parents).await {
+            Progress::Granted { waited } => return Ok(waited),
+            Progress::Refused(refusal) => Err(refusal),
+            Progress::Queued(queued) => Ok(queued),
+        };
+        let Some(timeouts) = Box::pin(timeouts(link, self.tables)).await? else {
+            tx.reservations.keep(self.xid, Locks::default());
+            return Ok(false);
+        };
+        let queued = queued.map_err(WaitError::Refused)?;
+
+        // The wait ends as one for a row lock would: at a timeout, at KILL QUERY, or with the client's connection.
+        let (statement_timeout, code) = match link.mysql.is_mariadb() {
+            true => (timeouts.statement, MARIADB_STATEMENT_TIMEOUT),
+            false if self.is_select => (timeouts.statement, MYSQL_STATEMENT_TIMEOUT),
+            false => (Duration::MAX, MYSQL_STATEMENT_TIMEOUT),
+        };
+        let cancelled = link.resource.monitor.cancels.cancelled(link.server.id(), self.begun);
+        tokio::select! {
+            biased;
+            () = cancelled => Err(WaitError::Stopped(ClientError::cancelled())),
+            granted = Box::pin(queued.wait(self.begun, self.kind.limit(timeouts.lock_wait))) => granted.map_err(WaitError::Refused),
+            () = tokio::time::sleep(statement_timeout.saturating_sub(self.begun.elapsed())) => {
+                let message = "the statement's timeout has passed while it waited for a global lock";
+                Err(WaitError::Stopped(ClientError::new(ErrorKind::StatementTimeout(code), message)))
+            }
+            () = link.client.gone() => Err(End::Done.into()),
+        }
     }
 }
 
-/// How long the session waits. `None` if it has no right on one of these tables, means a temporary table, or is killed.
-pub async fn wait_limit(link: &mut Link, tables: &[Keyed]) -> Result<Option<Duration>, End> {
+/// The session's timeouts. `None` if it has no right on one of these tables, means a temporary table, or is a deadlock's victim.
+pub async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option<Timeouts>, WaitError> {
     let unknown = tables.iter().filter(|(entry, _)| !link.settings.is_real_table(&entry.name));
     let shows = unknown.map(|(_, table)| show_create(&table.schema, &table.name));
-    let queries: Vec<String> = shows.chain([TIMEOUTS.to_owned()]).collect();
-    let mut results = link.server.query(&queries).await?;
-    let Some(timeouts @ QueryResult::Rows(_)) = results.pop() else { return Ok(None) };
-    let setting = |column| lock_wait::read("", timeouts.text(column).as_deref()).ok().flatten();
+    let statement_timeout = if link.mysql.is_mariadb() { MARIADB_TIMEOUT } else { MYSQL_TIMEOUT };
+    let queries: Vec<String> = shows.chain([format!("{TIMEOUTS}, {statement_timeout} LIMIT 1")]).collect();
+    let mut results = link.server.query(&queries).await.map_err(End::from)?;
+    let is_killed =
+        |result: &QueryResult| matches!(result, QueryResult::Error(error) if error.code == INTERRUPTED);
+    if results.iter().any(is_killed) && !link.server.interrupts.is_victim() {
+        // The client's KILL QUERY has hit one of these queries in place of its statement.
+        return Err(WaitError::Stopped(ClientError::cancelled()));
+    }
+    let Some(settings @ QueryResult::Rows(_)) = results.pop() else { return Ok(None) };
+    // A value beyond the longest lock wait is no limit.
+    let setting = |column| lock_wait::read("", settings.text(column).as_deref()).ok().flatten();
     let are_real =
         results.iter().all(|shown| shown.text(1).is_some_and(|text| text.starts_with("CREATE TABLE")));
-    Ok(are_real
-        .then(|| setting(0).unwrap_or(link.resource.lock_wait).min(setting(1).unwrap_or(Duration::MAX))))
+    Ok(are_real.then(|| Timeouts {
+        lock_wait: setting(0).unwrap_or(link.resource.lock_wait).min(setting(1).unwrap_or(Duration::MAX)),
+        statement: setting(2).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX),
+    }))
 }
 
-/// As in InnoDB, a timeout fails the statement, and a deadlock its whole transaction.
-pub async fn fail_wait(link: &mut Link, tx: &mut Transaction, failure: ClientError) -> Result<(), End> {
+/// Tells the client why its statement does not run. As in InnoDB, a deadlock fails the whole transaction, and a timeout does not.
+pub async fn fail_wait(link: &mut Link, tx: &mut Transaction, error: WaitError) -> Result<(), End> {
+    let failure = match error {
+        WaitError::Refused(refusal) => ClientError::reservation(tx.xid(), &refusal),
+        WaitError::Stopped(failure) => return link.fail(&failure).await,
+        WaitError::End(end) => return Err(end),
+    };
     if failure.kind() != ErrorKind::LockTimeout && !link.state.autocommits() {
         match tx.scope() {
             Scope::Global => return tx.abort(link, failure, false).await,
@@ -101,9 +165,9 @@ async fn await_keys_of(
     locks: Locks,
     begun: Instant,
 ) -> Result<bool, End> {
-    match wait_for_keys(link, tx, xid, (locks, &[]), (begun, |timeout| timeout), &[]).await {
+    match KeyWait::new(xid, begun).run(link, tx, locks).await {
         Ok(_) => Ok(true),
-        Err(WaitError::Refused(_)) => Ok(false),
+        Err(WaitError::Refused(_) | WaitError::Stopped(_)) => Ok(false),
         Err(WaitError::End(end)) => Err(end),
     }
 }
@@ -120,15 +184,36 @@ pub async fn await_ddl(link: &mut Link, tx: &mut Transaction, plan: &Plan, write
     }
     let settings = link.settings().await?;
     tables.retain(|table| table.is_qualified || settings.schema.as_deref() == Some(table.parts().0));
-    let keys = keys_to_await(
-        tables,
-        xid,
-        |one| one.was_closed_during(tx.binding.activity()) && tx.used.may_include(&one.table),
-        &mut tx.reservations,
-    );
+    let is_ahead =
+        |one: &Mentioned| one.was_closed_during(tx.binding.activity()) && tx.used.may_include(&one.table);
+    let is_uncertain = |one: &&Mentioned| {
+        writes
+            && one.table != FENCE
+            && is_ahead(one)
+            && !tx.used.has_written(&one.table)
+            && !tx.reservations.has_entered(&one.table)
+    };
+    let probes = Vec::from_iter(tables.iter().filter(is_uncertain).map(|one| {
+        let (schema, name) = one.parts();
+        format!("SELECT 1 FROM {}.{} LIMIT 0", identifier(schema), identifier(name))
+    }));
+    let keys = keys_to_await(tables, xid, is_ahead, &mut tx.reservations);
     // A refusal means that the transaction has ended, which the statement finds out itself.
     Box::pin(await_keys_of(link, tx, Some(xid), keys.clone(), Instant::now())).await?;
     tx.reservations.enter_tables(xid, keys);
     link.resource.ddl.refresh();
+    Box::pin(take_metadata_locks(link, tx, &probes)).await
+}
+
+/// Takes the metadata locks of tables that DDL has closed. If the transaction had none after all, it waits for that DDL here, and
+/// the write is then planned for the new definition.
+async fn take_metadata_locks(link: &mut Link, tx: &mut Transaction, probes: &[String]) -> Result<(), End> {
+    for probe in probes {
+        // Any error that leaves the transaction open comes again for the statement itself.
+        if let QueryResult::Error(error) = link.server.query_one(probe).await? {
+            tx.check_after_error(link, error.code).await?;
+        }
+        link.resource.backend.forget_tables();
+    }
     Ok(())
 }

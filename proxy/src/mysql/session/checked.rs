@@ -68,7 +68,7 @@ impl Session {
         }
 
         // Run it, and hold its reply back.
-        let since = if autocommit { self.link.resource.marks.known() } else { self.reads.since };
+        let since = if autocommit { self.link.resource.undecided.mark() } else { self.tx.snapshot_mark };
         self.link.client.hold_up_to(BUFFER_LIMIT);
         let attempt = Box::pin(self.run_once(route, statement, rerun)).await;
         let Self { link, tx, .. } = self;

@@ -122,7 +122,7 @@ impl Session {
             let written = self.may_have_written || !tx.writes.entries().is_empty();
             Box::pin(follow_xa(link, tx, statement, written)).await?;
         }
-        self.reads.note_mark(link, plan).await;
+        self.reads.note_mark(link, &mut tx.snapshot_mark).await;
         if !self.reads.are_checked() {
             return Ok(None);
         }

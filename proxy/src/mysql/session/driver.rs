@@ -14,6 +14,7 @@
 use super::{
     Session,
     checked::{CheckedStatement, needs_own_transaction},
+    kill::{killed_connection, relay_kill},
     routing::decide,
 };
 use crate::{
@@ -146,6 +147,11 @@ impl Session {
             tx.binding.write_log.writes(false);
         } else if matches!(route, Route::Control(_)) {
             tx.used.uses_only(None);
+        }
+        if matches!(route, Route::Read(_) | Route::Relay(_))
+            && let Some(session) = killed_connection(&statement.sql)
+        {
+            return Box::pin(relay_kill(link, tx, command, session)).await.map(|()| Attempt::Answered);
         }
         match route {
             // These stages may ask for another run.

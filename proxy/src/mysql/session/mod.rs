@@ -11,6 +11,7 @@ mod dispatch;
 mod driver;
 mod halt;
 mod joining;
+mod kill;
 mod multi_statement;
 mod prepare;
 mod read_committed;

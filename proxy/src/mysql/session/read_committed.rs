@@ -30,8 +30,6 @@ pub struct Reads {
     enabled: bool,
     /// The running statement may set it.
     named: bool,
-    /// The undo mark from before the transaction began.
-    pub since: Option<UndoMark>,
     /// The variable's value, valid while these settings are current.
     known: Option<(Arc<Settings>, Result<bool, ClientError>)>,
 }
@@ -61,14 +59,11 @@ impl Reads {
         }
     }
 
-    /// Remembers the undo mark before a transaction begins. Any session may turn `read_committed` on within it.
-    pub async fn note_mark(&mut self, link: &Link, plan: &Plan) {
-        if !link.state.in_transaction() {
-            if self.enabled {
-                let begins = plan.starts_with(&["BEGIN", "START"]) || !link.state.autocommit();
-                link.resource.refresh_mark(begins).await;
-            }
-            self.since = link.resource.marks.known();
+    /// Remembers the undo mark before a transaction's first statement. Any session may turn `read_committed` on within it.
+    pub async fn note_mark(&self, link: &Link, mark: &mut Option<UndoMark>) {
+        if !link.state.in_transaction() || link.transaction_start.is_first(true) {
+            let undecided = &link.resource.undecided;
+            *mark = if self.enabled { undecided.await_mark().await } else { undecided.mark() };
         }
     }
 }

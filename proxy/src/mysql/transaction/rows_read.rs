@@ -64,8 +64,9 @@ impl RowsRead {
         }
         let (mut rows, mut images) = (ReadSet::of(uses), ImageReads::new(link, settings));
         for table in rows.filtered() {
-            let fill = |filter| Fragments::of(filter, settings.mode).fill(values.literals());
-            table.by.filter = table.by.filter.take().map(fill);
+            for text in table.by.texts_mut() {
+                *text = Fragments::of(std::mem::take(text), settings.mode).fill(values.literals());
+            }
             if !images.admit(link, settings, table).await? {
                 table.by.filter = None;
             }

@@ -1,6 +1,7 @@
 //! [`Transaction`]: that record, and the steps that keep it in line with the server when the transaction ends or fails.
 
 use super::{beginning::Beginning, rows_read::Sources, used_tables::UsedTables, write_set::WriteSet};
+use crate::{isolation::missed_rows::MissCheck, mysql::service_reads::ImageReads};
 use crate::{
     isolation::{ddl_queue::QueuedDdl, reservations::Reservations},
     mysql::{
@@ -12,7 +13,7 @@ use crate::{
     txn::{Binding, Branch, ClientError, ServerError},
     wire::mysql::packet,
 };
-use atone_protocol::Xid;
+use atone_protocol::{UndoMark, Xid};
 use std::sync::Arc;
 
 /// The open local transaction of a session, and its part in a global one.
@@ -28,6 +29,12 @@ pub struct Transaction {
     pub used: UsedTables,
     /// What the running write reads at `read_committed`.
     pub sources: Option<Sources>,
+    /// The check for rows that the running statement misses, with the means to evaluate its conditions.
+    pub miss_check: Option<(MissCheck, ImageReads)>,
+    /// The undo mark from before its snapshot.
+    pub snapshot_mark: Option<UndoMark>,
+    /// The undo mark from before the running write, for the check of a duplicate-key error.
+    pub write_mark: Option<UndoMark>,
     /// Keeps global transactions from the tables of its LOCK TABLES … WRITE.
     pub table_lock: Option<Box<QueuedDdl>>,
 }
@@ -37,7 +44,19 @@ impl Transaction {
     pub fn new(resource: &Arc<Resource>, id: u64) -> Self {
         let (binding, reservations) = (Binding::new(resource.clone(), id), resource.reservations(id));
         let (writes, beginning, used) = Default::default();
-        Self { binding, branch: None, writes, beginning, reservations, used, sources: None, table_lock: None }
+        Self {
+            binding,
+            branch: None,
+            writes,
+            beginning,
+            reservations,
+            used,
+            sources: None,
+            miss_check: None,
+            snapshot_mark: None,
+            write_mark: None,
+            table_lock: None,
+        }
     }
 
     pub fn xid(&self) -> Option<Xid> {

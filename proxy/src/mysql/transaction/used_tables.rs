@@ -36,6 +36,11 @@ impl UsedTables {
         self.any = true;
     }
 
+    /// Whether it certainly has a metadata lock on this table.
+    pub fn has_written(&self, table: &str) -> bool {
+        self.written.iter().any(|entry| entry.name == table)
+    }
+
     /// A write also locks its table's neighbours by foreign keys.
     pub fn may_include(&self, table: &str) -> bool {
         let reaches = |entry: &Arc<Entry>| {

@@ -2,7 +2,7 @@
 
 use crate::{
     backend::{Entry, Reach, Tables},
-    isolation::{locks::Locks, unreserved::Unreserved},
+    isolation::{locks::Locks, missed_rows::MissCheck},
     mysql::service_reads::ImageReads,
 };
 use atone_undo_log::table::{Captured, Table};
@@ -28,7 +28,7 @@ pub enum WriteEntry {
     /// Exactly these keys.
     Keys(Locks),
     /// Its routines or triggers have searched for rows, and may have missed hidden ones.
-    Searched(Box<Unreserved>, ImageReads),
+    Searched(Box<MissCheck>, ImageReads),
 }
 
 impl WriteEntry {

@@ -83,7 +83,7 @@ pub async fn capture<'a>(
         }
         _ => {
             rewritten.queue(link, txn, None, Err(AFTER_ERROR));
-            missed_rows::note(link, txn, execution, reserved.unreserved).await;
+            missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
             Ok(None)
         }
     }

@@ -69,6 +69,7 @@ pub async fn commit_branch(
         local: &mut local,
         backend: &resource.backend,
         coordinator: &resource.coordinator,
+        undecided: &resource.undecided,
         rules: &resource.rules,
         primary: &primary,
         xid,

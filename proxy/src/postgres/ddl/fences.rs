@@ -29,6 +29,8 @@ pub struct Fences {
     /// How many belong to statements that have succeeded.
     succeeded: usize,
     turns: Turns,
+    /// How many transactions the client had ended when the latest fence or turn was requested.
+    raised_after: u64,
     /// The search path, if nothing has run since it was queried.
     path: Option<String>,
 }
@@ -73,10 +75,19 @@ impl Fences {
             else {
                 return Ok(());
             };
+            self.raised_after = link.block.ends();
             let text = backend_of(&link.resource).call_of(oid).await?;
             return Box::pin(self.raise_one(link, txn, (Need::Call, &text), (true, begins_batch))).await;
         }
         let needs = fences_needed(link, statements);
+        if !needs.is_empty() || statements.iter().any(|statement| may_have_ddl(link, statement)) {
+            // A Query may end transactions before the statement that needs the fence.
+            let is_fenced =
+                |one: &Arc<Statement>| !one.plan.definition.fences.is_empty() || may_have_ddl(link, one);
+            let earlier = &statements[..statements.iter().rposition(is_fenced).unwrap_or(0)];
+            self.raised_after =
+                link.block.ends() + earlier.iter().filter(|one| one.ends_transaction()).count() as u64;
+        }
         if !needs.is_empty() {
             let names =
                 Vec::from_iter(statements.iter().map(|one| one.plan.definition.fenced_names.as_str()))
@@ -167,6 +178,8 @@ impl Fences {
         let is_over = match link.block.status() {
             _ if link.skips() => return,
             IDLE => true,
+            // After COMMIT AND CHAIN, another block is open.
+            _ if link.block.ends() > self.raised_after => true,
             FAILED => false,
             _ => {
                 self.succeeded = self.standing.len();

@@ -2,7 +2,7 @@
 
 use super::block::run_unnamed_savepoint;
 use crate::postgres::{
-    catalog::is_additive,
+    catalog::{backend_of, is_additive},
     link::{Expected, Link, Stop},
     reserve::enlist_targets,
     round_trip::{begin_counting, proves_read, rely_on_counts, send},
@@ -88,6 +88,12 @@ async fn prepare_counted(
     statement: &Statement,
 ) -> Result<(), Stop> {
     let is_global = txn.binding.is_bound();
+    if is_global && link.block.is_explicit() && statement.plan.only_computes(backend_of(&link.resource)).await
+    {
+        // It opens no branch. The counters still prove that it has written nothing.
+        begin_counting(link, txn);
+        return Ok(());
+    }
     if is_global && link.resource.backend.mode() != Mode::Xa {
         enlist_targets(&link.resource, &txn.targets, statement).await;
     }

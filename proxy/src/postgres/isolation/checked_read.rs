@@ -51,7 +51,7 @@ impl CheckedRead {
             Some((since, is_first)) => {
                 (since, is_first && link.statements.is_current(&execution.bind, &execution.statement))
             }
-            None => (link.resource.marks.known(), true),
+            None => (link.resource.undecided.mark(), true),
         };
         if execution.is_simple() && link.portals.fetches_binary(&execution.statement) {
             Arc::make_mut(&mut execution.bind).results = vec![1];

@@ -22,6 +22,7 @@ use crate::{
     resource::Resource,
     txn::{AfterImages, Branch, CommitError},
 };
+use atone_protocol::undecided::MAX_LISTED_KEYS;
 use atone_protocol::{
     LockKey, Refusal, TxStatus, Xid,
     undecided::{Scope, UndecidedBranch},
@@ -32,7 +33,7 @@ use std::{sync::Arc, time::Duration};
 const SAVEPOINT: &str = "atone claim";
 
 /// The most rows of a table that are locked before a run.
-const MAX_HELD_ROWS: usize = 1_000;
+const MAX_HELD_ROWS: usize = MAX_LISTED_KEYS;
 
 /// Rows that are being undone are not locked, because the locks of many workers could starve the undo. A claim waits this
 /// often and this long for them. At REPEATABLE READ, an undo after its snapshot would fail it.
@@ -106,8 +107,8 @@ impl Claim {
     /// Locks the undecided rows of its tables.
     async fn hold_undecided(&self, resource: &Resource, xid: Option<Xid>) -> Option<Hold> {
         let scope = || Scope::Tables(self.tables.iter().map(|entry| entry.name.clone()).collect());
-        let mut branches =
-            resource.undecided.list(xid, scope(), None, MAX_HELD_ROWS as u32).await.ok()?.branches;
+        // The hold is advice. Without it, the check after the run finds the undecided rows.
+        let mut branches = resource.undecided.list_to_skip(xid, scope(), MAX_HELD_ROWS as u32).await.ok()?;
         let undoing: Vec<_> = branches
             .iter()
             .filter(|branch| branch.status == TxStatus::RollingBack)
@@ -118,7 +119,7 @@ impl Claim {
                 break;
             }
             tokio::time::sleep(UNDO_POLL).await;
-            branches = resource.undecided.list(xid, scope(), None, MAX_HELD_ROWS as u32).await.ok()?.branches;
+            branches = resource.undecided.list_to_skip(xid, scope(), MAX_HELD_ROWS as u32).await.ok()?;
         }
         branches.retain(|branch| !branch.keys.is_empty() && !undoing.contains(&branch.id));
         let mut hold = None;

@@ -93,9 +93,7 @@ impl Reads {
             && !link.batch.has_executed()
             && link.pipeline.is_empty();
         if self.enabled && begins && is_idle {
-            let opens_block = statements.first().is_some_and(|first| first.starts_with(&["BEGIN", "START"]));
-            link.resource.refresh_mark(opens_block).await;
-            self.since = link.resource.marks.known();
+            self.since = link.resource.undecided.await_mark().await;
         }
         Ok(())
     }

@@ -1,16 +1,17 @@
 //! Finds the tables that a statement has read, from the session's table locks. That covers views, functions, partitions and
 //! cursors. If the statement names plain tables only, its conditions say which of their rows it has read.
 
-use crate::postgres::{catalog::entry_of, link::Link, statement::Statement};
+use crate::postgres::{
+    catalog::{backend_of, entry_of},
+    link::Link,
+    statement::Statement,
+};
 use crate::{
     backend::Reach,
     isolation::read_set::ReadSet,
     wire::postgres::{Row, text_at},
 };
-use atone_undo_log::{
-    condition::{Conditions, TableUse},
-    postgres::Class,
-};
+use atone_undo_log::{condition::TableUse, postgres::Class};
 
 /// Returns whether the transaction has an id, whether a cursor WITH HOLD exists, and each accessed table or view: its kind,
 /// lock name, whether rows were locked, and its OID unless a read of it may reach other tables.
@@ -39,14 +40,9 @@ pub struct Touched {
     relations: Vec<(String, Option<u32>)>,
 }
 
-/// The conditions of a statement that calls no function which may read other tables.
-fn conditions_of(statement: &Statement) -> Option<&Conditions> {
-    let calls = match statement.class() {
-        Class::Read => false,
-        Class::Write(_) | Class::Locking(Some(_)) => statement.calls(),
-        _ => true,
-    };
-    (statement.is_utf8() && !calls).then(|| statement.plan.conditions())?
+/// Whether a statement is a read that calls no function which may read tables.
+async fn is_plain_read(link: &Link, statement: &Statement) -> bool {
+    *statement.class() == Class::Read || statement.plan.only_computes(backend_of(&link.resource)).await
 }
 
 impl Touched {
@@ -83,7 +79,13 @@ impl Touched {
     /// What the statement has read. The locks also show the tables of earlier statements, and those that it writes.
     pub async fn read_set(&self, link: &Link, statement: Option<&Statement>) -> ReadSet {
         let whole = || ReadSet::whole(Reach::only(self.tables.iter().cloned().collect()));
-        let Some((statement, conditions)) = statement.and_then(|one| Some((one, conditions_of(one)?))) else {
+        let Some(statement) = statement.filter(|statement| statement.is_utf8()) else { return whole() };
+        let is_plain_read = is_plain_read(link, statement).await;
+        let reads_only_named_tables = match statement.class() {
+            Class::Write(_) | Class::Locking(Some(_)) => !statement.calls(),
+            _ => is_plain_read,
+        };
+        let Some(conditions) = statement.plan.conditions().filter(|_| reads_only_named_tables) else {
             return whole();
         };
         let mut uses = Vec::new();
@@ -98,7 +100,7 @@ impl Touched {
             }
         }
         // Without another explanation, a further table was read by an operator or a cast.
-        let is_alone = *statement.class() == Class::Read && !link.block.is_explicit();
+        let is_alone = is_plain_read && !link.block.is_explicit();
         let is_named = |table: &String| uses.iter().any(|(_, entry)| entry.name == *table);
         if is_alone && !self.tables.iter().all(is_named) { whole() } else { ReadSet::of(uses) }
     }

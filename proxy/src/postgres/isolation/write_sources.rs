@@ -62,7 +62,7 @@ pub async fn await_sources(
     let rows = ReadSet::of(uses);
     let execution = (place != Place::Implicit).then_some(execution);
     let mut check =
-        RowsRead { rows: &rows, execution, place, since: link.resource.marks.known(), holds_rows: false };
+        RowsRead { rows: &rows, execution, place, since: link.resource.undecided.mark(), holds_rows: false };
     // A check that reports an earlier undo has not waited for anybody.
     for _ in 0..2 {
         if rows.reach().is_nothing() {
@@ -71,7 +71,7 @@ pub async fn await_sources(
         let Some(mark) = check.await_writers(link, txn).await? else { break };
         check.since = Some(mark);
     }
-    let since = link.resource.marks.known();
+    let since = link.resource.undecided.mark();
     let is_fresh = setting(2).is_some_and(has_snapshot_per_statement) || renew_snapshot(link, txn).await?;
     Ok(Some(Sources { since: reads.mark_of_snapshot(since, is_fresh) }))
 }

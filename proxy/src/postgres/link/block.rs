@@ -38,15 +38,22 @@ pub struct Block {
     position: Position,
     /// Why the proxy has rolled the client's block back. Its statements get this error until it ends the block.
     aborted: Option<ClientError>,
+    /// Counts the transactions that the client has ended.
+    ends: u64,
 }
 
 impl Block {
     pub fn new(status: u8) -> Self {
-        Self { status, kind: Kind::None, position: Position::Other, aborted: None }
+        Self { status, kind: Kind::None, position: Position::Other, aborted: None, ends: 0 }
     }
 
     pub fn status(&self) -> u8 {
         self.status
+    }
+
+    /// How many transactions the client has ended. The status does not show an end if another block has begun at once.
+    pub fn ends(&self) -> u64 {
+        self.ends
     }
 
     pub fn is_idle(&self) -> bool {
@@ -90,6 +97,11 @@ impl Block {
         };
     }
 
+    /// Whether the statement that has just been received in this role comes before the snapshot of a block, or may take it.
+    pub fn may_take_snapshot(&self, role: BlockRole) -> bool {
+        self.position != Position::Other || role == BlockRole::Several && self.is_idle()
+    }
+
     /// A ReadyForQuery has arrived that does not end the client's batch, or that the relay has passed on.
     pub fn reported(&mut self, status: Option<u8>) {
         self.status = status.unwrap_or(self.status);
@@ -123,6 +135,7 @@ impl Block {
 
     /// A COMMIT or ROLLBACK has ended the transaction. `chain`: it has begun the next block.
     pub fn ended(&mut self, chain: bool) {
+        self.ends += 1;
         (self.status, self.kind) = if chain { (OPEN, Kind::Explicit) } else { (IDLE, Kind::None) };
     }
 

@@ -9,11 +9,16 @@ use crate::postgres::{
     transaction::{Transaction, may_be_plain},
 };
 use crate::{
-    backend::Entry,
-    isolation::{locks::Locks, reservations::MAX_KEYS},
+    backend::{Entry, Reference},
+    isolation::{cascades::Cascading, locks::Locks, reservations::MAX_KEYS},
+    resource::Resource,
     wire::postgres::{Row, text_at},
 };
-use atone_undo_log::postgres::{ExpectedRows, KeySources};
+use atone_protocol::Xid;
+use atone_undo_log::{
+    postgres::{Class, ExpectedRows, Filled, Folds, KeySources, ProposedRows, quote},
+    table::Intent,
+};
 use std::sync::Arc;
 
 /// A wait tells the client something of a table's rows, so it must be allowed to read them.
@@ -110,27 +115,99 @@ impl<'a> ExpectedKeys<'a> {
         place != Place::Implicit && !self.execution.statement.has_hidden_effects()
     }
 
-    /// For `INSERT … SELECT`: the keys of the rows that its query gives now.
-    pub async fn selected(&self, link: &mut Link, txn: &mut Transaction) -> Result<Locks, Stop> {
-        let place = Place::before_statement(link);
-        let Some(source) = self.tables.source_query().filter(|_| self.may_query(place)) else {
-            return Ok(Locks::default());
-        };
-        let Some(query) = source.query.filled(self.execution.statement.values()) else {
-            return Ok(Locks::default());
-        };
-        let params = self.execution.params(&query.params);
-        let rows = side_query(link, txn, place, &query.sql, &params, MAX_KEYS).await?;
-        Ok(self.keys_from(&KeySources::of_selected(source, rows)).0)
+    /// The rows that the statement will store, if it is worth a query to have the server compute their keys. For `INSERT … SELECT`
+    /// that is always so, since the proxy knows none of its keys. For another write it is so only beside undecided rows.
+    pub fn proposed_rows(&self, link: &Link, xid: Option<Xid>) -> Option<&Arc<ProposedRows>> {
+        let rows = self.tables.proposed_rows()?;
+        let is_selected = rows.are_selected() && self.rows.intent == Intent::Insert;
+        let is_wanted =
+            is_selected || link.resource.undecided.has_holders(&self.tables.only_entry()?.name, xid);
+        (is_wanted && self.may_query(Place::before_statement(link))).then_some(rows)
     }
 
-    /// The keys of the rows that match now.
-    pub async fn read(&self, link: &mut Link, txn: &mut Transaction) -> Result<Locks, Stop> {
+    /// The keys of those rows. `None` if the query has failed, or there are no rows.
+    pub async fn computed(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        rows: &ProposedRows,
+    ) -> Result<Option<Locks>, Stop> {
+        let Some((entry, keys)) =
+            self.tables.only_entry().and_then(|entry| Some((entry, entry.table_keys()?)))
+        else {
+            return Ok(None);
+        };
+        let Some(query) = rows.key_query(&keys, self.execution.statement.values()) else { return Ok(None) };
+        let records = self.records(link, txn, &query.query).await?;
+        let mut locks = Locks::default();
+        let folds = folds_of(&link.resource, entry, &records).await;
+        for record in &records {
+            if let Some(given) = query.decode(&keys, record, &folds) {
+                locks.given(&entry.name, &given, self.rows.intent);
+            }
+        }
+        Ok((!records.is_empty()).then_some(locks))
+    }
+
+    /// Its only table, if the statement may change other tables through that table's foreign keys.
+    pub fn cascading(&self, xid: Option<Xid>) -> Option<Cascading<'_>> {
+        let Class::Write(write) = self.execution.statement.class() else { return None };
+        let table = self.tables.only_entry()?;
+        Some(Cascading { table, intent: self.rows.intent, assigned: &write.assigned, xid })
+            .filter(Cascading::has_cascades)
+    }
+
+    /// The keys of the rows that those cascades would reach now, in the tables that have undecided rows.
+    pub async fn cascaded(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        write: Cascading<'_>,
+    ) -> Result<Locks, Stop> {
+        let mut locks = Locks::default();
+        let resource = link.resource.clone();
+        let resource = &resource;
+        let child_of = |key: Reference| async move { entry_of(resource, Some(key.oid)).await.ok().flatten() };
+        for cascade in write.contended(&resource.undecided, child_of).await {
+            let matching =
+                self.tables.matching_rows().filter(|_| self.may_query(Place::before_statement(link)));
+            let Some(matching) = matching.and_then(|query| query.filled(self.execution.statement.values()))
+            else {
+                break;
+            };
+            let Some(keys) = cascade.child.table_keys() else { continue };
+            let list = keys.layout.key_parts(keys.table, None).in_hexadecimal("c");
+            let sql = format!("SELECT {list} FROM ({}) c", cascade.rows(&matching.sql, quote));
+            let records = self.records(link, txn, &Filled { sql, ..matching }).await?;
+            let folds = folds_of(&link.resource, &cascade.child, &records).await;
+            for record in &records {
+                if let Some(row) = keys.layout.decode_keys(keys.table, keys.index_values, record, &folds) {
+                    locks.matched(&cascade.child.name, &row, cascade.intent);
+                }
+            }
+        }
+        Ok(locks)
+    }
+
+    /// Runs a query whose only column is a record in hexadecimal.
+    async fn records(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        query: &Filled,
+    ) -> Result<Vec<Vec<u8>>, Stop> {
+        let (place, params) = (Place::before_statement(link), self.execution.params(&query.params));
+        let rows = side_query(link, txn, place, &query.sql, &params, MAX_KEYS).await?;
+        Ok(rows.iter().filter_map(|row| unhex(text_at(row, 0)?)).collect())
+    }
+
+    /// The keys of the rows that match now. `None` if they cannot be read before the statement.
+    pub async fn read(&self, link: &mut Link, txn: &mut Transaction) -> Result<Option<Locks>, Stop> {
         let mut locks = Locks::default();
         let place = Place::before_statement(link);
         let query = self.tables.key_query().filter(|_| self.may_query(place));
         let Some(query) = query.and_then(|query| query.filled(self.execution.statement.values())) else {
-            return Ok(locks);
+            return Ok(None);
         };
         let params = self.execution.params(&query.params);
         let limit = if self.execution.limit > 0 && self.rows.is_read() {
@@ -148,7 +225,7 @@ impl<'a> ExpectedKeys<'a> {
                 .folds(entry, &Vec::from_iter(records.iter().map(Vec::as_slice)))
                 .await
             else {
-                continue;
+                return Ok(None);
             };
             for row in records
                 .iter()
@@ -157,8 +234,14 @@ impl<'a> ExpectedKeys<'a> {
                 locks.matched(&entry.name, &row, self.rows.intent);
             }
         }
-        Ok(locks)
+        Ok(Some(locks))
     }
+}
+
+/// The folded key values of these records. If they cannot be computed, those keys are not reserved, and the commit checks them.
+async fn folds_of(resource: &Resource, entry: &Entry, records: &[Vec<u8>]) -> Folds {
+    let records = Vec::from_iter(records.iter().map(Vec::as_slice));
+    backend_of(resource).folds(entry, &records).await.unwrap_or_default()
 }
 
 /// The OID that a relation's name has in the session. It takes no lock.

@@ -13,33 +13,37 @@ mod waiting;
 use super::{
     link::{Link, Stop},
     round_trip::{InSession, Place},
-    statement::{Execution, is_counter_update},
+    statement::{Execution, equated_value, is_counter_update},
     transaction::Transaction,
 };
 use crate::{
+    backend::Entry,
     config::Mode,
     isolation::{
         hidden_rows::Chosen,
         lock_check::{CheckError, LockRequest},
         locks::Locks,
         matching::{Evaluator, Restricted},
+        missed_rows::{MissCheck, named_rows},
         reservations::{MAX_KEYS, Reservations},
         row_wait::{LockMode, RowWait, Wait, Waiter},
-        unreserved::Unreserved,
     },
     txn::ClientError,
 };
-use atone_protocol::{TxStatus, Xid};
+use atone_protocol::{CallError, TxStatus, Xid};
 use atone_undo_log::{
-    postgres::ExpectedRows,
+    condition::Equality,
+    postgres::{ExpectedRows, ProposedRows},
     table::{Intent, Row},
 };
 pub use enlist::enlist_targets;
 use keys::{ExpectedKeys, Named};
 pub use keys::{resolve_name, table_named};
+use snapshot::check_old_snapshot;
 pub use snapshot::renew_snapshot;
 use std::{
     collections::BTreeSet,
+    sync::Arc,
     time::{Duration, Instant},
 };
 use unplanned::Unplanned;
@@ -50,8 +54,21 @@ pub use waiting::{await_keys, timeouts};
 pub struct Reserved {
     /// It is a read with a limit, and no row matched just now.
     pub polls: bool,
-    /// The hidden rows of the writes that have no reservations.
-    pub unreserved: Option<Box<Unreserved>>,
+    /// The table that it writes, if that has triggers.
+    triggers: Option<Arc<Entry>>,
+    /// The rows that it will store, if a query for them has succeeded.
+    pub selected: Option<Arc<ProposedRows>>,
+    /// The check for rows that the statement itself misses.
+    own_rows: Option<MissCheck>,
+    /// The same for its writes that have no reservations, such as those of routines and triggers.
+    unplanned_rows: Option<Box<MissCheck>>,
+}
+
+impl Reserved {
+    /// What must be checked once the statement has run.
+    pub fn into_checks(self) -> impl Iterator<Item = MissCheck> {
+        self.own_rows.into_iter().chain(self.unplanned_rows.map(|check| *check))
+    }
 }
 
 /// A statement that waits for its rows.
@@ -62,6 +79,8 @@ struct Waiting<'a> {
     begun: Instant,
     has_limit: bool,
     polls: bool,
+    /// The session has evaluated the statement's conditions without an error.
+    has_evaluated: bool,
 }
 
 /// Waits until the statement may run.
@@ -77,77 +96,121 @@ pub async fn reserve(
         && statement.is_utf8()
         && statement.plan.skipped_tables().is_empty()
         && txn.reservations.are_possible();
-    if waits && let Some(unplanned) = Unplanned::of(link, statement) {
-        reserved.unreserved = Some(Box::new(Box::pin(unplanned.wait(link, txn, execution)).await?));
-    }
     if waits && let Some(rows) = statement.plan.expected_rows() {
-        reserved.polls = Box::pin(find_and_wait(link, txn, execution, rows)).await?;
+        reserved = Box::pin(find_and_wait(link, txn, execution, rows)).await?;
+    }
+    if waits && let Some(unplanned) = Unplanned::of(link, statement, reserved.triggers.as_deref()) {
+        reserved.unplanned_rows = Some(Box::new(Box::pin(unplanned.wait(link, txn, execution)).await?));
+    }
+    for check in reserved.own_rows.iter_mut().chain(reserved.unplanned_rows.as_deref_mut()) {
+        if link.block.is_explicit()
+            && check.may_concern_undo_since(&link.resource.undecided, txn.snapshot_mark)
+        {
+            Box::pin(check_old_snapshot(link, txn, execution, check)).await?;
+        }
     }
     link.proceed().map(|()| reserved)
 }
 
-/// Returns whether the statement polls.
 async fn find_and_wait(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
     rows: &ExpectedRows,
-) -> Result<bool, Stop> {
+) -> Result<Reserved, Stop> {
+    // Find the keys that the statement gives, and those that only the server can compute.
     let begun = Instant::now();
+    let xid = txn.binding.xid();
     let expected = ExpectedKeys::of(link, txn, execution, rows).await?;
     let (mut given, named) = expected.given();
-    if given.is_empty() && rows.intent == Intent::Insert {
-        given = Box::pin(expected.selected(link, txn)).await?;
-        if given.shared.len() >= MAX_KEYS && !txn.binding.is_bound() {
-            Box::pin(txn.reservations.close_tables(given.tables())).await;
+    let mut selected = None;
+    let mut further = Locks::default();
+    if let Some(proposed) = expected.proposed_rows(link, xid)
+        && let Some(computed) = Box::pin(expected.computed(link, txn, proposed)).await?
+    {
+        if computed.shared.len() >= MAX_KEYS && xid.is_none() {
+            Box::pin(txn.reservations.close_tables(computed.tables())).await;
         }
+        further = computed;
+        selected = Some(proposed.clone());
     }
-    let adds = expected
-        .tables
-        .only_entry()
-        .is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
-    let (mode, is_nowait) = (LockMode::of(rows.intent, adds), rows.is_nowait());
-    let (resource, xid) = (link.resource.clone(), txn.binding.xid());
-    let mut waiting = Waiting { link, txn, expected: &expected, begun, has_limit: false, polls: false };
-    let conditions = match named {
-        Named::All | Named::UniqueKey if is_nowait => return Ok(false),
-        Named::All
-            if !(mode.may_spare_counter(rows.intent) && waiting.txn.reservations.may_be_counter(&given)) =>
-        {
-            if waiting.reserve(mode.applied_to(given), Wait::Visible).await? {
-                Box::pin(waiting.before_next_round(&BTreeSet::new())).await?;
-            }
-            return Ok(false);
+    if let Some(write) = expected.cascading(xid) {
+        further.extend(&Box::pin(expected.cascaded(link, txn, write)).await?);
+    }
+    // The statement finds no rows by these, so the check afterwards leaves them out.
+    let table = expected.tables.only_entry().and_then(|entry| entry.table.as_ref().ok());
+    let named_keys = table
+        .filter(|_| named == Named::All && rows.intent != Intent::Insert)
+        .map(|table| named_rows(&given, table));
+    given.extend(&further);
+    let entry = expected.tables.only_entry();
+    let adds = entry.is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
+    let triggers = entry.filter(|entry| entry.postgres.fires && !rows.is_read()).cloned();
+    let mode = LockMode::of(rows.intent, adds);
+    let is_nowait = rows.is_nowait();
+    let mut waiting = Waiting {
+        link,
+        txn,
+        expected: &expected,
+        begun,
+        has_limit: false,
+        polls: false,
+        has_evaluated: false,
+    };
+
+    // If those are all its keys, one request suffices.
+    let may_spare_counter =
+        mode.may_spare_counter(rows.intent) && waiting.txn.reservations.may_be_counter(&given);
+    if named == Named::All && !is_nowait && !may_spare_counter {
+        if waiting.reserve(mode.applied_to(given), Wait::Visible).await? {
+            Box::pin(waiting.before_next_round(&BTreeSet::new())).await?;
         }
-        Named::All | Named::UniqueKey => Chosen::default(),
-        Named::Nothing => expected.tables.chosen().clone(),
+        let own_rows = named_keys.map(|keys| MissCheck::of_named_rows(&link.resource.undecided, xid, keys));
+        return Ok(Reserved { own_rows, triggers, selected, ..Reserved::default() });
+    }
+
+    // Otherwise read the other keys, and look for hidden rows. A reserved unique key needs no such search.
+    let conditions = if named == Named::Nothing || is_nowait {
+        expected.tables.chosen().clone()
+    } else {
+        Chosen::default()
     };
     waiting.has_limit = conditions.has_limit();
-    Box::pin(
-        RowWait {
-            undecided: &resource.undecided,
-            xid,
-            given,
-            conditions,
-            intent: rows.intent,
-            mode,
-            is_nowait,
-        }
-        .run(&mut waiting),
-    )
-    .await?;
-    Ok(waiting.polls)
+    let resource = waiting.link.resource.clone();
+    let wait = RowWait {
+        undecided: &resource.undecided,
+        xid,
+        given,
+        names_all_rows: named == Named::All,
+        conditions,
+        intent: rows.intent,
+        mode,
+        is_nowait,
+    };
+    let mut own_rows = Box::pin(wait.run(&mut waiting)).await?;
+    // After the statement, an error of such a query would fail the client's transaction.
+    if let Some(conditions) = own_rows.as_mut().and_then(MissCheck::conditions_to_evaluate) {
+        conditions.evaluate_only(|_| waiting.has_evaluated);
+    }
+    Ok(Reserved { polls: waiting.polls, own_rows, triggers, selected, unplanned_rows: None })
 }
 
 impl Evaluator for Waiting<'_> {
     type Stop = Stop;
+
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+        equated_value(table, equality, self.expected.execution)
+    }
 
     async fn choose(&mut self, table: &Restricted, rows: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
         let (place, execution) = (Place::before_statement(self.link), self.expected.execution);
         if place == Place::Implicit {
             return Ok(None);
         }
-        InSession { link: self.link, txn: self.txn, execution, place }.choose(table, rows).await
+        let chosen =
+            InSession { link: self.link, txn: self.txn, execution, place }.choose(table, rows).await?;
+        self.has_evaluated = chosen.is_some();
+        Ok(chosen)
     }
 }
 
@@ -156,15 +219,20 @@ impl Waiter for Waiting<'_> {
         &mut self.txn.reservations
     }
 
-    async fn read_keys(&mut self) -> Result<Locks, Stop> {
+    async fn read_keys(&mut self) -> Result<Option<Locks>, Stop> {
         let keys = self.expected.read(self.link, self.txn).await?;
-        self.polls = self.has_limit && keys.is_empty();
+        self.polls = self.has_limit && keys.as_ref().is_none_or(Locks::is_empty);
         Ok(keys)
+    }
+
+    fn unavailable(&self, error: &CallError) -> Stop {
+        ClientError::before_statement(self.txn.binding.xid(), error).into()
     }
 
     async fn check(&mut self, locks: Locks) -> Result<(), Stop> {
         let wanted = LockRequest { locks, ..LockRequest::default() };
         let checked = self.txn.lock_check(self.link).await_free(wanted, Duration::ZERO).await;
+        // Any other failure comes again at the check after the statement.
         let refusal = checked.err().and_then(CheckError::into_refusal);
         refusal
             .map_or(Ok(()), |refusal| Err(ClientError::reservation(self.txn.binding.xid(), &refusal).into()))

@@ -1,13 +1,16 @@
-//! Renews the snapshot of a block at REPEATABLE READ or SERIALIZABLE, after its first statement has waited.
+//! The snapshot of a block at REPEATABLE READ or SERIALIZABLE, when a branch has been undone since it was taken.
 //!
 //! In one database a rollback leaves such a snapshot valid. Here the undo is a later write, which fails the statement or
-//! stays invisible to it. The client has read nothing yet, so the block can begin anew.
+//! stays invisible to it. If the client has read nothing yet, the block can begin anew. Otherwise a write or locking read
+//! that may miss a restored row fails with a serialization error.
 
 use crate::postgres::{
     link::{Link, ReplyAction, Stop},
-    round_trip::{Place, send, side_query},
+    round_trip::{InSession, Place, send, side_query},
+    statement::Execution,
     transaction::Transaction,
 };
+use crate::{isolation::missed_rows::MissCheck, txn::ClientError};
 
 /// Returns a row at those levels, which says whether the transaction has written nothing.
 const KEPT: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NULL THEN 'unwritten' END \
@@ -19,15 +22,39 @@ pub async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bo
     if place == Place::Idle {
         return Ok(true);
     }
-    let Some(kept) = side_query(link, txn, place, KEPT, &[], 1).await?.pop() else { return Ok(true) };
+    let mark = link.resource.undecided.mark();
+    let Some(kept) = side_query(link, txn, place, KEPT, &[], 1).await?.pop() else {
+        txn.snapshot_mark = mark;
+        return Ok(true);
+    };
     let may_begin =
         txn.is_at_start(link) && kept.iter().all(Option::is_some) && !link.batch.has_unknown_portals();
     let Some(portals) = link.binds().filter(|_| may_begin) else { return Ok(false) };
     link.pipeline.command("ROLLBACK AND CHAIN", ReplyAction::Drop);
     send(link, txn).await?;
     if !link.skips() {
+        txn.snapshot_mark = mark;
         txn.writes.counters.forget();
         portals.iter().for_each(|bind| link.pipeline.bind(bind, ReplyAction::DropUnlessError));
     }
     Ok(true)
+}
+
+/// A branch that concerns the next statement has been undone since its block began. That matters if the block keeps its snapshot.
+pub async fn check_old_snapshot(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    check: &mut MissCheck,
+) -> Result<(), Stop> {
+    if renew_snapshot(link, txn).await? {
+        return Ok(());
+    }
+    let resource = link.resource.clone();
+    let mark = txn.snapshot_mark;
+    let mut session = InSession { link, txn, execution, place: Place::Block };
+    if check.uses_old_snapshot(&resource.undecided, &mut session, mark).await? {
+        return Err(ClientError::undone_after_snapshot().into());
+    }
+    Ok(())
 }

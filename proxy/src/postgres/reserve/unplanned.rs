@@ -1,11 +1,12 @@
-//! The wait for hidden rows of writes whose matching rows cannot be read beforehand: those in routines, within WITH, and MERGE.
+//! The wait for hidden rows of writes whose matching rows cannot be read beforehand: those in routines and triggers, within WITH, and MERGE.
 
 use super::{keys::table_named, snapshot::renew_snapshot, waiting::await_keys};
+use crate::backend::Entry;
 use crate::isolation::{
     hidden_rows::Chosen,
     matching::{Evaluator, Restricted},
+    missed_rows::MissCheck,
     row_wait::Wait,
-    unreserved::Unreserved,
 };
 use crate::postgres::{
     catalog::backend_of,
@@ -14,6 +15,7 @@ use crate::postgres::{
     statement::{Execution, Statement},
     transaction::Transaction,
 };
+use atone_undo_log::condition::Equality;
 use atone_undo_log::{
     condition::{Conditions, Restriction, Search, TableUse},
     postgres::{Class, Counted, conditions},
@@ -29,17 +31,26 @@ pub struct Unplanned<'s> {
 }
 
 impl<'s> Unplanned<'s> {
-    /// `None` if it has no such write.
-    pub fn of(link: &Link, statement: &'s Statement) -> Option<Self> {
+    /// `None` if it has no such write. `triggers` is the table that it writes, if that has triggers.
+    pub fn of(link: &Link, statement: &'s Statement, triggers: Option<&Entry>) -> Option<Self> {
         let is_unplanned = *statement.class() == Class::Counted(Counted::Plain);
         match statement.class() {
             Class::Counted(Counted::Plain | Counted::Procedure) => {}
-            Class::Write(_) | Class::Locking(_) if statement.calls() => {}
+            Class::Write(_) | Class::Locking(_) if statement.calls() || triggers.is_some() => {}
             _ => return None,
         }
         let own = is_unplanned.then(|| statement.plan.conditions()).flatten();
         let catalog = backend_of(&link.resource).side_effects();
-        let searches = statement.plan.searches(&catalog, own.is_some() || !is_unplanned);
+        let mut searches = statement.plan.searches(&catalog, own.is_some() || !is_unplanned);
+        if let (Some(table), Class::Write(write)) = (triggers, statement.class()) {
+            // An upsert assigns columns by name too.
+            let may_update = !write.assigned.is_empty();
+            searches.append(&mut catalog.searches_of_triggers(
+                &table.postgres.trigger_bodies,
+                write.verb,
+                may_update,
+            ));
+        }
         let found = Self { own, searches };
         (found.targets().next().is_some() || !found.searches.is_empty()).then_some(found)
     }
@@ -54,7 +65,7 @@ impl<'s> Unplanned<'s> {
         link: &mut Link,
         txn: &mut Transaction,
         execution: &Execution,
-    ) -> Result<Unreserved, Stop> {
+    ) -> Result<MissCheck, Stop> {
         let (begun, xid, mut chosen) = (Instant::now(), txn.binding.xid(), Chosen::default());
         for target in Vec::from_iter(self.targets()) {
             if let Some(entry) = table_named(link, txn, target.text()).await? {
@@ -72,23 +83,27 @@ impl<'s> Unplanned<'s> {
                 }
             }
         }
-        let (resource, place, mut unreserved) =
-            (link.resource.clone(), Place::before_statement(link), Unreserved::new(chosen, xid));
+        let resource = link.resource.clone();
+        let place = Place::before_statement(link);
+        let mut check = MissCheck::of_conditions(chosen, xid);
         let mut trial = Trial { session: InSession { link, txn, execution, place }, evaluated: Vec::new() };
-        let locks = unreserved.before(&resource.undecided, &mut trial).await?;
+        let locks = check.hidden_now(&resource.undecided, &mut trial).await?;
         if !locks.is_empty() {
             let InSession { link, txn, .. } = &mut trial.session;
+            txn.reservations.request_again(&locks);
             await_keys(link, txn, xid, locks, (begun, |timeout| Wait::Hidden.limit(timeout)), place).await?;
-            unreserved.before(&resource.undecided, &mut trial).await?;
+            check.hidden_now(&resource.undecided, &mut trial).await?;
             let InSession { link, txn, .. } = &mut trial.session;
             if txn.is_at_start(link) {
                 renew_snapshot(link, txn).await?;
             }
         }
-        unreserved
-            .chosen
-            .evaluate_only(|table| trial.evaluated.contains(&(table.entry.name.clone(), table.by.clone())));
-        Ok(unreserved)
+        if let Some(chosen) = check.conditions_to_evaluate() {
+            chosen.evaluate_only(|table| {
+                trial.evaluated.contains(&(table.entry.name.clone(), table.by.clone()))
+            });
+        }
+        Ok(check)
     }
 }
 
@@ -100,6 +115,10 @@ struct Trial<'a> {
 
 impl Evaluator for Trial<'_> {
     type Stop = Stop;
+
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+        self.session.image_value(table, equality)
+    }
 
     async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
         if self.session.place == Place::Implicit {

@@ -22,7 +22,10 @@ use super::{
         Transaction,
     },
 };
-use crate::{txn::ClientError, wire::postgres::Rows};
+use crate::{
+    txn::ClientError,
+    wire::postgres::{Fault, Rows},
+};
 use atone_undo_log::postgres::{Class, Locking, Verb, Write};
 use counts::{compare_counts, set_baseline};
 use errors::explain_error;
@@ -55,6 +58,7 @@ pub async fn record_results(
     mut ran: RunResult,
 ) -> Result<Outcome, End> {
     let running = std::mem::take(&mut txn.writes.running);
+    let before_queue = txn.writes.before_queue.take();
     note_replies(link, &running, &mut ran);
     let baselines = txn.writes.counters.answered();
     let (probes, counts): (Vec<_>, Vec<_>) =
@@ -69,7 +73,10 @@ pub async fn record_results(
         }
     }
     let captured = capture_rows(link, txn, &running, &baselines, &mut ran, probes).await;
-    let to_check = std::mem::take(&mut txn.writes.to_check);
+    // The list keeps its memory for the next statement.
+    let to_check = txn.writes.to_check.drain(..);
+    let to_check =
+        Vec::from_iter(to_check.filter(|pending| missed_rows::is_needed(pending, &ran.completions)));
     let locked = match captured {
         Ok(locked) => locked,
         Err(rejection) if ran.error.is_none() => return reject(link, txn, rejection).await,
@@ -80,6 +87,14 @@ pub async fn record_results(
             return Ok(Outcome::default());
         }
     };
+    if let (Some((error, true)), Some(since)) = (&ran.error, before_queue)
+        && let Err(failure) =
+            Box::pin(missed_rows::check_duplicate(link, txn, &Fault::read(error.body()), since)).await
+    {
+        link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.frame.len()));
+        link.refuse(&failure);
+        return Ok(Outcome::default());
+    }
     if ran.error.is_some() {
         explain_error(link, txn, &ran, running.get(ran.writes.len()));
         return Ok(Outcome::default());

@@ -4,13 +4,14 @@
 use super::sending::send_statements;
 use crate::postgres::{
     link::{Link, Pipeline, ReplyAction, Rewind, Stop},
-    statement::{Execution, Param, matched_images, matching_query},
+    statement::{Execution, Param, equated_value, matched_images, matching_query},
     transaction::Transaction,
 };
 use crate::{
     isolation::matching::{Evaluator, Restricted},
     wire::postgres::{Fault, Rows},
 };
+use atone_undo_log::condition::Equality;
 use atone_undo_log::table::Row;
 
 const SAVEPOINT: Rewind = Rewind::Savepoint("atone reserve");
@@ -112,6 +113,10 @@ pub struct InSession<'a> {
 
 impl Evaluator for InSession<'_> {
     type Stop = Stop;
+
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+        equated_value(table, equality, self.execution)
+    }
 
     async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
         let Some((sql, params)) = matching_query(table, images, self.execution) else { return Ok(None) };

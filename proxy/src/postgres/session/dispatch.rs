@@ -136,7 +136,7 @@ impl Session {
         }
         link.open(execution);
         run_watched(link, txn, how.watch, execution).await?;
-        missed_rows::note(link, txn, execution, reserved.unreserved).await;
+        missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
         Ok(Check::None)
     }
 

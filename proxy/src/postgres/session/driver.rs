@@ -62,11 +62,9 @@ impl Session {
         self.txn.statement_begun(statement, None);
         // A further Execute of a portal only fetches more rows.
         let is_new = link.portals.unfetched(&execution.bind.portal).is_none();
-        link.block.statement_received(if is_new {
-            statement.plan.traits.block_role
-        } else {
-            BlockRole::Other
-        });
+        let role = if is_new { statement.plan.traits.block_role } else { BlockRole::Other };
+        link.block.statement_received(role);
+        self.txn.note_snapshot(link, role);
         if !execution.is_simple() {
             link.execute_received(!matches!(statement.class(), Class::Control(_)));
         }

@@ -58,6 +58,7 @@ impl Session {
             reservations: resource.reservations(server.id),
             targets: Targets::new(&startup, names),
             unchecked: UncheckedWrites::default(),
+            snapshot_mark: None,
         };
         txn.binding.activity().set_account(account.as_bytes());
         let (fit, requires_xid) =

@@ -69,7 +69,7 @@ pub fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message) -> Res
         }
         Delivery::Answered => {}
     }
-    link.portals.bound(bind, statement, delivery, link.resource.marks.known());
+    link.portals.bound(bind, statement, delivery, link.resource.undecided.mark());
     Ok(())
 }
 

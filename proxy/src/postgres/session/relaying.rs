@@ -75,6 +75,7 @@ impl Session {
                 return Ok(true);
             } else if has_sql {
                 follow_relayed(&mut link.block, &mut link.statements, txn, tag, &about);
+                txn.note_snapshot(link, about.block_role());
             } else if tag == b'C' {
                 // No remembered statement has a name over the limit.
                 link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));
@@ -147,6 +148,7 @@ impl Session {
             (txn.writes.may_have_written() || link.batch.survives_query()) && !link.block.is_explicit();
         if message.tag == b'Q' {
             follow_relayed(&mut link.block, &mut link.statements, txn, message.tag, about);
+            txn.note_snapshot(link, about.block_role());
         }
         link.server.packets.write(&message.frame).await?;
         self.relay.pending.sent(message.tag);

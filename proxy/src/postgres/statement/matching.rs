@@ -6,7 +6,8 @@ use crate::{
     wire::postgres::{Rows, text_at},
 };
 use atone_undo_log::{
-    postgres::{EVALUATED, matching_images},
+    condition::Equality,
+    postgres::{EVALUATED, image_value, matching_images},
     table::Row,
 };
 
@@ -25,6 +26,12 @@ pub fn matching_query(
     let mut params = execution.params(&query.params);
     params.extend(images.iter().flat_map(|image| &image.0).map(|value| Param::binary(0, value.clone())));
     (params.len() <= MAX_PARAMETERS).then_some((query.sql, params))
+}
+
+/// The bytes that an image must have in a column that the statement equates with one of its values.
+pub fn equated_value(table: &Restricted, equality: &Equality, execution: &Execution) -> Option<Vec<u8>> {
+    let layout = table.entry.postgres.layout.as_ref()?;
+    image_value(equality, table.table()?, layout, &|marker| execution.argument(marker))
 }
 
 /// The indexes in the result of that query. `None` if it has not evaluated the condition.

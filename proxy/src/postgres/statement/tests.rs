@@ -103,7 +103,12 @@ struct Catalog {
 impl Catalog {
     fn random(random: &mut StdRng) -> Self {
         let body = *["SELECT 1", "UPDATE u SET n = 0", "SELECT n FROM u FOR UPDATE"].choose(random).unwrap();
-        let routine = Role::Routine { body: body.to_owned(), parameters: Vec::new(), like_column: false };
+        let routine = Role::Routine {
+            body: body.to_owned(),
+            parameters: Vec::new(),
+            like_column: false,
+            only_computes: false,
+        };
         let view = Role::Relation { locks: random.random() };
         let objects = [
             Object { oid: 20_001, name: "lookup".into(), role: routine, uses: Vec::new() },
@@ -226,7 +231,9 @@ fn findings(statement: &Statement, plans: &Plans, catalog: &Catalog) -> BTreeMap
     let on_tables = plans.on_tables(plan, &entries);
     let table = catalog.entry.table.as_ref().unwrap();
     let layout = catalog.entry.postgres.layout.as_ref().unwrap();
-    let source = on_tables.source_query().and_then(|source| source.query.filled(values));
+    let is_insert = matches!(statement.class(), Class::Write(write) if write.verb == atone_undo_log::postgres::Verb::Insert);
+    let selected = on_tables.proposed_rows().filter(|rows| is_insert && rows.are_selected());
+    let source = selected.and_then(|rows| Some(rows.key_query(&catalog.entry.table_keys()?, values)?.query));
     note("key query", &tokens_of(statement, on_tables.key_query().and_then(|query| query.filled(values))));
     note("source query", &tokens_of(statement, source));
     note("key rewrite", &on_tables.key_rewrite(true).map(|rewrite| rewrite.apply(values)));

@@ -16,6 +16,7 @@ use super::{
     link::{End, FAILED, Link, ReplyAction, Rewind, RunResult},
     statement::{Scope, Statement},
 };
+use crate::postgres::statement::BlockRole;
 use crate::{
     backend::Reach,
     isolation::{
@@ -26,7 +27,7 @@ use crate::{
     net::Packets,
     txn::{Binding, ClientError},
 };
-use atone_protocol::Xid;
+use atone_protocol::{UndoMark, Xid};
 pub use budget::{Budget, Verdict};
 pub use counters::{
     BASELINE, BASELINE_OF_SOME, BaselineRequest, COUNTS, COUNTS_OF_SOME, CountedTables, Counters, Counts,
@@ -58,6 +59,8 @@ pub struct Transaction {
     /// What the table names in writes resolve to.
     pub targets: Targets,
     pub unchecked: UncheckedWrites,
+    /// The undo mark from before the snapshot of the client's block. It matters at REPEATABLE READ and SERIALIZABLE.
+    pub snapshot_mark: Option<UndoMark>,
 }
 
 impl Transaction {
@@ -82,6 +85,13 @@ impl Transaction {
     /// Whether the next statement is the first of the client's block, which could then begin anew unnoticed.
     pub fn is_at_start(&self, link: &Link) -> bool {
         link.block.is_at_start() && !self.writes.may_have_written()
+    }
+
+    /// Call it when the block has learned of a statement in this role, before the server gets that statement.
+    pub fn note_snapshot(&mut self, link: &Link, role: BlockRole) {
+        if link.block.may_take_snapshot(role) {
+            self.snapshot_mark = link.resource.undecided.mark();
+        }
     }
 
     /// A statement has arrived, perhaps with a tag.
@@ -138,7 +148,7 @@ impl Transaction {
         tables: Vec<String>,
         wait: Duration,
     ) -> Result<(), CheckError> {
-        let (reach, since) = (Reach::only(tables.into_iter().collect()), link.resource.marks.known());
+        let (reach, since) = (Reach::only(tables.into_iter().collect()), link.resource.undecided.mark());
         self.lock_check(link).await_holders(&reach, Writers::ANY, since, wait).await
     }
 
@@ -229,6 +239,7 @@ impl Transaction {
         self.targets.take_prediction(true);
         self.writes.running.clear();
         self.writes.to_check.clear();
+        self.writes.before_queue = None;
         let is_open = link.block.is_open();
         self.binding.open_branch.after_statement(
             is_open,

@@ -5,12 +5,13 @@ use crate::postgres::statement::Execution;
 use crate::{
     backend::Entry,
     ids,
-    isolation::{locks::Locks, unreserved::Unreserved},
+    isolation::{locks::Locks, missed_rows::MissCheck},
     resource::Resource,
     txn::{Branch, ClientError},
 };
 use atone_protocol::{BranchId, UndoMark};
 use atone_undo_log::postgres::Class;
+use atone_undo_log::postgres::ProposedRows;
 use std::sync::Arc;
 
 /// A queued write or locking read whose rows have not been captured yet.
@@ -57,11 +58,15 @@ pub struct PendingCheck {
 
 /// The rows that it may have missed.
 pub enum MissedRows {
-    /// With the undo mark from before it ran.
-    SkippedInserts(Option<UndoMark>),
+    SkippedInserts {
+        /// The undo mark from before it ran.
+        mark: Option<UndoMark>,
+        /// Its rows, if a query computes them and that query has just run without an error.
+        selected: Option<Arc<ProposedRows>>,
+    },
     Prepared,
     IndirectReads,
-    Hidden(Box<Unreserved>),
+    Hidden(MissCheck),
     /// It has returned no row, and so has not confirmed the predicted table with this OID.
     Unconfirmed(u32),
 }
@@ -70,6 +75,8 @@ pub enum MissedRows {
 pub struct WriteSet {
     pub running: Vec<Running>,
     pub to_check: Vec<PendingCheck>,
+    /// If a statement in the queue may store rows: the undo mark from before the first, for the check of a duplicate-key error.
+    pub before_queue: Option<Option<UndoMark>>,
     /// What the branch marks if it is prepared.
     pub marks: Marks,
     /// The captured rows. Outside a global transaction only their keys are kept.

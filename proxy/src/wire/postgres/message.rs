@@ -184,7 +184,7 @@ fn binary_to_text(oid: u32, value: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The fields of an ErrorResponse or NoticeResponse.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Fault {
     /// The SQLSTATE.
     pub state: String,
@@ -192,12 +192,20 @@ pub struct Fault {
     pub message: String,
     /// The server function that raised it.
     pub routine: String,
+    /// The detail, if any.
+    pub detail: String,
+    /// For the violation of a constraint: the schema of its table.
+    pub schema: String,
+    /// That table's name.
+    pub table: String,
+    /// The name of the constraint or index.
+    pub constraint: String,
 }
 
 impl Fault {
     /// Reads the body of an ErrorResponse or NoticeResponse.
     pub fn read(body: &[u8]) -> Self {
-        let mut fault = Self { state: String::new(), message: String::new(), routine: String::new() };
+        let mut fault = Self::default();
         let mut reader = Reader(body);
         while let Some(field) = reader.byte().filter(|f| *f != 0) {
             let Some(text) = reader.text() else { break };
@@ -206,6 +214,10 @@ impl Fault {
                 b'C' => fault.state = text,
                 b'M' => fault.message = text,
                 b'R' => fault.routine = text,
+                b'D' => fault.detail = text,
+                b's' => fault.schema = text,
+                b't' => fault.table = text,
+                b'n' => fault.constraint = text,
                 _ => {}
             }
         }

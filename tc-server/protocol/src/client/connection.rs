@@ -5,7 +5,7 @@
 
 use super::embedded::{Embedded, Hello, OpenedStream};
 use super::pushed::Queues;
-use super::{ClientOptions, LogPosition, MAX_REQUEST, RetryReason, Shared};
+use super::{Client, ClientOptions, LogPosition, MAX_REQUEST, RetryReason, Shared};
 use crate::convert::{FromCoordinator, coordinator_from_wire, proxy_to_wire};
 use crate::messages::{Answer, FromProxy, Resource};
 use crate::tls;
@@ -91,6 +91,8 @@ type Calls = Mutex<BTreeMap<u64, Waiting>>;
 pub(super) struct Connection {
     options: ClientOptions,
     shared: Arc<Shared>,
+    /// The clients' end of `queue`. It is weak, because the connection ends with the last client.
+    sender: mpsc::WeakSender<Outgoing>,
     queue: mpsc::Receiver<Outgoing>,
     pushed: Queues,
     waiting: Calls,
@@ -119,10 +121,19 @@ impl Connection {
     pub(super) fn new(
         options: ClientOptions,
         shared: Arc<Shared>,
-        queue: mpsc::Receiver<Outgoing>,
+        (sender, queue): (mpsc::WeakSender<Outgoing>, mpsc::Receiver<Outgoing>),
         pushed: Queues,
     ) -> Self {
-        Self { options, shared, queue, pushed, waiting: Mutex::default(), known: false, rejected: false }
+        Self {
+            options,
+            shared,
+            sender,
+            queue,
+            pushed,
+            waiting: Mutex::default(),
+            known: false,
+            rejected: false,
+        }
     }
 
     /// Connects and reconnects until no client is left.
@@ -208,13 +219,32 @@ impl Connection {
         (self.known, self.rejected) = (true, false);
         let shared = Arc::clone(&self.shared);
         let _open = OpenGuard::new(&shared);
-        match stream {
-            Stream::Embedded(stream) => self.serve_embedded(stream).await,
-            Stream::Remote { frames, inbound } => tokio::select! {
-                end = write(&mut self.queue, &self.waiting, (&frames, &shared)) => end,
-                end = read(*inbound, &self.waiting, &self.pushed, (&frames, &shared)) => end,
-                () = shared.reconnect.notified() => End::Reconnect,
-            },
+        if let Stream::Remote { frames, .. } = &stream {
+            let holds =
+                shared.holds.for_new_stream().into_iter().map(|hold| proxy_to_wire(FromProxy::Hold(hold)));
+            let messages = Vec::from_iter(holds);
+            if !messages.is_empty() {
+                // A reservation is advice, so its loss can cause only a retryable error.
+                let _ = frames.try_send(wire::FromProxy { messages });
+            }
+        }
+        let sender = self.sender.clone();
+        let client = || Some(Client { shared: Arc::clone(&shared), queue: sender.upgrade()? });
+        let serve = async {
+            match stream {
+                Stream::Embedded(stream) => self.serve_embedded(stream).await,
+                Stream::Remote { frames, inbound } => tokio::select! {
+                    end = write(&mut self.queue, &self.waiting, (&frames, &shared)) => end,
+                    end = read(*inbound, &self.waiting, &self.pushed, (&frames, &shared)) => end,
+                    () = shared.reconnect.notified() => End::Reconnect,
+                },
+            }
+        };
+        tokio::select! {
+            biased;
+            end = serve => end,
+            // It never ends by itself.
+            () = shared.view.maintain(client) => End::Reconnect,
         }
     }
 
@@ -232,7 +262,9 @@ impl Connection {
     async fn open_remote(&self, address: &str) -> Result<Stream, End> {
         let hello = hello(&self.options.proxy, self.current_resources().await, &self.options.tenant);
         let open_branches = self.shared.open_branches.list(unanswered_begins(&self.waiting));
-        let first = wire::FromProxy { messages: vec![hello, proxy_to_wire(open_branches)] };
+        let subscribe = FromProxy::Subscribe(self.shared.view.next_subscription());
+        let first =
+            wire::FromProxy { messages: vec![hello, proxy_to_wire(open_branches), proxy_to_wire(subscribe)] };
         let (frames, written) = mpsc::channel(FRAMES);
         frames.try_send(first).map_err(|error| End::Broken(error.to_string()))?;
         let endpoint = endpoint(address).map_err(End::Broken)?;
@@ -270,6 +302,8 @@ impl Connection {
         self.shared.slot.open(leader, |leader| {
             // An embedded coordinator has no other leader that could have accepted a begin.
             leader.report(self.shared.open_branches.list(Vec::new()));
+            let subscription = self.shared.view.next_subscription();
+            leader.subscribe(subscription, self.shared.view.sink());
             while let Ok(Outgoing::Report(message)) = self.queue.try_recv() {
                 leader.report(message);
             }
@@ -318,6 +352,7 @@ impl Drop for OpenGuard<'_> {
         *shared.disconnected_at() = tokio::time::Instant::now();
         shared.connected.store(false, Ordering::Release);
         shared.read_embedded_position();
+        shared.view.end_stream();
         shared.slot.close();
         shared.closed_tables.clear();
     }
@@ -487,6 +522,7 @@ async fn read(
                         let _ = frames.try_send(wire::FromProxy { messages: vec![proxy_to_wire(reply)] });
                     }
                 }
+                Ok(FromCoordinator::Event(event)) => shared.view.apply(event),
                 Ok(FromCoordinator::Unknown) => {}
                 Err(error) => return End::Broken(error.to_string()),
             }

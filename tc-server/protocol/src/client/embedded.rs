@@ -1,14 +1,15 @@
 //! The way to a coordinator in the same process. Nothing is encoded, and no queue lies in between.
 //!
 //! The caller's own task runs the leader's handler. A report takes effect before the call returns. A request that the
-//! leader can answer from its memory is answered then too: that is every reservation of free keys, and most lists of
-//! undecided branches. Only a request that must wait, for the log or for a lock, becomes a task of the coordinator.
+//! leader can answer from its memory is answered then too, as most notices of
+//! open branches are. Only a request that must wait, for the log or for a lock, becomes a task of the coordinator.
 //!
 //! There is still a stream, in the sense that it starts with a hello and that reservations end with it. When it is
 //! replaced, each caller repeats its own request.
 
 use super::connection::Outgoing;
 use super::{Client, LogPosition};
+use crate::feed::{Sink, Subscription};
 use crate::messages::{Answer, FromProxy, Request, Resource, ToProxy};
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -49,6 +50,9 @@ pub struct OpenedStream {
 pub trait EmbeddedLeader: Send + Sync {
     /// Handles a message that has no answer.
     fn report(&self, message: FromProxy);
+
+    /// Starts the feed. The leader calls `sink` before it answers the request that has caused an event.
+    fn subscribe(&self, subscription: Subscription, sink: Sink);
 
     /// Starts a request.
     fn start(&self, request: &Request) -> Started;

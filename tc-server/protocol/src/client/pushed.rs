@@ -44,6 +44,7 @@ impl Queues {
                 None
             }
             ToProxy::Verdict(verdict) => {
+                shared.view.drop_lease();
                 shared.primaries.judge(verdict);
                 None
             }

@@ -1,6 +1,7 @@
 //! The client's calls for reservations.
 
 use super::{Call, CallError, Client, TIMEOUT};
+use crate::LockKey;
 use crate::messages::{Answer, FromProxy, Request};
 use crate::reservations::{Reserve, Ticket};
 use std::sync::atomic::Ordering;
@@ -19,21 +20,34 @@ impl Client {
     /// Like [`Self::reserve`], but returns without waiting.
     pub fn start_reserve(&self, reserve: Reserve) -> Call<bool> {
         let budget = TIMEOUT + reserve.wait;
+        self.announce_users_if_ddl(&reserve);
         self.start_call(Request::Reserve(reserve), budget, |client, answer| match answer {
             Answer::Reserved { waited } => Ok(waited),
             answer => Err(client.unexpected(&answer)),
         })
     }
 
-    /// Reserves keys whose row locks the session has. It is not awaited, and may be lost.
+    /// Reserves keys at the leader without queueing. It is not awaited, and may be lost.
     pub fn hold(&self, reserve: Reserve) {
+        self.announce_users_if_ddl(&reserve);
         if self.connected() {
             self.send_or_drop(FromProxy::Hold(reserve));
         }
     }
 
+    /// DDL waits for all that have reserved keys in its tables, so the leader must know of them first.
+    fn announce_users_if_ddl(&self, reserve: &Reserve) {
+        if reserve.keys.iter().chain(&reserve.shared).any(LockKey::is_fence) {
+            self.send_all_holds();
+        }
+    }
+
     /// Ends reservations. Those of a broken stream have ended with it.
-    pub fn release(&self, tickets: Vec<Ticket>) {
+    pub fn release(&self, mut tickets: Vec<Ticket>) {
+        if tickets.is_empty() {
+            return;
+        }
+        self.forget_holds(&mut tickets);
         if !tickets.is_empty() && self.connected() {
             self.send(FromProxy::Release(tickets));
         }

@@ -5,7 +5,7 @@ use crate::BranchId;
 use crate::undecided::{BranchChanges, ListUndecided, Scope, TableColumns, Undecided, UndecidedBranch};
 use crate::wire::{self, list_undecided};
 
-fn all<A: Into<B>, B>(items: Vec<A>) -> Vec<B> {
+pub(super) fn all<A: Into<B>, B>(items: Vec<A>) -> Vec<B> {
     items.into_iter().map(Into::into).collect()
 }
 
@@ -26,6 +26,10 @@ impl From<ListUndecided> for wire::ListUndecided {
         let whole = |table| wire::TableColumns { table, columns: Vec::new(), all: true };
         let (scope, tables) = match scope {
             Scope::Tables(tables) => (list_undecided::Scope::Tables, tables.into_iter().map(whole).collect()),
+            Scope::Keys(keys) => (
+                list_undecided::Scope::Tables,
+                keys.iter().map(|key| whole(key.table().to_owned())).collect(),
+            ),
             Scope::Everything => (list_undecided::Scope::Everything, Vec::new()),
             Scope::Changed(tables) => (list_undecided::Scope::Changed, all(tables.to_vec())),
         };
@@ -52,9 +56,9 @@ pub(super) fn request(list: wire::ListUndecided) -> Result<ListUndecided, WireEr
     Ok(ListUndecided { xid, resource: list.resource, scope, since, max_keys: list.max_keys })
 }
 
-impl From<Undecided> for wire::Undecided {
-    fn from(Undecided { branches, mark, undone }: Undecided) -> Self {
-        let branch = |branch: UndecidedBranch| wire::UndecidedBranch {
+impl From<UndecidedBranch> for wire::UndecidedBranch {
+    fn from(branch: UndecidedBranch) -> Self {
+        Self {
             xid: branch.xid.to_string(),
             branch: branch.id.as_u64(),
             status: wire_status(branch.status),
@@ -62,9 +66,26 @@ impl From<Undecided> for wire::Undecided {
             keys: all(branch.keys),
             shared: all(branch.shared),
             has_more_keys: branch.has_more_keys,
-        };
+        }
+    }
+}
+
+pub(super) fn branch(branch: wire::UndecidedBranch) -> Result<UndecidedBranch, WireError> {
+    Ok(UndecidedBranch {
+        xid: xid(&branch.xid)?,
+        id: BranchId::new(branch.branch),
+        status: status(branch.status)?,
+        undo_key: undo_key(&branch.undo_key)?,
+        keys: all(branch.keys),
+        shared: all(branch.shared),
+        has_more_keys: branch.has_more_keys,
+    })
+}
+
+impl From<Undecided> for wire::Undecided {
+    fn from(Undecided { branches, mark, undone }: Undecided) -> Self {
         Self {
-            branches: branches.into_iter().map(branch).collect(),
+            branches: all(branches),
             mark: Some(mark.into()),
             undone_is_known: undone.is_some(),
             undone: undone.into_iter().flatten().map(BranchId::as_u64).collect(),
@@ -73,17 +94,6 @@ impl From<Undecided> for wire::Undecided {
 }
 
 pub(super) fn answer(list: wire::Undecided) -> Result<Undecided, WireError> {
-    let branch = |branch: wire::UndecidedBranch| {
-        Ok(UndecidedBranch {
-            xid: xid(&branch.xid)?,
-            id: BranchId::new(branch.branch),
-            status: status(branch.status)?,
-            undo_key: undo_key(&branch.undo_key)?,
-            keys: all(branch.keys),
-            shared: all(branch.shared),
-            has_more_keys: branch.has_more_keys,
-        })
-    };
     Ok(Undecided {
         branches: list.branches.into_iter().map(branch).collect::<Result<_, WireError>>()?,
         mark: list.mark.ok_or_else(|| missing("a mark"))?.into(),

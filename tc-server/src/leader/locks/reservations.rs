@@ -34,6 +34,8 @@ enum Stage {
 
 #[derive(Debug)]
 pub(in crate::leader) struct Reservation {
+    /// The stream of the session's proxy.
+    pub stream: SessionId,
     pub xid: Option<Xid>,
     pub connection: Connection,
     pub wants: Vec<LockRequest>,
@@ -73,11 +75,22 @@ pub(in crate::leader) struct Reservations {
     /// The granted reservations of DDL, and the resources for which those have changed.
     ddl: BTreeSet<Position>,
     ddl_changes: BTreeSet<String>,
+    /// The reservations that have begun or ended since the feed last looked.
+    changes: Vec<Changed>,
+}
+
+/// A reservation that has begun or ended.
+#[derive(Debug)]
+pub(in crate::leader) struct Changed {
+    pub position: Position,
+    pub stream: SessionId,
+    pub resource: Arc<str>,
 }
 
 impl Reservation {
-    pub fn new(xid: Option<Xid>, connection: Connection, wants: Vec<LockRequest>) -> Self {
+    pub fn new(stream: SessionId, xid: Option<Xid>, connection: Connection, wants: Vec<LockRequest>) -> Self {
         Self {
+            stream,
             xid,
             connection,
             wants,
@@ -102,6 +115,10 @@ impl Reservation {
 
     pub fn party(&self) -> Party {
         self.xid.map_or_else(|| Party::Local(self.connection.clone()), Party::Global)
+    }
+
+    fn change(&self, position: Position) -> Changed {
+        Changed { position, stream: self.stream, resource: Arc::clone(&self.connection.resource) }
     }
 
     fn has_same_owner(&self, other: &Self) -> bool {
@@ -143,6 +160,14 @@ impl Reservations {
 
     pub fn get(&self, position: Position) -> Option<&Reservation> {
         self.all.get(&position)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (Position, &Reservation)> {
+        self.all.iter().map(|(position, reservation)| (*position, reservation))
+    }
+
+    pub fn take_changes(&mut self) -> Vec<Changed> {
+        std::mem::take(&mut self.changes)
     }
 
     /// Whether no key of a new reservation is reserved, or locked by another transaction. It then has no blockers.
@@ -191,6 +216,7 @@ impl Reservations {
         }
         self.by_party.insert((reservation.party(), position));
         self.by_ticket.insert(ticket, position);
+        self.changes.push(reservation.change(position));
         self.all.insert(position, reservation);
         Some(position)
     }
@@ -226,6 +252,7 @@ impl Reservations {
 
     pub fn remove(&mut self, position: Position, held: Held<'_>) {
         let Some(reservation) = self.all.remove(&position) else { return };
+        self.changes.push(reservation.change(position));
         if self.ddl.remove(&position) {
             self.ddl_changes.insert(reservation.connection.resource.to_string());
         }

@@ -36,6 +36,11 @@ impl Changes {
         }
     }
 
+    /// What a branch has reported.
+    pub fn of(&self, xid: Xid, branch: BranchId) -> Option<&Vec<TableColumns>> {
+        self.active.get(&xid).and_then(|branches| branches.get(&branch)).or_else(|| self.decided.get(&branch))
+    }
+
     pub fn may_overlap(&self, xid: Option<Xid>, branch: BranchId, wanted: &[TableColumns]) -> bool {
         let active = xid.and_then(|xid| self.active.get(&xid)?.get(&branch));
         let changed = active.or_else(|| self.decided.get(&branch));

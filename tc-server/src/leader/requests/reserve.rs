@@ -138,7 +138,7 @@ fn reservation_for(
     }
     let connection = Connection::new(Arc::clone(&reserve.resource), reserve.session)?;
     let wanted = wants(Arc::clone(&reserve.resource), &reserve.keys, &reserve.shared).collect();
-    let mut reservation = Reservation::new(reserve.xid, connection, wanted);
+    let mut reservation = Reservation::new(stream, reserve.xid, connection, wanted);
     for parent in wants(Arc::clone(&reserve.resource), &[], &reserve.parents) {
         reservation.add_parent(parent, state);
     }

@@ -94,7 +94,10 @@ impl Leader {
             return Answer::Refused(refusal);
         }
         let new = SeataRegister { resource: check.resource, keys: check.keys, branch: new.branch };
-        self.propose_in(SEATA_FORMAT, Entry::SeataRegister(xid, id, new)).await
+        let answer = self.propose_in(SEATA_FORMAT, Entry::SeataRegister(xid, id, new)).await;
+        // These rows are not written through a proxy, so the answer waits for no acknowledgement.
+        self.with(|state, memory| memory.feed.registered(state, &memory.changes, (xid, id)));
+        answer
     }
 
     /// The task of a branch that is still due, and the time from which an unknown XA branch counts as finished.

@@ -99,7 +99,7 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         Request::CheckRead(check) => check.xid,
         Request::ListUndecided(request) => request.xid,
         Request::WritesFailed(failed) => Some(failed.xid),
-        Request::Enlistment(_) => None,
+        Request::Enlistment(_) | Request::Feed(_) => None,
         // An open branch counts only in a transaction of its proxy's tenant.
         Request::Open(_) | Request::Close { .. } => None,
         Request::Begin { xid, .. }
@@ -126,6 +126,9 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
         FromProxy::Hello { .. }
         | FromProxy::Completed(_)
         | FromProxy::OpenBranches(_)
+        | FromProxy::Subscribe(_)
+        | FromProxy::Acknowledged(_)
+        | FromProxy::Cancel(_)
         | FromProxy::GiveUp(_)
         | FromProxy::Release(_)
         | FromProxy::Sessions(..)

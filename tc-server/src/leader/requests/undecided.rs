@@ -1,4 +1,4 @@
-//! Lists the undecided branches of some tables, so that a proxy can look at their rows and need not wait for all of them.
+//! Lists the undecided branches of some tables for proxies before version 13. Later ones get the same from their feed.
 //!
 //! Proxies report which columns each branch has changed. A statement's condition then meets few branches, and usually none.
 
@@ -52,6 +52,7 @@ impl Leader {
     pub fn report_changes(&self, BranchChanges { xid, branch, tables }: BranchChanges) {
         self.with(|state, memory| {
             if state.transaction(xid).is_some_and(|tx| tx.decision.is_none() && tx.branch(branch).is_some()) {
+                memory.feed.reported((xid, branch), &tables);
                 memory.changes.report(xid, branch, tables);
             }
         });
@@ -70,6 +71,7 @@ impl Leader {
     pub(in crate::leader) fn read_undecided(&self, tenant: &str, request: &ListUndecided) -> Answer {
         let (tables, changed) = match &request.scope {
             Scope::Tables(tables) => (Some(tables.clone()), None),
+            Scope::Keys(keys) => (Some(keys.iter().map(|key| key.table().to_owned()).collect()), None),
             Scope::Everything => (None, None),
             Scope::Changed(wanted) => {
                 (Some(wanted.iter().map(|one| one.table.clone()).collect()), Some(wanted))

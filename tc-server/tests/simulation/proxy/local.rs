@@ -6,7 +6,8 @@ use crate::checker::key;
 use crate::client::BUDGET;
 use crate::database::{ROWS, Refused, Writer, table};
 use atone_protocol::messages::{Answer, Request};
-use atone_protocol::{Check, CheckRead, Xid};
+use atone_protocol::view::{Database, ReadState};
+use atone_protocol::{Check, CheckRead, UndoMark, Xid};
 use std::sync::PoisonError;
 use tokio::time::sleep;
 
@@ -35,6 +36,12 @@ impl Proxy {
         if let (Request::Check(check), true) = (&mut request, is_counter_update) {
             check.shared.append(&mut check.keys);
         }
+        // A wait for a lock always happens at the leader.
+        if let (Request::Check(check), true) = (&request, self.env.mix.views)
+            && self.client.look(&check.resource, |view| view.is_free(check)).await == Some(true)
+        {
+            return true;
+        }
         matches!(self.call(request, BUDGET).await, Some(Answer::Done))
     }
 
@@ -51,8 +58,11 @@ impl Proxy {
         let was_unenlisted = is_unenlisted();
         let unchecked = self.enlistments[database].admit(table(row)).filter(|_| !is_cut_off);
         let mut reservations = Reservations::new(self, None, self.env.random(1..u64::MAX));
+        // With a view, a key that nobody else seems to want is not awaited.
+        let is_awaited = !self.env.mix.views || self.env.with_percent(30);
         if unchecked.is_none()
             && !is_cut_off
+            && is_awaited
             && !reservations.reserve(Writer::Local(number), database, row).await
         {
             connection.roll_back().await;
@@ -99,21 +109,60 @@ impl Proxy {
         }
     }
 
+    /// The check of a read of all rows.
+    fn check_of_read(&self, database: usize, since: Option<UndoMark>) -> CheckRead {
+        CheckRead {
+            xid: None,
+            resource: self.databases[database].name(),
+            tables: (0..ROWS).map(table).collect(),
+            everything: false,
+            since,
+            wait: LOCK_WAIT,
+            session: 0,
+            holds_rows: false,
+            only: Vec::new(),
+        }
+    }
+
+    /// Like [`Self::read`], with the view's marks. Only the wait for undecided writers involves the leader.
+    async fn read_with_view(&self, database: usize) {
+        let resource = self.databases[database].name();
+        for _ in 0..READ_ATTEMPTS {
+            let mut check = self.check_of_read(database, self.client.view.peek(&resource, Database::mark));
+            let Ok(connection) = self.databases[database].begin(self.number).await else { return };
+            let read = connection.read().await;
+            connection.roll_back().await;
+            let Ok(rows) = read else { return };
+            // The result may be long.
+            sleep(self.env.ms(0..200)).await;
+            if self.env.has(Bug::ViewMarkAfterRead) {
+                check.since = self.client.view.peek(&resource, Database::mark);
+            }
+            loop {
+                match self.client.look(&resource, |view| view.read_state(&check)).await {
+                    Some(ReadState::Committed) => {
+                        return rows.iter().for_each(|value| self.checker.read("a checked read", value));
+                    }
+                    Some(ReadState::Undecided(writers)) => check.only = writers,
+                    Some(ReadState::Void(_)) => break,
+                    None => return,
+                }
+                let waited = self.call(Request::CheckRead(check.clone()), BUDGET).await;
+                if !matches!(waited, Some(Answer::ReadChecked { .. })) {
+                    return;
+                }
+            }
+        }
+    }
+
     /// A read at `read_committed` isolation: it reads first, and checks afterwards.
     pub async fn read(&self, database: usize) {
+        if self.env.mix.views {
+            return self.read_with_view(database).await;
+        }
         for _ in 0..READ_ATTEMPTS {
             let since = *self.mark.lock().unwrap_or_else(PoisonError::into_inner);
-            let check = Request::CheckRead(CheckRead {
-                xid: None,
-                resource: self.databases[database].name(),
-                tables: (0..ROWS).map(table).collect(),
-                everything: false,
-                since,
-                wait: LOCK_WAIT,
-                session: 0,
-                holds_rows: false,
-                only: Vec::new(),
-            });
+            let check = Request::CheckRead(self.check_of_read(database, since));
             let early = self.env.has(Bug::CheckBeforeRead);
             let before = if early { self.call(check.clone(), BUDGET).await } else { None };
             let Ok(connection) = self.databases[database].begin(self.number).await else { return };

@@ -70,9 +70,14 @@ async fn a_local_transaction_may_notify_or_only_read() {
         job.decide("rollback").await;
         assert_eq!(shop.totals().await, "2 30");
 
-        run(&mut shop.admin().await, "CREATE EXTENSION pg_trgm SCHEMA shop").await;
+        // A volatile function might write, so its caller opens a branch.
+        run(
+            &mut shop.admin().await,
+            "CREATE FUNCTION shop.shout(s text) RETURNS text LANGUAGE sql AS 'SELECT s'",
+        )
+        .await;
         let mut reader = Tagged::holding(&shop, "UPDATE t SET v = 11 WHERE id = 1").await;
-        reader.run("BEGIN | SELECT similarity(s, 'a') FROM t").await.unwrap();
+        reader.run("BEGIN | SELECT shout(s) FROM t").await.unwrap();
         let (api, xid) = (shop.proxy.coordinator_api(), reader.xid.clone());
         let commit = tokio::task::spawn_blocking(move || api.commit(&xid).unwrap());
         atone_tests::wait::until("the commit waits", async || {

@@ -6,6 +6,7 @@ use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::session::Session;
+use std::time::Duration;
 
 pub struct Cluster {
     pub kind: Kind,
@@ -54,13 +55,46 @@ impl Cluster {
         holder
     }
 
+    /// Kills the coordinator, starts the work, and starts the coordinator again a moment later. Then it rolls the holder back.
+    pub async fn through_outage<T>(
+        &mut self,
+        mut holder: Client,
+        work: impl Future<Output = T>,
+    ) -> Checked<T> {
+        self.coordinator.kill9();
+        let mut work = std::pin::pin!(work);
+        let early = tokio::time::timeout(Duration::from_secs(1), &mut work).await;
+        self.coordinator.restart().unwrap();
+        let rest = async { if let Ok(result) = early { result } else { work.await } };
+        let (result, decided) = tokio::join!(rest, holder.decide(false));
+        decided.map(|()| result)
+    }
+
+    /// Runs the work until it waits for the holder, and then the `interruption`. Returns the results of both.
+    pub async fn once_waiting<T, U>(
+        &self,
+        holder: &Client,
+        work: impl Future<Output = T>,
+        interruption: impl Future<Output = U>,
+    ) -> (T, U) {
+        let interrupt = async {
+            self.coordinator.api().await_waiters(holder.xid.as_ref().expect("the holder is global"), 1).await;
+            interruption.await
+        };
+        tokio::join!(work, interrupt)
+    }
+
+    /// Completes once the coordinator shows a lock wait.
+    pub async fn any_wait(&self) {
+        self.coordinator.api().await_waiters("", 1).await;
+    }
+
     /// Runs the work, and fails if the coordinator shows a lock wait meanwhile.
     pub async fn without_wait<T>(&self, work: impl Future<Output = Checked<T>>) -> Checked<T> {
-        let api = self.coordinator.api();
         let mut work = std::pin::pin!(work);
         tokio::select! {
             result = &mut work => return result,
-            () = api.await_waiters("", 1) => {}
+            () = self.any_wait() => {}
         }
         work.await.and(Err("it waited".to_owned()))
     }

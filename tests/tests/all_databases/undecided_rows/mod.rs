@@ -1,15 +1,21 @@
 //! A transaction that is rolled back leaves no trace in what others write, and nobody waits for rows that it does not need.
 //! The sessions use tags and the default lock wait. A test runs all its cases, and then lists those that failed.
 
+mod cascades;
 mod client;
 mod cluster;
 mod conditions;
+mod coordinator_waits;
 mod jobs;
+mod leftovers;
+mod missed_rows;
 mod queues;
 mod races;
 mod round_trips;
 mod row_locks;
 mod traffic;
+mod unique_values;
+mod view;
 
 /// Defines each test for one kind of server.
 macro_rules! tests {
@@ -20,6 +26,12 @@ macro_rules! tests {
             conditions::routines_wait_for_hidden_rows,
             conditions::a_routine_does_not_miss_a_row_that_is_hidden_while_it_runs,
             conditions::read_committed_waits_by_row,
+            missed_rows::no_row_is_missed_while_there_is_no_leader,
+            missed_rows::no_row_is_missed_without_a_reservation,
+            cascades::a_delete_waits_for_the_rows_of_its_cascades,
+            unique_values::a_write_waits_for_the_holder_of_its_unique_value,
+            unique_values::a_duplicate_key_error_stands_only_if_the_existing_row_does,
+            view::statements_by_value_pass_a_large_batch,
             queues::a_claim_takes_a_free_job,
             queues::workers_run_each_committed_job_once,
             jobs::cleaners_pass_steady_orders,

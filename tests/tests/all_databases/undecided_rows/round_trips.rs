@@ -10,16 +10,18 @@ const TABLE: [&str; 3] = [
     "CREATE INDEX by_state ON t (state)",
     "INSERT INTO t VALUES (1, 1, 1, 0), (2, 2, 2, 0), (3, 3, 3, 0)",
 ];
-const WRITES: [&str; 3] = [
+const WRITES: [&str; 4] = [
     "UPDATE t SET n = n + 1 WHERE id = 1 AND state = 1",
     "UPDATE t SET n = n + 1 WHERE nr = 1 AND state = 1",
     "UPDATE t SET n = n + 1 WHERE state = 1",
+    "UPDATE t SET n = n + 1 WHERE state < 2",
 ];
-/// Undecided changes of other rows, and how many queries each adds to each of the writes.
-const CHANGES: [(&str, [usize; 3]); 3] = [
-    ("UPDATE t SET n = 7 WHERE id = 3", [0, 0, 0]),
-    ("INSERT INTO t VALUES (4, 4, 4, 0)", [0, 0, 0]),
-    ("UPDATE t SET state = 7 WHERE id = 3", [0, 0, 1]),
+/// Undecided changes of other rows, and how many queries each adds to each of the writes. The proxy tests an equality of
+/// integers itself.
+const CHANGES: [(&str, [usize; 4]); 3] = [
+    ("UPDATE t SET n = 7 WHERE id = 3", [0, 0, 0, 0]),
+    ("INSERT INTO t VALUES (4, 4, 4, 0)", [0, 0, 0, 0]),
+    ("UPDATE t SET state = 7 WHERE id = 3", [0, 0, 0, 1]),
 ];
 /// Background queries can only raise a count, so the lowest of several is exact.
 const RUNS: usize = 15;
@@ -34,7 +36,7 @@ pub async fn only_a_change_of_the_conditions_columns_costs_a_round_trip(kind: Ki
     let (mut holder, mut writer) =
         (Client::open(kind, proxy.port(kind)).await, Client::open(kind, proxy.port(kind)).await);
     let mut measure = async || {
-        let mut trips = [usize::MAX; 3];
+        let mut trips = [usize::MAX; 4];
         for at in (0..WRITES.len()).cycle().take(RUNS * WRITES.len()) {
             let before = counter.total();
             writer.must(WRITES[at]).await;
@@ -52,7 +54,7 @@ pub async fn only_a_change_of_the_conditions_columns_costs_a_round_trip(kind: Ki
     for (change, added) in CHANGES {
         holder.begin_global().await;
         holder.run(change).await.unwrap();
-        assert_eq!(measure().await, [0, 1, 2].map(|at| alone[at] + added[at] * per_query), "{change}");
+        assert_eq!(measure().await, [0, 1, 2, 3].map(|at| alone[at] + added[at] * per_query), "{change}");
         holder.decide(false).await.unwrap();
     }
 }

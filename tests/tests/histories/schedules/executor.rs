@@ -1,8 +1,9 @@
 //! Runs steps in order. The next step starts when every running step has ended or is seen to wait for a lock.
 
 use super::client::Client;
+use super::coordinators::Coordinators;
 use super::lock_views::LockViews;
-use super::schedule::{Action, Scope, Statement, Step};
+use super::schedule::{Action, Fault, Schedule, Scope, Statement, Step};
 use super::trace::{Answer, Claim, Event, Trace};
 use atone_tests::wait::Deadline;
 use atone_tests::{Failure, Result};
@@ -28,6 +29,8 @@ pub struct Executor<'a> {
     /// By session. A running step owns its client.
     clients: &'a mut [Option<Client>],
     views: &'a mut LockViews,
+    coordinators: &'a mut Coordinators,
+    fault: Option<Fault>,
     /// The table from which claims take rows.
     jobs: &'static str,
     queue: Vec<Step>,
@@ -45,11 +48,14 @@ impl<'a> Executor<'a> {
         route: Route,
         clients: &'a mut [Option<Client>],
         views: &'a mut LockViews,
-        jobs: &'static str,
+        coordinators: &'a mut Coordinators,
+        schedule: &Schedule,
         queue: Vec<Step>,
     ) -> Self {
         let (tasks, running, xids, trace) = Default::default();
-        Self { route, clients, views, jobs, queue, tasks, running, xids, tick: 0, trace }
+        let jobs = schedule.tables[0];
+        let fault = schedule.fault.filter(|_| route == Route::Proxy);
+        Self { route, clients, views, coordinators, fault, jobs, queue, tasks, running, xids, tick: 0, trace }
     }
 
     pub async fn run(mut self) -> Result<Trace> {
@@ -90,11 +96,17 @@ impl<'a> Executor<'a> {
             && transaction.autocommit;
         let claim = (self.route == Route::Proxy && statement.skips()).then(|| {
             let alone = self.running.is_empty() && !self.trace.has_other_open(transaction.number);
-            let held = alone.then(|| self.views.held_keys(self.jobs, self.xids.get(&transaction.number)));
+            let held = alone.then(|| {
+                LockViews::held_keys(self.coordinators, self.jobs, self.xids.get(&transaction.number))
+            });
             Claim { held, taken: Vec::new() }
         });
         let meets_only_holds = claim.as_ref().is_some_and(|claim| claim.held.is_some());
         self.tick += 1;
+        if let Some(fault) = self.fault.take_if(|fault| fault.step == step.id) {
+            self.coordinators.elect(fault.election);
+            self.trace.election = Some((self.tick, fault.election));
+        }
         self.running.insert(client.id, step.clone());
         let start = self.tick;
         self.tasks.spawn(async move {
@@ -183,7 +195,7 @@ impl<'a> Executor<'a> {
             }
             waiting.contains(id)
                 || self.route == Route::Proxy
-                    && global.get_or_insert_with(|| self.views.at_coordinator()).contains(id)
+                    && global.get_or_insert_with(|| LockViews::at_coordinator(self.coordinators)).contains(id)
         })
     }
 }

@@ -1,13 +1,14 @@
-//! One database with its own coordinator and two proxies. All schedules reuse its tables and connections.
+//! One database with its own coordinators and two proxies. All schedules reuse its tables and connections.
 
 use super::client::Client;
+use super::coordinators::Coordinators;
 use super::executor::{Executor, Route};
 use super::lock_views::LockViews;
-use super::schedule::{DEFINITIONS, MAX_SESSIONS, Schedule, Step, TABLES};
+use super::schedule::{MAX_SESSIONS, Schedule, Step, TABLES, definition};
 use super::trace::Trace;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
-use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::servers::{Database, Kind, Proxy};
 use atone_tests::session::Session;
 use atone_tests::{Result, postgres, sql};
 use mysql_async::prelude::Queryable;
@@ -21,20 +22,22 @@ pub struct Fixture {
     /// Fills and reads the tables, directly.
     owner: Client,
     views: LockViews,
-    _servers: ([Proxy; 2], Coordinator, Database),
+    _proxies: [Proxy; 2],
+    coordinators: Coordinators,
+    _database: Database,
 }
 
 impl Fixture {
-    pub async fn start(kind: Kind, profile: Profile) -> Result<Self> {
+    pub async fn start(kind: Kind, profile: Profile, nodes: usize) -> Result<Self> {
         let database = Database::lease(kind)?;
         let port = database.port();
         create_schema(kind, port).await?;
         let mut owner = Client::open(kind, port, SCHEMA, 0).await?;
-        for definition in DEFINITIONS {
-            owner.must(definition).await;
+        for sql in TABLES.into_iter().flat_map(|table| definition(kind, table)) {
+            owner.must(&sql).await;
         }
-        let coordinator = Coordinator::start(profile)?;
-        let proxy = || Proxy::start(profile, Some(&coordinator.grpc()), &[&database]);
+        let coordinators = Coordinators::start(profile, nodes)?;
+        let proxy = || Proxy::start(profile, Some(&coordinators.addresses()), &[&database]);
         let proxies = [proxy()?, proxy()?];
         // A seed then behaves alone as it does after other seeds.
         Session::open(kind, proxies[0].port(kind), SCHEMA)
@@ -49,8 +52,8 @@ impl Fixture {
             proxied.push(Some(Client::open(kind, proxy.port(kind), SCHEMA, number).await?));
             direct.push(Some(Client::open(kind, port, SCHEMA, number).await?));
         }
-        let views = LockViews::open(kind, port, SCHEMA, coordinator.api()).await?;
-        Ok(Self { kind, proxied, direct, owner, views, _servers: (proxies, coordinator, database) })
+        let views = LockViews::open(kind, port, SCHEMA).await?;
+        Ok(Self { kind, proxied, direct, owner, views, _proxies: proxies, coordinators, _database: database })
     }
 
     /// Resets the tables and sessions as the schedule says, and runs these steps.
@@ -66,7 +69,10 @@ impl Fixture {
             client.set_level(level).await;
             client.set_read_committed(route == Route::Proxy && schedule.read_committed).await;
         }
-        let run = Executor::new(route, clients, &mut self.views, schedule.tables[0], steps).run().await;
+        let run = Executor::new(route, clients, &mut self.views, &mut self.coordinators, schedule, steps)
+            .run()
+            .await;
+        self.coordinators.recover();
         let mut trace = run.unwrap_or_else(|error| panic!("{}\n{error}", schedule.preamble()));
         for table in schedule.tables {
             let rows = self.owner.must(&format!("SELECT id, n, w, u FROM {table} ORDER BY id")).await;

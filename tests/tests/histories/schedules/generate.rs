@@ -1,8 +1,10 @@
 //! Makes a schedule from a seed. Each schedule uses few statement forms and favours one key and one condition, so that
 //! its sessions meet. Most subqueries read the first table, and most simple writes change it.
 
-use super::schedule::{Action, MAX_SESSIONS, Reads, Schedule, Scope, Statement, Step, Transaction};
-use super::statements::{self, CONDITIONS, MOVES, READS, SEARCHES, SIMPLE_WRITES};
+use super::schedule::{
+    Action, Election, Fault, MAX_SESSIONS, Reads, Schedule, Scope, Statement, Step, Transaction,
+};
+use super::statements::{self, CASCADES, CONDITIONS, MOVES, READS, SEARCHES, SIMPLE_WRITES, WITHOUT_WAIT};
 use atone_tests::servers::Kind;
 use rand::prelude::*;
 use std::collections::VecDeque;
@@ -35,7 +37,17 @@ pub fn mixed(kind: Kind, seed: u64) -> Schedule {
         steps.push(Step { id: steps.len(), transaction, action });
         scripts.retain(|script| !script.is_empty());
     }
-    finish(Schedule { seed, strict, read_committed: false, tables: generator.tables, setup, levels, steps })
+    finish(Schedule {
+        kind,
+        seed,
+        fault: None,
+        strict,
+        read_committed: false,
+        tables: generator.tables,
+        setup,
+        levels,
+        steps,
+    })
 }
 
 /// Two to four transactions, each in its own session, that stay undecided across each other's steps. The first is global,
@@ -43,6 +55,48 @@ pub fn mixed(kind: Kind, seed: u64) -> Schedule {
 pub fn undecided(kind: Kind, seed: u64) -> Schedule {
     let mut generator = Generator::undecided(kind, seed);
     let setup = generator.tables.map(|table| generator.rows(table)).to_vec();
+    interleave(&mut generator, seed, setup)
+}
+
+/// Like [`undecided`], with an election before one of the steps. It also has cascades, NOWAIT, and unique indexes with an expression
+/// or a condition.
+pub fn faults(kind: Kind, seed: u64) -> Schedule {
+    let mut generator = Generator::undecided(kind, seed);
+    let mut setup = Vec::new();
+    match generator.rng.random_range(0..10) {
+        0..3 => {
+            generator.tables = [generator.pick(&["deleted", "orphaned"]), "parent"];
+            generator.forms =
+                statements::searching(kind)[..6].choose_multiple(&mut generator.rng, 2).copied().collect();
+            generator.moves = CASCADES.to_vec();
+            setup.push(format!(
+                "INSERT INTO parent VALUES {}",
+                (1..=MAX_ID).map(|id| format!("({id}, 0, 0, NULL)")).collect::<Vec<_>>().join(", ")
+            ));
+        }
+        3..6 => {
+            generator.tables = [generator.pick(&["by_expression", "partial"]), "b"];
+            generator.forms = statements::unique_values(kind);
+            generator.moves = generator.forms.clone();
+        }
+        6 | 7 => {
+            let form = generator.pick(WITHOUT_WAIT);
+            generator.forms = vec![form, "UPDATE {t} SET w = {w} WHERE id = {id} AND n = {n}"];
+        }
+        _ => {}
+    }
+    for table in generator.tables.into_iter().filter(|table| *table != "parent") {
+        setup.push(generator.rows(table));
+    }
+    let schedule = interleave(&mut generator, seed, setup);
+    let step = schedule.steps[generator.rng.random_range(1..schedule.steps.len())].id;
+    let election = if generator.rng.random_ratio(1, 3) { Election::AfterCrash } else { Election::ByTransfer };
+    Schedule { fault: Some(Fault { step, election }), ..schedule }
+}
+
+/// Makes the transactions of [`undecided`], and the order of their steps.
+fn interleave(generator: &mut Generator, seed: u64, setup: Vec<String>) -> Schedule {
+    let kind = generator.kind;
     let other_level = generator.rng.random_bool(if kind.is_postgres() { 0.2 } else { 0.5 });
     let levels = vec![LEVELS[usize::from(kind.is_postgres() == other_level)]; MAX_SESSIONS];
     let mut sessions: Vec<usize> = (0..MAX_SESSIONS).collect();
@@ -60,7 +114,17 @@ pub fn undecided(kind: Kind, seed: u64) -> Schedule {
     let steps =
         order.into_iter().enumerate().map(|(id, (transaction, action))| Step { id, transaction, action });
     let (tables, steps) = (generator.tables, steps.collect());
-    finish(Schedule { seed, strict: true, read_committed: false, tables, setup, levels, steps })
+    finish(Schedule {
+        kind,
+        seed,
+        fault: None,
+        strict: true,
+        read_committed: false,
+        tables,
+        setup,
+        levels,
+        steps,
+    })
 }
 
 /// What a write only reads is exact only at `read_committed`, so that is set where a branch may be undone. The plain reads
@@ -96,6 +160,8 @@ struct Generator {
     rng: StdRng,
     tables: [&'static str; 2],
     forms: Vec<&'static str>,
+    /// The forms with which the first transaction changes what the others find.
+    moves: Vec<&'static str>,
     conditions: &'static [&'static str],
     hot_id: u32,
     hot_condition: &'static str,
@@ -128,7 +194,19 @@ impl Generator {
         let forms = pools.iter().filter_map(|pool| pool.choose(&mut rng).copied()).collect();
         let hot_condition = CONDITIONS[rng.random_range(0..CONDITIONS.len())];
         let (tables, conditions) = (["a", "b"], CONDITIONS);
-        Self { kind, rng, theme, tables, forms, conditions, hot_id, hot_condition, rolled_back, number: 0 }
+        Self {
+            kind,
+            rng,
+            theme,
+            tables,
+            forms,
+            moves: MOVES.to_vec(),
+            conditions,
+            hot_id,
+            hot_condition,
+            rolled_back,
+            number: 0,
+        }
     }
 
     fn undecided(kind: Kind, seed: u64) -> Self {
@@ -143,7 +221,19 @@ impl Generator {
             (rng.random_range(1..=2), SEARCHES[rng.random_range(0..SEARCHES.len())]);
         let rolled_back = usize::from(rng.random_bool(0.75));
         let (theme, conditions) = (Theme::Undecided, SEARCHES);
-        Self { kind, rng, theme, tables, forms, conditions, hot_id, hot_condition, rolled_back, number: 0 }
+        Self {
+            kind,
+            rng,
+            theme,
+            tables,
+            forms,
+            moves: MOVES.to_vec(),
+            conditions,
+            hot_id,
+            hot_condition,
+            rolled_back,
+            number: 0,
+        }
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
@@ -177,10 +267,11 @@ impl Generator {
         };
         let (local, autocommit) = (scope == Scope::Local, self.rng.random_bool(0.5));
         let count = if local && autocommit { 1 } else { self.pick(&[1, 1, 2]) };
-        let (forms, moves) = (self.forms.clone(), if self.number == 1 { 0.8 } else { 0.25 });
+        let (forms, moves) = (self.forms.clone(), self.moves.clone());
+        let chance_of_move = if self.number == 1 { 0.8 } else { 0.25 };
         let mut actions = Vec::from_iter((!autocommit).then_some(Action::Begin));
         for _ in 0..count {
-            let forms = if self.rng.random_bool(moves) { MOVES } else { &forms };
+            let forms = if self.rng.random_bool(chance_of_move) { &moves } else { &forms };
             actions.push(self.statement(forms));
         }
         if !autocommit {

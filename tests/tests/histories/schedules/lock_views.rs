@@ -1,7 +1,7 @@
 //! Finds the connections that wait for a lock, in the database or at the coordinator, and the rows that are held.
 
+use super::coordinators::Coordinators;
 use atone_tests::Result;
-use atone_tests::api::Api;
 use atone_tests::servers::Kind;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::session::Session;
@@ -9,23 +9,22 @@ use atone_tests::session::Session;
 pub struct LockViews {
     /// A direct connection of the service account.
     server: Session,
-    api: Api,
     kind: Kind,
 }
 
 impl LockViews {
-    pub async fn open(kind: Kind, port: u16, schema: &str, api: Api) -> Result<Self> {
+    pub async fn open(kind: Kind, port: u16, schema: &str) -> Result<Self> {
         let mut server = Session::open_as(SERVICE, kind, port, schema).await?;
         if !kind.is_postgres() {
             let dirty = "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED";
             server.query(dirty).await.expect("the level can be set");
         }
-        Ok(Self { server, api, kind })
+        Ok(Self { server, kind })
     }
 
     /// The keys of this table on which other transactions than `own` have global locks.
-    pub fn held_keys(&self, table: &str, own: Option<&String>) -> Vec<String> {
-        let locks = self.api.locks("").expect("the coordinator answers");
+    pub fn held_keys(coordinators: &Coordinators, table: &str, own: Option<&String>) -> Vec<String> {
+        let locks = coordinators.until_answered(|_, api| api.locks("").ok());
         let in_table = |name: &str| name.rsplit('.').next() == Some(table);
         let others = locks.iter().filter(|lock| {
             lock["table"].as_str().is_some_and(in_table) && own.is_none_or(|xid| lock["xid"] != **xid)
@@ -62,8 +61,9 @@ impl LockViews {
         waiting.filter_map(|text| text.split_once(" thread id ")?.1.split_once(',')?.0.parse().ok()).collect()
     }
 
-    pub fn at_coordinator(&self) -> Vec<u64> {
-        let (_, body) = self.api.get("/v1/waits").expect("the coordinator answers");
+    /// During an election there are none, so the next step starts only once there is a leader, or no step needs one.
+    pub fn at_coordinator(coordinators: &Coordinators) -> Vec<u64> {
+        let Some(body) = coordinators.get("/v1/waits") else { return Vec::new() };
         let waits = body["waits"].as_array().expect("the waits are a list");
         // The coordinator learns late that a row lock was granted.
         let global = waits.iter().filter(|wait| wait["kind"] != "row_lock");

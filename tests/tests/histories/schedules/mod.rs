@@ -2,12 +2,14 @@
 //! the proxy in a seeded order. The committed transactions must give the same answers and rows on direct connections.
 //!
 //! The tests in `mixed` cover many statement forms. Those in `undecided` keep transactions undecided while others search
-//! for their rows, and accept no needless lock error.
+//! for their rows, and accept no needless lock error. Those in `faults` do the same through an election among three coordinators.
 //!
 //! `ATONE_SCHEDULES` sets the number of schedules per test, and `ATONE_SCHEDULE_FROM` the first seed (default 1).
 //! `ATONE_SCHEDULE_SEED` runs and prints a single schedule. `ATONE_SCHEDULE_SHRINK` sets how many failures are shrunk.
+//! `ATONE_SCHEDULE_RELEASE` names a directory with the programs of an earlier release, for a comparison.
 
 mod client;
+mod coordinators;
 mod executor;
 mod fixture;
 mod generate;
@@ -31,6 +33,7 @@ use std::collections::BTreeMap;
 const MAX_SHRUNK: u64 = 3;
 const MAX_REFUSED_PERCENT: u64 = 5;
 const MAX_RACED_PERCENT: u64 = 1;
+const MAX_UNRESERVED_PERCENT: u64 = 1;
 /// A shorter run is too small a sample for a percentage. It gets the allowance of this many schedules.
 const MIN_SAMPLE: u64 = 100;
 
@@ -41,10 +44,17 @@ fn number(name: &str) -> Option<u64> {
 
 async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
     let _programs = crate::programs(Profile::Debug).await;
-    let mut fixture = Fixture::start(kind, Profile::Debug).await.expect("the servers start");
+    let release = std::env::var_os("ATONE_SCHEDULE_RELEASE").map(std::path::PathBuf::from);
+    let profile =
+        release.map_or(Profile::Debug, |folder| Profile::Previous(Box::leak(folder.into_boxed_path())));
+    let nodes = if generate(kind, 1).fault.is_some() { 3 } else { 1 };
+    let mut fixture = Fixture::start(kind, profile, nodes).await.expect("the servers start");
     let single = number("ATONE_SCHEDULE_SEED");
     let first = single.or(number("ATONE_SCHEDULE_FROM")).unwrap_or(1);
-    let count = single.map(|_| 1).or(number("ATONE_SCHEDULES")).unwrap_or(tier::pick(36, 1000));
+    let count = single
+        .map(|_| 1)
+        .or(number("ATONE_SCHEDULES"))
+        .unwrap_or(tier::pick(if nodes == 1 { 36 } else { 12 }, 1000));
     let max_shrunk = number("ATONE_SCHEDULE_SHRINK").unwrap_or(MAX_SHRUNK);
     let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut failed, mut waited) = (Vec::new(), 0);
@@ -59,7 +69,11 @@ async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
         *totals.entry(name).or_default() += 1;
         match verdict {
             Verdict::Equal | Verdict::EqualSerially | Verdict::Conflict => {}
-            Verdict::Cycle | Verdict::OldSnapshot | Verdict::DirectDeadlock | Verdict::Raced => {
+            Verdict::Cycle
+            | Verdict::OldSnapshot
+            | Verdict::UnreservedValue
+            | Verdict::DirectDeadlock
+            | Verdict::Raced => {
                 println!("{kind:?}, seed {seed}: {name}");
             }
             Verdict::Refused(why) => println!("{kind:?}, seed {seed}: refused: {why}"),
@@ -76,7 +90,11 @@ async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
     }
     println!("{kind:?}: {count} schedules, {waited} with a lock wait: {totals:?}");
     assert!(failed.is_empty(), "{kind:?}: {} of {count} schedules fail: seeds {failed:?}", failed.len());
-    for (name, percent) in [("refused", MAX_REFUSED_PERCENT), ("raced", MAX_RACED_PERCENT)] {
+    for (name, percent) in [
+        ("refused", MAX_REFUSED_PERCENT),
+        ("raced", MAX_RACED_PERCENT),
+        ("unreserved value", MAX_UNRESERVED_PERCENT),
+    ] {
         let total = totals.get(name).copied().unwrap_or(0);
         assert!(total * 100 <= percent * count.max(MIN_SAMPLE), "{kind:?}: {total} of {count} {name}");
     }
@@ -116,6 +134,7 @@ macro_rules! tests {
 
 tests!(mixed);
 tests!(undecided);
+tests!(faults);
 
 /// With this bug, statements do not wait for the rows that an undecided change hides. A replay must differ.
 #[tokio::test]
@@ -125,7 +144,7 @@ async fn planted_ignore_hidden_rows() {
     let profile = Profile::Planted("ignore_hidden_rows");
     let _programs = crate::programs(profile).await;
     'servers: for kind in [Kind::Maria, Kind::Pg15] {
-        let mut fixture = Fixture::start(kind, profile).await.expect("the servers start");
+        let mut fixture = Fixture::start(kind, profile, 1).await.expect("the servers start");
         for seed in 1..=ATTEMPTS {
             let (_, verdict) = oracle::check(&mut fixture, &generate::undecided(kind, seed)).await;
             if let Verdict::Failed(Failure::Different, report) = verdict {

@@ -8,7 +8,7 @@ use super::executor::Route;
 use super::fixture::Fixture;
 use super::replay;
 use super::schedule::{Action, Reads, Schedule, Scope, Step};
-use super::trace::{Event, Trace};
+use super::trace::{Answer, Event, Trace};
 use atone_tests::servers::Kind;
 
 /// A difference that a race in the server can explain counts if it shows in this many runs.
@@ -27,6 +27,8 @@ pub enum Verdict {
     Cycle,
     /// Equal but for a serialization failure on PostgreSQL, whose snapshot had fixed undecided rows.
     OldSnapshot,
+    /// Equal but for a lock error on a value of an index with an expression or a condition, which nobody had reserved.
+    UnreservedValue,
     /// Equal but for a transaction that failed with this error and changed nothing.
     Refused(String),
     /// The replay ran into a deadlock that the proxy's order of locks avoided. Only the decisions and the rows' writers
@@ -46,6 +48,7 @@ impl Verdict {
             Self::Conflict => "conflict as directly",
             Self::Cycle => "true cycle",
             Self::OldSnapshot => "old snapshot",
+            Self::UnreservedValue => "unreserved value",
             Self::Refused(_) => "refused",
             Self::DirectDeadlock => "deadlock only directly",
             Self::Raced => "raced",
@@ -100,7 +103,8 @@ async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Res
         |event: &&Event| event.claim.as_ref().is_some_and(|claim| claim.held.is_some());
     if let Some(claim) = trace.events.iter().filter(met_only_global_locks).find(|event| event.waited()) {
         let detail = format!("-- Step {} waits despite SKIP LOCKED.\n", claim.start);
-        return Err(Finding { failure: Failure::Wait, detail, racy: false });
+        // A claim that waits for a leader on a busy machine looks the same.
+        return Err(Finding { failure: Failure::Wait, detail, racy: trace.election.is_some() });
     }
     let lock_errors = trace.events.iter().any(|event| event.answer.is_lock_error());
     let conflict = lock_errors && conflicts_directly(fixture, schedule, trace).await;
@@ -114,6 +118,8 @@ async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Res
             Verdict::Cycle
         } else if has_old_snapshot(schedule, trace, refusal) {
             Verdict::OldSnapshot
+        } else if has_met_unreserved_value(schedule, trace, refusal) {
+            Verdict::UnreservedValue
         } else if schedule.strict {
             let detail =
                 format!("-- One database has no lock error, and step {} is in no cycle.\n", refusal.start);
@@ -129,7 +135,8 @@ async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Res
 fn check_decisions(trace: &Trace) -> Result<(), String> {
     for Event { step, answer, .. } in &trace.events {
         let number = step.transaction.number;
-        if step.action == Action::Decide && !answer.is_value("committed") && !answer.is_value("rolled_back") {
+        let is_decided = answer.is_value("committed") || answer.is_value("rolled_back");
+        if step.action == Action::Decide && !is_decided && !is_refused_after_election(trace, step, answer) {
             return Err(format!("-- The decision of transaction {number} failed.\n"));
         }
         if trace.is_undone(number)
@@ -139,6 +146,17 @@ fn check_decisions(trace: &Trace) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Whether a commit was refused because an error had rolled the transaction's only branch back, as PostgreSQL's errors do. A new
+/// leader cannot know that no commit was waiting for that branch.
+fn is_refused_after_election(trace: &Trace, decision: &Step, answer: &Answer) -> bool {
+    let has_failed =
+        |event: &Event| event.step.statement().is_some() && event.answer.has_code(&["23505", "23503"]);
+    trace.election.is_some()
+        && !decision.transaction.autocommit
+        && answer.has_code(&["25006"])
+        && trace.of(decision.transaction.number).any(has_failed)
 }
 
 async fn find_replay(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Result<Verdict, Finding> {
@@ -255,6 +273,24 @@ fn has_old_snapshot(schedule: &Schedule, trace: &Trace, event: &Event) -> bool {
         && !transaction.autocommit
         && follows_statement(trace, event)
         && overlaps_undone_branch(trace, event)
+}
+
+/// Whether its transaction has waited in the database for a value that another had taken or freed in a local transaction that was
+/// still open. The proxy computes such values only once their table has undecided rows.
+fn has_met_unreserved_value(schedule: &Schedule, trace: &Trace, refusal: &Event) -> bool {
+    let is_open_at = |tick: usize, begin: &Event| {
+        let commit = trace.of(begin.number()).find(|event| event.step.commits());
+        begin.step.action == Action::Begin
+            && begin.start < tick
+            && commit.is_some_and(|commit| tick < commit.start)
+    };
+    let meets_open_transaction = |own: &Event| {
+        own.waited()
+            && trace.events.iter().any(|other| other.number() != own.number() && is_open_at(own.start, other))
+    };
+    ["by_expression", "partial"].contains(&schedule.tables[0])
+        && trace.of(refusal.number()).any(meets_open_transaction)
+        && overlaps_undone_branch(trace, refusal)
 }
 
 /// Whether it is a plain read that may show rows which were undone later, as the default isolation allows.

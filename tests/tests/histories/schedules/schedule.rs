@@ -1,18 +1,58 @@
 //! A schedule: initial rows, sessions, and the steps of their transactions in order.
 
+use atone_tests::servers::Kind;
+
 pub const MAX_SESSIONS: usize = 4;
-pub const TABLES: [&str; 3] = ["a", "b", "c"];
+pub const TABLES: [&str; 8] = ["a", "b", "c", "parent", "deleted", "orphaned", "by_expression", "partial"];
 /// `w` is the number of the transaction that last wrote the row. No statement copies it.
-pub const DEFINITIONS: [&str; 4] = [
-    "CREATE TABLE a (id int PRIMARY KEY, n int NOT NULL, w int NOT NULL, u int UNIQUE)",
-    "CREATE TABLE b (id int PRIMARY KEY, n int NOT NULL, w int NOT NULL, u int)",
-    "CREATE TABLE c (id int PRIMARY KEY, n int NOT NULL, w int NOT NULL, u int)",
-    "CREATE INDEX c_n ON c (n)",
-];
+const COLUMNS: &str = "id int PRIMARY KEY, n int NOT NULL, w int NOT NULL, u int";
+
+/// The statements that create a table.
+pub fn definition(kind: Kind, table: &str) -> Vec<String> {
+    let create = |more: &str| format!("CREATE TABLE {table} ({COLUMNS}{more})");
+    let child =
+        |action: &str| create(&format!(", FOREIGN KEY (u) REFERENCES parent (id) ON DELETE {action}"));
+    // MariaDB indexes an expression by a generated column.
+    let unique = |expression: &str| match kind {
+        Kind::Maria => vec![create(&format!(", g int AS ({expression}) VIRTUAL INVISIBLE, UNIQUE (g)"))],
+        _ => vec![create(""), format!("CREATE UNIQUE INDEX {table}_u ON {table} (({expression}))")],
+    };
+    match table {
+        "a" => vec![create(" UNIQUE")],
+        "c" => vec![create(""), "CREATE INDEX c_n ON c (n)".to_owned()],
+        "deleted" => vec![child("CASCADE")],
+        "orphaned" => vec![child("SET NULL")],
+        "by_expression" => unique("u % 5"),
+        "partial" if kind.is_postgres() => {
+            vec![create(""), "CREATE UNIQUE INDEX partial_u ON partial (u) WHERE n = 0".to_owned()]
+        }
+        "partial" => unique("IF(n = 0, u, NULL)"),
+        _ => vec![create("")],
+    }
+}
+
+/// How the coordinators get another leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Election {
+    /// The leader is killed.
+    AfterCrash,
+    /// It hands over, as in a rolling restart.
+    ByTransfer,
+}
+
+/// An election that begins just before a step.
+#[derive(Debug, Clone, Copy)]
+pub struct Fault {
+    /// The id of that step.
+    pub step: usize,
+    pub election: Election,
+}
 
 #[derive(Clone)]
 pub struct Schedule {
+    pub kind: Kind,
     pub seed: u64,
+    pub fault: Option<Fault>,
     /// A lock error needs a cause: the same error in one database, or a true cycle.
     pub strict: bool,
     /// Its sessions set Atone's isolation to `read_committed`, which covers what a statement only reads.
@@ -30,8 +70,7 @@ pub struct Schedule {
 impl Schedule {
     /// The SQL that comes before the steps.
     pub fn preamble(&self) -> String {
-        let used = |sql: &&str| self.tables.iter().any(|table| sql.contains(&format!(" {table} (")));
-        let tables = DEFINITIONS.into_iter().filter(used).collect::<Vec<_>>().join(";\n");
+        let tables = self.tables.map(|table| definition(self.kind, table).join(";\n")).join(";\n");
         let (levels, rows) = (self.levels.join(", "), self.setup.join(";\n"));
         let isolation = if self.read_committed { "; all at Atone's read_committed" } else { "" };
         format!("-- seed {}; sessions from s0: {levels}{isolation}\n{tables};\n{rows};", self.seed)

@@ -86,6 +86,44 @@ pub fn searching(kind: Kind) -> Vec<&'static str> {
     [common, own].concat()
 }
 
+/// Locking reads that must not wait.
+pub const WITHOUT_WAIT: &[&str] = &[
+    "SELECT id, n, w FROM {t} WHERE {if} FOR UPDATE NOWAIT",
+    "SELECT id, n, w FROM {t} WHERE id = {id} AND n >= 0 FOR UPDATE NOWAIT",
+];
+
+/// Writes that change the first table through its foreign key, or that need its parent.
+pub const CASCADES: &[&str] = &[
+    "DELETE FROM parent WHERE id = {id}",
+    "DELETE FROM parent WHERE id <= {id}",
+    "DELETE FROM parent WHERE id = {id}",
+    "UPDATE {t} SET n = {n}, w = {w} WHERE id = {id}",
+    "UPDATE {t} SET n = 1 - n, w = {w} WHERE {if}",
+    "DELETE FROM {t} WHERE {if}",
+];
+
+/// Writes that take or free a value of a unique index with an expression or a condition. Each changes one row, since the order of a
+/// scan would decide whether several collide.
+pub fn unique_values(kind: Kind) -> Vec<&'static str> {
+    let common: &[&str] = &[
+        "INSERT INTO {t} VALUES ({w} + 10, [0], {w}, {u})",
+        "INSERT INTO {t} VALUES ([7], {n}, {w}, {u})",
+        "UPDATE {t} SET u = {u}, w = {w} WHERE id = [3]",
+        "UPDATE {t} SET u = NULL, w = {w} WHERE id = {id}",
+        "UPDATE {t} SET n = {n}, w = {w} WHERE id = {id}",
+        "DELETE FROM {t} WHERE id = {id}",
+    ];
+    let own: &[&str] = if kind.is_postgres() {
+        &[
+            "INSERT INTO {t} VALUES ([8], [0], {w}, {u}) ON CONFLICT DO NOTHING",
+            "INSERT INTO {t} SELECT [9], 0, {w}, {u} ON CONFLICT DO NOTHING",
+        ]
+    } else {
+        &["INSERT IGNORE INTO {t} VALUES ([8], [0], {w}, {u})"]
+    };
+    [common, own].concat()
+}
+
 /// Writes to the second table that only read the first.
 pub fn copying(kind: Kind) -> [&'static str; 4] {
     [

@@ -1,12 +1,12 @@
 //! What happened in one run of a schedule. It prints as SQL.
 
-use super::schedule::{Action, Scope, Step};
+use super::schedule::{Action, Election, Scope, Step};
 use atone_tests::session::Rows;
 use std::collections::BTreeMap;
 use std::fmt;
 
 /// Lock timeouts, deadlocks and serialization failures.
-const LOCK_ERRORS: [&str; 5] = ["1205", "1213", "55P03", "40P01", "40001"];
+const LOCK_ERRORS: [&str; 6] = ["1205", "1213", "3572", "55P03", "40P01", "40001"];
 /// Statements that Atone cannot protect.
 const UNSUPPORTED: [&str; 2] = ["1235", "0A000"];
 
@@ -100,6 +100,8 @@ impl Event {
 pub struct Trace {
     /// In the order of their start.
     pub events: Vec<Event>,
+    /// An election, with the tick at whose start it began.
+    pub election: Option<(usize, Election)>,
     /// The rows of each table at the end.
     pub tables: BTreeMap<&'static str, Rows>,
 }
@@ -144,6 +146,9 @@ impl Trace {
 impl fmt::Display for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for event in &self.events {
+            if let Some((_, election)) = self.election.filter(|(tick, _)| *tick == event.start) {
+                writeln!(f, "-- election: {election:?}")?;
+            }
             write!(f, "/* {:2} s{} */ {}; -- ", event.start, event.step.transaction.session, event.sql)?;
             if event.step.statement().is_some_and(|statement| statement.prepared) {
                 f.write_str("prepared; ")?;

@@ -233,6 +233,23 @@ impl ExpectedRows {
     }
 }
 
+/// For an UPDATE or DELETE of one table: the query for all columns of the rows that it would match now.
+pub fn matching_rows(sql: &str, mode: SqlMode, write: &Write) -> Option<RestrictedQuery> {
+    if write.verb == Verb::Insert || write.join.is_some() || write.with.is_some() {
+        return None;
+    }
+    let markers = numbered_markers(write.params.len());
+    let from = splice(sql, write.target.clone(), write, &markers);
+    let tail = write.tail.clone().map(|tail| splice(sql, tail, write, &markers)).unwrap_or_default();
+    RestrictedQuery::of(&format!("SELECT * FROM {from} {tail}"), mode)
+}
+
+/// The query for the images of the rows of a query, which has at least the table's columns.
+pub fn images_of_query(table: &Table, rows: &str) -> String {
+    let image = image_of(table, &|column| identifier(&table.columns[column].name));
+    format!("SELECT {} FROM ({rows}) c", image.join(", "))
+}
+
 /// The query for the images of rows with these values, one for each row of `from`.
 fn images_of_values(table: &Table, from: &str, value: impl Fn(usize) -> Option<String>) -> String {
     // This gives each value its column's type and collation.

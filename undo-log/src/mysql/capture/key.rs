@@ -156,17 +156,19 @@ fn row_of_numbers(table: &Table, digits: &[String]) -> Option<Row> {
         return None;
     }
     for (part, digits) in table.key.parts.iter().zip(digits) {
-        let integer = table.columns[part.column].kind == ColumnKind::Number
-            && table.storage(part.column) == Storage::Plain;
-        let plain = !digits.is_empty()
-            && digits.bytes().all(|b| b.is_ascii_digit())
-            && (digits == "0" || !digits.starts_with('0'));
-        if !(integer && plain) {
-            return None;
-        }
-        row.0[part.column] = Some(digits.as_bytes().to_vec());
+        row.0[part.column] = Some(image_of_number(table, part.column, digits)?);
     }
     Some(row)
+}
+
+/// The value that an image has in an integer column exactly if that equals this literal. `None` for other columns and literals.
+pub fn image_of_number(table: &Table, column: usize, digits: &str) -> Option<Vec<u8>> {
+    let is_integer =
+        table.columns[column].kind == ColumnKind::Number && table.storage(column) == Storage::Plain;
+    let is_plain = !digits.is_empty()
+        && digits.bytes().all(|b| b.is_ascii_digit())
+        && (digits == "0" || !digits.starts_with('0'));
+    (is_integer && is_plain).then(|| digits.as_bytes().to_vec())
 }
 
 fn show<'v>(kind: &ColumnKind, value: &'v [u8]) -> Cow<'v, str> {

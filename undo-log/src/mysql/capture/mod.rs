@@ -14,19 +14,23 @@ mod key_change;
 mod locking_read;
 mod matching_images;
 pub mod probe;
+mod proposed;
 mod query;
 mod restricted;
 pub mod touched;
 mod whole_row;
 
-pub use expected::{ExpectedRows, GivenRow};
+pub use expected::{ExpectedRows, GivenRow, images_of_query, matching_rows};
 pub use fragments::{Fragments, numbered_markers};
 pub use joined::{identifying, join_on_rows, keys_of_join};
 pub use json::restorable;
-pub use key::{KeyValue, key_literal, key_of_numbers, naming_literal, referenced_by_numbers};
+pub use key::{
+    KeyValue, image_of_number, key_literal, key_of_numbers, naming_literal, referenced_by_numbers,
+};
 pub use key_change::{Computed, KeyChange, NewPart};
 pub use locking_read::{LockingRead, added_columns, widths_of_keys};
 pub use matching_images::{MatchingImages, ValueClass, calls, conditions, routine};
+pub use proposed::ProposedKeys;
 pub(crate) use query::where_key;
 pub use query::{
     ALL_ROWS, computed, decode, generated_keys, hold_rows, image_of_inserts, image_of_rows, image_of_several,

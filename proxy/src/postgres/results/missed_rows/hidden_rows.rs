@@ -1,35 +1,41 @@
-//! A routine, a MERGE or a write within WITH has no reservations, so a branch may hide a row from it while it runs.
+//! Checks whether an undecided branch has hidden a row from a statement. See [`crate::isolation::missed_rows`].
 
 use super::queries;
 use crate::postgres::{
     link::{Link, Stop},
-    statement::{Execution, matched_images, matching_query},
+    statement::{Execution, equated_value, matched_images, matching_query},
     transaction::Transaction,
 };
 use crate::{
     isolation::{
-        lock_check::LockRequest,
         matching::{Evaluator, Restricted},
-        unreserved::{Missed, Unreserved},
+        missed_rows::{Finding, MissCheck},
     },
     txn::ClientError,
 };
+use atone_undo_log::condition::Equality;
 use atone_undo_log::table::Row;
+use std::time::Duration;
 
 /// Waits for the branches that may have hidden rows from the statement, and fails if one is undone.
 pub async fn check(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
-    unreserved: &Unreserved,
+    check: &MissCheck,
 ) -> Result<(), Stop> {
-    let (resource, missed) = (link.resource.clone(), |Missed| Stop::from(ClientError::missed_row()));
-    let suspects =
-        unreserved.after(&resource.undecided, &mut AfterRun { link, execution }).await?.map_err(missed)?;
-    let (wanted, wait) =
-        (LockRequest { locks: suspects.locks.clone(), ..LockRequest::default() }, link.lock_wait());
-    txn.lock_check(link).await_free(wanted, wait).await.map_err(|error| txn.retryable_lock_error(&error))?;
-    unreserved.confirm(&resource.undecided, &suspects).await.map_err(missed)
+    let resource = link.resource.clone();
+    let finding = check.find(&resource.undecided, &mut AfterRun { link, execution }).await?;
+    if matches!(finding, Finding::Clear) {
+        return Ok(());
+    }
+    let wait = if execution.statement.plan.traits.is_nowait { Duration::ZERO } else { link.lock_wait() };
+    let Err(error) = Box::pin(txn.lock_check(link).settle(check, finding, wait)).await else { return Ok(()) };
+    // An autocommit statement runs again, unless it must not wait.
+    if !wait.is_zero() {
+        txn.binding.retry.note_miss(&error);
+    }
+    Err(ClientError::miss(txn.binding.xid(), &error).into())
 }
 
 struct AfterRun<'a> {
@@ -39,6 +45,10 @@ struct AfterRun<'a> {
 
 impl Evaluator for AfterRun<'_> {
     type Stop = Stop;
+
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+        equated_value(table, equality, self.execution)
+    }
 
     async fn choose(&mut self, table: &Restricted, rows: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
         let Some((sql, params)) = matching_query(table, rows, self.execution) else { return Ok(None) };

@@ -2,6 +2,7 @@
 //!
 //! A statement is noted when it is queued. It is checked after it has run, before the client has its result.
 
+mod duplicates;
 mod hidden_rows;
 mod indirect_reads;
 mod prepared_rows;
@@ -9,21 +10,25 @@ mod queries;
 mod skipped_inserts;
 
 use super::prediction::confirm_afterwards;
-use crate::isolation::unreserved::Unreserved;
+use crate::isolation::missed_rows::MissCheck;
 use crate::postgres::{
     link::{Completion, End, Link, Stop},
     statement::Execution,
     transaction::{MissedRows, PendingCheck, Transaction},
 };
-use atone_undo_log::postgres::{Class, Verb};
+use atone_undo_log::postgres::{Class, ProposedRows, Verb};
+pub use duplicates::check_duplicate;
 pub use queries::syncs;
+use std::sync::Arc;
 
-/// Notes the statement that was queued last. `unreserved`: its hidden rows, if it has no reservations.
+/// Notes the statement that was queued last. `hidden` are the checks for rows that undecided branches hide from it, and
+/// `selected` are the rows that it will store, if a query for them has succeeded.
 pub async fn note(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
-    unreserved: Option<Box<Unreserved>>,
+    selected: Option<Arc<ProposedRows>>,
+    hidden: impl Iterator<Item = MissCheck>,
 ) {
     let statement = &execution.statement;
     let (matches_rows, may_insert) = match statement.class() {
@@ -31,25 +36,31 @@ pub async fn note(
         Class::Counted(_) => (statement.plan.traits.may_change_existing_rows, true),
         _ => (false, false),
     };
-    let mut checks = Vec::from_iter(unreserved.map(MissedRows::Hidden));
+    let mut checks = Vec::new();
     if link.skips() {
         return;
     } else if (matches_rows || may_insert) && !link.block.has_failed() && txn.captures(link) {
+        txn.writes.before_queue.get_or_insert_with(|| link.resource.undecided.mark());
         if txn.binding.is_bound() && link.resource.backend.mode().may_prepare() {
             txn.writes.marks.note_statement(statement.class());
             checks.extend(matches_rows.then_some(MissedRows::Prepared));
             checks.push(MissedRows::IndirectReads);
         }
         if may_insert && !statement.plan.skipping_inserts().is_empty() {
-            checks.push(MissedRows::SkippedInserts(
-                Box::pin(skipped_inserts::mark(link, txn, statement)).await,
-            ));
+            let mark = Box::pin(skipped_inserts::mark(link, txn, statement)).await;
+            checks.push(MissedRows::SkippedInserts { mark, selected });
         }
     }
-    for rows in checks {
+    for rows in hidden.map(MissedRows::Hidden).chain(checks) {
         let pending = |position| PendingCheck { execution: execution.clone(), position, rows };
         txn.writes.to_check.extend(link.pipeline.last_statement().map(pending));
     }
+}
+
+/// Whether a statement that has run needs this check. Most have found all the rows that they name, and need none.
+pub fn is_needed(pending: &PendingCheck, completions: &[Completion]) -> bool {
+    let Some(completion) = completions.get(pending.position) else { return false };
+    !matches!(&pending.rows, MissedRows::Hidden(check) if check.has_found_all(completion.rows))
 }
 
 /// Checks statements that have run. An error replaces the first failing statement's completion, and all that follows.
@@ -62,10 +73,18 @@ pub async fn check(
     for PendingCheck { execution, position, rows } in pending {
         let Some(completion) = completions.get(position) else { continue };
         let checked = match rows {
-            MissedRows::SkippedInserts(mark) => {
-                skipped_inserts::check(link, txn, &execution, completion.rows, mark).await
+            MissedRows::SkippedInserts { mark, selected } => {
+                Box::pin(skipped_inserts::check(
+                    link,
+                    txn,
+                    &execution,
+                    selected.as_deref(),
+                    completion.rows,
+                    mark,
+                ))
+                .await
             }
-            MissedRows::Hidden(unreserved) => hidden_rows::check(link, txn, &execution, &unreserved).await,
+            MissedRows::Hidden(check) => hidden_rows::check(link, txn, &execution, &check).await,
             MissedRows::IndirectReads => indirect_reads::check(link, txn, &execution.statement).await,
             MissedRows::Unconfirmed(table) => {
                 confirm_afterwards(link, txn, &execution.statement, table).await

@@ -25,7 +25,7 @@ use crate::{
     wire::postgres::{Row, text_at},
 };
 use atone_protocol::{CallError, Refusal, UndoMark, undecided::Scope};
-use atone_undo_log::postgres::SkippingInsert;
+use atone_undo_log::postgres::{ProposedRows, SkippingInsert};
 use std::{collections::BTreeSet, time::Duration};
 
 const RESOLVE: &str = concat!(
@@ -43,21 +43,15 @@ pub async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> 
     {
         return None;
     }
-    let nothing = ReadCheck {
-        reach: &Reach::only(BTreeSet::new()),
-        since: None,
-        holds_rows: false,
-        writers: Writers::ANY,
-    };
-    // A failure surfaces at the check.
-    txn.lock_check(link).read(nothing, Duration::ZERO).await.ok().flatten()
+    link.resource.undecided.await_mark().await
 }
 
-/// Checks a statement that reported `count` rows.
+/// Checks a statement that reported `count` rows. `selected` are the rows that its own INSERT has proposed, if they may be read again.
 pub async fn check(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
+    selected: Option<&ProposedRows>,
     count: Option<u64>,
     mark: Option<UndoMark>,
 ) -> Result<(), Stop> {
@@ -79,8 +73,13 @@ pub async fn check(
         if state == TableState::Free {
             continue;
         }
-        let table = entry.table.as_ref().ok().filter(|_| readable && statement.is_utf8());
-        if let Some(query) = table.and_then(|table| insert.conflict_query(statement.values(), table))
+        // A query that reads the written table gives other rows once the insert has changed that.
+        let selected = selected.filter(|_| {
+            statement.plan.skipping_inserts().len() == 1 && (count == Some(0) || !reads_its_table(statement))
+        });
+        if let Some(keys) = entry.table_keys().filter(|_| readable && statement.is_utf8())
+            && let Some(rows) = insert.rows.as_ref().or(selected)
+            && let Some(query) = insert.conflict_query(rows, &keys, statement.values())
             && check.by_row(&query.sql, &execution.params(&query.params), mark).await?
         {
             continue;
@@ -88,6 +87,16 @@ pub async fn check(
         check.by_table(mark).await?;
     }
     Ok(())
+}
+
+/// Whether an INSERT may also read its own table.
+fn reads_its_table(statement: &Statement) -> bool {
+    let [written] = statement.tables() else { return true };
+    let name = written.rsplit('.').next().unwrap_or(written).trim_matches('"');
+    let is_written = |path: Vec<String>| path.last().is_some_and(|read| read.eq_ignore_ascii_case(name));
+    statement.plan.conditions().is_none_or(|conditions| {
+        conditions.uses().any(|place| place.is_only_read() && is_written(place.path()))
+    })
 }
 
 /// The table's OID, and whether the client can read its rows in UTF-8.

@@ -4,13 +4,14 @@
 //! they came from, so a prepared statement notices a view that was replaced after its Parse.
 
 use super::Plan;
+use crate::backend::Postgres;
 use atone_undo_log::{
     condition::Search,
-    postgres::{Hidden, Reached, SideEffects},
+    postgres::{Class, Counted, Hidden, Reached, SideEffects},
 };
 use std::{
     collections::BTreeSet,
-    sync::{Arc, OnceLock, PoisonError, Weak},
+    sync::{Arc, OnceLock, PoisonError, Weak, atomic::Ordering},
 };
 
 /// The side effects of one statement under one snapshot of the catalog.
@@ -54,6 +55,19 @@ impl Plan {
         });
         *latest() = Some(effects.clone());
         effects
+    }
+
+    /// Whether it is a SELECT whose user functions only compute values, so that it counts as a plain read.
+    pub async fn only_computes(&self, backend: &Postgres) -> bool {
+        if self.class != Class::Counted(Counted::Plain) || !self.starts_with(&["SELECT", "WITH"]) {
+            return false;
+        }
+        let is_known = || self.effects(&backend.side_effects()).reached.only_computes;
+        if !is_known() && !self.has_reloaded_functions.swap(true, Ordering::Relaxed) {
+            // If this fails, its functions count as reading and writing anything.
+            let _ = Box::pin(backend.refresh_side_effects()).await;
+        }
+        is_known()
     }
 
     /// How the routines that it calls choose the rows that they write or lock. Unless `only_routines` is set, its own searches are

@@ -111,6 +111,8 @@ pub struct Plan {
     on_demand: OnDemand,
     /// Its side effects under the latest catalog snapshot.
     effects: Mutex<Option<Arc<Effects>>>,
+    /// The snapshot has been reloaded for it, because it calls a function that might be new.
+    has_reloaded_functions: std::sync::atomic::AtomicBool,
     /// What follows from the definitions of the tables that its names have meant lately.
     table_parts: Mutex<Vec<Arc<tables::Parts>>>,
 }
@@ -164,6 +166,7 @@ impl Plan {
             xid_settings: carried.settings,
             on_demand: OnDemand::default(),
             effects: Mutex::default(),
+            has_reloaded_functions: false.into(),
             table_parts: Mutex::default(),
             class,
             sql,

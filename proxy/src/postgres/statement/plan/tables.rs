@@ -6,7 +6,7 @@
 use super::{Plan, Plans};
 use crate::{backend::Entry, isolation::hidden_rows::Chosen};
 use atone_undo_log::{
-    postgres::{Class, Columns, Fragment, KeyParts, KeySources, Rewrite, SourceQuery, Verb, Write},
+    postgres::{Class, Columns, Fragment, KeyParts, KeySources, ProposedRows, Rewrite, Verb, Write},
     table::Table,
 };
 use std::sync::{Arc, OnceLock, PoisonError};
@@ -33,7 +33,8 @@ pub(super) struct Parts {
     entries: Vec<Option<Arc<Entry>>>,
     key_sources: OnceLock<Option<KeySources>>,
     key_query: OnceLock<Option<Fragment>>,
-    source_query: OnceLock<Option<SourceQuery>>,
+    proposed_rows: OnceLock<Option<Arc<ProposedRows>>>,
+    matching_rows: OnceLock<Option<Fragment>>,
     chosen: OnceLock<Chosen>,
     returns_all_changes: OnceLock<bool>,
     /// By [`Columns::old_rows`].
@@ -97,13 +98,21 @@ impl TablePlan<'_> {
         self.parts.key_query.get_or_init(make).as_ref()
     }
 
-    /// For `INSERT … SELECT`: the query for the values that it gives to key columns.
-    pub fn source_query(&self) -> Option<&SourceQuery> {
+    /// The rows that it will store, if the server must compute some of their unique keys.
+    pub fn proposed_rows(&self) -> Option<&Arc<ProposedRows>> {
         let make = || {
-            let table = self.only_entry()?.table.as_ref().ok()?;
-            self.plan.expected_rows()?.source_query(&self.plan.sql, table)
+            let keys = self.only_entry()?.table_keys()?;
+            self.plan.expected_rows()?.proposed_rows(&self.plan.sql, &keys).map(Arc::new)
         };
-        self.parts.source_query.get_or_init(make).as_ref()
+        self.parts.proposed_rows.get_or_init(make).as_ref()
+    }
+
+    /// For an UPDATE or DELETE: the query for all columns of the rows that it would match now.
+    pub fn matching_rows(&self) -> Option<&Fragment> {
+        self.parts
+            .matching_rows
+            .get_or_init(|| self.plan.expected_rows()?.matching_rows(&self.plan.sql))
+            .as_ref()
     }
 
     /// The conditions by which the statement chooses the rows of these tables.

@@ -1,0 +1,44 @@
+//! Checks whether a duplicate-key error depends on an undecided row. See [`crate::isolation::duplicates`].
+
+use crate::postgres::{catalog::backend_of, link::Link, transaction::Transaction};
+use crate::{
+    isolation::{duplicates::Duplicate, missed_rows::MissCheck},
+    txn::ClientError,
+    wire::postgres::Fault,
+};
+use atone_protocol::UndoMark;
+
+/// unique_violation and exclusion_violation
+const DUPLICATES: [&str; 2] = ["23505", "23P01"];
+
+/// Waits for the holder of the row that has caused this error. `Err`: the error does not stand, and the client gets this one.
+/// `since` is a mark from before the statement.
+pub async fn check_duplicate(
+    link: &mut Link,
+    txn: &mut Transaction,
+    fault: &Fault,
+    since: Option<UndoMark>,
+) -> Result<(), ClientError> {
+    let resource = link.resource.clone();
+    if !DUPLICATES.contains(&fault.state.as_str()) || fault.table.is_empty() {
+        return Ok(());
+    }
+    let entry = backend_of(&resource).entry_named(&fault.schema, &fault.table).await;
+    let entry = entry.map_err(|error| ClientError::backend(&error))?;
+    let Some(entry) = entry.filter(|entry| !resource.rules.excludes(&entry.name)) else { return Ok(()) };
+    // Without the right to read the key, the client gets no detail.
+    let value = Some(fault.detail.as_str()).filter(|detail| detail.contains(")=("));
+    let duplicate =
+        Duplicate::new(&entry, |index| index == fault.constraint, value, txn.reservations.expected());
+    let Some(duplicate) = duplicate else { return Ok(()) };
+
+    let xid = txn.binding.xid();
+    let check = MissCheck::of_duplicate(duplicate, xid, since);
+    let finding = check.find_by_keys(&resource.undecided).await;
+    let wait = link.lock_wait();
+    let Err(error) = txn.lock_check(link).settle(&check, finding, wait).await else { return Ok(()) };
+    if !wait.is_zero() {
+        txn.binding.retry.note_miss(&error);
+    }
+    Err(ClientError::miss(xid, &error))
+}

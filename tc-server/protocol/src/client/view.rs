@@ -1,0 +1,297 @@
+//! Keeps the proxy's view of the global locks current, and gives sessions access to it.
+
+use super::holds::{Rivalry, SEND_AFTER};
+use super::{CallError, Client, ClosedTables, TIMEOUT};
+use crate::UndoMark;
+use crate::feed::{Event, FeedRequest, LEASE, Position, Sink, Subscription};
+use crate::messages::{Answer, FromProxy, Request};
+use crate::reservations::Reserve;
+use crate::view::{Database, Reaction, View};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+/// A lease costs two log writes, and makes the other proxies' commits wait for this one. So it is taken only after this many
+/// checks have had to ask the leader.
+const CHECKS_BEFORE_LEASE: u32 = 4;
+/// A lease is not renewed after this long without a check.
+const IDLE: Duration = Duration::from_secs(10);
+/// The pause between renewals. A lease outlasts the loss of one.
+const RENEWAL_PAUSE: Duration = Duration::from_millis(LEASE.as_millis() as u64 / 3);
+/// How long a stopping proxy tries to give its lease back.
+const RETURN_WAIT: Duration = Duration::from_millis(500);
+/// How often a question is asked if the stream keeps being replaced before its answer is used.
+const MAX_QUESTIONS: usize = 5;
+
+/// The view, and the signals for the task that maintains it.
+pub(super) struct SharedView {
+    state: Mutex<State>,
+    proxy: u64,
+    streams: AtomicU64,
+    lease_wanted: Notify,
+    ack_due: Notify,
+    holds_due: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    view: View,
+    /// The checks since the last renewal of the lease, or since the last lease has ended.
+    checks: u32,
+    /// The newest event that the leader wants acknowledged.
+    ack: Option<Position>,
+    leasing: Leasing,
+}
+
+/// Whether this proxy takes leases.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum Leasing {
+    #[default]
+    NotYet,
+    Begun,
+    /// The proxy is about to stop.
+    Ended,
+}
+
+impl SharedView {
+    pub(super) fn new() -> Self {
+        Self {
+            state: Mutex::default(),
+            proxy: rand::random(),
+            streams: AtomicU64::new(1),
+            lease_wanted: Notify::new(),
+            ack_due: Notify::new(),
+            holds_due: Notify::new(),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The subscription for a new stream. The previous stream must have ended.
+    pub(super) fn next_subscription(&self) -> Subscription {
+        Subscription { proxy: self.proxy, stream: self.streams.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    pub(super) fn apply(&self, event: Event) {
+        let mut state = self.state();
+        match state.view.apply(event) {
+            Reaction::Nothing => {}
+            Reaction::Acknowledge(position) => {
+                state.ack = Some(position);
+                self.ack_due.notify_one();
+            }
+            Reaction::SendReservations => self.holds_due.notify_one(),
+        }
+    }
+
+    /// Lets an embedded leader apply its events directly, until the next call of [`Self::end_stream`].
+    pub(super) fn sink(self: &Arc<Self>) -> Sink {
+        let shared = Arc::clone(self);
+        let next_stream = self.streams.load(Ordering::Relaxed);
+        Box::new(move |event| {
+            // The leader forgets a stream only when its last request has ended, which may be after the next has opened.
+            let is_open = shared.streams.load(Ordering::Relaxed) == next_stream;
+            if is_open {
+                shared.apply(event);
+            }
+            is_open
+        })
+    }
+
+    pub(super) fn end_stream(&self) {
+        self.streams.fetch_add(1, Ordering::Relaxed);
+        self.state().view.end_stream();
+    }
+
+    /// A database has a new primary, on which undone changes may have come back. The leader grants no lease until they are
+    /// undone again.
+    pub(super) fn drop_lease(&self) {
+        self.state().view.drop_lease();
+    }
+
+    /// Renews the lease, acknowledges events and sends holds, until the future is dropped with its stream. `client` gives the
+    /// client without keeping its connection open.
+    pub(super) async fn maintain(&self, client: impl Fn() -> Option<Client>) {
+        let acknowledge = async {
+            loop {
+                self.ack_due.notified().await;
+                let position = self.state().ack.take();
+                if let Some((position, client)) = position.zip(client()) {
+                    client.send(FromProxy::Acknowledged(position));
+                }
+            }
+        };
+        let send_holds = async {
+            loop {
+                self.holds_due.notified().await;
+                sleep(SEND_AFTER).await;
+                client().inspect(Client::send_all_holds);
+            }
+        };
+        tokio::join!(self.keep_lease(&client), acknowledge, send_holds);
+    }
+
+    /// Holds a lease whenever sessions check locks.
+    async fn keep_lease(&self, client: impl Fn() -> Option<Client>) {
+        loop {
+            while self.state().checks < CHECKS_BEFORE_LEASE {
+                self.lease_wanted.notified().await;
+            }
+            let mut used_at = Instant::now();
+            while used_at.elapsed() < IDLE {
+                let request = {
+                    let mut state = self.state();
+                    if state.leasing == Leasing::Ended {
+                        return;
+                    }
+                    state.leasing = Leasing::Begun;
+                    if std::mem::take(&mut state.checks) > 0 {
+                        used_at = Instant::now();
+                    }
+                    state.view.lease_request(Instant::now())
+                };
+                let Some(client) = client() else { return };
+                match client.ask_feed(FeedRequest::Lease, LEASE).await {
+                    Ok(newest) => self.state().view.lease_granted(request, newest),
+                    // Without a lease, each check asks the leader.
+                    Err(error) => tracing::debug!(%error, "no lease on the view of the global locks"),
+                }
+                drop(client);
+                sleep(RENEWAL_PAUSE).await;
+            }
+        }
+    }
+}
+
+impl Client {
+    /// The sessions' access to the global locks of one database.
+    pub fn view(&self, resource: &str) -> DatabaseView {
+        DatabaseView { client: self.clone(), resource: resource.into(), closed: self.closed_tables(resource) }
+    }
+
+    /// Gives the lease back for good, so that the other proxies' commits do not wait for its end. Call it before the proxy stops.
+    pub async fn return_lease(&self) {
+        let was = {
+            let mut state = self.shared.view.state();
+            state.view.drop_lease();
+            std::mem::replace(&mut state.leasing, Leasing::Ended)
+        };
+        if was == Leasing::Begun
+            && self.connected()
+            && let Err(error) = self.call(Request::Feed(FeedRequest::ReturnLease), RETURN_WAIT).await
+        {
+            tracing::debug!(%error, "cannot give the lease back; it runs out by itself");
+        }
+    }
+
+    async fn ask_feed(&self, request: FeedRequest, budget: Duration) -> Result<Position, CallError> {
+        match self.call(Request::Feed(request), budget).await? {
+            Answer::Newest(position) => Ok(position),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+}
+
+/// One database's part of the view.
+#[derive(Clone)]
+pub struct DatabaseView {
+    client: Client,
+    resource: Arc<str>,
+    closed: Arc<ClosedTables>,
+}
+
+/// The result of [`DatabaseView::reserve`].
+#[must_use]
+pub enum Reserving {
+    /// Nobody else is known to want the keys, so the statement may run at once.
+    Held,
+    /// The session must take its place in the leader's queue, with this request.
+    Contended(Reserve),
+}
+
+impl DatabaseView {
+    /// A mark from before any statement that starts after this call. `None` before the first stream.
+    pub fn mark(&self) -> Option<UndoMark> {
+        self.client.shared.view.state().view.mark(&self.resource)
+    }
+
+    /// Looks at the view as it is. That is only advice: it may lack the newest locks. `None` before the first stream.
+    pub fn peek<T>(&self, look: impl FnOnce(&Database) -> T) -> Option<T> {
+        self.client.shared.view.state().view.last_known(&self.resource).map(look)
+    }
+
+    /// Looks at the view, if a lease shows that it is current.
+    pub fn read_leased<T>(&self, look: impl FnOnce(&Database) -> T) -> Option<T> {
+        let shared = &self.client.shared.view;
+        let mut state = shared.state();
+        state.checks = state.checks.saturating_add(1);
+        if state.view.is_leased(Instant::now()) {
+            return state.view.database(&self.resource).map(look);
+        }
+        if state.checks == CHECKS_BEFORE_LEASE {
+            shared.lease_wanted.notify_one();
+        }
+        None
+    }
+
+    /// Looks at the view after the leader has confirmed it. The view then also has every release up to this call, which a lease
+    /// does not promise. Without a leader this waits for one, and then fails.
+    pub async fn read_confirmed<T>(&self, look: impl FnOnce(&Database) -> T) -> Result<T, CallError> {
+        for _ in 0..MAX_QUESTIONS {
+            let question = FeedRequest::Position(self.resource.to_string());
+            let newest = self.client.ask_feed(question, TIMEOUT).await?;
+            let mut state = self.client.shared.view.state();
+            // The events precede the answer, so they are missing only if that stream has ended since.
+            if state.view.has(newest)
+                && let Some(database) = state.view.database(&self.resource)
+            {
+                return Ok(look(database));
+            }
+        }
+        Err(CallError::Unavailable("the connection to the coordinator keeps breaking".to_owned()))
+    }
+
+    /// Reserves keys before their row locks are taken. [`Client::release`] must follow.
+    pub fn reserve(&self, request: Reserve) -> Reserving {
+        self.reserve_unless_shared(request, false)
+    }
+
+    /// Like [`Self::reserve`], for the first rows of a queue. All workers choose those at the same moment, before a hold of
+    /// one could reach the other proxies. So they count as contended if there are other proxies.
+    pub fn reserve_first_rows(&self, request: Reserve) -> Reserving {
+        self.reserve_unless_shared(request, true)
+    }
+
+    fn reserve_unless_shared(&self, request: Reserve, is_wanted_by_peers: bool) -> Reserving {
+        let mut state = self.client.shared.view.state();
+        let has_peers = state.view.has_peers();
+        let has_snapshot = state.view.database(&self.resource).is_some();
+        let is_wanted_elsewhere =
+            state.view.last_known(&self.resource).is_some_and(|known| known.is_contended(&request));
+        drop(state);
+
+        // Without a snapshot, only the leader knows. While DDL waits or runs, it must see every user of the tables.
+        let prefers_leader = !has_snapshot || has_peers && is_wanted_by_peers || !self.closed.is_empty();
+        match self.client.note_hold(request, Rivalry { is_wanted_elsewhere, prefers_leader, has_peers }) {
+            Some(request) => Reserving::Contended(request),
+            None => {
+                if has_peers {
+                    self.client.shared.view.holds_due.notify_one();
+                }
+                Reserving::Held
+            }
+        }
+    }
+
+    /// Reserves keys whose row locks the session has already, so it never waits. [`Client::release`] must follow.
+    pub fn hold(&self, request: Reserve) {
+        if let Reserving::Contended(request) = self.reserve(request) {
+            self.client.note_granted(&[request.ticket]);
+            self.client.hold(request);
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Conversion of the feed's messages.
+
+use super::undecided::{self, all};
+use super::{WireError, missing, open_branches, shown, some_xid, status, wire_status};
+use crate::feed::{Change, Event, EventKind, FeedRequest, Outcome, Position, Releases, Reservation};
+use crate::undecided::BranchChanges;
+use crate::wire::{self, Done, feed_event::Body, feed_request};
+
+impl From<Position> for wire::FeedPosition {
+    fn from(Position { feed, number }: Position) -> Self {
+        Self { feed, number }
+    }
+}
+
+impl From<wire::FeedPosition> for Position {
+    fn from(wire::FeedPosition { feed, number }: wire::FeedPosition) -> Self {
+        Self { feed, number }
+    }
+}
+
+impl From<FeedRequest> for wire::FeedRequest {
+    fn from(request: FeedRequest) -> Self {
+        let body = match request {
+            FeedRequest::Position(resource) => feed_request::Body::Position(resource),
+            FeedRequest::Lease => feed_request::Body::Lease(Done {}),
+            FeedRequest::ReturnLease => feed_request::Body::ReturnLease(Done {}),
+        };
+        Self { body: Some(body) }
+    }
+}
+
+pub(super) fn request(request: wire::FeedRequest) -> Result<FeedRequest, WireError> {
+    Ok(match request.body.ok_or_else(|| missing("a known request about the feed"))? {
+        feed_request::Body::Position(resource) => FeedRequest::Position(resource),
+        feed_request::Body::Lease(_) => FeedRequest::Lease,
+        feed_request::Body::ReturnLease(_) => FeedRequest::ReturnLease,
+    })
+}
+
+impl From<Event> for wire::FeedEvent {
+    fn from(Event { number, kind }: Event) -> Self {
+        let mut resource = String::new();
+        let body = match kind {
+            EventKind::Started(feed) => Body::Started(feed),
+            EventKind::Synced => Body::Synced(Done {}),
+            EventKind::Peers(has_peers) => Body::Peers(has_peers),
+            EventKind::AckRequest => Body::AckRequest(Done {}),
+            EventKind::Changed(name, change) => {
+                resource.push_str(&name);
+                change_to_wire(change)
+            }
+        };
+        Self { number, resource, body: Some(body) }
+    }
+}
+
+fn change_to_wire(change: Change) -> Body {
+    match change {
+        Change::Registered(branch) => Body::Registered(branch.into()),
+        Change::Reported((xid, branch), tables) => {
+            Body::Reported(BranchChanges { xid, branch, tables }.into())
+        }
+        Change::Status(branch, now) => {
+            Body::Status(wire::BranchStatus { branch: Some(branch.into()), status: wire_status(now) })
+        }
+        Change::Released(branch, Outcome::Committed) => Body::Committed(branch.into()),
+        Change::Released(branch, Outcome::Undone) => Body::Undone(branch.into()),
+        Change::Released(branch, Outcome::Failed) => Body::Failed(branch.into()),
+        Change::Reserved(Reservation { id, xid, keys, shared }) => {
+            Body::Reserved(wire::FedReservation { id, xid: shown(xid), keys: all(keys), shared: all(shared) })
+        }
+        Change::Unreserved(id) => Body::Unreserved(id),
+        Change::Counted(Releases { all, undone }) => Body::Counted(wire::Releases { all, undone }),
+    }
+}
+
+/// An event of an unknown kind is an error, because a view that skipped it would be wrong.
+pub(super) fn event(event: wire::FeedEvent) -> Result<Event, WireError> {
+    let wire::FeedEvent { number, resource, body } = event;
+    let changed = |change| EventKind::Changed(resource.as_str().into(), change);
+    let branch_key = |key| open_branches::key(Some(key));
+    let kind = match body.ok_or_else(|| missing("a known kind of event"))? {
+        Body::Started(feed) => EventKind::Started(feed),
+        Body::Synced(_) => EventKind::Synced,
+        Body::Peers(has_peers) => EventKind::Peers(has_peers),
+        Body::AckRequest(_) => EventKind::AckRequest,
+        Body::Registered(branch) => changed(Change::Registered(undecided::branch(branch)?)),
+        Body::Reported(changes) => {
+            let BranchChanges { xid, branch, tables } = undecided::changes(changes)?;
+            changed(Change::Reported((xid, branch), tables))
+        }
+        Body::Status(now) => changed(Change::Status(open_branches::key(now.branch)?, status(now.status)?)),
+        Body::Committed(branch) => changed(Change::Released(branch_key(branch)?, Outcome::Committed)),
+        Body::Undone(branch) => changed(Change::Released(branch_key(branch)?, Outcome::Undone)),
+        Body::Failed(branch) => changed(Change::Released(branch_key(branch)?, Outcome::Failed)),
+        Body::Reserved(wire::FedReservation { id, xid, keys, shared }) => {
+            changed(Change::Reserved(Reservation {
+                id,
+                xid: some_xid(&xid)?,
+                keys: all(keys),
+                shared: all(shared),
+            }))
+        }
+        Body::Unreserved(id) => changed(Change::Unreserved(id)),
+        Body::Counted(wire::Releases { all, undone }) => changed(Change::Counted(Releases { all, undone })),
+    };
+    Ok(Event { number, kind })
+}

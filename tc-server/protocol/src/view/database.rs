@@ -1,0 +1,543 @@
+//! The global locks of one database, indexed so that a question costs only as much as the branches that concern it.
+
+use super::history::History;
+use super::key_index::{KeyIndex, Mode, with_modes};
+use crate::feed::{Change, Outcome, Releases, Reservation};
+use crate::reservations::Reserve;
+use crate::undecided::{ListUndecided, MAX_LISTED_KEYS, Scope, TableColumns, Undecided, UndecidedBranch};
+use crate::{BranchId, Check, CheckRead, EXISTENCE, LockKey, TxStatus, UndoKey, UndoMark, Xid};
+use foldhash::fast::RandomState;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+type BranchKey = (Xid, BranchId);
+
+/// The entries of idle tables are kept for their next branch, until there are this many.
+const MAX_IDLE_TABLES: usize = 1_000;
+/// The same for a table's sets of changed columns.
+const MAX_IDLE_COLUMN_SETS: usize = 16;
+
+/// The undecided branches of one database, and the keys that other proxies have reserved there.
+pub struct Database {
+    /// The id of the feed with which its history begins. Marks of another feed mean nothing here.
+    feed: u64,
+    /// The leader's counts as of the last event. `None` if the leader keeps none yet.
+    releases: Option<Releases>,
+    branches: BTreeMap<BranchKey, Branch>,
+    locks: KeyIndex<BranchKey>,
+    tables: HashMap<String, TableIndex, RandomState>,
+    reservations: BTreeMap<u64, Reservation>,
+    reserved: KeyIndex<(u64, Option<Xid>)>,
+    /// How many branches have entered the two histories.
+    count: u64,
+    undone: History,
+    /// The committed branches of transactions that had several here. A read may have seen only some of them.
+    committed: History,
+}
+
+/// A branch with locks. Its keys are sorted, so those of one table are neighbors.
+pub(super) struct Branch {
+    pub xid: Xid,
+    id: BranchId,
+    status: TxStatus,
+    undo_key: Option<UndoKey>,
+    keys: Vec<LockKey>,
+    shared: Vec<LockKey>,
+    /// The columns that it has overwritten. `None` until it has reported them.
+    changes: Option<Vec<TableColumns>>,
+}
+
+/// The branches that have keys in one table.
+#[derive(Default)]
+struct TableIndex {
+    holders: BTreeSet<BranchKey>,
+    /// Those that may have overwritten rows, grouped by the changed columns. `None` stands for whole rows. An application has few
+    /// different statements, so there are few groups.
+    by_columns: Vec<(Option<Vec<String>>, BTreeSet<BranchKey>)>,
+}
+
+/// The rows that a statement expects to find. See [`Database::holders_of`].
+pub struct KeyWatch<'a> {
+    /// The statement's own transaction.
+    pub xid: Option<Xid>,
+    /// The mark from before the statement's snapshot.
+    pub since: Option<UndoMark>,
+    /// The keys of the rows.
+    pub keys: &'a [LockKey],
+    /// The columns of its conditions. If the list is empty, any column counts.
+    pub columns: &'a [TableColumns],
+    /// The branches that are known to hide nothing from it.
+    pub harmless: &'a BTreeSet<BranchId>,
+}
+
+/// Whether other transactions may have hidden the rows of a [`KeyWatch`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum KeyHolders {
+    /// No, or they have committed.
+    Nobody,
+    /// Undecided branches hold these keys.
+    Undecided(Vec<LockKey>),
+    /// Such a branch was undone after the mark.
+    Undone,
+    /// The view does not reach back to the mark.
+    Unknown,
+}
+
+/// What a read at `read_committed` must do next.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ReadState {
+    /// All that it has seen is committed.
+    Committed,
+    /// It must wait for the decision of these transactions.
+    Undecided(Vec<Xid>),
+    /// It may have seen rows that were undone, or only some branches of a transaction. It must run again with this mark.
+    Void(UndoMark),
+}
+
+/// The keys of one table, out of sorted ones.
+fn keys_in<'k>(keys: &'k [LockKey], table: &str) -> &'k [LockKey] {
+    let table = table.as_bytes();
+    let start = keys.partition_point(|key| key.identity().0 < table);
+    let length = keys[start..].partition_point(|key| key.identity().0 == table);
+    &keys[start..start + length]
+}
+
+/// The tables of sorted keys, each once.
+fn tables_of(keys: &[LockKey]) -> impl Iterator<Item = &str> {
+    keys.chunk_by(|one, next| one.identity().0 == next.identity().0).map(|keys| keys[0].table())
+}
+
+/// Up to `limit` of the sorted keys that are in these tables, and whether there are more. `None` stands for all tables.
+fn first_keys(keys: &[LockKey], tables: Option<&[&str]>, limit: usize) -> (Vec<LockKey>, bool) {
+    let slices = match tables {
+        Some(tables) => tables.iter().map(|table| keys_in(keys, table)).collect(),
+        None => vec![keys],
+    };
+    let mut keys = slices.into_iter().flatten();
+    let first = keys.by_ref().take(limit).cloned().collect();
+    (first, keys.next().is_some())
+}
+
+impl Branch {
+    pub fn written_tables(&self) -> impl Iterator<Item = &str> {
+        tables_of(&self.keys)
+    }
+
+    pub fn key_count(&self) -> usize {
+        self.keys.len() + self.shared.len()
+    }
+
+    /// Whether it holds this key in either mode. A counter update has only a shared lock on its row.
+    fn holds(&self, key: &LockKey) -> bool {
+        self.keys.binary_search(key).is_ok() || self.shared.binary_search(key).is_ok()
+    }
+
+    /// Whether it has an exclusive key in one of these tables. `None` stands for all.
+    fn writes(&self, tables: Option<&[&str]>) -> bool {
+        match tables {
+            Some(tables) => tables.iter().any(|table| !keys_in(&self.keys, table).is_empty()),
+            None => !self.keys.is_empty(),
+        }
+    }
+
+    /// Whether it may have deleted rows of these tables, or changed one of these columns.
+    fn may_overlap(&self, wanted: &[TableColumns]) -> bool {
+        let overlaps = |changed: &TableColumns| wanted.iter().any(|other| changed.overlaps(other));
+        self.changes.as_ref().is_none_or(|changes| changes.iter().any(overlaps))
+    }
+
+    /// Whether it may have overwritten the row with this key in a way that the watching statement would notice.
+    fn may_hide(&self, key: &LockKey, watch: &KeyWatch<'_>) -> bool {
+        let is_noticed = |changed: &TableColumns| {
+            changed.table == key.table()
+                && (watch.columns.is_empty() || watch.columns.iter().any(|other| changed.overlaps(other)))
+        };
+        Some(self.xid) != watch.xid
+            && !watch.harmless.contains(&self.id)
+            && self.changes.as_ref().is_none_or(|changes| changes.iter().any(is_noticed))
+    }
+}
+
+impl TableIndex {
+    fn add_changes(&mut self, branch: BranchKey, columns: Option<&Vec<String>>) {
+        if let Some((_, group)) = self.by_columns.iter_mut().find(|(known, _)| known.as_ref() == columns) {
+            group.insert(branch);
+            return;
+        }
+        if self.by_columns.len() >= MAX_IDLE_COLUMN_SETS {
+            self.by_columns.retain(|(_, group)| !group.is_empty());
+        }
+        self.by_columns.push((columns.cloned(), BTreeSet::from([branch])));
+    }
+
+    fn remove_changes(&mut self, branch: BranchKey) {
+        for (_, group) in &mut self.by_columns {
+            group.remove(&branch);
+        }
+    }
+
+    /// The branches that may have deleted rows or changed one of these columns. `None` stands for all columns.
+    fn changers<'s>(&'s self, wanted: Option<&'s Vec<String>>) -> impl Iterator<Item = BranchKey> + 's {
+        let groups = self.by_columns.iter().filter(move |(changed, _)| match (changed, wanted) {
+            (Some(changed), Some(wanted)) => changed.iter().any(|column| wanted.contains(column)),
+            (None, _) | (_, None) => true,
+        });
+        groups.flat_map(|(_, group)| group).copied()
+    }
+}
+
+/// Following the feed.
+impl Database {
+    pub(super) fn new(feed: u64) -> Self {
+        Self {
+            feed,
+            releases: None,
+            branches: BTreeMap::new(),
+            locks: KeyIndex::default(),
+            tables: HashMap::default(),
+            reservations: BTreeMap::new(),
+            reserved: KeyIndex::default(),
+            count: 0,
+            undone: History::default(),
+            committed: History::default(),
+        }
+    }
+
+    pub(super) fn apply(&mut self, change: Change) {
+        match change {
+            Change::Registered(branch) => self.register(branch),
+            Change::Reported(branch, changes) => self.report(branch, changes),
+            Change::Status(branch, status) => {
+                self.branches.entry(branch).and_modify(|branch| branch.status = status);
+            }
+            Change::Released(branch, outcome) => self.release(branch, outcome),
+            Change::Counted(releases) => self.releases = Some(releases),
+            Change::Reserved(new) => {
+                self.reserved.insert((new.id, new.xid), with_modes(&new.keys, &new.shared));
+                self.reservations.insert(new.id, new);
+            }
+            Change::Unreserved(id) => {
+                if let Some(ended) = self.reservations.remove(&id) {
+                    self.reserved.remove((id, ended.xid), with_modes(&ended.keys, &ended.shared));
+                }
+            }
+        }
+    }
+
+    /// Takes over the history of the previous stream, if the counts prove that it lacks no branch. The marks of running statements
+    /// and transactions then stay valid, so an election alone fails none of them. Call it when the snapshot is complete.
+    pub(super) fn continue_from(&mut self, mut previous: Self) {
+        let (Some(before), Some(now)) = (previous.releases, self.releases) else { return };
+        let ended =
+            Vec::from_iter(previous.branches.keys().copied().filter(|id| !self.branches.contains_key(id)));
+        if now.all.checked_sub(before.all) != Some(ended.len() as u64) {
+            // A branch has come and gone between the two streams.
+            return;
+        }
+        // If any was undone, it is not known which.
+        let outcome = if now.undone == before.undone { Outcome::Committed } else { Outcome::Undone };
+        for id in ended {
+            previous.release(id, outcome);
+        }
+        self.feed = previous.feed;
+        self.count = previous.count;
+        self.undone = previous.undone;
+        self.committed = previous.committed;
+    }
+
+    fn register(&mut self, new: UndecidedBranch) {
+        let UndecidedBranch { xid, id, status, undo_key, mut keys, mut shared, .. } = new;
+        keys.sort_unstable();
+        shared.sort_unstable();
+        self.locks.insert((xid, id), with_modes(&keys, &shared));
+        if self.tables.len() > MAX_IDLE_TABLES + self.branches.len() {
+            self.tables.retain(|_, table| !table.holders.is_empty());
+        }
+        for (keys, mode) in [(&keys, Mode::Exclusive), (&shared, Mode::Shared)] {
+            for name in tables_of(keys) {
+                let table = match self.tables.get_mut(name) {
+                    Some(table) => table,
+                    None => self.tables.entry(name.to_owned()).or_default(),
+                };
+                table.holders.insert((xid, id));
+                if mode == Mode::Exclusive {
+                    table.add_changes((xid, id), None);
+                }
+            }
+        }
+        self.branches.insert((xid, id), Branch { xid, id, status, undo_key, keys, shared, changes: None });
+    }
+
+    fn report(&mut self, id: BranchKey, changes: Vec<TableColumns>) {
+        let Some(branch) = self.branches.get_mut(&id) else { return };
+        for name in branch.written_tables() {
+            let Some(table) = self.tables.get_mut(name) else { continue };
+            table.remove_changes(id);
+            for changed in changes.iter().filter(|changed| changed.table == name) {
+                table.add_changes(id, changed.columns.as_ref());
+            }
+        }
+        branch.changes = Some(changes);
+    }
+
+    fn release(&mut self, id: BranchKey, outcome: Outcome) {
+        let Some(branch) = self.branches.remove(&id) else { return };
+        if let Some(releases) = &mut self.releases {
+            releases.count(outcome);
+        }
+        self.locks.remove(id, with_modes(&branch.keys, &branch.shared));
+        for name in tables_of(&branch.keys).chain(tables_of(&branch.shared)) {
+            if let Some(table) = self.tables.get_mut(name) {
+                table.holders.remove(&id);
+                table.remove_changes(id);
+            }
+        }
+
+        // Remember the branch if a running statement may have to react to its end.
+        let has_siblings = || self.branches_of(branch.xid).next().is_some() || self.committed.has(branch.xid);
+        let history = match outcome {
+            _ if branch.keys.is_empty() => return,
+            Outcome::Undone => &mut self.undone,
+            Outcome::Committed if has_siblings() => &mut self.committed,
+            Outcome::Committed | Outcome::Failed => return,
+        };
+        self.count += 1;
+        history.push(self.count, branch);
+    }
+}
+
+/// Answering questions. Only the answers of a current view may decide anything.
+impl Database {
+    /// A mark from before any statement that starts after this call.
+    pub fn mark(&self) -> UndoMark {
+        UndoMark { run: self.feed, count: self.count }
+    }
+
+    /// The count of a mark. `None` if it is missing or from an earlier stream, so that anything may have happened since.
+    fn count_at(&self, mark: Option<UndoMark>) -> Option<u64> {
+        mark.filter(|mark| mark.run == self.feed).map(|mark| mark.count)
+    }
+
+    fn branches_of(&self, xid: Xid) -> impl Iterator<Item = &Branch> {
+        let all = (xid, BranchId::new(0))..=(xid, BranchId::new(u64::MAX));
+        self.branches.range(all).map(|(_, branch)| branch)
+    }
+
+    /// The branches of transactions other than `xid` with any key in this table.
+    fn holders_in(&self, table: &str, xid: Option<Xid>) -> impl Iterator<Item = &Branch> + use<'_> {
+        let holders = self.tables.get(table).into_iter().flat_map(|table| &table.holders);
+        holders.filter(move |(holder, _)| Some(*holder) != xid).filter_map(|id| self.branches.get(id))
+    }
+
+    fn is_locked(&self, key: &LockKey, mode: Mode, xid: Option<Xid>) -> bool {
+        self.locks.conflicting(key, mode).any(|(holder, _)| Some(holder) != xid)
+    }
+
+    /// Whether a transaction other than `xid` has any key in this table.
+    pub fn has_holders(&self, table: &str, xid: Option<Xid>) -> bool {
+        self.holders_in(table, xid).next().is_some()
+    }
+
+    /// Like [`Self::holders_of`], for any branch of another transaction that holds a key of this table for which `is_meant` holds.
+    pub fn holders_of_any(
+        &self,
+        table: &str,
+        is_meant: impl Fn(&LockKey) -> bool,
+        xid: Option<Xid>,
+        since: Option<UndoMark>,
+    ) -> KeyHolders {
+        let Some(undone) = self.undone_since(since, Some(&[table])) else { return KeyHolders::Unknown };
+        if undone
+            .iter()
+            .any(|branch| Some(branch.xid) != xid && keys_in(&branch.keys, table).iter().any(&is_meant))
+        {
+            return KeyHolders::Undone;
+        }
+        let keys = self.holders_in(table, xid).flat_map(|branch| keys_in(&branch.keys, table));
+        let held: Vec<_> = keys.filter(|key| is_meant(key)).cloned().collect();
+        if held.is_empty() { KeyHolders::Nobody } else { KeyHolders::Undecided(held) }
+    }
+
+    /// Whether this branch is undecided.
+    pub fn has_branch(&self, xid: Xid, id: BranchId) -> bool {
+        self.branches.contains_key(&(xid, id))
+    }
+
+    /// Whether a branch of this transaction has ended in a way that a running statement may still have to react to.
+    pub fn has_ended_lately(&self, xid: Xid) -> bool {
+        self.undone.has(xid) || self.committed.has(xid)
+    }
+
+    /// Whether this transaction's branches show that it is rolling back, or was rolled back lately.
+    pub fn is_rolled_back(&self, xid: Xid) -> bool {
+        self.undone.has(xid) || self.branches_of(xid).next().is_some_and(|one| one.status != TxStatus::Active)
+    }
+
+    /// Whether a check would pass without waiting.
+    pub fn is_free(&self, check: &Check) -> bool {
+        let may_remove_parent = |table: &String| {
+            let mut keys = self.holders_in(table, check.xid).flat_map(|branch| keys_in(&branch.keys, table));
+            keys.any(|key| key.index().starts_with(EXISTENCE))
+        };
+        let is_held = with_modes(&check.keys, &check.shared)
+            .any(|(key, mode)| self.is_locked(key, mode, check.xid))
+            || check.tables.iter().any(|table| self.holders_in(table, check.xid).next().is_some())
+            || check.referred.iter().any(may_remove_parent)
+            || check.everything && self.branches.keys().any(|(holder, _)| Some(*holder) != check.xid);
+        !is_held
+    }
+
+    /// Whether the leader might make a reservation wait, or refuse it. The proxy's own other reservations are not known here.
+    pub fn is_contended(&self, request: &Reserve) -> bool {
+        let mut wanted = with_modes(&request.keys, &request.shared).chain(with_modes(&[], &request.parents));
+        // The leader never makes one local transaction wait for another.
+        let is_reserved = |key, mode| self.reserved.conflicting(key, mode).any(|(_, xid)| xid != request.xid);
+        wanted.any(|(key, mode)| self.is_locked(key, mode, request.xid) || is_reserved(key, mode))
+            || request.xid.is_some_and(|xid| self.is_rolled_back(xid))
+    }
+
+    /// Whether a branch that was undecided at any moment since the watch's mark may have hidden one of its rows.
+    pub fn holders_of(&self, watch: &KeyWatch<'_>) -> KeyHolders {
+        let has_table = |table: &str| watch.keys.iter().any(|key| key.table() == table);
+        let Some(count) =
+            self.count_at(watch.since).filter(|count| self.undone.is_complete(*count, has_table))
+        else {
+            return KeyHolders::Unknown;
+        };
+        for branch in self.undone.since(count) {
+            let has_hidden =
+                |key: &LockKey| branch.keys.binary_search(key).is_ok() && branch.may_hide(key, watch);
+            if watch.keys.iter().any(has_hidden) {
+                return KeyHolders::Undone;
+            }
+        }
+        let is_hidden = |key: &&LockKey| {
+            let mut writers =
+                self.locks.conflicting(key, Mode::Shared).filter_map(|id| self.branches.get(&id));
+            writers.any(|branch| branch.may_hide(key, watch))
+        };
+        let held: Vec<_> = watch.keys.iter().filter(is_hidden).cloned().collect();
+        if held.is_empty() { KeyHolders::Nobody } else { KeyHolders::Undecided(held) }
+    }
+
+    /// Whether a branch may have been undone after a mark that has held one of these keys, or changed one of these columns.
+    pub fn has_undone(&self, since: Option<UndoMark>, keys: &[LockKey], columns: &[TableColumns]) -> bool {
+        let of_columns = columns.iter().map(|one| one.table.as_str());
+        let tables: Vec<_> = keys.iter().map(LockKey::table).chain(of_columns).collect();
+        let concerns = |branch: &&Branch| {
+            !columns.is_empty() && branch.may_overlap(columns)
+                || keys.iter().any(|key| branch.keys.binary_search(key).is_ok())
+        };
+        self.undone_since(since, Some(&tables)).is_none_or(|undone| undone.iter().any(concerns))
+    }
+
+    /// The branches that have written these tables and were undone after a mark. `None` if some may have been forgotten.
+    fn undone_since(&self, since: Option<UndoMark>, tables: Option<&[&str]>) -> Option<Vec<&Branch>> {
+        let is_meant = |table: &str| tables.is_none_or(|tables| tables.contains(&table));
+        let count = self.count_at(since).filter(|count| self.undone.is_complete(*count, is_meant))?;
+        Some(self.undone.since(count).filter(|branch| branch.writes(tables)).collect())
+    }
+
+    /// The branches of the transactions that have committed after a mark, and have several branches that
+    /// `concern` a read. That read may have seen the first branch, and missed the second.
+    fn split_commits_since(
+        &self,
+        since: Option<UndoMark>,
+        concern: impl Fn(&Branch) -> bool,
+    ) -> Vec<&Branch> {
+        let Some(count) = self.count_at(since) else { return Vec::new() };
+        let writers: Vec<_> = self.committed.since(count).filter(|branch| concern(branch)).collect();
+        // One log entry releases all branches of a transaction, so they are neighbors.
+        let transactions = writers.chunk_by(|one, next| one.xid == next.xid);
+        transactions.filter(|branches| branches.len() > 1).flatten().copied().collect()
+    }
+
+    /// What a read of the check's tables must do next.
+    pub fn read_state(&self, check: &CheckRead) -> ReadState {
+        let names = Vec::from_iter(check.tables.iter().map(String::as_str));
+        let tables = (!check.everything).then_some(&names[..]);
+        let concerns =
+            |xid: Xid| Some(xid) != check.xid && (check.only.is_empty() || check.only.contains(&xid));
+
+        let Some(mut ended) = self.undone_since(check.since, tables) else {
+            return ReadState::Void(self.mark());
+        };
+        ended.extend(self.split_commits_since(check.since, |branch| branch.writes(tables)));
+        if ended.iter().any(|branch| concerns(branch.xid)) {
+            return ReadState::Void(self.mark());
+        }
+
+        let candidates: Vec<&Branch> = match tables {
+            _ if !check.only.is_empty() => check.only.iter().flat_map(|xid| self.branches_of(*xid)).collect(),
+            Some(tables) => tables.iter().flat_map(|table| self.holders_in(table, check.xid)).collect(),
+            None => self.branches.values().collect(),
+        };
+        let writers =
+            candidates.into_iter().filter(|branch| Some(branch.xid) != check.xid && branch.writes(tables));
+        let writers: BTreeSet<Xid> = writers.map(|branch| branch.xid).collect();
+        if writers.is_empty() { ReadState::Committed } else { ReadState::Undecided(Vec::from_iter(writers)) }
+    }
+
+    /// Lists the undecided branches of other transactions.
+    pub fn list(&self, request: &ListUndecided) -> Undecided {
+        // Find the branches in the indexes.
+        let mut found = BTreeSet::new();
+        let mut names: Vec<&str> = Vec::new();
+        match &request.scope {
+            Scope::Everything => found.extend(self.branches.keys()),
+            Scope::Tables(tables) => {
+                names.extend(tables.iter().map(String::as_str));
+                found.extend(
+                    tables.iter().filter_map(|name| self.tables.get(name)).flat_map(|table| &table.holders),
+                );
+            }
+            Scope::Keys(keys) => {
+                names.extend(keys.iter().map(LockKey::table));
+                found.extend(keys.iter().flat_map(|key| self.locks.conflicting(key, Mode::Exclusive)));
+            }
+            Scope::Changed(wanted) => {
+                for TableColumns { table, columns } in wanted.iter() {
+                    names.push(table);
+                    found.extend(
+                        self.tables.get(table).into_iter().flat_map(|one| one.changers(columns.as_ref())),
+                    );
+                }
+            }
+        }
+        names.sort_unstable();
+        names.dedup();
+        let tables = (request.scope != Scope::Everything).then_some(&names[..]);
+        let changed = if let Scope::Changed(wanted) = &request.scope { Some(&wanted[..]) } else { None };
+
+        // Copy them, with as many keys as were asked for.
+        let mut branches = Vec::new();
+        let mut budget = MAX_LISTED_KEYS;
+        for branch in
+            found.iter().filter(|(xid, _)| Some(*xid) != request.xid).filter_map(|id| self.branches.get(id))
+        {
+            let limit = budget.min(request.max_keys as usize).max(1);
+            let (keys, has_more_exclusive) = first_keys(&branch.keys, tables, limit);
+            let shared_keys = if changed.is_some() { &[][..] } else { &branch.shared };
+            let (shared, has_more_shared) = first_keys(shared_keys, tables, limit - keys.len());
+            budget = budget.saturating_sub(keys.len() + shared.len());
+            let Branch { xid, id, status, undo_key, .. } = *branch;
+            let has_more_keys = has_more_exclusive || has_more_shared;
+            branches.push(UndecidedBranch { xid, id, status, undo_key, keys, shared, has_more_keys });
+        }
+
+        // Add those that have ended since the mark.
+        let concerns = |branch: &Branch| match &request.scope {
+            Scope::Changed(wanted) => branch.may_overlap(wanted),
+            Scope::Keys(keys) => keys.iter().any(|key| branch.holds(key)),
+            Scope::Tables(_) | Scope::Everything => branch.writes(tables),
+        };
+        let undone = self.undone_since(request.since, tables).map(|mut ended| {
+            ended.retain(|branch| concerns(branch));
+            // A commit brings no hidden row back.
+            if changed.is_none() {
+                ended.extend(self.split_commits_since(request.since, concerns));
+            }
+            ended.iter().map(|branch| branch.id).collect()
+        });
+        Undecided { branches, mark: self.mark(), undone }
+    }
+}

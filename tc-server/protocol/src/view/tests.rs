@@ -1,0 +1,208 @@
+//! The view's answers, and when it counts as current.
+
+use super::*;
+use crate::feed::{Change, Outcome, Reservation};
+use crate::reservations::{Reserve, Ticket};
+use crate::undecided::{ListUndecided, Scope, TableColumns, UndecidedBranch};
+use crate::{BranchId, CheckRead, LockKey, TxStatus, Xid};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const FEED: u64 = 7;
+
+fn xid(number: u128) -> Xid {
+    Xid::new(1_000, number)
+}
+
+fn key(table: &str, row: u32) -> LockKey {
+    LockKey::new(table, "PRIMARY", &row.to_be_bytes(), "")
+}
+
+fn columns(table: &str, names: &[&str]) -> TableColumns {
+    TableColumns {
+        table: table.to_owned(),
+        columns: Some(names.iter().map(|name| (*name).to_owned()).collect()),
+    }
+}
+
+/// Registers the branch `id` of the transaction `number`, and returns its key.
+fn register(database: &mut Database, number: u128, id: u64, keys: &[LockKey]) -> (Xid, BranchId) {
+    let branch = UndecidedBranch {
+        xid: xid(number),
+        id: BranchId::new(id),
+        status: TxStatus::Active,
+        undo_key: None,
+        keys: keys.to_vec(),
+        shared: Vec::new(),
+        has_more_keys: false,
+    };
+    database.apply(Change::Registered(branch));
+    (xid(number), BranchId::new(id))
+}
+
+fn holders(database: &Database, since: UndoMark, key: LockKey) -> KeyHolders {
+    let harmless = BTreeSet::new();
+    database.holders_of(&KeyWatch {
+        xid: None,
+        since: Some(since),
+        keys: &[key],
+        columns: &[],
+        harmless: &harmless,
+    })
+}
+
+fn read(database: &Database, since: UndoMark, table: &str) -> ReadState {
+    database.read_state(&CheckRead {
+        xid: None,
+        resource: String::new(),
+        tables: vec![table.to_owned()],
+        everything: false,
+        since: Some(since),
+        wait: Duration::ZERO,
+        session: 0,
+        holds_rows: false,
+        only: Vec::new(),
+    })
+}
+
+fn synced(feed: u64) -> View {
+    let mut view = View::default();
+    for (number, kind) in [(1, EventKind::Started(feed)), (2, EventKind::Synced)] {
+        assert_eq!(view.apply(Event { number, kind }), Reaction::Nothing);
+    }
+    view
+}
+
+#[test]
+fn a_lease_counts_from_its_request_and_only_with_the_event_that_it_names() {
+    let start = Instant::now();
+    let mut view = synced(FEED);
+    view.lease_granted(view.lease_request(start), Position { feed: FEED, number: 3 });
+    assert!(!view.is_leased(start));
+    let reaction = view.apply(Event { number: 3, kind: EventKind::AckRequest });
+    assert_eq!(reaction, Reaction::Acknowledge(Position { feed: FEED, number: 3 }));
+    assert!(view.is_leased(start + LEASE / 2));
+    assert!(!view.is_leased(start + LEASE));
+}
+
+#[test]
+fn a_grant_is_void_if_it_is_for_another_stream_or_the_lease_was_dropped_meanwhile() {
+    let now = Instant::now();
+    let mut view = synced(FEED);
+    view.lease_granted(view.lease_request(now), Position { feed: FEED + 1, number: 1 });
+    assert!(!view.is_leased(now));
+    let request = view.lease_request(now);
+    view.drop_lease();
+    view.lease_granted(request, Position { feed: FEED, number: 1 });
+    assert!(!view.is_leased(now));
+}
+
+#[test]
+fn a_hidden_row_is_remembered_after_its_undo_but_not_after_its_commit() {
+    let mut database = Database::new(FEED);
+    let before = database.mark();
+    let undone = register(&mut database, 1, 1, &[key("s.t", 1)]);
+    let committed = register(&mut database, 2, 2, &[key("s.t", 2)]);
+    assert_eq!(holders(&database, before, key("s.t", 1)), KeyHolders::Undecided(vec![key("s.t", 1)]));
+    database.apply(Change::Released(undone, Outcome::Undone));
+    database.apply(Change::Released(committed, Outcome::Committed));
+    assert_eq!(holders(&database, before, key("s.t", 1)), KeyHolders::Undone);
+    assert_eq!(holders(&database, before, key("s.t", 2)), KeyHolders::Nobody);
+    assert_eq!(holders(&database, database.mark(), key("s.t", 1)), KeyHolders::Nobody);
+}
+
+#[test]
+fn what_the_view_cannot_know_is_never_answered_with_no() {
+    let mut database = Database::new(FEED);
+    let before = database.mark();
+    let of_earlier_stream = UndoMark { run: FEED - 1, count: 0 };
+    assert_eq!(holders(&database, of_earlier_stream, key("s.t", 1)), KeyHolders::Unknown);
+    for number in 0..5_000 {
+        let branch = register(&mut database, number.into(), 1, &[key("s.t", number)]);
+        database.apply(Change::Released(branch, Outcome::Undone));
+    }
+    assert_eq!(holders(&database, before, key("s.t", 0)), KeyHolders::Unknown);
+    assert_eq!(holders(&database, before, key("s.other", 0)), KeyHolders::Nobody);
+}
+
+#[test]
+fn a_condition_meets_only_the_branches_that_may_have_changed_its_columns() {
+    let mut database = Database::new(FEED);
+    let [_unreported, other_column, same_column, inserter] = [1, 2, 3, 4]
+        .map(|number: u32| register(&mut database, number.into(), number.into(), &[key("s.t", number)]));
+    database.apply(Change::Reported(other_column, vec![columns("s.t", &["note"])]));
+    database.apply(Change::Reported(same_column, vec![columns("s.t", &["note", "state"])]));
+    database.apply(Change::Reported(inserter, Vec::new()));
+    let scope = Scope::Changed([columns("s.t", &["state"])].into());
+    let request = ListUndecided { xid: None, resource: String::new(), scope, since: None, max_keys: 1 };
+    let listed = Vec::from_iter(database.list(&request).branches.iter().map(|branch| branch.xid));
+    assert_eq!(listed, [xid(1), xid(3)]);
+}
+
+#[test]
+fn a_commit_voids_a_read_only_if_two_of_its_branches_wrote_the_tables_read() {
+    let mut database = Database::new(FEED);
+    let before = database.mark();
+    let keys = [key("s.stock", 1), key("s.account", 1), key("s.account", 2)];
+    let branches =
+        Vec::from_iter(keys.into_iter().zip(1..).map(|(key, id)| register(&mut database, 1, id, &[key])));
+    assert_eq!(read(&database, before, "s.stock"), ReadState::Undecided(vec![xid(1)]));
+    for branch in branches {
+        database.apply(Change::Released(branch, Outcome::Committed));
+    }
+    assert_eq!(read(&database, before, "s.stock"), ReadState::Committed);
+    assert_eq!(read(&database, before, "s.account"), ReadState::Void(database.mark()));
+}
+
+#[test]
+fn a_key_is_contended_while_another_transaction_has_locked_or_reserved_it() {
+    let mut database = Database::new(FEED);
+    let is_contended = |database: &Database, owner: Option<Xid>, row| {
+        database.is_contended(&Reserve {
+            ticket: Ticket(1),
+            xid: owner,
+            resource: "db".into(),
+            session: 1,
+            keys: vec![key("s.t", row)],
+            shared: Vec::new(),
+            parents: Vec::new(),
+            wait: Duration::ZERO,
+        })
+    };
+    register(&mut database, 1, 1, &[key("s.t", 1)]);
+    let local = Reservation { id: 9, xid: None, keys: vec![key("s.t", 2)], shared: Vec::new() };
+    database.apply(Change::Reserved(local));
+    assert!(is_contended(&database, None, 1) && !is_contended(&database, Some(xid(1)), 1));
+    assert!(is_contended(&database, Some(xid(1)), 2) && !is_contended(&database, None, 2));
+    database.apply(Change::Unreserved(9));
+    assert!(!is_contended(&database, Some(xid(1)), 2));
+}
+
+#[test]
+fn a_mark_outlasts_its_stream_unless_a_branch_has_ended_unseen() {
+    let counted = |feed, all, undone| {
+        let mut database = Database::new(feed);
+        database.apply(Change::Counted(crate::feed::Releases { all, undone }));
+        database
+    };
+    // The old stream has shown one branch, which the new snapshot lacks.
+    for (all, undone, expected) in [
+        (6, 2, KeyHolders::Nobody),
+        (6, 3, KeyHolders::Undone),
+        (7, 2, KeyHolders::Unknown),
+        (7, 3, KeyHolders::Unknown),
+    ] {
+        let mut old = counted(FEED, 5, 2);
+        register(&mut old, 1, 1, &[key("t", 1)]);
+        let mark = old.mark();
+        let mut new = counted(FEED + 1, all, undone);
+        new.continue_from(old);
+        assert_eq!(holders(&new, mark, key("t", 1)), expected, "{all} released, {undone} undone");
+    }
+
+    // A leader of a cluster that is not upgraded yet keeps no counts.
+    let (old, mut new) = (Database::new(FEED), Database::new(FEED + 1));
+    let mark = old.mark();
+    new.continue_from(old);
+    assert_eq!(holders(&new, mark, key("t", 1)), KeyHolders::Unknown);
+}

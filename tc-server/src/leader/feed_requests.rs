@@ -1,0 +1,171 @@
+//! Handles subscriptions to the feed, the questions and leases that make a view current, and the wait for acknowledgements.
+
+use super::memory::feed::{Delivery, Sources};
+use super::{Leader, SessionId};
+use crate::state::{Entry, State, VIEW_LEASES_FORMAT};
+use atone_protocol::feed::{FeedRequest, Position, Sink, Subscription};
+use atone_protocol::messages::Answer;
+use atone_protocol::{BranchId, Refusal, Xid};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// How often the ends of leases are looked for, while there are any. A Register does not wait for this.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+
+fn refused(why: &str) -> Answer {
+    Answer::Refused(Refusal::Invalid(why.to_owned()))
+}
+
+impl Leader {
+    /// Starts the feed of a connected proxy. Its transport must deliver each event before any answer that is given later.
+    pub fn subscribe(&self, stream: SessionId, subscription: Subscription, sink: Sink, delivery: Delivery) {
+        // The id differs for each stream of each leader.
+        let feed = self.run.wrapping_add(stream.0);
+        self.with(|state, memory| {
+            let sources = Sources {
+                state,
+                proxies: &memory.proxies,
+                changes: &memory.changes,
+                reservations: &memory.waiters.reservations,
+            };
+            memory.feed.subscribe((stream, subscription), feed, (sink, delivery), &sources);
+            memory.view_leases.supersede(subscription, Instant::now());
+        });
+        self.acknowledged.send_replace(());
+    }
+
+    /// A proxy's view has this event.
+    pub fn acknowledge(&self, stream: SessionId, position: Position) {
+        if let Some(subscriber) = self.memory().feed.subscriber_mut(stream) {
+            subscriber.acknowledge(position, Instant::now());
+        }
+        self.acknowledged.send_replace(());
+    }
+
+    /// Announces a branch that has just been registered over this stream. Returns when every view that counts as current has it.
+    pub(super) async fn announce_branch(&self, stream: SessionId, resource: &str, branch: (Xid, BranchId)) {
+        let mut awaited = self.with(|state, memory| {
+            memory.feed.registered(state, &memory.changes, branch);
+            memory.view_leases.request_acknowledgements(&mut memory.feed, (stream, resource), Instant::now())
+        });
+        if awaited.is_empty() {
+            return;
+        }
+        let mut changed = self.acknowledged.subscribe();
+        loop {
+            {
+                let memory = self.memory();
+                awaited.retain(|lease| memory.view_leases.still_blocks(&memory.feed, lease, Instant::now()));
+            }
+            let Some(next_end) = awaited.iter().map(|lease| lease.until).min() else { return };
+            // A timeout is the end of a lease, which the next round finds.
+            let _ = timeout_at(next_end, changed.changed()).await;
+        }
+    }
+
+    pub(super) async fn answer_feed(&self, stream: SessionId, request: FeedRequest) -> Answer {
+        match request {
+            FeedRequest::Position(resource) => self.confirm_position(stream, &resource).await,
+            FeedRequest::Lease => self.grant_view_lease(stream).await,
+            FeedRequest::ReturnLease => {
+                self.with(|_, memory| {
+                    if let Some(subscriber) = memory.feed.subscriber(stream) {
+                        memory.view_leases.give_back((stream, subscriber.subscription), Instant::now());
+                    }
+                });
+                self.acknowledged.send_replace(());
+                Answer::Done
+            }
+        }
+    }
+
+    /// Answers a question by a linearizable read. A deposed leader would not know of its successor's Registers.
+    async fn confirm_position(&self, stream: SessionId, resource: &str) -> Answer {
+        if let Err(refusal) = self.await_repairs(resource).await {
+            return refusal;
+        }
+        if let Err(why) = self.node.linearize().await {
+            return Answer::Unavailable(why);
+        }
+        self.with(|_, memory| match memory.feed.subscriber(stream) {
+            Some(subscriber) if subscriber.resources.contains(resource) => {
+                Answer::Newest(subscriber.newest())
+            }
+            // The proxy is about to open a stream for its new database.
+            Some(_) | None => Answer::Unavailable(format!("this stream has no feed for '{resource}'")),
+        })
+    }
+
+    async fn grant_view_lease(&self, stream: SessionId) -> Answer {
+        #[cfg(feature = "planted-bugs")]
+        if super::memory::planted::denies_leases() {
+            return refused("a planted bug needs every check");
+        }
+        // From here on, Registers wait for this stream.
+        let renewed = self.with(|state, memory| {
+            let subscriber = memory.feed.subscriber(stream).ok_or("the stream has no feed")?;
+            if subscriber.resources.iter().any(|resource| state.is_repairing(resource)) {
+                return Err("a database has gone back in time, and is being repaired");
+            }
+            if subscriber.delivery == Delivery::Queued {
+                if state.format() < VIEW_LEASES_FORMAT {
+                    return Err("the log has no place for leases yet");
+                }
+                memory.view_leases.renew(&memory.feed, stream, Instant::now())?;
+            }
+            Ok((subscriber.subscription, subscriber.delivery))
+        });
+        let (holder, delivery) = match renewed {
+            Ok(renewed) => renewed,
+            Err(why) => return refused(why),
+        };
+
+        // The next leader must know of the lease, and a deposed one must not grant it. A proxy in this process has no other leader.
+        let is_logged = |state: &State| delivery == Delivery::Direct || state.view_leases().contains(&holder);
+        let confirmed = if self.node.read(is_logged) {
+            self.node.linearize().await
+        } else {
+            self.view_leased.notify_one();
+            let logged = self.propose(Entry::ViewLease { holder, is_held: true }).await;
+            self.view_leased.notify_one();
+            if logged != Answer::Done {
+                return logged;
+            }
+            Ok(())
+        };
+        if let Err(why) = confirmed {
+            return Answer::Unavailable(why);
+        }
+
+        self.with(|state, memory| {
+            let is_held = delivery == Delivery::Direct || memory.view_leases.is_held(holder, Instant::now());
+            match memory.feed.subscriber(stream) {
+                Some(subscriber) if is_held && is_logged(state) => Answer::Newest(subscriber.newest()),
+                Some(_) | None => refused("the lease has ended before it was granted"),
+            }
+        })
+    }
+
+    /// Logs the ends of leases, forever. A later leader then need not wait for them.
+    pub async fn end_view_leases(&self) {
+        loop {
+            let (ended, has_none) = self.with(|state, memory| {
+                // The start of a lease may have been logged after its end.
+                memory.view_leases.inherit(state, Instant::now());
+                (memory.view_leases.expire(Instant::now()), memory.view_leases.is_empty())
+            });
+            if !ended.is_empty() {
+                let entries = ended.iter().map(|holder| Entry::ViewLease { holder: *holder, is_held: false });
+                match self.proposer.propose_all(entries.collect()).await {
+                    Ok(_) => self.memory().view_leases.forget(&ended),
+                    // The next round tries again.
+                    Err(error) => tracing::debug!("cannot log the end of a lease: {error}"),
+                }
+            }
+            if has_none {
+                self.view_leased.notified().await;
+            }
+            sleep(SWEEP_INTERVAL).await;
+        }
+    }
+}

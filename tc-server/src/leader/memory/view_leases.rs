@@ -1,0 +1,147 @@
+//! The proxies' leases on their views of the global locks.
+//!
+//! The holder of a lease trusts its view without asking. So a Register is answered only when each holder has acknowledged the
+//! branch, or its lease has run out.
+
+use super::feed::Feed;
+use crate::leader::proxies::SessionId;
+use crate::state::State;
+use atone_protocol::feed::{LEASE, Subscription};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Added to a lease, for clocks that run at different rates.
+const MARGIN: Duration = Duration::from_millis(100);
+/// A proxy gets no lease while an acknowledgement has been outstanding for this long. It would delay every commit.
+const OVERDUE: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(in crate::leader) struct ViewLeases {
+    all: BTreeMap<Subscription, Lease>,
+    /// The streams whose proxies are about to stop.
+    returned: BTreeSet<SessionId>,
+}
+
+struct Lease {
+    /// `None`: it has ended, and that is being logged. It cannot be renewed meanwhile.
+    expires: Option<Instant>,
+    /// Its stream and that stream's resources. `None` if an earlier leader has granted it.
+    holder: Option<(SessionId, BTreeSet<String>)>,
+}
+
+/// A lease that keeps a Register from being answered.
+pub(in crate::leader) struct Awaited {
+    subscription: Subscription,
+    /// The stream and the event to acknowledge. `None` if the holder cannot be told.
+    acknowledgement: Option<(SessionId, u64)>,
+    /// The end of the lease as it was. A renewal names a later event, so it need not be waited for.
+    pub until: Instant,
+}
+
+impl ViewLeases {
+    /// Takes over the logged leases that this leader does not know. An earlier leader may just have renewed them.
+    pub fn inherit(&mut self, state: &State, now: Instant) {
+        for subscription in state.view_leases() {
+            self.all
+                .entry(*subscription)
+                .or_insert(Lease { expires: Some(now + LEASE + MARGIN), holder: None });
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Starts or extends the lease of a stream. The error is the reason for a refusal.
+    pub fn renew(&mut self, feed: &Feed, stream: SessionId, now: Instant) -> Result<(), &'static str> {
+        let subscriber = feed.subscriber(stream).ok_or("the stream has no feed")?;
+        if self.returned.contains(&stream) {
+            return Err("the lease was given back");
+        }
+        if subscriber.awaited_since().is_some_and(|since| now - since >= OVERDUE) {
+            return Err("an acknowledgement is overdue");
+        }
+        let expires = now + LEASE + MARGIN;
+        let lease = self.all.entry(subscriber.subscription).or_insert_with(|| Lease {
+            expires: Some(expires),
+            holder: Some((stream, subscriber.resources.clone())),
+        });
+        *lease.expires.as_mut().ok_or("the end of the last lease is being logged")? = expires;
+        Ok(())
+    }
+
+    /// Whether Registers wait for this subscription now.
+    pub fn is_held(&self, subscription: Subscription, now: Instant) -> bool {
+        self.all.get(&subscription).is_some_and(|lease| lease.expires.is_some_and(|expires| now < expires))
+    }
+
+    /// A proxy has opened a stream, so it has given up the leases of its earlier ones.
+    pub fn supersede(&mut self, new: Subscription, now: Instant) {
+        for (_, lease) in self.all.range_mut(Subscription { stream: 0, ..new }..new) {
+            lease.expires = lease.expires.and(Some(now));
+        }
+    }
+
+    /// A proxy has given its lease back for good.
+    pub fn give_back(&mut self, (stream, subscription): (SessionId, Subscription), now: Instant) {
+        self.returned.insert(stream);
+        self.supersede(Subscription { stream: subscription.stream.saturating_add(1), ..subscription }, now);
+    }
+
+    /// A stream has ended. Its lease lasts, because its proxy may not know that yet.
+    pub fn disconnect(&mut self, stream: SessionId) {
+        self.returned.remove(&stream);
+    }
+
+    /// Asks the holders for their acknowledgements of the branches of a resource, and returns what to wait for. The stream `own`
+    /// needs none: it gets the events before the answer.
+    pub fn request_acknowledgements(
+        &self,
+        feed: &mut Feed,
+        (own, resource): (SessionId, &str),
+        now: Instant,
+    ) -> Vec<Awaited> {
+        let mut awaited = Vec::new();
+        for (subscription, lease) in &self.all {
+            let Some(until) = lease.expires.filter(|expires| now < *expires) else { continue };
+            let mut acknowledgement = None;
+            if let Some((stream, resources)) = &lease.holder {
+                if *stream == own || !resources.contains(resource) {
+                    continue;
+                }
+                if let Some(subscriber) = feed.subscriber_mut(*stream) {
+                    let Some(number) = subscriber.request_acknowledgement(now) else { continue };
+                    acknowledgement = Some((*stream, number));
+                }
+            }
+            awaited.push(Awaited { subscription: *subscription, acknowledgement, until });
+        }
+        awaited
+    }
+
+    /// Whether this lease still keeps its Register waiting.
+    pub fn still_blocks(&self, feed: &Feed, awaited: &Awaited, now: Instant) -> bool {
+        let has_acknowledged = |(stream, number)| {
+            feed.subscriber(stream).is_some_and(|subscriber| subscriber.acknowledged() >= number)
+        };
+        now < awaited.until
+            && self.is_held(awaited.subscription, now)
+            && !awaited.acknowledgement.is_some_and(has_acknowledged)
+    }
+
+    /// Ends the leases that have run out, and returns all whose end must be logged.
+    pub fn expire(&mut self, now: Instant) -> Vec<Subscription> {
+        for lease in self.all.values_mut() {
+            lease.expires.take_if(|expires| *expires <= now);
+        }
+        self.all.iter().filter(|(_, lease)| lease.expires.is_none()).map(|(ended, _)| *ended).collect()
+    }
+
+    /// The end of these leases is logged.
+    pub fn forget(&mut self, ended: &[Subscription]) {
+        for subscription in ended {
+            self.all.remove(subscription);
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The feed of the global locks, the proxies' leases on their views, and reservations that stay in the proxy.
+
+use crate::common::*;
+use crate::stored_forms::{T0, golden, image, is_read};
+use atone_protocol::client::{DatabaseView, Reserving};
+use atone_protocol::feed::{Releases, Subscription};
+use atone_protocol::reservations::Reserve;
+use atone_protocol::{Client, Xid};
+use atone_tc_server::raft::Image;
+use atone_tc_server::state::{Command, Entry};
+use std::time::Duration;
+
+/// The view of a proxy, once it holds a lease.
+async fn leased(client: &Client) -> DatabaseView {
+    let view = client.view("orders");
+    until("the proxy has a lease", async || view.read_leased(|_| ())).await;
+    view
+}
+
+fn reservation(client: &Client, xid: Xid, session: u64, row: u64) -> Reserve {
+    Reserve {
+        ticket: client.ticket(),
+        xid: Some(xid),
+        resource: "orders".into(),
+        session,
+        keys: vec![key(row)],
+        shared: Vec::new(),
+        parents: Vec::new(),
+        wait: LONG,
+    }
+}
+
+#[tokio::test]
+async fn a_register_is_answered_only_when_every_leased_view_has_the_branch() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start(directory.path()).await;
+    let [writer, reader] = [(); 2].map(|()| Proxy::new(&running.grpc.to_string(), &["orders"], "p1"));
+    let views = [leased(&writer.client).await, leased(&reader.client).await];
+    for row in 0..50 {
+        let (xid, branch) = (begin(&writer.client).await, branch());
+        writer.client.register(register(xid, branch, &[row], Duration::ZERO)).await.unwrap();
+        for view in &views {
+            assert_ne!(view.read_leased(|view| view.has_branch(xid, branch)), Some(false), "row {row}");
+        }
+    }
+
+    // A dead holder's lease runs out, and the Register goes on.
+    reader.kill();
+    let xid = begin(&writer.client).await;
+    assert_eq!(writer.client.register(register(xid, branch(), &[99], Duration::ZERO)).await, Ok(1));
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_new_stream_starts_with_the_locks_that_are_held() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start(directory.path()).await;
+    let writer = Proxy::new(&running.grpc.to_string(), &["orders"], "p1");
+    let (xid, branch) = (begin(&writer.client).await, branch());
+    writer.client.register(register(xid, branch, &[1], Duration::ZERO)).await.unwrap();
+    let late = Proxy::new(&running.grpc.to_string(), &["orders"], "p1");
+    assert_eq!(
+        late.client.view("orders").read_confirmed(|view| view.has_branch(xid, branch)).await,
+        Ok(true)
+    );
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_key_is_awaited_only_if_another_session_of_any_proxy_wants_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start(directory.path()).await;
+    let [one, other] = [(); 2].map(|()| Proxy::new(&running.grpc.to_string(), &["orders"], "p1"));
+    let (view, other_view) = (leased(&one.client).await, leased(&other.client).await);
+    let (first, second) = (begin(&one.client).await, begin(&one.client).await);
+    let held = reservation(&one.client, first, 1, 7);
+    let ticket = held.ticket;
+    assert!(matches!(view.reserve(held), Reserving::Held));
+    assert!(matches!(view.reserve(reservation(&one.client, second, 2, 8)), Reserving::Held));
+
+    // The other proxy learns of the hold from its feed.
+    let wanted = reservation(&other.client, second, 3, 7);
+    let is_contended = || other_view.peek(|view| view.is_contended(&wanted));
+    until("the other proxy knows of the hold", async || is_contended().filter(|is| *is)).await;
+
+    // A rival in the same proxy queues behind it at the leader.
+    let Reserving::Contended(rival) = view.reserve(reservation(&one.client, second, 2, 7)) else {
+        panic!("the key is held");
+    };
+    let release = async {
+        let is_waiting =
+            async || get(&running, "/v1/waits").await.1.to_string().contains("shop.item").then_some(());
+        until("the rival waits", is_waiting).await;
+        one.client.release(vec![ticket]);
+    };
+    assert_eq!(tokio::join!(one.client.reserve(rival), release).0, Ok(true));
+    running.stop().await;
+}
+
+#[test]
+fn view_leases_in_version_8_are_read_for_ever() {
+    let [kept, ended] = [1, 2].map(|stream| Subscription { proxy: 7, stream });
+    let mut entries = vec![Entry::Upgrade { format: 8 }];
+    let changes = [(kept, true), (ended, true), (ended, false)];
+    entries.extend(changes.map(|(holder, is_held)| Entry::ViewLease { holder, is_held }));
+    let sample = golden("entries-v8-view-leases.hex", &postcard::to_stdvec(&entries).unwrap());
+    assert_eq!(postcard::from_bytes::<Vec<Entry>>(&sample).unwrap(), entries);
+    let mut image = image(&[Command { at: T0, entries }]);
+    let releases = [("shop".to_owned(), Releases { all: 3, undone: 1 })];
+    image.state.add_releases(releases.clone().into());
+    let sample = golden("snapshot-v8-view-leases.hex", &image.encode().unwrap());
+    is_read(&sample, &image);
+    let state = Image::decode(&sample).unwrap().state;
+    assert_eq!(*state.view_leases(), [kept].into());
+    assert_eq!(state.releases(), Some(&releases.into()));
+}
