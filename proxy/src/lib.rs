@@ -23,6 +23,7 @@
 mod activity;
 mod app;
 mod backend;
+mod boxed;
 mod config;
 mod gateway;
 mod ids;

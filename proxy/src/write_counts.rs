@@ -6,9 +6,10 @@ use atone_protocol::{
 };
 use atone_undo_log::shape::Shape;
 use dashmap::DashMap;
+use foldhash::quality::RandomState;
 use std::{
     collections::BTreeSet,
-    hash::{BuildHasher, RandomState},
+    hash::BuildHasher,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
@@ -30,7 +31,7 @@ pub enum Counted {
 #[derive(Default)]
 pub struct WriteCounts {
     /// Each with the time of its last statement.
-    entries: DashMap<u64, (CoverageEntry, Instant)>,
+    entries: DashMap<u64, (CoverageEntry, Instant), RandomState>,
     hasher: RandomState,
     /// The enlisted tables as the database has last listed them, and when.
     enlisted: Mutex<Option<(BTreeSet<String>, Instant)>>,

@@ -6,11 +6,13 @@
 
 use crate::{
     control::Argument,
+    lossy_text,
     mysql::{self, sql::SqlMode},
     postgres::{self, MarkerValue, Values},
     template::Lexed,
     token::{Kind, LexError, Token},
 };
+use smallvec::SmallVec;
 use std::borrow::Cow;
 
 /// The key whose value is the xid itself.
@@ -28,7 +30,7 @@ const SETTING: &str = "atone.xid";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Carried {
     /// The xids in its comments.
-    pub tags: Vec<String>,
+    pub tags: SmallVec<[String; 1]>,
     /// One of them is given as `atone_xid`. The others come with a trace, which background work may inherit.
     pub explicit: bool,
     /// Its assignments that may be to `atone.xid`.
@@ -146,25 +148,31 @@ fn read_last_comment(sql: &[u8], carried: &mut Carried) {
 
 /// Whether a key or attribute is `atone_xid`.
 pub fn is_explicit(name: &[u8]) -> bool {
-    name.eq_ignore_ascii_case(XID)
+    // The exact comparison is the faster one, and nearly always decides.
+    name == XID || name.eq_ignore_ascii_case(XID)
 }
 
 /// The xids in one MySQL query attribute.
 pub fn in_attribute(name: &[u8], value: &[u8]) -> Vec<String> {
-    let value = String::from_utf8_lossy(value);
-    if name.eq_ignore_ascii_case(XID) {
-        return vec![value.into_owned()];
+    let mut xids = Vec::new();
+    push_xids(name, value, &mut xids);
+    xids
+}
+
+/// Appends the xids in the value of a key or attribute.
+fn push_xids(name: &[u8], value: &[u8], xids: &mut impl Extend<String>) {
+    let value = lossy_text(value);
+    if is_explicit(name) {
+        return xids.extend([value.into_owned()]);
     }
-    let Some((_, wanted)) = LISTS.iter().find(|(key, _)| name.eq_ignore_ascii_case(key)) else {
-        return Vec::new();
-    };
+    let Some((_, wanted)) = LISTS.iter().find(|(key, _)| name.eq_ignore_ascii_case(key)) else { return };
     let member = |member: &str| {
         let (key, value) = member.split_once('=')?;
         // A baggage value may be followed by properties.
         let value = value.split(';').next().unwrap_or_default();
         (key.trim() == *wanted).then(|| value.trim().to_owned())
     };
-    value.split(',').filter_map(member).collect()
+    xids.extend(value.split(',').filter_map(member));
 }
 
 /// Only whitespace and comments lie between tokens.
@@ -195,11 +203,9 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
     }
     let mut at = 0;
     while at < comments.len() {
-        let length = comments[at..].iter().take_while(|byte| in_key(byte)).count();
-        if length == 0 {
-            at += 1;
-            continue;
-        }
+        let Some(start) = comments[at..].iter().position(in_key) else { break };
+        at += start;
+        let length = comments[at..].iter().position(|byte| !in_key(byte)).unwrap_or(comments.len() - at);
         let (key, rest) = comments[at..].split_at(length);
         let separated =
             comments[..at].last().is_none_or(|byte| byte.is_ascii_whitespace() || SEPARATORS.contains(byte));
@@ -209,7 +215,8 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
             _ => None,
         };
         let quoted = assigned.and_then(quoted);
-        let (found, named) = if key.eq_ignore_ascii_case(XID) {
+        let names_xid = is_explicit(key);
+        let (found, named) = if names_xid {
             // `atone_xid()` is the SQL function.
             (assigned.map(value), !rest.starts_with(b"("))
         } else if let Some((_, member)) = LISTS.iter().find(|(list, _)| key.eq_ignore_ascii_case(list)) {
@@ -222,13 +229,15 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
         } else {
             (None, false)
         };
-        let xids = found
-            .filter(|_| separated)
-            .map(|text| in_attribute(key, &percent_decoded(text)))
-            .unwrap_or_default();
-        carried.explicit |= is_explicit(key) && !xids.is_empty();
-        carried.tags.extend((named && xids.is_empty()).then(|| String::from_utf8_lossy(key).into_owned()));
-        carried.tags.extend(xids);
+        let earlier_tags = carried.tags.len();
+        if let Some(text) = found.filter(|_| separated) {
+            push_xids(key, &percent_decoded(text), &mut carried.tags);
+        }
+        if carried.tags.len() > earlier_tags {
+            carried.explicit |= names_xid;
+        } else if named {
+            carried.tags.push(lossy_text(key).into_owned());
+        }
         // A quoted value may be a user's text, such as a URL.
         if let Some((assigned, quoted)) = assigned.zip(quoted) {
             at = comments.len() - assigned.len() + quoted.len() + 2;
@@ -257,11 +266,14 @@ fn quoted(text: &[u8]) -> Option<&[u8]> {
     let [quote @ (b'\'' | b'"'), rest @ ..] = text else { return None };
     let mut at = 0;
     loop {
+        at += memchr::memchr3(*quote, b'\\', b'*', &rest[at..])?;
         match &rest[at..] {
-            [] | [b'\n', ..] | [b'*', b'/', ..] => return None,
+            [b'*', b'/', ..] => return None,
             [b'\\', b'\'' | b'"' | b'\\', ..] => at += 2,
             [byte, ..] if byte == quote => {
-                return (!rest.get(at + 1).is_some_and(in_key)).then(|| &rest[..at]);
+                let is_closed =
+                    !rest.get(at + 1).is_some_and(in_key) && memchr::memchr(b'\n', &rest[..at]).is_none();
+                return is_closed.then(|| &rest[..at]);
             }
             _ => at += 1,
         }
@@ -272,7 +284,7 @@ fn quoted(text: &[u8]) -> Option<&[u8]> {
 fn value(text: &[u8]) -> &[u8] {
     let ends_bare = |byte: &u8| b",*;|)]}".contains(byte) || byte.is_ascii_whitespace();
     let first = match text {
-        [quote @ (b'\'' | b'"'), rest @ ..] => rest.split(|byte| byte == quote).next(),
+        [quote @ (b'\'' | b'"'), rest @ ..] => rest.get(..memchr::memchr(*quote, rest).unwrap_or(rest.len())),
         _ => text.split(ends_bare).next(),
     };
     first.unwrap_or_default()
@@ -389,7 +401,7 @@ mod tests {
         let (mysql, postgres) =
             (in_mysql(sql.as_bytes(), SqlMode::default()), in_postgres(sql.as_bytes(), true));
         assert_eq!(Carried { traceparent: None, ..mysql.clone() }, postgres, "{sql}");
-        mysql.tags
+        mysql.tags.into_vec()
     }
 
     #[test]

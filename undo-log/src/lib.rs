@@ -31,3 +31,13 @@ pub mod token;
 mod unsupported;
 
 pub use unsupported::Unsupported;
+
+/// Like `String::from_utf8_lossy`, which is slower for valid text.
+fn lossy_text(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
+    std::str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Into::into)
+}
+
+/// Decodes pairs of hexadecimal digits. `None` for anything else, including a prefix such as `0x`.
+pub fn decode_hex(digits: impl AsRef<[u8]>) -> Option<Vec<u8>> {
+    const_hex::check_raw(&digits).then(|| const_hex::decode(digits).ok())?
+}

@@ -17,13 +17,15 @@ pub use adapt::Dropped;
 pub use counters::{CounterTable, DeclaredColumns};
 pub use effects::Effect;
 
-use crate::table::{Column, Row, Table};
+use crate::table::{Column, Datum, Row, Table};
+use compact_str::CompactString;
+use std::sync::Arc;
 
 /// What a branch did to the rows of one database.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UndoRecord {
     /// The tables, as they were described when the rows were read.
-    pub tables: Vec<Shape>,
+    pub tables: Vec<Arc<Shape>>,
     /// Each written row once, in the order of its first change.
     pub rows: Vec<RowEntry>,
     /// Every change in the order it was made; undone from the last to the first.
@@ -55,11 +57,11 @@ pub struct RowEntry {
     /// Index into [`UndoRecord::tables`].
     pub table: u32,
     /// Its key's values.
-    pub key: Vec<Vec<u8>>,
+    pub key: Vec<Datum>,
     /// Its canonical key, used to match it with the rows read.
-    pub canonical: Vec<u8>,
+    pub canonical: Datum,
     /// Its key, formatted for display.
-    pub shown: String,
+    pub shown: CompactString,
     /// Its after image. None if it was deleted.
     pub after: Option<Row>,
 }

@@ -9,7 +9,7 @@ pub use merged::merged;
 use crate::{
     mysql, postgres,
     record::{RowEntry, UndoRecord},
-    table::{Row, Table},
+    table::{Datum, Row, Table},
 };
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -32,7 +32,7 @@ pub struct Step<'r> {
     /// The statement.
     pub sql: String,
     /// PostgreSQL: its parameters, each in its type's binary form.
-    pub params: Vec<Option<Vec<u8>>>,
+    pub params: Vec<Option<Datum>>,
     /// The row as it is before the step; None when the step inserts it.
     pub from: Option<Cow<'r, Row>>,
     /// The row as it is after the step; None when the step deletes it.
@@ -243,5 +243,5 @@ fn describe(table: &Table, row_entry: &RowEntry, current: Option<&Row>) -> Dirty
         (Some(_), None) => ("was deleted by someone else", Vec::new()),
         (None, _) => ("was inserted again by someone else", Vec::new()),
     };
-    Dirty { table: table.full_name(), key: row_entry.shown.clone(), columns, what }
+    Dirty { table: table.full_name(), key: row_entry.shown.to_string(), columns, what }
 }

@@ -3,15 +3,20 @@
 mod column;
 mod conflicts;
 mod conversion;
+mod datum;
 mod derived;
 mod expected;
+mod key_builder;
 mod whole_row;
 
 pub use column::ColumnKind;
 pub(crate) use conversion::Conversion;
+pub use datum::Datum;
 pub use derived::{ANY_VALUE, Derived, DerivedPart, Locked};
 pub use expected::{GivenKeys, Intent};
+pub(crate) use key_builder::KeyBytes;
 
+use compact_str::CompactString;
 use std::{collections::BTreeSet, sync::Arc};
 
 /// A table whose rows can be captured. Generated columns are omitted, because they follow from the others.
@@ -131,7 +136,7 @@ pub struct KeyPart {
 
 /// An image of one row: a value per column of [`Table::columns`], in its exact form.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Row(pub Vec<Option<Vec<u8>>>);
+pub struct Row(pub Vec<Option<Datum>>);
 
 /// A row as it was read, with its lock keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -169,9 +174,14 @@ pub fn referenced_key(mut columns: Vec<(String, usize)>, same_case: bool) -> Key
 }
 
 impl Row {
+    /// A row of this table in which each column is NULL.
+    pub(crate) fn of_nulls(table: &Table) -> Self {
+        Self(table.columns.iter().map(|_| None).collect())
+    }
+
     /// The total size of its values, in bytes.
     pub fn size(&self) -> usize {
-        self.0.iter().flatten().map(Vec::len).sum()
+        self.0.iter().flatten().map(|value| value.len()).sum()
     }
 }
 
@@ -199,6 +209,11 @@ impl Table {
     /// The values of the key's columns of a row.
     pub fn key_values<'r>(&self, row: &'r Row) -> Vec<&'r [u8]> {
         self.key.parts.iter().map(|p| row.0[p.column].as_deref().unwrap_or_default()).collect()
+    }
+
+    /// Like [`Self::key_values`], as copies.
+    pub fn key_of(&self, row: &Row) -> Vec<Datum> {
+        self.key.parts.iter().map(|part| row.0[part.column].clone().unwrap_or_default()).collect()
     }
 
     /// The table reduced to its key columns.
@@ -302,9 +317,9 @@ impl Table {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Canonical {
     /// The key's name.
-    pub index: String,
+    pub index: CompactString,
     /// Per column a kind byte, a length and the bytes by which the database compares.
-    pub bytes: Vec<u8>,
+    pub bytes: Datum,
     /// Formatted for display.
-    pub shown: String,
+    pub shown: CompactString,
 }

@@ -28,7 +28,8 @@ mod operands;
 
 use crate::token::{Kind, LexError, Token};
 use operands::{Operands, Position};
-use std::{io::Write as _, ops::Range};
+use smallvec::SmallVec;
+use std::ops::Range;
 
 /// The longest template, in bytes. The values do not count.
 pub const MAX_LENGTH: usize = 16 << 10;
@@ -60,7 +61,7 @@ pub struct Lexed {
     /// The value for each marker of the template, in order.
     pub values: Vec<Value>,
     /// The gaps between tokens that hold a comment, in order.
-    pub comments: Vec<Comment>,
+    pub comments: SmallVec<[Comment; 1]>,
     /// The bytes of the text from its first token to its last, without semicolons at the end.
     pub body: Range<usize>,
     /// Why the lexer stopped before the end of the text, if it did.
@@ -148,6 +149,15 @@ enum Side {
     End,
 }
 
+/// What the last token was.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    /// There was none.
+    Start,
+    Within,
+    AfterSemicolon,
+}
+
 /// Builds the template while the lexer runs.
 ///
 /// The text between two replacements is copied in one piece, so most tokens cost no more than a look at their first byte.
@@ -158,8 +168,9 @@ struct Builder<'a> {
     operands: Operands,
     /// The text up to this offset is in the template already.
     copied: usize,
-    /// The last token. `None` at the start.
-    previous: Option<Token>,
+    /// The end of the last token.
+    end: usize,
+    place: Place,
     /// The number of `?` so far.
     parameters: usize,
 }
@@ -173,31 +184,28 @@ impl<'a> Builder<'a> {
             lexed: Lexed { template: Some(template), ..Lexed::default() },
             operands: Operands::new(dialect),
             copied: 0,
-            previous: None,
+            end: 0,
+            place: Place::Start,
             parameters: 0,
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn push(&mut self, token: Token) {
-        // Handle what lies between the last token and this one.
-        match self.previous {
-            None => self.begin_at(token.start),
-            Some(previous) => {
-                if self.holds_comment(previous.end..token.start) {
-                    self.replace_comment(previous.end..token.start);
-                }
-                if previous.is_punct(self.sql, b';') && !token.is_punct(self.sql, b';') {
-                    self.give_up();
-                }
-            }
+        // Most tokens follow the last one after one space or none.
+        let is_semicolon = token.is_punct(self.sql, b';');
+        if token.start > self.end + 1 || self.place != Place::Within {
+            self.cross_gap(token.start, is_semicolon);
         }
         if token.conditional {
             self.give_up();
         }
-        if !token.is_punct(self.sql, b';') {
+        if is_semicolon {
+            self.place = Place::AfterSemicolon;
+        } else {
             self.lexed.body.end = token.end;
         }
+        self.end = token.end;
 
         // Replace the token if it is a value.
         if self.lexed.template.is_some() {
@@ -208,7 +216,19 @@ impl<'a> Builder<'a> {
                 Position::Unsuitable => self.give_up(),
             }
         }
-        self.previous = Some(token);
+    }
+
+    /// Handles what lies between the last token and the one that begins at `start`.
+    fn cross_gap(&mut self, start: usize, is_semicolon: bool) {
+        if self.place == Place::Start {
+            self.begin_at(start);
+        } else if self.holds_comment(self.end..start) {
+            self.replace_comment(self.end..start);
+        }
+        if self.place == Place::AfterSemicolon && !is_semicolon {
+            self.give_up();
+        }
+        self.place = Place::Within;
     }
 
     /// The first token begins here. The template omits what precedes it.
@@ -262,17 +282,19 @@ impl<'a> Builder<'a> {
             return self.give_up();
         };
         if self.dialect.numbers_markers {
-            write!(template, "${number}").expect("a Vec takes any bytes");
+            template.push(b'$');
+            template.extend(itoa::Buffer::new().format(number).bytes());
         } else {
             template.push(b'?');
         }
         if number == 1 {
-            self.lexed.values.reserve(12);
+            self.lexed.values = Vec::with_capacity(12);
         }
         self.lexed.values.push(Value { kind, source, marker: start..template.len() });
     }
 
     /// Copies the text up to `source` into the template, and then `replacement` in its place. Returns where that lies.
+    #[inline(always)]
     fn replace(&mut self, source: Range<usize>, replacement: &[u8]) -> Range<usize> {
         let Some(template) = &mut self.lexed.template else { return 0..0 };
         let unchanged = &self.sql[self.copied..source.start];
@@ -299,11 +321,10 @@ impl<'a> Builder<'a> {
     }
 
     fn finish(mut self) -> Lexed {
-        let end = self.previous.map_or(0, |last| last.end);
-        let rest = end..self.sql.len();
+        let rest = self.end..self.sql.len();
         let has_comment = self.holds_comment(rest.clone());
         // MySQL takes a comment after the semicolon for a second, empty statement, so the template keeps one.
-        let follows_semicolon = self.previous.is_some_and(|last| last.is_punct(self.sql, b';'));
+        let follows_semicolon = self.place == Place::AfterSemicolon;
         let kept: &[u8] = if has_comment && follows_semicolon { b" /**/" } else { b"" };
         let replacement = self.replace(rest.clone(), kept);
         if has_comment {
@@ -319,6 +340,7 @@ fn number_of(parameter: &[u8]) -> Option<usize> {
 }
 
 /// The kind of value that a token would be, if it is a literal.
+#[inline(always)]
 fn literal_kind(sql: &[u8], token: Token) -> Option<ValueKind> {
     match token.kind {
         Kind::Number => Some(ValueKind::Number),

@@ -22,6 +22,54 @@ pub(crate) fn count_lexer_pass() {
     LEXER_PASSES.fetch_add(1, Relaxed);
 }
 
+/// For each byte, whether it can continue an unquoted name. That is the same in both dialects.
+static IS_WORD_BYTE: [bool; 256] = {
+    let mut table = [false; 256];
+    let mut at = 0;
+    while at < table.len() {
+        let byte = at as u8;
+        table[at] = byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || !byte.is_ascii();
+        at += 1;
+    }
+    table
+};
+
+/// Whether a byte can continue an unquoted name.
+#[inline]
+pub(crate) fn is_word_byte(byte: u8) -> bool {
+    IS_WORD_BYTE[usize::from(byte)]
+}
+
+/// The next token from this offset on, if it is one that both dialects read alike under all settings: an ordinary word, a
+/// decimal integer, or a sign such as a comma. Nine tokens in ten are. `None` leaves the text to the dialect's own rules.
+#[inline(always)]
+pub(crate) fn common_token(sql: &[u8], at: usize) -> Option<Token> {
+    let start = at + usize::from(*sql.get(at)? == b' ');
+    let (first, rest) = sql.get(start..)?.split_first()?;
+    let (kind, further_bytes) = match first {
+        b',' | b'(' | b')' | b'=' | b'<' | b'>' | b'+' => (Kind::Punct, 0),
+        b'a'..=b'z' | b'A'..=b'Z' => {
+            let length = rest.iter().position(|byte| !is_word_byte(*byte)).unwrap_or(rest.len());
+            // One letter may be the prefix of a literal, as in `x'0f'` or `U&'a'`.
+            if length == 0 && matches!(rest.first(), Some(b'\'' | b'&')) {
+                return None;
+            }
+            (Kind::Word, length)
+        }
+        b'0'..=b'9' => {
+            let length = rest.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(rest.len());
+            // After a dot, digits may be a name. Before a dot or a letter, they are only the start of a token.
+            let follows_dot = sql[..start].last() == Some(&b'.');
+            if follows_dot || rest.get(length).is_some_and(|next| *next == b'.' || is_word_byte(*next)) {
+                return None;
+            }
+            (Kind::Number, length)
+        }
+        _ => return None,
+    };
+    Some(Token { kind, start, end: start + 1 + further_bytes, conditional: false })
+}
+
 /// Why a text has no token list.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LexError {
@@ -92,6 +140,7 @@ impl Token {
     }
 
     /// Whether it is this unquoted word, in any case.
+    #[inline]
     pub fn is_word(&self, sql: &[u8], word: &str) -> bool {
         self.kind == Kind::Word && self.text(sql).eq_ignore_ascii_case(word.as_bytes())
     }

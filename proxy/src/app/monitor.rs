@@ -82,7 +82,7 @@ async fn after_probe(backend: Arc<Backend>, coordinator: Client, is_needed: bool
         if coordinator.connected()
             && matches!(coordinator.standing(backend.name()), None | Some(Standing::Undecided(_)))
         {
-            match backend.contents().await {
+            match Box::pin(backend.contents()).await {
                 Ok(contents) => coordinator.report_contents(contents),
                 Err(error) => {
                     tracing::warn!(resource = backend.name(), %error, "cannot read what the server has kept")
@@ -90,7 +90,7 @@ async fn after_probe(backend: Arc<Backend>, coordinator: Client, is_needed: bool
             }
         }
         if is_needed {
-            backend.keep_connections().await;
+            Box::pin(backend.keep_connections()).await;
         }
     };
     let _ = tokio::time::timeout(AFTER_PROBE_TIMEOUT, backend.on_this_primary(work)).await;

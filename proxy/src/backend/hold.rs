@@ -4,7 +4,7 @@
 //! hold may end at any time. It always ends after a time limit, because an undo of these rows waits for it.
 
 use super::{BackendError, Entry, MySql, Tx, Visibility, service::Backend};
-use atone_undo_log::table::Table;
+use atone_undo_log::table::{Datum, Table};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -37,7 +37,7 @@ impl Hold {
     pub async fn take(
         &mut self,
         (entry, table): (&Entry, &Table),
-        keys: &[Vec<Vec<u8>>],
+        keys: &[Vec<Datum>],
         weak: bool,
     ) -> Result<bool, BackendError> {
         let Some(tx) = &mut self.tx else { return Ok(false) };
@@ -50,7 +50,7 @@ impl Hold {
 
     /// Adds rows with shared locks, which the holds of other sessions can have too. Returns whether it certainly has them
     /// all. A failure releases all rows.
-    pub async fn share(&mut self, entry: &Entry, keys: &[Vec<Vec<u8>>]) -> bool {
+    pub async fn share(&mut self, entry: &Entry, keys: &[Vec<Datum>]) -> bool {
         let Some(tx) = &mut self.tx else { return false };
         let Ok(Ok(has_all)) = timeout_at(self.until, tx.share(entry, keys)).await else {
             self.tx = None;

@@ -5,6 +5,7 @@
 //! narrow the search: the index's name, the keys that the statement has reserved, and the words of the value.
 
 use super::{
+    key_set::KeySet,
     locks::Locks,
     undecided::{Images, UndecidedRows},
 };
@@ -25,7 +26,7 @@ pub struct Duplicate {
     /// `None` if the message names no index of the table, as for a partition's own index.
     index: Option<String>,
     /// The keys of that index that the statement has reserved.
-    reserved: BTreeSet<LockKey>,
+    reserved: KeySet,
     /// The words of the value and of the text around it, if a lock key would show the value with the same words.
     words: Option<BTreeSet<String>>,
 }

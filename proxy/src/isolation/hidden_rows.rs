@@ -2,6 +2,7 @@
 //! changed or deleted them. One database would still show those rows, and make the statement wait for them.
 
 use super::{
+    key_set::KeySet,
     locks::lock_key,
     matching::{Evaluator, Match, Restricted},
     undecided::{Images, UndecidedRows},
@@ -22,7 +23,7 @@ use std::{collections::BTreeSet, sync::Arc};
 /// The hidden rows that a statement must wait for.
 #[derive(Default)]
 pub struct Hidden {
-    pub keys: BTreeSet<LockKey>,
+    pub keys: KeySet,
     /// The transactions that hide rows which certainly match.
     pub holders: BTreeSet<Xid>,
     /// The branches that hide none.
@@ -142,7 +143,7 @@ impl Chosen {
                 let rows = record
                     .rows
                     .iter()
-                    .filter_map(|row| Some((&record.tables[row.table as usize], row.after.as_ref()?)));
+                    .filter_map(|row| Some((&*record.tables[row.table as usize], row.after.as_ref()?)));
                 images.extend(rows.filter(|(shape, _)| table.entry.is(shape)));
             }
             matches.extend(table.matches(evaluator, &images).await?);
@@ -213,7 +214,7 @@ impl Chosen {
             let mut images = Vec::new();
             for (owner, record) in records {
                 for effect in record.effects() {
-                    let shape = &record.tables[effect.row.table as usize];
+                    let shape = &*record.tables[effect.row.table as usize];
                     let concerns =
                         table.entry.is(shape) && effect.changes(shape, depends_on.columns.as_deref());
                     if let Some(before) = effect.hidden().filter(|_| concerns) {
@@ -225,7 +226,7 @@ impl Chosen {
             for ((owner, row), found) in rows.into_iter().zip(table.matches(evaluator, &images).await?) {
                 if found != Match::No {
                     let key = Canonical {
-                        index: index.clone(),
+                        index: index.into(),
                         bytes: row.canonical.clone(),
                         shown: row.shown.clone(),
                     };

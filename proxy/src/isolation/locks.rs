@@ -1,5 +1,6 @@
 //! Global lock keys, and sets of them.
 
+use super::key_set::KeySet;
 use crate::backend::DeclaredCounters;
 use atone_protocol::{EXISTENCE, LockKey};
 use atone_undo_log::table::{ANY_VALUE, Canonical, Captured, GivenKeys, Intent, References};
@@ -14,10 +15,10 @@ const KEY_LIMIT: usize = 256;
 /// A set of global locks.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Locks {
-    pub exclusive: BTreeSet<LockKey>,
-    pub shared: BTreeSet<LockKey>,
+    pub exclusive: KeySet,
+    pub shared: KeySet,
     /// Those of counter updates, which are compatible only with each other.
-    pub counter: BTreeSet<LockKey>,
+    pub counter: KeySet,
 }
 
 impl Locks {
@@ -26,7 +27,7 @@ impl Locks {
         let mut tables = BTreeSet::new();
         let mut previous = None;
         // The keys of a table are neighbors.
-        for key in self.exclusive.iter().chain(&self.shared).chain(&self.counter) {
+        for key in self.exclusive.iter().chain(self.shared.iter()).chain(self.counter.iter()) {
             let (table, ..) = key.identity();
             if previous.replace(table) != Some(table) {
                 tables.insert(key.table());
@@ -36,7 +37,7 @@ impl Locks {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.exclusive.is_empty() && self.shared.is_empty() && self.counter.is_empty()
     }
 
     pub fn len(&self) -> usize {
@@ -52,12 +53,12 @@ impl Locks {
             self.insert(key, stays_shared);
         }
         self.shared.retain(|key| !self.exclusive.contains(key));
-        [self.exclusive, self.shared].map(Vec::from_iter)
+        [self.exclusive, self.shared].map(KeySet::into_vec)
     }
 
     /// Turns the locks of an UPDATE into those of a counter update.
     pub fn share_counters(&mut self) {
-        self.counter.append(&mut self.exclusive);
+        self.counter.extend(std::mem::take(&mut self.exclusive));
     }
 
     /// Like [`Self::row`], for a counter update.
@@ -67,10 +68,10 @@ impl Locks {
 
     fn insert(&mut self, key: LockKey, shared: bool) {
         if shared {
-            self.shared.insert(key)
+            self.shared.insert(key);
         } else {
-            self.exclusive.insert(key)
-        };
+            self.exclusive.insert(key);
+        }
     }
 
     /// Removes the keys that `others` has in the same mode or a stronger one.
@@ -84,9 +85,9 @@ impl Locks {
     }
 
     pub fn extend(&mut self, others: &Self) {
-        self.exclusive.extend(others.exclusive.iter().cloned());
-        self.shared.extend(others.shared.iter().cloned());
-        self.counter.extend(others.counter.iter().cloned());
+        self.exclusive.add_all(&others.exclusive);
+        self.shared.add_all(&others.shared);
+        self.counter.add_all(&others.counter);
     }
 
     /// Adds the keys whose values a statement gives.

@@ -9,7 +9,7 @@ use atone_undo_log::{
     condition::{Equality, Restriction},
     mysql::capture::key_of_numbers,
     record::Shape,
-    table::{Row, Table},
+    table::{Datum, Row, Table},
 };
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ pub trait Evaluator {
     type Stop;
 
     /// The bytes that an image has in the equality's column exactly if the equality holds. `None` if only the server can tell.
-    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>>;
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum>;
 
     /// The indexes of the images that the restriction chooses. `None` if it cannot be evaluated.
     fn choose(
@@ -56,7 +56,7 @@ impl Restricted {
     }
 
     /// The columns whose value the condition fixes, each with that value as an image has it.
-    fn fixed_values(&self, evaluator: &impl Evaluator) -> Vec<(usize, Vec<u8>)> {
+    fn fixed_values(&self, evaluator: &impl Evaluator) -> Vec<(usize, Datum)> {
         // Without its filter, the session may not evaluate any of it.
         let equalities = self.by.equalities.iter().filter(|_| self.by.filter.is_some());
         equalities.filter_map(|one| Some((one.column, evaluator.image_value(self, one)?))).collect()

@@ -16,6 +16,7 @@
 use super::{
     duplicates::Duplicate,
     hidden_rows::Chosen,
+    key_set::KeySet,
     lock_check::{CheckError, LockCheck, LockRequest},
     locks::Locks,
     matching::{Evaluator, Match},
@@ -92,18 +93,18 @@ pub enum MissError {
 
 /// The keys of rows and unique values. A lock on a row's existence hides nothing.
 pub fn row_keys(locks: &Locks) -> Vec<LockKey> {
-    let keys = locks.exclusive.iter().chain(&locks.shared).chain(&locks.counter);
+    let keys = locks.exclusive.iter().chain(locks.shared.iter()).chain(locks.counter.iter());
     keys.filter(|key| !key.identity().1.starts_with(EXISTENCE.as_bytes())).cloned().collect()
 }
 
 /// The row keys among the keys that a statement gives. It finds no row by a unique value that it only assigns.
 pub fn named_rows(given: &Locks, table: &Table) -> Vec<LockKey> {
-    let keys = given.exclusive.iter().chain(&given.shared);
+    let keys = given.exclusive.iter().chain(given.shared.iter());
     keys.filter(|key| key.identity().1 == table.key.name.as_bytes()).cloned().collect()
 }
 
 /// The keys do not show their values, because a routine's caller may have no right to read those.
-fn without_values(keys: BTreeSet<LockKey>) -> Locks {
+fn without_values(keys: KeySet) -> Locks {
     let keys = keys.into_iter().map(|key| LockKey::new(key.table(), key.index(), key.value(), "hidden row"));
     Locks { shared: keys.take(MAX_KEYS).collect(), ..Locks::default() }
 }

@@ -10,6 +10,7 @@ pub mod enlistment;
 pub mod fence;
 pub mod hidden_rows;
 pub mod interrupt;
+pub mod key_set;
 pub mod lock_check;
 pub mod lock_wait;
 pub mod locks;

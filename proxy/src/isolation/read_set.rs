@@ -128,7 +128,7 @@ impl ReadSet {
             let (mut labels, mut images) = (Vec::new(), Vec::new());
             for (label, record) in records {
                 for effect in record.effects() {
-                    let shape = &record.tables[effect.row.table as usize];
+                    let shape = &*record.tables[effect.row.table as usize];
                     for image in
                         effect.before.into_iter().chain(&effect.row.after).filter(|_| table.entry.is(shape))
                     {

@@ -58,6 +58,12 @@ struct Reserved {
     locks: Locks,
 }
 
+impl Reserved {
+    fn is_empty(&self) -> bool {
+        self.tickets.is_empty() && self.locks.is_empty()
+    }
+}
+
 /// The state of a request.
 pub enum Progress {
     /// The statement may run. `waited`: others had its keys first.
@@ -109,8 +115,9 @@ impl Reservations {
     }
 
     fn request(&self, xid: Option<Xid>, locks: Locks) -> Reserve {
-        let [keys, shared] =
-            locks.into_keys(&self.counters).map(|keys| keys.into_iter().take(MAX_KEYS).collect());
+        let [mut keys, mut shared] = locks.into_keys(&self.counters);
+        keys.truncate(MAX_KEYS);
+        shared.truncate(MAX_KEYS);
         Reserve {
             ticket: self.coordinator.ticket(),
             xid,
@@ -173,7 +180,7 @@ impl Reservations {
         }
         self.expected.locks.extend(&locks);
         self.expected.locks.extend(&parents);
-        let request = Reserve { parents: parents.shared.into_iter().collect(), ..self.request(xid, locks) };
+        let request = Reserve { parents: parents.shared.into_vec(), ..self.request(xid, locks) };
         self.expected.tickets.push(request.ticket);
         let reserving = if self.takes_first_rows {
             self.view.reserve_first_rows(request)
@@ -234,9 +241,12 @@ impl Reservations {
 
     /// Statements have finished and the local transaction goes on. It keeps the keys that they have `locked`.
     pub fn keep(&mut self, xid: Option<Xid>, mut locked: Locks) {
-        self.coordinator.release(std::mem::take(&mut self.superseded));
         self.closure = None;
         self.takes_first_rows = false;
+        if locked.is_empty() && self.expected.is_empty() && self.superseded.is_empty() {
+            return;
+        }
+        self.coordinator.release(std::mem::take(&mut self.superseded));
         let mut expected = std::mem::take(&mut self.expected);
         locked.subtract(&self.kept.locks);
         if !locked.is_empty() && self.kept.locks.len() < MAX_KEYS && self.are_possible() {

@@ -122,7 +122,7 @@ impl LockMode {
     pub fn applied_to(self, mut locks: Locks) -> Locks {
         match self {
             Self::Exclusive => {}
-            Self::Shared => locks.shared.append(&mut locks.exclusive),
+            Self::Shared => locks.shared.extend(std::mem::take(&mut locks.exclusive)),
             Self::Counter => locks.share_counters(),
         }
         locks

@@ -15,6 +15,7 @@ use atone_protocol::{
     view::Database,
 };
 use atone_undo_log::record::UndoRecord;
+use atone_undo_log::table::Datum;
 use quick_cache::{Weighter, sync::Cache};
 use std::{
     collections::VecDeque,
@@ -44,7 +45,7 @@ pub enum Images {
 
 impl Images {
     /// The key values of the rows that the branch has left in a table. `None` if they are unknown.
-    pub fn present_keys(&self, entry: &Entry) -> Option<Vec<Vec<Vec<u8>>>> {
+    pub fn present_keys(&self, entry: &Entry) -> Option<Vec<Vec<Datum>>> {
         let record = match self {
             Self::Known(record) => record,
             Self::Absent | Self::Undone => return Some(Vec::new()),

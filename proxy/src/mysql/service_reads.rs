@@ -19,7 +19,7 @@ use crate::{
 use atone_undo_log::{condition::Equality, mysql::capture::image_of_number};
 use atone_undo_log::{
     mysql::{capture::MatchingImages, sql::SqlMode},
-    table::Row,
+    table::{Datum, Row},
 };
 use std::{
     convert::Infallible,
@@ -114,7 +114,7 @@ impl ImageReads {
         let query = MatchingImages::new(described, &table.by, self.mode)?.query(images)?;
         let context = (described.schema.as_str(), self.time_zone.as_deref());
         let rows = read(&self.frontend, context, &query, &[Visibility::Latest]).await?;
-        let number = |value: Vec<u8>| String::from_utf8(value).ok()?.parse().ok();
+        let number = |value: Datum| std::str::from_utf8(&value).ok()?.parse().ok();
         Some(rows.into_iter().flatten().flatten().filter_map(number).collect())
     }
 }
@@ -122,7 +122,7 @@ impl ImageReads {
 impl Evaluator for ImageReads {
     type Stop = Infallible;
 
-    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum> {
         image_of_number(table.table()?, equality.column, &equality.value)
     }
 

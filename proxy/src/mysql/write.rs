@@ -19,6 +19,7 @@ use super::{
     statement::{Statement, WriteInput},
     transaction::Transaction,
 };
+use crate::boxed::boxed;
 use crate::isolation::locks::Locks;
 use std::sync::Arc;
 
@@ -63,7 +64,7 @@ pub async fn run_write(
         // The write has no lock yet, so it gives way.
         tx.reservations.keep(None, Locks::default());
         Box::pin(await_ddl(link, tx, statement.plan(), true)).await?;
-        reserved = Box::pin(reserve(link, tx, &input)).await?;
+        reserved = boxed(|| reserve(link, tx, &input)).await?;
     }
     if reserved == Reserved::Refused {
         return Ok(Attempt::Answered);

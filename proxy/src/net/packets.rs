@@ -199,6 +199,14 @@ impl Packets {
 
     /// Reads a whole payload of at most `limit` bytes.
     pub async fn packet(&mut self, limit: usize) -> io::Result<Packet> {
+        // One read usually brings a whole reply.
+        if let Some((length, sequence)) = header(&self.buffer)
+            && length < MAX_PAYLOAD
+            && length <= limit.min(self.buffer.len() - HEADER)
+        {
+            self.buffer.advance(HEADER);
+            return Ok(Packet { sequence, payload: self.take(length) });
+        }
         let mut whole: Option<BytesMut> = None;
         loop {
             self.fill_to(HEADER).await?;
@@ -317,6 +325,9 @@ impl Packets {
 impl Packets {
     /// Reads a whole message of at most `limit` bytes. Cancel safe.
     pub async fn message(&mut self, limit: usize) -> io::Result<Message> {
+        if let Some(message) = self.arrived_message(limit) {
+            return Ok(message);
+        }
         let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         self.fill_to(postgres::message::HEADER).await?;
         let (tag, length) = match postgres::header(&self.buffer) {
@@ -329,6 +340,13 @@ impl Packets {
         }
         self.fill_to(length).await?;
         Ok(Message { tag, frame: self.take(length) })
+    }
+
+    /// The next PostgreSQL message, if it is valid and all of it has arrived. One read usually brings a whole reply.
+    #[inline(always)]
+    pub fn arrived_message(&mut self, limit: usize) -> Option<Message> {
+        let (tag, length) = postgres::header(&self.buffer)?.ok()?;
+        (length <= limit.min(self.buffer.len())).then(|| Message { tag, frame: self.take(length) })
     }
 
     /// Reads exactly one startup packet, including its length.

@@ -32,7 +32,7 @@ pub(super) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
         let table = entry.restorable().ok()?;
         if entry.postgres.fires
             || table.is_keyless()
-            || Shape::of(table) != *shape
+            || Shape::of(table) != **shape
             || !(entry.cascades.is_empty() || keeps_keys(record, at, table))
         {
             return None;

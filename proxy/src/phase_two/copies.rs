@@ -1,12 +1,16 @@
 //! The rows of a table without a key, which are compared by counting equal ones.
 
 use crate::backend::{BackendError, Entry, Tx};
-use atone_undo_log::{record::UndoRecord, reverse::Step, table::Row};
+use atone_undo_log::{
+    record::UndoRecord,
+    reverse::Step,
+    table::{Datum, Row},
+};
 use std::collections::BTreeMap;
 
 /// How many copies a table has of each row in a record, by canonical key.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Copies(BTreeMap<Vec<u8>, i64>);
+pub(super) struct Copies(BTreeMap<Datum, i64>);
 
 impl Copies {
     /// Locks and counts the record's rows of its table `at`. None if a value in the record is damaged.
@@ -16,12 +20,12 @@ impl Copies {
         (at, entry): (usize, &Entry),
     ) -> Result<Option<Self>, BackendError> {
         let own = record.rows.iter().zip(record.first_images()).filter(|(row, _)| row.table as usize == at);
-        let rows: BTreeMap<&Vec<u8>, &Row> =
+        let rows: BTreeMap<&Datum, &Row> =
             own.filter_map(|(row, first)| Some((&row.canonical, row.after.as_ref().or(first)?))).collect();
         let Some(found) = tx.copies(entry, &Vec::from_iter(rows.values().copied())).await? else {
             return Ok(None);
         };
-        let mut counts: BTreeMap<Vec<u8>, i64> = rows.into_keys().map(|key| (key.clone(), 0)).collect();
+        let mut counts: BTreeMap<Datum, i64> = rows.into_keys().map(|key| (key.clone(), 0)).collect();
         for row in found {
             counts.entry(row.key.bytes).and_modify(|count| *count += 1);
         }

@@ -161,7 +161,7 @@ async fn inspected_row(
     }
     Ok(InspectedRow {
         table: format!("{}.{}", shape.schema, shape.name),
-        key: row_entry.shown.clone(),
+        key: row_entry.shown.to_string(),
         state: state.to_owned(),
         before: images.before.is_some(),
         after: images.after.is_some(),

@@ -8,6 +8,7 @@ use super::{
     rows::rows_of,
 };
 use crate::backend::{Backend, BackendError, DeclaredCounters, Entry, Tx};
+use crate::boxed::boxed;
 use atone_protocol::failpoint;
 use atone_undo_log::{
     record::{Dropped, UndoRecord},
@@ -78,7 +79,7 @@ pub(super) async fn restore(
             std::future::pending().await
         };
         let attempted = tokio::select! {
-            attempted = Box::pin(attempt(backend, &mut tx, signer, mode, std::mem::take(&mut may_batch))) => attempted,
+            attempted = boxed(|| attempt(backend, &mut tx, signer, mode, std::mem::take(&mut may_batch))) => attempted,
             never = look_for_blockers => never,
         };
         match attempted {

@@ -4,7 +4,7 @@ use super::copies::Copies;
 use crate::backend::{BackendError, Entry, Tx};
 use atone_undo_log::{
     record::UndoRecord,
-    table::{Captured, Row, Table},
+    table::{Captured, Datum, Row, Table},
 };
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ pub(super) async fn rows_of(
 }
 
 /// The keys of the record's rows of one table.
-pub(super) fn keys_of(record: &UndoRecord, at: usize) -> Vec<Vec<Vec<u8>>> {
+pub(super) fn keys_of(record: &UndoRecord, at: usize) -> Vec<Vec<Datum>> {
     record.rows.iter().filter(|row| row.table as usize == at).map(|row| row.key.clone()).collect()
 }
 
@@ -61,7 +61,7 @@ pub(super) fn place_rows(
     read: Vec<Captured>,
     current: &mut [Option<Row>],
 ) -> bool {
-    let mut found: BTreeMap<Vec<u8>, Row> = read.into_iter().map(|c| (c.key.bytes, c.row)).collect();
+    let mut found: BTreeMap<Datum, Row> = read.into_iter().map(|c| (c.key.bytes, c.row)).collect();
     for (row, place) in record.rows.iter().zip(current).filter(|(row, _)| row.table as usize == at) {
         *place = found.remove(&row.canonical);
     }

@@ -318,7 +318,7 @@ fn alike<'s, 'r>(
     let fits = |step: &&Step<'r>| {
         let &[row] = step.rows.as_slice() else { return false };
         let image = step.to.as_deref().or(step.from.as_deref());
-        bytes += image.iter().flat_map(|row| &row.0).flatten().map(Vec::len).sum::<usize>();
+        bytes += image.iter().map(|row| row.size()).sum::<usize>();
         record.rows[row].table as usize == at
             && step.is_like(first)
             && bytes <= MERGED_BYTES

@@ -60,13 +60,13 @@ impl World {
             let left: Vec<Captured> =
                 records.iter().map(|row| layout.decode(description, row, &folds).unwrap()).collect();
             let before = postgres.before_images(&entry, &left.iter().collect::<Vec<_>>()).await.unwrap();
-            record.tables.push(Shape::of(description));
+            record.tables.push(Shape::of(description).into());
             for row in left {
                 let before = before.iter().find(|b| b.key.bytes == row.key.bytes).map(|b| b.row.clone());
                 record.changes.push(Change { row: record.rows.len() as u32, before, moved_to: None });
                 record.rows.push(RowEntry {
                     table: record.tables.len() as u32 - 1,
-                    key: description.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect(),
+                    key: description.key_of(&row.row),
                     canonical: row.key.bytes.clone(),
                     shown: row.key.shown.clone(),
                     after: (!gone).then_some(row.row),

@@ -1,5 +1,6 @@
 //! The binding of a session, or of its open local transaction, to a global transaction.
 
+use super::reusable_timer::ReusableTimer;
 use super::{ClientError, Retry, WriteLog, open_branch::OpenBranch, tag::Tag};
 use crate::{
     activity::{Activity, Phase},
@@ -42,6 +43,8 @@ pub struct Binding {
     pub retry: Retry,
     pub open_branch: OpenBranch,
     pub write_log: Arc<WriteLog>,
+    /// For [`Self::rolled_back`], which begins anew before each statement.
+    poll_timer: ReusableTimer,
 }
 
 /// How long a binding lasts.
@@ -75,6 +78,7 @@ impl Binding {
             tag: None,
             inherited: false,
             is_stranded: false,
+            poll_timer: ReusableTimer::default(),
             committed: None,
             published: Mutex::default(),
             retry: Retry::default(),
@@ -197,9 +201,9 @@ impl Binding {
         let Some(bound) = &self.bound else { return std::future::pending().await };
         let poll = async {
             loop {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                self.poll_timer.sleep(POLL_INTERVAL).await;
                 let open = [TxStatus::Active, TxStatus::Committed];
-                let status = self.resource.coordinator.status(bound.xid).await;
+                let status = Box::pin(self.resource.coordinator.status(bound.xid)).await;
                 if status.is_ok_and(|status| status.is_none_or(|(status, _)| !open.contains(&status))) {
                     return;
                 }

@@ -6,13 +6,16 @@ use crate::{
     isolation::lock_check::LockRequest,
 };
 use atone_protocol::BranchId;
-use atone_undo_log::table::{Canonical, Captured, Table};
+use atone_undo_log::table::{Canonical, Captured, Datum, Table};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     num::NonZeroU64,
     sync::Arc,
     time::Instant,
 };
+
+/// A new branch has room for this many changes. They are large, so moving them to a longer list is costly.
+const USUAL_CHANGES: usize = 16;
 
 /// The size limit for a branch's before images, and separately for its after images.
 pub const BRANCH_BYTES: usize = 256 << 20;
@@ -36,7 +39,7 @@ pub struct Branch {
     /// Foreign-key or referenced columns may have been updated. Only the images show whether they changed.
     pub relinked: bool,
     /// Rows that referenced a missing parent before the branch, or were that parent, by table index and canonical key.
-    pub orphans: BTreeSet<(usize, Vec<u8>)>,
+    pub orphans: BTreeSet<(usize, Datum)>,
     /// Set once it has writes that are not captured, and so must be prepared: the tables that those may have changed.
     pub xa: Option<LockRequest>,
     /// MySQL: the indexes of the tables with a write whose rows were found by assuming that the table has no other columns.
@@ -46,7 +49,7 @@ pub struct Branch {
     /// The indexes of the changes that counter updates made.
     pub(super) counter_changes: BTreeSet<usize>,
     /// The rows that got no other change, by table index and canonical key.
-    pub(super) counter_rows: BTreeSet<(usize, Vec<u8>)>,
+    pub(super) counter_rows: BTreeSet<(usize, Datum)>,
     pub(super) locked_images: LockedImages,
     savepoints: Vec<(String, usize)>,
 }
@@ -149,7 +152,7 @@ impl Branch {
         Self {
             id,
             tables: Vec::new(),
-            changes: Vec::new(),
+            changes: Vec::with_capacity(USUAL_CHANGES),
             bytes: 0,
             relinked: false,
             orphans: BTreeSet::new(),
@@ -337,11 +340,9 @@ impl Branch {
     }
 
     /// The inserts that have not been read yet: change index, table index and keys.
-    pub fn unread(&self, table: Option<usize>) -> Vec<(usize, usize, Vec<Vec<String>>)> {
-        let unread = |(at, change): (usize, &Change)| match change {
-            Change::Inserted(t, keys) if table.is_none_or(|wanted| wanted == *t) => {
-                Some((at, *t, keys.clone()))
-            }
+    pub fn unread(&self, table: Option<usize>) -> impl Iterator<Item = (usize, usize, &[Vec<String>])> {
+        self.changes.iter().enumerate().filter_map(move |(at, change)| match change {
+            Change::Inserted(t, keys) if table.is_none_or(|wanted| wanted == *t) => Some((at, *t, &keys[..])),
             Change::Inserted(..)
             | Change::Updated(..)
             | Change::Deleted(..)
@@ -349,8 +350,7 @@ impl Branch {
             | Change::Left { .. }
             | Change::Locked { .. }
             | Change::Resolved(..) => None,
-        };
-        self.changes.iter().enumerate().filter_map(unread).collect()
+        })
     }
 
     /// Stores the images of inserted rows, in statement order as far as their keys show it.
@@ -360,13 +360,11 @@ impl Branch {
         if rows.len() > 1
             && let Some(description) = self.description(table)
         {
-            let given = keys
-                .iter()
-                .map(|key| key.iter().map(|part| part.trim_matches('\'').as_bytes().to_vec()).collect());
-            let places: HashMap<Vec<Vec<u8>>, usize> = given.zip(0..).collect();
+            let given =
+                keys.iter().map(|key| key.iter().map(|part| part.trim_matches('\'').into()).collect());
+            let places: HashMap<Vec<Datum>, usize> = given.zip(0..).collect();
             rows.sort_by_cached_key(|row| {
-                let key: Vec<_> = description.key_values(&row.row).into_iter().map(Into::into).collect();
-                places.get(&key).copied().unwrap_or(usize::MAX)
+                places.get(&description.key_of(&row.row)).copied().unwrap_or(usize::MAX)
             });
         }
         self.changes[at] = Change::Resolved(table, rows);
@@ -418,4 +416,4 @@ impl Branch {
 }
 
 /// After images by table index and canonical key. Deleted rows are absent.
-pub type AfterImages = BTreeMap<(usize, Vec<u8>), Captured>;
+pub type AfterImages = HashMap<(usize, Datum), Captured, foldhash::fast::RandomState>;

@@ -16,14 +16,16 @@ use crate::isolation::{
     reservations::MAX_KEYS,
 };
 use atone_undo_log::table::{Captured, Table};
-use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+use foldhash::fast::RandomState;
+use std::collections::{BTreeSet, HashMap, hash_map::Entry};
 
 impl Locks {
     /// The locks of a branch. Without `after` images, updated rows are assumed to keep their references.
     pub fn of(branch: &Branch, after: Option<&AfterImages>) -> Self {
         let mut locks = Self::default();
         // Each row before the branch, if it existed.
-        let mut before: BTreeMap<(usize, &[u8]), Option<&Captured>> = BTreeMap::new();
+        let mut before: HashMap<(usize, &[u8]), Option<&Captured>, _> =
+            HashMap::with_capacity_and_hasher(branch.changes.len(), RandomState::default());
         // Intermediate states. The undo passes through them, and the server checks foreign keys at each step.
         let mut between = Vec::new();
         let name = |table: usize| branch.tables[table].name.as_str();
@@ -55,7 +57,7 @@ impl Locks {
         if let Some(after) = after {
             let written = || after.iter().filter(|(id, _)| !branch.counter_rows.contains(id));
             for ((table, key), row) in written() {
-                if !before.contains_key(&(*table, key)) {
+                if !before.contains_key(&(*table, key.as_slice())) {
                     locks.exclusive.insert(lock_key(name(*table), &row.key));
                 }
                 locks.exclusive.extend(row.uniques.iter().map(|unique| lock_key(name(*table), unique)));
@@ -67,7 +69,7 @@ impl Locks {
             let rows = linked_before.chain(linked_after.map(|((table, key), _)| (*table, key.as_slice())));
             for (table, key) in rows.collect::<BTreeSet<_>>() {
                 let was = before.get(&(table, key)).copied().flatten();
-                locks.changed(name(table), was, after.get(&(table, key.to_vec())));
+                locks.changed(name(table), was, after.get(&(table, key.into())));
             }
             for (table, was, row) in between {
                 locks.changed(name(table), was, Some(row));
@@ -138,7 +140,8 @@ fn key_of(row: &Captured) -> &[u8] {
 mod tests {
     use super::*;
     use crate::backend;
-    use atone_protocol::{BranchId, EXISTENCE, LockKey};
+    use crate::isolation::key_set::KeySet;
+    use atone_protocol::{BranchId, EXISTENCE};
     use atone_undo_log::table::Row;
     use atone_undo_log::table::{Canonical, References};
     use std::sync::Arc;
@@ -170,12 +173,13 @@ mod tests {
             postgres: Default::default(),
             related_by_check: Vec::new(),
             confirmed: Default::default(),
+            shape: Default::default(),
         }));
         branch.changes = changes;
         let image = |row: Captured| ((0, row.key.bytes.clone()), row);
         let after: Option<AfterImages> = after.map(|rows| rows.into_iter().map(image).collect());
         let Locks { exclusive, shared, .. } = Locks::of(&branch, after.as_ref());
-        let names = |keys: BTreeSet<LockKey>| {
+        let names = |keys: KeySet| {
             keys.into_iter().map(|key| format!("{}.{}.{}", key.table(), key.index(), key.shown())).collect()
         };
         (names(exclusive), names(shared))

@@ -13,6 +13,7 @@ mod open_branch;
 mod outcome;
 mod phase_one;
 mod retry;
+mod reusable_timer;
 pub mod tag;
 mod undo_record;
 mod untagged;

@@ -31,7 +31,7 @@ impl Retry {
     /// Records why a request to the coordinator failed.
     pub fn note_call(&mut self, error: &CallError) {
         if let CallError::Refused(Refusal::Conflict { key, holder_status, .. }) = error {
-            let locks = || Locks { exclusive: [key.clone()].into(), ..Locks::default() };
+            let locks = || Locks { exclusive: [key.clone()].into_iter().collect(), ..Locks::default() };
             self.awaited = (*holder_status != TxStatus::Blocked).then(locks);
         }
     }

@@ -44,7 +44,7 @@ impl Comments {
     pub fn carried(self) -> Carried {
         let traceparent = self.trace.map(|trace| trace.to_string().into_bytes());
         Carried {
-            tags: vec![self.tag.xid.to_string()],
+            tags: [self.tag.xid.to_string()].into(),
             explicit: !self.tag.inherited,
             traceparent,
             ..Carried::default()

@@ -8,9 +8,10 @@ use super::{
 use crate::backend::DeclaredCounters;
 use atone_undo_log::{
     record::{Change as Undo, CounterTable, RowEntry, Shape, UndoRecord},
-    table::{Canonical, Captured, KeyPart, Row, Table},
+    table::{Canonical, Captured, Datum, Row, Table},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use foldhash::fast::RandomState;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// Moves the branch's images into its undo record, which leaves the branch without changes. Fails if a row exists although
 /// its last change deleted it, or the reverse. That indicates an uncaptured change.
@@ -26,7 +27,8 @@ pub fn record(
         changes: Vec::with_capacity(changes.len()),
         ..UndoRecord::default()
     };
-    let mut builder = Builder { branch, after, record, rows: BTreeMap::new(), tables: BTreeMap::new() };
+    let rows = HashMap::with_capacity_and_hasher(changes.len(), RandomState::default());
+    let mut builder = Builder { branch, after, record, rows, tables: BTreeMap::new() };
     for change in changes {
         if branch.description(change.table()).is_some_and(Table::is_keyless) {
             builder.copies(&change, &mut surplus)?;
@@ -73,7 +75,7 @@ pub fn record(
 }
 
 /// For each row of a table without a key: the copies that the branch added, less those that it removed.
-type Surplus = BTreeMap<(usize, Vec<u8>), i64>;
+type Surplus = BTreeMap<(usize, Datum), i64>;
 
 /// The copies that a change adds (1) or removes (-1).
 fn copies(change: &Change) -> (&[Captured], i64) {
@@ -106,7 +108,7 @@ struct Builder<'a> {
     after: AfterImages,
     record: UndoRecord,
     /// Each row's index in the record, and whether it exists after its last change.
-    rows: BTreeMap<(usize, Vec<u8>), (u32, bool)>,
+    rows: HashMap<(usize, Datum), (u32, bool), RandomState>,
     tables: BTreeMap<usize, u32>,
 }
 
@@ -174,17 +176,17 @@ impl Builder<'_> {
         let description = self.branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?;
         let tables = &mut self.record.tables;
         let shape = *self.tables.entry(table).or_insert_with(|| {
-            tables.push(Shape::of(description));
+            tables
+                .push(self.branch.tables[table].shape.get_or_init(|| Shape::of(description).into()).clone());
             tables.len() as u32 - 1
         });
         let place = self.record.rows.len() as u32;
         if !self.branch.orphans.is_empty() && self.branch.orphans.contains(&(table, key.bytes.clone())) {
             self.record.orphans.push(place);
         }
-        let key_value = |part: &KeyPart| image.0[part.column].clone().unwrap_or_default();
         self.record.rows.push(RowEntry {
             table: shape,
-            key: description.key.parts.iter().map(key_value).collect(),
+            key: description.key_of(image),
             canonical: key.bytes,
             shown: key.shown,
             after,

@@ -36,7 +36,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "backend",
             "net metrics activity write_counts",
             "plan_cache",
-            "wire config ids tasks",
+            "wire config ids tasks boxed",
         ],
     ),
     (

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     record::RowEntry,
-    table::{Column, ColumnKind, Many, Row, Table},
+    table::{Column, ColumnKind, Datum, Many, Row, Table},
 };
 
 /// The statement that takes a row from one state to another. None if they are equal.
@@ -24,7 +24,7 @@ pub(crate) fn statement(
         Some(row) => is_row(table, "", row).map(|row| row + " LIMIT 1").ok_or_else(damaged),
         None => where_key(table, &row_entry.key).ok_or_else(damaged),
     };
-    let literal = |column: &Column, value: &Option<Vec<u8>>| match value {
+    let literal = |column: &Column, value: &Option<Datum>| match value {
         None => Ok("NULL".to_owned()),
         Some(value) => column.kind.literal(value).ok_or_else(damaged),
     };

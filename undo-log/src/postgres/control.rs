@@ -172,8 +172,8 @@ fn as_bytea(argument: Argument) -> Option<Argument> {
 /// The value of a `bytea` in its hex or escape format. `None` if it is malformed.
 pub fn parse_bytea(mut text: &[u8]) -> Option<Vec<u8>> {
     if let Some(digits) = text.strip_prefix(b"\\x") {
-        let groups = digits.split(u8::is_ascii_whitespace).map(hex::decode);
-        return groups.collect::<Result<Vec<_>, _>>().ok().map(|groups| groups.concat());
+        let groups = digits.split(u8::is_ascii_whitespace).map(crate::decode_hex);
+        return groups.collect::<Option<Vec<_>>>().map(|groups| groups.concat());
     }
     let mut bytes = Vec::with_capacity(text.len());
     loop {

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     condition::Equality,
-    table::{ColumnDefault, ColumnKind, Derived, GivenKeys, Intent, Key, KeyPart, Row, Table},
+    table::{ColumnDefault, ColumnKind, Datum, Derived, GivenKeys, Intent, Key, KeyPart, Row, Table},
     token::{Kind, LISTED, Token},
 };
 use std::{borrow::Cow, collections::BTreeMap, ops::Range};
@@ -73,7 +73,7 @@ pub fn image_value(
     table: &Table,
     layout: &Layout,
     arguments: Arguments<'_, '_>,
-) -> Option<Vec<u8>> {
+) -> Option<Datum> {
     let marker = equality.value.strip_prefix('$')?.parse::<usize>().ok()?.checked_sub(1)?;
     let kind = &table.columns[equality.column].kind;
     let ColumnKind::Postgres(name) = kind else { return None };
@@ -395,7 +395,7 @@ impl KeySources {
 
         // The keys that it gives to rows, and those of the parents that they will reference.
         for constants in &self.assigned {
-            let mut row = Row(vec![None; table.columns.len()]);
+            let mut row = Row::of_nulls(table);
             for (column, constant) in constants {
                 row.0[*column] = constant.binary(&table.columns[*column].kind, arguments);
             }
@@ -416,7 +416,7 @@ impl MatchedKey {
         let combinations: usize = self.alternatives.iter().map(Vec::len).product();
         let mut rows = Vec::with_capacity(combinations);
         for mut combination in 0..combinations {
-            let mut row = Row(vec![None; table.columns.len()]);
+            let mut row = Row::of_nulls(table);
             for (part, values) in key.parts.iter().zip(&self.alternatives) {
                 let value = &values[combination % values.len()];
                 row.0[part.column] = Some(value.binary(&table.columns[part.column].kind, arguments)?);
@@ -445,7 +445,7 @@ impl Constant {
     }
 
     /// The value in the binary format of a column's type.
-    fn binary(&self, kind: &ColumnKind, arguments: Arguments<'_, '_>) -> Option<Vec<u8>> {
+    fn binary(&self, kind: &ColumnKind, arguments: Arguments<'_, '_>) -> Option<Datum> {
         let ColumnKind::Postgres(name) = kind else { return None };
         let Argument { kind, binary, value } = match self {
             Self::Literal(text) => Argument { kind: 0, binary: false, value: Cow::Borrowed(text) },
@@ -468,7 +468,7 @@ impl Constant {
             "uuid" if !binary || value.len() != 16 => {
                 u128::from_str_radix(&text()?.replace('-', ""), 16).ok()?.to_be_bytes().into()
             }
-            "uuid" | "text" | "varchar" | "bpchar" => value.into_owned(),
+            "uuid" | "text" | "varchar" | "bpchar" => value.as_ref().into(),
             _ => return None,
         })
     }

@@ -7,9 +7,9 @@ use super::{
     index_values::{IndexValues, KeyParts},
 };
 use crate::table::{
-    Canonical, Captured, ColumnKind, Derived, GivenKeys, Key, Parent, References, Row, Table,
+    Canonical, Captured, ColumnKind, Datum, Derived, GivenKeys, Key, KeyBytes, Parent, References, Row, Table,
 };
-use std::{borrow::Cow, collections::BTreeSet, fmt::Write as _};
+use std::{borrow::Cow, collections::BTreeSet};
 
 /// A column of a row in binary form.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +22,14 @@ pub struct Field {
     pub generated: Option<String>,
     /// Its values are arrays.
     pub array: bool,
+}
+
+impl Field {
+    /// What an image has for this value.
+    #[inline(always)]
+    fn image_of(&self, value: &[u8]) -> Datum {
+        if self.array { array(value).into() } else { value.into() }
+    }
 }
 
 /// The binary row format of a table.
@@ -99,13 +107,13 @@ impl Layout {
 
     /// Decodes a binary row into an image. None if it is not a row of this table.
     pub fn decode(&self, table: &Table, bytes: &[u8], folds: &Folds) -> Option<Captured> {
-        let mut row = vec![None; table.columns.len()];
+        let mut row = Row::of_nulls(table).0;
         let mut others = folds.of_row(bytes);
         let mut fields = self.fields.iter();
         for_each_value(bytes, |(kind, value)| {
             let field = fields.next().filter(|field| field.kind == kind)?;
             if let Some(column) = field.column {
-                row[column] = value.map(|value| if field.array { array(value) } else { value.to_vec() });
+                row[column] = value.map(|value| field.image_of(value));
             }
             if let Some(name) = &field.generated {
                 others.insert(name, (kind, value));
@@ -156,7 +164,7 @@ impl Layout {
         if let Some((_, None)) = index.condition.as_ref().and_then(|name| others.get(name.as_str())) {
             return None;
         }
-        let mut parts = Parts::new(index.parts.len());
+        let mut parts = Parts::new();
         for part in &index.parts {
             let stored = table.columns.iter().position(|column| column.name == part.value);
             let (value, form) = match stored {
@@ -181,13 +189,13 @@ impl Layout {
     }
 
     /// The values of a row key, from its canonical form. None if that does not preserve them.
-    pub fn key_values(&self, table: &Table, mut canonical: &[u8]) -> Option<Vec<Vec<u8>>> {
+    pub fn key_values(&self, table: &Table, mut canonical: &[u8]) -> Option<Vec<Datum>> {
         let mut values = Vec::new();
         for part in &table.key.parts {
             let (length, rest) = canonical.split_first_chunk()?;
             let (value, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
             let is_kept = matches!(self.forms.get(part.column)?, Form::Plain | Form::Sent | Form::Padded);
-            values.push(is_kept.then(|| value.to_vec())?);
+            values.push(is_kept.then(|| value.into())?);
             canonical = rest;
         }
         (canonical.is_empty() && !table.is_keyless()).then_some(values)
@@ -276,13 +284,13 @@ impl Layout {
             }
             others.extend(field.generated.as_deref().map(|name| (name, (*kind, *value))));
         }
-        let mut row = vec![None; table.columns.len()];
+        let mut row = Row::of_nulls(table).0;
         for ((kind, value), column) in stored.iter().zip(columns) {
             let field = self.fields.iter().find(|field| field.column == Some(column))?;
             if *kind != field.kind {
                 return None;
             }
-            row[column] = value.map(|value| if field.array { array(value) } else { value.to_vec() });
+            row[column] = value.map(|value| field.image_of(value));
         }
         Some((Row(row), others))
     }
@@ -302,7 +310,7 @@ impl Layout {
         folds: &Folds,
         across: bool,
     ) -> Option<Canonical> {
-        let mut parts = Parts::new(key.parts.len());
+        let mut parts = Parts::new();
         for part in &key.parts {
             let Some(value) = row.0[part.column].as_deref() else {
                 if !self.nulls_equal.contains(&key.name) {
@@ -332,41 +340,40 @@ fn whole_row(table: &Table, row: &Row) -> Canonical {
 
 /// A key value under construction.
 struct Parts {
-    bytes: Vec<u8>,
+    bytes: KeyBytes,
     /// The parts for display, separated by commas.
-    shown: String,
+    shown: KeyBytes,
 }
 
 impl Parts {
-    /// It has room for this many integers.
-    fn new(count: usize) -> Self {
-        Self { bytes: Vec::with_capacity(12 * count), shown: String::with_capacity(8 * count) }
+    fn new() -> Self {
+        Self { bytes: KeyBytes::new(), shown: KeyBytes::new() }
     }
 
     fn null(&mut self) {
-        self.begin_part(u32::MAX);
-        self.shown += "NULL";
+        self.show("NULL");
+        self.bytes.push_null();
     }
 
     /// Adds a `value` of the type `kind`, which is `compared` by these bytes.
     fn value(&mut self, compared: &[u8], kind: &str, value: &[u8]) {
-        self.begin_part(compared.len() as u32);
-        self.bytes.extend_from_slice(compared);
         match integer(kind, value) {
-            Some(number) => write!(self.shown, "{number}").expect("a String takes any text"),
-            None => self.shown += &shown(kind, value),
+            Some(number) => self.show(itoa::Buffer::new().format(number)),
+            None => self.show(&shown(kind, value)),
         }
+        self.bytes.push_value(compared);
     }
 
-    fn begin_part(&mut self, length: u32) {
+    #[inline(always)]
+    fn show(&mut self, part: &str) {
         if !self.bytes.is_empty() {
-            self.shown += ", ";
+            self.shown.append(b", ");
         }
-        self.bytes.extend_from_slice(&length.to_be_bytes());
+        self.shown.append(part.as_bytes());
     }
 
-    fn canonical(self, index: &str) -> Canonical {
-        Canonical { index: index.to_owned(), bytes: self.bytes, shown: self.shown }
+    fn canonical(&self, index: &str) -> Canonical {
+        Canonical::new(index, &self.bytes, self.shown.to_text())
     }
 }
 
@@ -410,12 +417,14 @@ fn integer(kind: &str, value: &[u8]) -> Option<i64> {
 /// The table as FROM, UPDATE and DELETE name it.
 pub(crate) fn target(table: &Table) -> String {
     let only = if table.only { "ONLY " } else { "" };
-    format!("{only}{}.{}", quote(&table.schema), quote(&table.name))
+    [only, &quote(&table.schema), ".", &quote(&table.name)].concat()
 }
 
 /// A name in double quotes.
 pub fn quote(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
+    let escaped: Cow<'_, str> =
+        if name.contains('"') { name.replace('"', "\"\"").into() } else { name.into() };
+    ["\"", &escaped, "\""].concat()
 }
 
 /// The `=` operator of a type. An extension's operator is schema-qualified, because it may be outside the
@@ -446,24 +455,35 @@ pub fn hold_rows(table: &Table, keys: usize, strength: &str) -> String {
     format!("SELECT {} FOR {strength} SKIP LOCKED", rows_by_key(0, table, keys))
 }
 
+/// `FROM … WHERE …` for this many keys, whose parameters follow the one with this number.
 fn rows_by_key(mut number: usize, table: &Table, keys: usize) -> String {
-    let mut row = || {
-        let parts: Vec<String> = table
-            .key
-            .parts
-            .iter()
-            .map(|part| {
-                number += 1;
-                let column = &table.columns[part.column];
-                let ColumnKind::Postgres(kind) = &column.kind else { return "FALSE".into() };
-                format!("t.{} {} ${number}::{kind}", quote(&column.name), equals(kind))
-            })
-            .collect();
-        format!("({})", parts.join(" AND "))
-    };
-    let conditions: Vec<String> = (0..keys).map(|_| row()).collect();
-    let condition = if conditions.is_empty() { "FALSE".to_owned() } else { conditions.join(" OR ") };
-    format!("FROM {} t WHERE {condition}", target(table))
+    // Each comparison has the same text for all keys, except for the number of its parameter.
+    let mut comparisons = Vec::with_capacity(table.key.parts.len());
+    for part in &table.key.parts {
+        let column = &table.columns[part.column];
+        let ColumnKind::Postgres(kind) = &column.kind else { continue };
+        comparisons.push((["t.", &quote(&column.name), " ", &equals(kind), " $"].concat(), kind));
+    }
+    let mut sql = ["FROM ", &target(table), " t WHERE "].concat();
+    if keys == 0 || comparisons.len() < table.key.parts.len() {
+        return sql + "FALSE";
+    }
+    sql.reserve(48 * keys * comparisons.len());
+    for key in 0..keys {
+        sql.push_str(if key == 0 { "(" } else { " OR (" });
+        for (at, (start, kind)) in comparisons.iter().enumerate() {
+            number += 1;
+            sql.extend([
+                if at == 0 { "" } else { " AND " },
+                start,
+                itoa::Buffer::new().format(number),
+                "::",
+                kind,
+            ]);
+        }
+        sql.push(')');
+    }
+    sql
 }
 
 #[cfg(test)]

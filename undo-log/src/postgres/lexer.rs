@@ -2,7 +2,7 @@
 //!
 //! Source: PostgreSQL's documentation, "Lexical Structure", and `scan.l`.
 
-use crate::token::{Kind, LexError, Token, collect, count_lexer_pass};
+use crate::token::{Kind, LexError, Token, collect, common_token, count_lexer_pass, is_word_byte};
 
 /// The name of an unterminated construct.
 type Open = &'static str;
@@ -18,21 +18,12 @@ pub fn tokens(sql: &[u8], standard: bool) -> Result<Vec<Token>, LexError> {
 /// Every token, one at a time, for a text of any size. It ends after an error.
 pub fn stream(sql: &[u8], standard: bool) -> impl Iterator<Item = Result<Token, LexError>> {
     count_lexer_pass();
-    let mut lexer = Some(Lexer { sql, standard, at: 0, start: 0, begun: false });
-    std::iter::from_fn(move || {
-        let current = lexer.as_mut()?;
-        let next = current.skip_blank().and_then(|more| more.then(|| current.token()).transpose());
-        let next = next.map_err(|what| LexError::Malformed { what, at: current.start }).transpose();
-        if !matches!(next, Some(Ok(_))) {
-            lexer = None;
-        }
-        next
-    })
+    Lexer { sql, standard, at: 0, start: 0, begun: false }
 }
 
 /// Whether a byte can continue an identifier.
 pub fn word_bytes(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || byte >= 0x80
+    is_word_byte(byte)
 }
 
 struct Lexer<'a> {
@@ -45,7 +36,28 @@ struct Lexer<'a> {
     begun: bool,
 }
 
+impl Iterator for Lexer<'_> {
+    type Item = Result<Token, LexError>;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Self::Item> {
+        let Some(token) = common_token(self.sql, self.at) else { return self.advance() };
+        self.at = token.end;
+        self.begun = true;
+        Some(Ok(token))
+    }
+}
+
 impl Lexer<'_> {
+    fn advance(&mut self) -> Option<Result<Token, LexError>> {
+        let next = self.skip_blank().and_then(|more| more.then(|| self.token()).transpose());
+        if next.is_err() {
+            // Nothing follows an error.
+            self.at = self.sql.len();
+        }
+        next.map_err(|what| LexError::Malformed { what, at: self.start }).transpose()
+    }
+
     fn peek(&self, ahead: usize) -> u8 {
         self.sql.get(self.at + ahead).copied().unwrap_or(0)
     }
@@ -72,7 +84,7 @@ impl Lexer<'_> {
     /// Comments nest.
     fn skip_comment(&mut self) -> Result<(), Open> {
         let mut depth = 0_usize;
-        while self.at < self.sql.len() {
+        while self.skip_to(b'/', b'*') {
             match (self.peek(0), self.peek(1)) {
                 (b'/', b'*') => {
                     depth += 1;
@@ -135,6 +147,13 @@ impl Lexer<'_> {
         Ok(Token { kind, start: self.start, end: self.at, conditional: false })
     }
 
+    /// Moves to the next of these two bytes. False if there is none.
+    fn skip_to(&mut self, one: u8, other: u8) -> bool {
+        let found = self.sql.get(self.at..).and_then(|rest| memchr::memchr2(one, other, rest));
+        self.at += found.unwrap_or(0);
+        found.is_some()
+    }
+
     fn skip_while(&mut self, goes_on: impl Fn(u8) -> bool) {
         while self.at < self.sql.len() && goes_on(self.sql[self.at]) {
             self.at += 1;
@@ -160,7 +179,7 @@ impl Lexer<'_> {
 
     fn string(&mut self, escapes: bool) -> Result<Kind, Open> {
         self.at += 1;
-        while self.at < self.sql.len() {
+        while self.skip_to(b'\'', b'\\') {
             match self.peek(0) {
                 b'\\' if escapes => self.at += 2,
                 b'\'' if self.peek(1) == b'\'' => self.at += 2,

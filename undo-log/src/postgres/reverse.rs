@@ -3,11 +3,11 @@
 use super::{Matching, equals, quote, target};
 use crate::{
     record::RowEntry,
-    table::{Column, ColumnKind, Many, Row, Table},
+    table::{Column, ColumnKind, Datum, Many, Row, Table},
 };
 
 /// A statement and its parameters.
-type Statement = (String, Vec<Option<Vec<u8>>>);
+type Statement = (String, Vec<Option<Datum>>);
 
 /// Whether it is a PostgreSQL table.
 pub(crate) fn is_postgres(table: &Table) -> bool {
@@ -28,7 +28,7 @@ pub(crate) fn statement(
         (Some(from), Some(to)) if from == to => return Ok(None),
         (Some(from), None) if table.is_keyless() => {
             let copies = Matching::rows(table, &[from]);
-            values.params.extend(copies.params.iter().map(|(_, value)| value.map(<[u8]>::to_vec)));
+            values.params.extend(copies.params.iter().map(|(_, value)| value.map(Datum::from)));
             let one = copies.select("t.tableoid, t.ctid", table);
             format!("DELETE FROM {target} WHERE (tableoid, ctid) = ({one} LIMIT 1)")
         }
@@ -90,12 +90,12 @@ fn equals_for(column: &Column) -> String {
 /// The parameters so far.
 struct Values<'t> {
     table: &'t Table,
-    params: Vec<Option<Vec<u8>>>,
+    params: Vec<Option<Datum>>,
 }
 
 impl Values<'_> {
     /// Adds a parameter for a column, and returns its placeholder.
-    fn add(&mut self, column: usize, value: Option<Vec<u8>>) -> Result<String, String> {
+    fn add(&mut self, column: usize, value: Option<Datum>) -> Result<String, String> {
         let column = &self.table.columns[column];
         let ColumnKind::Postgres(kind) = &column.kind else {
             return Err(format!(

@@ -4,7 +4,7 @@
 //! Sources: PostgreSQL manual 5.6 (system columns), 9.28.8 (transaction ids), 13.2.1 (read committed).
 
 use super::layout::target;
-use crate::table::{Canonical, Captured, Row, Table};
+use crate::table::{Canonical, Captured, Datum, Row, Table};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The net change of a row.
@@ -73,7 +73,7 @@ pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<C
     if table.is_keyless() {
         return made.iter().cloned().map(Net::New).chain(taken.into_iter().map(Net::Gone)).collect();
     }
-    let mut before: BTreeMap<Vec<u8>, Captured> =
+    let mut before: BTreeMap<Datum, Captured> =
         before.into_iter().map(|row| (row.key.bytes.clone(), row)).collect();
     let keys: BTreeSet<&[u8]> = made.iter().map(|row| &*row.key.bytes).collect();
     let mut lost = Lost::of(table, taken.into_iter().filter(|row| !keys.contains(&*row.key.bytes)));

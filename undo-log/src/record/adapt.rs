@@ -41,7 +41,7 @@ impl UndoRecord {
         let convert = |row: &mut Row| {
             let values = std::mem::take(&mut row.0).into_iter().zip(&conversions);
             row.0 = values
-                .filter_map(|(value, how)| how.map(|how| value.map(|value| how.apply(value))))
+                .filter_map(|(value, how)| how.map(|how| value.map(|value| how.apply(value.into()).into())))
                 .collect();
         };
         let changes =
@@ -53,22 +53,24 @@ impl UndoRecord {
                 widen_key(row, &of_key);
             }
         }
-        self.tables[at] = Shape::of(&now.project(&used));
+        self.tables[at] = Shape::of(&now.project(&used)).into();
         Ok(used)
     }
 }
 
 /// On PostgreSQL, a canonical key has a length and the bytes of each value.
 fn widen_key(row: &mut RowEntry, conversions: &[Conversion]) {
-    let old = std::mem::take(&mut row.canonical);
-    let mut rest = old.as_slice();
+    let mut widened = Vec::new();
+    let mut rest = row.canonical.as_slice();
     for (value, how) in row.key.iter_mut().zip(conversions) {
         let split = rest
             .split_first_chunk()
             .and_then(|(length, rest)| rest.split_at_checked(u32::from_be_bytes(*length) as usize));
-        let Some((part, after)) = split else { return };
+        let Some((part, after)) = split else { break };
         let part = how.apply(part.to_vec());
-        row.canonical.extend((part.len() as u32).to_be_bytes().into_iter().chain(part));
-        (*value, rest) = (how.apply(std::mem::take(value)), after);
+        widened.extend((part.len() as u32).to_be_bytes().into_iter().chain(part));
+        *value = how.apply(value.to_vec()).into();
+        rest = after;
     }
+    row.canonical = widened.into();
 }

@@ -5,7 +5,9 @@
 //! read it.
 
 use super::{Change, CounterTable, DecodeError, RowEntry, Shape, UndoRecord};
-use crate::table::{Column, ColumnKind, Row};
+use crate::table::{Column, ColumnKind, Datum, Row};
+use lz4_flex::block::get_maximum_output_size;
+use std::{cell::RefCell, sync::Arc};
 
 const PLACES: u8 = 1;
 const MOVES: u8 = 2;
@@ -21,7 +23,9 @@ const HEADER: usize = 1 + 1 + 4 + 4;
 /// Smaller bodies are not worth compressing.
 const COMPRESS_FROM: usize = 512;
 /// The bodies of most branches fit into this many bytes.
-const USUAL_BODY: usize = 4 << 10;
+const USUAL_BODY: usize = 32 << 10;
+/// Room for this many items of a list is allocated before they are read. Its count alone does not justify more.
+const USUAL_LIST: usize = 64;
 /// No branch is larger, so a greater length is corruption and must not be allocated.
 const BODY_LIMIT: usize = 1 << 30;
 
@@ -67,17 +71,35 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
         });
     }
     let body = body.0;
-    let packed = if body.len() >= COMPRESS_FROM { Some(lz4_flex::compress(&body)) } else { None };
-    let (flag, stored) = match &packed {
-        Some(packed) if packed.len() < body.len() => (LZ4, packed),
-        _ => (PLAIN, &body),
+    let stored_form = |flag: u8, stored: &[u8]| {
+        let mut bytes = Vec::with_capacity(HEADER + stored.len());
+        bytes.extend([version, flag]);
+        bytes.extend((body.len() as u32).to_le_bytes());
+        bytes.extend(crc32fast::hash(&body).to_le_bytes());
+        bytes.extend_from_slice(stored);
+        bytes
     };
-    let mut bytes = Vec::with_capacity(HEADER + stored.len());
-    bytes.extend([version, flag]);
-    bytes.extend((body.len() as u32).to_le_bytes());
-    bytes.extend(crc32fast::hash(&body).to_le_bytes());
-    bytes.extend(stored);
-    bytes
+    if body.len() < COMPRESS_FROM {
+        return stored_form(PLAIN, &body);
+    }
+    with_compressed(&body, |packed| {
+        if packed.len() < body.len() { stored_form(LZ4, packed) } else { stored_form(PLAIN, &body) }
+    })
+}
+
+/// Compresses a body, and lends the result to `read`.
+fn with_compressed<T>(body: &[u8], read: impl FnOnce(&[u8]) -> T) -> T {
+    thread_local! {
+        /// The compressor needs initialized memory for its worst case, so a new buffer would have to be filled with zeros.
+        static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; get_maximum_output_size(USUAL_BODY)]);
+    }
+    if body.len() > USUAL_BODY {
+        return read(&lz4_flex::compress(body));
+    }
+    BUFFER.with_borrow_mut(|buffer| {
+        let length = lz4_flex::compress_into(body, buffer).expect("the buffer has room for the worst case");
+        read(&buffer[..length])
+    })
 }
 
 /// The lowest version that can express the record.
@@ -162,7 +184,7 @@ impl Writer {
 
     fn bytes(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u32);
-        self.0.extend(bytes);
+        self.0.extend_from_slice(bytes);
     }
 
     fn text(&mut self, text: &str) {
@@ -189,23 +211,23 @@ impl Writer {
 
 struct Reader<'a>(&'a [u8]);
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
     fn record(mut self, version: u8) -> Option<UndoRecord> {
         let moves = version >= MOVES;
         let tables = self.list(|r| {
-            Some(Shape {
+            Some(Arc::new(Shape {
                 schema: r.text()?,
                 name: r.text()?,
                 columns: r.list(Self::column)?,
                 key: r.list(Self::number)?,
-            })
+            }))
         })?;
         let rows = self.list(|r| {
             Some(RowEntry {
                 table: r.number()?,
-                key: r.list(Self::bytes)?,
-                canonical: r.bytes()?,
-                shown: r.text()?,
+                key: r.list(Self::datum)?,
+                canonical: r.datum()?,
+                shown: std::str::from_utf8(r.bytes()?).ok()?.into(),
                 after: r.row()?,
             })
         })?;
@@ -250,15 +272,19 @@ impl Reader<'_> {
         Some(u32::from_le_bytes(*number))
     }
 
-    fn bytes(&mut self) -> Option<Vec<u8>> {
+    fn bytes(&mut self) -> Option<&'a [u8]> {
         let length = self.number()? as usize;
         let (bytes, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
-        Some(bytes.to_vec())
+        Some(bytes)
+    }
+
+    fn datum(&mut self) -> Option<Datum> {
+        self.bytes().map(Datum::from)
     }
 
     fn text(&mut self) -> Option<String> {
-        String::from_utf8(self.bytes()?).ok()
+        String::from_utf8(self.bytes()?.to_vec()).ok()
     }
 
     fn list<T>(&mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
@@ -267,14 +293,18 @@ impl Reader<'_> {
         if count > self.0.len() {
             return None;
         }
-        (0..count).map(|_| read(self)).collect()
+        let mut items = Vec::with_capacity(count.min(USUAL_LIST));
+        for _ in 0..count {
+            items.push(read(self)?);
+        }
+        Some(items)
     }
 
     fn row(&mut self) -> Option<Option<Row>> {
         if !self.flag()? {
             return Some(None);
         }
-        let values = self.list(|r| if r.flag()? { r.bytes().map(Some) } else { Some(None) })?;
+        let values = self.list(|r| if r.flag()? { r.datum().map(Some) } else { Some(None) })?;
         Some(Some(Row(values)))
     }
 }

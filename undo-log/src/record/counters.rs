@@ -1,7 +1,7 @@
 //! The undo of counter updates, which other transactions may have followed with their own.
 
 use super::{Shape, UndoRecord, decimal::without_change, version::next_version};
-use crate::table::Row;
+use crate::table::{Datum, Row};
 use std::collections::BTreeSet;
 
 /// The declared counters of one of a record's tables.
@@ -112,7 +112,7 @@ impl Places {
                 // It is as the branch left it, or is compared as usual.
                 Some(_) | None => continue,
             };
-            (before.0[at], after.0[at]) = (restored, now.map(Vec::from));
+            (before.0[at], after.0[at]) = (restored.map(Datum::from), now.map(Datum::from));
         }
         Ok(())
     }

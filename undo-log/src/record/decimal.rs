@@ -119,8 +119,8 @@ mod tests {
             ("-12.50", "0002000040000002000c1388"),
             ("0.00005", "0001fffe000000051388"),
         ] {
-            assert_eq!(hex::encode(to_numeric(&from_text(text.as_bytes()).unwrap()).unwrap()), sent);
-            assert_eq!(from_numeric(&hex::decode(sent).unwrap()).unwrap().to_plain_string(), text);
+            assert_eq!(const_hex::encode(to_numeric(&from_text(text.as_bytes()).unwrap()).unwrap()), sent);
+            assert_eq!(from_numeric(&const_hex::decode(sent).unwrap()).unwrap().to_plain_string(), text);
         }
     }
 }

@@ -1,8 +1,9 @@
 //! The stored form: round trips, damage, and the golden samples.
 
 use super::{Change, CounterTable, DecodeError, RowEntry, Shape, UndoRecord};
-use crate::table::{Column, ColumnKind, Row};
+use crate::table::{Column, ColumnKind, Datum, Row};
 use proptest::prelude::*;
+use std::sync::Arc;
 
 fn kind() -> impl Strategy<Value = ColumnKind> {
     prop_oneof![
@@ -16,8 +17,8 @@ fn kind() -> impl Strategy<Value = ColumnKind> {
     ]
 }
 
-fn value() -> impl Strategy<Value = Option<Vec<u8>>> {
-    prop::option::of(prop::collection::vec(any::<u8>(), 0..80))
+fn value() -> impl Strategy<Value = Option<Datum>> {
+    prop::option::of(prop::collection::vec(any::<u8>(), 0..80).prop_map(Datum::from))
 }
 
 fn row(width: usize) -> impl Strategy<Value = Option<Row>> {
@@ -30,9 +31,14 @@ fn record() -> impl Strategy<Value = UndoRecord> {
         let columns: Vec<Column> =
             kinds.into_iter().enumerate().map(|(n, kind)| Column { name: format!("c`{n}é"), kind }).collect();
         let shape = Shape { schema: "s".into(), name: "t".into(), columns, key: vec![0] };
-        let row_entry = (prop::collection::vec(any::<u8>(), 0..20), row(width)).prop_map(|(key, after)| {
-            RowEntry { table: 0, canonical: key.clone(), shown: "1".into(), key: vec![key], after }
-        });
+        let row_entry =
+            (prop::collection::vec(any::<u8>(), 0..20), row(width)).prop_map(|(key, after)| RowEntry {
+                table: 0,
+                canonical: key.clone().into(),
+                shown: "1".into(),
+                key: vec![key.into()],
+                after,
+            });
         prop::collection::vec(row_entry, 1..6).prop_flat_map(move |rows| {
             let shape = shape.clone();
             let count = rows.len() as u32;
@@ -41,7 +47,7 @@ fn record() -> impl Strategy<Value = UndoRecord> {
                 Change { row, before, moved_to }
             });
             prop::collection::vec(change, 0..9).prop_map(move |changes| UndoRecord {
-                tables: vec![shape.clone()],
+                tables: vec![shape.clone().into()],
                 rows: rows.clone(),
                 changes,
                 orphans: Vec::new(),
@@ -85,13 +91,13 @@ const GOLDEN_V1: &str = "01008200000065a67bb6010000000400000073686f7004000000697
 fn golden() -> UndoRecord {
     let column = |name: &str, kind| Column { name: name.into(), kind };
     let columns = vec![column("id", ColumnKind::Number), column("note", ColumnKind::Text("utf8mb4".into()))];
-    let image = |note: Option<&[u8]>| Row(vec![Some(b"7".to_vec()), note.map(<[u8]>::to_vec)]);
+    let image = |note: Option<&[u8]>| Row(vec![Some(b"7".into()), note.map(Into::into)]);
     UndoRecord {
-        tables: vec![Shape { schema: "shop".into(), name: "item".into(), columns, key: vec![0] }],
+        tables: vec![Shape { schema: "shop".into(), name: "item".into(), columns, key: vec![0] }.into()],
         rows: vec![RowEntry {
             table: 0,
-            key: vec![b"7".to_vec()],
-            canonical: b"k7".to_vec(),
+            key: vec![b"7".into()],
+            canonical: b"k7".into(),
             shown: "7".into(),
             after: Some(image(Some(b"new"))),
         }],
@@ -125,12 +131,12 @@ const GOLDEN_V2: &str = "020099000000bb680f7c010000000400000073686f7004000000697
 /// Row 7 was moved to 8.
 fn golden_move() -> UndoRecord {
     let mut record = golden();
-    let image = |id: &[u8]| Row(vec![Some(id.to_vec()), None]);
+    let image = |id: &[u8]| Row(vec![Some(id.into()), None]);
     record.rows[0].after = None;
     record.rows.push(RowEntry {
         table: 0,
-        key: vec![b"8".to_vec()],
-        canonical: b"k8".to_vec(),
+        key: vec![b"8".into()],
+        canonical: b"k8".into(),
         shown: "8".into(),
         after: Some(image(b"8")),
     });
@@ -151,7 +157,7 @@ const GOLDEN_V3: &str = "03008d0000007763ddd4010000000400000073686f7004000000697
 /// Row 7 has a column with labels.
 fn golden_labels() -> UndoRecord {
     let mut record = golden();
-    record.tables[0].columns[1].kind = ColumnKind::Labels("enum('new','old')".into());
+    Arc::make_mut(&mut record.tables[0]).columns[1].kind = ColumnKind::Labels("enum('new','old')".into());
     record
 }
 
@@ -181,7 +187,7 @@ const GOLDEN_V6: &str = "060080000000bb34e9d1010000000400000073686f7004000000697
 fn the_golden_sample_of_version_6_is_still_read() {
     let changes = vec![Change { row: 0, before: None, moved_to: None }];
     let record = UndoRecord { orphans: vec![0], changes, ..golden() };
-    assert_eq!(hex::encode(record.encode()), GOLDEN_V6);
+    assert_eq!(const_hex::encode(record.encode()), GOLDEN_V6);
     assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
 }
 
@@ -199,7 +205,7 @@ fn the_golden_sample_of_version_7_is_still_read() {
         }];
         UndoRecord { counters, ..golden() }
     };
-    assert_eq!(hex::encode(with_row(0).encode()), GOLDEN_V7);
+    assert_eq!(const_hex::encode(with_row(0).encode()), GOLDEN_V7);
     assert_eq!(UndoRecord::decode(&with_row(0).encode()), Ok(with_row(0)));
     assert!(UndoRecord::decode(&with_row(1).encode()).is_err());
 }

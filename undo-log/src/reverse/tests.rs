@@ -26,17 +26,23 @@ fn table() -> Table {
 }
 
 fn row(id: u32, v: u32) -> Row {
-    Row(vec![Some(id.to_string().into_bytes()), Some(v.to_string().into_bytes())])
+    Row(vec![Some(id.to_string().into()), Some(v.to_string().into())])
 }
 
 /// Entries 0, 1, 2 … have the keys 1, 2, 3 ….
 fn record(after: Vec<Option<Row>>, changes: Vec<(u32, Option<Row>, Option<u32>)>) -> UndoRecord {
     let row_entry = |(at, after): (usize, Option<Row>)| {
         let key = (at + 1).to_string();
-        RowEntry { table: 0, key: vec![key.clone().into_bytes()], canonical: Vec::new(), shown: key, after }
+        RowEntry {
+            table: 0,
+            key: vec![key.clone().into()],
+            canonical: Default::default(),
+            shown: key.into(),
+            after,
+        }
     };
     UndoRecord {
-        tables: vec![Shape::of(&table())],
+        tables: vec![Shape::of(&table()).into()],
         rows: after.into_iter().enumerate().map(row_entry).collect(),
         changes: changes
             .into_iter()
@@ -142,12 +148,12 @@ fn postgres_table() -> Table {
 
 #[test]
 fn values_of_postgresql_are_parameters() {
-    let row = |v: Option<&[u8]>| Row(vec![Some(b"\0\x01".to_vec()), v.map(<[u8]>::to_vec), None]);
+    let row = |v: Option<&[u8]>| Row(vec![Some(b"\0\x01".into()), v.map(Into::into), None]);
     let (was, is) = (row(Some(b"glad")), row(None));
     let row_entry = |after: &Option<Row>| RowEntry {
         table: 0,
-        key: vec![b"\0\x01".to_vec()],
-        canonical: Vec::new(),
+        key: vec![b"\0\x01".into()],
+        canonical: Default::default(),
         shown: "1".into(),
         after: after.clone(),
     };
@@ -157,7 +163,7 @@ fn values_of_postgresql_are_parameters() {
     {
         let after = after.cloned();
         let record = UndoRecord {
-            tables: vec![Shape::of(&postgres_table())],
+            tables: vec![Shape::of(&postgres_table()).into()],
             rows: vec![row_entry(&after)],
             changes: vec![Change { row: 0, before: before.cloned(), moved_to: None }],
             orphans: Vec::new(),
@@ -166,7 +172,7 @@ fn values_of_postgresql_are_parameters() {
         let Verdict::Undo(steps) = reverse(&record, &[postgres_table()], &[after]) else { panic!() };
         undone.extend(steps.into_iter().map(|s| (s.sql, s.params)));
     }
-    let (id, glad) = (Some(b"\0\x01".to_vec()), Some(b"glad".to_vec()));
+    let (id, glad) = (Some(b"\0\x01".into()), Some(b"glad".into()));
     assert_eq!(
         undone,
         [

@@ -3,7 +3,8 @@
 //! A write to such a table removes some rows and adds others; an UPDATE does both. The undo record has one entry for
 //! each copy that was added or removed.
 
-use super::{Canonical, Captured, Key, Row, Table};
+use super::{Canonical, Captured, Key, KeyBytes, Row, Table};
+use compact_str::CompactString;
 use std::collections::HashMap;
 
 impl Key {
@@ -22,13 +23,15 @@ impl Table {
 
 impl Canonical {
     /// The key of a row in such a table. Two are equal exactly when the images are.
-    pub fn of_whole_row(row: &Row, shown: String) -> Self {
-        let mut bytes = Vec::with_capacity(row.size() + 4 * row.0.len());
+    pub fn of_whole_row(row: &Row, shown: CompactString) -> Self {
+        let mut bytes = KeyBytes::new();
         for value in &row.0 {
-            bytes.extend(value.as_ref().map_or(u32::MAX, |value| value.len() as u32).to_be_bytes());
-            bytes.extend(value.as_deref().unwrap_or_default());
+            match value {
+                Some(value) => bytes.push_value(value),
+                None => bytes.push_null(),
+            }
         }
-        Self { index: Key::whole_row().name, bytes, shown }
+        Self::new(&Key::whole_row().name, &bytes, shown)
     }
 }
 
@@ -54,8 +57,8 @@ mod tests {
     use crate::table::References;
 
     fn row(values: [Option<&str>; 2]) -> Captured {
-        let row = Row(values.map(|value| value.map(Vec::from)).to_vec());
-        let key = Canonical::of_whole_row(&row, String::new());
+        let row = Row(values.map(|value| value.map(Into::into)).to_vec());
+        let key = Canonical::of_whole_row(&row, "".into());
         Captured { row, key, uniques: Vec::new(), references: References::default() }
     }
 

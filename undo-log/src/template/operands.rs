@@ -97,7 +97,7 @@ impl Operands {
     }
 
     /// Takes the next token, and says what it becomes.
-    #[inline]
+    #[inline(always)]
     pub(super) fn position_of(&mut self, sql: &[u8], token: Token) -> Position {
         let position = match literal_kind(sql, token) {
             Some(kind) => self.literal(sql, token, kind),
@@ -114,7 +114,7 @@ impl Operands {
     }
 
     /// Keeps track of the verb, and of the list that the next token is in.
-    #[inline]
+    #[inline(always)]
     fn follow(&mut self, sql: &[u8], token: Token) {
         if token.kind == Kind::Punct {
             match sql[token.start] {
@@ -159,6 +159,7 @@ impl Operands {
             && (is_any(sql, name, &SIZED_TYPES) || before.is_some_and(|before| before.is_punct(sql, b':')))
     }
 
+    #[inline]
     fn literal(&self, sql: &[u8], token: Token, kind: ValueKind) -> Position {
         let [Some(previous), before] = self.previous else { return Position::Unsuitable };
         if matches!(self.verb, Verb::Unknown | Verb::Other) {
@@ -175,11 +176,12 @@ impl Operands {
         }
 
         // A sign belongs to its number, unless it is the operator in `n - 1`.
-        let is_sign = matches!(previous.text(sql), b"-" | b"+")
-            && before.is_some_and(|before| self.precedes_operand(sql, before, kind));
+        let follows_plus_or_minus = previous.is_punct(sql, b'-') || previous.is_punct(sql, b'+');
+        let is_sign =
+            follows_plus_or_minus && before.is_some_and(|before| self.precedes_operand(sql, before, kind));
         let is_operand = if is_sign {
             kind == ValueKind::Number && previous.end == token.start
-        } else if matches!(previous.text(sql), b"-" | b"+") {
+        } else if follows_plus_or_minus {
             // After a keyword that is not known here, as in `ORDER BY -1`, it may be a sign all the same.
             kind != ValueKind::Null && before.is_some_and(|before| !before.is_punct(sql, b','))
         } else {

@@ -40,8 +40,7 @@ fn table(name: &str, columns: &[(&str, ColumnKind)], key: &[usize], unique: Opti
 /// The test tables, each with a before and an after image.
 fn known(name: &str) -> Option<(Table, Row, Row)> {
     let text = |charset: &str| ColumnKind::Text(charset.to_owned());
-    let row =
-        |values: &[&str]| Row(values.iter().map(|v| (*v != "NULL").then(|| v.as_bytes().to_vec())).collect());
+    let row = |values: &[&str]| Row(values.iter().map(|v| (*v != "NULL").then(|| (*v).into())).collect());
     Some(match name {
         "item" => (
             table(
@@ -102,7 +101,7 @@ fn captured(table: &Table, row: &Row) -> Captured {
     let weights = std::iter::once(&table.key).chain(&table.uniques).flat_map(|k| &k.parts);
     for part in weights {
         if let ColumnKind::Text(_) | ColumnKind::Char(_) = table.columns[part.column].kind {
-            values.push(row.0[part.column].as_ref().map(|v| v.to_ascii_uppercase()));
+            values.push(row.0[part.column].as_ref().map(|v| v.to_ascii_uppercase().into()));
         }
     }
     capture::decode(table, values).expect("a row of this table")
@@ -143,7 +142,12 @@ fn life(sql: &str) -> String {
 }
 
 /// The queries for the keys that a statement assigns or computes, one per line, or the reason for refusal.
-fn asked_keys(sql: &str, write: &Write, table: &Table, params: &[String]) -> Result<Vec<String>, String> {
+fn asked_keys(
+    sql: &str,
+    write: &Write,
+    table: &Table,
+    params: &[capture::Literal],
+) -> Result<Vec<String>, String> {
     let mode = SqlMode::default();
     let column_of =
         |name: &String| table.column(name).filter(|c| table.key.parts.iter().any(|p| p.column == *c));
@@ -172,7 +176,8 @@ fn asked_keys(sql: &str, write: &Write, table: &Table, params: &[String]) -> Res
 
 fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> String {
     let mut page = String::new();
-    let params: Vec<String> = (0..write.params.len()).map(|n| format!("_utf8mb4 x'3{n}'")).collect();
+    let params: Vec<capture::Literal> =
+        (0..write.params.len()).map(|n| format!("_utf8mb4 x'3{n}'").into()).collect();
     let row = captured(&table, &before);
     let asked = match asked_keys(sql, write, &table, &params) {
         Ok(asked) => asked,
@@ -186,7 +191,7 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
         Verb::Insert => {
             let literal = |v: &Value| match v.kind {
                 ValueKind::Expression => "(asked)".into(),
-                ValueKind::Param(n) => params[n].clone(),
+                ValueKind::Param(n) => params[n].to_string(),
                 _ => sql[v.span.clone()].to_owned(),
             };
             let keys: Vec<Vec<String>> = write
@@ -223,7 +228,7 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
         let row = captured(&table, row);
         RowEntry {
             table: 0,
-            key: table.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect(),
+            key: table.key_of(&row.row),
             canonical: row.key.bytes.clone(),
             shown: row.key.shown.clone(),
             after,
@@ -233,14 +238,14 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
     if let (true, Some(mut to)) = (moves, after.clone()) {
         // The key's last column gets another digit.
         let column = table.key.parts[table.key.parts.len() - 1].column;
-        to.0[column].iter_mut().for_each(|value| value.push(b'1'));
+        to.0[column].iter_mut().for_each(|value| *value = [value.as_slice(), b"1"].concat().into());
         rows[0].after = None;
         rows.push(row_entry(&to.clone(), Some(to)));
         moved_to = Some(1);
     }
     let left: Vec<Option<Row>> = rows.iter().map(|r| r.after.clone()).collect();
     let record = UndoRecord {
-        tables: vec![Shape::of(&table)],
+        tables: vec![Shape::of(&table).into()],
         rows,
         changes: vec![Change { row: 0, before, moved_to }],
         orphans: Vec::new(),
@@ -255,7 +260,7 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
             let _ = writeln!(page, "  undo     {verdict:?}");
         }
     }
-    let elsewhere = Row(vec![Some(b"x".to_vec()); table.columns.len()]);
+    let elsewhere = Row(vec![Some(b"x".into()); table.columns.len()]);
     if let Verdict::Dirty(rows) =
         reverse(&record, std::slice::from_ref(&table), &vec![Some(elsewhere); left.len()])
     {

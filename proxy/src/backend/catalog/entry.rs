@@ -5,9 +5,12 @@ use atone_protocol::enlistment::enlisted_name;
 use atone_undo_log::{
     postgres::{IndexValues, Layout, TableKeys, TriggerBody},
     record::Shape,
-    table::{Captured, ColumnDefault, ColumnKind, Table},
+    table::{Captured, ColumnDefault, ColumnKind, Datum, Table},
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+};
 
 /// The enlisted names of a table and of the tables that foreign keys connect it with.
 pub type Neighborhood = Arc<[String]>;
@@ -34,6 +37,8 @@ pub struct Entry {
     /// The stored columns that a CHECK constraint relates to another column.
     pub related_by_check: Vec<String>,
     pub confirmed: Confirmed,
+    /// What undo records store of `table`. The first one that needs it fills this in, and all share it.
+    pub shape: OnceLock<Arc<Shape>>,
     pub mysql: MySqlEntry,
     pub postgres: PostgresEntry,
 }
@@ -142,6 +147,7 @@ impl Entry {
             parents: self.parents.clone(),
             related_by_check: self.related_by_check.clone(),
             confirmed: Confirmed::default(),
+            shape: Default::default(),
             mysql: self.mysql.clone(),
             postgres: PostgresEntry {
                 layout: self.postgres.layout.as_ref().map(|layout| layout.project(used)),
@@ -290,7 +296,7 @@ pub struct Reference {
 pub struct KeyedRows<'a> {
     pub entry: &'a Entry,
     pub table: &'a Table,
-    pub keys: Vec<Vec<Vec<u8>>>,
+    pub keys: Vec<Vec<Datum>>,
     /// See [`Tx::rows`](crate::backend::Tx::rows).
     pub keeps_keys: bool,
 }

@@ -4,9 +4,10 @@
 //! that was read just before its definition was last read or confirmed. While the version is the same, so is the table.
 
 use crate::backend::Entry;
+use foldhash::quality::FixedState;
 use quick_cache::sync::Cache;
 use std::{
-    hash::{DefaultHasher, Hash, Hasher},
+    hash::{BuildHasher, DefaultHasher, Hash, Hasher},
     num::NonZeroU64,
     sync::{
         Arc,
@@ -31,9 +32,9 @@ pub struct Version(u64);
 impl Version {
     /// For a list of words whose order depends on the query plan.
     pub fn of_words(answer: &str) -> Self {
-        let mut words = Vec::from_iter(answer.split(|c: char| !c.is_alphanumeric()));
-        words.sort_unstable();
-        Self::of(words)
+        let words = answer.as_bytes().split(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric());
+        // A sum does not depend on the order.
+        Self::of(words.map(|word| FixedState::default().hash_one(word)).fold(0, u64::wrapping_add))
     }
 
     pub fn of(answer: impl Hash) -> Self {

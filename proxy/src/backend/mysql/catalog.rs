@@ -212,6 +212,7 @@ pub(super) async fn read(
         parents,
         quiet: checkable.then_some(keys_across),
         confirmed: Default::default(),
+        shape: Default::default(),
         mysql: MySqlEntry { created, generated: generated_columns(&columns, mariadb) },
         postgres: Default::default(),
     }))

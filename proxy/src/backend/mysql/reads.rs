@@ -6,6 +6,7 @@
 use super::{MySql, tx::bytes};
 use crate::backend::BackendError;
 use atone_undo_log::mysql::sql::{hex, identifier};
+use atone_undo_log::table::Datum;
 use mysql_async::prelude::Queryable;
 
 /// In seconds. An ALTER TABLE that waits for the session also blocks these reads, and the server cannot see that cycle.
@@ -38,7 +39,7 @@ impl MySql {
         query: &str,
         visibilities: &[Visibility],
         most: usize,
-    ) -> Result<Vec<Vec<Option<Vec<u8>>>>, BackendError> {
+    ) -> Result<Vec<Vec<Option<Datum>>>, BackendError> {
         let query = match self.mariadb {
             true => format!(
                 "SET STATEMENT max_statement_time = 1, lock_wait_timeout = 1, sql_select_limit = {most} FOR {query}"
@@ -89,7 +90,7 @@ impl MySql {
         &self,
         visibility: Visibility,
         queries: &[String],
-    ) -> Result<Vec<Vec<Vec<Option<Vec<u8>>>>>, BackendError> {
+    ) -> Result<Vec<Vec<Vec<Option<Datum>>>>, BackendError> {
         if queries.is_empty() {
             return Ok(Vec::new());
         }

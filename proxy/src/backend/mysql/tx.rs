@@ -15,7 +15,7 @@ use atone_undo_log::{
         sql::identifier,
     },
     reverse::Step,
-    table::{Captured, Row, Table},
+    table::{Captured, Datum, Row, Table},
 };
 use mysql_async::{Conn, Value, prelude::Queryable};
 use std::{sync::Arc, time::Instant};
@@ -151,7 +151,7 @@ impl Tx {
     pub async fn rows(
         &mut self,
         entry: &Entry,
-        keys: &[Vec<Vec<u8>>],
+        keys: &[Vec<Datum>],
     ) -> Result<Option<Vec<Captured>>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(None) };
         let queries = match self.reading {
@@ -194,7 +194,7 @@ impl Tx {
     pub async fn hold(
         &mut self,
         (entry, table): (&Entry, &Table),
-        keys: &[Vec<Vec<u8>>],
+        keys: &[Vec<Datum>],
         exclusive: bool,
     ) -> Result<Vec<(String, usize)>, BackendError> {
         let mut shared = Vec::new();
@@ -303,9 +303,9 @@ impl Tx {
     }
 }
 
-pub(super) fn bytes(value: Value) -> Option<Vec<u8>> {
+pub(super) fn bytes(value: Value) -> Option<Datum> {
     match value {
-        Value::Bytes(bytes) => Some(bytes),
+        Value::Bytes(bytes) => Some(bytes.into()),
         _ => None,
     }
 }

@@ -11,7 +11,7 @@ use super::{
 };
 use atone_undo_log::{
     postgres::before_images,
-    table::{Captured, Table},
+    table::{Captured, Datum, Table},
 };
 use tokio_postgres::Row;
 
@@ -62,8 +62,8 @@ impl Postgres {
         rows: &[&Captured],
     ) -> Result<Vec<Captured>, BackendError> {
         let (Ok(table), false) = (&entry.table, rows.is_empty()) else { return Ok(Vec::new()) };
-        let key = |row: &&Captured| table.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect();
-        let wanted: Vec<Vec<Vec<u8>>> = rows.iter().map(key).collect();
+        let key = |row: &&Captured| table.key_of(&row.row);
+        let wanted: Vec<Vec<Datum>> = rows.iter().map(key).collect();
         if entry.postgres.runs_as_service && wanted.len() <= BATCHED_KEYS && !session.in_transaction() {
             match self.read_in_one_batch(&mut session, entry, table, &wanted).await {
                 Ok(found) => return self.decode(&mut session, entry, &found).await,
@@ -89,7 +89,7 @@ impl Postgres {
         session: &mut Session,
         entry: &Entry,
         table: &Table,
-        keys: &[Vec<Vec<u8>>],
+        keys: &[Vec<Datum>],
     ) -> Result<Vec<Row>, BackendError> {
         let name = qualified(&table.schema, &table.name);
         let params = tx::parameters(entry, keys);

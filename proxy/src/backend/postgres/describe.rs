@@ -170,6 +170,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         parents: across.parents_locked_as(),
         related_by_check: row.try_get(15)?,
         confirmed: Default::default(),
+        shape: Default::default(),
         mysql: Default::default(),
         postgres: PostgresEntry {
             fires: !ordinary.is_empty(),

@@ -13,7 +13,7 @@ use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     postgres::{Layout, Matching, before_images, hold_rows},
     reverse::Step,
-    table::{Captured, Row, Table},
+    table::{Captured, Datum, Row, Table},
 };
 use std::{collections::HashMap, error::Error, sync::Arc};
 use tokio_postgres::{
@@ -76,7 +76,7 @@ pub(super) fn values<'r>(entry: &Entry, matching: &Matching<'r>) -> Vec<(Raw<'r>
 }
 
 /// The key values, flattened.
-pub(super) fn parameters<'k>(entry: &Entry, keys: &'k [Vec<Vec<u8>>]) -> Vec<(Raw<'k>, Type)> {
+pub(super) fn parameters<'k>(entry: &Entry, keys: &'k [Vec<Datum>]) -> Vec<(Raw<'k>, Type)> {
     let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Vec::new() };
     keys.iter()
         .flat_map(|key| key.iter().zip(&table.key.parts))
@@ -282,7 +282,7 @@ impl Tx {
     pub async fn rows(
         &mut self,
         entry: &Entry,
-        keys: &[Vec<Vec<u8>>],
+        keys: &[Vec<Datum>],
         keeps_keys: bool,
     ) -> Result<Option<Vec<Captured>>, BackendError> {
         let lock = match (self.reading, keeps_keys) {
@@ -336,12 +336,7 @@ impl Tx {
         Ok(records.iter().map(|record| layout.decode(table, record, &folds)).collect())
     }
 
-    pub async fn hold(
-        &mut self,
-        entry: &Entry,
-        keys: &[Vec<Vec<u8>>],
-        weak: bool,
-    ) -> Result<(), BackendError> {
+    pub async fn hold(&mut self, entry: &Entry, keys: &[Vec<Datum>], weak: bool) -> Result<(), BackendError> {
         self.lock_free_rows(entry, keys, if weak { "UPDATE" } else { "NO KEY UPDATE" }).await.map(drop)
     }
 
@@ -349,7 +344,7 @@ impl Tx {
     pub async fn lock_free_rows(
         &mut self,
         entry: &Entry,
-        keys: &[Vec<Vec<u8>>],
+        keys: &[Vec<Datum>],
         strength: &str,
     ) -> Result<usize, BackendError> {
         let Ok(table) = &entry.table else { return Ok(0) };

@@ -13,7 +13,7 @@ use crate::metrics::database::UndoTableStats;
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     reverse::Step,
-    table::{Captured, ColumnKind, Row, Table},
+    table::{Captured, ColumnKind, Datum, Row, Table},
 };
 use std::{collections::HashMap, sync::Arc};
 
@@ -112,7 +112,7 @@ impl Tx {
     pub async fn rows(
         &mut self,
         entry: &Entry,
-        keys: &[Vec<Vec<u8>>],
+        keys: &[Vec<Datum>],
         keeps_keys: bool,
     ) -> Result<Option<Vec<Captured>>, BackendError> {
         match &mut self.side {
@@ -134,7 +134,7 @@ impl Tx {
     pub(in crate::backend) async fn share(
         &mut self,
         entry: &Entry,
-        keys: &[Vec<Vec<u8>>],
+        keys: &[Vec<Datum>],
     ) -> Result<bool, BackendError> {
         match (&mut self.side, &entry.table) {
             (Open::Postgres(tx), _) => Ok(tx.lock_free_rows(entry, keys, "SHARE").await? == keys.len()),
@@ -155,7 +155,7 @@ impl Tx {
     pub(in crate::backend) async fn hold(
         &mut self,
         (entry, table): (&Entry, &Table),
-        keys: &[Vec<Vec<u8>>],
+        keys: &[Vec<Datum>],
         weak: bool,
     ) -> Result<Vec<(String, usize)>, BackendError> {
         match &mut self.side {

@@ -89,7 +89,7 @@ pub async fn capture_by_key(
     };
     let same_rows = |now: &Vec<_>| now.iter().map(key_of).eq(captured.iter().map(key_of));
     branch.mysql.after = match write.verb {
-        Verb::Delete => job.autocommit.then(AfterImages::new),
+        Verb::Delete => job.autocommit.then(AfterImages::default),
         Verb::Update | Verb::Insert => now
             .filter(same_rows)
             .map(|now| now.into_iter().map(|row| ((table, row.key.bytes.clone()), row)).collect()),

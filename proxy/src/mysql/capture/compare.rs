@@ -14,7 +14,7 @@ use crate::{
 };
 use atone_undo_log::{
     mysql::capture,
-    table::{Captured, Table},
+    table::{Captured, Datum, Table},
 };
 use std::collections::HashSet;
 
@@ -97,7 +97,7 @@ pub async fn add_late_rows(
 ) -> Result<(), WriteError> {
     let entry = watched.entry.clone();
     let table = table_of(&entry)?;
-    let mut known: HashSet<Vec<u8>> = watched.after.iter().map(|row| row.key.bytes.clone()).collect();
+    let mut known: HashSet<Datum> = watched.after.iter().map(|row| row.key.bytes.clone()).collect();
     rows.retain(|row| known.insert(row.key.bytes.clone()));
     let existed = branch.existence(&entry.name);
     let unwatched = |state: Option<&'static bool>| {

@@ -6,7 +6,7 @@ use crate::{
 };
 use atone_undo_log::{
     mysql::capture,
-    table::{Captured, Table},
+    table::{Captured, Datum, Table},
 };
 use std::collections::BTreeMap;
 
@@ -37,15 +37,15 @@ fn description(branch: &Branch, table: usize) -> Result<&Table, CommitError> {
 
 /// One lookup for each table, unless it has very many new rows.
 fn inserted_rows(branch: &Branch, table: Option<usize>) -> Result<Vec<Lookup>, CommitError> {
-    let (mut unread, mut lookups) = (branch.unread(table), Vec::new());
+    let (mut unread, mut lookups) = (Vec::from_iter(branch.unread(table)), Vec::new());
     unread.sort_by_key(|(_, table, _)| *table);
     for mut rest in unread.chunk_by(|one, next| one.1 == next.1) {
         let (table, description) = (rest[0].1, description(branch, rest[0].1)?);
         while !rest.is_empty() {
-            let count = capture::inserts_at_once(description, rest.iter().map(|(.., keys)| &keys[..]));
+            let count = capture::inserts_at_once(description, rest.iter().map(|(.., keys)| *keys));
             let now;
             (now, rest) = rest.split_at(count.max(1));
-            let queries = match &Vec::from_iter(now.iter().map(|(.., keys)| &keys[..]))[..] {
+            let queries = match &Vec::from_iter(now.iter().map(|(.., keys)| *keys))[..] {
                 [keys] => capture::image_of_inserts(description, keys),
                 several => vec![capture::image_of_several(description, several)],
             };
@@ -66,7 +66,7 @@ fn by_insert(
     if inserts < 2 {
         return Ok(vec![decode(table, results)?]);
     } else if let [QueryResult::Rows(rows)] = &mut results[..] {
-        let position = |value: Vec<u8>| std::str::from_utf8(&value).ok()?.parse::<usize>().ok();
+        let position = |value: Datum| std::str::from_utf8(&value).ok()?.parse::<usize>().ok();
         positions.extend(rows.iter_mut().map(|row| row.pop().flatten().and_then(position)));
     }
     let mut divided = vec![Vec::new(); inserts];
@@ -84,7 +84,7 @@ async fn read_and_resolve(
     lookups: Vec<Lookup>,
     mut counts_opens: bool,
 ) -> Result<AfterImages, CommitError> {
-    let (mut after, mut bytes) = (AfterImages::new(), 0);
+    let (mut after, mut bytes) = (AfterImages::default(), 0);
     for lookups in lookups.chunks(LOOKUPS_AT_ONCE) {
         let queries = Vec::from_iter(lookups.iter().flat_map(|lookup| &lookup.queries));
         let (results, opened) = server.query_counting_opens(&queries, counts_opens).await?;
@@ -108,6 +108,7 @@ async fn read_and_resolve(
             bytes += divided.iter().map(|rows| size(rows)).sum::<usize>();
             fits(bytes)?;
             inserts.iter().zip(&divided).for_each(|((at, _), rows)| branch.resolve(*at, rows.clone()));
+            after.reserve(divided.iter().map(Vec::len).sum());
             after.extend(divided.into_iter().flatten().map(|row| ((*table, row.key.bytes.clone()), row)));
         }
     }
@@ -211,6 +212,7 @@ fn decode(table: &Table, results: Vec<QueryResult>) -> Result<Vec<Captured>, Com
     for result in results {
         match result {
             QueryResult::Rows(rows) => {
+                found.reserve(rows.len());
                 for row in rows {
                     found.push(
                         capture::decode(table, row)

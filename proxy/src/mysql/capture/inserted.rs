@@ -26,6 +26,7 @@ use crate::{
     txn::Branch,
 };
 use atone_undo_log::mysql::{analyze::Conflict, capture::probe};
+use atone_undo_log::table::Datum;
 use std::collections::{BTreeSet, HashSet};
 
 const HINT: &str =
@@ -129,7 +130,7 @@ async fn compare_inserted(
         find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
     }
     find_moved_children(link, branch, &mut watch).await?;
-    let watched: HashSet<Vec<u8>> = watch.0[0].before.iter().map(|row| row.key.bytes.clone()).collect();
+    let watched: HashSet<Datum> = watch.0[0].before.iter().map(|row| row.key.bytes.clone()).collect();
     let differences = watch.0.into_iter().enumerate().map(|(at, table)| table.difference(at == 0));
     let differences: Vec<Difference> = differences.collect::<Option<_>>().ok_or_else(not_found)?;
     let own = &differences[0];

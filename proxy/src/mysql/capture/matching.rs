@@ -23,7 +23,7 @@ use crate::{
 };
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
-    table::{Canonical, Captured, References, Row},
+    table::{Canonical, Captured, Datum, References, Row},
 };
 use std::collections::{BTreeSet, HashSet};
 
@@ -106,19 +106,19 @@ async fn rows_of_join(
         let table = table_of(&target.entry)?;
         let columns = from..from + capture::identifying(table).len();
         from = columns.end;
-        let values: BTreeSet<&[Option<Vec<u8>>]> =
+        let values: BTreeSet<&[Option<Datum>]> =
             found.iter().filter_map(|row| row.get(columns.clone())).collect();
         all.push(if table.is_keyless() {
             // The watch reads their other keys itself.
-            let identified = |values: &[Option<Vec<u8>>]| {
+            let identified = |values: &[Option<Datum>]| {
                 let row = Row(values.to_vec());
-                let key = Canonical::of_whole_row(&row, String::new());
+                let key = Canonical::of_whole_row(&row, Default::default());
                 Captured { row, key, uniques: Vec::new(), references: References::default() }
             };
             values.into_iter().map(identified).collect()
         } else {
             // An outer join gives NULLs where it found no row.
-            let keys: Vec<Vec<Vec<u8>>> =
+            let keys: Vec<Vec<Datum>> =
                 values.into_iter().filter_map(|key| key.iter().cloned().collect()).collect();
             let queries = capture::image_of_rows(table, &keys).ok_or_else(altered)?;
             images::read(server, table, &queries).await?

@@ -90,8 +90,12 @@ pub async fn find_by_values(
     for (batch, rows) in batches.into_iter().zip(results) {
         for mut row in rows {
             let digits = row.pop().flatten().unwrap_or_default();
-            let lookups =
-                batch.iter().zip(digits).filter(|(_, has)| *has == b'1').map(|(lookup, _)| *lookup).collect();
+            let lookups = batch
+                .iter()
+                .zip(digits.iter())
+                .filter(|(_, has)| **has == b'1')
+                .map(|(lookup, _)| *lookup)
+                .collect();
             hits.push(Hit { row: capture::decode(probes.table, row).ok_or_else(altered)?, lookups });
         }
     }

@@ -103,7 +103,7 @@ pub async fn refuse_inexact(
     }
     for (row, at) in doubtful {
         let confirmed = match capture::restorable(table, &row.row, at) {
-            Some(query) => rows_of(server.query_one(&query).await?)? == [[Some(b"1".to_vec())]],
+            Some(query) => rows_of(server.query_one(&query).await?)? == [[Some("1".into())]],
             None => false,
         };
         if !confirmed {

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::wire::mysql::reply::OkPacket;
 use atone_undo_log::mysql::analyze::Conflict;
+use atone_undo_log::table::Datum;
 use std::collections::HashSet;
 
 /// How the rows of an upsert relate to the rows that they were found in.
@@ -20,7 +21,7 @@ pub struct Tally {
     /// The others that were found in no existing row. They must have been inserted.
     fresh: u64,
     /// The keys of the rows in which several were found. Later ones may have changed such a row back.
-    revisited: HashSet<Vec<u8>>,
+    revisited: HashSet<Datum>,
 }
 
 impl Tally {

@@ -7,7 +7,7 @@ use crate::{
 };
 use atone_undo_log::{
     mysql::capture::Scope,
-    table::{Captured, Table},
+    table::{Captured, Datum, Table},
 };
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -19,13 +19,13 @@ pub struct Watched {
     pub entry: Arc<Entry>,
     /// Their before images, in the order in which they were found.
     pub before: Vec<Captured>,
-    keys: HashSet<Vec<u8>>,
+    keys: HashSet<Datum>,
     /// Everything that may happen to any of them.
     pub effect: RowEffect,
     /// Columns that may get another value than NULL.
     open: BTreeSet<String>,
     /// The keys of the rows that a cascade reaches.
-    pub cascaded: HashSet<Vec<u8>>,
+    pub cascaded: HashSet<Datum>,
     /// Without a key: the query for a part of the table that holds these rows before and after, and its result before.
     pub scope: Option<(String, Vec<Captured>)>,
     /// The rows after the statement. Those with keys that are not watched are new.
@@ -92,7 +92,7 @@ impl Watched {
 
     /// Drops all but the first `count` watched rows, which turned out to be unrelated.
     pub fn forget_since(&mut self, count: usize) {
-        let unrelated: HashSet<Vec<u8>> = self.before.drain(count..).map(|row| row.key.bytes).collect();
+        let unrelated: HashSet<Datum> = self.before.drain(count..).map(|row| row.key.bytes).collect();
         self.keys.retain(|key| !unrelated.contains(key));
         self.after.retain(|row| !unrelated.contains(&row.key.bytes));
     }

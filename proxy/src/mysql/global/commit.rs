@@ -2,6 +2,7 @@
 
 use super::phase_one::LocalTransaction;
 use crate::{
+    boxed::boxed,
     mysql::{
         capture::recapture,
         link::{COMMIT, Diagnostics, End, Link, Relayed, ended_outside},
@@ -158,7 +159,7 @@ pub async fn commit_branch(
         lock_wait,
         session,
     };
-    let settled = Box::pin(phase_one.commit_branch(branch)).await;
+    let settled = boxed(|| phase_one.commit_branch(branch)).await;
     binding.open_branch.after_phase_one(&settled, &mut link.client);
     binding.set_paused(false);
     Ok(match settled {

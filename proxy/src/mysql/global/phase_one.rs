@@ -10,6 +10,7 @@ use crate::{
     txn::{AfterImages, Branch, Change, CommitAttempt, CommitError, Local, UndoRows},
 };
 use atone_undo_log::mysql::sql::hex;
+use atone_undo_log::table::Datum;
 use std::{collections::BTreeSet, io};
 
 /// An upper bound for the size of a reverse statement without its values.
@@ -29,7 +30,7 @@ pub struct LocalTransaction<'a> {
 
 impl Local for LocalTransaction<'_> {
     fn keys_are_known(&self, branch: &Branch) -> bool {
-        branch.unread(None).is_empty()
+        branch.unread(None).next().is_none()
             && !branch.relinked
             && (0..branch.tables.len())
                 .all(|t| branch.description(t).is_some_and(|t| t.has_no_other_unique()))
@@ -72,13 +73,13 @@ impl Local for LocalTransaction<'_> {
 
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         let insert = |(at, part): (usize, &&[u8])| {
-            format!(
-                "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ('{}', {}, {at}, {}, 'NORMAL', {})",
+            let start = format!(
+                "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ('{}', {}, {at}, {}, 'NORMAL', ",
                 undo.xid,
                 undo.branch.as_u64(),
                 undo.parts.len(),
-                hex(part)
-            )
+            );
+            [&start, &hex(part), ")"].concat()
         };
         let mut inserts: Vec<String> = undo.parts.iter().enumerate().map(insert).collect();
         // A late write has no record.
@@ -93,7 +94,7 @@ impl Local for LocalTransaction<'_> {
             }
         }
         let end_xa = self.server.xa().map(|xa| xa.end(undo.prepare.is_some(), self.mysql.is_mariadb()));
-        let sql = format!("{first}; {}{}", end_xa.unwrap_or_default(), self.commit);
+        let sql = [&first, "; ", &end_xa.unwrap_or_default(), self.commit].concat();
         let results = self.server.run_payload(&self.server.query_payload(&sql), &[]).await?;
         Ok(match results.as_slice() {
             // The insert failed, so COMMIT did not run.
@@ -131,7 +132,7 @@ async fn adopters(
     mysql: &MySql,
     branch: &Branch,
     after: &AfterImages,
-) -> Result<Vec<(usize, Vec<u8>)>, CommitError> {
+) -> Result<Vec<(usize, Datum)>, CommitError> {
     let wanted: Vec<bool> = branch.tables.iter().map(|entry| mysql.may_adopt(entry)).collect();
     let (mut seen, mut new) = (BTreeSet::new(), Vec::new());
     for change in branch.changes.iter().filter(|change| wanted[change.table()]) {

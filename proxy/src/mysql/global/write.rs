@@ -9,6 +9,7 @@ use super::{
     uncaptured::{run_uncaptured, runs_uncaptured},
 };
 use crate::{
+    boxed::boxed,
     mysql::{
         capture::{
             Attempt, Job, Ran, WriteError, capture_and_run, save_diagnostics, send_autocommit_reply,
@@ -57,7 +58,7 @@ pub async fn write_in_global(
     let opened_before = tx.branch.is_some();
     let mut branch = tx.take_branch();
     let mut ran = if is_checked_at_once {
-        match Box::pin(run_and_check(link, tx, &mut branch, job, input, rerun)).await.transpose() {
+        match boxed(|| run_and_check(link, tx, &mut branch, job, input, rerun)).await.transpose() {
             Some(ran) => ran,
             None => return Ok(Attempt::Repeat),
         }

@@ -21,7 +21,7 @@ use atone_undo_log::{
         touched::{History, key_values, rows_with},
     },
     record::UndoRecord,
-    table::{Canonical, Key, Row, Table},
+    table::{Canonical, Datum, Key, Row, Table},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ use std::{
 };
 
 /// The values of a row key.
-pub type RowKey = Vec<Vec<u8>>;
+pub type RowKey = Vec<Datum>;
 
 /// The rows to look at in one table.
 pub struct Lookup {
@@ -107,8 +107,9 @@ impl Lookups {
             let table = entry.table.as_ref().ok()?;
             if is_written(&entry.name) {
                 self.lookup(mysql, &entry.name).await?.add_row(table, &row)?;
-                let (index, bytes) = (table.key.name.clone(), row.entry.canonical.clone());
-                with_image.insert(lock_key(&entry.name, &Canonical { index, bytes, shown: String::new() }));
+                let (index, bytes) = (table.key.name.as_str().into(), row.entry.canonical.clone());
+                with_image
+                    .insert(lock_key(&entry.name, &Canonical { index, bytes, shown: Default::default() }));
             }
             // They are unknown if one is on a generated column.
             let foreign_keys = entry.quiet.as_ref()?;

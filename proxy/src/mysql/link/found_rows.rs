@@ -71,7 +71,7 @@ mod tests {
         ];
         let mut found = FoundRows::new(None);
         for (event, value, saved) in events {
-            event(&mut found, &QueryResult::Rows(vec![vec![Some(value.to_vec())]]));
+            event(&mut found, &QueryResult::Rows(vec![vec![Some(value.into())]]));
             let position = found.add_query(&mut vec!["BEGIN", "SELECT 1"]);
             assert_eq!((found.saved(), position), (saved, saved.is_none().then_some(1)));
         }

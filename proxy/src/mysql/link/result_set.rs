@@ -8,10 +8,11 @@ use crate::{
         reply::{Expect, OkPacket, Outcome, Progress, Tracker},
     },
 };
+use atone_undo_log::table::Datum;
 use bytes::Bytes;
 
 /// A row in the text protocol.
-pub type TextRow = Vec<Option<Vec<u8>>>;
+pub type TextRow = Vec<Option<Datum>>;
 
 /// The result of one query.
 #[derive(Debug)]
@@ -34,7 +35,7 @@ impl QueryResult {
     }
 
     /// The first row, or an empty one.
-    pub fn first_row(&self) -> &[Option<Vec<u8>>] {
+    pub fn first_row(&self) -> &[Option<Datum>] {
         if let Self::Rows(rows) = self { rows.first().map_or(&[], Vec::as_slice) } else { &[] }
     }
 
@@ -78,7 +79,7 @@ pub fn with_values(
                 false => {
                     let mut row = text_row(&frame[HEADER..], columns)?;
                     for (at, value) in values {
-                        *row.get_mut(*at)? = Some(value.to_string().into_bytes());
+                        *row.get_mut(*at)? = Some(value.to_string().into());
                     }
                     packet::text_row(&row)
                 }
@@ -138,7 +139,7 @@ pub fn text_row(payload: &[u8], columns: usize) -> Option<TextRow> {
             reader.byte()?;
             row.push(None);
         } else {
-            row.push(Some(reader.lenenc_bytes()?.to_vec()));
+            row.push(Some(reader.lenenc_bytes()?.into()));
         }
     }
     Some(row)

@@ -160,12 +160,8 @@ impl ServerConnection {
 
     /// A COM_QUERY payload.
     pub fn query_payload(&self, sql: &str) -> Vec<u8> {
-        let mut payload = vec![command::QUERY];
-        if self.has_attributes() {
-            payload.extend([0, 1]);
-        }
-        payload.extend(sql.as_bytes());
-        payload
+        let start: &[u8] = if self.has_attributes() { &[command::QUERY, 0, 1] } else { &[command::QUERY] };
+        [start, sql.as_bytes()].concat()
     }
 
     /// The frames for a series of queries.

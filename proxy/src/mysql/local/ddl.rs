@@ -171,6 +171,6 @@ async fn tables_of(server: &mut ServerConnection, schema: &str) -> Result<Vec<Ta
         u32::MAX
     );
     let QueryResult::Rows(rows) = server.query_one(&query).await? else { return Ok(Vec::new()) };
-    let names = rows.into_iter().filter_map(|row| String::from_utf8(row.into_iter().next()??).ok());
+    let names = rows.into_iter().filter_map(|row| String::from_utf8(row.into_iter().next()??.into()).ok());
     Ok(names.map(|name| TableName { schema: Some(schema.to_owned()), name }).collect())
 }

@@ -14,7 +14,7 @@ use crate::{
 };
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
-    table::{Captured, Table},
+    table::{Captured, Datum, Table},
 };
 use std::collections::BTreeMap;
 
@@ -109,7 +109,7 @@ fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> 
 
 /// The current state of `rows` in the same order, if all of them are in `found`.
 fn as_left(rows: &[Captured], found: Vec<Captured>) -> Option<Vec<Captured>> {
-    let mut found: BTreeMap<Vec<u8>, Captured> =
+    let mut found: BTreeMap<Datum, Captured> =
         found.into_iter().map(|row| (row.key.bytes.clone(), row)).collect();
     rows.iter().map(|row| found.remove(&row.key.bytes)).collect()
 }

@@ -163,7 +163,7 @@ impl Look<'_> {
         let (committed, latest) =
             tokio::join!(self.read(Visibility::Committed, &queries), self.read(Visibility::Latest, &queries));
         let (mut committed, latest) = (committed?, latest?);
-        let key = |row: &Captured| Vec::from_iter(table.key_values(&row.row).into_iter().map(<[u8]>::to_vec));
+        let key = |row: &Captured| table.key_of(&row.row);
         let mut versions: BTreeMap<&[u8], [Vec<&Captured>; 2]> = BTreeMap::new();
         for (side, rows) in [&committed, &latest].into_iter().enumerate() {
             rows.iter().for_each(|row| versions.entry(&row.key.bytes).or_default()[side].push(row));

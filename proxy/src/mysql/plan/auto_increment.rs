@@ -4,13 +4,13 @@ use super::{
     keys::{KeyGiven, is_zero},
     method::RunPlan,
 };
-use atone_undo_log::table::Table;
+use atone_undo_log::table::{Datum, Table};
 
 /// The key of a row to insert. `None` stands for the part that the server generates.
 pub type Key = Vec<Option<String>>;
 
 /// Fills in the values that the server computed. `Err` is a reason for the client.
-pub fn resolve(plan: &RunPlan, table: &Table, results: &[Option<Vec<u8>>]) -> Result<Vec<Key>, String> {
+pub fn resolve(plan: &RunPlan, table: &Table, results: &[Option<Datum>]) -> Result<Vec<Key>, String> {
     let part = |given: &KeyGiven| match given {
         KeyGiven::Literal(literal) => Ok(Some(literal.clone())),
         KeyGiven::Generated => Ok(None),

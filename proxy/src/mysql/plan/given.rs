@@ -18,7 +18,7 @@ use atone_undo_log::{
             probe::{self, Place},
         },
     },
-    table::{Captured, ColumnDefault, Key, Table},
+    table::{Captured, ColumnDefault, Datum, Key, Table},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -311,12 +311,12 @@ impl GivenValues {
         &self,
         plan: &RunPlan,
         table: &Table,
-        results: Vec<Vec<Option<Vec<u8>>>>,
+        results: Vec<Vec<Option<Datum>>>,
     ) -> Vec<RowLiterals> {
         if self.columns.is_empty() {
             return vec![Vec::new(); plan.write.rows.count];
         }
-        let literal = |(column, value): (&usize, &Option<Vec<u8>>)| {
+        let literal = |(column, value): (&usize, &Option<Datum>)| {
             let value = value.as_deref()?;
             let generates = table.auto_increment == Some(*column)
                 && !plan.zero_is_zero

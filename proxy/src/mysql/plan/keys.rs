@@ -10,7 +10,7 @@ use atone_undo_log::{
     Unsupported,
     mysql::{
         analyze::{Value, ValueKind, Write, assigns_itself, check_insert_key, check_update_key},
-        capture::{self, Fragments, KeyChange, KeyValue, NewPart, key_literal, naming_literal},
+        capture::{self, Fragments, KeyChange, KeyValue, Literal, NewPart, key_literal, naming_literal},
     },
     table::{ColumnDefault, KeyPart, Storage, Table},
 };
@@ -19,7 +19,7 @@ use atone_undo_log::{
 pub struct Text<'a> {
     pub sql: &'a str,
     pub write: &'a Write,
-    pub markers: &'a [String],
+    pub markers: &'a [Literal],
     pub settings: &'a Settings,
 }
 

@@ -10,7 +10,7 @@ use crate::backend::Entry;
 use atone_undo_log::{
     mysql::{
         analyze::{Conflict, Source, Verb, Write},
-        capture::KeyChange,
+        capture::{KeyChange, Literal},
     },
     table::Table,
 };
@@ -40,7 +40,7 @@ pub struct RunPlan {
     /// INSERT: `NO_AUTO_VALUE_ON_ZERO` is set.
     pub zero_is_zero: bool,
     /// The run's values, as literals.
-    pub params: Arc<[String]>,
+    pub params: Arc<[Literal]>,
     pub is_counter_update: bool,
 }
 

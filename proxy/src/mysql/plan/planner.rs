@@ -145,6 +145,7 @@ impl<'a, C: Catalog> Planner<'a, C> {
                 quiet: None,
                 related_by_check: entry.related_by_check.clone(),
                 confirmed: Default::default(),
+                shape: Default::default(),
                 mysql: Default::default(),
                 postgres: Default::default(),
             }),

@@ -132,6 +132,7 @@ fn random_entry(schema: &str, name: &str, random: &mut StdRng) -> Entry {
         parents: Vec::new(),
         related_by_check: Vec::new(),
         confirmed: Default::default(),
+        shape: Default::default(),
         mysql: Default::default(),
         postgres: Default::default(),
     }
@@ -151,8 +152,8 @@ fn random_settings(random: &mut StdRng) -> Settings {
     let select_limit = one_of(&["18446744073709551615", "18446744073709551615", "5"]);
     let (increment, schema) = (one_of(&["1", "2"]), one_of(&["shop", "tenant"]));
     let row = [modes, charset, charset, increment, "67108864", select_limit, "app@%", schema];
-    let mut row = row.map(|value| Some(value.as_bytes().to_vec())).to_vec();
-    row.extend([None, Some(charset.into()), Some(b"1".to_vec())]);
+    let mut row = row.map(|value| Some(value.into())).to_vec();
+    row.extend([None, Some(charset.into()), Some(b"1".into())]);
     Settings::parse(&row).unwrap()
 }
 

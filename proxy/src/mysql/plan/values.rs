@@ -9,7 +9,7 @@ use atone_undo_log::{
     Unsupported,
     mysql::{
         analyze::{Value, ValueKind},
-        capture::{KeyValue, ValueClass},
+        capture::{KeyValue, Literal, ValueClass},
         sql::SqlMode,
     },
     template,
@@ -24,7 +24,7 @@ pub const NOT_UTF8: &str = "a statement with names that are not valid UTF-8";
 /// The values of one statement, in the order of its markers.
 pub struct Values {
     /// Each as SQL that the proxy's own queries can contain.
-    literals: Arc<[String]>,
+    literals: Arc<[Literal]>,
     origins: Vec<Origin>,
 }
 
@@ -47,7 +47,7 @@ impl Values {
     ) -> Result<Self, Unsupported> {
         let unbound = || Unsupported::new("a statement with unbound parameters");
         let mut params = params.into_iter();
-        let mut origins = Vec::new();
+        let mut origins = Vec::with_capacity(sql.values().map_or(params.len(), <[_]>::len));
         for value in sql.values().unwrap_or_default() {
             origins.push(match value.kind {
                 template::ValueKind::Number => Origin::Number,
@@ -64,11 +64,11 @@ impl Values {
         }
 
         let literal_of = |at: usize, origin: &Origin| match origin {
-            Origin::Parameter(param) if counts.contains(&at) => Ok(param.count(&settings.charset)),
-            Origin::Parameter(param) => Ok(param.literal(&settings.charset)),
+            Origin::Parameter(param) if counts.contains(&at) => Ok(param.count(&settings.charset).into()),
+            Origin::Parameter(param) => Ok(param.literal(&settings.charset).into()),
             Origin::Number | Origin::String | Origin::Null => {
                 let source = sql.values().map_or(0..0, |values| values[at].source.clone());
-                String::from_utf8(sql.text()[source].to_vec()).map_err(|_| Unsupported::new(NOT_UTF8))
+                Literal::from_utf8(&sql.text()[source]).map_err(|_| Unsupported::new(NOT_UTF8))
             }
         };
         let mut literals = Vec::with_capacity(origins.len());
@@ -90,7 +90,7 @@ impl Values {
         Ok(values)
     }
 
-    pub fn literals(&self) -> &Arc<[String]> {
+    pub fn literals(&self) -> &Arc<[Literal]> {
         &self.literals
     }
 
@@ -114,7 +114,7 @@ impl Values {
     pub(super) fn key_value(&self, sql: &str, value: &Value, charset: &str) -> Option<KeyValue> {
         let ValueKind::Param(at) = value.kind else { return constant_key_value(sql, value) };
         match self.origins.get(at)? {
-            Origin::Number => Some(KeyValue::Number(self.literals[at].clone())),
+            Origin::Number => Some(KeyValue::Number(self.literals[at].as_str().to_owned())),
             Origin::String => Some(string_value(&self.literals[at])),
             Origin::Null => None,
             Origin::Parameter(param) => param.key_value(charset),

@@ -181,5 +181,5 @@ async fn row_key(frontend: &Frontend, table: &str, value: Canonical) -> Option<L
     let entry = frontend.mysql.table(schema, name).await.ok()??;
     let Table { key, referenced, .. } = entry.table.as_ref().ok()?;
     let is_key = referenced.iter().any(|other| other.name == value.index && other.parts == key.parts);
-    is_key.then(|| lock_key(table, &Canonical { index: key.name.clone(), ..value }))
+    is_key.then(|| lock_key(table, &Canonical { index: key.name.as_str().into(), ..value }))
 }

@@ -5,6 +5,7 @@ use super::{
     wait::{KeyWait, WaitError, fail_wait, may_reserve, timeouts},
 };
 use crate::{
+    boxed::boxed,
     isolation::{
         hidden_rows::Chosen,
         lock_check::LockRequest,
@@ -24,7 +25,7 @@ use crate::{
     txn::ClientError,
 };
 use atone_protocol::{CallError, LockKey};
-use atone_undo_log::table::{Intent, Row};
+use atone_undo_log::table::{Datum, Intent, Row};
 use atone_undo_log::{condition::Equality, mysql::capture::image_of_number};
 use std::time::{Duration, Instant};
 
@@ -180,14 +181,14 @@ impl Waiting<'_> {
             mode,
             is_nowait,
         };
-        Box::pin(wait.run(self)).await
+        boxed(|| wait.run(self)).await
     }
 }
 
 impl Evaluator for Waiting<'_> {
     type Stop = WaitError;
 
-    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum> {
         image_of_number(table.table()?, equality.column, &equality.value)
     }
 

@@ -7,6 +7,7 @@ mod cache;
 pub use cache::{ChangeLog, SettingsCache, joined};
 
 use crate::isolation::lock_wait;
+use atone_undo_log::table::Datum;
 use atone_undo_log::{
     Unsupported,
     mysql::sql::{DoubleByte, SqlMode},
@@ -103,7 +104,7 @@ impl Settings {
     }
 
     /// Parses the row of [`SETTINGS_QUERY`].
-    pub fn parse(row: &[Option<Vec<u8>>]) -> io::Result<Self> {
+    pub fn parse(row: &[Option<Datum>]) -> io::Result<Self> {
         let malformed = || io::Error::new(io::ErrorKind::InvalidData, "cannot read the session's settings");
         let text = |at: usize| row.get(at)?.as_ref().map(|v| String::from_utf8_lossy(v).into_owned());
         let known = |at: usize| text(at).ok_or_else(malformed);
@@ -159,7 +160,6 @@ fn unreadable(modes: &str, charsets: [&str; 2], results: &str) -> Option<Unsuppo
 #[cfg(test)]
 pub fn sample(sql_mode: &str) -> Settings {
     let values = [sql_mode, "utf8mb4", "utf8mb4", "1", "67108864", "18446744073709551615", "app@%", "shop"];
-    let row: Vec<_> =
-        values.into_iter().map(|value| Some(value.as_bytes().to_vec())).chain([None, None]).collect();
+    let row: Vec<_> = values.into_iter().map(|value| Some(value.into())).chain([None, None]).collect();
     Settings::parse(&row).unwrap()
 }

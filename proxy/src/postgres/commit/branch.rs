@@ -13,6 +13,7 @@ use crate::postgres::{
 };
 use crate::{
     backend::{Entry, may_finish, unfinishable},
+    boxed::boxed,
     txn::{
         AfterImages, Branch, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, UndoRows, WriteLog,
     },
@@ -79,7 +80,7 @@ pub async fn commit_branch(
         activity: txn.binding.activity(),
         write_log,
     };
-    let outcome = Box::pin(phase_one.commit_branch(branch)).await;
+    let outcome = boxed(|| phase_one.commit_branch(branch)).await;
     let (prepared_at, mut reply) = (local.prepared_at, Vec::new());
     txn.binding.open_branch.after_phase_one(&outcome, &mut link.client);
     txn.binding.set_paused(false);
@@ -121,7 +122,7 @@ impl Local for LocalCommit<'_> {
     }
 
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
-        Box::pin(read_images(self.link, branch)).await
+        boxed(|| read_images(self.link, branch)).await
     }
 
     async fn client_gone(&mut self) {

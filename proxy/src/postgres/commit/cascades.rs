@@ -14,7 +14,7 @@ use crate::{
 };
 use atone_undo_log::{
     postgres::Matching,
-    table::{Captured, Row, Table},
+    table::{Captured, Datum, Row, Table},
 };
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map},
@@ -31,11 +31,11 @@ type Level = BTreeMap<String, (Arc<Entry>, Vec<Changed>)>;
 struct Child {
     entry: Arc<Entry>,
     /// The rows that the branch's own statements left. `None`: deleted.
-    own: BTreeMap<Vec<u8>, Option<Captured>>,
+    own: BTreeMap<Datum, Option<Captured>>,
     /// The keys that were read.
-    read: BTreeSet<Vec<u8>>,
+    read: BTreeSet<Datum>,
     /// The keys of rows whose parent was deleted under ON DELETE CASCADE.
-    doomed: BTreeSet<Vec<u8>>,
+    doomed: BTreeSet<Datum>,
     /// The rows that differ from their last known state, parents first.
     changed: Vec<Changed>,
 }
@@ -51,7 +51,7 @@ impl Child {
                 .iter()
                 .all(|other| other.name != entry.name || other.table == entry.table)
                 .then_some(())?;
-            let state = |key: &[u8]| (key.to_vec(), after.get(&(at, key.to_vec())).cloned());
+            let state = |key: &[u8]| (key.into(), after.get(&(at, key.into())).cloned());
             own = branch.existence(&entry.name).into_keys().map(state).collect();
         }
         Some(Self {
@@ -204,7 +204,7 @@ async fn current(
     backend: &Postgres,
     entry: &Arc<Entry>,
     wanted: &[Captured],
-) -> Result<BTreeMap<Vec<u8>, Captured>, CommitError> {
+) -> Result<BTreeMap<Datum, Captured>, CommitError> {
     let (Ok(table), Some(layout), false) = (&entry.table, &entry.postgres.layout, wanted.is_empty()) else {
         return Ok(BTreeMap::new());
     };

@@ -11,15 +11,15 @@ use crate::{
     backend::Postgres,
     txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError, PostgresBranch},
 };
-use atone_undo_log::table::Captured;
-use std::collections::{BTreeMap, BTreeSet};
+use atone_undo_log::table::{Captured, Datum};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The service account reads the before images that were not returned: it does not see the uncommitted changes, and
 /// the row locks keep the rows stable. Other changes are found by their foreign keys, or else by a scan of their tables.
 pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterImages, CommitError> {
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
-    let mut after = AfterImages::new();
+    let mut after = AfterImages::default();
     for name in std::mem::take(&mut branch.postgres.moved) {
         if branch.postgres.unexplained.contains_key(&name)
             || !key_changes::collapse(branch, &name, &mut after)
@@ -36,7 +36,10 @@ pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterIm
             None => break sources,
         };
     };
-    after.append(&mut replay(branch, sources)?);
+    let moved = std::mem::replace(&mut after, replay(branch, sources)?);
+    for (id, row) in moved {
+        after.entry(id).or_insert(row);
+    }
     let explained = branch.postgres.unexplained.is_empty()
         || branch.postgres.uncaptured.is_empty()
             && Box::pin(follow_cascades(link, backend, branch, &mut after)).await?;
@@ -88,7 +91,7 @@ fn left(branch: &Branch) -> impl Iterator<Item = Left<'_>> {
 const READ_AT_ONCE: usize = 1_000;
 
 /// Before images by table index and canonical key.
-type Before = BTreeMap<(usize, Vec<u8>), Captured>;
+type Before = HashMap<(usize, Datum), Captured, foldhash::fast::RandomState>;
 
 /// Where the before images of the returned rows are.
 #[derive(Default)]
@@ -161,6 +164,7 @@ fn table_with_changed_key(branch: &Branch, fetched: &Before) -> Option<String> {
 fn replay(branch: &mut Branch, images: BeforeImages) -> Result<AfterImages, CommitError> {
     // Start from the state before the branch.
     let mut before = images.fetched;
+    before.reserve(images.returned.len());
     for place in images.returned {
         let Change::Left { table, row, gone, old, .. } = &mut branch.changes[place] else { continue };
         let old = if *gone { Some(row.clone()) } else { old.take().flatten() };
@@ -168,7 +172,8 @@ fn replay(branch: &mut Branch, images: BeforeImages) -> Result<AfterImages, Comm
     }
 
     // Each returned row follows the newest image of its key.
-    let mut after = AfterImages::new();
+    let mut after = AfterImages::default();
+    after.reserve(branch.changes.len());
     let mut changes = Vec::with_capacity(branch.changes.len());
     let mut other_changes = Vec::new();
     for change in std::mem::take(&mut branch.changes) {

@@ -3,7 +3,7 @@
 use crate::txn::{AfterImages, Branch, Change};
 use atone_undo_log::{
     postgres::search::{Net, net},
-    table::Captured,
+    table::{Captured, Datum},
 };
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 pub fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> bool {
     let mut at = None;
     // Each current row, with the index of the before image that it came from.
-    let mut now: BTreeMap<Vec<u8>, (Captured, Option<usize>)> = BTreeMap::new();
+    let mut now: BTreeMap<Datum, (Captured, Option<usize>)> = BTreeMap::new();
     let mut before: Vec<Captured> = Vec::new();
     let mut arriving: Vec<(Captured, Option<usize>)> = Vec::new();
     let mut current = 0;

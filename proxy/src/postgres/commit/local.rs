@@ -82,7 +82,7 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
             return Err(error.into());
         }
         // Some keys of these tables are locked. Find out whether they belong to the written rows.
-        let mut found = AfterImages::new();
+        let mut found = AfterImages::default();
         match search_tables(link, branch, &mut found, false).await {
             Ok(()) => {
                 // The search result replaces the returned rows of these tables.

@@ -1,7 +1,7 @@
 //! The queries of a commit. They run in the client's transaction, so they see its uncommitted rows.
 
 use crate::postgres::{
-    link::{Link, Pipeline, ReplyAction, unhex},
+    link::{Link, Pipeline, ReplyAction},
     statement::Param,
 };
 use crate::{
@@ -9,6 +9,7 @@ use crate::{
     txn::{CommitError, ServerError},
     wire::postgres::{Fault, Rows, text_at},
 };
+use atone_undo_log::decode_hex;
 use atone_undo_log::table::{Captured, Table};
 use std::sync::Arc;
 
@@ -80,7 +81,7 @@ pub async fn decode_rows(
 ) -> Result<Vec<Captured>, CommitError> {
     let changed = || CommitError::Changed(entry.name.clone());
     let layout = entry.postgres.layout.as_ref().ok_or_else(changed)?;
-    let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| unhex(text_at(row, 0)?)).collect();
+    let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| decode_hex(text_at(row, 0)?)).collect();
     let records = records.ok_or_else(changed)?;
     let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
     let folds = backend.folds_and_index_values(entry, &slices).await.map_err(CommitError::Backend)?;

@@ -133,12 +133,12 @@ fn swaps_unique_values(entry: &Entry, rows: &[Images<'_>]) -> bool {
     if table.referenced.is_empty() {
         return false;
     }
-    let can_wait = |index: &String| {
+    let can_wait = |index: &str| {
         let key = table.uniques.iter().find(|key| key.name == *index);
-        layout.deferrable.contains(index)
+        layout.deferrable.iter().any(|name| name == index)
             || key.is_some_and(|key| key.parts.iter().any(|p| layout.nullable[p.column]))
     };
-    let values = |row: &'_ Captured| -> Vec<(String, Vec<u8>)> {
+    let values = |row: &'_ Captured| -> Vec<_> {
         let fixed = row.uniques.iter().filter(|value| !can_wait(&value.index));
         fixed.map(|value| (value.index.clone(), value.bytes.clone())).collect()
     };

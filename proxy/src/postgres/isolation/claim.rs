@@ -28,6 +28,7 @@ use atone_protocol::{
     undecided::{Scope, UndecidedBranch},
 };
 use atone_undo_log::postgres::{Class, Counted};
+use atone_undo_log::table::Datum;
 use std::{sync::Arc, time::Duration};
 
 const SAVEPOINT: &str = "atone claim";
@@ -234,7 +235,7 @@ impl Claim {
                 .await
                 .is_some()
         {
-            let mut after = AfterImages::new();
+            let mut after = AfterImages::default();
             match search_tables(link, &mut unknown, &mut after, txn.binding.is_bound()).await {
                 Ok(()) => locks.extend(&Locks::of(&unknown, Some(&after))),
                 Err(CommitError::Lost) => return Err(End::Done.into()),
@@ -276,7 +277,7 @@ async fn checkpoint(
 }
 
 /// The key values of the rows that these branches have locked in a table. `None` if the lock keys do not preserve them.
-fn locked_keys(entry: &Entry, branches: &[UndecidedBranch]) -> Option<Vec<Vec<Vec<u8>>>> {
+fn locked_keys(entry: &Entry, branches: &[UndecidedBranch]) -> Option<Vec<Vec<Datum>>> {
     let (table, layout) = (entry.table.as_ref().ok()?, entry.postgres.layout.as_ref()?);
     let keys = branches.iter().flat_map(|branch| &branch.keys);
     let rows = keys.filter(|key| key.table() == entry.name && key.index() == table.key.name);

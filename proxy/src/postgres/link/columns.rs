@@ -5,6 +5,7 @@ use super::{
     run_result::{CapturedRow, Stamp},
 };
 use crate::wire::postgres::{Message, build, row};
+use atone_undo_log::decode_hex;
 use std::io;
 
 /// The number of columns added per table, after the client's.
@@ -34,13 +35,13 @@ pub fn split_row(
         let target = named.next().and_then(|oid| oid.parse().ok());
         let stamp =
             named.next().zip(named.next()).map(|(analysed, lock_wait)| Stamp::read(analysed, lock_wait));
-        let (Some(target), Some(found), Some(row)) = (target, oid(1), text(2).and_then(unhex)) else {
+        let (Some(target), Some(found), Some(row)) = (target, oid(1), ours[2].and_then(decode_hex)) else {
             return Err(malformed());
         };
-        let old = match (ours[3], text(3)) {
-            (None, _) => Some(None),
-            (Some(_), Some("")) => None,
-            (Some(_), hex) => Some(Some(hex.and_then(unhex).ok_or_else(malformed)?)),
+        let old = match ours[3] {
+            None => Some(None),
+            Some([]) => None,
+            Some(digits) => Some(Some(decode_hex(digits).ok_or_else(malformed)?)),
         };
         capture(CapturedRow { write, target, found, row, old, stamp });
     }
@@ -69,14 +70,4 @@ pub fn split_description(message: &Message, reads: usize, reply: &mut Vec<u8>) -
     }
     build::row_description(reply, own as u16, &body[2..end]);
     Ok(())
-}
-
-/// Decodes hexadecimal digits.
-pub fn unhex(text: &str) -> Option<Vec<u8>> {
-    // These forms have no branches, so the compiler vectorizes them.
-    let is_hex = text.bytes().fold(true, |all, byte| all & byte.is_ascii_hexdigit());
-    let digit = |byte: u8| (byte & 0xf) + 9 * (byte >> 6);
-    let (pairs, odd) = text.as_bytes().as_chunks();
-    (is_hex && odd.is_empty())
-        .then(|| pairs.iter().map(|[high, low]| digit(*high) << 4 | digit(*low)).collect())
 }

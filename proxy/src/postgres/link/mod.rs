@@ -42,7 +42,7 @@ use batch::Batch;
 pub use block::{Block, FAILED, IDLE, OPEN};
 use bytes::BytesMut;
 pub use cancel::Cancels;
-pub use columns::{ADDED_COLUMNS, unhex};
+pub use columns::ADDED_COLUMNS;
 pub use connector::connect;
 pub use end::{End, MALFORMED, Stop, invalid};
 use own_statements::OwnQuery;

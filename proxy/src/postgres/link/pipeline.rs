@@ -303,9 +303,13 @@ impl Pipeline {
         let (mut holds, mut copying) = (captures(0), false);
         let mut replies = Replies::new(reply, self.max_captured);
         while !self.awaited.is_empty() {
-            let during_copy = if copying { forward_copy_data(database, client).await? } else { None };
-            copying &= during_copy.is_some();
-            let message = match during_copy {
+            let arrived = if copying {
+                forward_copy_data(database, client).await?
+            } else {
+                database.arrived_message(LIMIT)
+            };
+            copying &= arrived.is_some();
+            let message = match arrived {
                 Some(message) => message,
                 None => database.message(LIMIT).await?,
             };

@@ -2,7 +2,7 @@
 
 use crate::postgres::{
     catalog::{backend_of, entry_of},
-    link::{ADDED_COLUMNS, Link, Stop, unhex},
+    link::{ADDED_COLUMNS, Link, Stop},
     results::keys_of,
     round_trip::{Place, side_query},
     statement::{Execution, Param, TablePlan},
@@ -16,6 +16,7 @@ use crate::{
 };
 use atone_protocol::Xid;
 use atone_undo_log::{
+    decode_hex,
     postgres::{Class, ExpectedRows, Filled, Folds, KeySources, ProposedRows, quote},
     table::Intent,
 };
@@ -198,7 +199,7 @@ impl<'a> ExpectedKeys<'a> {
     ) -> Result<Vec<Vec<u8>>, Stop> {
         let (place, params) = (Place::before_statement(link), self.execution.params(&query.params));
         let rows = side_query(link, txn, place, &query.sql, &params, MAX_KEYS).await?;
-        Ok(rows.iter().filter_map(|row| unhex(text_at(row, 0)?)).collect())
+        Ok(rows.iter().filter_map(|row| decode_hex(text_at(row, 0)?)).collect())
     }
 
     /// The keys of the rows that match now. `None` if they cannot be read before the statement.
@@ -219,7 +220,7 @@ impl<'a> ExpectedKeys<'a> {
         for (from_end, entry) in self.tables.entries().iter().rev().enumerate() {
             let Some(entry) = entry else { continue };
             let record =
-                |row: &Row| unhex(text_at(row, row.len().checked_sub(from_end * ADDED_COLUMNS + 2)?)?);
+                |row: &Row| decode_hex(text_at(row, row.len().checked_sub(from_end * ADDED_COLUMNS + 2)?)?);
             let records: Vec<_> = rows.iter().filter_map(record).collect();
             let Ok(folds) = backend_of(&link.resource)
                 .folds(entry, &Vec::from_iter(records.iter().map(Vec::as_slice)))

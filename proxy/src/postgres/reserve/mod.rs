@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     backend::Entry,
+    boxed::boxed,
     config::Mode,
     isolation::{
         hidden_rows::Chosen,
@@ -34,7 +35,7 @@ use atone_protocol::{CallError, TxStatus, Xid};
 use atone_undo_log::{
     condition::Equality,
     postgres::{ExpectedRows, ProposedRows},
-    table::{Intent, Row},
+    table::{Datum, Intent, Row},
 };
 pub use enlist::enlist_targets;
 use keys::{ExpectedKeys, Named};
@@ -97,7 +98,7 @@ pub async fn reserve(
         && statement.plan.skipped_tables().is_empty()
         && txn.reservations.are_possible();
     if waits && let Some(rows) = statement.plan.expected_rows() {
-        reserved = Box::pin(find_and_wait(link, txn, execution, rows)).await?;
+        reserved = boxed(|| find_and_wait(link, txn, execution, rows)).await?;
     }
     if waits && let Some(unplanned) = Unplanned::of(link, statement, reserved.triggers.as_deref()) {
         reserved.unplanned_rows = Some(Box::new(Box::pin(unplanned.wait(link, txn, execution)).await?));
@@ -187,7 +188,7 @@ async fn find_and_wait(
         mode,
         is_nowait,
     };
-    let mut own_rows = Box::pin(wait.run(&mut waiting)).await?;
+    let mut own_rows = boxed(|| wait.run(&mut waiting)).await?;
     // After the statement, an error of such a query would fail the client's transaction.
     if let Some(conditions) = own_rows.as_mut().and_then(MissCheck::conditions_to_evaluate) {
         conditions.evaluate_only(|_| waiting.has_evaluated);
@@ -198,7 +199,7 @@ async fn find_and_wait(
 impl Evaluator for Waiting<'_> {
     type Stop = Stop;
 
-    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum> {
         equated_value(table, equality, self.expected.execution)
     }
 

@@ -19,7 +19,7 @@ use atone_undo_log::condition::Equality;
 use atone_undo_log::{
     condition::{Conditions, Restriction, Search, TableUse},
     postgres::{Class, Counted, conditions},
-    table::Row,
+    table::{Datum, Row},
 };
 use std::{collections::BTreeSet, time::Instant};
 
@@ -116,7 +116,7 @@ struct Trial<'a> {
 impl Evaluator for Trial<'_> {
     type Stop = Stop;
 
-    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum> {
         self.session.image_value(table, equality)
     }
 

@@ -12,7 +12,7 @@ use crate::{
     wire::postgres::{Fault, Rows},
 };
 use atone_undo_log::condition::Equality;
-use atone_undo_log::table::Row;
+use atone_undo_log::table::{Datum, Row};
 
 const SAVEPOINT: Rewind = Rewind::Savepoint("atone reserve");
 /// Cancellation, shutdown, deadlock, lock timeout and internal errors. The statement itself would have met them.
@@ -114,7 +114,7 @@ pub struct InSession<'a> {
 impl Evaluator for InSession<'_> {
     type Stop = Stop;
 
-    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum> {
         equated_value(table, equality, self.execution)
     }
 

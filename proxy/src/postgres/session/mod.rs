@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     activity::{Activity, Phase},
+    boxed::boxed,
     net::duplex,
     resource::Resource,
     txn::{Binding, ClientError},
@@ -130,7 +131,7 @@ impl Session {
     async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {
         if self.scan_client()? && self.relay.free() == (0, 0) {
             self.drain_relay().await?;
-            Box::pin(self.intercept(stop)).await?;
+            boxed(|| self.intercept(stop)).await?;
             // Relayed statements are not counted.
             self.txn.writes.counters.forget();
             return Ok(());

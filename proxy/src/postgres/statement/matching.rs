@@ -8,7 +8,7 @@ use crate::{
 use atone_undo_log::{
     condition::Equality,
     postgres::{EVALUATED, image_value, matching_images},
-    table::Row,
+    table::{Datum, Row},
 };
 
 /// The most parameters in a Bind message.
@@ -24,12 +24,17 @@ pub fn matching_query(
     let standard = statement.plan.standard_strings();
     let query = matching_images(table.table()?, &table.by, images.len(), statement.values(), standard)?;
     let mut params = execution.params(&query.params);
-    params.extend(images.iter().flat_map(|image| &image.0).map(|value| Param::binary(0, value.clone())));
+    params.extend(
+        images
+            .iter()
+            .flat_map(|image| &image.0)
+            .map(|value| Param::binary(0, value.as_deref().map(Vec::from))),
+    );
     (params.len() <= MAX_PARAMETERS).then_some((query.sql, params))
 }
 
 /// The bytes that an image must have in a column that the statement equates with one of its values.
-pub fn equated_value(table: &Restricted, equality: &Equality, execution: &Execution) -> Option<Vec<u8>> {
+pub fn equated_value(table: &Restricted, equality: &Equality, execution: &Execution) -> Option<Datum> {
     let layout = table.entry.postgres.layout.as_ref()?;
     image_value(equality, table.table()?, layout, &|marker| execution.argument(marker))
 }

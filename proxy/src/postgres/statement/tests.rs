@@ -172,6 +172,7 @@ fn random_entry(random: &mut StdRng) -> Entry {
         parents: Vec::new(),
         related_by_check: Vec::new(),
         confirmed: Default::default(),
+        shape: Default::default(),
         mysql: Default::default(),
         postgres: Default::default(),
     };

@@ -1,6 +1,7 @@
 //! Takes the last columns out of a result set, so that the rest is what the server would have sent without them.
 
 use super::packet::{HEADER, MAX_PAYLOAD, Reader, header, put_lenenc};
+use atone_undo_log::table::Datum;
 
 /// A text row has this byte for NULL.
 const NULL: u8 = 0xfb;
@@ -13,7 +14,7 @@ pub struct Split {
     /// The frames with the first columns only.
     pub frames: Vec<u8>,
     /// The values of the other columns, for each row.
-    pub added: Vec<Vec<Option<Vec<u8>>>>,
+    pub added: Vec<Vec<Option<Datum>>>,
     /// The sequence id of the packet after `frames`.
     pub next_sequence: u8,
 }
@@ -82,7 +83,7 @@ impl Split {
         self.push(|payload| payload.extend_from_slice(&row[..row.len() - reader.0.len()]));
         let mut added = Vec::with_capacity(total - kept);
         for _ in kept..total {
-            added.push(text_value(&mut reader)?.map(<[u8]>::to_vec));
+            added.push(text_value(&mut reader)?.map(Datum::from));
         }
         self.added.push(added);
         Some(())
@@ -118,7 +119,7 @@ impl Split {
             if is_null(column) {
                 added.push(None);
             } else if is_string(*kind) {
-                added.push(Some(reader.lenenc_bytes()?.to_vec()));
+                added.push(Some(reader.lenenc_bytes()?.into()));
             } else {
                 return None;
             }

@@ -1,6 +1,8 @@
 //! Framing: a three-byte length, a sequence number and the payload. A length of 0xffffff means that the
 //! payload continues.
 
+use std::ops::Deref;
+
 /// Bytes before each payload.
 pub const HEADER: usize = 4;
 /// A payload of this length is continued in the next frame.
@@ -50,14 +52,14 @@ pub fn ok(affected: u64, last_insert_id: u64, status: u16) -> Vec<u8> {
 }
 
 /// A row of text.
-pub fn text_row(columns: &[Option<Vec<u8>>]) -> Vec<u8> {
+pub fn text_row(columns: &[Option<impl Deref<Target = [u8]>>]) -> Vec<u8> {
     let mut payload = Vec::new();
     for column in columns {
         match column {
             None => payload.push(0xfb),
             Some(text) => {
                 put_lenenc(&mut payload, text.len() as u64);
-                payload.extend(text);
+                payload.extend_from_slice(text);
             }
         }
     }

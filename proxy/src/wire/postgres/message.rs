@@ -255,5 +255,6 @@ pub fn command_tag(body: &[u8]) -> &str {
 
 /// The rows that a command tag counts: the last word, where it is a number.
 pub fn rows_of(tag: &str) -> Option<u64> {
-    tag.rsplit(' ').next()?.parse().ok()
+    let start = tag.bytes().rposition(|byte| byte == b' ').map_or(0, |space| space + 1);
+    tag[start..].parse().ok()
 }

@@ -157,9 +157,9 @@ pub fn control_with_values(
 fn bytes(sql: &[u8], mode: SqlMode, token: &Token) -> Option<Vec<u8>> {
     match (token.kind, token.text(sql)) {
         (Kind::String, text) => content(text, mode),
-        (Kind::Number, [b'x' | b'X', b'\'', digits @ .., b'\'']) => hex::decode(digits).ok(),
+        (Kind::Number, [b'x' | b'X', b'\'', digits @ .., b'\'']) => const_hex::decode(digits).ok(),
         (Kind::Number, [b'0', b'x', digits @ ..]) => {
-            hex::decode([&b"0"[..digits.len() % 2], digits].concat()).ok()
+            const_hex::decode([&b"0"[..digits.len() % 2], digits].concat()).ok()
         }
         _ => None,
     }

@@ -127,6 +127,9 @@ impl ColumnKind {
 /// Digits with an optional sign, point and exponent.
 pub(super) fn is_number(text: &str) -> bool {
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    if unsigned.bytes().all(|byte| byte.is_ascii_digit()) {
+        return !unsigned.is_empty();
+    }
     let mut parts = unsigned.splitn(2, ['e', 'E']);
     let digits = parts.next().unwrap_or_default();
     let exponent = parts.next().map(|e| e.strip_prefix(['-', '+']).unwrap_or(e));

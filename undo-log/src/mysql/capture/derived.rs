@@ -2,7 +2,7 @@
 //! values, so they are selected next to the image.
 
 use super::key::push_part;
-use crate::table::{Canonical, ColumnKind, Derived, DerivedPart};
+use crate::table::{Canonical, ColumnKind, Datum, Derived, DerivedPart, KeyBytes};
 
 /// An expression whose bytes are equal exactly when the server considers the strings equal.
 pub(super) fn weight(name: &str, prefix: Option<u32>) -> String {
@@ -46,9 +46,9 @@ impl Derived {
     /// The key value from the selected columns. None if it contains a NULL or columns are missing.
     pub(super) fn canonical<'w>(
         &self,
-        answers: &mut impl Iterator<Item = &'w Option<Vec<u8>>>,
+        answers: &mut impl Iterator<Item = &'w Option<Datum>>,
     ) -> Option<Canonical> {
-        let (mut bytes, mut complete) = (Vec::new(), true);
+        let (mut bytes, mut complete) = (KeyBytes::new(), true);
         for (part, value) in self.parts.iter().zip(answers.by_ref()) {
             let Some(value) = value else {
                 complete = false;
@@ -57,14 +57,11 @@ impl Derived {
             match &part.kind {
                 // The other side of the foreign key may be a stored column.
                 Some(kind) if self.links() => push_part(&mut bytes, kind, value, true),
-                _ => {
-                    bytes.extend((value.len() as u32).to_be_bytes());
-                    bytes.extend(value);
-                }
+                _ => bytes.push_value(value),
             }
         }
-        let shown = String::from_utf8_lossy(answers.next()?.as_deref().unwrap_or_default()).into_owned();
-        complete.then(|| Canonical { index: self.name.clone(), bytes, shown: super::key::cut(shown) })
+        let shown = String::from_utf8_lossy(answers.next()?.as_deref().unwrap_or_default()).into();
+        complete.then(|| Canonical::new(&self.name, &bytes, super::key::cut(shown)))
     }
 }
 
@@ -84,7 +81,7 @@ mod tests {
         assert!(asked[0].starts_with("WEIGHT_STRING(") && asked[1] == "CAST(`n` AS BINARY)", "{asked:?}");
         let derived_key = |first: Option<&[u8]>| {
             let answers = [first, Some(b"7"), Some(b"ada, 7"), Some(b"next")];
-            let answers: Vec<_> = answers.into_iter().map(|a| a.map(<[u8]>::to_vec)).collect();
+            let answers: Vec<_> = answers.into_iter().map(|a| a.map(Into::into)).collect();
             let mut answers = answers.iter();
             (index.canonical(&mut answers).map(|key| key.shown), answers.len())
         };

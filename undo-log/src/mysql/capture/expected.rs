@@ -1,7 +1,7 @@
 //! The rows that a write or locking read is expected to lock, before it runs. This is a prediction: it may miss rows.
 
 use super::{
-    LockingRead,
+    Literal, LockingRead,
     fragments::numbered_markers,
     key::canonical,
     query::{ALL_ROWS, image_of, name_of, splice},
@@ -12,7 +12,7 @@ use crate::{
         analyze::{Locking, Value, ValueKind, Verb, Write, pinned},
         sql::{SqlMode, identifier, tokens},
     },
-    table::{ColumnKind, GivenKeys, Intent, Key, Row, Storage, Table},
+    table::{ColumnKind, Datum, GivenKeys, Intent, Key, Row, Storage, Table},
     token::Token,
 };
 
@@ -160,7 +160,7 @@ impl ExpectedRows {
     }
 
     /// The values that a run with these `literals` gives for rows of the only table.
-    pub fn given<'a>(&'a self, table: &Table, literals: &'a [String]) -> Vec<GivenRow<'a>> {
+    pub fn given<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> Vec<GivenRow<'a>> {
         self.given.iter().map(|columns| columns.row(table, literals)).collect()
     }
 
@@ -193,15 +193,12 @@ impl ExpectedRows {
     }
 
     /// The keys of a given row. Without the result of [`Self::image_query`], only those of integers.
-    pub fn keys(
-        &self,
-        table: &Table,
-        given: &GivenRow<'_>,
-        image: Option<Vec<Option<Vec<u8>>>>,
-    ) -> GivenKeys {
+    pub fn keys(&self, table: &Table, given: &GivenRow<'_>, image: Option<Vec<Option<Datum>>>) -> GivenKeys {
         let width = table.columns.len();
         let mut values = image.filter(|image| image.len() >= width).unwrap_or_else(|| {
-            (0..width).map(|column| Some(given.integer(table, column)?.to_string().into())).collect()
+            (0..width)
+                .map(|column| Some(itoa::Buffer::new().format(given.integer(table, column)?).into()))
+                .collect()
         });
         let weights = values.split_off(width);
         let (row, mut weights) = (Row(values), weights.iter());
@@ -294,11 +291,11 @@ impl GivenColumns {
     }
 
     /// The row with all of its operands.
-    fn spelled<'a>(&'a self, table: &Table, literals: &'a [String]) -> GivenRow<'a> {
+    fn spelled<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> GivenRow<'a> {
         let mut row = GivenRow { values: vec![None; table.columns.len()], new: self.new };
         for (column, operand) in &self.operands {
             row.values[*column] = match operand {
-                Operand::Value(index) => literals.get(*index).map(String::as_str),
+                Operand::Value(index) => literals.get(*index).map(Literal::as_str),
                 Operand::Constant(sql) => Some(sql),
             };
         }
@@ -306,7 +303,7 @@ impl GivenColumns {
     }
 
     /// The row with those of a run's values that complete a key.
-    fn row<'a>(&'a self, table: &Table, literals: &'a [String]) -> GivenRow<'a> {
+    fn row<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> GivenRow<'a> {
         let mut row = self.spelled(table, literals);
         for (column, value) in row.values.iter_mut().enumerate() {
             let is_numbered = self.new && table.auto_increment == Some(column);

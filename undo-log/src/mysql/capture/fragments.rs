@@ -15,9 +15,12 @@ use crate::{
 };
 use std::borrow::Cow;
 
+/// The SQL of one of a statement's values, such as `42` or `'abc'`. Most are short, and are stored without an allocation.
+pub type Literal = compact_str::CompactString;
+
 /// The numbered markers for a statement with this many values.
-pub fn numbered_markers(count: usize) -> Vec<String> {
-    (0..count).map(|number| format!("?{number}")).collect()
+pub fn numbered_markers(count: usize) -> Vec<Literal> {
+    (0..count).map(|number| format!("?{number}").into()).collect()
 }
 
 /// The number of a numbered marker.
@@ -67,9 +70,9 @@ impl Fragments {
     }
 
     /// The SQL for a run with these values, given as literals.
-    pub fn fill(&self, literals: &[String]) -> String {
+    pub fn fill(&self, literals: &[Literal]) -> String {
         // Without its value the hole keeps a marker, and the server rejects the query.
-        let literal = |value: usize, _| Some(Cow::Borrowed(literals.get(value).map_or("?", String::as_str)));
+        let literal = |value: usize, _| Some(Cow::Borrowed(literals.get(value).map_or("?", Literal::as_str)));
         self.fill_with(literal).unwrap_or_default()
     }
 

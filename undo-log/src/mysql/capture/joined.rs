@@ -1,6 +1,7 @@
 //! Queries for a multi-table UPDATE or DELETE.
 
 use super::{
+    Literal,
     query::{ALL_ROWS, splice, with_clause},
     whole_row::rows_condition,
 };
@@ -25,7 +26,7 @@ pub fn identifying(table: &Table) -> Vec<usize> {
 pub fn keys_of_join(
     sql: &str,
     write: &Write,
-    params: &[String],
+    params: &[Literal],
     targets: &[(&Source, &Table)],
     by_table: bool,
 ) -> String {
@@ -59,7 +60,7 @@ pub fn keys_of_join(
 pub fn join_on_rows(
     sql: &str,
     write: &Write,
-    params: &[String],
+    params: &[Literal],
     targets: &[(&Source, &Table, &[Captured])],
 ) -> Option<String> {
     let part = |part| splice(sql, part, write, params);

@@ -2,12 +2,14 @@
 
 use super::{column::is_number, derived::weight};
 use crate::{
-    Unsupported,
+    Unsupported, lossy_text,
     mysql::sql::{hex, identifier, quoted},
     table::{
-        Canonical, Captured, ColumnKind, Derived, Key, KeyPart, Parent, References, Row, Storage, Table,
+        Canonical, Captured, ColumnKind, Datum, Derived, Key, KeyBytes, KeyPart, Parent, References, Row,
+        Storage, Table,
     },
 };
+use compact_str::CompactString;
 use std::borrow::Cow;
 
 const SHOWN_LIMIT: usize = 120;
@@ -42,14 +44,14 @@ pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> St
 
 /// Adds the canonical keys to a row, given weights in the order of [`weight_expressions`]. A key that
 /// contains a NULL is omitted, because NULLs are never equal.
-pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Vec<u8>>]) -> Option<Captured> {
+pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Datum>]) -> Option<Captured> {
     let weights = &mut weights.iter();
     let key = match table.is_keyless() {
         true => {
             let values = table.columns.iter().zip(&row.0);
             let shown =
                 values.map(|(column, value)| value.as_ref().map_or("NULL".into(), |v| show(&column.kind, v)));
-            Some(Canonical::of_whole_row(&row, cut(shown.collect::<Vec<_>>().join(", "))))
+            Some(Canonical::of_whole_row(&row, cut(shown.collect::<Vec<_>>().join(", ").into())))
         }
         false => canonical(table, &table.key, &row, weights, false),
     };
@@ -69,11 +71,11 @@ pub(super) fn canonical<'w>(
     table: &Table,
     key: &Key,
     row: &Row,
-    weights: &mut impl Iterator<Item = &'w Option<Vec<u8>>>,
+    weights: &mut impl Iterator<Item = &'w Option<Datum>>,
     across: bool,
 ) -> Option<Canonical> {
-    let mut bytes = Vec::with_capacity(12 * key.parts.len());
-    let mut shown = String::with_capacity(8 * key.parts.len());
+    let mut bytes = KeyBytes::new();
+    let mut shown = KeyBytes::new();
     let mut complete = true;
     for part in &key.parts {
         let kind = &table.columns[part.column].kind;
@@ -91,17 +93,21 @@ pub(super) fn canonical<'w>(
         };
         push_part(&mut bytes, kind, compared, across);
         if !shown.is_empty() {
-            shown.push_str(", ");
+            shown.append(b", ");
         }
-        shown.push_str(&show(kind, value));
+        match kind {
+            ColumnKind::Number => shown.append(value),
+            _ => shown.append(show(kind, value).as_bytes()),
+        }
     }
-    complete.then(|| Canonical { index: key.name.clone(), bytes, shown: cut(shown) })
+    complete.then(|| Canonical::new(&key.name, &bytes, cut(shown.to_text())))
 }
 
 /// Appends a column to a key's bytes. `across` means that it is compared across a foreign key.
-pub(super) fn push_part(bytes: &mut Vec<u8>, kind: &ColumnKind, compared: &[u8], across: bool) {
+#[inline(always)]
+pub(super) fn push_part(bytes: &mut KeyBytes, kind: &ColumnKind, compared: &[u8], across: bool) {
     // -0 and 0 are one key.
-    let compared = if *kind == ColumnKind::Float && compared == b"-0" { b"0" } else { compared };
+    let compared = if matches!(kind, ColumnKind::Float) && compared == b"-0" { b"0" } else { compared };
     // ENUM and SET keep the `Ordinal` code, so that their lock keys match those of older versions.
     let code = if let ColumnKind::Labels(_) = kind { ColumnKind::Ordinal.code() } else { kind.code() };
     // The two columns of a foreign key may be CHAR and VARCHAR, and one of them ZEROFILL.
@@ -110,14 +116,13 @@ pub(super) fn push_part(bytes: &mut Vec<u8>, kind: &ColumnKind, compared: &[u8],
         (true, ColumnKind::Number) => (code.0, without_zeros(compared)),
         _ => (code.0, compared),
     };
-    bytes.reserve(1 + size_of::<u32>() + compared.len());
-    bytes.push(code);
-    bytes.extend((compared.len() as u32).to_be_bytes());
-    bytes.extend(compared);
+    bytes.append(&[code]);
+    bytes.push_value(compared);
 }
 
 /// Truncates a key for display.
-pub(super) fn cut(mut shown: String) -> String {
+#[inline]
+pub(super) fn cut(mut shown: CompactString) -> CompactString {
     if shown.len() > SHOWN_LIMIT
         && let Some((cut, _)) = shown.char_indices().nth(SHOWN_LIMIT)
     {
@@ -151,7 +156,7 @@ pub fn referenced_by_numbers(table: &Table, digits: &[String]) -> Option<Vec<Can
 
 /// A row of which only the key is known.
 fn row_of_numbers(table: &Table, digits: &[String]) -> Option<Row> {
-    let mut row = Row(vec![None; table.columns.len()]);
+    let mut row = Row::of_nulls(table);
     if table.is_keyless() || digits.len() != table.key.parts.len() {
         return None;
     }
@@ -162,13 +167,13 @@ fn row_of_numbers(table: &Table, digits: &[String]) -> Option<Row> {
 }
 
 /// The value that an image has in an integer column exactly if that equals this literal. `None` for other columns and literals.
-pub fn image_of_number(table: &Table, column: usize, digits: &str) -> Option<Vec<u8>> {
+pub fn image_of_number(table: &Table, column: usize, digits: &str) -> Option<Datum> {
     let is_integer =
         table.columns[column].kind == ColumnKind::Number && table.storage(column) == Storage::Plain;
     let is_plain = !digits.is_empty()
         && digits.bytes().all(|b| b.is_ascii_digit())
         && (digits == "0" || !digits.starts_with('0'));
-    (is_integer && is_plain).then(|| digits.as_bytes().to_vec())
+    (is_integer && is_plain).then(|| digits.into())
 }
 
 fn show<'v>(kind: &ColumnKind, value: &'v [u8]) -> Cow<'v, str> {
@@ -177,7 +182,7 @@ fn show<'v>(kind: &ColumnKind, value: &'v [u8]) -> Cow<'v, str> {
         | ColumnKind::Float
         | ColumnKind::Ordinal
         | ColumnKind::Labels(_)
-        | ColumnKind::Timestamp => String::from_utf8_lossy(value),
+        | ColumnKind::Timestamp => lossy_text(value),
         ColumnKind::Binary | ColumnKind::Geometry | ColumnKind::Postgres(_) => {
             hex(&value[..value.len().min(SHOWN_LIMIT)]).into()
         }

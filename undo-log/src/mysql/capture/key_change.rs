@@ -4,7 +4,7 @@
 //! of the new keys. Afterwards each has a row, and their number equals the rows written. So these are the
 //! written rows, however they are paired.
 
-use crate::table::{Captured, ColumnKind, Row, Table};
+use crate::table::{Captured, ColumnKind, Datum, Row, Table};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// How a key column gets its new value.
@@ -32,7 +32,7 @@ pub struct KeyChange {
 }
 
 /// What the server computed for a row, in the order of the expressions.
-pub type Computed = Vec<Option<Vec<u8>>>;
+pub type Computed = Vec<Option<Datum>>;
 
 impl KeyChange {
     /// Whether this row's key is certainly unchanged.
@@ -65,7 +65,7 @@ impl KeyChange {
         if before.len() != found.len() || before.len() != computed.len() {
             return None;
         }
-        let mut places: HashMap<Vec<Vec<u8>>, usize> = HashMap::new();
+        let mut places: HashMap<Vec<Datum>, usize> = HashMap::new();
         let mut unread: Vec<Option<Captured>> = Vec::new();
         for (at, row) in found.into_iter().enumerate() {
             places.insert(self.comparable(table, old(table, &row.row)), at);
@@ -85,7 +85,7 @@ impl KeyChange {
             }
         }
         // Values stored in a different form (5 as 5.00) are paired by their unassigned columns.
-        let mut others: BTreeMap<Vec<Option<Vec<u8>>>, Vec<Captured>> = BTreeMap::new();
+        let mut others: BTreeMap<Vec<Option<Datum>>, Vec<Captured>> = BTreeMap::new();
         for row in unread.into_iter().flatten() {
             others.entry(self.elsewhere(table, &row)).or_default().push(row);
         }
@@ -106,17 +106,17 @@ impl KeyChange {
         self.parts.iter().zip(&table.key.parts).map(part).collect()
     }
 
-    fn comparable(&self, table: &Table, values: Vec<&[u8]>) -> Vec<Vec<u8>> {
+    fn comparable(&self, table: &Table, values: Vec<&[u8]>) -> Vec<Datum> {
         let parts = self.parts.iter().zip(&table.key.parts).zip(values);
         let spelled = parts.map(|((part, key), value)| match part {
             NewPart::Literal(_) => Vec::new(),
             NewPart::Kept | NewPart::Computed(_) => plain(&table.columns[key.column].kind, value),
         });
-        spelled.collect()
+        spelled.map(Datum::from).collect()
     }
 
     /// The unassigned columns, except temporal ones, which may update automatically.
-    fn elsewhere(&self, table: &Table, row: &Captured) -> Vec<Option<Vec<u8>>> {
+    fn elsewhere(&self, table: &Table, row: &Captured) -> Vec<Option<Datum>> {
         let timed =
             |at: usize| matches!(table.columns[at].kind, ColumnKind::Temporal | ColumnKind::Timestamp);
         let columns = (0..table.columns.len()).filter(|at| !timed(*at) && !self.assigned.contains(at));
@@ -145,7 +145,7 @@ fn plain(kind: &ColumnKind, value: &[u8]) -> Vec<u8> {
 /// Orders moves so that each key is vacated before it is reused. None for a cycle, which a server that checks
 /// keys row by row cannot produce.
 fn in_order(pairs: Vec<(Captured, Captured)>) -> Option<Vec<(Captured, Captured)>> {
-    let from: HashMap<Vec<u8>, usize> =
+    let from: HashMap<Datum, usize> =
         pairs.iter().enumerate().map(|(at, pair)| (pair.0.key.bytes.clone(), at)).collect();
     let next: Vec<Option<usize>> = pairs
         .iter()
@@ -194,7 +194,7 @@ mod tests {
 
     fn row(id: &str, v: u32) -> Captured {
         let key = Canonical { index: "PRIMARY".into(), bytes: id.into(), shown: id.into() };
-        let row = Row(vec![Some(id.into()), Some(v.to_string().into_bytes())]);
+        let row = Row(vec![Some(id.into()), Some(v.to_string().into())]);
         Captured { row, key, uniques: Vec::new(), references: References::default() }
     }
 
@@ -216,7 +216,7 @@ mod tests {
         let computed: Vec<Computed> = moves.iter().map(|m| vec![Some(m.1.into())]).collect();
         let found = found.iter().map(|f| row(f.0, f.1)).collect();
         let pairs = change().pair(&table(kind), before, &computed, found)?;
-        Some(pairs.into_iter().map(|(from, to)| (from.key.shown, to.key.shown)).collect())
+        Some(pairs.into_iter().map(|(from, to)| (from.key.shown.into(), to.key.shown.into())).collect())
     }
 
     fn shown(pairs: &[(&str, &str)]) -> Option<Vec<(String, String)>> {
@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn only_plain_values_are_sure_to_keep_a_key() {
         let table = table(ColumnKind::Number);
-        let seven = vec![Some(b"7".to_vec())];
+        let seven = vec![Some(b"7".into())];
         let mut change = change();
         assert!(!change.keeps(&table, &row("7", 1).row, &seven));
         change.plain = true;

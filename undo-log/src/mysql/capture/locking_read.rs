@@ -2,7 +2,7 @@
 //! those rows.
 
 use super::{
-    key,
+    Literal, key,
     query::{ALL_ROWS, image_of, splice_at},
     whole_row::rows_condition,
 };
@@ -19,7 +19,7 @@ pub struct LockingRead<'a> {
     /// Its analysis.
     pub locking: &'a Locking,
     /// A literal for each of its parameters.
-    pub params: &'a [String],
+    pub params: &'a [Literal],
     /// The locked tables with only their key columns, in the order of [`Locking::tables`].
     pub tables: Vec<&'a Table>,
 }

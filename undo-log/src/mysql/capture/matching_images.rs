@@ -3,6 +3,7 @@
 //! The images are literals in a union with the table itself, which gives each value its column's type and collation.
 
 use super::{
+    Literal,
     fragments::{marker_number, numbered_markers},
     query::{name_of, splice_at},
     restricted::{restricted, restricted_literal, restricted_with_markers},
@@ -86,7 +87,7 @@ pub fn conditions(sql: &str, mode: SqlMode, classes: &[ValueClass]) -> Option<Co
     Conditions::new(sql, all, Box::new(MySql { mode, classes: classes.to_vec() }))
 }
 
-fn with_literals(sql: &str, mode: SqlMode, params: &[String]) -> Option<(String, Vec<Token>)> {
+fn with_literals(sql: &str, mode: SqlMode, params: &[Literal]) -> Option<(String, Vec<Token>)> {
     let mut all = tokens(sql.as_bytes(), mode).ok()?;
     let places: Vec<usize> =
         all.iter().filter(|token| token.kind == Kind::Param).map(|token| token.start).collect();
@@ -98,7 +99,7 @@ fn with_literals(sql: &str, mode: SqlMode, params: &[String]) -> Option<(String,
 }
 
 /// The calls in a statement. `params` are its parameters as literals.
-pub fn calls(sql: &str, mode: SqlMode, params: &[String]) -> Routine {
+pub fn calls(sql: &str, mode: SqlMode, params: &[Literal]) -> Routine {
     let read = with_literals(sql, mode, params).map(|(sql, all)| Routine::read(&sql, &all, None));
     read.unwrap_or_default().only_calls()
 }

@@ -21,7 +21,7 @@ pub mod touched;
 mod whole_row;
 
 pub use expected::{ExpectedRows, GivenRow, images_of_query, matching_rows};
-pub use fragments::{Fragments, numbered_markers};
+pub use fragments::{Fragments, Literal, numbered_markers};
 pub use joined::{identifying, join_on_rows, keys_of_join};
 pub use json::restorable;
 pub use key::{

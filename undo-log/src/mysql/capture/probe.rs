@@ -1,6 +1,9 @@
 //! Queries that find the rows of an INSERT by the values that it gives, and the children of rows.
 
-use super::query::{ALL_ROWS, condition_by, name_of, select_list, splice};
+use super::{
+    Literal,
+    query::{ALL_ROWS, condition_by, name_of, select_list, splice},
+};
 use crate::{
     mysql::{analyze::Write, sql::identifier},
     table::{ColumnKind, Key, Storage, Table},
@@ -37,7 +40,7 @@ fn number_of_label(value: &str, full_type: &str) -> Option<String> {
 }
 
 /// A part of the statement, with its parameters as literals.
-pub fn text_of(sql: &str, part: Range<usize>, write: &Write, params: &[String]) -> String {
+pub fn text_of(sql: &str, part: Range<usize>, write: &Write, params: &[Literal]) -> String {
     splice(sql, part, write, params)
 }
 
@@ -81,7 +84,7 @@ impl Place {
 pub fn with_values(
     sql: &str,
     write: &Write,
-    params: &[String],
+    params: &[Literal],
     added: &[String],
     values: Vec<(&Place, &str)>,
 ) -> String {

@@ -14,7 +14,7 @@ use crate::{
         analyze::{Value, ValueKind, Verb, Write},
         sql::{SqlMode, identifier},
     },
-    table::{Canonical, ColumnDefault, Key, Locked, Row, Table},
+    table::{Canonical, ColumnDefault, Datum, Key, Locked, Row, Table},
 };
 use std::collections::BTreeSet;
 
@@ -75,7 +75,7 @@ impl ProposedKeys {
     }
 
     /// The keys in one row of its result. A key is left out if one of its values is NULL, such as a number that is yet to be generated.
-    pub fn keys(&self, mut values: Vec<Option<Vec<u8>>>) -> Vec<Canonical> {
+    pub fn keys(&self, mut values: Vec<Option<Datum>>) -> Vec<Canonical> {
         let table = &self.table;
         let weights = values.split_off(table.columns.len().min(values.len()));
         if values.len() != table.columns.len() {

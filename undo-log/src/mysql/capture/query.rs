@@ -1,12 +1,12 @@
 //! Builds image queries and decodes their results.
 
-use super::key;
+use super::{Literal, key};
 use crate::{
     mysql::{
         analyze::{Verb, Write},
         sql::{SqlMode, identifier, push_identifier, tokens},
     },
-    table::{Captured, ColumnKind, Key, KeyPart, Moment, Row, Storage, Table},
+    table::{Captured, ColumnKind, Datum, Key, KeyPart, Moment, Row, Storage, Table},
     token::Kind,
 };
 use std::{borrow::Cow, collections::HashSet, fmt::Write as _, ops::Range};
@@ -25,11 +25,15 @@ const MAX_SINGLE_LOOKUPS: usize = 32;
 
 /// The table's qualified name, as SQL.
 pub(super) fn name_of(table: &Table) -> String {
-    format!("{}.{}", identifier(&table.schema), identifier(&table.name))
+    let mut name = String::with_capacity(table.schema.len() + table.name.len() + 5);
+    push_identifier(&mut name, &table.schema);
+    name.push('.');
+    push_identifier(&mut name, &table.name);
+    name
 }
 
 /// The statement's WITH clause, if any, to put before a query.
-pub(super) fn with_clause(sql: &str, write: &Write, params: &[String]) -> String {
+pub(super) fn with_clause(sql: &str, write: &Write, params: &[Literal]) -> String {
     write.with.clone().map(|with| splice(sql, with, write, params) + " ").unwrap_or_default()
 }
 
@@ -58,11 +62,11 @@ pub(super) fn image_of(table: &Table, spelled: &dyn Fn(usize) -> String) -> Vec<
 }
 
 /// Copies a part of the statement, each parameter replaced by its literal.
-pub(super) fn splice(sql: &str, part: Range<usize>, write: &Write, params: &[String]) -> String {
+pub(super) fn splice(sql: &str, part: Range<usize>, write: &Write, params: &[Literal]) -> String {
     splice_at(sql, part, &write.params, params)
 }
 
-pub(super) fn splice_at(sql: &str, part: Range<usize>, places: &[usize], params: &[String]) -> String {
+pub(super) fn splice_at(sql: &str, part: Range<usize>, places: &[usize], params: &[Literal]) -> String {
     let mut text = String::with_capacity(part.len() + 32);
     let mut at = part.start;
     let first = places.partition_point(|place| *place < part.start);
@@ -91,7 +95,7 @@ pub fn image_of_write(
     table: &Table,
     sql: &str,
     write: &Write,
-    params: &[String],
+    params: &[Literal],
     more: &[String],
     most: Option<usize>,
 ) -> String {
@@ -114,7 +118,7 @@ pub fn image_of_write(
 }
 
 /// The query that only locks the rows that an UPDATE matches. Without `params` it locks all rows of the table.
-pub fn lock_matching(sql: &str, write: &Write, params: Option<&[String]>) -> String {
+pub fn lock_matching(sql: &str, write: &Write, params: Option<&[Literal]>) -> String {
     let with = params.map(|params| with_clause(sql, write, params)).unwrap_or_default();
     let tail = params.zip(write.tail.clone()).map(|(params, tail)| splice(sql, tail, write, params));
     let (target, tail) = (&sql[write.target.clone()], tail.unwrap_or_default());
@@ -128,7 +132,7 @@ pub fn computed(
     sql: &str,
     value: Range<usize>,
     write: &Write,
-    params: &[String],
+    params: &[Literal],
 ) -> Option<String> {
     kind.computed(&splice(sql, value, write, params))
 }
@@ -156,7 +160,7 @@ pub fn on_captured_rows(
     table: &Table,
     sql: &str,
     write: &Write,
-    params: &[String],
+    params: &[Literal],
     captured: &[Captured],
 ) -> Option<String> {
     let mut text = splice(sql, 0..write.tail.as_ref().map_or(sql.len(), |tail| tail.start), write, params);
@@ -176,7 +180,7 @@ pub fn on_captured_rows(
 }
 
 /// Locks and reads rows by key; several queries when there are many. None when a key's value is damaged.
-pub fn image_of_rows(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
+pub fn image_of_rows(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
     let mut literals = literals_of_keys(table, keys)?;
     // If the key's index has all the columns, the server scans a small table despite FORCE INDEX, and locks every row.
     if table.columns.len() == table.key.parts.len() && (2..=MAX_SINGLE_LOOKUPS).contains(&keys.len()) {
@@ -188,14 +192,14 @@ pub fn image_of_rows(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>
 }
 
 /// Like [`image_of_rows`], for the service account and without locking.
-pub fn image_without_lock(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
+pub fn image_without_lock(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
     let queries = image_of_inserts(table, &literals_of_keys(table, keys)?);
     let end = format!(" {ALL_ROWS} FOR UPDATE");
     Some(queries.into_iter().map(|q| q.trim_end_matches(&end).to_owned()).collect())
 }
 
-fn literals_of_keys(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<Vec<String>>> {
-    keys.iter().map(|key| literals(table, &Vec::from_iter(key.iter().map(Vec::as_slice)))).collect()
+fn literals_of_keys(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<Vec<String>>> {
+    keys.iter().map(|key| literals(table, key)).collect()
 }
 
 /// Locks and reads rows by key literals.
@@ -228,10 +232,21 @@ pub fn image_of_several(table: &Table, inserts: &[&[Vec<String>]]) -> String {
 
 fn by_keys(table: &Table, list: &str, keys: &[Vec<String>]) -> String {
     let (name, index) = (name_of(table), identifier(&table.key.name));
-    format!(
-        "SELECT {list} FROM {name} FORCE INDEX ({index}) WHERE {} {ALL_ROWS} FOR UPDATE",
-        condition(table, keys)
-    )
+    let rows = condition(table, keys);
+    [
+        "SELECT ",
+        list,
+        " FROM ",
+        &name,
+        " FORCE INDEX (",
+        &index,
+        ") WHERE ",
+        &rows,
+        " ",
+        ALL_ROWS,
+        " FOR UPDATE",
+    ]
+    .concat()
 }
 
 /// Whether these key literals spell exactly the row's own key. They may name the row although they do not.
@@ -245,7 +260,7 @@ pub fn is_named_by(table: &Table, row: &Row, key: &[String]) -> bool {
         let is_text =
             matches!(kind, ColumnKind::Char(charset) | ColumnKind::Text(charset) if extends_ascii(charset));
         let quoted = literal.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
-        is_text && quoted.is_some_and(|text| text.as_bytes() == value)
+        is_text && quoted.is_some_and(|text| text.as_bytes() == value.as_slice())
             || kind.literal(value).as_ref() == Some(literal)
     };
     key.len() == table.key.parts.len() && table.key.parts.iter().zip(key).all(spells)
@@ -256,12 +271,7 @@ pub fn is_named_by(table: &Table, row: &Row, key: &[String]) -> bool {
 ///
 /// It locks their entries in the other indexes too. A read through such an index would keep its lock on the entry of a
 /// row that it skips, and so hold up the row's undo.
-pub fn hold_rows(
-    table: &Table,
-    created: &str,
-    keys: &[Vec<Vec<u8>>],
-    exclusive: bool,
-) -> Option<Vec<String>> {
+pub fn hold_rows(table: &Table, created: &str, keys: &[Vec<Datum>], exclusive: bool) -> Option<Vec<String>> {
     if table.is_keyless() {
         return None;
     }
@@ -275,8 +285,7 @@ pub fn hold_rows(
     }
     let (from, mut queries) = (format!("{name} a FORCE INDEX ({})", identifier(&table.key.name)), Vec::new());
     for keys in keys.chunks(ROWS_PER_QUERY) {
-        let literal =
-            |key: &Vec<Vec<u8>>| literals(table, &key.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        let literal = |key: &Vec<Datum>| literals(table, key);
         let rows =
             condition_by(table, &table.key, "a.", &keys.iter().map(literal).collect::<Option<Vec<_>>>()?);
         queries.extend(
@@ -300,19 +309,19 @@ fn secondary_index(line: &str) -> Option<(String, Vec<String>)> {
 }
 
 /// The literals of a row's key values.
-pub(super) fn literals(table: &Table, key: &[&[u8]]) -> Option<Vec<String>> {
+pub(super) fn literals(table: &Table, key: &[impl AsRef<[u8]>]) -> Option<Vec<String>> {
     table
         .key
         .parts
         .iter()
         .zip(key)
-        .map(|(part, value)| table.columns[part.column].kind.literal(value))
+        .map(|(part, value)| table.columns[part.column].kind.literal(value.as_ref()))
         .collect()
 }
 
 /// `WHERE` of a row by its key, for reverse SQL.
-pub(crate) fn where_key(table: &Table, key: &[Vec<u8>]) -> Option<String> {
-    let literals = literals(table, &key.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
+pub(crate) fn where_key(table: &Table, key: &[Datum]) -> Option<String> {
+    let literals = literals(table, key)?;
     Some(condition(table, &[literals]))
 }
 
@@ -362,12 +371,13 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
 
 /// Pads or rounds a literal as the column does.
 pub(super) fn filled(literal: &str, storage: Storage) -> Cow<'_, str> {
-    let fraction =
-        literal.rsplit_once('.').map_or(0, |(_, rest)| rest.bytes().take_while(u8::is_ascii_digit).count());
+    let fraction = || {
+        literal.rsplit_once('.').map_or(0, |(_, rest)| rest.bytes().take_while(u8::is_ascii_digit).count())
+    };
     let cast = || format!("CAST({literal} AS {})", storage.cast().unwrap_or_default()).into();
     match storage {
         Storage::Moment(Moment::Day, _) if literal.contains(':') => cast(),
-        Storage::Scaled(_, digits) | Storage::Moment(_, digits) if fraction > digits.into() => cast(),
+        Storage::Scaled(_, digits) | Storage::Moment(_, digits) if fraction() > digits.into() => cast(),
         // Already full width, as in images.
         Storage::Filled(n) if literal.starts_with("x'") && literal.len() == 2 * n as usize + 3 => {
             literal.into()
@@ -378,7 +388,7 @@ pub(super) fn filled(literal: &str, storage: Storage) -> Cow<'_, str> {
 }
 
 /// Decodes one row of an image query. None if it does not have the expected columns.
-pub fn decode(table: &Table, mut values: Vec<Option<Vec<u8>>>) -> Option<Captured> {
+pub fn decode(table: &Table, mut values: Vec<Option<Datum>>) -> Option<Captured> {
     if values.len() != table.columns.len() + key::weight_count(table) {
         return None;
     }
@@ -387,6 +397,6 @@ pub fn decode(table: &Table, mut values: Vec<Option<Vec<u8>>>) -> Option<Capture
 }
 
 /// The key values of captured rows, for reading them again.
-pub fn keys_of<'r>(table: &Table, rows: impl IntoIterator<Item = &'r Captured>) -> Vec<Vec<Vec<u8>>> {
-    rows.into_iter().map(|c| table.key_values(&c.row).into_iter().map(<[u8]>::to_vec).collect()).collect()
+pub fn keys_of<'r>(table: &Table, rows: impl IntoIterator<Item = &'r Captured>) -> Vec<Vec<Datum>> {
+    rows.into_iter().map(|captured| table.key_of(&captured.row)).collect()
 }

@@ -3,7 +3,10 @@
 //! The result has only listed keywords and functions, quoted names that are never called, operators, numbers and strings
 //! without escapes. It has no comment, variable, locking clause or second statement, and lexes alike in every `sql_mode`.
 
-use super::fragments::{Fragments, marker_number};
+use super::{
+    Literal,
+    fragments::{Fragments, marker_number},
+};
 use crate::{
     mysql::{
         analyze::name,
@@ -43,7 +46,7 @@ impl RestrictedQuery {
     }
 
     /// The query for a run with these values. `None` if one of them is not allowed.
-    pub fn fill(&self, literals: &[String]) -> Option<String> {
+    pub fn fill(&self, literals: &[Literal]) -> Option<String> {
         let literal =
             |value: usize, is_introduced| restricted_literal(literals.get(value)?, is_introduced, self.mode);
         self.fragments.fill_with(literal).filter(|query| query.len() <= MAX_LENGTH)

@@ -1,6 +1,7 @@
 //! Queries that show whether a local transaction has touched the rows of an undo record, or rows that depend on them.
 
 use super::{
+    Literal,
     probe::has_values,
     query::{ROWS_PER_QUERY, SHARED, condition, condition_by, literals, name_of, select_list, splice},
 };
@@ -10,7 +11,7 @@ use crate::{
         sql::{SqlMode, identifier, tokens},
     },
     record::{RowEntry, Shape, UndoRecord},
-    table::{Captured, ColumnKind, Key, Row, Table},
+    table::{Captured, ColumnKind, Datum, Key, Row, Table},
 };
 
 /// The states through which a branch has taken one row.
@@ -71,7 +72,7 @@ impl<'r> History<'r> {
 }
 
 /// The values of a row key, from its canonical and its displayed form. None if those do not preserve them.
-pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Vec<Vec<u8>>> {
+pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Vec<Datum>> {
     let parts = &table.key.parts;
     let shown: Vec<&str> = if parts.len() == 1 { vec![shown] } else { shown.split(", ").collect() };
     let mut values = Vec::new();
@@ -87,7 +88,7 @@ pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Ve
                 let text = text.strip_prefix('\'')?.strip_suffix('\'')?;
                 (!text.contains(char::REPLACEMENT_CHARACTER)).then(|| text.into())?
             }
-            _ => value.to_vec(),
+            _ => value.into(),
         });
     }
     canonical.is_empty().then_some(values)
@@ -98,9 +99,9 @@ pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Ve
 pub fn excluding(
     sql: &str,
     mode: SqlMode,
-    (write, params): (&Write, &[String]),
+    (write, params): (&Write, &[Literal]),
     schema: Option<&str>,
-    (table, keys): (&Table, &[Vec<Vec<u8>>]),
+    (table, keys): (&Table, &[Vec<Datum>]),
 ) -> Option<String> {
     let (text, mut open) = (sql.as_bytes(), Vec::new());
     let all = tokens(text, mode).ok()?;
@@ -116,7 +117,7 @@ pub fn excluding(
     let is_table =
         locked.name.name == table.name && locked.name.schema.as_deref().or(schema) == Some(&table.schema);
     (read.skips && read.single && is_table).then_some(())?;
-    let literal = |key: &Vec<Vec<u8>>| literals(table, &Vec::from_iter(key.iter().map(Vec::as_slice)));
+    let literal = |key: &Vec<Datum>| literals(table, key);
     let qualifier = format!("{}.", &sql[block.clone()][locked.reference.clone()]);
     let rows =
         condition_by(table, &table.key, &qualifier, &keys.iter().map(literal).collect::<Option<Vec<_>>>()?);
@@ -160,13 +161,13 @@ pub fn lockable<'r>(
 
 /// Queries for a client's session. Each fails at once if another transaction has the row with that key locked
 /// exclusively. A last one clears their errors, which MariaDB would keep. None if a key is damaged.
-pub fn ownership_tests(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
+pub fn ownership_tests(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
     // On MariaDB either setting would turn the test into a rollback of the transaction.
     const NO_SNAPSHOT: &str = "/*M!110402 SET STATEMENT innodb_snapshot_isolation = OFF FOR */";
     const NO_ROLLBACK: &str = "/*M! NOT @@innodb_rollback_on_timeout AND */";
     let from = format!("SELECT 1 FROM {} FORCE INDEX ({})", name_of(table), identifier(&table.key.name));
-    let test = |key: &Vec<Vec<u8>>| {
-        let row = condition(table, &[literals(table, &Vec::from_iter(key.iter().map(Vec::as_slice)))?]);
+    let test = |key: &Vec<Datum>| {
+        let row = condition(table, &[literals(table, key)?]);
         Some(format!("{NO_SNAPSHOT} {from} WHERE {NO_ROLLBACK} {row} LIMIT 1 {SHARED} NOWAIT"))
     };
     keys.iter().map(test).chain([Some(format!("{from} LIMIT 0"))]).collect()

@@ -2,7 +2,7 @@
 
 use super::query::{condition_by, filled, literals, name_of, select_list};
 use crate::{
-    mysql::sql::{hex, identifier},
+    mysql::sql::{hex, identifier, push_identifier},
     table::{ColumnKind, Row, Table},
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,15 +88,28 @@ impl Scope {
 
     /// The query for the images of its rows.
     pub fn query(&self, table: &Table) -> String {
-        let mut conditions = vec!["TRUE".to_owned()];
+        let mut query = ["SELECT ", &select_list(table), " FROM ", &name_of(table), " WHERE TRUE"].concat();
+        query.reserve(48 * self.0.len());
         for (column, values) in &self.0 {
-            let name = identifier(&table.columns[*column].name);
-            let list: Vec<String> =
-                values.iter().flatten().map(|v| filled(v, table.storage(*column)).into_owned()).collect();
-            let listed = (!list.is_empty()).then(|| format!("{name} IN ({})", list.join(", ")));
-            let null = values.contains(&None).then(|| format!("{name} IS NULL"));
-            conditions.push(format!("({})", listed.into_iter().chain(null).collect::<Vec<_>>().join(" OR ")));
+            let name = &table.columns[*column].name;
+            let mut is_listed = false;
+            query.push_str(" AND (");
+            for value in values.iter().flatten() {
+                if !is_listed {
+                    push_identifier(&mut query, name);
+                }
+                query
+                    .extend([if is_listed { ", " } else { " IN (" }, &filled(value, table.storage(*column))]);
+                is_listed = true;
+            }
+            query.push_str(if is_listed { ")" } else { "" });
+            if values.contains(&None) {
+                query.push_str(if is_listed { " OR " } else { "" });
+                push_identifier(&mut query, name);
+                query.push_str(" IS NULL");
+            }
+            query.push(')');
         }
-        format!("SELECT {} FROM {} WHERE {}", select_list(table), name_of(table), conditions.join(" AND "))
+        query
     }
 }

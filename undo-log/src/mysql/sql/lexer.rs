@@ -5,7 +5,7 @@
 //! statement must not contain marked tokens.
 
 use super::DoubleByte;
-use crate::token::{Kind, LexError, Token, collect, count_lexer_pass};
+use crate::token::{Kind, LexError, Token, collect, common_token, count_lexer_pass, is_word_byte};
 
 /// The parts of the session's `sql_mode` and character set that change how text is read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -26,14 +26,7 @@ pub fn tokens(sql: &[u8], mode: SqlMode) -> Result<Vec<Token>, LexError> {
 /// Every token, one at a time, for a text of any size. It ends after an error.
 pub fn stream(sql: &[u8], mode: SqlMode) -> impl Iterator<Item = Result<Token, LexError>> {
     count_lexer_pass();
-    let mut lexer = Some(Lexer { sql, mode, at: 0, conditional: false, last: None });
-    std::iter::from_fn(move || {
-        let next = lexer.as_mut()?.advance().transpose();
-        if !matches!(next, Some(Ok(_))) {
-            lexer = None;
-        }
-        next
-    })
+    Lexer { sql, mode, at: 0, conditional: false, last: None }
 }
 
 /// Whether the text can be lexed and has no version comment.
@@ -49,8 +42,27 @@ struct Lexer<'a> {
     last: Option<Token>,
 }
 
-fn word_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || byte >= 0x80
+impl Iterator for Lexer<'_> {
+    type Item = Result<Token, LexError>;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Self::Item> {
+        if !self.conditional
+            && self.mode.double_byte.is_none()
+            && let Some(token) = common_token(self.sql, self.at)
+        {
+            self.at = token.end;
+            self.last = Some(token);
+            return Some(Ok(token));
+        }
+        let next = self.advance();
+        if next.is_err() {
+            // Nothing follows an error.
+            self.at = self.sql.len();
+            self.conditional = false;
+        }
+        next.transpose()
+    }
 }
 
 impl Lexer<'_> {
@@ -141,7 +153,7 @@ impl Lexer<'_> {
             b'?' => self.parameter(),
             b'@' => self.variable()?,
             // A dot is followed by a name.
-            byte if word_byte(byte) && self.behind_dot() => self.word(),
+            byte if is_word_byte(byte) && self.behind_dot() => self.word(),
             b'x' | b'X' | b'b' | b'B' if self.peek(1) == b'\'' => self.digits()?,
             b'n' | b'N' if self.peek(1) == b'\'' => {
                 self.at += 1;
@@ -149,7 +161,7 @@ impl Lexer<'_> {
             }
             b'0'..=b'9' => self.number()?,
             b'.' if self.peek(1).is_ascii_digit() && !self.after_name() => self.number()?,
-            byte if word_byte(byte) => self.word(),
+            byte if is_word_byte(byte) => self.word(),
             _ => self.one(Kind::Punct),
         };
         if self.mode.double_byte.is_some() && kind != Kind::String && !self.sql[start..self.at].is_ascii() {
@@ -176,14 +188,14 @@ impl Lexer<'_> {
     fn parameter(&mut self) -> Kind {
         self.at += 1;
         let digits = self.sql[self.at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
-        if !word_byte(self.peek(digits)) {
+        if !is_word_byte(self.peek(digits)) {
             self.at += digits;
         }
         Kind::Param
     }
 
     fn word(&mut self) -> Kind {
-        self.at += self.sql[self.at..].iter().take_while(|byte| word_byte(**byte)).count();
+        self.at += self.sql[self.at..].iter().take_while(|byte| is_word_byte(**byte)).count();
         Kind::Word
     }
 
@@ -198,12 +210,12 @@ impl Lexer<'_> {
         if let (b'0', Some(digit)) = (self.peek(0), digits(self.peek(1))) {
             self.at += 2;
             self.skip(digit);
-            let whole = self.at > start + 2 && !word_byte(self.peek(0));
+            let whole = self.at > start + 2 && !is_word_byte(self.peek(0));
             return Ok(if whole { Kind::Number } else { self.word() });
         }
         self.skip(u8::is_ascii_digit);
         let real = self.peek(0) == b'.';
-        if !real && word_byte(self.peek(0)) {
+        if !real && is_word_byte(self.peek(0)) {
             return Ok(if self.exponent() { Kind::Number } else { self.word() });
         }
         if real {
@@ -262,7 +274,7 @@ impl Lexer<'_> {
                 self.quoted(quote, Kind::Quoted)?;
             }
             _ => {
-                while word_byte(self.peek(0)) || self.peek(0) == b'.' {
+                while is_word_byte(self.peek(0)) || self.peek(0) == b'.' {
                     self.at += 1;
                 }
             }
@@ -275,6 +287,10 @@ impl Lexer<'_> {
         let escapes = kind == Kind::String && !self.mode.no_backslash_escapes;
         self.at += 1;
         while self.at < self.sql.len() {
+            if self.mode.double_byte.is_none() {
+                let rest = &self.sql[self.at..];
+                self.at += memchr::memchr2(quote, b'\\', rest).unwrap_or(rest.len());
+            }
             match self.peek(0) {
                 b'\\' if escapes => self.at += 2,
                 0x80.. if self.mode.double_byte.is_some_and(|set| set.begins(&self.sql[self.at..])) => {

@@ -20,10 +20,7 @@ pub(crate) fn push_identifier(sql: &mut String, name: &str) {
 
 /// Any bytes, as `x'…'`.
 pub fn hex(bytes: &[u8]) -> String {
-    let mut literal = vec![b'\''; 2 * bytes.len() + 3];
-    literal[0] = b'x';
-    ::hex::encode_to_slice(bytes, &mut literal[2..2 * bytes.len() + 2]).expect("room for two digits a byte");
-    String::from_utf8(literal).expect("ASCII")
+    ["x'", &const_hex::encode(bytes), "'"].concat()
 }
 
 /// A single-quoted string. None if it has characters that some `sql_mode` treats specially.

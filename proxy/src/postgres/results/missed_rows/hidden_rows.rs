@@ -14,7 +14,7 @@ use crate::{
     txn::ClientError,
 };
 use atone_undo_log::condition::Equality;
-use atone_undo_log::table::Row;
+use atone_undo_log::table::{Datum, Row};
 use std::time::Duration;
 
 /// Waits for the branches that may have hidden rows from the statement, and fails if one is undone.
@@ -46,7 +46,7 @@ struct AfterRun<'a> {
 impl Evaluator for AfterRun<'_> {
     type Stop = Stop;
 
-    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Vec<u8>> {
+    fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum> {
         equated_value(table, equality, self.execution)
     }
 

@@ -9,7 +9,7 @@
 use super::queries;
 use crate::postgres::{
     catalog::{backend_of, entry_of},
-    link::{Link, Stop, unhex},
+    link::{Link, Stop},
     statement::{Execution, Param, Statement},
     transaction::{Transaction, may_be_plain, plain},
 };
@@ -25,6 +25,7 @@ use crate::{
     wire::postgres::{Row, text_at},
 };
 use atone_protocol::{CallError, Refusal, UndoMark, undecided::Scope};
+use atone_undo_log::decode_hex;
 use atone_undo_log::postgres::{ProposedRows, SkippingInsert};
 use std::{collections::BTreeSet, time::Duration};
 
@@ -173,7 +174,7 @@ impl Check<'_> {
 
     /// The lock keys of the conflicting rows. `None` if a proposed row has none.
     async fn keys(&self, rows: &BTreeSet<Row>) -> Result<Option<LockRequest>, Stop> {
-        let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| unhex(text_at(row, 0)?)).collect();
+        let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| decode_hex(text_at(row, 0)?)).collect();
         let (Some(records), Ok(table), Some(layout)) =
             (records, &self.entry.table, &self.entry.postgres.layout)
         else {

@@ -1,0 +1,89 @@
+//! Builds the parts of a [`Canonical`] key on the stack. Each row of each write has at least one such key.
+
+use super::Canonical;
+use crate::lossy_text;
+use compact_str::CompactString;
+
+/// Five integers fit into this many bytes.
+const ON_STACK: usize = 64;
+
+/// The bytes of a key, or of its display form, under construction.
+pub(crate) struct KeyBytes {
+    length: usize,
+    /// The bytes, while they fit.
+    short: [u8; ON_STACK],
+    /// All bytes, once they do not.
+    long: Vec<u8>,
+}
+
+impl KeyBytes {
+    #[inline]
+    pub(crate) fn new() -> Self {
+        Self { length: 0, short: [0; ON_STACK], long: Vec::new() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.length == 0
+    }
+
+    #[inline(always)]
+    pub(crate) fn append(&mut self, bytes: &[u8]) {
+        let end = self.length + bytes.len();
+        match self.short.get_mut(self.length..end) {
+            Some(room) => room.copy_from_slice(bytes),
+            None => self.append_to_long(bytes),
+        }
+        self.length = end;
+    }
+
+    #[cold]
+    fn append_to_long(&mut self, bytes: &[u8]) {
+        if self.long.is_empty() {
+            self.long.extend_from_slice(&self.short[..self.length]);
+        }
+        self.long.extend_from_slice(bytes);
+    }
+
+    /// Appends a value after its length.
+    #[inline(always)]
+    pub(crate) fn push_value(&mut self, value: &[u8]) {
+        self.append(&(value.len() as u32).to_be_bytes());
+        self.append(value);
+    }
+
+    /// Appends a length that no value has.
+    pub(crate) fn push_null(&mut self) {
+        self.append(&u32::MAX.to_be_bytes());
+    }
+
+    /// The bytes as text.
+    pub(crate) fn to_text(&self) -> CompactString {
+        CompactString::new(lossy_text(self.as_slice()))
+    }
+
+    fn as_slice(&self) -> &[u8] {
+        self.short.get(..self.length).unwrap_or(&self.long)
+    }
+}
+
+impl Canonical {
+    #[inline]
+    pub(crate) fn new(index: &str, bytes: &KeyBytes, shown: CompactString) -> Self {
+        Self { index: index.into(), bytes: bytes.as_slice().into(), shown }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::{collection::vec, prelude::*};
+
+    proptest! {
+        #[test]
+        fn it_keeps_all_bytes_at_any_length(parts in vec(vec(any::<u8>(), 0..ON_STACK + 2), 0..4)) {
+            let mut bytes = KeyBytes::new();
+            parts.iter().for_each(|part| bytes.append(part));
+            prop_assert_eq!(bytes.as_slice(), parts.concat());
+        }
+    }
+}
