@@ -115,7 +115,7 @@ impl UndecidedRows {
     }
 
     /// Whether a coordinator is connected that knows this database.
-    pub fn can_list(&self) -> bool {
+    pub(super) fn can_list(&self) -> bool {
         self.coordinator.connected() && !self.backend.is_read_only()
     }
 

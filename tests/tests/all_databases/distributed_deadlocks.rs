@@ -181,13 +181,16 @@ impl Facing {
         }
         let mut first = [fixture.app(kinds[0], proxies[0]).await, fixture.app(kinds[1], proxies[1]).await];
         let mut second = [fixture.app(kinds[1], proxies[2]).await, fixture.app(kinds[0], proxies[3]).await];
-        let mut xids = Vec::new();
+        let mut xids: Vec<String> = Vec::new();
         for sessions in [&mut first, &mut second] {
-            let xid = sessions[0].run("SELECT atone_begin()").await.unwrap();
+            // An xid begins with its proxy's estimate of the time, which may be some milliseconds off. The second must be younger.
+            let mut xid = sessions[0].run("SELECT atone_begin()").await.unwrap();
+            while xids.first().is_some_and(|older| xid < *older) {
+                sessions[0].all(&["SELECT atone_rollback()"]).await;
+                xid = sessions[0].run("SELECT atone_begin()").await.unwrap();
+            }
             sessions[1].all(&[&format!("SELECT atone_join('{xid}')")]).await;
             xids.push(xid);
-            // The order of two transactions that begin in the same millisecond is undefined.
-            tokio::time::sleep(Duration::from_millis(3)).await;
         }
         first[0].all(&["BEGIN", WANTS_1]).await;
         second[0].all(&["BEGIN", WANTS_2]).await;
@@ -351,7 +354,9 @@ async fn a_concurrent_cancel_interrupts_no_later_statement() {
                 cancel.send().await;
             });
             let (answer, _, waits, [mut one, mut other]) = facing.meet(false).await;
-            let (code, message) = answer.expect_err(&place);
+            let Err((code, message)) = answer else {
+                panic!("{place}: the other transaction got {:?}", waits.await)
+            };
             let cancelled = if kinds[0].is_postgres() { "57014" } else { "1317" };
             assert!(code == cancelled || is_deadlock(kinds[0], &code), "{place}: {code} {message}");
             reported.push(code);

@@ -69,7 +69,7 @@ impl Derived {
     }
 
     /// Whether assigning these columns may change its values.
-    pub(crate) fn follows(&self, assigned: &[String]) -> bool {
+    pub fn follows(&self, assigned: &[String]) -> bool {
         self.timed || assigned.iter().any(|name| self.from.contains(&name.to_lowercase()))
     }
 }

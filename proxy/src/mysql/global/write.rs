@@ -15,7 +15,7 @@ use crate::{
             Attempt, Job, Ran, WriteError, capture_and_run, save_diagnostics, send_autocommit_reply,
             send_write_reply,
         },
-        isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows},
+        isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows, check_skipped_duplicates},
         link::{COMMIT, End, Link},
         plan::{NoPlan, RunPlan, Scope, no_plan_error},
         statement::{Statement, WriteInput},
@@ -72,7 +72,14 @@ pub async fn write_in_global(
         rerun.stop();
     }
     let after_run = match &ran {
-        Ok(Ran { ok, .. }) => check_missed_rows(link, tx, ok.affected, link.lock_wait(), rerun).await?,
+        Ok(Ran { ok, .. }) => {
+            match check_missed_rows(link, tx, ok.affected, link.lock_wait(), rerun).await? {
+                AfterRun::Stands if write.ignore && ok.warnings > 0 => {
+                    Box::pin(check_skipped_duplicates(link, tx, &plan.entry, write, rerun)).await?
+                }
+                after_run => after_run,
+            }
+        }
         Err(WriteError::Failed(error)) => {
             Box::pin(check_duplicate(link, tx, &plan.entry, error, rerun)).await?
         }

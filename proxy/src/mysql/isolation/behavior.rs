@@ -26,6 +26,10 @@ pub struct Behavior {
     trace: Trace,
     /// It is an UPDATE whose reply shows whether it has left a row as it was.
     pub counts_changes: bool,
+    /// It may skip a row whose unique value exists already.
+    skips_duplicates: bool,
+    /// Its reply is an OK packet that has a warning for each such row.
+    pub counts_duplicates: bool,
     /// It has SKIP LOCKED, in this mode.
     pub skips: Option<Skips>,
     /// Locks that it takes with a subquery are on rows that it then changes.
@@ -90,9 +94,10 @@ impl Behavior {
         };
         let only_locks = plan.may_lock() && !((is("UPDATE") || is("DELETE")) && has_one_table());
         let leaves_rows = only_locks || says(inner, "update") || has("replace duplicate");
+        // LOAD DATA LOCAL skips duplicates, and so may a routine's error handler.
+        let skips_duplicates = has("ignore local handler");
         let trace = match () {
-            // LOAD DATA LOCAL skips duplicates, and so may a routine's error handler.
-            () if has("share ignore local handler") => Trace::AnyLocks,
+            () if skips_duplicates || has("share") => Trace::AnyLocks,
             () if leaves_rows || has("update") && !is("DELETE") => Trace::ExclusiveLocks,
             () => Trace::Changes,
         };
@@ -108,6 +113,11 @@ impl Behavior {
         Some(Self {
             trace,
             counts_changes: is("UPDATE") && trace == Trace::ExclusiveLocks && !leaves_rows,
+            skips_duplicates,
+            counts_duplicates: skips_duplicates
+                && (is("INSERT") || is("UPDATE"))
+                && !has("returning")
+                && !says(inner, "ignore handler"),
             skips,
             writes_what_it_locks: !leaves_rows && trace < Trace::AnyLocks,
             is_claim: skips.is_some() || has("limit") && has("update delete"),
@@ -144,6 +154,14 @@ impl Behavior {
         match OkPacket::read(end).filter(|_| self.counts_changes && end.first() == Some(&0)) {
             Some(ok) => trace_of_update(&ok),
             None => self.trace,
+        }
+    }
+
+    /// Whether it may have skipped a duplicate, given the last packet of its reply.
+    pub fn may_have_skipped(&self, end: &[u8]) -> bool {
+        match OkPacket::read(end).filter(|_| self.counts_duplicates && end.first() == Some(&0)) {
+            Some(ok) => ok.warnings > 0,
+            None => self.skips_duplicates,
         }
     }
 }

@@ -15,6 +15,10 @@ use crate::{
     },
     txn::ServerError,
 };
+use atone_undo_log::{
+    mysql::analyze::{Verb, Write},
+    table::{KeyPart, Locked},
+};
 use std::{sync::Arc, time::Duration};
 
 /// What becomes of a run after the check.
@@ -56,10 +60,45 @@ pub async fn check_duplicate(
     let named = message.rsplit('\'').nth(1).unwrap_or_default();
     let names_index =
         |index: &str| named.strip_suffix(index).is_some_and(|table| table.is_empty() || table.ends_with('.'));
-    let Some(duplicate) = Duplicate::new(entry, names_index, Some(&message), tx.reservations.expected())
-    else {
-        return Ok(AfterRun::Stands);
-    };
+    let duplicate = Duplicate::new(entry, names_index, Some(&message), tx.reservations.expected());
+    settle_duplicate(link, tx, duplicate, rerun).await
+}
+
+/// Checks a captured write with IGNORE that has warned, and so may have skipped a duplicate. The capture itself finds and locks the
+/// rows that an INSERT has met in an index on columns.
+pub async fn check_skipped_duplicates(
+    link: &mut Link,
+    tx: &mut Transaction,
+    entry: &Arc<Entry>,
+    write: &Write,
+    rerun: &mut Rerun,
+) -> Result<AfterRun, End> {
+    let Ok(table) = &entry.table else { return Ok(AfterRun::Stands) };
+    let computed = table.derived.iter().filter(|index| index.locked == Locked::WithRow);
+    let computed = computed.filter(|index| write.verb == Verb::Insert || index.follows(&write.assigned));
+    let is_assigned =
+        |part: &KeyPart| write.assigned.iter().any(|name| table.column(name) == Some(part.column));
+    let plain =
+        table.uniques.iter().filter(|key| write.verb == Verb::Update && key.parts.iter().any(is_assigned));
+    let indexes = Vec::from_iter(computed.map(|index| &index.name).chain(plain.map(|key| &key.name)));
+    for index in indexes {
+        let duplicate = Duplicate::new(entry, |name| name == index, None, tx.reservations.expected());
+        match settle_duplicate(link, tx, duplicate, rerun).await? {
+            AfterRun::Stands => {}
+            undone => return Ok(undone),
+        }
+    }
+    Ok(AfterRun::Stands)
+}
+
+/// Waits for the holders of the row that a write may have met.
+async fn settle_duplicate(
+    link: &mut Link,
+    tx: &mut Transaction,
+    duplicate: Option<Duplicate>,
+    rerun: &mut Rerun,
+) -> Result<AfterRun, End> {
+    let Some(duplicate) = duplicate else { return Ok(AfterRun::Stands) };
     let check = MissCheck::of_duplicate(duplicate, tx.xid(), tx.write_mark);
     let finding = check.find_by_keys(&link.resource.undecided).await;
     settle(link, tx, &check, finding, link.lock_wait(), rerun).await

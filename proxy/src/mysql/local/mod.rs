@@ -21,6 +21,7 @@ mod locking_read;
 mod observe;
 mod opaque_read;
 mod planted;
+mod skipped_duplicates;
 mod touched;
 mod unenlisted;
 mod unparsed;

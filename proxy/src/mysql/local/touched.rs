@@ -8,6 +8,7 @@
 //! 2. The session tries to lock each of them with NOWAIT. That fails if the row is another transaction's.
 //! 3. The service account looks at the rest again, because the other transaction may have ended in between.
 
+use super::skipped_duplicates::is_computed_value;
 use crate::{
     backend::{MySql, Reach, Visibility},
     isolation::{
@@ -96,7 +97,12 @@ pub async fn find_touched(
     let mut lookups =
         Lookups::of(&mysql, &resource.undecided, &branches, &|table| trace_in(table).is_some()).await;
     for (name, lookup) in std::mem::take(&mut lookups.tables) {
-        match touched_in(link, &lookup, trace_in(&name).unwrap_or(Trace::AnyLocks), left).await? {
+        let trace = trace_in(&name).unwrap_or(Trace::AnyLocks);
+        if trace == Trace::AnyComputedValue {
+            let keys = branches.iter().flat_map(|branch| &branch.keys);
+            scope.locks.shared.extend(keys.filter(|key| is_computed_value(&lookup.entry, key)).cloned());
+        }
+        match touched_in(link, &lookup, trace, left).await? {
             Some(rows) => rows.values().for_each(|locks| scope.locks.extend(locks)),
             None => branches.iter().for_each(|branch| lookups.add_unclear(branch)),
         }

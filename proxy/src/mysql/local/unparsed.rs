@@ -8,6 +8,7 @@ use super::{
     check::{check_so_far, check_statement},
     commit::{fail_all, finish_or_repeat},
     fenced::{commits_by_itself, run_fenced},
+    skipped_duplicates::entries_for_skipped,
 };
 use crate::{
     backend::{Hold, Reach},
@@ -201,13 +202,20 @@ impl Run<'_> {
     }
 
     /// What it has written, given the last packet of its reply.
-    async fn entries(&self, link: &Link, end: &[u8]) -> Vec<WriteEntry> {
+    async fn entries(&self, link: &Link, tx: &Transaction, end: &[u8]) -> Vec<WriteEntry> {
         if let Some(predicted) = self.predicted
             && let Some(other) = reach_unless(link, predicted, self.statement).await
         {
             return vec![WriteEntry::anything(other)];
         }
-        [&[WriteEntry::Unknown(self.reach.clone(), self.behavior.trace(end))], &self.searched[..]].concat()
+        let mut entries = vec![WriteEntry::Unknown(self.reach.clone(), self.behavior.trace(end))];
+        entries.extend_from_slice(&self.searched);
+        if self.behavior.may_have_skipped(end) {
+            entries.extend(
+                Box::pin(entries_for_skipped(&link.mysql, &self.reach, tx.reservations.expected())).await,
+            );
+        }
+        entries
     }
 
     async fn in_transaction(
@@ -217,8 +225,9 @@ impl Run<'_> {
         (sent, hold): (&Command, Option<Hold>),
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
-        let (buffers, reads_settings) =
-            (self.is_checked_at_once || self.behavior.counts_changes, self.reads_settings(link));
+        let buffers =
+            self.is_checked_at_once || self.behavior.counts_changes || self.behavior.counts_duplicates;
+        let reads_settings = self.reads_settings(link);
         if buffers {
             link.client.hold_up_to(BUFFER_LIMIT);
         }
@@ -227,7 +236,7 @@ impl Run<'_> {
         run?;
         let first = held.as_ref().and_then(|held| held.get(HEADER..)).unwrap_or_default();
         // It counts even if it has failed: a procedure may have written before the error.
-        let mut entries = self.entries(link, first).await;
+        let mut entries = self.entries(link, tx, first).await;
         let error = if let [0xff, low, high, ..] = first { u16::from_le_bytes([*low, *high]) } else { 0 };
         if error == DEADLOCK && self.behavior.is_claim && rerun.after_miss(link).await? {
             return Ok(Attempt::Repeat);
@@ -292,7 +301,7 @@ impl Run<'_> {
         let written = if passed || failed && one && !more {
             Vec::new()
         } else {
-            self.entries(link, &end.payload).await
+            self.entries(link, tx, &end.payload).await
         };
         finish_or_repeat(link, tx, &written, held, &end, failed, rerun).await
     }

@@ -118,6 +118,9 @@ pub enum Trace {
     /// It may skip a duplicate, or read FOR SHARE.
     #[default]
     AnyLocks,
+    /// It may have skipped a duplicate in an index on an expression, and the value is not known. The server locks only that index's
+    /// entry, which no query is sure to reach. So each undecided value of such an index counts as touched.
+    AnyComputedValue,
 }
 
 #[cfg(test)]

@@ -90,7 +90,7 @@ impl Claim {
         if !link.can_run()
             || !txn.captures(link)
             || link.resource.backend.mode() == Mode::Xa
-            || !link.resource.undecided.can_list()
+            || link.resource.backend.is_read_only()
         {
             return Ok(None);
         }

@@ -167,3 +167,56 @@ async fn a_skipped_insert_waits_only_for_the_row_that_it_has_met() {
     }
     failures.assert_none();
 }
+
+/// Neither insert has reserved the value that it skips. The proxy cannot compute the first, and the table has no undecided rows
+/// when the second begins.
+#[tokio::test]
+async fn insert_ignore_does_not_skip_a_computed_value_that_is_undone() {
+    let kind = Kind::MySql;
+    let (cluster, mut direct) = Cluster::start(kind, &tables(kind)).await;
+    let mut failures = Failures::default();
+    for (global, commits, count) in [(false, false, 1), (false, true, 0), (true, false, 1), (true, true, 0)] {
+        let variant = Variant { global, ..Variant::default() };
+        reset(&mut direct).await;
+        let holder = cluster.holding("INSERT INTO person VALUES (5, 'cy')").await;
+        let sql = "INSERT IGNORE INTO person VALUES (6, left(concat('Cy', uuid()), 2))";
+        let seen = cluster.beside(holder, commits, write(&cluster, variant, sql)).await;
+        let checked =
+            seen.and_then(|seen| same("the result, and whether it waited", seen, (Ok(count), true)));
+        failures.record(format!("an unknown value, commits: {commits}, {variant:?}"), checked);
+
+        reset(&mut direct).await;
+        let mut holder = cluster.holding("BEGIN | INSERT INTO person VALUES (5, 'cy')").await;
+        let sql = "INSERT IGNORE INTO person VALUES (6, 'Cy')";
+        let mut insert = Box::pin(write(&cluster, variant, sql));
+        let is_running =
+            format!("SELECT 1 FROM information_schema.processlist WHERE info LIKE '{}%'", &sql[..25]);
+        let blocked = async {
+            while direct.must(&is_running).await.is_empty() {
+                tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            }
+        };
+        tokio::select! {
+            early = &mut insert => panic!("the insert has not waited for the open branch: {early:?}"),
+            () = blocked => {}
+        }
+        holder.must("COMMIT").await;
+        let seen = cluster.beside(holder, commits, insert).await;
+        let checked =
+            seen.and_then(|seen| same("the result, and whether it waited", seen, (Ok(count), true)));
+        failures.record(format!("an open branch, commits: {commits}, {variant:?}"), checked);
+    }
+
+    // A statement that has skipped nothing waits for nobody.
+    reset(&mut direct).await;
+    let mut holder = cluster.holding("INSERT INTO person VALUES (5, 'cy')").await;
+    for (block, sql) in [
+        (false, "INSERT IGNORE INTO person VALUES (6, left(concat('di', uuid()), 2))"),
+        (true, "INSERT IGNORE INTO person VALUES (7, left(concat('ed', uuid()), 2))"),
+    ] {
+        let seen = cluster.without_wait(write(&cluster, Variant { block, ..Variant::default() }, sql)).await;
+        failures.record(sql.to_owned(), seen.and_then(|seen| same("the result", seen, Ok(1))));
+    }
+    holder.decide(false).await.unwrap();
+    failures.assert_none();
+}

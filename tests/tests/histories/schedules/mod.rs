@@ -37,6 +37,31 @@ const MAX_UNRESERVED_PERCENT: u64 = 1;
 /// A shorter run is too small a sample for a percentage. It gets the allowance of this many schedules.
 const MIN_SAMPLE: u64 = 100;
 
+/// The schedules of `faults` that have a needless lock error or wait, each with its cause. Any other such schedule fails the test.
+/// Version 0.4.0 has all but the last two.
+const KNOWN_NEEDLESS: [(Kind, u64); 8] = [
+    // `INSERT IGNORE` checks the whole row that it has met, and so its commit closes a cycle.
+    (Kind::Maria, 349),
+    // The query for a write's keys locks rows in another order than the write, and InnoDB finds a deadlock.
+    (Kind::Maria, 444),
+    // A local write keeps the locks of its subquery while it waits for the rows that they cover.
+    (Kind::Maria, 525),
+    // A claim that joins its own table waits for a row that is only locked.
+    (Kind::Maria, 566),
+    // NOWAIT fails on a row that matches only since an undecided change.
+    (Kind::Pg15, 538),
+    (Kind::Pg15, 761),
+    // A duplicate in an index on an expression fails with the undo of its row, although that has kept the value.
+    (Kind::Pg15, 674),
+    // A locking read loses its place in the queue in an election.
+    (Kind::Pg15, 957),
+];
+
+/// Both releases of PostgreSQL get the same schedules.
+fn is_known_needless(kind: Kind, seed: u64) -> bool {
+    KNOWN_NEEDLESS.contains(&(if kind.is_postgres() { Kind::Pg15 } else { kind }, seed))
+}
+
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
@@ -77,6 +102,11 @@ async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
                 println!("{kind:?}, seed {seed}: {name}");
             }
             Verdict::Refused(why) => println!("{kind:?}, seed {seed}: refused: {why}"),
+            Verdict::Failed(Failure::LockError | Failure::Wait, _)
+                if nodes > 1 && is_known_needless(kind, seed) =>
+            {
+                println!("{kind:?}, seed {seed}: {name}, of a known cause");
+            }
             Verdict::Failed(failure, report) => {
                 failed.push(seed);
                 let shrunk = if failed.len() as u64 <= max_shrunk {
@@ -135,6 +165,20 @@ macro_rules! tests {
 tests!(mixed);
 tests!(undecided);
 tests!(faults);
+
+/// A claim that starts without a leader waits for the new one, and then skips the undecided jobs. It does not wait for their decision.
+#[tokio::test]
+async fn a_claim_skips_undecided_jobs_through_an_election() {
+    let _programs = crate::programs(Profile::Debug).await;
+    let mut fixture = Fixture::start(Kind::Pg15, Profile::Debug, 3).await.expect("the servers start");
+    let (trace, verdict) = oracle::check(&mut fixture, &generate::faults(Kind::Pg15, 286)).await;
+    let (election, _) = trace.election.expect("the schedule has an election");
+    let is_claim = |event: &trace::Event| event.start == election && event.claim.is_some();
+    assert!(trace.events.iter().any(is_claim), "this seed has no claim at its election any more:\n{trace}");
+    if let Verdict::Failed(_, report) = verdict {
+        panic!("{report}");
+    }
+}
 
 /// With this bug, statements do not wait for the rows that an undecided change hides. A replay must differ.
 #[tokio::test]

@@ -34,7 +34,7 @@ pub enum Verdict {
     /// The replay ran into a deadlock that the proxy's order of locks avoided. Only the decisions and the rows' writers
     /// were checked.
     DirectDeadlock,
-    /// It failed in a run with a race in the server, and not when it was repeated.
+    /// It failed in a run with a race in the server or between the proxies, and not when it was repeated.
     Raced,
     /// With the report.
     Failed(Failure, String),
@@ -123,7 +123,8 @@ async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Res
         } else if schedule.strict {
             let detail =
                 format!("-- One database has no lock error, and step {} is in no cycle.\n", refusal.start);
-            return Err(Finding { failure: Failure::LockError, detail, racy: has_rival_waiters(trace) });
+            let racy = has_rival_waiters(trace) || has_waited_through_election(trace, refusal);
+            return Err(Finding { failure: Failure::LockError, detail, racy });
         } else {
             Verdict::Refused(error)
         };
@@ -313,6 +314,13 @@ fn overlaps_undone_branch(trace: &Trace, event: &Event) -> bool {
 /// Whether its transaction has run a statement before it.
 fn follows_statement(trace: &Trace, event: &Event) -> bool {
     trace.of(event.number()).any(|earlier| earlier.start < event.start && earlier.step.statement().is_some())
+}
+
+/// Whether its transaction was waiting when the election began. A new leader has no queues. The waiter keeps its place only if the
+/// holder's proxy reaches that leader before its own does.
+fn has_waited_through_election(trace: &Trace, refusal: &Event) -> bool {
+    let Some((tick, _)) = trace.election else { return false };
+    trace.of(refusal.number()).any(|event| event.waited() && event.runs_at(tick))
 }
 
 /// Whether two steps waited at once. They can wake together, and the server may then serve either first.
