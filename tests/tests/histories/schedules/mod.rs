@@ -38,8 +38,8 @@ const MAX_UNRESERVED_PERCENT: u64 = 1;
 const MIN_SAMPLE: u64 = 100;
 
 /// The schedules of `faults` that have a needless lock error or wait, each with its cause. Any other such schedule fails the test.
-/// Version 0.4.0 has all but the last two.
-const KNOWN_NEEDLESS: [(Kind, u64); 8] = [
+/// Version 0.4.0 has all but the last three.
+const KNOWN_NEEDLESS: [(Kind, u64); 9] = [
     // `INSERT IGNORE` checks the whole row that it has met, and so its commit closes a cycle.
     (Kind::Maria, 349),
     // The query for a write's keys locks rows in another order than the write, and InnoDB finds a deadlock.
@@ -55,6 +55,8 @@ const KNOWN_NEEDLESS: [(Kind, u64); 8] = [
     (Kind::Pg15, 674),
     // A locking read loses its place in the queue in an election.
     (Kind::Pg15, 957),
+    // `INSERT IGNORE` checks the values of an index on an expression, and so its commit closes a cycle.
+    (Kind::MySql, 349),
 ];
 
 /// Both releases of PostgreSQL get the same schedules.
