@@ -46,12 +46,14 @@ async fn an_outage_stops_only_the_writes_that_need_the_coordinator() {
     for kind in KINDS {
         let mut session = app(kind, proxy.port(kind)).await;
         run(&mut session, visit).await;
-        // The first one outlasts an election.
+        // Both would have to look for hidden rows, and so they do not run. The first one outlasts an election.
         let (_, why) = session.query(&tagged).await.unwrap_err();
-        assert!(why.ends_with("was rolled back"), "{kind:?}: {why}");
+        assert!(why.ends_with("The statement was not executed"), "{kind:?}: {why}");
         let (_, why) = session.query("UPDATE t SET v = 12").await.unwrap_err();
         assert!(
-            why.ends_with("was rolled back") && !why.contains("unknown") && !why.contains("within"),
+            why.ends_with("The statement was not executed")
+                && !why.contains("unknown")
+                && !why.contains("within"),
             "{why}"
         );
     }
