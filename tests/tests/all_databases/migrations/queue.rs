@@ -209,6 +209,8 @@ async fn postgres_migrations_of_several_statements_pass_steady_orders() {
 /// It has more rows than it could reserve, and cannot run again in its transaction.
 #[tokio::test]
 async fn a_backfill_passes_steady_orders() {
+    // The writers wait only 5 s for a backfill. Beside other tests, it can take longer.
+    let _alone = atone_tests::load::run_alone();
     for kind in kinds() {
         let shop = Shop::start(kind).await;
         let migrator = &mut pooled(&shop).await;
