@@ -189,6 +189,7 @@ impl MissCheck {
                 Some(undone) => self.chosen.may_have_been_hidden(undecided, evaluator, &undone).await,
                 None => Ok(!undecided.are_unenlisted(Some(&self.tables())).await),
             },
+            // Without a leader the proxy cannot tell, so the row counts as hidden.
             Err(_) => Ok(true),
         }
     }

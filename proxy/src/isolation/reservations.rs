@@ -1,7 +1,7 @@
 //! The reservations of a session's local transaction: its places in the leader's queue for keys.
 //!
 //! A statement reserves the keys that it is expected to lock, and waits for them without their row locks. Afterwards
-//! the keys that it did lock take their place. Only a key that somebody else wants is awaited at the leader. Without a
+//! the keys that it did lock take their place. Only a key that another session wants is awaited at the leader. Without a
 //! leader nothing is awaited, and the check after the statement decides.
 
 use super::{

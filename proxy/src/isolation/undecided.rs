@@ -158,7 +158,7 @@ impl UndecidedRows {
             match tokio::time::timeout(OUTAGE_POLL, &mut request).await {
                 Ok(Err(CallError::Unavailable(_))) if self.are_unenlisted(tables).await => return Ok(None),
                 Ok(answer) => return answer.map(Some),
-                // Look at the connection again.
+                // Only the poll interval has passed, and the request goes on. Look at the connection again.
                 Err(_) => {}
             }
         }

@@ -83,6 +83,7 @@ pub async fn write_in_global(
         Err(WriteError::Failed(error)) => {
             Box::pin(check_duplicate(link, tx, &plan.entry, error, rerun)).await?
         }
+        // The write has no result to check. Its error is reported below.
         Err(_) => AfterRun::Stands,
     };
     match after_run {

@@ -1,7 +1,7 @@
 //! The reservations of this proxy's own sessions. Most never reach the leader.
 //!
 //! A key that nobody else wants needs no place in the leader's queue. Its reservation is only noted here, as a *hold*. The leader
-//! learns of a hold when it matters to somebody:
+//! learns of a hold when another session is affected:
 //!
 //! * Another session of this proxy wants one of its keys. The hold is sent just before that session's request.
 //! * DDL closes a table, and must wait for its users.
@@ -34,7 +34,7 @@ const MAX_HOT_REQUEST: usize = 100;
 /// What speaks for asking the leader, besides the reservations of this proxy.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rivalry {
-    /// The view shows that somebody else has one of the keys. That is worth the wait for a leader.
+    /// The view shows that another transaction has one of the keys. That is worth the wait for a leader.
     pub is_wanted_elsewhere: bool,
     /// The leader should be asked while there is one. Without one, the work goes on.
     pub prefers_leader: bool,
