@@ -73,6 +73,16 @@ impl Resource {
         self.enlistment.enlist(&self.coordinator, self.backend.name(), table).await;
     }
 
+    /// See [`UndecidedRows::keep_records_of_rollbacks`].
+    pub async fn keep_records(self: Arc<Self>) {
+        self.undecided.keep_records_of_rollbacks().await;
+    }
+
+    /// Whether sessions log their plain reads. A replica has no global locks that could tell its undecided rows.
+    pub fn has_speculative_reads(&self) -> bool {
+        !self.backend.is_read_only()
+    }
+
     /// Holds a lease on the enlisted tables whenever there are local writes, forever.
     pub async fn keep_lease(self: Arc<Self>) {
         if !self.backend.is_read_only() {

@@ -35,6 +35,22 @@ pub enum CallOutcome {
 /// Values of the `outcome` label, in the order of [`CallOutcome`].
 const CALL_OUTCOMES: [&str; 4] = ["ok", "failed", "unconfirmed", "throttled"];
 
+/// How the wait of a commit for the transactions whose rows it has read has ended.
+#[derive(Debug, Clone, Copy)]
+pub enum CommitWaitOutcome {
+    /// They have all committed.
+    Committed,
+    /// One has rolled back, so the commit fails.
+    Undone,
+    /// One waits for the committing transaction, which therefore goes on without its decision.
+    Cycle,
+    /// The commit goes on without a decision, because the wait has lasted too long.
+    Timeout,
+}
+
+/// Values of the `outcome` label, in the order of [`CommitWaitOutcome`].
+const COMMIT_WAIT_OUTCOMES: [&str; 4] = ["committed", "undone", "cycle", "timeout"];
+
 /// This node's metrics. They are kept across changes of leader.
 #[derive(Debug, Default)]
 pub struct NodeMetrics {
@@ -45,6 +61,7 @@ pub struct NodeMetrics {
     /// Finished transactions whose trace did not reach the collector.
     pub traces_dropped: Counter,
     calls: [Counter; CALL_OUTCOMES.len()],
+    commit_waits: [Counter; COMMIT_WAIT_OUTCOMES.len()],
     committed: Latency,
     rolled_back: Latency,
     retries: [Counter; RETRY_REASONS.len()],
@@ -74,6 +91,11 @@ impl NodeMetrics {
     /// Counts a call to a target.
     pub fn count_call(&self, outcome: CallOutcome) {
         self.calls[outcome as usize].inc();
+    }
+
+    /// Counts a commit that had dependencies.
+    pub fn count_commit_wait(&self, outcome: CommitWaitOutcome) {
+        self.commit_waits[outcome as usize].inc();
     }
 
     /// Adds these metrics to a scrape.
@@ -106,6 +128,12 @@ impl NodeMetrics {
                 .iter()
                 .zip(&self.calls)
                 .map(|(outcome, count)| (labels(&[("outcome", outcome)]), count.get())),
+        );
+        let commit_waits = COMMIT_WAIT_OUTCOMES.iter().zip(&self.commit_waits);
+        scrape.counters(
+            "atone_dependent_commits_total",
+            "Commits that had read undecided rows, by the outcome of their wait for the decisions",
+            commit_waits.map(|(outcome, count)| (labels(&[("outcome", outcome)]), count.get())),
         );
         let retries = RETRY_REASONS.iter().zip(&self.retries);
         scrape.counters(

@@ -6,6 +6,7 @@
 
 mod apply;
 mod callbacks;
+mod dependencies;
 mod enlistment;
 mod entry;
 mod failed_writes;
@@ -29,6 +30,7 @@ mod view;
 mod view_leases;
 
 pub use callbacks::{Callback, CallbackData, Kind, NewSaga, SagaId, Step, StoredKinds};
+pub use dependencies::{AllDependencies, DEPENDENCIES_FORMAT, WriterState};
 pub use enlistment::{EnlistedTable, Enlistment, EnlistmentChange, Enlistments};
 pub use entry::{Command, Effects, Entry, Reply, Resolution};
 pub use failed_writes::{FAILED_WRITES_FORMAT, FailedWrites};
@@ -124,6 +126,9 @@ pub struct State {
     /// Snapshots store them after the losses.
     #[serde(skip_serializing)]
     view_leases: ViewLeases,
+    /// Snapshots store them last.
+    #[serde(skip_serializing)]
+    dependencies: AllDependencies,
 }
 
 impl State {
@@ -199,6 +204,7 @@ impl State {
             failed_writes: self.failed_writes.clone(),
             losses: self.losses.clone(),
             view_leases: self.view_leases.clone(),
+            dependencies: self.dependencies.clone(),
         }
     }
 
@@ -226,6 +232,9 @@ impl State {
         }
         if let Some(releases) = self.releases().filter(|all| !all.is_empty()) {
             bytes = postcard::to_extend(releases, bytes).unwrap_or_default();
+        }
+        if !self.dependencies.is_empty() {
+            bytes = postcard::to_extend(&self.dependencies, bytes).unwrap_or_default();
         }
         crc32fast::hash(&bytes)
     }

@@ -72,6 +72,8 @@ pub struct Restriction {
     pub depends_on: Option<Vec<String>>,
     /// The conjuncts of the filter that equate a column with a constant. The proxy can test those without the server.
     pub equalities: Vec<Equality>,
+    /// The filter has no other conjuncts.
+    pub has_only_equalities: bool,
 }
 
 /// A conjunct `column = constant`.
@@ -234,6 +236,11 @@ impl Conditions {
             .flat_map(|block| block.sources.iter().map(|source| TableUse { conditions: self, block, source }))
     }
 
+    /// The names of its tables, in lower case and without their schemas.
+    pub fn table_names(&self) -> Vec<String> {
+        self.uses().filter_map(|one| Some(one.path().pop()?.to_lowercase())).collect()
+    }
+
     /// Whether the statement skips locked rows anywhere.
     pub fn skips_locked(&self) -> bool {
         self.blocks.iter().any(|block| block.skips_locked)
@@ -274,7 +281,7 @@ impl<'a> TableUse<'a> {
     }
 
     /// Whether it is the first table of an UPDATE or DELETE.
-    fn is_target(&self) -> bool {
+    pub fn is_target(&self) -> bool {
         self.block.writes && std::ptr::eq(self.source, &self.block.sources[0])
     }
 
@@ -336,8 +343,46 @@ impl<'a> TableUse<'a> {
             first,
             columns,
             depends_on: self.depends_on(table),
+            has_only_equalities: kept.len() == equalities.len(),
             equalities,
         }
+    }
+
+    /// The columns of this table that the statement names anywhere. `None` if it may use all, as with `*`.
+    pub fn used_columns(&self, table: &Table) -> Option<Vec<String>> {
+        let conditions = self.conditions;
+        let words = conditions.words();
+        let reference = conditions.name(self.source.reference);
+        let mut columns = Vec::new();
+        for at in 1..words.tokens.len() {
+            // In `count(*)` and in a product, a star stands for no column.
+            let is_in_list =
+                words.follows(at, b',') || words.follows(at, b'.') || words.is_punct(at + 1, b',');
+            if words.is_punct(at, b'*') && (is_in_list || words.is(at + 1, "FROM")) || words.is(at, "NATURAL")
+            {
+                return None;
+            }
+            let Some(name) = conditions.name(at).filter(|_| words.is_name(at)) else { continue };
+            let is_named = |column: &String| conditions.syntax.is_column(&name, column);
+            if let Some(column) =
+                table.columns.iter().map(|column| &column.name).find(|column| is_named(column))
+            {
+                if !columns.contains(column) {
+                    columns.push(column.clone());
+                }
+                continue;
+            }
+            // A generated column may follow from any other. In PostgreSQL a table's own name stands for its whole row.
+            let is_table_name =
+                |one: TableUse<'_>| one.source.name.contains(&at) || one.source.reference == at;
+            let is_whole_row = Some(&name) == reference.as_ref()
+                && !words.is_punct(at + 1, b'.')
+                && !conditions.uses().any(is_table_name);
+            if is_whole_row || table.insert_order.iter().any(is_named) {
+                return None;
+            }
+        }
+        Some(columns)
     }
 
     /// An expression without its qualifiers, and its columns. `None` if it uses anything but this table's stored columns.

@@ -30,6 +30,8 @@ pub struct SetItem {
     column: String,
     /// `None` unless the item is `c = c ± value` or `c = COALESCE(c, value) ± value`.
     addition: Option<Addition>,
+    /// The value is a literal or parameter, perhaps with a cast.
+    is_constant: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -50,6 +52,11 @@ enum Operand {
 }
 
 impl SetItem {
+    /// The column, if the item sets it to a literal or parameter. The client may have read that value earlier.
+    pub fn column_set_to_constant(&self) -> Option<&str> {
+        self.is_constant.then_some(&self.column)
+    }
+
     /// The item for one run of its statement. `parameter` gives the sign of the parameter with an index.
     pub fn assignment(&self, parameter: &dyn Fn(usize) -> Option<Ordering>) -> Assignment {
         let sign = |operand: Operand| match operand {
@@ -122,7 +129,31 @@ impl Update<'_> {
     fn assignment(&self, item: &[Token]) -> Option<SetItem> {
         let (column, rest) = self.column(item)?;
         let (equals, value) = rest.split_first()?;
-        equals.is_punct(self.sql, b'=').then(|| SetItem { addition: self.addition(&column, value), column })
+        equals.is_punct(self.sql, b'=').then(|| SetItem {
+            addition: self.addition(&column, value),
+            is_constant: self.is_constant(value),
+            column,
+        })
+    }
+
+    /// Whether an expression has a literal or parameter, and no column, before its first cast.
+    fn is_constant(&self, value: &[Token]) -> bool {
+        let sql = self.sql;
+        let begins_type = |token: &Token| {
+            token.is_punct(sql, b':') || token.is_word(sql, "AS") || token.is_word(sql, "USING")
+        };
+        let value = &value[..value.iter().position(begins_type).unwrap_or(value.len())];
+        let is_literal = |token: &Token| {
+            matches!(token.kind, Kind::String | Kind::Number | Kind::Param)
+                || ["NULL", "TRUE", "FALSE"].iter().any(|word| token.is_word(sql, word))
+        };
+        // A name before a parenthesis is a function. One before a literal is its type or character set.
+        let is_column = |at: usize| {
+            let is_prefix =
+                value.get(at + 1).is_some_and(|next| next.is_punct(sql, b'(') || is_literal(next));
+            matches!(value[at].kind, Kind::Word | Kind::Quoted) && !is_literal(&value[at]) && !is_prefix
+        };
+        value.iter().any(is_literal) && !(0..value.len()).any(is_column)
     }
 
     /// The last part of a qualified name, and the tokens after it.

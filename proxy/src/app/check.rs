@@ -1,7 +1,7 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
 
 use crate::{
-    backend::coverage::{self, Coverage, InvalidCounter, Suggestion},
+    backend::coverage::{self, Coverage, InvalidCounter, SuggestedColumn, Suggestion},
     config::{Config, Database},
 };
 use serde_json::json;
@@ -20,7 +20,11 @@ pub async fn run(config: Result<Config, String>, as_json: bool) -> bool {
         results.push((database.name.as_str(), examine(database).await));
     }
     let passed = results.iter().all(|(_, result)| {
-        result.as_ref().is_ok_and(|coverage| coverage.gaps.is_empty() && coverage.invalid_counters.is_empty())
+        result.as_ref().is_ok_and(|coverage| {
+            coverage.gaps.is_empty()
+                && coverage.invalid_counters.is_empty()
+                && coverage.invalid_version_columns.is_empty()
+        })
     });
     if as_json {
         let database = |(name, result): &(&str, Result<Coverage, String>)| {
@@ -60,6 +64,21 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     for InvalidCounter { table, column, reason } in &coverage.invalid_counters {
         lines.push(format!("FAIL  database '{name}': {table}.{column} cannot be a counter: {reason}"));
     }
+    for InvalidCounter { table, column, reason } in &coverage.invalid_version_columns {
+        lines.push(format!("FAIL  database '{name}': {table}.{column} cannot be a version column: {reason}"));
+    }
+    for table in &coverage.sequence_tables {
+        lines.push(format!(
+            "note  database '{name}': {table} hands out Hibernate's blocks of ids, so it is never locked or undone. \
+             exclude_sequence_tables = false turns that off"
+        ));
+    }
+    for SuggestedColumn { table, column } in &coverage.suggested_version_columns {
+        lines.push(format!(
+            "note  database '{name}': if optimistic locks compare {table}.{column}, declare it as a [[database.version_column]]. \
+             An undo then advances it, so that a form which was filled from undone data cannot be saved"
+        ));
+    }
     for table in &coverage.scanned {
         lines.push(format!("note  database '{name}': each table that a trigger of {table} writes is scanned at the commit. If one is large, \
              set mode = \"auto\" or add it to exclude_tables"));
@@ -73,8 +92,13 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     for Suggestion { table, reason } in &coverage.suggested_excluded {
         lines.push(format!("note  database '{name}': add {table} to exclude_tables: {reason}"));
     }
-    let mut named: Vec<&String> =
-        coverage.gaps.iter().map(|gap| &gap.table).chain(&coverage.excluded).collect();
+    let mut named: Vec<&String> = coverage
+        .gaps
+        .iter()
+        .map(|gap| &gap.table)
+        .chain(&coverage.excluded)
+        .chain(&coverage.sequence_tables)
+        .collect();
     named.sort();
     named.dedup();
     lines.push(format!(
@@ -82,7 +106,7 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
         if coverage.gaps.is_empty() { "ok  " } else { "note" },
         coverage.tables - named.len(),
         coverage.tables,
-        coverage.excluded.len()
+        coverage.excluded.len() + coverage.sequence_tables.len()
     ));
     lines
 }

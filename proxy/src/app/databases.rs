@@ -395,6 +395,8 @@ impl Databases {
         });
         let leasing = resource.clone();
         keep_running("lease", &stop, move || leasing.clone().keep_lease());
+        let reading = resource.clone();
+        keep_running("records of rollbacks", &stop, move || reading.clone().keep_records());
         if !backend.is_read_only() {
             backend.announce_to(connection.client.clone());
         }

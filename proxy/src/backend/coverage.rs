@@ -1,7 +1,9 @@
 //! Finds the tables that global transactions cannot fully protect, from the catalog alone. It changes nothing.
 
+use super::catalog::counters::version_column;
 use super::{BackendError, Entry, MySql, Postgres, Reference, catalog::counters::CounterColumns};
 use crate::config::{Account, Dialect, WriteRules};
+use crate::config::{Counter, VersionColumn};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,9 +39,27 @@ pub struct Coverage {
     /// PostgreSQL: tables whose triggers' writes are found by scans.
     pub scanned: Vec<String>,
     pub invalid_counters: Vec<InvalidCounter>,
+    /// MySQL: Hibernate's sequence tables, which are excluded without being listed.
+    pub sequence_tables: Vec<String>,
+    /// The declared version columns that cannot be used.
+    pub invalid_version_columns: Vec<InvalidCounter>,
+    /// The columns that optimistic locks probably compare, and that are not declared.
+    pub suggested_version_columns: Vec<SuggestedColumn>,
 }
 
-/// A declared counter that cannot be one.
+/// The names that Hibernate, Rails, Django's packages, TypeORM and Entity Framework usually give to a version column.
+const VERSION_NAMES: [&str; 7] =
+    ["version", "lock_version", "row_version", "rowversion", "optlock", "opt_lock", "revision"];
+
+/// A column that should be declared.
+#[derive(Debug, Serialize)]
+pub struct SuggestedColumn {
+    /// `schema.table`
+    pub table: String,
+    pub column: String,
+}
+
+/// A declared counter or version column that cannot be one.
 #[derive(Debug, Serialize)]
 pub struct InvalidCounter {
     pub table: String,
@@ -96,6 +116,8 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
     let names = || catalog.by_name.keys();
     let is_unknown = |listed: &&str| !names().any(|name| WriteRules::names(listed, name));
     let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
+    let is_sequence_table =
+        |name: &str| rules.excludes_sequence_tables && catalog.by_name[name].is_sequence_table();
     Ok(Coverage {
         tables: entries.len(),
         scanned: catalog
@@ -106,10 +128,20 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
             .map(|entry| entry.name.clone())
             .collect(),
         invalid_counters: catalog.invalid_counters(),
+        sequence_tables: names()
+            .filter(|name| is_sequence_table(name) && !rules.excludes(name))
+            .map(|name| (*name).to_owned())
+            .collect(),
+        invalid_version_columns: catalog.invalid_version_columns(),
+        suggested_version_columns: catalog
+            .by_name
+            .values()
+            .flat_map(|entry| catalog.suggested_version_columns(entry))
+            .collect(),
         gaps: catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.gaps(entry)).collect(),
         excluded: names().filter(|name| rules.excludes(name)).map(|name| (*name).to_owned()).collect(),
         suggested_excluded: names()
-            .filter(|name| !rules.excludes(name))
+            .filter(|name| !rules.excludes(name) && !is_sequence_table(name))
             .filter_map(|name| Suggestion::of(name))
             .collect(),
         unknown_excluded: rules
@@ -131,26 +163,50 @@ struct Catalog<'a> {
 
 impl Catalog<'_> {
     fn invalid_counters(&self) -> Vec<InvalidCounter> {
-        let mut found = Vec::new();
-        for counter in &self.rules.counters {
-            let invalid = |table: &str, reason| InvalidCounter {
-                table: table.into(),
-                column: counter.column.clone(),
-                reason,
-            };
-            let mut tables = self
-                .by_name
-                .values()
-                .filter(|entry| WriteRules::names(&counter.table, &entry.name))
-                .peekable();
-            found.extend(
-                tables.peek().is_none().then(|| invalid(&counter.table, "there is no such table".into())),
-            );
-            found.extend(tables.filter_map(|entry| {
-                Some(invalid(&entry.name, CounterColumns::resolve(counter, entry).err()?))
-            }));
+        let problems = |counter: &Counter| {
+            self.invalid(&counter.table, &counter.column, |entry| {
+                CounterColumns::resolve(counter, entry).err()
+            })
+        };
+        self.rules.counters.iter().flat_map(problems).collect()
+    }
+
+    fn invalid_version_columns(&self) -> Vec<InvalidCounter> {
+        let problems = |VersionColumn { table, column }: &VersionColumn| {
+            self.invalid(table, column, |entry| version_column(entry, column).err())
+        };
+        self.rules.version_columns.iter().flat_map(problems).collect()
+    }
+
+    /// The problems of a column that is declared for the `listed` table. `problem` finds them in each table of that name.
+    fn invalid(
+        &self,
+        listed: &str,
+        column: &str,
+        problem: impl Fn(&Entry) -> Option<String>,
+    ) -> Vec<InvalidCounter> {
+        let invalid =
+            |table: &str, reason| InvalidCounter { table: table.into(), column: column.into(), reason };
+        let tables =
+            Vec::from_iter(self.by_name.values().filter(|entry| WriteRules::names(listed, &entry.name)));
+        if tables.is_empty() {
+            return vec![invalid(listed, "there is no such table".into())];
         }
-        found
+        tables.into_iter().filter_map(|entry| Some(invalid(&entry.name, problem(entry)?))).collect()
+    }
+
+    fn suggested_version_columns(&self, entry: &Entry) -> Option<SuggestedColumn> {
+        let is_meant = |listed: &str| WriteRules::names(listed, &entry.name);
+        let is_declared = self.rules.version_columns.iter().any(|version| is_meant(&version.table));
+        if is_declared || self.rules.excludes(&entry.name) {
+            return None;
+        }
+        let columns = &entry.table.as_ref().ok()?.columns;
+        let mut usual = columns
+            .iter()
+            .filter(|column| VERSION_NAMES.contains(&column.name.to_ascii_lowercase().as_str()));
+        let column = usual.find_map(|column| version_column(entry, &column.name).ok())?;
+        Some(SuggestedColumn { table: entry.name.clone(), column })
     }
 
     fn gaps(&self, entry: &Entry) -> Vec<Gap> {

@@ -46,8 +46,15 @@ pub struct Database {
     /// Tables that are never locked or undone.
     #[serde(default)]
     exclude_tables: Vec<String>,
+    /// MySQL: whether Hibernate's sequence tables are excluded without being listed. They are by default.
+    exclude_sequence_tables: Option<bool>,
+    /// The isolation of plain reads in a session that has not chosen one.
+    #[serde(default)]
+    isolation: super::Isolation,
     #[serde(default, rename = "counter")]
     counters: Vec<Counter>,
+    #[serde(default, rename = "version_column")]
+    version_columns: Vec<super::VersionColumn>,
     /// Enables `atone_publish`, and creates the table `atone.outbox`.
     #[serde(default)]
     pub outbox: bool,
@@ -306,7 +313,10 @@ impl Database {
             refuses_late_writes: self.late_writes == LateWrites::Refuse,
             required: self.require_xid.clone(),
             excluded: self.exclude_tables.clone(),
+            excludes_sequence_tables: self.exclude_sequence_tables != Some(false),
+            isolation: self.isolation,
             counters: self.counters.clone(),
+            version_columns: self.version_columns.clone(),
         }
     }
 

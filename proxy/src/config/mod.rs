@@ -4,10 +4,12 @@ mod counter;
 mod database;
 mod flags;
 mod gateway;
+mod isolation;
 mod server_tls;
 #[cfg(test)]
 mod tests;
 mod url;
+mod version_column;
 mod write_rules;
 
 use atone_protocol::address;
@@ -16,7 +18,9 @@ pub use counter::{Counter, Direction};
 pub use database::{Access, Account, Database, Dialect, Mode, OwnerPolicy};
 pub use flags::Flags;
 pub use gateway::{Gateway, Success};
+pub use isolation::Isolation;
 pub use server_tls::{ServerTls, SslMode};
+pub use version_column::VersionColumn;
 pub use write_rules::WriteRules;
 
 use atone_protocol::tls::{Files, Tls as Certificate};

@@ -16,7 +16,12 @@ pub struct WriteRules {
     pub(super) required: Vec<Required>,
     /// `exclude_tables`.
     pub(super) excluded: Vec<String>,
+    /// `exclude_sequence_tables`.
+    pub excludes_sequence_tables: bool,
+    /// The default isolation of plain reads.
+    pub isolation: super::Isolation,
     pub counters: Vec<Counter>,
+    pub version_columns: Vec<super::VersionColumn>,
 }
 
 /// An entry of `require_xid`.
@@ -59,6 +64,7 @@ pub(super) fn is_name(name: &str) -> bool {
 impl WriteRules {
     pub(super) fn check(&self) -> Result<(), String> {
         counter::check(&self.counters)?;
+        super::version_column::check(self)?;
         let excluded = self.excluded.iter().map(|table| ("exclude_tables", table.as_str()));
         let mut tables = excluded.chain(self.required_tables().map(|table| ("require_xid", table)));
         if let Some((key, table)) = tables.find(|(_, table)| !table.splitn(2, '.').all(is_name)) {

@@ -157,7 +157,9 @@ async fn transact(
 async fn commit(gateway: &Gateway, xid: Xid, response: Response) -> (Outcome, Response) {
     match gateway.coordinator.commit_as(DECIDER, xid).await {
         Ok(status) => (Outcome::Committed, labelled(response, xid, status.as_str())),
-        Err(CallError::Refused(refusal @ (Refusal::Finished { .. } | Refusal::RollbackOnly { .. }))) => {
+        Err(CallError::Refused(
+            refusal @ (Refusal::Finished { .. } | Refusal::RollbackOnly { .. } | Refusal::ReadUndone { .. }),
+        )) => {
             // The reason may name rows and databases, so only the log has it.
             tracing::warn!(%xid, %refusal, "the gateway cannot commit");
             let status = roll_back(gateway, xid, "the commit failed").await;

@@ -188,7 +188,7 @@ impl Chosen {
         Ok(hidden)
     }
 
-    /// Whether one of these undone branches may have hidden a matching row. An undo erases its record, so only a cached one can
+    /// Whether one of these undone branches may have hidden a matching row. Its record is deleted soon after an undo, so only a cached one can
     /// show that it has not.
     pub async fn may_have_been_hidden<E: Evaluator>(
         &self,

@@ -13,7 +13,9 @@ use crate::{
     net::Packets,
 };
 use atone_protocol::{
-    CallError, Check, CheckRead, Client, LockKey, Refusal, UndoMark, Xid, failpoint,
+    CallError, Check, CheckRead, Client, LockKey, Refusal, UndoMark, Xid,
+    dependencies::{AwaitDecisions, Decisions, NextStep},
+    failpoint,
     undecided::{MAX_LISTED_KEYS, Scope, UndecidedBranch},
     view::{Database, ReadState},
 };
@@ -220,6 +222,19 @@ impl LockCheck<'_> {
         };
         failpoint::reach("proxy.before_check_read").await;
         Box::pin(unless_gone(self.client, await_writers(self.coordinator, self.undecided, request))).await
+    }
+
+    /// Waits up to `wait` for the decisions of these transactions. A cycle or the end of the wait is no error.
+    pub async fn await_decisions(
+        &mut self,
+        writers: Vec<Xid>,
+        before: NextStep,
+        wait: Duration,
+    ) -> Result<Decisions, CheckError> {
+        let resource = self.backend.name().to_owned();
+        let request =
+            AwaitDecisions { xid: self.xid, resource, session: self.connection, writers, wait, before };
+        Box::pin(unless_gone(self.client, self.coordinator.await_decisions(request))).await
     }
 
     /// The other transactions' undecided branches in the tables of `scope`, with their keys there. It does not wait for them.

@@ -50,6 +50,13 @@ pub enum Match {
     Yes,
 }
 
+/// Whether an image has another value than a condition's in one of the columns that the condition fixes.
+fn differs(table: &Table, fixed: &[(usize, Datum)], shape: &Shape, image: &Row) -> bool {
+    fixed.iter().any(|(column, value)| {
+        shape.place_of(table, *column).is_some_and(|at| image.0[at].as_deref() != Some(value))
+    })
+}
+
 impl Restricted {
     pub fn table(&self) -> Option<&Table> {
         self.entry.table.as_ref().ok()
@@ -82,6 +89,24 @@ impl Restricted {
         Some(lock_key(&self.entry.name, &key))
     }
 
+    /// Whether each of these images may meet the condition. If that only equates columns with values, the server is not asked.
+    pub async fn may_match<E: Evaluator>(
+        &self,
+        evaluator: &mut E,
+        images: &[(&Shape, &Row)],
+    ) -> Result<Vec<bool>, E::Stop> {
+        if let Some(table) = self.table().filter(|_| self.by.has_only_equalities && !images.is_empty()) {
+            let fixed = self.fixed_values(evaluator);
+            if fixed.len() == self.by.equalities.len() {
+                return Ok(images
+                    .iter()
+                    .map(|(shape, image)| !differs(table, &fixed, shape, image))
+                    .collect());
+            }
+        }
+        Ok(self.matches(evaluator, images).await?.into_iter().map(|found| found != Match::No).collect())
+    }
+
     /// Judges each of these images of the table.
     pub async fn matches<E: Evaluator>(
         &self,
@@ -98,14 +123,9 @@ impl Restricted {
 
         // Rule out the images that have another value in a column that the condition fixes.
         let fixed = self.fixed_values(evaluator);
-        let differs = |(shape, image): &(&Shape, &Row)| {
-            fixed.iter().any(|(column, value)| {
-                shape.place_of(table, *column).is_some_and(|at| image.0[at].as_deref() != Some(value))
-            })
-        };
-        let mut matches = Vec::from_iter(
-            images.iter().map(|image| if differs(image) { Match::No } else { Match::Perhaps }),
-        );
+        let mut matches = Vec::from_iter(images.iter().map(|(shape, image)| {
+            if differs(table, &fixed, shape, image) { Match::No } else { Match::Perhaps }
+        }));
 
         // The server judges the others.
         let projected =

@@ -21,4 +21,5 @@ pub mod read_set;
 pub mod reservations;
 pub mod row_wait;
 pub mod skip_locked;
+pub mod speculative;
 pub mod undecided;

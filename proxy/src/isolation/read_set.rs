@@ -86,7 +86,7 @@ impl ReadSet {
         let Ok(mut listed) = list(since).await else { return any };
         listed.branches.retain(|branch| !branch.keys.is_empty());
         let repeat = Ok(Writers::Undone(listed.mark));
-        // An undo erases its record, so only one that was cached can prove that it did not matter.
+        // A record is deleted soon after its undo, so only one that was cached can prove that it did not matter.
         let undone = listed.undone.iter().flatten().map(|branch| Some((None, undecided.cached(*branch)?)));
         let Some(mut records) = undone.collect::<Option<Vec<_>>>().filter(|_| listed.undone.is_some()) else {
             return repeat;

@@ -23,6 +23,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
+use tokio::sync::broadcast::error::RecvError;
 
 /// The approximate size of all cached records.
 const CACHE_BYTES: u64 = 64 << 20;
@@ -112,6 +113,15 @@ impl UndecidedRows {
 
     pub fn view(&self) -> &DatabaseView {
         &self.view
+    }
+
+    pub(super) fn coordinator(&self) -> &Client {
+        &self.coordinator
+    }
+
+    /// The name of the database's resource.
+    pub(super) fn resource(&self) -> &str {
+        self.backend.name()
     }
 
     /// Whether a coordinator is connected that knows this database.
@@ -254,6 +264,28 @@ impl UndecidedRows {
         images.collect()
     }
 
+    /// Reads the record of each branch that begins to roll back, forever. The record is deleted about a second after its undo, but a
+    /// session that has read the branch's rows may write only much later, and must then compare its reads with them.
+    pub async fn keep_records_of_rollbacks(&self) {
+        let mut rollbacks = self.view.rollbacks();
+        loop {
+            let mut begun = match rollbacks.recv().await {
+                Ok(first) => vec![first],
+                // Without its record, any row of a branch counts as read.
+                Err(RecvError::Lagged(_)) => continue,
+                Err(RecvError::Closed) => return,
+            };
+            begun.extend(std::iter::from_fn(|| rollbacks.try_recv().ok()));
+            begun.retain(|one| *one.resource == *self.backend.name() && self.cached(one.branch.1).is_none());
+            let branches = Vec::from_iter(
+                begun.iter().filter_map(|one| self.view.peek(|view| view.branch(one.branch))?),
+            );
+            if !branches.is_empty() {
+                self.images(&branches).await;
+            }
+        }
+    }
+
     /// The record of a branch, if it was read earlier. The branch may have finished since.
     pub fn cached(&self, branch: BranchId) -> Option<Arc<UndoRecord>> {
         self.records.get(&branch)
@@ -262,13 +294,12 @@ impl UndecidedRows {
     fn decode(&self, branch: &UndecidedBranch, (status, parts): Stored) -> Images {
         let key = branch.undo_key.map_or(SigningKey::Unsigned, SigningKey::Known);
         let signer = Signer { xid: branch.xid, branch: branch.id, resource: self.backend.name(), key };
-        match status.as_str() {
-            "GUARD" => Images::Absent,
-            "UNDONE" => Images::Undone,
-            _ => signer.decode(parts).map(Arc::new).map_or(Images::Unreadable, |record| {
-                self.records.insert(branch.id, record.clone());
-                Images::Known(record)
-            }),
+        if status == "GUARD" {
+            return Images::Absent;
         }
+        // An undo keeps a record of one part. Releases before 0.5.0 erase it.
+        let record = signer.decode(parts).ok().map(Arc::new);
+        record.iter().for_each(|record| self.records.insert(branch.id, record.clone()));
+        if status == "UNDONE" { Images::Undone } else { record.map_or(Images::Unreadable, Images::Known) }
     }
 }

@@ -12,15 +12,16 @@
 //! 3. `write`, `handshake`: one run of a write in either scope; authentication.
 //! 4. `global`, `local`: the stages in a global transaction, and outside one.
 //! 5. `isolation`: what both need for locking reads, SKIP LOCKED and further runs.
-//! 6. `reserve`, `capture`: the wait for a statement's keys; its run, and the rows that it has changed.
-//! 7. `transaction`: what the open local transaction has written, read and reserved.
-//! 8. `reach`, `service_reads`: what a statement may touch through views and routines; reads with a client's condition.
-//! 9. `sql_prepare`: the statements that the SQL command PREPARE has defined.
-//! 10. `statement`: a command with its plan and values, and its route.
-//! 11. `link`: both sockets and the protocol state.
-//! 12. `shared`: what the sessions of a database share.
-//! 13. `plan`: all that follows from a statement's template, the session's settings and the catalog.
-//! 14. `settings`, `error`: the session variables that change what a statement means; error codes.
+//! 6. `speculative`: the dependencies of plain reads on undecided rows, and the waits of guarded ones.
+//! 7. `reserve`, `capture`: the wait for a statement's keys; its run, and the rows that it has changed.
+//! 8. `transaction`: what the open local transaction has written, read and reserved.
+//! 9. `reach`, `service_reads`: what a statement may touch through views and routines; reads with a client's condition.
+//! 10. `sql_prepare`: the statements that the SQL command PREPARE has defined.
+//! 11. `statement`: a command with its plan and values, and its route.
+//! 12. `link`: both sockets and the protocol state.
+//! 13. `shared`: what the sessions of a database share.
+//! 14. `plan`: all that follows from a statement's template, the session's settings and the catalog.
+//! 15. `settings`, `error`: the session variables that change what a statement means; error codes.
 
 mod capture;
 mod error;
@@ -37,6 +38,7 @@ mod service_reads;
 mod session;
 mod settings;
 mod shared;
+mod speculative;
 mod sql_prepare;
 mod statement;
 mod transaction;

@@ -86,6 +86,11 @@ impl ImageReads {
         Self { frontend: link.frontend.clone(), mode: settings.mode, time_zone: None }
     }
 
+    /// For the conditions of a statement that the session has been allowed to run. They need no [`Self::admit`].
+    pub fn in_time_zone(link: &Link, settings: &Settings, time_zone: Option<String>) -> Self {
+        Self { time_zone, ..Self::new(link, settings) }
+    }
+
     /// Whether this condition may be evaluated for the session. It must be called first.
     pub async fn admit(
         &mut self,

@@ -21,6 +21,7 @@ use super::{
 };
 use crate::boxed::boxed;
 use crate::isolation::locks::Locks;
+use crate::{config::Isolation, mysql::speculative};
 use std::sync::Arc;
 
 /// Runs a write once. Unless the result is [`Attempt::Repeat`], the client has its reply.
@@ -38,7 +39,9 @@ pub async fn run_write(
         tx.show_statement(statement.plan());
         tx.open_branch(link);
     } else if is_first_run {
-        if let Some(_running) = admit_unchecked(link, statement).await {
+        let may_read_undecided =
+            statement.plan().has_sources() && tx.reads.isolation != Isolation::ReadUncommitted;
+        if !may_read_undecided && let Some(_running) = admit_unchecked(link, statement).await {
             return link.relay(&statement.command).await.map(|_| Attempt::Answered);
         }
         tx.binding.write_log.writes(false);
@@ -66,7 +69,7 @@ pub async fn run_write(
         Box::pin(await_ddl(link, tx, statement.plan(), true)).await?;
         reserved = boxed(|| reserve(link, tx, &input)).await?;
     }
-    if reserved == Reserved::Refused {
+    if reserved == Reserved::Refused || speculative::before_write(link, tx, statement).await?.is_break() {
         return Ok(Attempt::Answered);
     }
     if let Some(confirmed) =

@@ -48,6 +48,8 @@ pub struct Packets {
     /// The next write waits for these.
     gates: VecDeque<oneshot::Receiver<Result<(), Vec<u8>>>>,
     hook: Option<Arc<dyn WriteHook>>,
+    /// If it is set, each write is kept here until the next one.
+    tail: Option<Vec<u8>>,
 }
 
 /// Work that must be done before the peer gets any further bytes.
@@ -92,6 +94,7 @@ impl Packets {
             held: Vec::new(),
             gates: VecDeque::new(),
             hook: None,
+            tail: None,
         }
     }
 
@@ -175,6 +178,14 @@ impl Packets {
         self.buffer.split_to(length).freeze()
     }
 
+    /// Removes buffered bytes that are not at the start.
+    pub fn cut(&mut self, range: std::ops::Range<usize>) -> Bytes {
+        let cut = Bytes::copy_from_slice(&self.buffer[range.clone()]);
+        self.buffer.copy_within(range.end.., range.start);
+        self.buffer.truncate(self.buffer.len() - range.len());
+        cut
+    }
+
     /// Reads exactly one frame. A client that requests TLS may send the start of the handshake with it.
     pub async fn lone_packet(&mut self, limit: usize) -> io::Result<Packet> {
         self.fill_exactly(HEADER).await?;
@@ -236,10 +247,24 @@ impl Packets {
             held.add(bytes);
             return Ok(());
         }
+        let earlier = self.tail.as_mut().map(|tail| std::mem::replace(tail, bytes.to_vec()));
+        if earlier.as_ref().is_some_and(Vec::is_empty) {
+            return Ok(());
+        }
         while !self.gates.is_empty() {
             Box::pin(self.pass_gate()).await?;
         }
-        self.write_now(bytes).await
+        self.write_now(earlier.as_deref().unwrap_or(bytes)).await
+    }
+
+    /// From now on, keeps the latest write back. So a reply of any size streams through, but the peer does not get its end.
+    pub fn keep_tail(&mut self) {
+        self.tail = Some(Vec::new());
+    }
+
+    /// Ends [`Self::keep_tail`], and returns the bytes that the peer has not got.
+    pub fn take_tail(&mut self) -> Vec<u8> {
+        self.tail.take().unwrap_or_default()
     }
 
     async fn write_now(&mut self, bytes: &[u8]) -> io::Result<()> {

@@ -12,12 +12,13 @@
 //! 1. `frontend`: accepts clients, and holds what their sessions share.
 //! 2. `session`: the loop. It routes each statement and calls the stages in order.
 //! 3. `handshake`, `binding`, `capture`, `execute`, `isolation`, `ddl`: the stages that start a session, or admit and queue a statement.
-//! 4. `reserve`, `commit`: the waits for global locks before a statement, and the commit after the last one.
-//! 5. `round_trip`: sends the queue, and runs the proxy's own queries in the client's transaction.
-//! 6. `results`, `planted`: adds what a round trip has returned to the write set; the bug that the tests plant.
-//! 7. `transaction`: what the local transaction has written, reserved and resolved.
-//! 8. `link`: both sockets and the protocol state, which includes the prepared statements and portals.
-//! 9. `statement`, `catalog`, `error`: plans and routing, which are pure; the service account's catalog; SQLSTATEs.
+//! 4. `speculative`: the dependencies of plain reads on undecided rows, and the waits of guarded ones.
+//! 5. `reserve`, `commit`: the waits for global locks before a statement, and the commit after the last one.
+//! 6. `round_trip`: sends the queue, and runs the proxy's own queries in the client's transaction.
+//! 7. `results`, `planted`: adds what a round trip has returned to the write set; the bug that the tests plant.
+//! 8. `transaction`: what the local transaction has written, reserved and resolved.
+//! 9. `link`: both sockets and the protocol state, which includes the prepared statements and portals.
+//! 10. `statement`, `catalog`, `error`: plans and routing, which are pure; the service account's catalog; SQLSTATEs.
 
 mod binding;
 mod capture;
@@ -35,6 +36,7 @@ mod reserve;
 mod results;
 mod round_trip;
 mod session;
+mod speculative;
 mod statement;
 mod transaction;
 

@@ -69,6 +69,8 @@ pub struct MySqlBranch {
 /// of lock keys.
 #[derive(Debug, Default)]
 pub struct PostgresBranch {
+    /// The keys of its transaction-level advisory locks.
+    pub advisory_locks: BTreeSet<atone_protocol::LockKey>,
     /// The tables and partitions written, by OID.
     pub written: BTreeMap<u32, String>,
     /// The tables with changes that no statement returned.
@@ -173,6 +175,7 @@ impl Branch {
             && self.postgres.uncaptured.is_empty()
             && self.postgres.unexplained.is_empty()
             && !self.postgres.takes_tables
+            && self.postgres.advisory_locks.is_empty()
             && self.xa.is_none()
     }
 

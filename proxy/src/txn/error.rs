@@ -4,6 +4,7 @@
 
 use super::CommitError;
 use crate::isolation::missed_rows::MissError;
+use crate::isolation::speculative;
 use crate::{
     backend::BackendError,
     isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT},
@@ -299,6 +300,24 @@ impl ClientError {
         Self::new(ErrorKind::Retry, message)
     }
 
+    /// A local transaction, in the global transaction `xid` or outside any, cannot commit because of what it has read.
+    pub fn dependency(xid: Option<Xid>, failure: &speculative::Failure) -> Self {
+        match failure {
+            speculative::Failure::Undone(read) => {
+                Self::new(ErrorKind::Retry, format!("{}; {RETRY}", read.failure()))
+            }
+            speculative::Failure::Unchecked(CheckError::Call(error))
+                if matches!(**error, CallError::Unavailable(_)) =>
+            {
+                let message = format!(
+                    "cannot check whether the rows read were rolled back: {error}. The local transaction was rolled back"
+                );
+                Self::new(ErrorKind::Unavailable, message)
+            }
+            speculative::Failure::Unchecked(error) => Self::lock_check(xid, error),
+        }
+    }
+
     /// A statement without reservations may have missed a row that an undo has brought back.
     pub fn missed_row() -> Self {
         let message = "a global transaction that may have changed matching rows was rolled back while the statement ran; \
@@ -391,6 +410,10 @@ impl ClientError {
     }
 
     fn refused(xid: Option<Xid>, refusal: &Refusal) -> Self {
+        if let Refusal::ReadUndone { reason } = refusal {
+            let advice = "this global transaction can commit no write; retry its work in a new one";
+            return Self::new(ErrorKind::Retry, format!("{reason}; {advice}"));
+        }
         Self::conflict(refusal, RETRY).unwrap_or_else(|| {
             let kind = if matches!(refusal, Refusal::Invalid(_)) {
                 ErrorKind::Internal

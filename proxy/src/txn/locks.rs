@@ -75,6 +75,7 @@ impl Locks {
                 locks.changed(name(table), was, Some(row));
             }
         }
+        locks.shared.extend(branch.postgres.advisory_locks.iter().cloned());
         locks.shared.retain(|key| !locks.exclusive.contains(key));
         locks
     }

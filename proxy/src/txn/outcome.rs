@@ -17,7 +17,10 @@ impl From<&CommitError> for BranchOutcome {
                 CallError::Refused(Refusal::Conflict { .. }) => Self::HolderRollingBack,
                 CallError::Refused(Refusal::Invalid(_)) => Self::Unprotected,
                 CallError::Refused(
-                    Refusal::Unknown | Refusal::Finished { .. } | Refusal::RollbackOnly { .. },
+                    Refusal::Unknown
+                    | Refusal::Finished { .. }
+                    | Refusal::RollbackOnly { .. }
+                    | Refusal::ReadUndone { .. },
                 ) => Self::Decided,
                 CallError::Unavailable(_) => Self::NoCoordinator,
             },

@@ -31,6 +31,14 @@ const LOCK = [
 ];
 
 /** @type {import("../dom.js").Column[]} */
+const DEPENDENCY = [
+  ["Transaction", (read) => read.writer ?? "unknown", "code"],
+  ["Status", (read) => read.writer_status.replace("_", " ")],
+  ["Database", (read) => read.resource],
+  ["The read that saw its change", (read) => read.statement, "code text"],
+];
+
+/** @type {import("../dom.js").Column[]} */
 const EVENT = [
   ["Time", (event) => time(event.at)],
   ["Event", (event) => event.event.replace("_", " ")],
@@ -132,6 +140,7 @@ export default function transaction(xid) {
       await Promise.all(blocked.map((branch) => blockedBranch(tx, branch, inspections))),
       branches.length > 0 && section("Timeline", chart(tx, branches)),
       section("Branches", branches.length > 0 ? branches.map(branchCard) : note("None."), rest(tx.branches)),
+      tx.dependencies && section("Its commit waits for", table(tx.dependencies.slice(0, LIMIT), DEPENDENCY, "None.")),
       section("Locks", table(tx.locks.slice(0, LIMIT), LOCK, "None."), rest(tx.locks)),
       section("Events", table(tx.timeline, EVENT, "None.")),
     ];

@@ -9,6 +9,7 @@ mod call;
 mod closed_tables;
 mod cluster;
 mod connection;
+mod dependencies;
 mod embedded;
 mod enlistment;
 mod failed_writes;
@@ -45,7 +46,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::Instant;
-pub use view::{DatabaseView, Reserving};
+pub use view::{AfterRead, DatabaseView, ReadEnd, Reserving, RollbackBegun};
 
 /// Maximum concurrent calls. Further calls wait for a slot within their own timeout.
 const CALLS: usize = 8192;

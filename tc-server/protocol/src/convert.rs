@@ -151,6 +151,8 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
             Body::Failed(wire::Failed { xid: xid.to_string(), branch: branch.as_u64() })
         }
         Request::WritesFailed(failed) => Body::WritesFailed(failed.into()),
+        Request::Depend(reads) => Body::Depend(reads.into()),
+        Request::AwaitDecisions(request) => Body::AwaitDecisions(request.into()),
         Request::IsRetryable { xid } => Body::IsRetryable(wire::StatusOf { xid: xid.to_string() }),
         Request::Commit { xid, by } => Body::Commit(wire::Commit { xid: xid.to_string(), by }),
         Request::Rollback { xid, reason, by, wait } => {
@@ -344,6 +346,8 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::FeedRequest(request) => Request::Feed(feed::request(request)?),
         Body::Failed(f) => Request::Failed { xid: xid(&f.xid)?, branch: BranchId::new(f.branch) },
         Body::WritesFailed(failed) => Request::WritesFailed(failed_writes::failed(failed)?),
+        Body::Depend(reads) => Request::Depend(dependencies::dependencies(reads)?),
+        Body::AwaitDecisions(request) => Request::AwaitDecisions(dependencies::await_decisions(request)?),
         Body::IsRetryable(s) => Request::IsRetryable { xid: xid(&s.xid)? },
         Body::Commit(c) => Request::Commit { xid: xid(&c.xid)?, by: c.by },
         Body::Rollback(r) => Request::Rollback {
@@ -369,6 +373,7 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::Done => answer::Body::Done(wire::Done {}),
         Answer::Reserved { waited } => answer::Body::ReservedAfterWait(waited),
         Answer::Undecided(undecided) => answer::Body::Undecided(undecided.into()),
+        Answer::Decisions(decisions) => answer::Body::Decisions(decisions.into()),
         Answer::Retryable(is_retryable) => answer::Body::Retryable(is_retryable),
         Answer::Accepted => answer::Body::Accepted(wire::Done {}),
         Answer::Lease(lease) => answer::Body::Lease(lease.into()),
@@ -404,7 +409,13 @@ fn refusal_to_wire(refusal: Refusal) -> refusal::Body {
                 blocked: blocked.into(),
             })
         }
-        Refusal::RollbackOnly { reason } => refusal::Body::RollbackOnly(wire::RollbackOnly { reason }),
+        Refusal::RollbackOnly { reason } => {
+            refusal::Body::RollbackOnly(wire::RollbackOnly { reason, read_undone: false })
+        }
+        // A proxy before version 13 takes it for the refusal above.
+        Refusal::ReadUndone { reason } => {
+            refusal::Body::RollbackOnly(wire::RollbackOnly { reason, read_undone: true })
+        }
         Refusal::Invalid(why) => refusal::Body::Invalid(why),
     }
 }
@@ -417,6 +428,7 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
         answer::Body::Done(_) => Answer::Done,
         answer::Body::ReservedAfterWait(waited) => Answer::Reserved { waited },
         answer::Body::Undecided(list) => Answer::Undecided(undecided::answer(list)?),
+        answer::Body::Decisions(decisions) => Answer::Decisions(dependencies::decisions(&decisions)?),
         answer::Body::Retryable(is_retryable) => Answer::Retryable(is_retryable),
         answer::Body::Accepted(_) => Answer::Accepted,
         answer::Body::Lease(lease) => Answer::Lease(lease.into()),
@@ -442,6 +454,7 @@ fn refusal_from_wire(refusal: wire::Refusal) -> Result<Answer, WireError> {
             deadlock: c.deadlock,
             blocked: c.blocked.into(),
         },
+        refusal::Body::RollbackOnly(r) if r.read_undone => Refusal::ReadUndone { reason: r.reason },
         refusal::Body::RollbackOnly(r) => Refusal::RollbackOnly { reason: r.reason },
         refusal::Body::Invalid(why) => Refusal::Invalid(why),
         refusal::Body::Unavailable(why) => return Ok(Answer::Unavailable(why)),
@@ -588,6 +601,7 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
 }
 
 mod activity;
+mod dependencies;
 mod enlistment;
 mod failed_writes;
 mod feed;

@@ -9,6 +9,7 @@ pub mod address;
 pub mod client;
 pub mod convert;
 pub mod coverage;
+pub mod dependencies;
 pub mod enlistment;
 pub mod failed_writes;
 pub mod failpoint;

@@ -2,6 +2,7 @@
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::coverage::CoverageList;
+use crate::dependencies::{AwaitDecisions, Decisions, Dependencies};
 use crate::enlistment::{EnlistmentRequest, Lease};
 use crate::failed_writes::{WritesCommitted, WritesFailed};
 use crate::feed::{FeedRequest, Position, Subscription};
@@ -255,6 +256,10 @@ pub enum Request {
     },
     /// Records failed writes.
     WritesFailed(WritesFailed),
+    /// Records the undecided transactions whose rows a global transaction has read.
+    Depend(Dependencies),
+    /// Waits for the decisions of other transactions.
+    AwaitDecisions(AwaitDecisions),
     /// Queries whether the transaction's work may succeed in a new one.
     IsRetryable {
         /// The transaction.
@@ -290,7 +295,14 @@ pub enum Request {
 impl Request {
     /// Whether it may wait in a lock queue. It leaves the queue when its caller gives up. Any other request runs to its end.
     pub fn waits_for_locks(&self) -> bool {
-        matches!(self, Self::Register(_) | Self::Check(_) | Self::CheckRead(_) | Self::Reserve(_))
+        matches!(
+            self,
+            Self::Register(_)
+                | Self::Check(_)
+                | Self::CheckRead(_)
+                | Self::Reserve(_)
+                | Self::AwaitDecisions(_)
+        )
     }
 }
 
@@ -398,6 +410,8 @@ pub enum Answer {
     },
     /// The answer to [`Request::IsRetryable`].
     Retryable(bool),
+    /// The answer to [`Request::AwaitDecisions`].
+    Decisions(Decisions),
     /// The undecided branches.
     Undecided(Undecided),
     /// A lease on the enlisted tables.

@@ -33,6 +33,8 @@ pub enum Bug {
     CounterRestoresImage,
     /// A write or locking read does not wait for the rows that an undecided change hides.
     IgnoreHiddenRows,
+    /// A read depends only on the changes that are still undecided when it is checked, and not on those that were undone before.
+    ForgetUndoneReads,
 }
 
 /// Whether this bug is active.
@@ -56,6 +58,7 @@ pub fn planted(bug: Bug) -> bool {
         "xa_rollback_commits" => Some(Bug::XaRollbackCommits),
         "counter_restores_image" => Some(Bug::CounterRestoresImage),
         "ignore_hidden_rows" => Some(Bug::IgnoreHiddenRows),
+        "forget_undone_reads" => Some(Bug::ForgetUndoneReads),
         other => panic!("ATONE_PLANTED_BUG: there is no bug '{other}'"),
     }) == Some(bug)
 }

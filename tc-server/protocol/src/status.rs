@@ -77,6 +77,12 @@ pub enum Refusal {
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
+    /// The transaction has read a change that was rolled back, so it can commit no write. A new transaction may succeed.
+    #[error("{reason}")]
+    ReadUndone {
+        /// Which read, and whose change.
+        reason: String,
+    },
 }
 
 fn describe_cycle(deadlock: &[String]) -> String {

@@ -95,6 +95,8 @@ pub struct UndecidedBranch {
     pub shared: Vec<LockKey>,
     /// Further keys were left out.
     pub has_more_keys: bool,
+    /// The database's id of the connection that has written it. It is 0 if an earlier leader has registered the branch.
+    pub session: u64,
 }
 
 /// What a locally committed branch has overwritten. Rows that it has inserted do not count.

@@ -6,12 +6,14 @@
 mod database;
 mod history;
 pub(crate) mod key_index;
+mod moment;
 #[cfg(test)]
 mod tests;
 
 use crate::UndoMark;
 use crate::feed::{Event, EventKind, LEASE, Position};
-pub use database::{Database, KeyHolders, KeyWatch, ReadState};
+pub use database::{Database, KeyHolders, KeyWatch, ReadState, Seen, SeenBranch};
+pub use moment::{Moment, Window};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -26,6 +28,7 @@ pub struct View {
     /// Counts the times that leases were dropped. A grant counts only if none was dropped since its request.
     lease_epoch: u64,
     has_peers: bool,
+    clock: Moment,
     databases: BTreeMap<Arc<str>, Database>,
     /// Until the snapshot is complete: the databases as the last stream has left them. They give only marks and advice.
     previous: BTreeMap<Arc<str>, Database>,
@@ -78,10 +81,10 @@ impl View {
             EventKind::Started(_) => {}
             EventKind::Synced => {
                 self.stage = Stage::Synced(feed);
-                for (resource, previous) in std::mem::take(&mut self.previous) {
-                    if let Some(database) = self.databases.get_mut(&resource) {
-                        database.continue_from(previous);
-                    }
+                let now = self.clock.tick();
+                let mut previous = std::mem::take(&mut self.previous);
+                for (resource, database) in &mut self.databases {
+                    database.continue_from(previous.remove(resource), now);
                 }
             }
             EventKind::Peers(has_peers) => {
@@ -92,7 +95,8 @@ impl View {
             }
             EventKind::AckRequest => return Reaction::Acknowledge(Position { feed, number: event.number }),
             EventKind::Changed(resource, change) => {
-                self.databases.entry(resource).or_insert_with(|| Database::new(feed)).apply(change);
+                let database = self.databases.entry(resource).or_insert_with(|| Database::new(feed));
+                database.apply(change, self.clock.tick());
             }
         }
         Reaction::Nothing
@@ -103,7 +107,7 @@ impl View {
         let latest =
             if matches!(self.stage, Stage::Synced(_)) { &mut self.databases } else { &mut self.previous };
         let previous = std::mem::take(latest);
-        *self = Self { lease_epoch: self.lease_epoch + 1, previous, ..Self::default() };
+        *self = Self { lease_epoch: self.lease_epoch + 1, clock: self.clock, previous, ..Self::default() };
     }
 
     /// Gives up the lease, and any that has been requested so far.
@@ -134,6 +138,11 @@ impl View {
         self.stage == Stage::Synced(position.feed) && self.number >= position.number
     }
 
+    /// The moment of the last event.
+    pub fn now(&self) -> Moment {
+        self.clock
+    }
+
     /// Whether another proxy serves one of these databases.
     pub fn has_peers(&self) -> bool {
         self.has_peers
@@ -142,10 +151,7 @@ impl View {
     /// What the view has of one database, whether or not that is current. `None`: there is no complete snapshot.
     pub fn database(&mut self, resource: &Arc<str>) -> Option<&Database> {
         let Stage::Synced(feed) = self.stage else { return None };
-        if !self.databases.contains_key(resource) {
-            self.databases.insert(Arc::clone(resource), Database::new(feed));
-        }
-        self.databases.get(resource)
+        Some(self.databases.entry(Arc::clone(resource)).or_insert_with(|| Database::new(feed)))
     }
 
     /// The latest that is known of one database, even between two streams. `None`: there has been no complete snapshot.

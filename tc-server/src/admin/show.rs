@@ -2,8 +2,9 @@
 
 use crate::api;
 use crate::leader::{Actor, LeaderRef, Record, Wait, WaitKind, Waiting};
-use crate::state::{Branch, Kind, LockRow, Millis, Transaction};
+use crate::state::{Branch, Kind, LockRow, Millis, State, Transaction};
 use atone_protocol::activity::Origin;
+use atone_protocol::dependencies::Dependency;
 use atone_protocol::{BranchId, Xid};
 use std::collections::BTreeSet;
 
@@ -81,7 +82,22 @@ pub(super) fn details(
         waits: waits.collect(),
         begun_by: record.begun_by.as_deref().map(origin),
         open_branches: None,
+        dependencies: Vec::new(),
     }
+}
+
+/// The reads of a transaction that have met undecided rows.
+pub(super) fn dependencies(state: &State, xid: Xid) -> Vec<api::Dependency> {
+    let show = |read: &Dependency| {
+        let status = read.writer.and_then(|writer| state.status(writer));
+        api::Dependency {
+            writer: read.writer.map(|writer| writer.to_string()),
+            writer_status: status.map_or("unknown", |(status, _)| status.as_str()).to_owned(),
+            resource: read.resource.clone(),
+            statement: read.statement.clone(),
+        }
+    };
+    state.dependencies(xid).iter().map(show).collect()
 }
 
 fn branch(id: BranchId, branch: &Branch, record: &Record, now: Now) -> api::Branch {
@@ -137,6 +153,7 @@ fn waiter(wait: &Wait) -> api::Waiter {
         WaitKind::Lock => "lock",
         WaitKind::Check => "check",
         WaitKind::Read => "read",
+        WaitKind::Commit => "commit",
         WaitKind::RowLock => "row_lock",
     };
     api::Waiter {

@@ -162,7 +162,8 @@ pub(super) async fn show(
     let page = leader.read_origins(|state, origins| {
         match state.transaction(xid) {
             Some(tx) => {
-                let details = show::details(xid, tx, &state.locks_of(xid), origins.of(xid), now);
+                let mut details = show::details(xid, tx, &state.locks_of(xid), origins.of(xid), now);
+                details.dependencies = show::dependencies(state, xid);
                 Some(api::Retained::Details(Box::new(details)))
             }
             // Only its outcome may be retained.

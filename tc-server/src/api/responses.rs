@@ -105,6 +105,22 @@ pub struct TransactionDetails {
     /// Present while it is active.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_branches: Option<Vec<OpenBranch>>,
+    /// The transactions whose undecided rows it has read. Present if it is active and has any, or if one has failed it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dependencies: Vec<Dependency>,
+}
+
+/// A read that has met an undecided row. The reader's commit waits for the writer's decision.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Dependency {
+    /// The xid of the transaction that has changed the row. Missing if the read could not be checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writer: Option<String>,
+    /// `active`, `committed`, `rolling_back`, `rolled_back` or `unknown`.
+    pub writer_status: String,
+    pub resource: String,
+    /// The read, without its literals.
+    pub statement: String,
 }
 
 /// A registered branch. The fields of its session are present if they are known.
@@ -336,7 +352,7 @@ pub struct Waiter {
     #[serde(flatten)]
     pub actor: Actor,
     pub waited_ms: u64,
-    /// `lock`, `check`, `read` or `row_lock`.
+    /// `lock`, `check`, `read`, `commit` or `row_lock`.
     pub kind: String,
 }
 

@@ -119,6 +119,19 @@ pub(super) fn transaction(answer: &api::TransactionDetails, fetched: &rows::Fetc
             ],
         );
     }
+    if !answer.dependencies.is_empty() {
+        text += "\nhas read undecided rows, so its commit waits for\n";
+        text += &table(
+            &answer.dependencies,
+            "none",
+            &[
+                ("xid", |read| cell(&read.writer.clone().unwrap_or_default())),
+                ("status", |read| cell(&read.writer_status)),
+                ("resource", |read| cell(&read.resource)),
+                ("read", |read| cell(&read.statement)),
+            ],
+        );
+    }
     text += "\nlocks\n";
     text += &table(
         &answer.locks,

@@ -43,9 +43,15 @@ impl Leader {
     }
 
     /// Announces a branch that has just been registered over this stream. Returns when every view that counts as current has it.
-    pub(super) async fn announce_branch(&self, stream: SessionId, resource: &str, branch: (Xid, BranchId)) {
+    pub(super) async fn announce_branch(
+        &self,
+        stream: SessionId,
+        resource: &str,
+        branch: (Xid, BranchId),
+        session: u64,
+    ) {
         let mut awaited = self.with(|state, memory| {
-            memory.feed.registered(state, &memory.changes, branch);
+            memory.feed.registered(state, &memory.changes, branch, session);
             memory.view_leases.request_acknowledgements(&mut memory.feed, (stream, resource), Instant::now())
         });
         if awaited.is_empty() {

@@ -9,3 +9,4 @@ pub(super) mod deadlock;
 pub(super) mod reservations;
 pub(super) mod wait;
 pub(super) mod waiters;
+pub(super) mod yielding;

@@ -3,6 +3,7 @@
 pub(super) mod begin;
 pub(super) mod callbacks;
 pub(super) mod commit;
+pub(super) mod dependencies;
 pub(super) mod enlistment;
 pub(super) mod failed_writes;
 pub(super) mod open_requests;
@@ -171,6 +172,8 @@ impl Leader {
                 answer
             }
             Request::WritesFailed(failed) => self.writes_failed(failed).await,
+            Request::Depend(dependencies) => Box::pin(self.depend(dependencies)).await,
+            Request::AwaitDecisions(request) => Box::pin(self.await_decisions(request)).await,
             Request::IsRetryable { xid } => {
                 Answer::Retryable(self.node.read(|state| state.is_retryable(xid)))
             }

@@ -103,7 +103,7 @@ impl Leader {
                 self.memory().open.set_registered(xid, &resource, session);
             }
             if let Some(id) = locking {
-                self.announce_branch(stream, &resource, (xid, id)).await;
+                self.announce_branch(stream, &resource, (xid, id), session.unwrap_or(0)).await;
             }
         }
         // After a commit, the proxy must not find the transaction's locks in its view.

@@ -70,7 +70,8 @@ impl Image {
             additions.map_or((PREVIOUS, Vec::new()), |bytes| (self.state.format(), bytes));
         // Empty sections at the end are left out.
         let (origins, kinds) = (self.state.origins(), self.state.kinds());
-        let releases = self.state.releases().filter(|all| !all.is_empty());
+        let dependencies = Some(self.state.all_dependencies()).filter(|all| !all.is_empty());
+        let releases = self.state.releases().filter(|all| dependencies.is_some() || !all.is_empty());
         let view_leases = Some(self.state.view_leases()).filter(|all| releases.is_some() || !all.is_empty());
         let losses = Some(self.state.losses())
             .filter(|all| view_leases.is_some() || **all != crate::state::Losses::default());
@@ -94,6 +95,9 @@ impl Image {
                 additions = postcard::to_extend(all, additions)?;
             }
             if let Some(all) = releases {
+                additions = postcard::to_extend(all, additions)?;
+            }
+            if let Some(all) = dependencies {
                 additions = postcard::to_extend(all, additions)?;
             }
         } else if !self.state.enlistments().is_empty() {
@@ -137,6 +141,7 @@ impl Image {
                     image.state.add_losses(section(&mut rest)?);
                     image.state.add_view_leases(section(&mut rest)?);
                     image.state.add_releases(section(&mut rest)?);
+                    image.state.add_dependencies(section(&mut rest)?);
                     Ok(image)
                 },
             ),

@@ -171,7 +171,9 @@ fn failure(release: (u32, u32), error: CallError) -> Failure {
         Refusal::Conflict { .. } if release < (2, 0) => code::FAIL_FAST_IN_1,
         Refusal::Conflict { .. } => code::FAIL_FAST,
         Refusal::Unknown => code::NO_TRANSACTION,
-        Refusal::Finished { .. } | Refusal::RollbackOnly { .. } => code::NOT_ACTIVE,
+        Refusal::Finished { .. } | Refusal::RollbackOnly { .. } | Refusal::ReadUndone { .. } => {
+            code::NOT_ACTIVE
+        }
         Refusal::Invalid(_) => code::OTHER,
     };
     (code, refusal.to_string())
@@ -188,7 +190,9 @@ fn commit_response(release: (u32, u32), result: CallResult) -> Response {
     let status = match &error {
         CallError::Refused(refusal) if release >= (1, 6) => match **refusal {
             Refusal::Finished { status: TxStatus::RolledBack, .. } => Some(status::TIMEOUT_ROLLED_BACK),
-            Refusal::Finished { .. } | Refusal::RollbackOnly { .. } => Some(status::TIMEOUT_ROLLING_BACK),
+            Refusal::Finished { .. } | Refusal::RollbackOnly { .. } | Refusal::ReadUndone { .. } => {
+                Some(status::TIMEOUT_ROLLING_BACK)
+            }
             Refusal::Unknown => (release >= (1, 7)).then_some(status::FINISHED),
             Refusal::Conflict { .. } | Refusal::Invalid(_) => None,
         },

@@ -116,6 +116,7 @@ impl State {
             Entry::Succession(lineage, contents) => self.succeed(lineage, &contents, &mut effects),
             Entry::AcknowledgeLoss(number, by) => self.acknowledge_loss(number, by),
             Entry::ViewLease { holder, is_held } => self.change_view_lease(holder, is_held),
+            Entry::Depend(reads) => self.depend(reads),
             Entry::Topology(change) => self.change_topology(change),
             Entry::RollbackOnly { xid, reason } => self.set_rollback_only(xid, reason),
             Entry::SeataRegister(xid, branch, new) => {
@@ -184,6 +185,7 @@ impl State {
             self.expiries.remove(&(at, xid));
             let tx = self.transactions.remove(&xid);
             self.failed_writes.remove(&xid);
+            self.dependencies.remove(&xid);
             if let Some(tx) = &tx {
                 self.forget_saga(xid, tx);
                 self.forget_commit(xid, tx);

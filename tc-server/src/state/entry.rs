@@ -285,6 +285,8 @@ pub enum Entry {
         /// Otherwise it has ended.
         is_held: bool,
     },
+    /// A transaction has read undecided rows of others, so its writes commit only if those do.
+    Depend(atone_protocol::dependencies::Dependencies),
 }
 
 /// How an operator ends a branch that cannot finish by itself.

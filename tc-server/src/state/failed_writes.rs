@@ -36,7 +36,7 @@ impl State {
     pub fn is_retryable(&self, xid: Xid) -> bool {
         let mut causes = self.failed_writes(xid).map(|write| write.cause);
         self.transaction(xid).is_some_and(|tx| tx.status() == TxStatus::RolledBack)
-            && causes.clone().any(Cause::is_contention)
+            && (causes.clone().any(Cause::is_contention) || !self.dependencies(xid).is_empty())
             && causes.all(|cause| cause != Cause::Refused)
     }
 

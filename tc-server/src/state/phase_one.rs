@@ -17,6 +17,7 @@ impl State {
         keys: Vec<LockKey>,
         shared: Vec<LockKey>,
     ) -> Reply {
+        let read_undone = self.read_undone(xid);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         if tx.decision.is_some() {
             return finished(tx);
@@ -35,6 +36,10 @@ impl State {
         }
         if let Some(reason) = &tx.rollback_only {
             return Reply::Refused(Refusal::RollbackOnly { reason: reason.clone() });
+        }
+        // Its branch would be read by others, which would then fail too.
+        if let Some(refusal) = read_undone {
+            return Reply::Refused(refusal);
         }
         if tx.is_in_doubt() {
             return invalid(super::IN_DOUBT);

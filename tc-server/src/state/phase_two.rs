@@ -20,11 +20,17 @@ impl State {
             return self.status_reply(xid);
         }
         let unrepeated = self.unrepeated(xid);
+        let read_undone = self.read_undone(xid);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         match &tx.decision {
             None => {}
             Some(Decision::Commit) => return Reply::Status(TxStatus::Committed, String::new()),
             Some(Decision::Rollback(_)) => return finished(tx),
+        }
+        // A transaction that has only read commits, unless its write has failed for this very reason.
+        if let Some(refusal) = read_undone.filter(|_| !tx.branches.is_empty() || unrepeated.is_some()) {
+            self.decide_rollback(xid, refusal.to_string(), "", effects);
+            return Reply::Refused(refusal);
         }
         if let Some(reason) = tx.rollback_only.clone().or(unrepeated) {
             self.decide_rollback(xid, reason.clone(), "", effects);
@@ -42,6 +48,7 @@ impl State {
         tx.record_event(self.clock, EventKind::Commit, None, &decided_by("", by));
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.totals.committed += 1;
+        self.dependencies.remove(&xid);
         // With several branches in one database, a reader may have seen some and not others. Count that like
         // an undo.
         for (id, branch) in &tx.branches {
@@ -161,6 +168,7 @@ impl State {
         }
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.shrink_failed_writes(xid);
+        self.keep_failed_dependency(xid);
         self.totals.rolled_back += 1;
         effects.decided.push(xid);
         self.finish_if_done(xid);

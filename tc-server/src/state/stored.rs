@@ -111,6 +111,7 @@ impl From<StateV4> for State {
             failed_writes: BTreeMap::new(),
             losses: super::Losses::default(),
             view_leases: super::ViewLeases::default(),
+            dependencies: BTreeMap::new(),
         }
     }
 }

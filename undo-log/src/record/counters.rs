@@ -26,6 +26,8 @@ pub struct DeclaredColumns {
     pub ignored: Vec<String>,
     /// Those that optimistic locks compare.
     pub versions: Vec<String>,
+    /// Those of them that the undo of any update advances, and not only that of a counter update.
+    pub row_versions: Vec<String>,
 }
 
 /// The indexes of a table's columns, by their part in the undo of a counter update.
@@ -44,6 +46,7 @@ impl UndoRecord {
         current: &[Option<Row>],
         declared: impl Fn(usize) -> DeclaredColumns,
     ) -> Result<(), String> {
+        self.advance_versions(current, &declared);
         for counters in std::mem::take(&mut self.counters) {
             let (shape, now) = (&self.tables[counters.table as usize], declared(counters.table as usize));
             let [columns, ignored, shared, versions] =
@@ -73,6 +76,38 @@ impl UndoRecord {
             self.ignore(table as u32, &declared(table).ignored, current);
         }
         Ok(())
+    }
+
+    /// Makes the undo of each updated row advance its declared version columns, in place of setting them back.
+    fn advance_versions(&mut self, current: &[Option<Row>], declared: &impl Fn(usize) -> DeclaredColumns) {
+        for (table, shape) in self.tables.iter().enumerate() {
+            let names = declared(table).row_versions;
+            if names.is_empty() {
+                continue;
+            }
+            // A row's first change has the image that the undo leaves.
+            let mut seen = BTreeSet::new();
+            for change in self.changes.iter_mut().filter(|change| seen.insert(change.row)) {
+                let row = &self.rows[change.row as usize];
+                let is_counter_update =
+                    self.counters.iter().any(|counters| counters.rows.contains(&change.row));
+                let (Some(before), Some(after), Some(now)) =
+                    (&mut change.before, &row.after, &current[change.row as usize])
+                else {
+                    continue;
+                };
+                if row.table as usize != table || is_counter_update || before == after {
+                    continue;
+                }
+                for (at, column) in
+                    shape.columns.iter().enumerate().filter(|(_, column)| names.contains(&column.name))
+                {
+                    // A column at the end of its range keeps its value.
+                    let next = now.0[at].as_deref().and_then(|now| next_version(&column.kind, now));
+                    before.0[at] = next.map(Datum::from).or_else(|| now.0[at].clone());
+                }
+            }
+        }
     }
 
     /// Gives the after images of one table their rows' `current` values in these columns, so that those are not compared.

@@ -1,6 +1,7 @@
-//! Matches the declared counters with the catalog.
+//! Matches the declared counters and version columns with the catalog.
 
 use crate::backend::Entry;
+use crate::config::VersionColumn;
 use crate::config::{Counter, Direction, WriteRules};
 use atone_undo_log::{
     counter::Assignment,
@@ -19,7 +20,10 @@ const VERSION_TYPES: Types =
 
 /// The declarations of one database.
 #[derive(Debug, Clone, Default)]
-pub struct DeclaredCounters(Arc<[Counter]>);
+pub struct DeclaredCounters {
+    counters: Arc<[Counter]>,
+    version_columns: Arc<[VersionColumn]>,
+}
 
 /// The usable declarations of one table, with the catalog's spelling of names.
 #[derive(Debug, Default)]
@@ -31,18 +35,18 @@ pub struct CounterColumns {
 }
 
 impl DeclaredCounters {
-    pub fn new(counters: Vec<Counter>) -> Self {
-        Self(counters.into())
+    pub fn new(rules: WriteRules) -> Self {
+        Self { counters: rules.counters.into(), version_columns: rules.version_columns.into() }
     }
 
     /// Whether `schema.table` has any.
     pub fn covers(&self, table: &str) -> bool {
-        self.0.iter().any(|counter| WriteRules::names(&counter.table, table))
+        self.counters.iter().any(|counter| WriteRules::names(&counter.table, table))
     }
 
     /// `None` if the table has none that it can use.
     pub fn of(&self, entry: &Entry) -> Option<CounterColumns> {
-        let declared = self.0.iter().filter(|counter| WriteRules::names(&counter.table, &entry.name));
+        let declared = self.counters.iter().filter(|counter| WriteRules::names(&counter.table, &entry.name));
         declared.filter_map(|counter| CounterColumns::resolve(counter, entry).ok()).reduce(|mut all, more| {
             all.counters.extend(more.counters);
             all.ignored.extend(more.ignored);
@@ -53,11 +57,19 @@ impl DeclaredCounters {
 
     /// What an undo in this table must know of them.
     pub fn for_undo(&self, entry: &Entry) -> DeclaredColumns {
-        let CounterColumns { counters, ignored, versions } = self.of(entry).unwrap_or_default();
+        let CounterColumns { counters, mut ignored, mut versions } = self.of(entry).unwrap_or_default();
+        let declared =
+            self.version_columns.iter().filter(|version| WriteRules::names(&version.table, &entry.name));
+        // `atone check` reports a declaration that cannot be used.
+        let row_versions =
+            Vec::from_iter(declared.filter_map(|version| version_column(entry, &version.column).ok()));
+        ignored.extend(row_versions.iter().cloned());
+        versions.extend(row_versions.iter().cloned());
         DeclaredColumns {
             shared: counters.into_iter().map(|(name, _)| name).chain(ignored.iter().cloned()).collect(),
             ignored,
             versions,
+            row_versions,
         }
     }
 
@@ -128,6 +140,24 @@ impl CounterColumns {
         }
         Ok(Self { counters: vec![(name, counter.shared)], ignored, versions })
     }
+}
+
+/// The catalog's spelling of a version column. An error says why the column cannot be one.
+pub fn version_column(entry: &Entry, column: &str) -> Result<String, String> {
+    let table = entry.table.as_ref().map_err(Clone::clone)?;
+    if table.is_keyless() {
+        return Err("the table has no primary key".into());
+    }
+    let name = spelled(table, column)?;
+    if table.is_in_a_key(&name)
+        || table.derived.iter().flat_map(|index| index.names()).any(|part| part == name)
+    {
+        return Err(format!("{name} is part of a primary, unique or foreign key"));
+    }
+    if !has_type(entry, table, &name, &VERSION_TYPES) {
+        return Err(format!("{name} is neither an integer nor a timestamp"));
+    }
+    Ok(name)
 }
 
 fn has_type(entry: &Entry, table: &Table, column: &str, [mysql, postgres]: &Types) -> bool {

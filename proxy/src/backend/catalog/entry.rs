@@ -156,6 +156,21 @@ impl Entry {
         }
     }
 
+    /// MySQL: whether it has the form of a table from which Hibernate takes blocks of ids. That is the one column `next_val`, as in
+    /// `Sale_SEQ` and `hibernate_sequence`, or that and `sequence_name`, as in `hibernate_sequences`.
+    pub fn is_sequence_table(&self) -> bool {
+        let Ok(table) = &self.table else { return false };
+        let is_named = |column: &String| {
+            ["next_val", "sequence_name"].iter().any(|name| column.eq_ignore_ascii_case(name))
+        };
+        let has_number =
+            table.column("next_val").is_some_and(|at| table.columns[at].kind == ColumnKind::Number);
+        has_number
+            && table.insert_order.iter().all(is_named)
+            && self.triggers.is_empty()
+            && self.postgres.layout.is_none()
+    }
+
     /// The tables that reference it, as lock keys name them.
     pub fn children(&self) -> impl Iterator<Item = String> {
         let children = self.quiet.iter().flat_map(|keys| &keys.children);

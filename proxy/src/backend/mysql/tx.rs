@@ -125,7 +125,9 @@ impl Tx {
 
     pub(super) fn marking_undone(&self, xid: Xid, branch: BranchId) -> Vec<String> {
         let parts = format!("xid = '{xid}' AND branch_id = {} AND part", branch.as_u64());
-        let mark = format!("UPDATE {UNDO_LOG} SET status = 'UNDONE', record = '' WHERE {parts} = 0");
+        let mark = format!(
+            "UPDATE {UNDO_LOG} SET status = 'UNDONE', record = IF(parts = 1, record, '') WHERE {parts} = 0"
+        );
         [mark]
             .into_iter()
             .chain((!self.has_one_part).then(|| format!("DELETE FROM {UNDO_LOG} WHERE {parts} > 0")))

@@ -438,7 +438,8 @@ impl Tx {
 
 /// The parts of a WITH clause that mark the record of the xid `$1` and the branch `$2` as undone.
 pub(super) const MARK_UNDONE: &str = "rest AS (DELETE FROM atone.undo_log WHERE xid = $1 AND branch_id = $2 AND part > 0), \
-    marked AS (UPDATE atone.undo_log SET status = 'UNDONE', record = '' WHERE xid = $1 AND branch_id = $2 AND part = 0)";
+    marked AS (UPDATE atone.undo_log SET status = 'UNDONE', record = CASE WHEN parts = 1 THEN record ELSE '' END \
+    WHERE xid = $1 AND branch_id = $2 AND part = 0)";
 
 pub(super) fn text(value: &String) -> (&(dyn ToSql + Sync), Type) {
     (value, Type::TEXT)

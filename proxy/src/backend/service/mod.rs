@@ -94,7 +94,7 @@ impl Backend {
             write_counts: WriteCounts::default(),
             unverified: AtomicBool::new(false),
             messaging: Messaging::new(config),
-            counters: DeclaredCounters::new(config.write_rules().counters),
+            counters: DeclaredCounters::new(config.write_rules()),
             prepared_waits: xa::WaitCache::default(),
             side,
             row_lock_waits: Default::default(),

@@ -8,6 +8,7 @@ use super::{
     prepared_rows::refuse_indirect_reads,
     uncaptured::{run_uncaptured, runs_uncaptured},
 };
+use crate::mysql::speculative;
 use crate::{
     boxed::boxed,
     mysql::{
@@ -165,7 +166,11 @@ async fn commit_autocommit_write(
         Some(diagnostics) => diagnostics,
         None => save_diagnostics(&mut link.server, &ran).await?,
     };
-    if let Err(failure) = check_sources(link, tx).await? {
+    let mut checked = check_sources(link, tx).await?;
+    if checked.is_ok() {
+        checked = speculative::before_commit(link, tx).await?;
+    }
+    if let Err(failure) = checked {
         tx.roll_back(link).await?;
         return link.fail(&failure).await.map(|()| Attempt::Answered);
     }

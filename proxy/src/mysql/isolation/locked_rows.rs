@@ -8,6 +8,7 @@ use super::{
     row_locks::{LockFailure, lock_rows, try_lock_rows, wanted},
     skip_locked::skip_locked,
 };
+use crate::mysql::{reserve::fail_wait, speculative::await_children};
 use crate::{
     backend::Entry,
     mysql::{
@@ -67,7 +68,15 @@ pub async fn reserve_read(
         is_nowait: !locking.waits,
         is_select: true,
     };
-    Box::pin(reserve_expected(link, tx, expected)).await
+    let reserved = Box::pin(reserve_expected(link, tx, expected)).await?;
+    if reserved != Reserved::Refused
+        && locking.exclusive
+        && locking.waits
+        && let Err(error) = await_children(link, tx, read.statement.plan(), &reservation.tables).await
+    {
+        return Box::pin(fail_wait(link, tx, error)).await.map(|()| Reserved::Refused);
+    }
+    Ok(reserved)
 }
 
 /// Whether [`try_lock_rows`] suits the read, and another row may have come first since it reserved its rows, as in a queue.

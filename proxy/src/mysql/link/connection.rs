@@ -321,6 +321,11 @@ impl Link {
         Ok(self.sql_under(sql, &settings))
     }
 
+    /// What the session's statements have shown of the open transaction's isolation level.
+    pub fn levels(&self) -> &super::isolation_level::LevelTracker {
+        &self.settings.isolation
+    }
+
     /// The isolation level of the next statement.
     pub async fn isolation_level(&mut self, settings: &Arc<Settings>) -> io::Result<IsolationLevel> {
         match self.settings.isolation.is_overridden() {

@@ -22,6 +22,8 @@ pub struct LevelTracker {
     overridden: bool,
     /// A SET may have given it a level below REPEATABLE READ.
     lowered: bool,
+    /// The last such SET has given it the level SERIALIZABLE.
+    is_serializable: bool,
     /// That transaction was seen open, so its end restores the default.
     begun: bool,
 }
@@ -31,11 +33,13 @@ impl LevelTracker {
     pub fn note(&mut self, sql: &[u8], in_transaction: bool) {
         self.overridden &= in_transaction || !self.begun;
         self.lowered &= self.overridden;
+        self.is_serializable &= self.overridden;
         self.begun = in_transaction;
 
         let sets = mentions(sql, b"ISOLATION") && effect(sql) != Effect::None;
         if starts_with(sql, &["CALL", "EXECUTE"]) || sets && (in_transaction || !sets_only_default(sql)) {
             (self.overridden, self.begun) = (true, false);
+            self.is_serializable = mentions(sql, b"SERIALIZABLE") || self.is_serializable && !sets;
             self.lowered |=
                 sets && (in_transaction || !mentions(sql, b"REPEATABLE") && !mentions(sql, b"SERIALIZABLE"));
         }
@@ -44,6 +48,11 @@ impl LevelTracker {
     /// Whether the open or next transaction may have a level of its own.
     pub fn is_overridden(&self) -> bool {
         self.overridden
+    }
+
+    /// Whether that level is SERIALIZABLE.
+    pub fn is_serializable(&self) -> bool {
+        self.is_serializable
     }
 
     /// Whether that level may be below REPEATABLE READ.

@@ -4,6 +4,7 @@ use super::{
     check::{check_statement, check_writes},
     ddl::queue_table_lock,
 };
+use crate::mysql::speculative;
 use crate::{
     mysql::{
         capture::Attempt,
@@ -87,6 +88,9 @@ pub async fn check_and_commit(
     mut left: PendingDiagnostics,
     rerun: &mut Rerun,
 ) -> Result<Checked, End> {
+    if let Err(failure) = speculative::before_commit(link, tx).await? {
+        return link.roll_back().await.map(|()| Checked::Failed(failure.payload()));
+    }
     if let Err(failure) = check_sources(link, tx).await? {
         return link.roll_back().await.map(|()| Checked::Failed(failure.payload()));
     }

@@ -17,6 +17,10 @@ use crate::{
         text::{mentions, mentions_atone},
     },
 };
+use crate::{
+    backend::Entry,
+    isolation::speculative::{TableUses, UsesCache},
+};
 use atone_undo_log::{
     Unsupported, carrier,
     condition::Conditions,
@@ -85,6 +89,9 @@ struct LazyParts {
     reads_more: OnceLock<bool>,
     has_sources: OnceLock<bool>,
     conditions: Guarded<Option<Arc<Conditions>>>,
+    table_names: OnceLock<Vec<String>>,
+    table_uses: UsesCache<Vec<ValueClass>>,
+    may_use_sequence_table: OnceLock<bool>,
 }
 
 /// What the plan is made of.
@@ -341,11 +348,38 @@ impl Plan {
     /// Whether a write reads other rows than it writes.
     pub fn has_sources(&self) -> bool {
         *self.lazy.has_sources.get_or_init(|| {
+            // A bulk insert has no template, and is not worth another pass of the lexer.
+            if self.starts_with(&["INSERT", "REPLACE"]) && !self.says(b"SELECT") {
+                return false;
+            }
             match self.sql().ok().and_then(|sql| conditions(sql, self.mode, &[])) {
                 Some(all) => all.uses().any(|one| one.is_only_read()),
                 None => self.says(b"SELECT") || self.says(b"JOIN"),
             }
         })
+    }
+
+    /// Whether it may read or write one of Hibernate's sequence tables.
+    pub fn may_use_sequence_table(&self) -> bool {
+        *self.lazy.may_use_sequence_table.get_or_init(|| self.says(b"next_val"))
+    }
+
+    /// The names of the tables that it reads, updates or deletes from, in lower case and without their schemas.
+    pub fn table_names(&self) -> &[String] {
+        self.lazy.table_names.get_or_init(|| {
+            let conditions = self.sql().ok().and_then(|sql| conditions(sql, self.mode, &[]));
+            conditions.map(|conditions| conditions.table_names()).unwrap_or_default()
+        })
+    }
+
+    /// What it reads and saves of these tables, one for each use in its `conditions`.
+    pub fn table_uses(
+        &self,
+        values: &Values,
+        conditions: &Conditions,
+        entries: Vec<Option<Arc<Entry>>>,
+    ) -> Arc<TableUses> {
+        self.lazy.table_uses.get_or_build(values.classes(self.mode), conditions, entries, self.set_list())
     }
 
     /// The conditions by which it chooses the rows of each table, with numbered markers in place of these values.

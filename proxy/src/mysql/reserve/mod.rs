@@ -13,4 +13,4 @@ pub use keep::{keep_written, release_if_ended};
 pub use keys::Expected;
 pub use routines::reserve_for_routines;
 pub use rows::{Reserved, reserve_expected, reserve_write};
-pub use wait::{await_ddl, await_keys, may_reserve};
+pub use wait::{WaitError, await_ddl, await_keys, fail_wait, may_reserve, timeouts};

@@ -68,6 +68,12 @@ pub struct Timeouts {
     statement: Duration,
 }
 
+impl Timeouts {
+    pub fn shortest(&self) -> Duration {
+        self.lock_wait.min(self.statement)
+    }
+}
+
 impl KeyWait<'_> {
     pub fn new(xid: Option<Xid>, begun: Instant) -> Self {
         Self { xid, parents: &[], tables: &[], begun, kind: Wait::Visible, is_select: false }

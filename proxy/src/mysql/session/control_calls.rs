@@ -90,6 +90,7 @@ impl ControlSession for Session {
         let account = self.account().await?;
         self.link.mysql.allow_insert(&account, table).await.map_err(|error| ClientError::backend(&error))?;
         self.link.transaction_start.forget();
+        self.tx.reads.may_have_written = true;
         self.tx.open_branch(&mut self.link);
         match self.link.server.query_one(sql).await.map_err(End::Broken)? {
             QueryResult::Ok(ok, _) => {

@@ -8,6 +8,7 @@ use super::{
     reset::{change_user, reset_connection},
     xa::follow_xa,
 };
+use crate::mysql::{plan::Role, speculative, transaction::SpeculativeReads};
 use crate::{
     mysql::{
         link::{Command, End, pin_row_counts, reply_from_diagnostics},
@@ -19,6 +20,7 @@ use crate::{
     txn::ClientError,
     wire::mysql::{command, scan::Effect},
 };
+use std::ops::ControlFlow;
 
 impl Session {
     /// Runs a command and sends its reply. `sql` is what it runs, if the proxy has that.
@@ -62,7 +64,7 @@ impl Session {
         match self.before_statement(&statement).await {
             Ok(role) => {
                 match self.before_route(&statement).await {
-                    Ok(reading) => self.drive(&mut statement, role, reading).await?,
+                    Ok(reading) => self.run_statement(&mut statement, role, reading).await?,
                     Err(Halt::Split(parts)) => self.run_multi_statement(&statement, &parts).await?,
                     Err(Halt::Stop(stop)) => self.link.stop(stop).await?,
                 }
@@ -80,6 +82,24 @@ impl Session {
         self.tx.binding.write_log.statement_ended();
         self.link.command_answered();
         Ok(())
+    }
+
+    /// Drives a statement between the steps for speculative reads. `reading` is what `read_committed` must check.
+    async fn run_statement(
+        &mut self,
+        statement: &mut Statement,
+        role: Role,
+        reading: Option<Box<Reading>>,
+    ) -> Result<(), End> {
+        let mut read = None;
+        if statement.command.runs_sql() {
+            match speculative::before_statement(&mut self.link, &mut self.tx, statement).await? {
+                ControlFlow::Continue(running) => read = running,
+                ControlFlow::Break(()) => return Ok(()),
+            }
+        }
+        self.drive(statement, role, reading).await?;
+        speculative::after_statement(&mut self.link, &mut self.tx, statement, read).await
     }
 
     /// What the proxy has of a command's SQL.
@@ -126,7 +146,9 @@ impl Session {
         if !self.reads.are_checked() {
             return Ok(None);
         }
-        Ok(Box::pin(plan_check(link, &mut self.reads, tx.xid(), statement)).await?.map(Box::new))
+        let reading = Box::pin(plan_check(link, &mut self.reads, tx.xid(), statement)).await?;
+        tx.reads.isolation = self.reads.isolation().unwrap_or(link.resource.rules.isolation);
+        Ok(reading.map(Box::new))
     }
 
     /// COM_RESET_CONNECTION and COM_CHANGE_USER.
@@ -138,6 +160,7 @@ impl Session {
         };
         if was_reset {
             tx.binding.unbind();
+            tx.reads = SpeculativeReads::new(link.resource.rules.isolation);
             (tx.branch, tx.writes, tx.beginning, self.may_have_written) = Default::default();
             link.session_reset();
         }

@@ -5,6 +5,7 @@ use super::{
     Session,
     required_xid::{missing_xid, sole_table},
 };
+use crate::mysql::plan::Scope;
 use crate::{
     mysql::{
         link::{End, Link, Stop},
@@ -25,6 +26,7 @@ impl Session {
         let concerned = self.tags.xid != Ok(None)
             || self.tx.binding.is_local()
             || !rules.excluded().is_empty()
+            || plan.may_use_sequence_table()
             || !self.tx.binding.is_bound() && (rules.may_require_xid() || !self.link.state.autocommits());
         if !concerned || !command.runs_sql() {
             return Ok(Role::Neutral);
@@ -35,8 +37,10 @@ impl Session {
             Body::Oversized => Role::Write,
             Body::Missing => Role::Neutral,
         };
-        let is_excluded =
-            role == Role::Write && writes_excluded_table(&mut self.link, &statement.sql).await?;
+        let is_excluded = role == Role::Write
+            && writes_excluded_table(&mut self.link, &statement.sql).await?
+            || plan.may_use_sequence_table()
+                && Box::pin(uses_sequence_table(&mut self.link, &statement.sql)).await?;
         let role = if is_excluded { Role::Excluded } else { role };
         let tag = match self.tags.xid.clone() {
             // Nothing may keep a client from rolling back.
@@ -120,4 +124,27 @@ async fn writes_excluded_table(link: &mut Link, sql: &Sql) -> Result<bool, End> 
         return Ok(false);
     }
     Ok(sole_table(link, sql).await?.is_some_and(|table| link.resource.rules.excludes(&table)))
+}
+
+/// Whether a statement writes or locks one of Hibernate's sequence tables, and uses no other. The application has the block of ids in
+/// its memory, so after an undo the table would hand those ids out again.
+async fn uses_sequence_table(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+    let may_change = sql.plan.is_write() || sql.plan.is_read() && sql.plan.may_lock();
+    if !may_change || !link.resource.rules.excludes_sequence_tables || link.state.aborted().is_some() {
+        return Ok(false);
+    }
+    let settings = link.settings().await?;
+    let sql = link.sql_under(sql, &settings);
+    let is_whole = sql.is_readable() && !sql.plan.may_be_multi_statement();
+    let Some(tables) = sql.plan.tables_read().filter(|tables| is_whole && !tables.is_empty()) else {
+        return Ok(false);
+    };
+    for table in tables {
+        // If the table cannot be looked up, the statement is planned as usual, and that reports the error.
+        let entry = link.frontend.planner(&settings, Scope::Global).entry(table).await;
+        if !entry.is_ok_and(|entry| entry.is_sequence_table() && entry.cascades.is_empty()) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }

@@ -65,6 +65,7 @@ impl Session {
     pub fn new(frontend: Arc<Frontend>, connected: Connected, origin: Origin) -> Self {
         let Connected { client, database, answer, attributes, method, status, number } = connected;
         let tx = Transaction::new(&frontend.resource, number);
+        let reads = Reads::new(frontend.resource.rules.isolation);
         // The user name follows the character set.
         tx.binding.activity().set_account(answer.account.get(1..).unwrap_or_default());
         let server = ServerConnection::new(database, answer.capabilities, number, frontend.resource.max_rows);
@@ -73,7 +74,7 @@ impl Session {
             link: Link::new(frontend, client, server, answer, status, tx.binding.write_log.clone()),
             tx,
             may_have_written: false,
-            reads: Reads::default(),
+            reads,
             control_results: ControlResults::default(),
             authenticated: Authenticated { origin, method },
         }

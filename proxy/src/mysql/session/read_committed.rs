@@ -5,7 +5,7 @@
 
 use super::halt::Halt;
 use crate::{
-    isolation::read_committed,
+    config::Isolation,
     mysql::{
         isolation::only_locks,
         link::{End, Link, QueryResult},
@@ -24,17 +24,25 @@ use atone_undo_log::mysql::analyze::Class;
 use std::sync::Arc;
 
 /// A session's state for checked reads.
-#[derive(Default)]
 pub struct Reads {
-    /// The session has mentioned the variable.
+    /// The session has mentioned the variable, or `read_committed` is the default.
     enabled: bool,
     /// The running statement may set it.
     named: bool,
     /// The variable's value, valid while these settings are current.
-    known: Option<(Arc<Settings>, Result<bool, ClientError>)>,
+    known: Option<(Arc<Settings>, Result<Isolation, ClientError>)>,
 }
 
 impl Reads {
+    pub fn new(default: Isolation) -> Self {
+        Self { enabled: default == Isolation::ReadCommitted, named: false, known: None }
+    }
+
+    /// The variable's last known value, if it is valid.
+    pub fn isolation(&self) -> Option<Isolation> {
+        self.known.as_ref()?.1.as_ref().ok().copied()
+    }
+
     /// Whether the session may want `read_committed`.
     pub fn are_checked(&self) -> bool {
         self.enabled
@@ -108,8 +116,8 @@ pub async fn plan_check(
             return Ok(None);
         }
     }
-    let wants = wants_committed(link, reads).await?;
-    if let Ok(false) = wants {
+    let wants = wanted_isolation(link, reads).await?;
+    if let Ok(Isolation::ReadUncommitted | Isolation::ReadSpeculative) = wants {
         return Ok(None);
     }
 
@@ -182,9 +190,8 @@ pub async fn plan_check(
     Ok(Some(Reading { writes, ..Reading::new(xid, rows, calls, repeats) }))
 }
 
-/// Whether the session wants `read_committed`. It is queried again whenever the settings may have
-/// changed.
-async fn wants_committed(link: &mut Link, reads: &mut Reads) -> Result<Result<bool, ClientError>, End> {
+/// The session's isolation. It is queried again whenever the settings may have changed.
+async fn wanted_isolation(link: &mut Link, reads: &mut Reads) -> Result<Result<Isolation, ClientError>, End> {
     let settings = link.settings().await?;
     if let Some((of, known)) = &reads.known
         && Arc::ptr_eq(of, &settings)
@@ -194,9 +201,12 @@ async fn wants_committed(link: &mut Link, reads: &mut Reads) -> Result<Result<bo
     let level = if link.mysql.is_mariadb() { "@@tx_isolation" } else { "@@transaction_isolation" };
     let result = link.server.query_one(&format!("SELECT {SETTING}, {level} LIMIT 1")).await?;
     let QueryResult::Rows(_) = result else { return Err(End::Done) };
-    let wants = match read_committed::read(SETTING, result.text(0).as_deref()) {
+    let set = Isolation::parse(SETTING, result.text(0).as_deref());
+    let wants = match set.map(|set| set.unwrap_or(link.resource.rules.isolation)) {
         Err(why) => Err(ClientError::invalid_value(&why)),
-        Ok(true) if result.text(1).is_some_and(|level| level.eq_ignore_ascii_case("READ-UNCOMMITTED")) => {
+        Ok(Isolation::ReadCommitted)
+            if result.text(1).is_some_and(|level| level.eq_ignore_ascii_case("READ-UNCOMMITTED")) =>
+        {
             let what = "a read at isolation level READ UNCOMMITTED, which shows uncommitted rows,";
             Err(ClientError::uncheckable(SETTING, what))
         }

@@ -6,6 +6,7 @@
 mod beginning;
 mod rows_read;
 mod sources;
+mod speculative_reads;
 mod state;
 mod used_tables;
 mod write_set;
@@ -13,5 +14,6 @@ mod write_set;
 pub use beginning::Beginning;
 pub use rows_read::{Reading, RowsRead, Sources, check_read, is_being_undone};
 pub use sources::{check_sources, renew_sources};
+pub use speculative_reads::{LoggedStatement, PreparedStatement, SessionVariables, SpeculativeReads};
 pub use state::Transaction;
 pub use write_set::{Trace, WriteEntry, described};

@@ -1,5 +1,6 @@
 //! [`Transaction`]: that record, and the steps that keep it in line with the server when the transaction ends or fails.
 
+use super::speculative_reads::SpeculativeReads;
 use super::{beginning::Beginning, rows_read::Sources, used_tables::UsedTables, write_set::WriteSet};
 use crate::{isolation::missed_rows::MissCheck, mysql::service_reads::ImageReads};
 use crate::{
@@ -27,6 +28,7 @@ pub struct Transaction {
     pub beginning: Beginning,
     pub reservations: Reservations,
     pub used: UsedTables,
+    pub reads: SpeculativeReads,
     /// What the running write reads at `read_committed`.
     pub sources: Option<Sources>,
     /// The check for rows that the running statement misses, with the means to evaluate its conditions.
@@ -51,6 +53,7 @@ impl Transaction {
             beginning,
             reservations,
             used,
+            reads: SpeculativeReads::new(resource.rules.isolation),
             sources: None,
             miss_check: None,
             snapshot_mark: None,

@@ -9,6 +9,7 @@ use crate::postgres::{
     },
     transaction::Transaction,
 };
+use crate::postgres::{round_trip::report, speculative::before_commit};
 use crate::txn::Branch;
 
 pub fn begin_block(link: &mut Link, frame: &[u8]) -> Result<(), Stop> {
@@ -36,6 +37,10 @@ pub async fn run_commit(
         }
         return end_refused(link, txn).await;
     }
+    if let Err(stop) = before_commit(link, txn).await {
+        return Box::pin(refuse_commit(link, txn, stop)).await;
+    }
+    txn.reads.log.transaction_ended();
     count_what_is_deferred(link, txn).await;
     if !queue_proof(link, txn) {
         fire_deferred(link, txn, true).await;
@@ -53,6 +58,14 @@ pub async fn run_commit(
     }
     // After an earlier error the COMMIT was skipped. A refusal by the counters must still end the transaction.
     if link.recovery.commit_skipped() { end_refused(link, txn).await } else { Ok(()) }
+}
+
+/// Fails a COMMIT before it runs, and rolls its transaction back.
+async fn refuse_commit(link: &mut Link, txn: &mut Transaction, stop: Stop) -> Result<(), Stop> {
+    report(link, txn, stop).await?;
+    txn.discard(link);
+    txn.reads.log.transaction_ended();
+    end_refused(link, txn).await
 }
 
 /// Nothing was written, or the transaction has failed. The server's COMMIT or ROLLBACK tag is passed on.
@@ -125,6 +138,7 @@ pub async fn run_rollback(
     }
     link.proceed()?;
     txn.discard(link);
+    txn.reads.log.transaction_ended();
     txn.targets.reverted();
     link.pipeline.pass(frame, Expected::Execute);
     link.block.abort_acknowledged();

@@ -2,23 +2,23 @@
 //! A session may join a global transaction in the middle of a pipeline, where it could not ask for the identity.
 
 use super::startup::MESSAGE_LIMIT;
+use crate::config::Isolation;
 use crate::postgres::statement::{ISOLATION, LOCK_WAIT};
-use crate::{
-    isolation::{lock_wait, read_committed},
-    net::Packets,
-    wire::postgres::row,
-};
+use crate::{isolation::lock_wait, net::Packets, wire::postgres::row};
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 use std::{io, time::Duration};
 
-const QUERY: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), pg_catalog.current_setting('atone.lock_wait', true)";
+const QUERY: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), pg_catalog.current_setting('atone.lock_wait', true), \
+    pg_catalog.current_setting('default_transaction_isolation')";
 
 /// Their initial values.
 #[derive(Default)]
 pub struct InitialSettings {
-    /// Reads may need checking: the isolation setting is `read_committed`, invalid or unknown.
-    pub isolated: bool,
+    /// `atone.isolation`, if it is set. An invalid value counts as `read_committed`, so that the first read reports it.
+    pub isolation: Option<Isolation>,
+    /// `default_transaction_isolation`.
+    pub level: String,
     /// `atone.lock_wait`, if it is set.
     pub lock_wait: Option<Duration>,
     /// The result of the identity query; empty if it failed.
@@ -35,7 +35,8 @@ pub async fn request(
     frontend::query(QUERY, &mut out)?;
     frontend::query(identity, &mut out)?;
     database.write(&out).await?;
-    let mut given = InitialSettings { isolated: true, ..InitialSettings::default() };
+    let mut given =
+        InitialSettings { isolation: Some(Isolation::ReadCommitted), ..InitialSettings::default() };
     let mut second = false;
     loop {
         let message = database.message(MESSAGE_LIMIT).await?;
@@ -47,7 +48,9 @@ pub async fn request(
             b'D' => {
                 let values = row(message.body()).unwrap_or_default();
                 let text = |at: usize| std::str::from_utf8((*values.get(at)?)?).ok();
-                given.isolated = read_committed::read(ISOLATION, text(0)) != Ok(false);
+                given.isolation =
+                    Isolation::parse(ISOLATION, text(0)).unwrap_or(Some(Isolation::ReadCommitted));
+                given.level = text(2).unwrap_or_default().to_owned();
                 // An invalid value is reported at the first write.
                 given.lock_wait = lock_wait::read(LOCK_WAIT, text(1)).unwrap_or_default();
             }

@@ -7,17 +7,18 @@
 //! One round trip carries a query for the settings, the read, and a query for the tables that it has accessed.
 
 use super::{
-    read_committed::{READING, Reads, has_snapshot_per_statement},
+    read_committed::{Reads, has_snapshot_per_statement, settings_query},
     rows_read::RowsRead,
     tables_read::{TOUCHED, Touched},
 };
+use crate::config::Isolation;
 use crate::postgres::{
     link::{Expected, Held, Link, ReplyAction, Stop},
     round_trip::{Place, exchange},
     statement::{Execution, ISOLATION, ReadCheckKind},
     transaction::{Budget, Transaction, Verdict},
 };
-use crate::{isolation::read_committed, txn::ClientError, wire::postgres::text_at};
+use crate::{txn::ClientError, wire::postgres::text_at};
 use atone_protocol::UndoMark;
 use std::{sync::Arc, time::Duration};
 
@@ -69,7 +70,7 @@ impl CheckedRead {
 
     fn queue_gate(&self, link: &mut Link) {
         link.queue_prepared(
-            if self.kind == ReadCheckKind::Holders { LOCKING } else { READING },
+            if self.kind == ReadCheckKind::Holders { LOCKING } else { settings_query(link) },
             Vec::new(),
             ReplyAction::Gate,
         );
@@ -90,7 +91,15 @@ impl CheckedRead {
     ) -> Result<Verdict, Stop> {
         link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
         let held = exchange(link, txn).await?.held;
-        if link.skips() || held.passed {
+        if link.skips() {
+            return Ok(Verdict::Passed);
+        }
+        // In `LOCKING` the real setting is the last column.
+        let settings = held.query_results.first().and_then(|rows| rows.first());
+        let setting =
+            settings.and_then(|row| text_at(row, if self.kind == ReadCheckKind::Holders { 3 } else { 0 }));
+        txn.reads.isolation_read(link.resource.rules.isolation, setting)?;
+        if held.passed {
             return Ok(Verdict::Passed);
         }
         let Some(undone) = Box::pin(self.examine(link, txn, reads, &held)).await? else {
@@ -132,10 +141,7 @@ impl CheckedRead {
             .and_then(|[before, after]| before.first().zip(Touched::read(after)));
         let (settings, touched) = results
             .ok_or_else(|| ClientError::internal("an internal query of the proxy returned no result"))?;
-        // In `LOCKING` the real setting is the last column.
-        let isolation = text_at(settings, if self.kind == ReadCheckKind::Holders { 3 } else { 0 });
-        let is_isolated =
-            read_committed::read(ISOLATION, isolation).map_err(|why| ClientError::invalid_value(&why))?;
+        let is_isolated = txn.reads.isolation() == Isolation::ReadCommitted;
         link.settings.fit.as_ref().map_err(|why| ClientError::unchecked_read(why))?;
         link.settings.lock_wait_read(text_at(settings, 1))?;
         if held.overflow {

@@ -3,6 +3,7 @@
 //! A session that never mentions the setting has no overhead. Otherwise its value is queried before each read, since SET LOCAL, a
 //! rollback or RESET may change it.
 
+use crate::config::Isolation;
 use crate::postgres::{
     link::{End, Link, ReplyAction},
     round_trip::query_after_queue,
@@ -19,8 +20,17 @@ use crate::{
 use atone_protocol::UndoMark;
 
 /// Returns the isolation settings.
-pub const READING: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), \
+const READING: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
+
+/// Like [`READING`], where the default is `read_committed`.
+const READING_WITH_DEFAULT: &str = "SELECT coalesce(nullif(pg_catalog.current_setting('atone.isolation', true), ''), 'read_committed'), \
+    pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
+
+/// The query for the isolation settings. Its first column is `read_committed` whenever reads must be checked.
+pub fn settings_query(link: &Link) -> &'static str {
+    if link.resource.rules.isolation == Isolation::ReadCommitted { READING_WITH_DEFAULT } else { READING }
+}
 
 /// A session's state for checked reads.
 pub struct Reads {
@@ -33,7 +43,7 @@ pub struct Reads {
 }
 
 impl Reads {
-    /// The state of a new session. `given`: the server's configuration sets the isolation.
+    /// The state of a new session. `given`: it starts at `read_committed`.
     pub fn new(startup: &Startup, given: bool) -> Self {
         let names = |text: &str| text.to_ascii_lowercase().contains(ISOLATION);
         let enabled = given || startup.parameters.iter().any(|(name, value)| names(name) || names(value));
@@ -103,7 +113,7 @@ impl Reads {
         if !self.enabled || link.block.has_failed() || link.skips() {
             return Ok(false);
         }
-        let held = query_after_queue(link, txn, READING, ReplyAction::Gate).await?;
+        let held = query_after_queue(link, txn, settings_query(link), ReplyAction::Gate).await?;
         Ok(!held.passed && !link.skips())
     }
 

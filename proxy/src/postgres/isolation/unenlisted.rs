@@ -1,6 +1,7 @@
 //! Lets local writes that reach no enlisted table pass without a lock check, in the relay where possible.
 
 use super::read_committed::Reads;
+use crate::config::Isolation;
 use crate::postgres::{
     catalog::backend_of,
     link::{Expected, Link},
@@ -70,6 +71,9 @@ fn admit_unchecked(
     }
     let traits = &statement.plan.traits;
     let name = traits.plain_target.as_deref()?;
+    if txn.reads.isolation() != Isolation::ReadUncommitted && statement.plan.has_sources() {
+        return None;
+    }
     if !link.resource.enlistment.may_admit(name) {
         return None;
     }

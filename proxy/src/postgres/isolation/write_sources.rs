@@ -4,10 +4,11 @@
 //! has taken its snapshot, so the rows are checked again after it, as those of a read are.
 
 use super::{
-    read_committed::{READING, Reads, has_snapshot_per_statement},
+    read_committed::{Reads, has_snapshot_per_statement, settings_query},
     rows_read::RowsRead,
     tables_read::{TOUCHED, Touched},
 };
+use crate::config::Isolation;
 use crate::postgres::{
     link::{Link, Stop},
     reserve::{renew_snapshot, reserve, table_named},
@@ -15,11 +16,7 @@ use crate::postgres::{
     statement::{Execution, ISOLATION},
     transaction::Transaction,
 };
-use crate::{
-    isolation::{read_committed, read_set::ReadSet},
-    txn::ClientError,
-    wire::postgres::text_at,
-};
+use crate::{isolation::read_set::ReadSet, txn::ClientError, wire::postgres::text_at};
 use atone_protocol::UndoMark;
 use atone_undo_log::postgres::{Class, Counted};
 
@@ -47,9 +44,10 @@ pub async fn await_sources(
         return Ok(None);
     }
     let place = Place::before_statement(link);
-    let settings = side_query(link, txn, place, READING, &[], 1).await?;
+    let settings = side_query(link, txn, place, settings_query(link), &[], 1).await?;
     let setting = |at| text_at(settings.first()?, at);
-    if !read_committed::read(ISOLATION, setting(0)).map_err(|why| ClientError::invalid_value(&why))? {
+    txn.reads.isolation_read(link.resource.rules.isolation, setting(0))?;
+    if txn.reads.isolation() != Isolation::ReadCommitted {
         return Ok(None);
     }
     link.settings.lock_wait_read(setting(1))?;

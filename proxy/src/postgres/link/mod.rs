@@ -12,6 +12,7 @@ mod columns;
 mod connector;
 mod copy;
 mod end;
+mod notifications;
 mod own_statements;
 mod pipeline;
 mod portals;
@@ -81,6 +82,7 @@ pub struct Link {
     pub portals: Portals,
     pub pipeline: Pipeline,
     pub reply: Reply,
+    pub notifications: notifications::Notifications,
     pub replay: Replay,
     /// Shared with the other sessions of the database.
     pub plans: Arc<Plans>,
@@ -104,6 +106,7 @@ impl Link {
         let mut statements = Statements::default();
         statements.reported(STRINGS, settings.get(STRINGS).unwrap_or("on"));
         Self {
+            notifications: notifications::Notifications::new(resource.undecided.view().clone(), server.id),
             block: Block::new(status),
             batch: Batch::new(settings.major()),
             recovery: Recovery::default(),
@@ -248,7 +251,8 @@ impl Link {
 
     /// Sends the buffered reply to the client.
     pub async fn flush_reply(&mut self) -> Result<(), End> {
-        let bytes = self.reply.take();
+        let mut bytes = self.reply.take();
+        self.notifications.take_from(&mut bytes);
         if !bytes.is_empty() {
             self.replay.forbid();
             self.client.write(&bytes).await?;
@@ -268,7 +272,10 @@ impl Link {
             if tag == b'S' {
                 self.record_parameters(parameter(&frame[HEADER..]));
             }
-            self.client.write(&frame).await?;
+            match (tag == b'A').then(|| self.notifications.must_hold(&frame[HEADER..])).flatten() {
+                Some(hold) => self.notifications.hold(frame, hold),
+                None => self.client.write(&frame).await?,
+            }
         }
         Ok(())
     }

@@ -52,6 +52,11 @@ impl Relay {
         !self.pending.is_empty() || self.server.missing > 0 || self.server.free > 0
     }
 
+    /// Whether the client has had all of the server's last message, so that another may be sent to it.
+    pub fn is_between_server_messages(&self) -> bool {
+        self.server.missing == 0 && self.server.free == 0
+    }
+
     /// Whether a block is being opened that the server has not reported yet.
     pub fn is_opening_block(&self) -> bool {
         self.opening

@@ -6,10 +6,8 @@ use super::{
     reply_action::{Expected, ReplyAction},
     run_result::{Completion, Ending, RunResult},
 };
-use crate::{
-    isolation::read_committed,
-    wire::postgres::{Fault, Message, Rows, build, command_tag, parameter, row, rows_of, text_at},
-};
+use crate::config::Isolation;
+use crate::wire::postgres::{Fault, Message, Rows, build, command_tag, parameter, row, rows_of, text_at};
 use bytes::Bytes;
 use std::io;
 
@@ -243,7 +241,8 @@ impl<'a> Replies<'a> {
             ReplyAction::Gate | ReplyAction::KeepWithHeld => {
                 if action == ReplyAction::Gate {
                     let setting = self.rows.first().and_then(|row| text_at(row, 0));
-                    self.ran.held.passed = read_committed::read("", setting) == Ok(false);
+                    self.ran.held.passed =
+                        Isolation::parse("", setting).is_ok_and(|set| set != Some(Isolation::ReadCommitted));
                 }
                 self.ran.held.query_results.push(std::mem::take(&mut self.rows));
             }

@@ -34,6 +34,7 @@ pub async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bo
     send(link, txn).await?;
     if !link.skips() {
         txn.snapshot_mark = mark;
+        txn.reads.log.snapshot_begins(link.resource.undecided.view());
         txn.writes.counters.forget();
         portals.iter().for_each(|bind| link.pipeline.bind(bind, ReplyAction::DropUnlessError));
     }

@@ -1,6 +1,7 @@
 //! Routes a statement, and calls the stages that its route needs. Simple and extended queries take the same path.
 
 use super::{Session, driver::Check};
+use crate::postgres::speculative;
 use crate::postgres::{
     binding::run_control,
     capture::{Method, capture, choose_method, locks_plain_tables, resume},
@@ -78,6 +79,7 @@ impl Session {
             return Ok(Check::None);
         }
         let reserved = reserve(link, txn, execution).await?;
+        speculative::before_statement(link, txn, execution, reads.is_enabled()).await?;
         match choose_method(link, txn, execution).await? {
             Method::Returning => self.capture(execution, reserved).await,
             Method::Counters => self.run_unchanged(Unchanged::WRITE, execution, reserved).await,
@@ -96,6 +98,7 @@ impl Session {
         let Self { link, txn, reads, .. } = self;
         let statement = &execution.statement;
         let reserved = reserve(link, txn, execution).await?;
+        speculative::before_statement(link, txn, execution, reads.is_enabled()).await?;
         if txn.binding.is_bound()
             || reads.allow_row_check(link, txn, statement).await?
                 && locks_plain_tables(link, txn, statement).await?
@@ -107,7 +110,9 @@ impl Session {
 
     /// Any other statement that may read or write rows.
     async fn query<'a>(&mut self, how: Unchanged<'_>, execution: &'a Execution) -> Result<Check<'a>, Stop> {
-        let reserved = reserve(&mut self.link, &mut self.txn, execution).await?;
+        let Self { link, txn, reads, .. } = self;
+        let reserved = reserve(link, txn, execution).await?;
+        speculative::before_statement(link, txn, execution, reads.is_enabled()).await?;
         self.run_unchanged(how, execution, reserved).await
     }
 

@@ -25,6 +25,10 @@ use crate::postgres::{
     statement::{BlockRole, Execution},
     transaction::{Budget, Verdict},
 };
+use crate::postgres::{
+    round_trip::Place,
+    speculative::{advisory_locks, await_advisory_locks, logs_reads},
+};
 use atone_undo_log::postgres::Class;
 
 /// What must check a queued statement before the client gets its result.
@@ -65,6 +69,10 @@ impl Session {
         let role = if is_new { statement.plan.traits.block_role } else { BlockRole::Other };
         link.block.statement_received(role);
         self.txn.note_snapshot(link, role);
+        if statement.plan.traits.may_set_level || statement.plan.traits.takes_advisory_locks {
+            let values = Vec::from_iter(execution.bind.values.iter().flatten().flatten().copied());
+            self.txn.reads.statement_sent(statement, &values);
+        }
         if !execution.is_simple() {
             link.execute_received(!matches!(statement.class(), Class::Control(_)));
         }
@@ -93,6 +101,16 @@ impl Session {
             link.proceed()?;
         }
 
+        // Advisory locks at the level of the session are not its transaction's.
+        let takes_locks = is_new
+            && execution.statement.plan.traits.takes_transaction_locks
+            && link.can_run()
+            && logs_reads(link, txn);
+        let mut earlier_locks = Vec::new();
+        if takes_locks && txn.reads.may_hold_session_locks() {
+            earlier_locks = Box::pin(advisory_locks(link, txn, Place::before_statement(link))).await?;
+        }
+
         // However the runs end, the service account must release the rows that it has locked for them.
         let mut runs = Runs::default();
         let ran = self.run_until_passed(execution, claim.as_deref_mut(), &mut runs).await;
@@ -101,6 +119,10 @@ impl Session {
             Box::pin(claim.end_hold()).await;
         }
         ran?;
+        if takes_locks {
+            let Self { link, txn, reads, .. } = self;
+            Box::pin(await_advisory_locks(link, txn, execution, &earlier_locks, reads.is_enabled())).await?;
+        }
 
         // After a misprediction the write has been run anew, and was checked then.
         if let Some(sources) = sources

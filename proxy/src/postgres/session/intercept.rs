@@ -10,6 +10,7 @@ use super::{
     prepared::{on_bind, on_close, on_describe_statement, on_parse, unshare_named},
     sync::abort_for_global_rollback,
 };
+use crate::postgres::transaction::BatchEnd;
 use crate::postgres::{
     binding::{join_by_tag, note_refused, release_binding, writes_unchecked},
     ddl::await_ddl,
@@ -79,6 +80,7 @@ impl Session {
             txn.binding.show(Phase::idle(open));
         }
         let limit = if txn.binding.is_bound() { MESSAGE_LIMIT } else { LIMIT };
+        let has_notifications = !link.notifications.is_empty();
         tokio::select! {
             biased;
             message = link.client.message(limit) => match message {
@@ -94,6 +96,10 @@ impl Session {
                     return Err(End::Done);
                 }
                 link.forward_async_messages().await?;
+                Ok(None)
+            }
+            frame = link.notifications.next(), if has_notifications => {
+                link.client.write(&frame).await?;
                 Ok(None)
             }
             () = txn.binding.may_close(stop), if quiet => Err(End::Stopping),
@@ -214,6 +220,9 @@ impl Session {
                 // The client gets results before the Sync that commits them.
                 txn.announce_branch(&mut link.client, false);
                 send(link, txn).await?;
+                if !link.skips() {
+                    txn.reads.batch_answered(link.resource.undecided.view(), BatchEnd::InTransaction);
+                }
                 link.flush_reply().await?;
             }
             (b'S', _) => self.on_sync().await?,

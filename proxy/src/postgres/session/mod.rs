@@ -12,6 +12,7 @@ mod query;
 mod relaying;
 mod sync;
 
+use super::transaction::SpeculativeReads;
 use super::{
     ddl::Fences,
     handshake::Connected,
@@ -20,6 +21,7 @@ use super::{
     statement::Plans,
     transaction::{NameCache, Targets, Transaction, UncheckedWrites, WriteSet},
 };
+use crate::config::Isolation;
 use crate::{
     activity::{Activity, Phase},
     boxed::boxed,
@@ -53,12 +55,14 @@ impl Session {
         let Connected { client, database, startup, parameters, key, status, given } = connected;
         let server = ServerConnection::new(database, key, cancels, given.identity);
         let account = startup.get("user").unwrap_or_default().to_owned();
+        let isolation = given.isolation.unwrap_or(resource.rules.isolation);
         let txn = Transaction {
             binding: Binding::new(resource.clone(), server.id),
             writes: WriteSet::default(),
             reservations: resource.reservations(server.id),
             targets: Targets::new(&startup, names),
             unchecked: UncheckedWrites::default(),
+            reads: SpeculativeReads::new(isolation, &given.level),
             snapshot_mark: None,
         };
         txn.binding.activity().set_account(account.as_bytes());
@@ -75,7 +79,7 @@ impl Session {
             (account, requires_xid, given.lock_wait);
         let link =
             Link::new(resource, client, server, settings, status, txn.binding.write_log.clone(), plans);
-        let reads = Reads::new(&startup, given.isolated);
+        let reads = Reads::new(&startup, isolation == Isolation::ReadCommitted);
         Self { link, txn, relay: Relay::default(), fences: Fences::default(), reads }
     }
 
@@ -131,6 +135,7 @@ impl Session {
     async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {
         if self.scan_client()? && self.relay.free() == (0, 0) {
             self.drain_relay().await?;
+            self.txn.reads.relay_drained(self.link.resource.undecided.view());
             boxed(|| self.intercept(stop)).await?;
             // Relayed statements are not counted.
             self.txn.writes.counters.forget();
@@ -142,8 +147,13 @@ impl Session {
             self.txn.reservations.leave_tables();
         }
         self.txn.binding.show(if waits { Phase::idle(!idle) } else { Phase::Active });
+        let may_notify = !self.link.notifications.is_empty() && self.relay.is_between_server_messages();
         tokio::select! {
-            event = duplex(&mut self.link.client, &mut self.link.server.packets, self.relay.free()) => self.on_event(event?),
+            event = duplex(&mut self.link.client, &mut self.link.server.packets, self.relay.free()) => {
+                self.on_event(event?)?;
+                self.report_relayed_reads().await
+            }
+            frame = self.link.notifications.next(), if may_notify => Ok(self.link.client.write(&frame).await?),
             () = self.txn.binding.may_close(stop), if idle => Err(End::Stopping),
         }
     }

@@ -2,6 +2,7 @@
 //! and the replies are those of the simple protocol.
 
 use super::Session;
+use crate::postgres::speculative::needs_interception;
 use crate::postgres::{
     execute::{MultiStatement, Step, check_syntax, finish_prepare},
     isolation::resolve_query_side_effects,
@@ -110,7 +111,11 @@ impl Session {
             self.reads.is_enabled() && statements.iter().any(|one| self.situation(one).isolates(one));
         let is_needed = match scope {
             Scope::Global => true,
-            Scope::Local => is_isolated || self.needs_lock_check(statements),
+            Scope::Local => {
+                is_isolated
+                    || self.needs_lock_check(statements)
+                    || statements.iter().any(|one| needs_interception(&self.link, &self.txn, one))
+            }
             Scope::Unchecked
                 if is_isolated
                     && is_multi

@@ -10,6 +10,10 @@ use crate::postgres::{
     transaction::Transaction,
 };
 use crate::{
+    config::Isolation,
+    postgres::speculative::{logs_reads, needs_interception, report_reads},
+};
+use crate::{
     net::{Event, duplex},
     wire::postgres::{HEADER, Message, header, parameter},
 };
@@ -45,6 +49,10 @@ impl Session {
             if txn.binding.is_bound() || reads.is_enabled() {
                 return Ok(!arrived.is_empty());
             }
+            // The examination of a global transaction's read may need the connection before the next batch.
+            if txn.reads.has_running_global_read() && relay.pending.readies() > 0 {
+                break;
+            }
             let Some(head) = header(arrived) else { break };
             let (tag, length) = head.map_err(invalid)?;
             if relay.pending.skipping() && !matches!(tag, b'S' | b'X') {
@@ -76,6 +84,7 @@ impl Session {
             } else if has_sql {
                 follow_relayed(&mut link.block, &mut link.statements, txn, tag, &about);
                 txn.note_snapshot(link, about.block_role());
+                note_relayed_reads(link, txn, &about, (tag, body), relay.pending.readies());
             } else if tag == b'C' {
                 // No remembered statement has a name over the limit.
                 link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));
@@ -97,7 +106,7 @@ impl Session {
             let Some(head) = header(arrived) else { break };
             let (tag, length) = head.map_err(invalid)?;
             match (tag, arrived.get(HEADER..length)) {
-                (b'Z' | b'S', None) => {
+                (b'Z' | b'S' | b'A', None) => {
                     link.server.packets.want(relay.server.free() + length);
                     break;
                 }
@@ -109,6 +118,14 @@ impl Session {
                         link.portals.transaction_ended();
                     }
                 }
+                (b'A', Some(body)) => {
+                    if let Some(held) = link.notifications.must_hold(body) {
+                        let start = relay.server.free();
+                        link.notifications.hold(link.server.packets.cut(start..start + length), held);
+                        continue;
+                    }
+                }
+                (b'E', _) => txn.reads.batch_failed(),
                 (b'1' | b'3', _) => link.statements.names_answered(1, false),
                 _ => {}
             }
@@ -117,8 +134,31 @@ impl Session {
             if tag == b'E' {
                 link.statements.undo_skipped(naming - relay.pending.naming());
             }
+            if txn.reads.log.has_unreported() && tag == b'Z' {
+                relay.server.advance(link.server.packets.arrived().len());
+                break;
+            }
         }
         Ok(())
+    }
+
+    /// If the server has just answered a global transaction's read of undecided rows, tells the coordinator. The client gets the rest
+    /// of its reply only then, because it may go on with another connection.
+    pub(super) async fn report_relayed_reads(&mut self) -> Result<(), End> {
+        if !self.txn.reads.log.has_unreported() || !self.relay.pending.is_empty() {
+            return Ok(());
+        }
+        Box::pin(async {
+            let Self { link, txn, relay, .. } = self;
+            let rest = link.server.packets.take(relay.server.free());
+            relay.server.forwarded(rest.len());
+            link.block.relay_drained(link.batch.survives_query());
+            report_reads(link, txn).await?;
+            link.client.write(&rest).await?;
+            link.flush_reply().await?;
+            self.scan_server()
+        })
+        .await
     }
 
     /// Waits for the replies to everything relayed, so that the proxy's messages follow in order.
@@ -149,6 +189,9 @@ impl Session {
         if message.tag == b'Q' {
             follow_relayed(&mut link.block, &mut link.statements, txn, message.tag, about);
             txn.note_snapshot(link, about.block_role());
+            if !self.reads.is_enabled() {
+                note_relayed_reads(link, txn, about, (message.tag, message.body()), 0);
+            }
         }
         link.server.packets.write(&message.frame).await?;
         self.relay.pending.sent(message.tag);
@@ -169,7 +212,8 @@ impl Session {
 
     async fn pump(&mut self) -> Result<(), End> {
         let event = duplex(&mut self.link.client, &mut self.link.server.packets, self.relay.free()).await?;
-        self.on_event(event)
+        self.on_event(event)?;
+        self.report_relayed_reads().await
     }
 }
 
@@ -183,6 +227,11 @@ fn admit_to_relay(
     (tag, body): (u8, &[u8]),
     rest: &[u8],
 ) -> bool {
+    if about.statements().iter().any(|statement| needs_interception(link, txn, statement))
+        && logs_reads(link, txn)
+    {
+        return false;
+    }
     let passage = match link.settings.checks_writes {
         true if link.statements.may_write(about, body) => {
             passage_of(link, txn, reads, about, (tag, body), rest)
@@ -226,5 +275,34 @@ fn follow_relayed(
     about.new_statements().iter().for_each(|statement| txn.targets.note_ddl(statement));
     for statement in about.statements().iter().filter(|statement| statement.changes_names()) {
         txn.targets.forget(statement);
+    }
+}
+
+/// Begins the windows of the plain reads in a relayed Query or Bind. `batches_ahead` earlier batches are not answered yet.
+fn note_relayed_reads(
+    link: &Link,
+    txn: &mut Transaction,
+    about: &Subject,
+    (tag, body): (u8, &[u8]),
+    batches_ahead: usize,
+) {
+    if tag == b'P' {
+        return;
+    }
+    let bind = (tag == b'B').then_some(body);
+    for statement in about.statements() {
+        txn.reads.statement_sent(statement, bind.unwrap_or_default());
+        if statement.plan.traits.is_plain_read
+            && txn.reads.isolation() == Isolation::ReadSpeculative
+            && logs_reads(link, txn)
+        {
+            txn.reads.read_relayed(
+                link.resource.undecided.view(),
+                txn.binding.joined(),
+                statement,
+                bind,
+                batches_ahead,
+            );
+        }
     }
 }

@@ -2,6 +2,7 @@
 //! replies only afterwards, so that a failed commit can still replace them.
 
 use super::Session;
+use crate::postgres::speculative::{before_commit, report_reads};
 use crate::postgres::{
     capture::release_prediction,
     commit::{Committed, FailedCommit, commit_writes, fire_deferred, queue_proof},
@@ -53,10 +54,22 @@ impl Session {
         if self.confirm_prediction().await? {
             return Box::pin(self.on_sync()).await;
         }
+        if commits(&self.link)
+            && let Err(stop) = before_commit(&mut self.link, &mut self.txn).await
+        {
+            return Box::pin(self.refuse_commit(stop)).await;
+        }
         match self.txn.writes.branch.take_if(|branch| commits(&self.link) && !branch.is_empty()) {
             Some(branch) => self.commit_at_sync(branch).await,
             None => self.sync().await,
         }
+    }
+
+    /// Rolls an implicit transaction back, and replaces its results by an error.
+    async fn refuse_commit(&mut self, stop: Stop) -> Result<(), End> {
+        retract_results(&mut self.link, &[]);
+        self.conclude(Err(stop)).await?;
+        self.sync().await
     }
 
     /// Commits an implicit transaction that has written.
@@ -139,8 +152,14 @@ impl Session {
             txn.binding.write_log.committed(None);
         }
         txn.binding.write_log.statement_ended();
+        if link.skips() {
+            txn.reads.batch_failed();
+        }
         link.synchronized(status);
         txn.synchronized(link);
+        if txn.reads.log.has_unreported() {
+            Box::pin(report_reads(link, txn)).await?;
+        }
         build::ready(&mut link.reply.bytes, link.block.status());
         link.flush_reply().await
     }
@@ -170,6 +189,7 @@ impl Session {
             Err(Stop::End(end)) => return Err(end),
         }
         txn.binding.write_log.retrying();
+        txn.reads.batch_failed();
         link.synchronized(status);
         txn.synchronized(link);
         Ok(true)

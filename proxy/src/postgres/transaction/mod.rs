@@ -7,6 +7,7 @@ mod budget;
 mod counters;
 mod marks;
 mod name_cache;
+mod speculative_reads;
 mod targets;
 mod unchecked;
 mod versions;
@@ -35,6 +36,7 @@ pub use counters::{
 };
 pub use marks::{MARK, MARK_BASELINE, Marks, mark_class};
 pub use name_cache::NameCache;
+pub use speculative_reads::{BatchEnd, SpeculativeReads};
 use std::time::Duration;
 pub use targets::{Prediction, Target, Targets, may_be_plain};
 pub use unchecked::UncheckedWrites;
@@ -59,6 +61,7 @@ pub struct Transaction {
     /// What the table names in writes resolve to.
     pub targets: Targets,
     pub unchecked: UncheckedWrites,
+    pub reads: SpeculativeReads,
     /// The undo mark from before the snapshot of the client's block. It matters at REPEATABLE READ and SERIALIZABLE.
     pub snapshot_mark: Option<UndoMark>,
 }
@@ -91,6 +94,7 @@ impl Transaction {
     pub fn note_snapshot(&mut self, link: &Link, role: BlockRole) {
         if link.block.may_take_snapshot(role) {
             self.snapshot_mark = link.resource.undecided.mark();
+            self.reads.log.snapshot_begins(link.resource.undecided.view());
         }
     }
 
@@ -220,6 +224,7 @@ impl Transaction {
     /// The relay has passed a ReadyForQuery on.
     pub fn relayed_ready(&mut self, link: &Link) {
         self.unchecked.ready(link.block.is_idle());
+        self.reads_answered(link, link.block.is_idle());
         if link.block.status() == FAILED {
             // The error has freed row locks.
             self.writes.row_locks_freed();
@@ -233,6 +238,7 @@ impl Transaction {
     /// The client's Sync has been answered.
     pub fn synchronized(&mut self, link: &mut Link) {
         self.unchecked.synchronized();
+        self.reads_answered(link, !link.block.is_open());
         if !link.replay.is_pending() {
             self.keep_locked(link);
         }
@@ -250,6 +256,15 @@ impl Transaction {
             self.targets.ended(&link.resource);
             self.writes.marks = Marks::default();
             self.writes.discard();
+        }
+    }
+
+    /// Logs the reads of a batch that has been answered. `has_ended`: its transaction has ended with it.
+    fn reads_answered(&mut self, link: &Link, has_ended: bool) {
+        let end = if has_ended { BatchEnd::Idle } else { BatchEnd::InTransaction };
+        self.reads.batch_answered(link.resource.undecided.view(), end);
+        if has_ended {
+            self.reads.log.transaction_ended();
         }
     }
 

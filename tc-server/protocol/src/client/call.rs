@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 const OUTAGE: Duration = Duration::from_secs(5);
 /// They still wait for one more attempt to connect, in this many steps, because a coordinator may just be back.
 const RECONNECT_STEPS: usize = 7;
-const RECONNECT_STEP: Duration = Duration::from_millis(50);
+pub(super) const RECONNECT_STEP: Duration = Duration::from_millis(50);
 
 /// A branch with this many keys is far below [`MAX_REQUEST`].
 const FEW_KEYS: usize = 1_000;

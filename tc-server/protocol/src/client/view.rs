@@ -2,15 +2,15 @@
 
 use super::holds::{Rivalry, SEND_AFTER};
 use super::{CallError, Client, ClosedTables, TIMEOUT};
-use crate::UndoMark;
-use crate::feed::{Event, FeedRequest, LEASE, Position, Sink, Subscription};
+use crate::feed::{Change, Event, EventKind, FeedRequest, LEASE, Position, Sink, Subscription};
 use crate::messages::{Answer, FromProxy, Request};
 use crate::reservations::Reserve;
-use crate::view::{Database, Reaction, View};
+use crate::view::{Database, Moment, Reaction, View};
+use crate::{BranchId, TxStatus, UndoMark, Xid};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, broadcast};
 use tokio::time::{Instant, sleep};
 
 /// A lease costs two log writes, and makes the other proxies' commits wait for this one. So it is taken only after this many
@@ -24,6 +24,8 @@ const RENEWAL_PAUSE: Duration = Duration::from_millis(LEASE.as_millis() as u64 /
 const RETURN_WAIT: Duration = Duration::from_millis(500);
 /// How often a question is asked if the stream keeps being replaced before its answer is used.
 const MAX_QUESTIONS: usize = 5;
+/// The most starts of rollbacks that wait for a slow subscriber.
+const MAX_QUEUED_ROLLBACKS: usize = 1_024;
 
 /// The view, and the signals for the task that maintains it.
 pub(super) struct SharedView {
@@ -33,6 +35,46 @@ pub(super) struct SharedView {
     lease_wanted: Notify,
     ack_due: Notify,
     holds_due: Notify,
+    question_due: Notify,
+    /// The view's clock, for sessions that do not take the lock.
+    clock: AtomicU64,
+    rollbacks: broadcast::Sender<RollbackBegun>,
+}
+
+/// A branch whose transaction has begun to roll back.
+#[derive(Clone)]
+pub struct RollbackBegun {
+    /// The resource name.
+    pub resource: Arc<str>,
+    /// The transaction and the branch.
+    pub branch: (Xid, BranchId),
+}
+
+/// The first moment after a read at which the view was current.
+#[derive(Debug, Clone)]
+pub enum ReadEnd {
+    /// The view had a lease.
+    At(Moment),
+    /// The leader is asked in the background, so that the read need not wait.
+    Asked(Arc<OnceLock<Moment>>),
+}
+
+impl ReadEnd {
+    /// The moment. While the leader has not answered, any branch may precede it.
+    pub fn moment(&self) -> Moment {
+        match self {
+            Self::At(moment) => *moment,
+            Self::Asked(answer) => answer.get().copied().unwrap_or(Moment::FUTURE),
+        }
+    }
+}
+
+/// What the view knows when a read has ended.
+pub struct AfterRead {
+    /// The end of the read's window.
+    pub end: ReadEnd,
+    /// Otherwise the read has certainly seen only committed rows.
+    pub may_be_speculative: bool,
 }
 
 #[derive(Default)]
@@ -43,6 +85,20 @@ struct State {
     /// The newest event that the leader wants acknowledged.
     ack: Option<Position>,
     leasing: Leasing,
+    /// For each resource, the question that has not been sent yet. All reads that end meanwhile share it.
+    questions: Vec<(Arc<str>, Arc<OnceLock<Moment>>)>,
+}
+
+impl State {
+    /// Counts a check, and asks for a lease if there have been enough. Returns whether the view has one.
+    fn count_check(&mut self, lease_wanted: &Notify) -> bool {
+        self.checks = self.checks.saturating_add(1);
+        let is_leased = self.view.is_leased(Instant::now());
+        if !is_leased && self.checks == CHECKS_BEFORE_LEASE {
+            lease_wanted.notify_one();
+        }
+        is_leased
+    }
 }
 
 /// Whether this proxy takes leases.
@@ -64,6 +120,9 @@ impl SharedView {
             lease_wanted: Notify::new(),
             ack_due: Notify::new(),
             holds_due: Notify::new(),
+            question_due: Notify::new(),
+            clock: AtomicU64::new(0),
+            rollbacks: broadcast::Sender::new(MAX_QUEUED_ROLLBACKS),
         }
     }
 
@@ -77,8 +136,20 @@ impl SharedView {
     }
 
     pub(super) fn apply(&self, event: Event) {
+        let rollback = match &event.kind {
+            EventKind::Changed(resource, Change::Status(branch, TxStatus::RollingBack)) => {
+                Some(RollbackBegun { resource: Arc::clone(resource), branch: *branch })
+            }
+            _ => None,
+        };
         let mut state = self.state();
-        match state.view.apply(event) {
+        let reaction = state.view.apply(event);
+        self.clock.store(state.view.now().0, Ordering::Release);
+        if let Some(rollback) = rollback {
+            // An error means that nobody has subscribed.
+            let _ = self.rollbacks.send(rollback);
+        }
+        match reaction {
             Reaction::Nothing => {}
             Reaction::Acknowledge(position) => {
                 state.ack = Some(position);
@@ -132,7 +203,29 @@ impl SharedView {
                 client().inspect(Client::send_all_holds);
             }
         };
-        tokio::join!(self.keep_lease(&client), acknowledge, send_holds);
+        tokio::join!(self.keep_lease(&client), acknowledge, send_holds, self.ask_for_reads(&client));
+    }
+
+    /// Asks the leader on behalf of the reads that have ended without a lease.
+    async fn ask_for_reads(&self, client: impl Fn() -> Option<Client>) {
+        loop {
+            let questions = std::mem::take(&mut self.state().questions);
+            if questions.is_empty() {
+                self.question_due.notified().await;
+            }
+            for (resource, answer) in questions {
+                let Some(client) = client() else { return };
+                // Without an answer, those reads count as having ended when they are checked.
+                if let Ok(newest) =
+                    client.ask_feed(FeedRequest::Position(resource.to_string()), TIMEOUT).await
+                {
+                    let state = self.state();
+                    if state.view.has(newest) {
+                        answer.get_or_init(|| state.view.now());
+                    }
+                }
+            }
+        }
     }
 
     /// Holds a lease whenever sessions check locks.
@@ -219,6 +312,40 @@ impl DatabaseView {
         self.client.shared.view.state().view.mark(&self.resource)
     }
 
+    /// A moment before any statement that starts after this call.
+    pub fn now(&self) -> Moment {
+        Moment(self.client.shared.view.clock.load(Ordering::Acquire))
+    }
+
+    /// Call it when the server has answered a read. `may_have_shown` tells from a current view whether the read may have seen a
+    /// change that has not committed. This never waits.
+    pub fn after_read(&self, may_have_shown: impl FnOnce(&Database) -> bool) -> AfterRead {
+        let shared = &self.client.shared.view;
+        let mut state = shared.state();
+        if state.count_check(&shared.lease_wanted) {
+            let end = ReadEnd::At(state.view.now());
+            return AfterRead {
+                end,
+                may_be_speculative: state.view.database(&self.resource).is_none_or(may_have_shown),
+            };
+        }
+        let answer = match state.questions.iter().find(|(resource, _)| *resource == self.resource) {
+            Some((_, answer)) => Arc::clone(answer),
+            None => {
+                let answer = Arc::default();
+                state.questions.push((Arc::clone(&self.resource), Arc::clone(&answer)));
+                shared.question_due.notify_one();
+                answer
+            }
+        };
+        AfterRead { end: ReadEnd::Asked(answer), may_be_speculative: true }
+    }
+
+    /// The branches of all databases that begin to roll back from now on.
+    pub fn rollbacks(&self) -> broadcast::Receiver<RollbackBegun> {
+        self.client.shared.view.rollbacks.subscribe()
+    }
+
     /// Looks at the view as it is. That is only advice: it may lack the newest locks. `None` before the first stream.
     pub fn peek<T>(&self, look: impl FnOnce(&Database) -> T) -> Option<T> {
         self.client.shared.view.state().view.last_known(&self.resource).map(look)
@@ -228,14 +355,10 @@ impl DatabaseView {
     pub fn read_leased<T>(&self, look: impl FnOnce(&Database) -> T) -> Option<T> {
         let shared = &self.client.shared.view;
         let mut state = shared.state();
-        state.checks = state.checks.saturating_add(1);
-        if state.view.is_leased(Instant::now()) {
-            return state.view.database(&self.resource).map(look);
+        if !state.count_check(&shared.lease_wanted) {
+            return None;
         }
-        if state.checks == CHECKS_BEFORE_LEASE {
-            shared.lease_wanted.notify_one();
-        }
-        None
+        state.view.database(&self.resource).map(look)
     }
 
     /// Looks at the view after the leader has confirmed it. The view then also has every release up to this call, which a lease

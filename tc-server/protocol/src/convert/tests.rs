@@ -63,6 +63,7 @@ fn list_undecided() -> impl Strategy<Value = ListUndecided> {
 fn undecided() -> impl Strategy<Value = Undecided> {
     let branch = (ids(), any::<Option<[u8; 16]>>(), keys(), keys(), any::<bool>()).prop_map(
         |((xid, id), undo_key, keys, shared, has_more_keys)| UndecidedBranch {
+            session: id,
             xid,
             id,
             status: TxStatus::RollingBack,
@@ -228,6 +229,7 @@ fn answer() -> impl Strategy<Value = Answer> {
             }
         ),
         ".*".prop_map(|reason| Refusal::RollbackOnly { reason }),
+        ".*".prop_map(|reason| Refusal::ReadUndone { reason }),
         ".*".prop_map(Refusal::Invalid),
     ];
     prop_oneof![

@@ -66,6 +66,7 @@ impl From<UndecidedBranch> for wire::UndecidedBranch {
             keys: all(branch.keys),
             shared: all(branch.shared),
             has_more_keys: branch.has_more_keys,
+            session: branch.session,
         }
     }
 }
@@ -79,6 +80,7 @@ pub(super) fn branch(branch: wire::UndecidedBranch) -> Result<UndecidedBranch, W
         keys: all(branch.keys),
         shared: all(branch.shared),
         has_more_keys: branch.has_more_keys,
+        session: branch.session,
     })
 }
 

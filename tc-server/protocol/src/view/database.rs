@@ -1,5 +1,10 @@
 //! The global locks of one database, indexed so that a question costs only as much as the branches that concern it.
 
+mod reads;
+
+pub use reads::{Seen, SeenBranch};
+
+use super::Moment;
 use super::history::History;
 use super::key_index::{KeyIndex, Mode, with_modes};
 use crate::feed::{Change, Outcome, Releases, Reservation};
@@ -7,7 +12,7 @@ use crate::reservations::Reserve;
 use crate::undecided::{ListUndecided, MAX_LISTED_KEYS, Scope, TableColumns, Undecided, UndecidedBranch};
 use crate::{BranchId, Check, CheckRead, EXISTENCE, LockKey, TxStatus, UndoKey, UndoMark, Xid};
 use foldhash::fast::RandomState;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 type BranchKey = (Xid, BranchId);
 
@@ -15,6 +20,9 @@ type BranchKey = (Xid, BranchId);
 const MAX_IDLE_TABLES: usize = 1_000;
 /// The same for a table's sets of changed columns.
 const MAX_IDLE_COLUMN_SETS: usize = 16;
+
+/// The most gaps between streams that are remembered.
+const MAX_GAPS: usize = 64;
 
 /// The undecided branches of one database, and the keys that other proxies have reserved there.
 pub struct Database {
@@ -32,6 +40,10 @@ pub struct Database {
     undone: History,
     /// The committed branches of transactions that had several here. A read may have seen only some of them.
     committed: History,
+    /// The ends of the gaps between streams in which a branch may have been registered and undone unseen.
+    gaps: VecDeque<Moment>,
+    /// The keys of `tables`, by their name in lower case and without its schema.
+    table_names: HashMap<String, Vec<String>, RandomState>,
 }
 
 /// A branch with locks. Its keys are sorted, so those of one table are neighbors.
@@ -44,6 +56,11 @@ pub(super) struct Branch {
     shared: Vec<LockKey>,
     /// The columns that it has overwritten. `None` until it has reported them.
     changes: Option<Vec<TableColumns>>,
+    /// The connection that has written it, or 0.
+    session: u64,
+    registered_at: Moment,
+    /// [`Moment::FUTURE`] while it is undecided.
+    pub ended_at: Moment,
 }
 
 /// The branches that have keys in one table.
@@ -199,17 +216,19 @@ impl Database {
             count: 0,
             undone: History::default(),
             committed: History::default(),
+            gaps: VecDeque::new(),
+            table_names: HashMap::default(),
         }
     }
 
-    pub(super) fn apply(&mut self, change: Change) {
+    pub(super) fn apply(&mut self, change: Change, now: Moment) {
         match change {
-            Change::Registered(branch) => self.register(branch),
+            Change::Registered(branch) => self.register(branch, now),
             Change::Reported(branch, changes) => self.report(branch, changes),
             Change::Status(branch, status) => {
                 self.branches.entry(branch).and_modify(|branch| branch.status = status);
             }
-            Change::Released(branch, outcome) => self.release(branch, outcome),
+            Change::Released(branch, outcome) => self.release(branch, outcome, now),
             Change::Counted(releases) => self.releases = Some(releases),
             Change::Reserved(new) => {
                 self.reserved.insert((new.id, new.xid), with_modes(&new.keys, &new.shared));
@@ -223,40 +242,70 @@ impl Database {
         }
     }
 
-    /// Takes over the history of the previous stream, if the counts prove that it lacks no branch. The marks of running statements
-    /// and transactions then stay valid, so an election alone fails none of them. Call it when the snapshot is complete.
-    pub(super) fn continue_from(&mut self, mut previous: Self) {
-        let (Some(before), Some(now)) = (previous.releases, self.releases) else { return };
-        let ended =
-            Vec::from_iter(previous.branches.keys().copied().filter(|id| !self.branches.contains_key(id)));
-        if now.all.checked_sub(before.all) != Some(ended.len() as u64) {
-            // A branch has come and gone between the two streams.
+    /// Takes over the history of the previous stream. If the counts prove that it lacks no branch, the marks of running statements
+    /// and transactions stay valid, so an election alone fails none of them. Call it when the snapshot is complete.
+    pub(super) fn continue_from(&mut self, previous: Option<Self>, now: Moment) {
+        let Some(mut previous) = previous else {
+            if self.releases.is_none_or(|releases| releases.undone > 0) {
+                self.gaps.push_back(now);
+            }
             return;
+        };
+        let counts = previous.releases.zip(self.releases);
+        let has_undos = counts.is_none_or(|(before, after)| after.undone != before.undone);
+
+        // The branches that the snapshot lacks have ended. If any was undone, it is not known which.
+        let mut ended = Vec::new();
+        for (id, branch) in &previous.branches {
+            match self.branches.get_mut(id) {
+                Some(same) => {
+                    same.registered_at = branch.registered_at;
+                    same.session = same.session.max(branch.session);
+                }
+                None => ended.push(*id),
+            }
         }
-        // If any was undone, it is not known which.
-        let outcome = if now.undone == before.undone { Outcome::Committed } else { Outcome::Undone };
-        for id in ended {
-            previous.release(id, outcome);
+        for id in &ended {
+            previous.release(*id, if has_undos { Outcome::Undone } else { Outcome::Committed }, now);
         }
-        self.feed = previous.feed;
         self.count = previous.count;
         self.undone = previous.undone;
         self.committed = previous.committed;
+        self.gaps = previous.gaps;
+
+        // A branch may also have come and gone between the two streams.
+        let released = counts.and_then(|(before, after)| after.all.checked_sub(before.all));
+        if released == Some(ended.len() as u64) {
+            self.feed = previous.feed;
+        } else if has_undos {
+            self.gaps.truncate(MAX_GAPS - 1);
+            self.gaps.push_front(now);
+        }
     }
 
-    fn register(&mut self, new: UndecidedBranch) {
-        let UndecidedBranch { xid, id, status, undo_key, mut keys, mut shared, .. } = new;
+    fn register(&mut self, new: UndecidedBranch, now: Moment) {
+        let UndecidedBranch { xid, id, status, undo_key, mut keys, mut shared, session, .. } = new;
         keys.sort_unstable();
         shared.sort_unstable();
         self.locks.insert((xid, id), with_modes(&keys, &shared));
         if self.tables.len() > MAX_IDLE_TABLES + self.branches.len() {
             self.tables.retain(|_, table| !table.holders.is_empty());
+            self.table_names.retain(|_, names| {
+                names.retain(|name| self.tables.contains_key(name));
+                !names.is_empty()
+            });
         }
         for (keys, mode) in [(&keys, Mode::Exclusive), (&shared, Mode::Shared)] {
             for name in tables_of(keys) {
                 let table = match self.tables.get_mut(name) {
                     Some(table) => table,
-                    None => self.tables.entry(name.to_owned()).or_default(),
+                    None => {
+                        self.table_names
+                            .entry(reads::plain_name(name).to_lowercase())
+                            .or_default()
+                            .push(name.to_owned());
+                        self.tables.entry(name.to_owned()).or_default()
+                    }
                 };
                 table.holders.insert((xid, id));
                 if mode == Mode::Exclusive {
@@ -264,7 +313,19 @@ impl Database {
                 }
             }
         }
-        self.branches.insert((xid, id), Branch { xid, id, status, undo_key, keys, shared, changes: None });
+        let branch = Branch {
+            xid,
+            id,
+            status,
+            undo_key,
+            keys,
+            shared,
+            changes: None,
+            session,
+            registered_at: now,
+            ended_at: Moment::FUTURE,
+        };
+        self.branches.insert((xid, id), branch);
     }
 
     fn report(&mut self, id: BranchKey, changes: Vec<TableColumns>) {
@@ -279,8 +340,9 @@ impl Database {
         branch.changes = Some(changes);
     }
 
-    fn release(&mut self, id: BranchKey, outcome: Outcome) {
-        let Some(branch) = self.branches.remove(&id) else { return };
+    fn release(&mut self, id: BranchKey, outcome: Outcome, now: Moment) {
+        let Some(mut branch) = self.branches.remove(&id) else { return };
+        branch.ended_at = now;
         if let Some(releases) = &mut self.releases {
             releases.count(outcome);
         }
@@ -519,9 +581,18 @@ impl Database {
             let shared_keys = if changed.is_some() { &[][..] } else { &branch.shared };
             let (shared, has_more_shared) = first_keys(shared_keys, tables, limit - keys.len());
             budget = budget.saturating_sub(keys.len() + shared.len());
-            let Branch { xid, id, status, undo_key, .. } = *branch;
+            let Branch { xid, id, status, undo_key, session, .. } = *branch;
             let has_more_keys = has_more_exclusive || has_more_shared;
-            branches.push(UndecidedBranch { xid, id, status, undo_key, keys, shared, has_more_keys });
+            branches.push(UndecidedBranch {
+                xid,
+                id,
+                status,
+                undo_key,
+                keys,
+                shared,
+                has_more_keys,
+                session,
+            });
         }
 
         // Add those that have ended since the mark.

@@ -1,5 +1,6 @@
 //! The branches that have left a view lately. A statement that began while they were undecided must still learn of them.
 
+use super::Moment;
 use super::database::Branch;
 use crate::Xid;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,10 +18,19 @@ pub(super) struct History {
     keys: usize,
     /// How many of those branches each transaction has.
     transactions: BTreeMap<Xid, usize>,
-    /// For each table, the count of the last branch that wrote it and was then forgotten.
-    forgotten: BTreeMap<String, u64>,
-    /// A branch that ended at this count or earlier may be missing from `forgotten` too.
-    floor: u64,
+    /// For each table, the end of the last branch that wrote it and was then forgotten.
+    forgotten: BTreeMap<String, End>,
+    /// A branch that ended then or earlier may be missing from `forgotten` too.
+    floor: End,
+    /// The end of the last branch that was forgotten.
+    last_forgotten: End,
+}
+
+/// When a branch has ended, by the count of marks and by the view's clock.
+#[derive(Clone, Copy, Default)]
+struct End {
+    count: u64,
+    moment: Moment,
 }
 
 impl History {
@@ -35,18 +45,20 @@ impl History {
 
     fn forget_oldest(&mut self) {
         let Some((count, branch)) = self.oldest_first.pop_front() else { return };
+        let end = End { count, moment: branch.ended_at };
+        self.last_forgotten = end;
         self.keys -= branch.key_count();
         if let Some(branches) = self.transactions.remove(&branch.xid).filter(|branches| *branches > 1) {
             self.transactions.insert(branch.xid, branches - 1);
         }
         if self.forgotten.len() > MAX_TABLES {
             self.forgotten.clear();
-            self.floor = count;
+            self.floor = end;
         }
         for table in branch.written_tables() {
             match self.forgotten.get_mut(table) {
-                Some(last) => *last = count,
-                None => drop(self.forgotten.insert(table.to_owned(), count)),
+                Some(last) => *last = end,
+                None => drop(self.forgotten.insert(table.to_owned(), end)),
             }
         }
     }
@@ -60,11 +72,28 @@ impl History {
         self.oldest_first.iter().rev().take_while(move |(at, _)| *at > count).map(|(_, branch)| branch)
     }
 
+    /// Like [`Self::since`], by the view's clock.
+    pub fn ended_after(&self, since: Moment) -> impl Iterator<Item = &Branch> {
+        self.oldest_first
+            .iter()
+            .rev()
+            .map(|(_, branch)| branch)
+            .take_while(move |branch| branch.ended_at > since)
+    }
+
     /// Whether [`Self::since`] has every branch that wrote a table for which `is_meant` holds.
     pub fn is_complete(&self, count: u64, is_meant: impl Fn(&str) -> bool) -> bool {
-        let has_forgotten_none = self.oldest_first.front().is_some_and(|(oldest, _)| *oldest <= count);
-        has_forgotten_none
-            || self.floor <= count
-                && !self.forgotten.iter().any(|(table, last)| *last > count && is_meant(table))
+        self.has_forgotten_none(|end| end.count > count, is_meant)
+    }
+
+    /// The same for [`Self::ended_after`].
+    pub fn has_all_after(&self, since: Moment, is_meant: impl Fn(&str) -> bool) -> bool {
+        self.has_forgotten_none(|end| end.moment > since, is_meant)
+    }
+
+    fn has_forgotten_none(&self, is_later: impl Fn(End) -> bool, is_meant: impl Fn(&str) -> bool) -> bool {
+        !is_later(self.last_forgotten)
+            || !is_later(self.floor)
+                && !self.forgotten.iter().any(|(table, last)| is_later(*last) && is_meant(table))
     }
 }

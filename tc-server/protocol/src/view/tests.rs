@@ -6,6 +6,7 @@ use crate::reservations::{Reserve, Ticket};
 use crate::undecided::{ListUndecided, Scope, TableColumns, UndecidedBranch};
 use crate::{BranchId, CheckRead, LockKey, TxStatus, Xid};
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 const FEED: u64 = 7;
@@ -25,6 +26,16 @@ fn columns(table: &str, names: &[&str]) -> TableColumns {
     }
 }
 
+/// A moment that is later than all earlier ones.
+fn tick() -> Moment {
+    static CLOCK: AtomicU64 = AtomicU64::new(1);
+    Moment(CLOCK.fetch_add(1, Ordering::Relaxed))
+}
+
+fn apply(database: &mut Database, change: Change) {
+    database.apply(change, tick());
+}
+
 /// Registers the branch `id` of the transaction `number`, and returns its key.
 fn register(database: &mut Database, number: u128, id: u64, keys: &[LockKey]) -> (Xid, BranchId) {
     let branch = UndecidedBranch {
@@ -35,8 +46,9 @@ fn register(database: &mut Database, number: u128, id: u64, keys: &[LockKey]) ->
         keys: keys.to_vec(),
         shared: Vec::new(),
         has_more_keys: false,
+        session: 0,
     };
-    database.apply(Change::Registered(branch));
+    apply(database, Change::Registered(branch));
     (xid(number), BranchId::new(id))
 }
 
@@ -104,8 +116,8 @@ fn a_hidden_row_is_remembered_after_its_undo_but_not_after_its_commit() {
     let undone = register(&mut database, 1, 1, &[key("s.t", 1)]);
     let committed = register(&mut database, 2, 2, &[key("s.t", 2)]);
     assert_eq!(holders(&database, before, key("s.t", 1)), KeyHolders::Undecided(vec![key("s.t", 1)]));
-    database.apply(Change::Released(undone, Outcome::Undone));
-    database.apply(Change::Released(committed, Outcome::Committed));
+    apply(&mut database, Change::Released(undone, Outcome::Undone));
+    apply(&mut database, Change::Released(committed, Outcome::Committed));
     assert_eq!(holders(&database, before, key("s.t", 1)), KeyHolders::Undone);
     assert_eq!(holders(&database, before, key("s.t", 2)), KeyHolders::Nobody);
     assert_eq!(holders(&database, database.mark(), key("s.t", 1)), KeyHolders::Nobody);
@@ -119,7 +131,7 @@ fn what_the_view_cannot_know_is_never_answered_with_no() {
     assert_eq!(holders(&database, of_earlier_stream, key("s.t", 1)), KeyHolders::Unknown);
     for number in 0..5_000 {
         let branch = register(&mut database, number.into(), 1, &[key("s.t", number)]);
-        database.apply(Change::Released(branch, Outcome::Undone));
+        apply(&mut database, Change::Released(branch, Outcome::Undone));
     }
     assert_eq!(holders(&database, before, key("s.t", 0)), KeyHolders::Unknown);
     assert_eq!(holders(&database, before, key("s.other", 0)), KeyHolders::Nobody);
@@ -130,9 +142,9 @@ fn a_condition_meets_only_the_branches_that_may_have_changed_its_columns() {
     let mut database = Database::new(FEED);
     let [_unreported, other_column, same_column, inserter] = [1, 2, 3, 4]
         .map(|number: u32| register(&mut database, number.into(), number.into(), &[key("s.t", number)]));
-    database.apply(Change::Reported(other_column, vec![columns("s.t", &["note"])]));
-    database.apply(Change::Reported(same_column, vec![columns("s.t", &["note", "state"])]));
-    database.apply(Change::Reported(inserter, Vec::new()));
+    apply(&mut database, Change::Reported(other_column, vec![columns("s.t", &["note"])]));
+    apply(&mut database, Change::Reported(same_column, vec![columns("s.t", &["note", "state"])]));
+    apply(&mut database, Change::Reported(inserter, Vec::new()));
     let scope = Scope::Changed([columns("s.t", &["state"])].into());
     let request = ListUndecided { xid: None, resource: String::new(), scope, since: None, max_keys: 1 };
     let listed = Vec::from_iter(database.list(&request).branches.iter().map(|branch| branch.xid));
@@ -148,7 +160,7 @@ fn a_commit_voids_a_read_only_if_two_of_its_branches_wrote_the_tables_read() {
         Vec::from_iter(keys.into_iter().zip(1..).map(|(key, id)| register(&mut database, 1, id, &[key])));
     assert_eq!(read(&database, before, "s.stock"), ReadState::Undecided(vec![xid(1)]));
     for branch in branches {
-        database.apply(Change::Released(branch, Outcome::Committed));
+        apply(&mut database, Change::Released(branch, Outcome::Committed));
     }
     assert_eq!(read(&database, before, "s.stock"), ReadState::Committed);
     assert_eq!(read(&database, before, "s.account"), ReadState::Void(database.mark()));
@@ -171,10 +183,10 @@ fn a_key_is_contended_while_another_transaction_has_locked_or_reserved_it() {
     };
     register(&mut database, 1, 1, &[key("s.t", 1)]);
     let local = Reservation { id: 9, xid: None, keys: vec![key("s.t", 2)], shared: Vec::new() };
-    database.apply(Change::Reserved(local));
+    apply(&mut database, Change::Reserved(local));
     assert!(is_contended(&database, None, 1) && !is_contended(&database, Some(xid(1)), 1));
     assert!(is_contended(&database, Some(xid(1)), 2) && !is_contended(&database, None, 2));
-    database.apply(Change::Unreserved(9));
+    apply(&mut database, Change::Unreserved(9));
     assert!(!is_contended(&database, Some(xid(1)), 2));
 }
 
@@ -182,7 +194,7 @@ fn a_key_is_contended_while_another_transaction_has_locked_or_reserved_it() {
 fn a_mark_outlasts_its_stream_unless_a_branch_has_ended_unseen() {
     let counted = |feed, all, undone| {
         let mut database = Database::new(feed);
-        database.apply(Change::Counted(crate::feed::Releases { all, undone }));
+        apply(&mut database, Change::Counted(crate::feed::Releases { all, undone }));
         database
     };
     // The old stream has shown one branch, which the new snapshot lacks.
@@ -196,13 +208,56 @@ fn a_mark_outlasts_its_stream_unless_a_branch_has_ended_unseen() {
         register(&mut old, 1, 1, &[key("t", 1)]);
         let mark = old.mark();
         let mut new = counted(FEED + 1, all, undone);
-        new.continue_from(old);
+        new.continue_from(Some(old), tick());
         assert_eq!(holders(&new, mark, key("t", 1)), expected, "{all} released, {undone} undone");
     }
 
     // A leader of a cluster that is not upgraded yet keeps no counts.
     let (old, mut new) = (Database::new(FEED), Database::new(FEED + 1));
     let mark = old.mark();
-    new.continue_from(old);
+    new.continue_from(Some(old), tick());
     assert_eq!(holders(&new, mark, key("t", 1)), KeyHolders::Unknown);
+}
+
+/// The transactions whose changes to `s.t` a read may have seen, and whether that list is complete.
+fn seen(database: &Database, since: Moment, until: Moment) -> (BTreeSet<Xid>, bool) {
+    let seen = database.seen_in(Window { since, until }, None, "s.t", None);
+    (seen.branches.iter().map(|one| one.branch.xid).collect(), !seen.is_incomplete)
+}
+
+#[test]
+fn a_read_has_seen_only_the_branches_that_were_undecided_while_it_ran() {
+    let mut database = Database::new(FEED);
+    let [earlier, undone, committed, _undecided] =
+        [1, 2, 3, 4].map(|number: u32| register(&mut database, number.into(), 1, &[key("s.t", number)]));
+    apply(&mut database, Change::Released(earlier, Outcome::Undone));
+    let since = tick();
+    let until = tick();
+    let later = register(&mut database, 5, 1, &[key("s.t", 5)]);
+    apply(&mut database, Change::Released(later, Outcome::Undone));
+    apply(&mut database, Change::Released(undone, Outcome::Undone));
+    apply(&mut database, Change::Released(committed, Outcome::Committed));
+    assert_eq!(seen(&database, since, until), ([xid(2), xid(4)].into(), true));
+
+    let names = ["t".to_owned(), "other".to_owned()];
+    assert!(database.may_have_shown(since, Some(xid(4)), || &names[..1]));
+    assert!(!database.may_have_shown(tick(), Some(xid(4)), || &names[..1]));
+    assert!(!database.may_have_shown(since, None, || &names[1..]));
+}
+
+#[test]
+fn only_a_read_during_a_gap_with_an_unseen_undo_cannot_be_checked() {
+    for (undone, is_complete) in [(2, true), (3, false)] {
+        let mut old = Database::new(FEED);
+        apply(&mut old, Change::Counted(crate::feed::Releases { all: 5, undone: 2 }));
+        register(&mut old, 1, 1, &[key("s.t", 1)]);
+        let before_gap = tick();
+        let mut new = Database::new(FEED + 1);
+        apply(&mut new, Change::Counted(crate::feed::Releases { all: 6, undone }));
+        register(&mut new, 1, 1, &[key("s.t", 1)]);
+        new.continue_from(Some(old), tick());
+
+        assert_eq!(seen(&new, before_gap, before_gap), ([xid(1)].into(), true));
+        assert_eq!(seen(&new, before_gap, tick()), ([xid(1)].into(), is_complete));
+    }
 }

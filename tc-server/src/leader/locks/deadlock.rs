@@ -5,6 +5,7 @@
 //! there. If no member of a cycle waits here, a statement is interrupted in its database
 //! (`database_deadlock`).
 
+use super::yielding::YieldingWaits;
 use super::{
     database_deadlock::ProxyQueries,
     wait::{Actor, Connection, Held, LockRequest, Party, Wait, WaitKind, Wakeup, conflict, with_cycle},
@@ -36,6 +37,8 @@ pub(in crate::leader) struct Graph {
     queued: BTreeMap<Connection, Xid>,
     /// Reads whose results are held back, and locking reads that wait.
     readers: BTreeMap<Party, BTreeMap<u64, WaitingRead>>,
+    /// The waits that end without an error if they would close a cycle.
+    pub yielding: YieldingWaits,
     /// State and outbox for queries to proxies.
     pub queries: ProxyQueries,
 }
@@ -290,6 +293,7 @@ impl Waiters {
         }
         let readings = graph.readers.get(who).into_iter().flat_map(BTreeMap::values);
         found.extend(readings.flat_map(|reading| &reading.behind).map(|xid| Party::Global(*xid)));
+        found.extend(graph.yielding.awaited_by(who).map(Party::Global));
         found.extend(self.reservations.waits_for(who, held));
         found.remove(who);
         found
@@ -297,7 +301,7 @@ impl Waiters {
 
     /// A shortest cycle through `who`, starting there. Shortest, so that the victim is never a mere
     /// bystander.
-    fn cycle(&self, who: &Party, held: Held<'_>) -> Option<Vec<Party>> {
+    pub(in crate::leader) fn cycle(&self, who: &Party, held: Held<'_>) -> Option<Vec<Party>> {
         let mut reached: BTreeMap<Party, Party> = BTreeMap::new();
         let mut next = VecDeque::from([who.clone()]);
         while let Some(at) = next.pop_front() {
@@ -317,17 +321,16 @@ impl Waiters {
         None
     }
 
-    /// Chooses the victim of a cycle through `who`, and returns the cycle starting at the victim.
+    /// Chooses the victim of a cycle, and returns the cycle starting at the victim.
     ///
     /// The order of preference is a plain read, a local transaction, then the youngest global transaction. A
     /// statement that waits in a database is chosen only if nothing waits here, because it must be
     /// interrupted.
     pub(in crate::leader) fn choose_victim(
         &self,
-        who: &Party,
+        mut cycle: Vec<Party>,
         held: Held<'_>,
     ) -> Option<(Party, Vec<Party>)> {
-        let mut cycle = self.cycle(who, held)?;
         let reserves = |who: &Party| self.reservations.waits_for(who, held).next().is_some();
         let rank = |who: &Party| match who {
             _ if self.graph.only_reads(who) => Some((3, None)),

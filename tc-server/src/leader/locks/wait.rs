@@ -117,8 +117,10 @@ pub enum WaitKind {
     Lock,
     /// A local write or a locking read needs the key to be free.
     Check,
-    /// A `read_committed` read needs the holder's decision.
+    /// A read needs the holder's decision: at `read_committed`, or under a guard such as an advisory lock.
     Read,
+    /// A commit needs the decision of a transaction whose row it has read.
+    Commit,
     /// A statement waits in its database for a row lock.
     RowLock,
 }

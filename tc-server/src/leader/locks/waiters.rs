@@ -201,7 +201,11 @@ impl Waiters {
 
     /// Fails victims until no cycle passes through `who`.
     pub fn break_cycles_of(&mut self, who: &Party, held: Held<'_>) {
-        while let Some((victim, cycle)) = self.choose_victim(who, held) {
+        while let Some(cycle) = self.cycle(who, held) {
+            if self.graph.yielding.give_way(&cycle) {
+                continue;
+            }
+            let Some((victim, cycle)) = self.choose_victim(cycle, held) else { return };
             if self.reservations.spare_migration(&cycle, held)
                 || self.reservations.overtake(&cycle, held)
                 || self.reservations.fail_victim(&cycle, held)

@@ -24,6 +24,8 @@ pub(in crate::leader) struct Feed {
 struct Announced {
     resource: Arc<str>,
     status: TxStatus,
+    /// The database's id of the connection that has written it, or 0.
+    session: u64,
 }
 
 /// How events reach a proxy.
@@ -103,7 +105,7 @@ impl Subscriber {
     /// Announces a branch, and what it has changed if that is known.
     fn send_branch(
         &mut self,
-        resource: &Arc<str>,
+        Announced { resource, session, .. }: &Announced,
         (xid, tx): (Xid, &Transaction),
         id: BranchId,
         changes: Option<&Vec<TableColumns>>,
@@ -118,6 +120,7 @@ impl Subscriber {
             keys: row_keys(&branch.keys),
             shared: row_keys(&branch.shared),
             has_more_keys: false,
+            session: *session,
         };
         self.send(EventKind::Changed(Arc::clone(resource), Change::Registered(registered)));
         if let Some(tables) = changes {
@@ -224,9 +227,9 @@ impl Feed {
                 new.send(EventKind::Changed(resource.as_str().into(), counted));
             }
         }
-        for ((xid, id), Announced { resource, .. }) in &self.announced {
-            if let Some(tx) = state.transaction(*xid).filter(|_| new.serves(resource)) {
-                new.send_branch(resource, (*xid, tx), *id, changes.of(*xid, *id));
+        for ((xid, id), announced) in &self.announced {
+            if let Some(tx) = state.transaction(*xid).filter(|_| new.serves(&announced.resource)) {
+                new.send_branch(announced, (*xid, tx), *id, changes.of(*xid, *id));
             }
         }
         for (id, reservation) in reservations.iter() {
@@ -283,28 +286,30 @@ impl Feed {
         let Some(tx) = tx else { return };
         for (id, branch) in &tx.branches {
             if has_row_keys(branch) && !self.announced.contains_key(&(xid, *id)) {
-                self.announce(changes, (xid, tx), *id);
+                self.announce(changes, (xid, tx), *id, 0);
             }
         }
     }
 
     /// Like [`Self::sync`] for one branch that has just been registered. A transaction may have thousands.
-    pub fn registered(&mut self, state: &State, changes: &Changes, (xid, id): (Xid, BranchId)) {
+    pub fn registered(&mut self, state: &State, changes: &Changes, (xid, id): (Xid, BranchId), session: u64) {
         if let Some(tx) = state.transaction(xid)
             && tx.branch(id).is_some_and(has_row_keys)
             && !self.announced.contains_key(&(xid, id))
         {
-            self.announce(changes, (xid, tx), id);
+            self.announce(changes, (xid, tx), id, session);
         }
     }
 
-    fn announce(&mut self, changes: &Changes, (xid, tx): (Xid, &Transaction), id: BranchId) {
+    fn announce(&mut self, changes: &Changes, (xid, tx): (Xid, &Transaction), id: BranchId, session: u64) {
         let Some(branch) = tx.branch(id) else { return };
-        let resource: Arc<str> = branch.resource.as_str().into();
-        for subscriber in self.subscribers.values_mut().filter(|subscriber| subscriber.serves(&resource)) {
-            subscriber.send_branch(&resource, (xid, tx), id, changes.of(xid, id));
+        let announced = Announced { resource: branch.resource.as_str().into(), status: tx.status(), session };
+        for subscriber in
+            self.subscribers.values_mut().filter(|subscriber| subscriber.serves(&announced.resource))
+        {
+            subscriber.send_branch(&announced, (xid, tx), id, changes.of(xid, id));
         }
-        self.announced.insert((xid, id), Announced { resource, status: tx.status() });
+        self.announced.insert((xid, id), announced);
     }
 
     /// A branch has said which columns it has changed.

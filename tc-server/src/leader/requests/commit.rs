@@ -102,6 +102,11 @@ impl Leader {
                 self.undone(xid, &mut watch, deadline).await;
                 answer
             }
+            Answer::Refused(Refusal::ReadUndone { .. }) => {
+                self.undone(xid, &mut watch, deadline).await;
+                self.await_undo_of_dependency(xid, deadline).await;
+                answer
+            }
             Answer::Status(TxStatus::Committed, _) => {
                 // The caller's next read must see the rows of its XA branches. Seata's clients also expect their confirms.
                 while self.has_awaited_branch(xid)
@@ -111,6 +116,10 @@ impl Leader {
             }
             answer => answer,
         }
+    }
+
+    fn has_dependencies(&self, xid: Xid) -> bool {
+        self.node.read(|state| !state.dependencies(xid).is_empty())
     }
 
     fn has_awaited_branch(&self, xid: Xid) -> bool {
@@ -129,9 +138,18 @@ impl Leader {
         deadline: Instant,
     ) -> Answer {
         let mut asking: Option<Committing> = None;
+        let mut has_awaited_dependencies = false;
         loop {
             let guard_at = deadline - (RESOLVE - PHASE_ONE);
             let unknown = match self.known(xid, Instant::now() < guard_at) {
+                // A transaction that has only read never waits. Branches may register during the wait.
+                Known::All(branches)
+                    if !branches.is_empty() && !has_awaited_dependencies && self.has_dependencies(xid) =>
+                {
+                    self.await_dependencies(xid).await;
+                    has_awaited_dependencies = true;
+                    continue;
+                }
                 Known::All(branches) => {
                     failpoint::reach("tc.before_decide").await;
                     let entry = match self.decider(by) {

@@ -28,12 +28,12 @@ impl Leader {
         if let Answer::Status(TxStatus::Blocked, _) = answer {
             answer = self.propose(Entry::Retry { xid }).await;
         }
-        match answer {
-            Answer::Status(TxStatus::RollingBack, _) => {
-                self.undone(xid, &mut watch, Instant::now() + wait.min(MAX_ROLLBACK_WAIT)).await
-            }
-            answer => answer,
+        let deadline = Instant::now() + wait.min(MAX_ROLLBACK_WAIT);
+        if let Answer::Status(TxStatus::RollingBack, _) = answer {
+            answer = self.undone(xid, &mut watch, deadline).await;
         }
+        self.await_undo_of_dependency(xid, deadline).await;
+        answer
     }
 
     /// Waits until a rollback is finished or blocked, or the time is up.

@@ -95,6 +95,7 @@ impl Leader {
                 }
                 budget = budget.saturating_sub(keys.len() + shared_keys.len());
                 listed.push(UndecidedBranch {
+                    session: 0,
                     xid,
                     id,
                     status: tx.status(),

@@ -2,8 +2,9 @@
 //! schema, which clients may not use.
 
 use super::words::is_write;
+use crate::config::Isolation;
 use crate::{
-    isolation::{lock_wait, read_committed},
+    isolation::lock_wait,
     mysql::settings::{SETTING, WAIT},
     wire::mysql::scan::{may_be_multi_statement, names_schema, starts_with},
 };
@@ -70,7 +71,7 @@ fn invalid_value(text: &[u8]) -> Option<String> {
     }
     let value = Some(std::str::from_utf8(value.text(text)).ok()?.trim_matches(['\'', '"']));
     if variable.eq_ignore_ascii_case(SETTING.as_bytes()) {
-        return read_committed::read(SETTING, value).err();
+        return Isolation::parse(SETTING, value).err();
     }
     let waits = variable.eq_ignore_ascii_case(WAIT.as_bytes());
     waits.then(|| lock_wait::read(WAIT, value).err()).flatten()

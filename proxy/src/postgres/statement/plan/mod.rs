@@ -23,6 +23,10 @@ mod traits;
 
 use super::first_word::first_word;
 use crate::{
+    backend::Entry,
+    isolation::speculative::{TableUses, UsesCache},
+};
+use crate::{
     plan_cache::{PlanCache, PlanMetrics},
     txn::HasShape,
     wire::text::{mentions, mentions_atone},
@@ -125,6 +129,8 @@ struct OnDemand {
     highest_parameter: OnceLock<usize>,
     expected_rows: OnceLock<Option<ExpectedRows>>,
     conditions: OnceLock<Option<Conditions>>,
+    table_names: OnceLock<Vec<String>>,
+    table_uses: UsesCache<()>,
     comparisons: OnceLock<Comparisons>,
     set_list: OnceLock<Option<Vec<SetItem>>>,
     skipping_inserts: OnceLock<Vec<SkippingInsert>>,
@@ -210,6 +216,26 @@ impl Plan {
     /// The conditions by which it chooses the rows of each table. `None` if they are not understood.
     pub fn conditions(&self) -> Option<&Conditions> {
         self.on_demand.conditions.get_or_init(|| conditions(&self.sql, self.standard_strings())).as_ref()
+    }
+
+    /// The names of the tables that it reads, updates or deletes from, in lower case and without their schemas.
+    pub fn table_names(&self) -> &[String] {
+        self.on_demand
+            .table_names
+            .get_or_init(|| self.conditions().map(Conditions::table_names).unwrap_or_default())
+    }
+
+    /// What it reads and saves of these tables, one for each use in its conditions.
+    pub fn table_uses(&self, entries: Vec<Option<Arc<Entry>>>) -> Arc<TableUses> {
+        let build =
+            |conditions| self.on_demand.table_uses.get_or_build((), conditions, entries, self.set_list());
+        self.conditions().map(build).unwrap_or_default()
+    }
+
+    /// Whether it is a write that reads other rows than it writes.
+    pub fn has_sources(&self) -> bool {
+        self.traits.may_have_sources
+            && self.conditions().is_some_and(|all| all.uses().any(|one| one.is_only_read()))
     }
 
     /// The comparisons with constants in the WHERE clause of a write.

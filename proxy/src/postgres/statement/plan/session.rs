@@ -1,9 +1,10 @@
 //! The part of a plan that says what its statement changes in the session: the settings on which the proxy depends, the meaning of
 //! names, and the statements that are prepared in SQL.
 
+use crate::config::Isolation;
 use crate::postgres::statement::first_word::{skip_comments, starts_with};
 use crate::{
-    isolation::{lock_wait, read_committed},
+    isolation::lock_wait,
     wire::text::{mentions, mentions_atone, places},
 };
 use atone_undo_log::postgres::{prepared_names, prepares_read, stream, tokens};
@@ -188,7 +189,7 @@ fn assigned_lock_wait(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
     if word(at + 2, "lock_wait") {
         return Some(lock_wait::read(LOCK_WAIT, value));
     }
-    word(at + 2, "isolation").then(|| read_committed::read(ISOLATION, value).err()).flatten().map(Err)
+    word(at + 2, "isolation").then(|| Isolation::parse(ISOLATION, value).err()).flatten().map(Err)
 }
 
 /// Whether it is a SET or RESET that cannot affect name resolution.

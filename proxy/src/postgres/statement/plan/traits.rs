@@ -46,6 +46,12 @@ pub struct Traits {
     pub rolls_back_to: bool,
     /// It returns table rows, and has no write in its text.
     pub returns_table_rows: bool,
+    /// It reads tables without locking or writing rows, as a query or through a cursor.
+    pub is_plain_read: bool,
+    /// It is a write that may read other rows, in a subquery or a join.
+    pub may_have_sources: bool,
+    /// It may set the isolation level of the session or of a transaction.
+    pub may_set_level: bool,
     /// It is a locking read that also returns rows of tables which it does not lock.
     pub reads_unlocked_tables: bool,
     /// It may select `*`, so that a new column changes its result.
@@ -66,6 +72,8 @@ pub struct Traits {
     pub is_nowait: bool,
     /// It may take advisory locks, which a rollback does not always release.
     pub takes_advisory_locks: bool,
+    /// It may take advisory locks that last until its transaction ends.
+    pub takes_transaction_locks: bool,
     /// It may use `dblink`, whose effects a rollback does not undo.
     pub reaches_other_server: bool,
     /// It may advance a sequence or change a setting, so that a second run would show.
@@ -116,13 +124,22 @@ impl Traits {
             _ => None,
         };
 
+        let returns_table_rows = !is_write && returns_table_rows(text);
+        let is_query = matches!(class, Class::Read | Class::Counted(Counted::Plain));
+        let is_plain_read = is_query && (returns_table_rows || starts_with(text, "DECLARE")) && says("FROM");
+        let has_second_table = says("SELECT USING") || starts_with(text, "UPDATE") && says("FROM");
         Self {
+            is_plain_read,
+            may_have_sources: (is_write
+                || *class == Class::Counted(Counted::Plain) && !returns_table_rows && !is_plain_read)
+                && has_second_table,
+            may_set_level: says("isolation set_config") && (is_several || !is_write),
             may_write,
             may_lock,
             moves_block: moves_block(text),
             block_role,
             rolls_back_to: starts_with(text, "ROLLBACK") && mentions(text, b" TO "),
-            returns_table_rows: !is_write && returns_table_rows(text),
+            returns_table_rows,
             reads_unlocked_tables: matches!(class, Class::Locking(Some(_))) && reads_unlocked_tables(text),
             may_select_all: text.contains(&b'*'),
             calls,
@@ -133,6 +150,7 @@ impl Traits {
             locks_beside_write: (is_write || is_unparsed) && says_lock(sql),
             is_nowait: says("NOWAIT"),
             takes_advisory_locks: says("advisory"),
+            takes_transaction_locks: says("advisory_xact_lock"),
             reaches_other_server: says("dblink"),
             changes_session_state: says("nextval setval set_config"),
             inserts_undo_row: names_atone && inserts_undo_row(text),

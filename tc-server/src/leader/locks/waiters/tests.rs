@@ -457,7 +457,7 @@ proptest! {
                     fixture.waiters.obstacle(*who, wants, place.id, &fixture.held).is_some(),
                     "{who} waits for nothing after {act:?}"
                 );
-                let cycle = fixture.waiters.choose_victim(&Party::Global(*who), &fixture.held);
+                let cycle = fixture.waiters.cycle(&Party::Global(*who), &fixture.held);
                 prop_assert_eq!(cycle, None, "after {:?}", act);
             }
         }

@@ -1,0 +1,61 @@
+//! The global side of two locks by which applications guard a check and the write that follows it.
+//!
+//! In one database both locks last until their transaction is decided. A branch releases its locks in the database at its local
+//! commit, so the next holder must wait for the decision here. That wait gives way in a cycle, and ends at the lock wait timeout.
+//! The session then goes on with a dependency.
+
+use crate::{backend::Entry, isolation::undecided::UndecidedRows};
+use atone_protocol::{LockKey, Xid};
+use std::collections::BTreeSet;
+
+/// One of PostgreSQL's advisory locks that a session holds.
+///
+/// A branch registers it in shared mode whatever its own mode is, so Register never waits for it. That is safe because the database's
+/// own lock lets only one session at a time look for the holders, and lasts until that session has registered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AdvisoryLock {
+    /// Its key as the application gives it: one number, or two with a comma.
+    pub key: String,
+    pub is_exclusive: bool,
+}
+
+impl AdvisoryLock {
+    /// The table in their lock keys.
+    pub const TABLE: &str = "pg_catalog.pg_advisory_xact_lock";
+
+    fn key_in_mode(&self, is_exclusive: bool) -> LockKey {
+        let mode = if is_exclusive { "exclusive" } else { "shared" };
+        LockKey::new(Self::TABLE, mode, self.key.as_bytes(), &self.key)
+    }
+
+    /// The key that its holder registers.
+    pub fn lock_key(&self) -> LockKey {
+        self.key_in_mode(self.is_exclusive)
+    }
+
+    /// The keys whose holders it must wait for.
+    pub fn conflicting_keys(&self) -> impl Iterator<Item = LockKey> {
+        [self.key_in_mode(true)].into_iter().chain(self.is_exclusive.then(|| self.key_in_mode(false)))
+    }
+}
+
+/// The transactions other than `xid` that have added or removed children of these rows, which a statement is about to lock FOR
+/// UPDATE. In one database their foreign key checks would hold a lock on the parent. Only references to the row key are found.
+pub fn child_writers<'k>(
+    undecided: &UndecidedRows,
+    parent: &Entry,
+    rows: impl Iterator<Item = &'k LockKey>,
+    xid: Option<Xid>,
+) -> BTreeSet<Xid> {
+    let Ok(table) = &parent.table else { return BTreeSet::new() };
+    if table.referenced.is_empty() || !undecided.has_holders(&parent.name, xid) {
+        return BTreeSet::new();
+    }
+    let mut keys = Vec::new();
+    for row in rows.filter(|key| key.table() == parent.name && key.index() == table.key.name) {
+        for (index, value) in table.existence_keys(row.value()) {
+            keys.push(LockKey::new(&parent.name, index, &value, ""));
+        }
+    }
+    undecided.view().peek(|view| view.holders_of_keys(&keys, xid)).unwrap_or_default()
+}

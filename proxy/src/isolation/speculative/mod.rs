@@ -1,0 +1,29 @@
+//! Speculative reads: a plain read sees undecided rows and never waits, but no write may rest on one that is then undone.
+//!
+//! For example, an ORM loads an order whose payment is undecided, edits its note, and saves all columns. If the payment is rolled
+//! back, that save would write it again. So the reader *depends* on the payment's transaction ([`atone_protocol::dependencies`]).
+//!
+//! 1. **After a read**, the proxy's view says whether its tables have had any undecided branch meanwhile. Usually they have not.
+//!    Otherwise the session's [`ReadLog`] keeps the statement and the window of its snapshot.
+//! 2. **Before the next write or commit**, the log *examines* those reads: it evaluates their conditions on the images of the
+//!    branches that have not committed by then. A transaction that only reads never pays for that. The reads of a global
+//!    transaction are examined at once and reported to the coordinator, since its next write may use another connection.
+//! 3. **At the commit**, the transaction waits for the writers that it depends on, and fails if one has rolled back.
+//!
+//! An ORM often loads a row in autocommit, and saves it in a later transaction. So the log also keeps the session's recent
+//! autocommit reads, and compares them with each UPDATE (`saves`).
+//!
+//! Where the application has asked the database for protection, the session waits for the writers before it reads (`guards`).
+
+mod examine;
+mod guards;
+mod log;
+mod reader;
+mod saves;
+mod table_uses;
+
+pub use examine::undecided_writers;
+pub use guards::{AdvisoryLock, child_writers};
+pub use log::{CommitCheck, Failure, ReadLog, StartedRead};
+pub use reader::{Coverage, ReadStatement, Reader, SnapshotRule, Unexamined};
+pub use table_uses::{TableUses, UsesCache};

@@ -1,0 +1,102 @@
+//! What a statement reads of each table, and which columns it saves. This is worked out once for each plan.
+
+use crate::{backend::Entry, isolation::matching::Restricted};
+use atone_undo_log::{
+    condition::{Conditions, Restriction, TableUse},
+    counter::SetItem,
+};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// For each use of a table in a statement, its catalog entry. `None` for a view, a common table expression or a temporary table.
+type Entries = Vec<Option<Arc<Entry>>>;
+
+/// Some rows and columns of one table.
+#[derive(Debug)]
+pub struct TablePart {
+    /// The conditions have markers in place of the statement's values.
+    pub rows: Restricted,
+    /// `None` stands for all.
+    pub columns: Option<Vec<String>>,
+}
+
+/// The tables of one statement.
+#[derive(Debug, Default)]
+pub struct TableUses {
+    /// What it reads besides the rows that it writes.
+    pub read: Vec<TablePart>,
+    /// For an UPDATE: its rows, and the columns that it sets to a literal or parameter.
+    pub saved: Option<TablePart>,
+}
+
+impl TablePart {
+    /// Whether the statement has a condition on a column of this table that the proxy can evaluate.
+    pub fn is_restricted(&self) -> bool {
+        self.rows.by.filter.is_some() && !self.rows.by.columns.is_empty()
+    }
+
+    fn of(place: TableUse<'_>, entry: &Arc<Entry>, columns: Option<Vec<String>>) -> Option<Self> {
+        // An after image would compete with its own row for a place within a limit.
+        let by = Restriction { first: None, ..place.restriction(entry.table.as_ref().ok()?) };
+        Some(Self { rows: Restricted { entry: entry.clone(), by }, columns })
+    }
+}
+
+impl TableUses {
+    fn new(conditions: &Conditions, entries: &Entries, set_list: Option<&[SetItem]>) -> Self {
+        let mut uses = Self::default();
+        for (place, entry) in conditions.uses().zip(entries) {
+            let Some(entry) = entry else { continue };
+            let Ok(table) = &entry.table else { continue };
+            if place.is_target() {
+                let names = set_list.unwrap_or_default().iter().filter_map(SetItem::column_set_to_constant);
+                let columns = Vec::from_iter(
+                    names.filter_map(|name| Some(table.columns[table.column(name)?].name.clone())),
+                );
+                if !columns.is_empty() {
+                    uses.saved = TablePart::of(place, entry, Some(columns));
+                }
+            } else if !place.skips_locked() {
+                uses.read.extend(TablePart::of(place, entry, place.used_columns(table)));
+            }
+        }
+        uses
+    }
+}
+
+/// The latest [`TableUses`] of a plan. `K` is whatever else its conditions depend on.
+pub struct UsesCache<K>(Mutex<Option<Cached<K>>>);
+
+struct Cached<K> {
+    key: K,
+    entries: Entries,
+    uses: Arc<TableUses>,
+}
+
+impl<K> Default for UsesCache<K> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
+
+impl<K: PartialEq> UsesCache<K> {
+    /// The uses for these entries. The catalog makes a new entry whenever it reads a definition again, so DDL needs no message here.
+    pub fn get_or_build(
+        &self,
+        key: K,
+        conditions: &Conditions,
+        entries: Entries,
+        set_list: Option<&[SetItem]>,
+    ) -> Arc<TableUses> {
+        let latest = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let address = |entry: &Option<Arc<Entry>>| entry.as_ref().map(Arc::as_ptr);
+        if let Some(cached) = &*latest()
+            && cached.key == key
+            && cached.entries.iter().map(address).eq(entries.iter().map(address))
+        {
+            return cached.uses.clone();
+        }
+        let uses = Arc::new(TableUses::new(conditions, &entries, set_list));
+        *latest() = Some(Cached { key, entries, uses: uses.clone() });
+        uses
+    }
+}

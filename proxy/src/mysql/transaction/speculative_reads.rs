@@ -1,0 +1,77 @@
+//! What a session remembers of its plain reads, so that no write rests on a row that is then undone.
+
+use crate::{
+    config::Isolation,
+    isolation::speculative::{ReadLog, ReadStatement, StartedRead},
+    mysql::{
+        plan::{Plan, Sql, Values},
+        settings::Settings,
+    },
+    txn::HasShape,
+    wire::mysql::params::Param,
+};
+use atone_protocol::activity::truncate;
+use std::sync::{Arc, OnceLock};
+
+/// A session's state for speculative reads.
+#[derive(Default)]
+pub struct SpeculativeReads {
+    pub log: ReadLog<LoggedStatement>,
+    /// The session's `@atone_isolation` at its last statement.
+    pub isolation: Isolation,
+    /// The open local transaction has run a statement that may have written.
+    pub may_have_written: bool,
+    /// Its first plain read, which has probably taken its snapshot.
+    pub first_read: Option<Arc<Plan>>,
+    /// The running write reads other rows. It is logged once it has run.
+    pub running_write: Option<(StartedRead, LoggedStatement)>,
+    pub variables: Option<SessionVariables>,
+}
+
+/// The variables that an examination needs. A query for them after a statement would replace its warnings, so they are read before.
+pub struct SessionVariables {
+    /// They are valid as long as these settings are.
+    pub settings: Arc<Settings>,
+    /// The session's default isolation level, as the server spells it.
+    pub level: String,
+    pub time_zone: Option<String>,
+}
+
+/// A statement that has run, with all that its conditions depend on.
+pub struct LoggedStatement {
+    pub sql: Sql,
+    pub params: Vec<Param>,
+    /// The session's settings at that time, if they were known.
+    pub settings: Option<Arc<Settings>>,
+    /// It is set by the first examination.
+    pub prepared: OnceLock<PreparedStatement>,
+}
+
+/// A logged statement as the session's settings read it.
+pub struct PreparedStatement {
+    pub settings: Arc<Settings>,
+    pub values: Values,
+}
+
+impl ReadStatement for LoggedStatement {
+    fn table_names(&self) -> &[String] {
+        self.sql.plan.table_names()
+    }
+
+    fn shown(&self) -> String {
+        truncate(self.sql.plan.shape().text.clone())
+    }
+}
+
+impl SpeculativeReads {
+    pub fn new(isolation: Isolation) -> Self {
+        Self { isolation, ..Self::default() }
+    }
+
+    /// The local transaction has committed or rolled back.
+    pub fn transaction_ended(&mut self) {
+        self.log.transaction_ended();
+        self.may_have_written = false;
+        self.first_read = None;
+    }
+}

@@ -1,0 +1,26 @@
+//! The view's clock, by which a proxy tells which branches a read may have seen.
+
+/// A point in the order in which one proxy has learned of registrations and undos. Unlike an undo mark, it stays valid from one
+/// stream to the next.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Moment(pub(crate) u64);
+
+impl Moment {
+    /// Later than all that has happened.
+    pub const FUTURE: Self = Self(u64::MAX);
+
+    /// Advances the clock, and returns the new moment.
+    pub(super) fn tick(&mut self) -> Self {
+        self.0 += 1;
+        *self
+    }
+}
+
+/// When a read has taken its snapshot. It can have seen a branch that was registered by `until`, and was not undone by `since`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Window {
+    /// A moment before the snapshot. The view need not have been current then.
+    pub since: Moment,
+    /// A moment after the snapshot, at which the view was current.
+    pub until: Moment,
+}

@@ -1,0 +1,63 @@
+//! Waits for other transactions that give way in a cycle, so that nobody becomes a deadlock victim because of them.
+//!
+//! A commit waits in this way for the transactions whose rows it has read. So does a read that the application has guarded, as
+//! with an advisory lock. If a cycle runs through such a wait, only its edge in that cycle is removed. It goes on waiting for its
+//! other transactions.
+
+use super::wait::{Party, Wakeup};
+use atone_protocol::Xid;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// All such waits, by who waits.
+#[derive(Debug, Default)]
+pub(in crate::leader) struct YieldingWaits(BTreeMap<Party, BTreeMap<u64, YieldingWait>>);
+
+#[derive(Debug)]
+struct YieldingWait {
+    behind: BTreeSet<Xid>,
+    wakeup: Arc<Wakeup>,
+}
+
+impl YieldingWaits {
+    /// Adds the wait with this id.
+    pub fn begin(&mut self, who: Party, id: u64, behind: BTreeSet<Xid>, wakeup: Arc<Wakeup>) {
+        self.0.entry(who).or_default().insert(id, YieldingWait { behind, wakeup });
+    }
+
+    pub fn end(&mut self, who: &Party, id: u64) {
+        let Some(waits) = self.0.get_mut(who) else { return };
+        waits.remove(&id);
+        if waits.is_empty() {
+            self.0.remove(who);
+        }
+    }
+
+    /// The transactions that a wait has not given way to. Those for which `is_awaited` is false are removed first.
+    pub fn remaining(&mut self, who: &Party, id: u64, is_awaited: impl Fn(Xid) -> bool) -> BTreeSet<Xid> {
+        let Some(wait) = self.0.get_mut(who).and_then(|waits| waits.get_mut(&id)) else {
+            return BTreeSet::new();
+        };
+        wait.behind.retain(|writer| is_awaited(*writer));
+        wait.behind.clone()
+    }
+
+    /// The transactions that a party waits for in this way.
+    pub fn awaited_by(&self, who: &Party) -> impl Iterator<Item = Xid> + '_ {
+        self.0.get(who).into_iter().flat_map(BTreeMap::values).flat_map(|wait| &wait.behind).copied()
+    }
+
+    /// Removes the first edge of a cycle that belongs to such a wait. Returns whether there was one.
+    pub fn give_way(&mut self, cycle: &[Party]) -> bool {
+        for (who, next) in cycle.iter().zip(cycle.iter().cycle().skip(1)) {
+            let (Some(waits), Party::Global(writer)) = (self.0.get_mut(who), next) else { continue };
+            for wait in waits.values_mut() {
+                if wait.behind.remove(writer) {
+                    wait.wakeup.wake();
+                    return true;
+                }
+            }
+        }
+        false
+    }
+}

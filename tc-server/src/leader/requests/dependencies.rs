@@ -1,0 +1,224 @@
+//! Logs commit dependencies, and makes commits and guarded reads wait for other transactions. See
+//! [`atone_protocol::dependencies`].
+
+use crate::leader::Leader;
+use crate::leader::locks::wait::{Connection, LockRequest, Party, WaitKind, Wakeup};
+use crate::leader::memory::open_branches::LATE_BEGIN;
+use crate::metrics::CommitWaitOutcome;
+use crate::state::{DEPENDENCIES_FORMAT, Entry, Lock, State, WriterState};
+use atone_protocol::dependencies::{AwaitDecisions, COMMIT_WAIT, Decisions, Dependencies, NextStep};
+use atone_protocol::messages::Answer;
+use atone_protocol::reservations::MAX_WAIT;
+use atone_protocol::{Refusal, TxStatus, Xid};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// How long a session that holds row locks waits for an undo, which may need one of those rows.
+const UNDO_WAIT: Duration = Duration::from_secs(2);
+/// A commit stops waiting this long before its transaction would time out.
+const DEADLINE_MARGIN_MS: u64 = 500;
+
+/// A wait for other transactions.
+struct Wait {
+    who: Party,
+    /// The session's connection. A global commit has none.
+    connection: Option<Connection>,
+    writers: BTreeSet<Xid>,
+    deadline: Instant,
+    before: NextStep,
+}
+
+/// A wait's entries in the leader's memory. Dropping it removes them.
+struct Entered<'a> {
+    leader: &'a Leader,
+    wait: &'a Wait,
+    id: u64,
+}
+
+impl Drop for Entered<'_> {
+    fn drop(&mut self) {
+        let mut memory = self.leader.memory();
+        memory.readers.leave(&self.wait.writers, self.id);
+        memory.waiters.graph.yielding.end(&self.wait.who, self.id);
+    }
+}
+
+impl Wait {
+    /// Whether a writer in this state is still worth waiting for. Nobody waits for an operator.
+    fn awaits(&self, state: &State, writer: Xid) -> bool {
+        match state.writer_state(Some(writer)) {
+            WriterState::Undecided => true,
+            WriterState::RollingBack => {
+                self.before != NextStep::Commit
+                    && state.transaction(writer).is_some_and(|tx| !tx.is_blocked())
+            }
+            WriterState::Committed | WriterState::Undone => false,
+        }
+    }
+
+    fn decisions(&self, state: &State) -> Decisions {
+        let mut decisions = Decisions::default();
+        for writer in &self.writers {
+            match state.writer_state(Some(*writer)) {
+                WriterState::Undecided => decisions.undecided.push(*writer),
+                WriterState::RollingBack => decisions.rolling_back.push(*writer),
+                WriterState::Undone => decisions.undone.push(*writer),
+                WriterState::Committed => {}
+            }
+        }
+        decisions
+    }
+
+    /// A key that the writer holds, by which operators see the wait. It is one of the waiter's database if possible.
+    fn key_of(&self, state: &State, writer: Xid) -> Option<LockRequest> {
+        let is_near = |resource: &str| self.connection.as_ref().is_none_or(|own| *own.resource == *resource);
+        let mut branches =
+            state.transaction(writer)?.branches.values().filter(|branch| is_near(&branch.resource));
+        branches.find_map(|branch| {
+            let key = branch.every_key().next()?.to_lock_key();
+            Some(LockRequest { lock: Lock { resource: branch.resource.as_str().into(), key }, shared: false })
+        })
+    }
+}
+
+fn has_rollback(decisions: &Decisions) -> bool {
+    !decisions.undone.is_empty() || !decisions.rolling_back.is_empty()
+}
+
+impl Leader {
+    /// Logs dependencies ahead of any later Register or commit of their transaction.
+    pub(super) async fn depend(&self, mut dependencies: Dependencies) -> Answer {
+        let xid = dependencies.xid;
+        let (status, is_accepted) = self.node.read(|state| {
+            dependencies.reads.retain(|read| state.writer_state(read.writer) != WriterState::Committed);
+            (state.status(xid), self.accepted.tenant_of(xid).is_some())
+        });
+        match status {
+            _ if dependencies.reads.is_empty() => return Answer::Done,
+            Some((TxStatus::Active, _)) => {}
+            Some(_) => return Answer::Done,
+            None if is_accepted => {}
+            // A proxy may still bring its begin, and the transaction would commit without waiting.
+            None if u128::from(xid.begun_ms().abs_diff(self.now())) < LATE_BEGIN.as_millis() => {
+                return Answer::Unavailable(Refusal::Unknown.to_string());
+            }
+            None => return Answer::Done,
+        }
+        self.propose_in(DEPENDENCIES_FORMAT, Entry::Depend(dependencies)).await
+    }
+
+    /// Answers a session that waits before a guarded read, or before its local commit.
+    pub(super) async fn await_decisions(&self, request: AwaitDecisions) -> Answer {
+        let AwaitDecisions { xid, resource, session, writers, wait, before } = request;
+        let Some(connection) = Connection::new(resource, session) else {
+            return Answer::Refused(Refusal::Invalid("the wait names no connection".to_owned()));
+        };
+        // A deposed leader would not know of the latest decisions.
+        if let Err(why) = self.node.linearize().await {
+            return Answer::Unavailable(why);
+        }
+        let limit = if before == NextStep::Commit { COMMIT_WAIT } else { MAX_WAIT };
+        let wait = Wait {
+            who: xid.map_or_else(|| Party::Local(connection.clone()), Party::Global),
+            connection: Some(connection),
+            writers: writers.into_iter().collect(),
+            deadline: Instant::now() + wait.min(limit),
+            before,
+        };
+        Answer::Decisions(self.wait_for_writers(&wait).await)
+    }
+
+    /// Makes a global commit wait for the transactions whose rows it has read. The state then refuses it if one has rolled back.
+    pub(super) async fn await_dependencies(&self, xid: Xid) {
+        let wait = self.node.read(|state| {
+            let writers: BTreeSet<Xid> =
+                state.dependencies(xid).iter().filter_map(|read| read.writer).collect();
+            let tx = state.transaction(xid).filter(|tx| tx.decision.is_none() && !writers.is_empty())?;
+            let time_left =
+                Duration::from_millis(tx.deadline_at.saturating_sub(self.now() + DEADLINE_MARGIN_MS));
+            let deadline = Instant::now() + time_left.min(COMMIT_WAIT);
+            Some(Wait {
+                who: Party::Global(xid),
+                connection: None,
+                writers,
+                deadline,
+                before: NextStep::Commit,
+            })
+        });
+        if let Some(wait) = wait {
+            Box::pin(self.wait_for_writers(&wait)).await;
+        }
+    }
+
+    /// After a transaction has rolled back because of a read, waits until the rows that it has read are restored. Its next attempt
+    /// would otherwise read the same rows, and fail again.
+    pub(super) async fn await_undo_of_dependency(&self, xid: Xid, deadline: Instant) {
+        let writers: BTreeSet<Xid> = self.node.read(|state| {
+            let writers = state.dependencies(xid).iter().filter_map(|read| read.writer);
+            writers.filter(|writer| state.writer_state(Some(*writer)) == WriterState::RollingBack).collect()
+        });
+        if !writers.is_empty() {
+            let deadline = deadline.min(Instant::now() + UNDO_WAIT);
+            let wait =
+                Wait { who: Party::Global(xid), connection: None, writers, deadline, before: NextStep::Read };
+            Box::pin(self.wait_for_writers(&wait)).await;
+        }
+    }
+
+    /// Waits until each writer has finished, or is in a cycle with the waiter, or until the deadline.
+    async fn wait_for_writers(&self, wait: &Wait) -> Decisions {
+        // Enter the wait-for graph.
+        let wakeup = Arc::new(Wakeup::default());
+        let (id, shown_key) = self.with(|state, memory| {
+            let behind: BTreeSet<Xid> =
+                wait.writers.iter().copied().filter(|writer| wait.awaits(state, *writer)).collect();
+            let shown_key = behind.iter().find_map(|writer| wait.key_of(state, *writer));
+            let id = memory.readers.join(&wait.writers, &wakeup);
+            memory.waiters.graph.yielding.begin(wait.who.clone(), id, behind, Arc::clone(&wakeup));
+            memory.waiters.break_cycles_of(&wait.who, state);
+            (id, shown_key)
+        });
+        let _entered = Entered { leader: self, wait, id };
+        let kind = if wait.before == NextStep::Commit { WaitKind::Commit } else { WaitKind::Read };
+        let xid = if let Party::Global(xid) = wait.who { Some(xid) } else { None };
+        let _shown = shown_key.map(|key| self.show_wait(kind, (xid, wait.connection.as_ref()), key, None));
+
+        // Look again whenever a writer has changed, or the wait has given way to one.
+        let mut undo_deadline = None;
+        let mut has_timed_out = false;
+        let decisions = loop {
+            let (remaining, decisions) = self.with(|state, memory| {
+                let is_awaited = |writer| wait.awaits(state, writer);
+                (memory.waiters.graph.yielding.remaining(&wait.who, id, is_awaited), wait.decisions(state))
+            });
+            has_timed_out &= !remaining.is_empty();
+            if has_timed_out
+                || remaining.is_empty()
+                || wait.before == NextStep::Commit && has_rollback(&decisions)
+            {
+                break decisions;
+            }
+            let may_block_undo = wait.before == NextStep::ReadWithRowLocks
+                && decisions.rolling_back.iter().any(|writer| remaining.contains(writer));
+            undo_deadline =
+                may_block_undo.then(|| undo_deadline.unwrap_or_else(|| Instant::now() + UNDO_WAIT));
+            let deadline = undo_deadline.map_or(wait.deadline, |undo: Instant| undo.min(wait.deadline));
+            has_timed_out = timeout_at(deadline, wakeup.woken()).await.is_err();
+        };
+
+        if wait.before == NextStep::Commit {
+            self.node.metrics.count_commit_wait(if has_rollback(&decisions) {
+                CommitWaitOutcome::Undone
+            } else if has_timed_out {
+                CommitWaitOutcome::Timeout
+            } else if decisions.undecided.is_empty() {
+                CommitWaitOutcome::Committed
+            } else {
+                CommitWaitOutcome::Cycle
+            });
+        }
+        decisions
+    }
+}
