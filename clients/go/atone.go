@@ -65,7 +65,8 @@ type Options struct {
 	Name string
 	// Timeout is at most 10 minutes. The default is 60 s.
 	Timeout time.Duration
-	// Retries is how often the work runs again after a deadlock or a lock timeout.
+	// Retries is how often the work runs again after a deadlock, a lock timeout, or a read of a change that
+	// was then rolled back.
 	Retries int
 }
 
@@ -111,7 +112,7 @@ func (c *Client) run(ctx context.Context, s *scope, work func(context.Context) e
 		err = fmt.Errorf("%w: a nested block has failed after it had written: %w", ErrRolledBack, *failure)
 	}
 	if err == nil {
-		err = c.control.commit(s.xid)
+		err = c.control.commit(s)
 		mayHaveCommitted = !errors.Is(err, ErrRolledBack)
 	}
 	return false, err

@@ -47,6 +47,8 @@ func TestOnlyListedHostsMatch(t *testing.T) {
 type recorder struct {
 	baseConn
 	sent []string
+	// How many commits fail because the transaction has read a change that was rolled back.
+	failingCommits int
 }
 
 type deadlock struct{ Number uint16 }
@@ -82,6 +84,10 @@ func (r *recorder) ExecContext(_ context.Context, text string, _ []driver.NamedV
 func (r *recorder) QueryContext(_ context.Context, text string, _ []driver.NamedValue) (driver.Rows, error) {
 	function, _, _ := strings.Cut(strings.TrimPrefix(text, "SELECT "), "(")
 	r.sent = append(r.sent, function)
+	if function == "atone_commit" && r.failingCommits > 0 {
+		r.failingCommits--
+		return nil, deadlock{1213}
+	}
 	if function == "atone_rollback" {
 		return &oneValue{"rolled_back"}, nil
 	}
@@ -111,6 +117,15 @@ func TestALocalTransactionJoinsOnceAndIsTaggedAfterAnError(t *testing.T) {
 	}
 	if errors.Join(err, later) != nil || !slices.Equal(base.sent, want) {
 		t.Errorf("%v %v: sent %q", err, later, base.sent)
+	}
+}
+
+func TestACommitThatFailsForAnUndoneReadIsRetried(t *testing.T) {
+	base := &recorder{failingCommits: 1}
+	err := New(base).Transaction(context.Background(), Options{Retries: 1}, func(context.Context) error { return nil })
+	want := []string{"version", "atone_create", "atone_commit", "atone_rollback", "atone_create", "atone_commit"}
+	if err != nil || !slices.Equal(base.sent, want) {
+		t.Errorf("%v: sent %q", err, base.sent)
 	}
 }
 

@@ -30,15 +30,16 @@ func (c *control) create(ctx context.Context, name string, timeout time.Duration
 	return c.call(ctx, "atone_create", name, strconv.FormatInt(timeout.Milliseconds(), 10), "strict")
 }
 
-func (c *control) commit(xid string) error {
-	_, err := c.decide("atone_commit", xid)
+func (c *control) commit(s *scope) error {
+	_, err := c.decide("atone_commit", s.xid)
+	s.observe(err)
 	switch {
 	case err == nil:
 		return nil
-	case hasCode(err, finished):
+	case hasCode(err, refused):
 		return fmt.Errorf("%w: %w", ErrRolledBack, err)
 	}
-	return &OutcomeUnknownError{Xid: xid, Err: err}
+	return &OutcomeUnknownError{Xid: s.xid, Err: err}
 }
 
 // rollback reports whether everything is undone. If Atone cannot be reached, the timeout undoes it.
@@ -57,7 +58,7 @@ func (c *control) decide(function, xid string) (string, error) {
 	defer cancel()
 	for start := time.Now(); ; time.Sleep(repeatPause) {
 		status, err := c.call(ctx, function, xid)
-		if err == nil || errors.Is(err, ErrNotAtone) || hasCode(err, finished) || time.Since(start) > repeatFor {
+		if err == nil || errors.Is(err, ErrNotAtone) || hasCode(err, refused) || time.Since(start) > repeatFor {
 			return status, err
 		}
 	}

@@ -38,6 +38,9 @@ func (e *OutcomeUnknownError) Unwrap() error { return e.Err }
 var (
 	conflict = []string{"1205", "1213", "40001", "40P01", "55P03"}
 	finished = []string{"1792", "25006"}
+	// A commit is refused with these codes if the transaction has read a change that was then rolled back.
+	readUndone = []string{"1213", "40001"}
+	refused    = slices.Concat(finished, readUndone)
 	// MySQL looks for a stored function: 1046 without a schema, and 1370 without the right.
 	unknownFunction = []string{"1305", "1046", "1370", "42883"}
 )

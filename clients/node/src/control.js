@@ -1,10 +1,19 @@
 // Begins and decides global transactions, with Atone's SQL functions.
 const { setTimeout: sleep } = require("node:timers/promises");
-const { FINISHED, NotAtoneError, OutcomeUnknownError, RolledBackError, explain, hasCode } = require("./errors.js");
+const {
+  FINISHED,
+  NotAtoneError,
+  OutcomeUnknownError,
+  READ_UNDONE,
+  RolledBackError,
+  explain,
+  hasCode,
+} = require("./errors.js");
 const { detached } = require("./scope.js");
 
 const REPEAT_MS = 10_000;
 const REPEAT_PAUSE_MS = 250;
+const REFUSED = [...FINISHED, ...READ_UNDONE];
 
 class Control {
   #pool;
@@ -23,12 +32,13 @@ class Control {
     return this.#call("atone_create", name, String(timeoutMs), "strict");
   }
 
-  /** @param {string} xid */
-  async commit(xid) {
+  /** @param {import("./scope.js").Scope} scope */
+  async commit(scope) {
     try {
-      await this.#decide("atone_commit", xid);
+      await this.#decide("atone_commit", scope.xid);
     } catch (cause) {
-      if (!hasCode(cause, FINISHED)) throw new OutcomeUnknownError(xid, cause);
+      if (!hasCode(cause, REFUSED)) throw new OutcomeUnknownError(scope.xid, cause);
+      if (hasCode(cause, READ_UNDONE)) scope.hasConflict = true;
       throw new RolledBackError("the commit was refused, and the global transaction was rolled back", { cause });
     }
   }
@@ -58,7 +68,7 @@ class Control {
       try {
         return await this.#call(name, xid);
       } catch (error) {
-        if (error instanceof NotAtoneError || hasCode(error, FINISHED) || performance.now() > deadline) throw error;
+        if (error instanceof NotAtoneError || hasCode(error, REFUSED) || performance.now() > deadline) throw error;
       }
       await sleep(REPEAT_PAUSE_MS);
     }

@@ -2,6 +2,8 @@
 
 /** MySQL's error numbers, and PostgreSQL's SQLSTATEs. */
 const CONFLICT = [1205, 1213, "40001", "40P01", "55P03"];
+// A commit is refused with these codes if the transaction has read a change that was then rolled back.
+const READ_UNDONE = [1213, "40001"];
 const FINISHED = [1792, "25006"];
 /** MySQL looks for a stored function: 1046 without a schema, and 1370 without the right. */
 const UNKNOWN_FUNCTION = [1305, 1046, 1370, "42883"];
@@ -56,6 +58,7 @@ module.exports = {
   FINISHED,
   NotAtoneError,
   OutcomeUnknownError,
+  READ_UNDONE,
   RolledBackError,
   explain,
   hasCode,

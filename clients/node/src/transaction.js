@@ -63,7 +63,7 @@ class Atone {
     }
     if (scope.nestedFailure)
       throw new RolledBackError("a nested block has failed after it had written", scope.nestedFailure);
-    await this.#control.commit(scope.xid);
+    await this.#control.commit(scope);
     return result;
   }
 

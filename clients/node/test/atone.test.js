@@ -62,6 +62,12 @@ test("only a conflict is retried", async () => {
   assert.deepEqual(sent, ["create", "xid", "A @", "rollback", "create", "A @", "rollback"]);
 });
 
+test("a commit that fails for an undone read is retried", async () => {
+  const { sent, atone } = setUp({ commit: ["40001"] });
+  await atone.transaction({ retries: 1 }, () => {});
+  assert.deepEqual(sent, ["create", "commit", "rollback", "create", "commit"]);
+});
+
 test("a commit is repeated until it has an answer", async () => {
   const { sent, atone } = setUp({ commit: ["08007", "25006"] });
   await assert.rejects(

@@ -62,6 +62,15 @@ def test_only_a_conflict_is_retried(database):
     assert database.calls == ["create", "rollback"] * 2
 
 
+@pytest.mark.parametrize("code", [1213, "40001"])
+def test_a_commit_that_fails_for_an_undone_read_is_retried(database, code):
+    error = ValueError(code)
+    error.sqlstate = code
+    database.commit_errors = [error]
+    atone.transaction(retries=1)(lambda: None)()
+    assert database.calls == ["create", "commit", "rollback", "create", "commit"]
+
+
 def test_a_commit_is_repeated_until_it_has_an_answer(database):
     database.commit_errors = [ValueError(1792), ValueError(1105), OSError()]
     with pytest.raises(atone.RolledBack), atone.transaction():

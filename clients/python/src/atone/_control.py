@@ -10,13 +10,23 @@ import time
 from collections.abc import Coroutine
 from typing import Any, TypeVar, cast
 
-from ._errors import FINISHED, UNKNOWN_FUNCTION, AtoneError, NotAtone, OutcomeUnknown, RolledBack, has_code
-from ._scope import detached
+from ._errors import (
+    FINISHED,
+    READ_UNDONE,
+    UNKNOWN_FUNCTION,
+    AtoneError,
+    NotAtone,
+    OutcomeUnknown,
+    RolledBack,
+    has_code,
+)
+from ._scope import Scope, detached
 
 T = TypeVar("T")
 
 REPEAT_SECONDS = 10.0
 REPEAT_PAUSE_SECONDS = 0.25
+REFUSED = FINISHED | READ_UNDONE
 
 
 class Database(abc.ABC):
@@ -50,13 +60,15 @@ class Control:
     async def create(self, name: str, timeout: float) -> str:
         return await self._call("atone_create", name, str(round(timeout * 1000)), "strict")
 
-    async def commit(self, xid: str) -> None:
+    async def commit(self, scope: Scope) -> None:
         try:
-            await self._decide("atone_commit", xid)
+            await self._decide("atone_commit", scope.xid)
         except Exception as error:
-            if has_code(error, FINISHED):
+            if has_code(error, READ_UNDONE):
+                scope.has_conflict = True
+            if has_code(error, REFUSED):
                 raise RolledBack("the commit was refused, and the global transaction was rolled back") from error
-            raise OutcomeUnknown(xid) from error
+            raise OutcomeUnknown(scope.xid) from error
 
     async def rollback(self, xid: str) -> bool:
         """Returns whether everything is undone. If Atone cannot be reached, the timeout undoes it."""
@@ -80,7 +92,7 @@ class Control:
             try:
                 return await self._call(function, xid)
             except Exception as error:
-                if isinstance(error, AtoneError) or has_code(error, FINISHED) or time.monotonic() > deadline:
+                if isinstance(error, AtoneError) or has_code(error, REFUSED) or time.monotonic() > deadline:
                     raise
             await self.pause(REPEAT_PAUSE_SECONDS)
 

@@ -21,7 +21,7 @@ class _Attempt:
     def __init__(self, control: Control) -> None:
         self._control = control
         self.may_repeat = False
-        """It is wholly undone, and has met a deadlock or a lock timeout."""
+        """It is wholly undone, and has met a deadlock, a lock timeout or a change that was rolled back."""
 
     async def begin(self, name: str, timeout: float) -> None:
         outer = current()
@@ -43,7 +43,7 @@ class _Attempt:
         try:
             if scope.nested_failure is not None:
                 raise RolledBack("a nested block has failed after it had written") from scope.nested_failure
-            await self._control.commit(scope.xid)
+            await self._control.commit(scope)
         except OutcomeUnknown:
             raise
         except AtoneError:
@@ -63,7 +63,8 @@ class transaction:
     That commits on return, and rolls back on any exception. A commit that fails raises `RolledBack` or
     `OutcomeUnknown`. Use it with `with`, with `async with`, or as a decorator.
 
-    `timeout` is in seconds. `retries` is how often a decorated function runs again after a deadlock or a lock timeout.
+    `timeout` is in seconds. `retries` is how often a decorated function runs again after a deadlock, a lock timeout,
+    or a read of a change that was then rolled back.
     """
 
     def __init__(self, name: str = "", *, timeout: float = 60, retries: int = 0) -> None:

@@ -51,7 +51,8 @@ public final class Atone {
    * Runs the work in the current global transaction, or else in a new one. That commits on return,
    * and rolls back on any exception.
    *
-   * @param retries how often a new transaction runs again after a deadlock or a lock timeout
+   * @param retries how often a new transaction runs again after a deadlock, a lock timeout, or a
+   *     read of a change that was then rolled back
    * @throws AtoneException if it cannot begin or commit
    */
   public <T, E extends Throwable> T transaction(
@@ -98,7 +99,7 @@ public final class Atone {
     if (scope.nestedFailure != null) {
       throw new AtoneException.RolledBack(scope.nestedFailure);
     }
-    control.commit(scope.xid);
+    control.commit(scope);
     return result;
   }
 

@@ -13,6 +13,9 @@ record Control(Supplier<DataSource> source) {
   private static final long REPEAT_PAUSE_MS = 250;
   private static final String FINISHED = "25006";
 
+  /** A commit's error if the transaction has read a change that was then rolled back. */
+  private static final String READ_UNDONE = "40001";
+
   String create(String name, Duration timeout) {
     try {
       return call("atone_create", name, String.valueOf(timeout.toMillis()), "strict");
@@ -21,14 +24,19 @@ record Control(Supplier<DataSource> source) {
     }
   }
 
-  void commit(String xid) {
+  void commit(Scope scope) {
     try {
-      decide("atone_commit", xid);
+      decide("atone_commit", scope.xid);
     } catch (SQLException error) {
-      throw FINISHED.equals(error.getSQLState())
+      scope.observe(error);
+      throw isRefusal(error)
           ? new AtoneException.RolledBack(error)
-          : new AtoneException.OutcomeUnknown(xid, error);
+          : new AtoneException.OutcomeUnknown(scope.xid, error);
     }
+  }
+
+  private static boolean isRefusal(SQLException error) {
+    return FINISHED.equals(error.getSQLState()) || READ_UNDONE.equals(error.getSQLState());
   }
 
   /** Returns whether everything is undone. If Atone cannot be reached, the timeout undoes it. */
@@ -50,7 +58,7 @@ record Control(Supplier<DataSource> source) {
       try {
         return call(function, xid);
       } catch (SQLException error) {
-        if (FINISHED.equals(error.getSQLState())
+        if (isRefusal(error)
             || error instanceof NotAtoneException
             || System.nanoTime() - start > REPEAT_FOR.toNanos()
             || !pause(REPEAT_PAUSE_MS)) {

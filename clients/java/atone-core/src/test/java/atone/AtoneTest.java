@@ -23,6 +23,7 @@ class AtoneTest {
 
   private final List<String> sent = new ArrayList<>();
   private boolean autocommits = true;
+  private int failingCommits;
   private final DataSource driver = (DataSource) recorder(DataSource.class, null);
   private final DataSource source = new AtoneDataSource(driver);
   private final Atone atone = new Atone(() -> driver);
@@ -39,6 +40,9 @@ class AtoneTest {
                 text.replace(Sql.tag("", XID), " @").replaceAll("SELECT atone_(\\w+).*", "$1"));
             if (text.startsWith("FAIL")) {
               throw new SQLException("deadlock", "40001");
+            }
+            if (text.contains("atone_commit") && failingCommits-- > 0) {
+              throw new SQLException("a read saw a change that has rolled back", "40001");
             }
           } else if (name.equals("setAutoCommit")) {
             autocommits = (Boolean) arguments[0];
@@ -103,6 +107,13 @@ class AtoneTest {
         IndexOutOfBoundsException.class,
         () -> atone.transaction("test", minute, 5, () -> run(texts.remove(0))));
     assertEquals(List.of("create", "xid", "FAIL @", "rollback", "create", "rollback"), sent);
+  }
+
+  @Test
+  void aCommitThatFailsForAnUndoneReadIsRetried() {
+    failingCommits = 1;
+    atone.transaction("test", Duration.ofMinutes(1), 1, () -> null);
+    assertEquals(List.of("create", "commit", "rollback", "create", "commit"), sent);
   }
 
   @Test
