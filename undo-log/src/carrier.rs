@@ -129,13 +129,25 @@ pub fn in_postgres(sql: &[u8], standard: bool) -> Carried {
 pub fn tags_of(sql: &[u8], lexed: &Lexed) -> Carried {
     let mut carried = Carried::default();
     for comment in &lexed.comments {
-        read_pairs(&sql[comment.source.clone()], &mut carried);
+        let comment = &sql[comment.source.clone()];
+        if let Some(xid) = plain_tag(comment) {
+            carried.tags.push(lossy_text(xid).into_owned());
+            carried.explicit = true;
+        } else {
+            read_pairs(comment, &mut carried);
+        }
     }
     if lexed.error.is_some() && find(sql, b"atone").is_some() {
         read_last_comment(sql, &mut carried);
         carried.names_atone = true;
     }
     carried
+}
+
+/// The xid of a comment in the form that the client packages write. [`read_pairs`] finds the same, but takes longer.
+fn plain_tag(comment: &[u8]) -> Option<&[u8]> {
+    let xid = comment.trim_ascii().strip_prefix(b"/*atone_xid='")?.strip_suffix(b"'*/")?;
+    (!xid.is_empty() && xid.iter().all(u8::is_ascii_alphanumeric)).then_some(xid)
 }
 
 /// Reads the comment at the end of a text that the lexer rejects. The server may lex it differently, and then its tag counts.

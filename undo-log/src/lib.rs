@@ -7,6 +7,7 @@
 //! | [`carrier`] | The xid in a statement's comments, attributes or settings |
 //! | [`condition`] | The conditions by which a statement chooses each table's rows |
 //! | [`table`] | Tables, keys and row images, for both dialects |
+//! | [`existence`] | The keys that the children of a row lock, given its row key |
 //! | [`record`] | The undo record and its stored format |
 //! | [`reverse`] | The dirty-write check and the order of the reverse statements |
 //! | [`display`], [`redact`] | Values and statements formatted for operators |
@@ -19,6 +20,7 @@ pub mod condition;
 pub mod control;
 pub mod counter;
 pub mod display;
+pub mod existence;
 pub mod mysql;
 pub mod postgres;
 pub mod record;

@@ -173,31 +173,6 @@ pub fn referenced_key(mut columns: Vec<(String, usize)>, same_case: bool) -> Key
     Key { name, parts }
 }
 
-impl Table {
-    /// The name and value of each [referenced key](referenced_key) that has the columns of the row key, given a row key's bytes.
-    pub fn existence_keys(&self, row_key: &[u8]) -> Vec<(&str, Vec<u8>)> {
-        // Each part of a key is its length in four bytes, and then its value.
-        let mut parts = Vec::new();
-        let mut rest = row_key;
-        for part in &self.key.parts {
-            let length = rest.first_chunk().map(|length| 4 + u32::from_be_bytes(*length) as usize);
-            let Some((bytes, after)) = length.and_then(|length| rest.split_at_checked(length)) else {
-                return Vec::new();
-            };
-            parts.push((part, bytes));
-            rest = after;
-        }
-        let value_of = |key: &Key| {
-            let bytes = key
-                .parts
-                .iter()
-                .map(|part| parts.iter().find(|(own, _)| *own == part).map(|(_, bytes)| *bytes));
-            Some(bytes.collect::<Option<Vec<_>>>()?.concat())
-        };
-        self.referenced.iter().filter_map(|key| Some((key.name.as_str(), value_of(key)?))).collect()
-    }
-}
-
 impl Row {
     /// A row of this table in which each column is NULL.
     pub(crate) fn of_nulls(table: &Table) -> Self {

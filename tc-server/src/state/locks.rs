@@ -203,19 +203,18 @@ impl Locks {
         let locks = self.resources.entry(resource.to_owned()).or_default();
         let exclusive = Hold(Arc::new(Holders::Exclusive(xid)));
         for key in keys.each_mut() {
-            if let Some((held, _)) = locks.get_key_value(key) {
-                *key = held.clone();
-            } else {
-                let space = match self.spaces.get(key.space()) {
-                    Some(known) => Arc::clone(known),
-                    None => {
-                        self.spaces.insert(Arc::clone(key.space()));
-                        Arc::clone(key.space())
-                    }
-                };
-                key.move_to(space);
+            // Equal keys share their memory, and so do the names of equal spaces.
+            match self.spaces.get(key.space()) {
+                Some(known) => key.move_to(Arc::clone(known)),
+                None => {
+                    self.spaces.insert(Arc::clone(key.space()));
+                }
             }
-            match (locks.entry(key.clone()), shared) {
+            let entry = locks.entry(key.clone());
+            if let Entry::Occupied(held) = &entry {
+                *key = held.key().clone();
+            }
+            match (entry, shared) {
                 (Entry::Occupied(held), _) if !held.get().is_shared() => continue,
                 (Entry::Occupied(mut held), true) => {
                     if let Some(all) = held.get_mut().sharers() {

@@ -405,7 +405,7 @@ fn whole_numeric(value: &[u8]) -> Option<i64> {
     i64::try_from(if sign == 0 { number } else { -number }).ok().filter(|_| digits.len() <= places)
 }
 
-fn integer(kind: &str, value: &[u8]) -> Option<i64> {
+pub(crate) fn integer(kind: &str, value: &[u8]) -> Option<i64> {
     match kind {
         "pg_catalog.int2" => Some(i16::from_be_bytes(value.try_into().ok()?).into()),
         "pg_catalog.int4" => Some(i32::from_be_bytes(value.try_into().ok()?).into()),

@@ -49,6 +49,7 @@ pub use expected::{Argument, ExpectedRows, KeySources, image_value};
 pub use folds::{Folds, IndexNames};
 pub use fragment::{Filled, Fragment, MarkerValue, Rewrite, Values};
 pub use index_values::{IndexValues, KeyParts, index_value, is_index_value};
+pub(crate) use layout::integer;
 pub(crate) use layout::target;
 pub use layout::{FOLD, Field, Layout, before_images, equals, hold_rows, images_after, quote};
 pub use lexer::{stream, tokens, word_bytes};

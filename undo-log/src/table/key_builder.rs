@@ -61,7 +61,7 @@ impl KeyBytes {
         CompactString::new(lossy_text(self.as_slice()))
     }
 
-    fn as_slice(&self) -> &[u8] {
+    pub(crate) fn as_slice(&self) -> &[u8] {
         self.short.get(..self.length).unwrap_or(&self.long)
     }
 }

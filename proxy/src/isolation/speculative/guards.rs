@@ -6,6 +6,7 @@
 
 use crate::{backend::Entry, isolation::undecided::UndecidedRows};
 use atone_protocol::{LockKey, Xid};
+use atone_undo_log::existence::existence_keys;
 use std::collections::BTreeSet;
 
 /// One of PostgreSQL's advisory locks that a session holds.
@@ -53,7 +54,7 @@ pub fn child_writers<'k>(
     }
     let mut keys = Vec::new();
     for row in rows.filter(|key| key.table() == parent.name && key.index() == table.key.name) {
-        for (index, value) in table.existence_keys(row.value()) {
+        for (index, value) in existence_keys(table, row.value()) {
             keys.push(LockKey::new(&parent.name, index, &value, ""));
         }
     }

@@ -172,6 +172,8 @@ impl Session {
             release_if_ended(&self.link, &mut self.tx);
             let idle = !self.link.state.in_transaction() && self.tx.branch.is_none();
             tokio::select! {
+                // Nearly always the client's command ends the wait, and the other branches then need no further poll.
+                biased;
                 more = self.link.client.fill() => if !more? { return Err(End::Done) },
                 more = self.link.server.packets.fill() => {
                     let last = !more?;

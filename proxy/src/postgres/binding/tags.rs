@@ -177,11 +177,15 @@ async fn join_query(
     Ok(end.is_some() && carried.tags.is_empty())
 }
 
-/// Whether a statement must enter the global transaction, because it may write or lock rows. So must a read under `read_committed`,
+/// Whether a statement must enter the global transaction, because it may write, or lock rows or advisory keys. So must a read under `read_committed`,
 /// to know which uncommitted rows are its own transaction's.
 fn enters(link: &Link, statement: &Statement, isolated: bool) -> bool {
     match statement.class() {
-        Class::Read => isolated || link.effects_of(statement).reached.local != Hidden::default(),
+        Class::Read => {
+            isolated
+                || statement.plan.traits.takes_transaction_locks
+                || link.effects_of(statement).reached.local != Hidden::default()
+        }
         class => {
             matches!(class, Class::Write(_) | Class::Locking(_) | Class::Counted(_) | Class::Unsupported(_))
         }

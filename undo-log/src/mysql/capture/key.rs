@@ -105,7 +105,7 @@ pub(super) fn canonical<'w>(
 
 /// Appends a column to a key's bytes. `across` means that it is compared across a foreign key.
 #[inline(always)]
-pub(super) fn push_part(bytes: &mut KeyBytes, kind: &ColumnKind, compared: &[u8], across: bool) {
+pub(crate) fn push_part(bytes: &mut KeyBytes, kind: &ColumnKind, compared: &[u8], across: bool) {
     // -0 and 0 are one key.
     let compared = if matches!(kind, ColumnKind::Float) && compared == b"-0" { b"0" } else { compared };
     // ENUM and SET keep the `Ordinal` code, so that their lock keys match those of older versions.

@@ -24,6 +24,7 @@ pub use expected::{ExpectedRows, GivenRow, images_of_query, matching_rows};
 pub use fragments::{Fragments, Literal, numbered_markers};
 pub use joined::{identifying, join_on_rows, keys_of_join};
 pub use json::restorable;
+pub(crate) use key::push_part;
 pub use key::{
     KeyValue, image_of_number, key_literal, key_of_numbers, naming_literal, referenced_by_numbers,
 };
