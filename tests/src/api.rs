@@ -106,6 +106,13 @@ impl Api {
         status.map(str::to_owned).or_fail(format!("{xid}: {code} {body}"))
     }
 
+    /// The value of the counter with this name and these labels. One that has not been used yet is 0.
+    pub fn counter(&self, name: &str) -> Result<u64> {
+        let (_, text) = self.get_text("/metrics")?;
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.map_or(Ok(0), |value| value.parse().or_fail(format!("{name} is {value}")))
+    }
+
     /// Waits until this many sessions wait for the transaction `holder`.
     pub async fn await_waiters(&self, holder: &str, count: usize) {
         crate::wait::until(&format!("{count} sessions wait for {holder}"), async || {

@@ -4,6 +4,7 @@ mod activity;
 mod blocked_rollbacks;
 mod cluster;
 mod common;
+mod dependencies;
 mod embedded;
 mod enlistment;
 mod failed_writes;

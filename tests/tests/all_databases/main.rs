@@ -15,6 +15,7 @@ mod migrations;
 mod orms;
 mod requests;
 mod rights;
+mod rollback_traces;
 mod schema_changes;
 mod shop;
 mod statement_counts;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::Resource;
+use crate::dependencies::{AwaitDecisions, Decisions, Dependencies, Dependency, NextStep};
 use crate::undecided::{BranchChanges, ListUndecided, Scope, TableColumns, Undecided, UndecidedBranch};
 use crate::{InspectedColumn, InspectedRow};
 use proptest::prelude::*;
@@ -63,7 +64,7 @@ fn list_undecided() -> impl Strategy<Value = ListUndecided> {
 fn undecided() -> impl Strategy<Value = Undecided> {
     let branch = (ids(), any::<Option<[u8; 16]>>(), keys(), keys(), any::<bool>()).prop_map(
         |((xid, id), undo_key, keys, shared, has_more_keys)| UndecidedBranch {
-            session: id,
+            session: keys.len() as u64,
             xid,
             id,
             status: TxStatus::RollingBack,
@@ -79,6 +80,33 @@ fn undecided() -> impl Strategy<Value = Undecided> {
         mark,
         undone,
     })
+}
+
+fn xids() -> impl Strategy<Value = Vec<Xid>> {
+    prop::collection::vec(any::<u128>().prop_map(Xid::from_u128), 0..3)
+}
+
+fn dependencies() -> impl Strategy<Value = Dependencies> {
+    let read = (xids(), ".*", ".*").prop_map(|(writers, resource, statement)| Dependency {
+        writer: writers.first().copied(),
+        resource,
+        statement,
+    });
+    (ids(), prop::collection::vec(read, 0..3)).prop_map(|((xid, _), reads)| Dependencies { xid, reads })
+}
+
+fn await_decisions() -> impl Strategy<Value = AwaitDecisions> {
+    let before = prop::sample::select(vec![NextStep::Commit, NextStep::Read, NextStep::ReadWithRowLocks]);
+    (xids(), ".*", any::<u64>(), xids(), any::<u32>(), before).prop_map(
+        |(own, resource, session, writers, wait_ms, before)| AwaitDecisions {
+            xid: own.first().copied(),
+            resource,
+            session,
+            writers,
+            wait: Duration::from_millis(wait_ms.into()),
+            before,
+        },
+    )
 }
 
 fn message() -> impl Strategy<Value = FromProxy> {
@@ -174,6 +202,8 @@ fn message() -> impl Strategy<Value = FromProxy> {
         }),
         ids().prop_map(|(xid, _)| Request::StatusOf { xid }),
         list_undecided().prop_map(Request::ListUndecided),
+        dependencies().prop_map(Request::Depend),
+        await_decisions().prop_map(Request::AwaitDecisions),
     ];
     prop_oneof![
         (".*", resource(), ".*").prop_map(|(proxy, resource, tenant)| FromProxy::Hello {
@@ -238,6 +268,9 @@ fn answer() -> impl Strategy<Value = Answer> {
         refusal.prop_map(Answer::Refused),
         Just(Answer::Done),
         undecided().prop_map(Answer::Undecided),
+        (xids(), xids(), xids()).prop_map(|(undone, rolling_back, undecided)| {
+            Answer::Decisions(Decisions { undone, rolling_back, undecided })
+        }),
         ".*".prop_map(Answer::Unavailable),
         ".*".prop_map(Answer::NotLeader),
     ]

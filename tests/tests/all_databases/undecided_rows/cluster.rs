@@ -55,6 +55,23 @@ impl Cluster {
         holder
     }
 
+    pub fn restart_coordinator(&mut self) {
+        self.coordinator.kill9();
+        self.coordinator.restart().unwrap();
+    }
+
+    /// The output of the command `atone` with these arguments.
+    pub fn command(&self, arguments: &[&str]) -> String {
+        let (code, output, error) = atone_tests::api::atone(&self.coordinator.url(), arguments).unwrap();
+        assert_eq!(code, 0, "{error}");
+        output
+    }
+
+    /// The value of one of the coordinator's counters.
+    pub fn metric(&self, name: &str) -> u64 {
+        self.coordinator.api().counter(name).unwrap()
+    }
+
     /// Kills the coordinator, starts the work, and starts the coordinator again a moment later. Then it rolls the holder back.
     pub async fn through_outage<T>(
         &mut self,

@@ -6,6 +6,8 @@ mod client;
 mod cluster;
 mod conditions;
 mod coordinator_waits;
+mod dependencies;
+mod guards;
 mod jobs;
 mod leftovers;
 mod missed_rows;
@@ -26,6 +28,15 @@ macro_rules! tests {
             conditions::routines_wait_for_hidden_rows,
             conditions::a_routine_does_not_miss_a_row_that_is_hidden_while_it_runs,
             conditions::read_committed_waits_by_row,
+            dependencies::a_commit_follows_the_decision_of_the_rows_that_it_has_read,
+            dependencies::other_rows_and_columns_make_no_dependency,
+            dependencies::a_reader_of_an_undone_row_fails_at_its_next_write,
+            dependencies::a_save_depends_on_the_load_of_its_row,
+            dependencies::read_uncommitted_makes_no_dependency,
+            dependencies::a_dependency_is_shown_and_outlasts_a_restart,
+            dependencies::commits_in_a_cycle_go_on_and_are_counted,
+            dependencies::rollbacks_do_not_cascade_among_buyers,
+            guards::a_guarded_check_waits_for_the_decision,
             missed_rows::no_row_is_missed_while_there_is_no_leader,
             missed_rows::no_row_is_missed_without_a_reservation,
             cascades::a_delete_waits_for_the_rows_of_its_cascades,

@@ -13,7 +13,7 @@ use atone_tests::session::Session;
 use atone_tests::{Result, postgres, sql};
 use mysql_async::prelude::Queryable;
 
-const SCHEMA: &str = "shop_schedules";
+pub const SCHEMA: &str = "shop_schedules";
 
 pub struct Fixture {
     pub kind: Kind,
@@ -82,7 +82,7 @@ impl Fixture {
     }
 }
 
-async fn create_schema(kind: Kind, port: u16) -> Result<()> {
+pub async fn create_schema(kind: Kind, port: u16) -> Result<()> {
     if kind.is_postgres() {
         let app = APP.0;
         let sql = format!(

@@ -3,6 +3,7 @@
 //!
 //! The tests in `mixed` cover many statement forms. Those in `undecided` keep transactions undecided while others search
 //! for their rows, and accept no needless lock error. Those in `faults` do the same through an election among three coordinators.
+//! `stored_reads` has its own schedules and oracle, for transactions that store what they have read.
 //!
 //! `ATONE_SCHEDULES` sets the number of schedules per test, and `ATONE_SCHEDULE_FROM` the first seed (default 1).
 //! `ATONE_SCHEDULE_SEED` runs and prints a single schedule. `ATONE_SCHEDULE_SHRINK` sets how many failures are shrunk.
@@ -19,6 +20,7 @@ mod replay;
 mod schedule;
 mod shrink;
 mod statements;
+mod stored_reads;
 mod trace;
 
 use atone_tests::servers::Kind;
@@ -69,6 +71,15 @@ fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
 }
 
+/// The seeds that a test runs, unless the environment names others.
+fn seeds(default_count: u64) -> std::ops::Range<u64> {
+    if let Some(seed) = number("ATONE_SCHEDULE_SEED") {
+        return seed..seed + 1;
+    }
+    let first = number("ATONE_SCHEDULE_FROM").unwrap_or(1);
+    first..first + number("ATONE_SCHEDULES").unwrap_or(default_count)
+}
+
 async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
     let _programs = crate::programs(Profile::Debug).await;
     let release = std::env::var_os("ATONE_SCHEDULE_RELEASE").map(std::path::PathBuf::from);
@@ -77,15 +88,12 @@ async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
     let nodes = if generate(kind, 1).fault.is_some() { 3 } else { 1 };
     let mut fixture = Fixture::start(kind, profile, nodes).await.expect("the servers start");
     let single = number("ATONE_SCHEDULE_SEED");
-    let first = single.or(number("ATONE_SCHEDULE_FROM")).unwrap_or(1);
-    let count = single
-        .map(|_| 1)
-        .or(number("ATONE_SCHEDULES"))
-        .unwrap_or(tier::pick(if nodes == 1 { 36 } else { 12 }, 1000));
+    let seeds = seeds(tier::pick(if nodes == 1 { 36 } else { 12 }, 1000));
+    let count = seeds.end - seeds.start;
     let max_shrunk = number("ATONE_SCHEDULE_SHRINK").unwrap_or(MAX_SHRUNK);
     let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut failed, mut waited) = (Vec::new(), 0);
-    for seed in first..first + count {
+    for seed in seeds {
         let schedule = generate(kind, seed);
         let (trace, verdict) = oracle::check(&mut fixture, &schedule).await;
         if single.is_some() {

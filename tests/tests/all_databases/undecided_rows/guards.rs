@@ -1,0 +1,87 @@
+//! A check that an application has guarded waits for the undecided transactions that would hold it up in one database. It then gets
+//! no error, whatever their decision is.
+
+use super::client::Variant;
+use super::cluster::Cluster;
+use super::{Failures, same};
+use atone_tests::servers::Kind;
+
+const TABLES: [&str; 7] = [
+    "CREATE TABLE account (id INT PRIMARY KEY)",
+    "INSERT INTO account VALUES (1), (2)",
+    "CREATE TABLE desk (code VARCHAR(9) PRIMARY KEY)",
+    "INSERT INTO desk VALUES ('a'), ('b')",
+    "CREATE TABLE entry (id INT PRIMARY KEY, account INT, desk VARCHAR(9), \
+     FOREIGN KEY (account) REFERENCES account (id), FOREIGN KEY (desk) REFERENCES desk (code))",
+    "CREATE TABLE total (n INT PRIMARY KEY)",
+    "CREATE TABLE other (id INT PRIMARY KEY)",
+];
+const ADD_ENTRY: &str = "INSERT INTO entry VALUES (1, 1, 'a')";
+const STORE_OTHER: &str = "INSERT INTO other VALUES (1)";
+/// A read of a whole table makes no dependency, so only the guard protects it.
+const READ_ALL: &str = "SELECT id FROM entry";
+
+struct Case {
+    /// What the undecided transaction has run before it added its entry.
+    holder_guard: &'static str,
+    level: &'static str,
+    guard: &'static str,
+    waits: bool,
+}
+
+fn cases(kind: Kind) -> Vec<Case> {
+    let case = |guard, waits| Case { holder_guard: "SELECT 1", level: "READ COMMITTED", guard, waits };
+    let mut cases = vec![
+        case("SELECT id FROM account WHERE id = {1} FOR UPDATE", true),
+        case("SELECT id FROM account WHERE id = {2} FOR UPDATE", false),
+        case("SELECT 1 FROM desk WHERE code = {'a'} FOR UPDATE", true),
+        case("SELECT 1 FROM desk WHERE code = {'b'} FOR UPDATE", false),
+        case("INSERT INTO total SELECT count(*) FROM entry WHERE account = {1}", true),
+        case("INSERT INTO total SELECT count(*) FROM entry WHERE account = {2}", false),
+        Case { level: "SERIALIZABLE", ..case(READ_ALL, true) },
+    ];
+    if kind.is_postgres() {
+        let advisory = |holder_guard, guard, waits| Case { holder_guard, ..case(guard, waits) };
+        let exclusive = "SELECT pg_advisory_xact_lock(7)";
+        let shared = "SELECT pg_advisory_xact_lock_shared(7)";
+        let pair = "SELECT pg_advisory_xact_lock(-1, 7)";
+        cases.extend([
+            advisory(exclusive, exclusive, true),
+            advisory(exclusive, shared, true),
+            advisory(shared, exclusive, true),
+            advisory(shared, shared, false),
+            advisory(pair, pair, true),
+            advisory(pair, exclusive, false),
+        ]);
+    }
+    cases
+}
+
+pub async fn a_guarded_check_waits_for_the_decision(kind: Kind) {
+    let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
+    let mut failures = Failures::default();
+    for (number, Case { holder_guard, level, guard, waits }) in cases(kind).into_iter().enumerate() {
+        for variant in Variant::of_case(number) {
+            direct.run("DELETE FROM entry | DELETE FROM total | DELETE FROM other").await.unwrap();
+            let holder = cluster.holding(&format!("BEGIN | {holder_guard} | {ADD_ENTRY} | COMMIT")).await;
+            let mut checker = cluster.client(variant).await;
+            checker.set_level(level).await;
+            let check = async {
+                checker.must("BEGIN").await;
+                let entries = checker.run(&format!("{guard} | {READ_ALL}")).await?.count;
+                checker.run(&format!("{STORE_OTHER} | COMMIT")).await.map(|_| entries)
+            };
+            let case = async {
+                let (entries, waited) = cluster.beside(holder, false, check).await?;
+                same("it waited", waited, waits)?;
+                same("the entries that it saw", entries, u64::from(!waits))
+            };
+            let checked = case.await;
+            failures.record(
+                format!("{guard} after {holder_guard}; {variant:?}"),
+                checked.and(checker.decide(true).await),
+            );
+        }
+    }
+    failures.assert_none();
+}

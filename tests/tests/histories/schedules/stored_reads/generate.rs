@@ -1,0 +1,254 @@
+//! Makes a schedule of transactions that read and then store, from a seed.
+//!
+//! Both tables have the columns `id`, `grp`, `v` and `w`. A write sets `w` to the number of its transaction. It sets `v` to a set of
+//! transactions, as bits: its own, and all from whose rows the transaction has computed that value.
+
+use rand::prelude::*;
+
+pub const TABLES: [&str; 2] = ["source", "target"];
+pub const MAX_TRANSACTIONS: usize = 5;
+/// Every transaction may update these rows. All are in one group.
+const SHARED_ROWS: [i32; 2] = [1, 2];
+const SHARED_GROUP: i32 = 1;
+/// The group of the rows that only one transaction each removes. A reader that misses such a row knows who has removed it.
+const REMOVABLE_GROUP: i32 = 2;
+const INSERTED_GROUP: i32 = 3;
+const OTHER_GROUP: i32 = 4;
+const FIRST_REMOVABLE: i32 = 10;
+const FIRST_INSERTED: i32 = 20;
+
+pub struct Schedule {
+    /// Is added to every id and group. A session remembers its reads, so no two schedules share a key.
+    pub offset: i32,
+    pub transactions: Vec<Transaction>,
+    /// Whose turn it is, as indexes of `transactions`.
+    pub turns: Vec<usize>,
+}
+
+pub struct Transaction {
+    /// From 1.
+    pub number: i32,
+    pub is_global: bool,
+    pub level: &'static str,
+    pub prepared: bool,
+    pub steps: Vec<Step>,
+}
+
+#[derive(Clone, Copy)]
+pub struct Step {
+    /// The transaction has one connection to each proxy.
+    pub proxy: usize,
+    pub action: Action,
+}
+
+#[derive(Clone, Copy)]
+pub enum Action {
+    Begin,
+    Read(Read),
+    Write(Write),
+    Commit,
+    Decide { commits: bool },
+}
+
+#[derive(Clone, Copy)]
+pub struct Read {
+    pub table: &'static str,
+    pub rows: Rows,
+}
+
+#[derive(Clone, Copy)]
+pub enum Rows {
+    ByKey(i32),
+    ByGroup(i32),
+}
+
+#[derive(Clone, Copy)]
+pub struct Write {
+    pub table: &'static str,
+    pub change: Change,
+}
+
+#[derive(Clone, Copy)]
+pub enum Change {
+    Update(i32),
+    Insert,
+    /// Deletes the transaction's removable row.
+    Delete,
+    /// Moves that row to another group.
+    Move,
+}
+
+/// How a transaction spreads its statements over local transactions.
+#[derive(Clone, Copy)]
+enum Shape {
+    /// A global transaction that reads nothing.
+    Writer,
+    Local,
+    GlobalInOne,
+    /// It reads through one proxy, and stores through the other.
+    GlobalAcrossTwo,
+    /// As an ORM does: it loads a row in autocommit, and saves it later on the same connection.
+    LoadThenSave,
+}
+
+impl Schedule {
+    pub fn generate(seed: u64) -> Self {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let count = rng.random_range(3..=MAX_TRANSACTIONS);
+        let transactions = Vec::from_iter((1..=count as i32).map(|number| transaction(rng, number)));
+        let mut turns = Vec::new();
+        for (index, transaction) in transactions.iter().enumerate() {
+            turns.extend(std::iter::repeat_n(index, transaction.steps.len()));
+        }
+        turns.shuffle(rng);
+        // Mostly the first writer starts, so that the others have an undecided row to read.
+        if rng.random_bool(0.7) {
+            let first = turns.iter().position(|index| *index == 0).expect("every transaction has a step");
+            turns[..=first].rotate_right(1);
+        }
+        Self { offset: (seed % 1_000_000) as i32 * 100, transactions, turns }
+    }
+
+    /// The statement that fills a table.
+    pub fn setup(&self, table: &str) -> String {
+        let shared = SHARED_ROWS.map(|id| (id, SHARED_GROUP));
+        let removable =
+            (1..=MAX_TRANSACTIONS as i32).map(|number| (FIRST_REMOVABLE + number, REMOVABLE_GROUP));
+        let row = |(id, group): (i32, i32)| format!("({}, {}, 0, 0)", self.offset + id, self.offset + group);
+        let rows = Vec::from_iter(shared.into_iter().chain(removable).map(row));
+        format!("INSERT INTO {table} VALUES {}", rows.join(", "))
+    }
+}
+
+fn transaction(rng: &mut StdRng, number: i32) -> Transaction {
+    use Shape::*;
+    let shapes =
+        [Writer, Local, Local, GlobalInOne, GlobalInOne, GlobalAcrossTwo, GlobalAcrossTwo, LoadThenSave];
+    let shape = if number == 1 { Writer } else { *shapes.choose(rng).expect("there are shapes") };
+    let proxy = rng.random_range(0..2);
+    let reads = Vec::from_iter((0..rng.random_range(1..=2)).map(|_| Action::Read(read(rng))));
+    let mut writes = vec![Action::Write(write(rng))];
+    if rng.random_bool(0.4) {
+        let change = Change::Update(shared_row(rng));
+        writes.push(Action::Write(Write { table: table(rng), change }));
+    }
+    let mut steps = Vec::new();
+    let mut add = |proxy: usize, in_block: bool, actions: &[Action]| {
+        let begin = in_block.then_some(Action::Begin);
+        let commit = in_block.then_some(Action::Commit);
+        let actions = begin.into_iter().chain(actions.iter().copied()).chain(commit);
+        steps.extend(actions.map(|action| Step { proxy, action }));
+    };
+    match shape {
+        Writer => add(proxy, rng.random_bool(0.2), &writes),
+        Local | GlobalInOne => add(proxy, true, &[reads, writes].concat()),
+        GlobalAcrossTwo => {
+            add(proxy, rng.random_bool(0.5), &reads);
+            add(1 - proxy, rng.random_bool(0.5), &writes);
+        }
+        LoadThenSave => {
+            let id = shared_row(rng);
+            let table = table(rng);
+            add(proxy, false, &[Action::Read(Read { table, rows: Rows::ByKey(id) })]);
+            add(proxy, rng.random_bool(0.5), &[Action::Write(Write { table, change: Change::Update(id) })]);
+        }
+    }
+    let is_global = matches!(shape, Writer | GlobalInOne | GlobalAcrossTwo);
+    if is_global {
+        let commits = rng.random_bool(if matches!(shape, Writer) { 0.3 } else { 0.8 });
+        steps.push(Step { proxy: rng.random_range(0..2), action: Action::Decide { commits } });
+    }
+    let levels = ["READ COMMITTED", "READ COMMITTED", "REPEATABLE READ", "REPEATABLE READ", "SERIALIZABLE"];
+    let level = levels.choose(rng).expect("there are levels");
+    Transaction { number, is_global, level, prepared: rng.random_bool(0.5), steps }
+}
+
+fn table(rng: &mut StdRng) -> &'static str {
+    TABLES[usize::from(rng.random_bool(0.25))]
+}
+
+fn shared_row(rng: &mut StdRng) -> i32 {
+    SHARED_ROWS[usize::from(rng.random_bool(0.3))]
+}
+
+fn read(rng: &mut StdRng) -> Read {
+    let rows = match rng.random_range(0..10) {
+        0..4 => Rows::ByKey(shared_row(rng)),
+        4..6 => Rows::ByGroup(SHARED_GROUP),
+        6 => Rows::ByGroup(INSERTED_GROUP),
+        7 => Rows::ByGroup(REMOVABLE_GROUP),
+        8 => Rows::ByKey(FIRST_REMOVABLE + 1),
+        _ => Rows::ByKey(FIRST_INSERTED + 1),
+    };
+    Read { table: table(rng), rows }
+}
+
+fn write(rng: &mut StdRng) -> Write {
+    let change = match rng.random_range(0..10) {
+        0..5 => Change::Update(shared_row(rng)),
+        5..8 => Change::Insert,
+        8 => Change::Delete,
+        _ => Change::Move,
+    };
+    Write { table: table(rng), change }
+}
+
+impl Read {
+    /// The statement, with its parameters in square brackets.
+    pub fn template(self, offset: i32) -> String {
+        let condition = match self.rows {
+            Rows::ByKey(id) => format!("id = [{}]", offset + id),
+            Rows::ByGroup(group) => format!("grp = [{}]", offset + group),
+        };
+        format!("SELECT id, v, w FROM {} WHERE {condition}", self.table)
+    }
+
+    /// The numbers of the transactions that have removed a row which this read would have found. `found` is without the offset.
+    pub fn removers(self, found: &[i32]) -> Vec<i32> {
+        let expects = |number: &i32| match self.rows {
+            Rows::ByKey(id) => id == FIRST_REMOVABLE + number,
+            Rows::ByGroup(group) => group == REMOVABLE_GROUP,
+        };
+        let is_missing = |number: &i32| !found.contains(&(FIRST_REMOVABLE + number));
+        (1..=MAX_TRANSACTIONS as i32).filter(expects).filter(is_missing).collect()
+    }
+
+    /// Whether this write of the transaction `writer` changes the read's result.
+    pub fn meets(self, write: Write, writer: i32) -> bool {
+        let (id, group) = match write.change {
+            Change::Update(id) => (id, SHARED_GROUP),
+            Change::Insert => (FIRST_INSERTED + writer, INSERTED_GROUP),
+            Change::Delete | Change::Move => (FIRST_REMOVABLE + writer, REMOVABLE_GROUP),
+        };
+        let meets_row = match self.rows {
+            Rows::ByKey(read) => read == id,
+            Rows::ByGroup(read) => read == group,
+        };
+        self.table == write.table && meets_row
+    }
+}
+
+impl Write {
+    /// The statement by which the transaction `number` stores `value`, with its parameters in square brackets.
+    pub fn template(self, offset: i32, number: i32, value: i32) -> String {
+        let table = self.table;
+        let removable = offset + FIRST_REMOVABLE + number;
+        match self.change {
+            Change::Update(id) => {
+                format!("UPDATE {table} SET v = [{value}], w = [{number}] WHERE id = [{}]", offset + id)
+            }
+            Change::Insert => {
+                let id = offset + FIRST_INSERTED + number;
+                let group = offset + INSERTED_GROUP;
+                format!("INSERT INTO {table} VALUES ([{id}], [{group}], [{value}], [{number}])")
+            }
+            Change::Delete => format!("DELETE FROM {table} WHERE id = [{removable}]"),
+            Change::Move => {
+                let group = offset + OTHER_GROUP;
+                format!(
+                    "UPDATE {table} SET grp = [{group}], v = [{value}], w = [{number}] WHERE id = [{removable}]"
+                )
+            }
+        }
+    }
+}
