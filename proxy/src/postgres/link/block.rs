@@ -36,6 +36,8 @@ pub struct Block {
     status: u8,
     kind: Kind,
     position: Position,
+    /// A Parse has come since the block was opened. At REPEATABLE READ it has taken the block's snapshot.
+    has_parsed: bool,
     /// Why the proxy has rolled the client's block back. Its statements get this error until it ends the block.
     aborted: Option<ClientError>,
     /// Counts the transactions that the client has ended.
@@ -44,7 +46,14 @@ pub struct Block {
 
 impl Block {
     pub fn new(status: u8) -> Self {
-        Self { status, kind: Kind::None, position: Position::Other, aborted: None, ends: 0 }
+        Self {
+            status,
+            kind: Kind::None,
+            position: Position::Other,
+            has_parsed: false,
+            aborted: None,
+            ends: 0,
+        }
     }
 
     pub fn status(&self) -> u8 {
@@ -95,11 +104,17 @@ impl Block {
             (Position::First | Position::Other, BlockRole::Begins) if self.is_idle() => Position::Opening,
             (Position::First | Position::Other, _) => Position::Other,
         };
+        self.has_parsed &= self.position == Position::First;
+    }
+
+    /// The client prepares a statement. Returns whether that may take the snapshot of a block.
+    pub fn parse_received(&mut self) -> bool {
+        self.position == Position::Opening && !std::mem::replace(&mut self.has_parsed, true)
     }
 
     /// Whether the statement that has just been received in this role comes before the snapshot of a block, or may take it.
     pub fn may_take_snapshot(&self, role: BlockRole) -> bool {
-        self.position != Position::Other || role == BlockRole::Several && self.is_idle()
+        self.position != Position::Other && !self.has_parsed || role == BlockRole::Several && self.is_idle()
     }
 
     /// A ReadyForQuery has arrived that does not end the client's batch, or that the relay has passed on.

@@ -200,6 +200,9 @@ impl Session {
         }
         let Self { link, txn, .. } = self;
         link.batch.message_received(tag);
+        if tag == b'P' && link.block.parse_received() {
+            txn.snapshot_begins(&link.resource);
+        }
         if tag == b'Q' {
             // A simple Query destroys the unnamed portal.
             link.portals.closed(b"");

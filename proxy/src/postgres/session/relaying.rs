@@ -83,7 +83,11 @@ impl Session {
                 return Ok(true);
             } else if has_sql {
                 follow_relayed(&mut link.block, &mut link.statements, txn, tag, &about);
-                txn.note_snapshot(link, about.block_role());
+                if tag != b'P' {
+                    txn.note_snapshot(link, about.block_role());
+                } else if link.block.parse_received() {
+                    txn.snapshot_begins(&link.resource);
+                }
                 note_relayed_reads(link, txn, &about, (tag, body), relay.pending.readies());
             } else if tag == b'C' {
                 // No remembered statement has a name over the limit.

@@ -26,6 +26,7 @@ use crate::{
         reservations::Reservations,
     },
     net::Packets,
+    resource::Resource,
     txn::{Binding, ClientError},
 };
 use atone_protocol::{UndoMark, Xid};
@@ -93,9 +94,14 @@ impl Transaction {
     /// Call it when the block has learned of a statement in this role, before the server gets that statement.
     pub fn note_snapshot(&mut self, link: &Link, role: BlockRole) {
         if link.block.may_take_snapshot(role) {
-            self.snapshot_mark = link.resource.undecided.mark();
-            self.reads.log.snapshot_begins(link.resource.undecided.view());
+            self.snapshot_begins(&link.resource);
         }
+    }
+
+    /// The server's next message may take the snapshot of the client's block.
+    pub fn snapshot_begins(&mut self, resource: &Resource) {
+        self.snapshot_mark = resource.undecided.mark();
+        self.reads.log.snapshot_begins(resource.undecided.view());
     }
 
     /// A statement has arrived, perhaps with a tag.

@@ -123,7 +123,7 @@ pub async fn other_rows_and_columns_make_no_dependency(kind: Kind) {
 }
 
 /// If it wrote on, its own readers would fail too.
-pub async fn a_reader_of_an_undone_row_fails_at_its_next_write(kind: Kind) {
+pub async fn a_reader_of_an_undone_row_commits_no_local_transaction(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     for global in [false, true] {
         reset(&mut direct).await;
@@ -133,12 +133,27 @@ pub async fn a_reader_of_an_undone_row_fails_at_its_next_write(kind: Kind) {
         reader.must("BEGIN").await;
         reader.run(READ_PAID).await.unwrap();
         holder.decide(false).await.unwrap();
-        let stored = reader.run(STORE).await;
+        let stored = reader.run(&format!("{STORE} | COMMIT")).await;
         assert!(stored.as_ref().is_err_and(|why| why.contains(&writer[..12])), "{stored:?}");
         is_undone_read(kind, stored).unwrap();
         reader.decide(false).await.unwrap();
         // The retry reads the restored row.
         reader.transaction(&format!("{READ_PAID} | {STORE}")).await.unwrap();
+    }
+}
+
+/// The snapshot dates from the first read, and still has the change after its undo.
+pub async fn a_later_read_of_an_old_snapshot_depends_too(kind: Kind) {
+    let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
+    for prepared in [false, true] {
+        reset(&mut direct).await;
+        let mut holder = cluster.holding(PAY).await;
+        let mut reader = cluster.client(Variant { prepared, ..Variant::default() }).await;
+        reader.set_level("REPEATABLE READ").await;
+        reader.run("BEGIN | SELECT stock FROM product WHERE id = {1}").await.unwrap();
+        holder.decide(false).await.unwrap();
+        assert_eq!(reader.run(READ_PAID).await.unwrap().rows, [["1"]]);
+        is_undone_read(kind, reader.run(&format!("{STORE} | COMMIT")).await).unwrap();
     }
 }
 
