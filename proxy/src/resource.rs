@@ -78,6 +78,11 @@ impl Resource {
         self.undecided.keep_records_of_rollbacks().await;
     }
 
+    /// Whether statements are compared with the prepared XA branches of their own global transaction.
+    pub fn checks_own_writes(&self) -> bool {
+        self.backend.mode().may_prepare() && self.rules.checks_own_writes && !self.backend.is_read_only()
+    }
+
     /// Whether sessions log their plain reads. A replica has no global locks that could tell its undecided rows.
     pub fn has_speculative_reads(&self) -> bool {
         !self.backend.is_read_only()

@@ -162,6 +162,7 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         | Answer::Reserved { .. }
         | Answer::Retryable(_)
         | Answer::Decisions(_)
+        | Answer::XaWrites(_)
         | Answer::Undecided(_)
         | Answer::Status(..)) => {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))

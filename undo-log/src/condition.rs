@@ -5,6 +5,7 @@
 //! errs on one side: a conjunct that is not understood is left out, and so counts as true.
 
 mod blocks;
+mod constants;
 mod searches;
 
 use crate::{
@@ -14,6 +15,7 @@ use crate::{
 use blocks::Block;
 use std::ops::Range;
 
+pub use constants::ColumnValues;
 pub use searches::{Routine, Search};
 
 /// The reserved words in a condition.

@@ -11,6 +11,7 @@ use crate::{
     record::{RowEntry, UndoRecord},
     table::{Datum, Row, Table},
 };
+use std::collections::BTreeSet;
 use std::{borrow::Cow, collections::BTreeMap};
 
 /// The result of checking the locked rows.
@@ -187,6 +188,18 @@ fn step<'r>(
             .map(|sql| (sql, Vec::new())),
     };
     Ok(statement.map(|(sql, params)| Step { rows, sql, params, from, to }))
+}
+
+/// MySQL: for a step that inserts a row, the UPDATE that writes these columns once more if they hold other values by then.
+pub fn rewrite_columns<'r>(
+    table: &Table,
+    record: &UndoRecord,
+    insert: &Step<'r>,
+    columns: &BTreeSet<usize>,
+) -> Option<Step<'r>> {
+    let row = insert.to.as_ref().filter(|_| !columns.is_empty())?;
+    let sql = mysql::reverse::rewrite(table, &record.rows[*insert.rows.last()?], row, columns)?;
+    Some(Step { sql, from: Some(row.clone()), ..insert.clone() })
 }
 
 /// Splits an in-place update in two, with NULL in the changing unique columns in between. This resolves rows

@@ -1,7 +1,7 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
 
 use crate::{
-    backend::coverage::{self, Coverage, InvalidCounter, SuggestedColumn, Suggestion},
+    backend::coverage::{self, Coverage, InvalidCounter, Scan, SuggestedColumn, Suggestion},
     config::{Config, Database},
 };
 use serde_json::json;
@@ -79,9 +79,12 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
              An undo then advances it, so that a form which was filled from undone data cannot be saved"
         ));
     }
-    for table in &coverage.scanned {
-        lines.push(format!("note  database '{name}': each table that a trigger of {table} writes is scanned at the commit. If one is large, \
-             set mode = \"auto\" or add it to exclude_tables"));
+    for Scan { table, bytes, written_by } in &coverage.scans {
+        lines.push(format!(
+            "note  database '{name}': a trigger of {written_by} changes rows of {table} by something other than a key, so the commit \
+             scans that table, which has {} kB. Let the trigger name a unique key, or add {table} to exclude_tables",
+            bytes.div_ceil(1024)
+        ));
     }
     for listed in &coverage.unknown_excluded {
         lines.push(format!("note  database '{name}': exclude_tables: no table is named {listed}"));

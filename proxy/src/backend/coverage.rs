@@ -1,9 +1,12 @@
 //! Finds the tables that global transactions cannot fully protect, from the catalog alone. It changes nothing.
 
+use super::Firing;
 use super::catalog::counters::version_column;
 use super::{BackendError, Entry, MySql, Postgres, Reference, catalog::counters::CounterColumns};
 use crate::config::{Account, Dialect, WriteRules};
 use crate::config::{Counter, VersionColumn};
+use atone_undo_log::mysql::analyze::Verb;
+use atone_undo_log::{postgres::likely_rows::names_guessable_key, table::Table};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,6 +41,8 @@ pub struct Coverage {
     pub suggested_excluded: Vec<Suggestion>,
     /// PostgreSQL: tables whose triggers' writes are found by scans.
     pub scanned: Vec<String>,
+    /// PostgreSQL: those scans.
+    pub scans: Vec<Scan>,
     pub invalid_counters: Vec<InvalidCounter>,
     /// MySQL: Hibernate's sequence tables, which are excluded without being listed.
     pub sequence_tables: Vec<String>,
@@ -50,6 +55,16 @@ pub struct Coverage {
 /// The names that Hibernate, Rails, Django's packages, TypeORM and Entity Framework usually give to a version column.
 const VERSION_NAMES: [&str; 7] =
     ["version", "lock_version", "row_version", "rowversion", "optlock", "opt_lock", "revision"];
+
+/// A table that the commit must read whole, because a trigger changes its rows by something other than a key.
+#[derive(Debug, Serialize)]
+pub struct Scan {
+    /// `schema.table`
+    pub table: String,
+    pub bytes: u64,
+    /// The table that has the trigger.
+    pub written_by: String,
+}
 
 /// A column that should be declared.
 #[derive(Debug, Serialize)]
@@ -118,15 +133,13 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
     let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
     let is_sequence_table =
         |name: &str| rules.excludes_sequence_tables && catalog.by_name[name].is_sequence_table();
+    let scans =
+        Vec::from_iter(catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.scans(entry)));
+    let scanned = BTreeSet::from_iter(scans.iter().map(|scan| scan.written_by.clone()));
     Ok(Coverage {
         tables: entries.len(),
-        scanned: catalog
-            .by_name
-            .values()
-            .filter(needs_capture)
-            .filter(|entry| entry.postgres.fires)
-            .map(|entry| entry.name.clone())
-            .collect(),
+        scanned: scanned.into_iter().collect(),
+        scans,
         invalid_counters: catalog.invalid_counters(),
         sequence_tables: names()
             .filter(|name| is_sequence_table(name) && !rules.excludes(name))
@@ -209,6 +222,25 @@ impl Catalog<'_> {
         Some(SuggestedColumn { table: entry.name.clone(), column })
     }
 
+    /// The scans that the triggers of this table cause.
+    fn scans(&self, entry: &Entry) -> Vec<Scan> {
+        let changes = Vec::from_iter(entry.postgres.trigger_bodies.iter().flat_map(|body| &body.row_changes));
+        let is_scanned = |table: &Table| {
+            changes
+                .iter()
+                .any(|change| change.table == table.name && !names_guessable_key(table, &change.condition))
+        };
+        let scanned = self.by_name.values().filter(|other| other.table.as_ref().is_ok_and(is_scanned));
+        scanned
+            .filter(|other| !self.rules.excludes(&other.name))
+            .map(|other| Scan {
+                table: other.name.clone(),
+                bytes: other.postgres.bytes.unwrap_or_default(),
+                written_by: entry.name.clone(),
+            })
+            .collect()
+    }
+
     fn gaps(&self, entry: &Entry) -> Vec<Gap> {
         if let Some(why) = self.refusal(entry) {
             return vec![Gap::new(&entry.name, &["INSERT", "UPDATE", "DELETE"], &why)];
@@ -226,8 +258,13 @@ impl Catalog<'_> {
         {
             gaps.push(Gap::new(&entry.name, &["INSERT"], &why));
         }
-        for (statement, deletes) in [("UPDATE", false), ("DELETE", true)] {
-            let Some(why) = self.cascade(entry, deletes) else { continue };
+        for (statement, verb) in
+            [("INSERT", Verb::Insert), ("UPDATE", Verb::Update), ("DELETE", Verb::Delete)]
+        {
+            let by_cascade = || self.cascade(entry, verb == Verb::Delete).filter(|_| verb != Verb::Insert);
+            let Some(why) = self.triggers(entry, &Firing::of(verb, entry)).or_else(by_cascade) else {
+                continue;
+            };
             let gap = Gap::new(&entry.name, &[statement], &why);
             match gaps.last_mut().filter(|last| last.reason == gap.reason) {
                 Some(same) => same.statements.push(statement),
@@ -235,6 +272,13 @@ impl Catalog<'_> {
             }
         }
         gaps
+    }
+
+    /// MySQL: why the triggers that fire forbid a write.
+    fn triggers(&self, entry: &Entry, firing: &Firing) -> Option<String> {
+        entry.trigger_refusal(firing, self.rules, &|name| {
+            self.by_name.get(name).is_some_and(|table| table.is_plain_table())
+        })
     }
 
     /// Why no write to this table is accepted.
@@ -258,7 +302,9 @@ impl Catalog<'_> {
                 let name = format!("{}.{}", key.child.0, key.child.1);
                 let child = self.by_name.get(name.as_str()).copied();
                 let why = match (self.dialect, &parent.table) {
-                    (Dialect::MySql, Ok(table)) => key.unfollowable(table, child),
+                    (Dialect::MySql, Ok(table)) => key
+                        .unfollowable(table, child)
+                        .or_else(|| Some(key.unprotected(&self.triggers(child?, &Firing::of_cascade())?))),
                     _ => child.and_then(|child| self.refusal(child)).map(|why| key.unprotected(&why)),
                 };
                 if why.is_some() {

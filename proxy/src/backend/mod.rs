@@ -32,8 +32,11 @@ mod shared_query;
 
 pub use accounts::examine_accounts;
 pub use catalog::counters::DeclaredCounters;
-pub use catalog::entry::{Entry, ForeignKeys, KeyedRows, Neighborhood, Parent, Reach, Reference, Tables};
+pub use catalog::entry::{
+    Entry, ForeignKeys, KeyedRows, MySqlEntry, Neighborhood, Parent, Reach, Reference, RowSecurity, Tables,
+};
 pub use catalog::schema_version::Version;
+pub use catalog::triggers::{Firing, Trigger};
 pub use doctor::{examine, missing_grants};
 pub use error::{BackendError, Cause};
 pub use finding::Finding;

@@ -1,7 +1,7 @@
 //! The sizes and timeouts of the service account's connection pools.
 
 use super::Finding;
-use crate::config::Account;
+use crate::config::{Account, Dialect};
 use std::time::Duration;
 
 /// How long to wait for a connection to an unresponsive server.
@@ -20,6 +20,8 @@ pub struct PoolLimits {
     pub transactions: usize,
     pub queries: usize,
     pub holds: usize,
+    /// PostgreSQL: for finishing XA branches. Without such branches it stays unused.
+    pub finishers: usize,
     /// An idle connection is closed after this long.
     pub idle: Duration,
 }
@@ -28,14 +30,19 @@ impl PoolLimits {
     /// Divides the configured number. `allowed` is the server's limit for the account, if it has one.
     pub(super) fn new(account: &Account, allowed: Option<usize>) -> Self {
         let total = account.max_connections.min(allowed.unwrap_or(usize::MAX));
-        Self::divide(total.saturating_sub(UNPOOLED), account.idle_timeout)
+        let mut limits = Self::divide(total.saturating_sub(UNPOOLED), account.idle_timeout);
+        if account.dialect == Dialect::Postgres && account.mode.may_prepare() {
+            limits.finishers = (limits.holds / 2).max(1);
+            limits.holds = (limits.holds - limits.finishers).max(1);
+        }
+        limits
     }
 
     fn divide(total: usize, idle: Duration) -> Self {
         let total = total.max(POOLS);
         let holds = total / POOLS;
         let transactions = (total - holds) / 2;
-        Self { transactions, queries: total - holds - transactions, holds, idle }
+        Self { transactions, queries: total - holds - transactions, holds, finishers: 1, idle }
     }
 
     /// What an operator should know about the server's limit for the account.

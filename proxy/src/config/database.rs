@@ -48,6 +48,8 @@ pub struct Database {
     exclude_tables: Vec<String>,
     /// MySQL: whether Hibernate's sequence tables are excluded without being listed. They are by default.
     exclude_sequence_tables: Option<bool>,
+    /// Whether a statement fails if it may miss a prepared XA branch of its own global transaction. It does by default.
+    check_own_writes: Option<bool>,
     /// The isolation of plain reads in a session that has not chosen one.
     #[serde(default)]
     isolation: super::Isolation,
@@ -313,6 +315,7 @@ impl Database {
             refuses_late_writes: self.late_writes == LateWrites::Refuse,
             required: self.require_xid.clone(),
             excluded: self.exclude_tables.clone(),
+            checks_own_writes: self.check_own_writes != Some(false),
             excludes_sequence_tables: self.exclude_sequence_tables != Some(false),
             isolation: self.isolation,
             counters: self.counters.clone(),

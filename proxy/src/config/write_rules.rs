@@ -18,6 +18,8 @@ pub struct WriteRules {
     pub(super) excluded: Vec<String>,
     /// `exclude_sequence_tables`.
     pub excludes_sequence_tables: bool,
+    /// `check_own_writes`.
+    pub checks_own_writes: bool,
     /// The default isolation of plain reads.
     pub isolation: super::Isolation,
     pub counters: Vec<Counter>,

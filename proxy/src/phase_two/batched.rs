@@ -23,7 +23,11 @@ const MAX_BYTES: usize = 128 << 10;
 /// The entries of the record's tables, if it can be undone in batches.
 pub(super) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Vec<Arc<Entry>>> {
     let bytes: usize = record.changes.iter().filter_map(|change| change.before.as_ref()).map(Row::size).sum();
-    if !(1..=MAX_CHANGES).contains(&record.changes.len()) || bytes > MAX_BYTES || !record.orphans.is_empty() {
+    if !(1..=MAX_CHANGES).contains(&record.changes.len())
+        || bytes > MAX_BYTES
+        || !record.orphans.is_empty()
+        || !record.large_objects.is_empty()
+    {
         return None;
     }
     let mut entries = Vec::new();

@@ -30,7 +30,8 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// Interval between updates of `atone.coordinators`.
 const NOTE_EVERY: Duration = Duration::from_secs(3);
 
-type Deletion = (TaskId, Xid, BranchId);
+/// A record to delete, and the task that waits for that, if one does.
+type Deletion = (Option<TaskId>, Xid, BranchId);
 
 /// The background tasks of one database. Dropping it stops them.
 pub(super) struct Maintenance {
@@ -78,7 +79,15 @@ impl Maintenance {
 
     /// Queues the deletion of an undo record. False if the queue is full.
     pub(super) fn forget(&self, task: &Task) -> bool {
-        self.deletions.try_send((task.id, task.xid, task.branch)).is_ok()
+        self.deletions.try_send((Some(task.id), task.xid, task.branch)).is_ok()
+    }
+
+    /// A function that queues the deletion of a committed XA branch's row. If the queue is full, the XA sweep deletes it.
+    pub(super) fn forget_later(&self, xid: Xid, branch: BranchId) -> impl FnOnce() + use<> {
+        let deletions = self.deletions.clone();
+        move || {
+            let _ = deletions.try_send((None, xid, branch));
+        }
     }
 }
 
@@ -105,7 +114,7 @@ async fn delete(backend: &Backend, coordinator: &Client, waiting: &mut mpsc::Rec
         let forgotten = backend.on_this_primary(forget::forget(backend, &branches)).await;
         let result = forgotten.unwrap_or_else(|| Err(BackendError::Timeout(backend.name().to_owned())));
         backend.metrics().task(TaskKind::Forget, begun, result.as_ref().map(drop).map_err(retry_reason));
-        for (task, _, _) in batch.drain(..) {
+        for task in batch.drain(..).filter_map(|(task, ..)| task) {
             match &result {
                 Ok(primary) => coordinator.report(task, TaskOutcome::Done, primary),
                 Err(error) => coordinator.report(task, TaskOutcome::Retry(error.to_string()), ""),

@@ -18,6 +18,7 @@ mod steps;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod triggers;
 pub mod xa;
 
 pub use forget::await_deletions;

@@ -1,13 +1,14 @@
 //! The undo of one branch. One local transaction locks its rows, checks them for dirty writes, restores them,
 //! verifies the result and marks the record undone.
 
+use super::triggers;
 use super::{
     Signer, batched,
     copies::Copies,
     guard::{self, Probe},
     rows::rows_of,
 };
-use crate::backend::{Backend, BackendError, DeclaredCounters, Entry, Tx};
+use crate::backend::{Backend, BackendError, Entry, Tx};
 use crate::boxed::boxed;
 use atone_protocol::failpoint;
 use atone_undo_log::{
@@ -106,12 +107,7 @@ async fn attempt(
         if may_batch && let Some(entries) = batched::entries(backend, &record).await {
             return Ok(batched::undo(tx, signer, record, (&entries, backend.counters())).await?);
         }
-        Box::pin(Undo { tx, unchecked: BTreeSet::new() }.run(
-            record,
-            backend.counters(),
-            mode == Mode::Forced,
-        ))
-        .await?;
+        Box::pin(Undo { tx, unchecked: BTreeSet::new() }.run(record, backend, mode == Mode::Forced)).await?;
     }
     tx.mark_undone(xid, branch).await?;
     Ok(true)
@@ -161,12 +157,7 @@ pub(super) struct Undo<'a> {
 }
 
 impl Undo<'_> {
-    async fn run(
-        &mut self,
-        mut record: UndoRecord,
-        counters: &DeclaredCounters,
-        forced: bool,
-    ) -> Result<(), Stop> {
+    async fn run(&mut self, mut record: UndoRecord, backend: &Backend, forced: bool) -> Result<(), Stop> {
         let dropped = if forced { Dropped::Skip } else { Dropped::Refuse };
         let entries = self.entries(&mut record, dropped).await?;
         let tables: Vec<Table> = entries.iter().filter_map(|e| e.table.as_ref().ok().cloned()).collect();
@@ -179,7 +170,7 @@ impl Undo<'_> {
                 return Err(Stop::Failed(BackendError::Timeout(entry.name.clone())));
             }
         }
-        record.rebase(&current, |at| counters.for_undo(&entries[at])).map_err(Stop::Blocked)?;
+        record.rebase(&current, |at| backend.counters().for_undo(&entries[at])).map_err(Stop::Blocked)?;
         if forced {
             record = as_found(&record, &current);
         }
@@ -194,6 +185,7 @@ impl Undo<'_> {
             }
             Verdict::Damaged(why) => return Err(Stop::Blocked(why)),
         };
+        triggers::check(&record, &entries, &steps, backend.rules())?;
         let mut expected = Vec::new();
         for (at, entry) in entries.iter().enumerate().filter(|(at, _)| tables[*at].is_keyless()) {
             let copies = Copies::count(self.tx, &record, (at, entry)).await?;
@@ -213,17 +205,19 @@ impl Undo<'_> {
                 }
             }
             self.check_references(&record, &entries).await?;
+            self.check_deferrable_keys(&record, &entries).await?;
         }
+        self.tx.delete_large_objects(&record.large_objects).await?;
         Ok(())
     }
 
-    /// The current entries of the record's tables, adapted to it. No trigger may fire.
+    /// The current entries of the record's tables, adapted to it. On PostgreSQL no trigger may fire.
     async fn entries(&mut self, record: &mut UndoRecord, dropped: Dropped) -> Result<Vec<Arc<Entry>>, Stop> {
         let mut entries = Vec::new();
         for at in 0..record.tables.len() {
             let entry = adapt_table(self.tx, record, at, dropped).await?.map_err(Stop::Blocked)?;
             let name = &entry.name;
-            if !entry.triggers.is_empty() {
+            if !entry.triggers.is_empty() && entry.postgres.layout.is_some() {
                 return Err(Stop::Blocked(format!(
                     "table {name} has triggers now, which the undo would fire"
                 )));
@@ -246,6 +240,28 @@ impl Undo<'_> {
         Ok(current)
     }
 
+    /// PostgreSQL checks a deferrable unique constraint by a trigger, so it has not checked those of the tables whose triggers
+    /// were suppressed.
+    async fn check_deferrable_keys(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+    ) -> Result<(), Stop> {
+        for &at in &self.unchecked {
+            let images = record.rows.iter().zip(record.first_images());
+            let restored = Vec::from_iter(
+                images.filter(|(row, _)| row.table as usize == at).filter_map(|(_, first)| first),
+            );
+            if let Some(constraint) = self.tx.violated_deferrable_key(&entries[at], &restored).await? {
+                let table = &entries[at].name;
+                return Err(Stop::Blocked(format!(
+                    "a restored row of {table} would violate the unique constraint {constraint}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Reads the rows with keys again before the commit, to verify that they were restored exactly.
     async fn check_restored(&mut self, record: &UndoRecord, entries: &[Arc<Entry>]) -> Result<(), Stop> {
         let mut now = vec![None; record.rows.len()];
@@ -253,7 +269,9 @@ impl Undo<'_> {
             rows_of(self.tx, record, (at, entry), &mut now).await?.map_err(Stop::Blocked)?;
         }
         for ((row_entry, now), first) in record.rows.iter().zip(&now).zip(record.first_images()) {
-            if now.as_ref() != first && !row_entry.key.is_empty() {
+            if !triggers::is_restored(&entries[row_entry.table as usize], now.as_ref(), first)
+                && !row_entry.key.is_empty()
+            {
                 let shape = &record.tables[row_entry.table as usize];
                 return Err(Stop::Blocked(format!(
                     "{}.{} row {} does not match its before image after the undo",

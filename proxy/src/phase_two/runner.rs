@@ -110,8 +110,13 @@ impl Runner {
             let report = move |id: TaskId, (outcome, primary): (TaskOutcome, Arc<str>)| {
                 coordinator.report(id, outcome, &primary);
             };
+            let forget =
+                (kind == TaskKind::CommitXa).then(|| maintenance.forget_later(task.xid, task.branch));
             let perform = async move {
                 let done = backend.on_this_primary(contained(perform(&backend, &task))).await;
+                if let (Some(forget), Some((TaskOutcome::Done, _))) = (forget, &done) {
+                    forget();
+                }
                 done.unwrap_or_else(|| {
                     backend.metrics().task(kind, begun, Err(RetryReason::NotPrimary));
                     (TaskOutcome::Retry("the primary changed during the task".into()), "".into())

@@ -1,6 +1,7 @@
 //! Runs the steps of an undo in an order that unique and foreign keys allow.
 
 use super::restore::{Stop, Undo};
+use super::triggers;
 use crate::backend::{Entry, Reference, rows_per_query};
 use atone_undo_log::{
     record::UndoRecord,
@@ -147,6 +148,7 @@ impl Undo<'_> {
                 values.all(|(column, value)| value.as_ref().is_none_or(|value| column.kind.is_exact(value)));
             if is_next
                 && unnoticed
+                && entry.triggers.is_empty()
                 && exact
                 && let Some([delete, insert]) = recreated(record, tables, step)
             {
@@ -173,6 +175,9 @@ impl Undo<'_> {
             Ok(()) => {
                 if quiet {
                     self.unchecked.insert(at);
+                }
+                if let Some(correction) = triggers::correction(entry, record, step) {
+                    self.tx.take(entry, &correction, quiet).await?;
                 }
                 Ok(None)
             }
@@ -313,7 +318,8 @@ fn alike<'s, 'r>(
 ) -> Vec<&'s Step<'r>> {
     let Some(first) = steps.first() else { return Vec::new() };
     let (at, entry) = entry_of(record, entries, first);
-    let Ok(table) = &entry.table else { return Vec::new() };
+    // MySQL merges updates into an upsert, which would fire the triggers for INSERT.
+    let (Ok(table), true) = (&entry.table, entry.triggers.is_empty()) else { return Vec::new() };
     let (mut rows, mut bytes) = (BTreeSet::new(), 0);
     let fits = |step: &&Step<'r>| {
         let &[row] = step.rows.as_slice() else { return false };

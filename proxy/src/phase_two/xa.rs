@@ -48,7 +48,7 @@ pub async fn resolve(
     }
 }
 
-/// Commits a prepared branch, and deletes its row in the undo table.
+/// Commits a prepared branch. Its row in the undo table is deleted later, in a batch or by the sweep.
 pub(super) async fn commit(
     backend: &Backend,
     xid: Xid,
@@ -57,7 +57,6 @@ pub(super) async fn commit(
     failpoint::reach("proxy.before_xa_finish").await;
     let primary = backend.finish_prepared(xid, branch, true).await?;
     failpoint::reach("proxy.after_xa_finish").await;
-    super::forget::forget(backend, &[(xid, branch)]).await?;
     Ok((TaskOutcome::Done, primary))
 }
 
@@ -104,13 +103,36 @@ pub(super) async fn roll_back(
 /// a branch that was finished.
 pub(super) async fn sweep_loop(backend: &Backend, coordinator: &Client) {
     let (mut seen, mut reported) = (BTreeSet::new(), BTreeSet::new());
+    let mut recorded = BTreeSet::new();
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        let round = tokio::time::timeout(LIMIT, sweep(backend, coordinator, &mut seen, &mut reported)).await;
-        if let Ok(Err(error)) = round {
+        let round = async {
+            sweep(backend, coordinator, &mut seen, &mut reported).await?;
+            delete_leftover_rows(backend, coordinator, &mut recorded).await
+        };
+        if let Ok(Err(error)) = tokio::time::timeout(LIMIT, round).await {
             tracing::debug!(resource = backend.name(), %error, "XA sweep failed; will retry");
         }
     }
+}
+
+/// Deletes the rows of committed branches that the previous round has `seen` too. A proxy may have stopped before its batch.
+async fn delete_leftover_rows(
+    backend: &Backend,
+    coordinator: &Client,
+    seen: &mut BTreeSet<(Xid, BranchId)>,
+) -> Result<(), BackendError> {
+    let before = std::mem::replace(seen, BTreeSet::from_iter(backend.recorded_branches().await?));
+    let mut committed = Vec::new();
+    for &(xid, branch) in before.intersection(seen) {
+        if matches!(coordinator.status(xid).await, Ok(Some((TxStatus::Committed, _)))) {
+            committed.push((xid, branch));
+        }
+    }
+    if !committed.is_empty() {
+        super::forget::forget(backend, &committed).await?;
+    }
+    Ok(())
 }
 
 /// One round. It leaves a branch to its task, unless the previous round has `seen` it too.

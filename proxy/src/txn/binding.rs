@@ -2,6 +2,7 @@
 
 use super::reusable_timer::ReusableTimer;
 use super::{ClientError, Retry, WriteLog, open_branch::OpenBranch, tag::Tag};
+use super::{WrittenRows, prepared_writes::PreparedWrites};
 use crate::{
     activity::{Activity, Phase},
     backend::{Lane, MAX_SIGNALLED},
@@ -42,6 +43,7 @@ pub struct Binding {
     /// Of the running write.
     pub retry: Retry,
     pub open_branch: OpenBranch,
+    pub prepared: PreparedWrites,
     pub write_log: Arc<WriteLog>,
     /// For [`Self::rolled_back`], which begins anew before each statement.
     poll_timer: ReusableTimer,
@@ -82,6 +84,7 @@ impl Binding {
             committed: None,
             published: Mutex::default(),
             retry: Retry::default(),
+            prepared: PreparedWrites::default(),
         }
     }
 
@@ -127,6 +130,19 @@ impl Binding {
     /// Whether the open local transaction has joined, but not the session.
     pub fn is_local(&self) -> bool {
         self.tag.is_some() || self.bound.as_ref().is_some_and(|bound| bound.scope == Scope::LocalTransaction)
+    }
+
+    /// Whether [`Self::prepared_writes`] may find any. It sends no request.
+    pub fn may_miss_own_writes(&self) -> bool {
+        self.joined().is_some_and(|xid| self.prepared.may_exist(&self.resource, xid))
+    }
+
+    /// What the prepared XA branches of the joined transaction have written in this database. `None` if no statement can miss that.
+    pub async fn prepared_writes(&mut self) -> Result<Option<Arc<WrittenRows>>, ClientError> {
+        match self.joined() {
+            Some(xid) => self.prepared.get(&self.resource, xid, self.connection).await,
+            None => Ok(None),
+        }
     }
 
     /// Fails if another global transaction has been joined.

@@ -42,6 +42,8 @@ pub struct Branch {
     pub orphans: BTreeSet<(usize, Datum)>,
     /// Set once it has writes that are not captured, and so must be prepared: the tables that those may have changed.
     pub xa: Option<LockRequest>,
+    /// What an XA branch has written without capture.
+    pub written_rows: super::WrittenRows,
     /// MySQL: the indexes of the tables with a write whose rows were found by assuming that the table has no other columns.
     pub assumed_columns: BTreeSet<usize>,
     pub mysql: MySqlBranch,
@@ -93,6 +95,14 @@ pub struct PostgresBranch {
     pub versions: BTreeMap<u32, Version>,
     /// The OID that each name of a self-contained write has been confirmed to mean, under the same locks.
     pub names: BTreeMap<String, u32>,
+    /// The values in the statements that may have changed rows without returning them.
+    pub mentioned: atone_undo_log::postgres::likely_rows::MentionedValues,
+    /// The most row versions that the transaction has created and removed, by OID. The commit fills this in.
+    pub row_versions: BTreeMap<u32, super::RowVersions>,
+    /// What the transaction has done to large objects. The commit fills this in.
+    pub large_object_writes: Option<Box<super::LargeObjectWrites>>,
+    /// The OIDs of the large objects that it has created, once they have been found.
+    pub large_objects: Vec<u32>,
     /// The number of statements that have returned rows.
     statements: usize,
 }
@@ -159,6 +169,7 @@ impl Branch {
             relinked: false,
             orphans: BTreeSet::new(),
             xa: None,
+            written_rows: Default::default(),
             assumed_columns: BTreeSet::new(),
             mysql: MySqlBranch::default(),
             postgres: PostgresBranch::default(),
@@ -176,7 +187,17 @@ impl Branch {
             && self.postgres.unexplained.is_empty()
             && !self.postgres.takes_tables
             && self.postgres.advisory_locks.is_empty()
+            && self.postgres.large_object_writes.is_none()
             && self.xa.is_none()
+    }
+
+    /// PostgreSQL: whether its commit may have to search a table for changes that no statement has returned.
+    pub fn may_need_search(&self) -> bool {
+        let PostgresBranch { uncaptured, unexplained, moved, .. } = &self.postgres;
+        !uncaptured.is_empty()
+            || !unexplained.is_empty()
+            || !moved.is_empty()
+            || self.tables.iter().any(|entry| entry.postgres.fires)
     }
 
     /// Whether it has done more than lock rows.

@@ -426,6 +426,13 @@ impl ClientError {
         })
     }
 
+    /// The same error without the key of its locked row, if that row is in a table that `hides_rows`.
+    pub fn without_key_if(&self, hides_rows: impl Fn(&str) -> bool) -> Option<Self> {
+        let key = self.key.as_ref().filter(|key| hides_rows(key.table()))?;
+        let message = self.message.replace(&format!("({})", key.shown()), "(a row under row-level security)");
+        Some(Self { message, ..self.clone() })
+    }
+
     /// The error for a lock conflict; `None` for any other refusal.
     fn conflict(refusal: &Refusal, advice: &str) -> Option<Self> {
         let Refusal::Conflict { deadlock, holder_status, key, .. } = refusal else { return None };

@@ -25,6 +25,7 @@ pub fn record(
     let record = UndoRecord {
         rows: Vec::with_capacity(after.len()),
         changes: Vec::with_capacity(changes.len()),
+        large_objects: std::mem::take(&mut branch.postgres.large_objects),
         ..UndoRecord::default()
     };
     let rows = HashMap::with_capacity_and_hasher(changes.len(), RandomState::default());

@@ -56,6 +56,9 @@ impl<L: Local> PhaseOne<'_, L> {
     ) -> Result<(), CommitError> {
         self.local.check_finishable().await?;
         let (xid, resource) = (self.xid, self.backend.name());
+        let mut written = std::mem::take(&mut branch.written_rows);
+        let captured = branch.tables.iter().map(|entry| &entry.name);
+        captured.chain(branch.postgres.written.values()).for_each(|table| written.add_table(table));
         let check = self.wanted(branch, by_key).await?.into_request(
             self.backend,
             Some(xid),
@@ -74,6 +77,7 @@ impl<L: Local> PhaseOne<'_, L> {
             resource: resource.to_owned(),
             lineage,
             session: self.session,
+            writes: written.encode(),
         };
         let answer = self.coordinator.add_branch(request).await;
         self.backend.metrics().register.observe(begun.elapsed());

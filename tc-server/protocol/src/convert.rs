@@ -381,6 +381,7 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::ReadChecked { mark, again } => {
             answer::Body::ReadChecked(wire::ReadChecked { mark: Some(mark.into()), again })
         }
+        Answer::XaWrites(branches) => answer::Body::XaWrites(wire::XaWrites { branches }),
         Answer::Policy(policy) => answer::Body::Policy(policy.into()),
         Answer::Undelivered(failure) => answer::Body::Undelivered(failure.into()),
         Answer::Unavailable(why) => refused(refusal::Body::Unavailable(why)),
@@ -437,6 +438,7 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
             let mark = r.mark.ok_or_else(|| missing("a mark"))?.into();
             Answer::ReadChecked { mark, again: r.again }
         }
+        answer::Body::XaWrites(writes) => Answer::XaWrites(writes.branches),
         answer::Body::Policy(policy) => Answer::Policy(policy.into()),
         answer::Body::Undelivered(failure) => Answer::Undelivered(failure.into()),
         answer::Body::Refusal(r) => refusal_from_wire(r)?,

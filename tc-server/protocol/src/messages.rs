@@ -420,6 +420,8 @@ pub enum Answer {
     Newest(Position),
     /// How a target is called.
     Policy(Policy),
+    /// What each XA branch has written. A description is empty if it is not known.
+    XaWrites(Vec<Vec<u8>>),
     /// Why a message was not delivered.
     Undelivered(Failure),
     /// The outcome is unknown. Send the request again with the same ids.

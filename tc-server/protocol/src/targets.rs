@@ -24,6 +24,11 @@ pub const MAX_LISTED: usize = 1_000;
 /// How long a message waits in the coordinator for its target's capacity before it is handed back.
 pub const MAX_QUEUE_WAIT: Duration = Duration::from_secs(1);
 
+/// The most bytes in the description of an XA branch's writes.
+pub const MAX_XA_WRITES: usize = 32 << 10;
+/// For this long after [`TargetRequest::XaWrites`], the registration of a new XA branch by another session is not answered.
+pub const XA_WRITES_LEASE: std::time::Duration = std::time::Duration::from_millis(5);
+
 /// A proxy's request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TargetRequest {
@@ -50,6 +55,17 @@ pub enum TargetRequest {
         lineage: Option<Lineage>,
         /// The database's id of its connection; 0 if unknown.
         session: u64,
+        /// Which rows it has written, in a form that only proxies read. At most [`MAX_XA_WRITES`] bytes, and empty if not known.
+        writes: Vec<u8>,
+    },
+    /// Asks what the XA branches of a transaction have written in one resource. The answer holds for [`XA_WRITES_LEASE`].
+    XaWrites {
+        /// The transaction.
+        xid: Xid,
+        /// The resource name.
+        resource: String,
+        /// The database's id of the asking connection.
+        session: u64,
     },
     /// Asks for the [`Policy`] of the target with this name.
     Policy(String),
@@ -58,10 +74,13 @@ pub enum TargetRequest {
 }
 
 impl TargetRequest {
-    /// The transaction that it changes.
+    /// The transaction that it concerns.
     pub fn xid(&self) -> Option<Xid> {
         match self {
-            Self::Tcc(Tcc { xid, .. }) | Self::Messages { xid, .. } | Self::Xa { xid, .. } => Some(*xid),
+            Self::Tcc(Tcc { xid, .. })
+            | Self::Messages { xid, .. }
+            | Self::Xa { xid, .. }
+            | Self::XaWrites { xid, .. } => Some(*xid),
             Self::Policy(_) | Self::Deliver(_) => None,
         }
     }

@@ -290,6 +290,7 @@ fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
     for xid in &effects.decided {
         memory.proxies.drop_branch_reports(*xid);
         memory.changes.decide(*xid, state.transaction(*xid));
+        memory.xa_writes.decide(*xid);
         let Some(tx) = state.transaction(*xid) else { continue };
         if no_waiters {
             continue;

@@ -10,6 +10,7 @@ pub(super) mod planted;
 pub(super) mod readers;
 pub(super) mod replies;
 pub(super) mod view_leases;
+mod xa_writes;
 
 use super::{
     locks::{
@@ -47,6 +48,7 @@ pub(super) struct Memory {
     pub checks: Checks,
     pub readers: Readers,
     pub changes: Changes,
+    pub xa_writes: xa_writes::XaWrites,
     pub feed: Feed,
     pub view_leases: ViewLeases,
     pub jobs: Jobs,
@@ -130,6 +132,7 @@ impl Memory {
             checks: Checks::default(),
             readers: Readers::default(),
             changes: Changes::default(),
+            xa_writes: Default::default(),
             feed: Feed::default(),
             view_leases: ViewLeases::default(),
             jobs: Jobs::new(seed),

@@ -17,6 +17,7 @@ pub(super) mod seata;
 pub(super) mod stale;
 pub(super) mod tenants;
 pub(super) mod undecided;
+mod xa_writes;
 
 use super::{
     Leader,

@@ -122,7 +122,10 @@ fn registration(request: &Request) -> Option<(Xid, String, Option<u64>)> {
     match request {
         TargetRequest::Xa { xid, resource, session, .. } => Some((*xid, resource.clone(), Some(*session))),
         TargetRequest::Messages { xid, resource, .. } => Some((*xid, resource.clone(), None)),
-        TargetRequest::Tcc(_) | TargetRequest::Policy(_) | TargetRequest::Deliver(_) => None,
+        TargetRequest::Tcc(_)
+        | TargetRequest::XaWrites { .. }
+        | TargetRequest::Policy(_)
+        | TargetRequest::Deliver(_) => None,
     }
 }
 

@@ -21,7 +21,8 @@ options
                   hot (one row), rollback, call (order on one row, with 20 ms between the branches), counter (call, on a counter)
   --delay MS      for seata: added to each round trip on every link; Atone then has three coordinators
   --modes LIST    for seata: local, xa, seata, seata-sync (flushes its log), atone (tagged statements),
-                  atone-session (atone_join; in tpcc, atone_join_local), seata-on-atone (Seata's client and one atone-tc); default: all
+                  atone-session (atone_join; in tpcc, atone_join_local), seata-on-atone (Seata's client and one atone-tc); default: all of these.
+                  atone-xa (tagged statements, mode = \"xa\") cannot run together with atone or atone-session
   --servers LIST  for cpu, rollback, modes and backlog: mysql, mariadb, postgres, postgres15; default: mysql,postgres
   --seconds N     length of one measurement (3)
   --rounds N      interleaved rounds (3)
@@ -35,6 +36,8 @@ const CELLS: &str = "mysql:tpcc:8,postgres:tpcc:8,mysql:update:1,mysql:update:16
 const SERVERS: [(&str, Kind); 4] =
     [("mysql", Kind::MySql), ("mariadb", Kind::Maria), ("postgres", Kind::Pg18), ("postgres15", Kind::Pg15)];
 const MODES: [&str; 7] = ["local", "xa", "seata", "seata-sync", "seata-on-atone", "atone", "atone-session"];
+/// It needs a proxy with another configuration than the other modes of Atone.
+pub const ATONE_XA: &str = "atone-xa";
 const WORKLOADS: [(&str, Workload); 8] = [
     ("tpcc", Workload::Tpcc),
     ("prepared", Workload::Prepared),
@@ -147,7 +150,12 @@ impl Options {
                 "--bench" => {}
                 "--cells" => options.cells = list(value()?, Cell::parse)?,
                 "--modes" => {
-                    options.modes = list(value()?, |mode| one_of(&MODES.map(|name| (name, name)), mode))?
+                    let known = Vec::from_iter(MODES.into_iter().chain([ATONE_XA]).map(|name| (name, name)));
+                    options.modes = list(value()?, |mode| one_of(&known, mode))?;
+                    let through_proxy = options.modes.iter().filter(|mode| mode.starts_with("atone")).count();
+                    if options.modes.contains(&ATONE_XA) && through_proxy > 1 {
+                        return Err(Failure::new("atone-xa cannot run together with atone or atone-session"));
+                    }
                 }
                 "--servers" => options.servers = list(value()?, |server| one_of(&SERVERS, server))?,
                 "--seconds" => options.seconds = positive(value()?)?,

@@ -39,13 +39,14 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
             servers.extend(pair);
         }
     }
+    let keys = if options.modes.contains(&crate::options::ATONE_XA) {
+        "mode = 'xa'"
+    } else {
+        "[[database.counter]]\ntable = 'stock'\ncolumn = 'v'\nshared = 'increase'"
+    };
     let section = |server: &Server| {
         let url = Database::url_at(server.database.kind(), options.delay.before(server.database.port()));
-        Section::new(
-            &server.name(),
-            &url,
-            "[[database.counter]]\ntable = 'stock'\ncolumn = 'v'\nshared = 'increase'",
-        )
+        Section::new(&server.name(), &url, keys)
     };
     let coordinators = options.delay.coordinators(options.profile)?;
     let addresses = coordinators.iter().map(Coordinator::grpc).reduce(|all, one| format!("{all},{one}"));

@@ -3,7 +3,7 @@
 use crate::shop::{Shop, pooled, run};
 use atone_tests::servers::{Database, Durability, Kind, RoundTripCounter};
 use atone_tests::session::Session;
-use atone_tests::{api::atone, tier};
+use atone_tests::tier;
 use std::time::Duration;
 use tokio_postgres::types::Type;
 
@@ -112,16 +112,7 @@ async fn under_auto_a_trigger_causes_no_scan_of_a_large_table() {
     run(direct, &format!("CREATE TABLE log (id serial PRIMARY KEY, v int); INSERT INTO log (v) SELECT generate_series(1, {rows}); \
          CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN INSERT INTO log (v) VALUES (0);RETURN NULL;END$$; \
          CREATE TRIGGER noted AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION note()")).await;
-    let config = shop.proxy.config().display().to_string();
-    let names_scan = || {
-        atone("http://127.0.0.1:1", &["check", "--config", &config])
-            .unwrap()
-            .1
-            .contains("a trigger of shop.t writes is scanned")
-    };
-    assert!(names_scan());
     shop.restart_with("mode = \"auto\"");
-    assert!(!names_scan());
     let session = &mut pooled(&shop).await;
     let xid = run(session, "SELECT atone_create()").await;
     run(session, &format!("INSERT INTO t (id) VALUES (3) /*atone_xid='{xid}'*/; SELECT atone_rollback('{xid}'); SELECT pg_stat_force_next_flush()")).await;

@@ -3,6 +3,7 @@
 mod auto;
 mod crashes;
 mod missed_rows;
+mod own_reads;
 mod requirements;
 mod sessions;
 
@@ -122,6 +123,7 @@ async fn modes(database: Database) {
         missed_rows::check(&mut setup, &mut first, &mut later).await;
     }
     drop((xa, auto));
+    own_reads::check(&mut setup).await;
     auto::check(&mut setup).await;
 }
 

@@ -44,7 +44,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
         &[
             "lib",
             "reverse",
-            "carrier counter display redact shape",
+            "carrier counter display existence redact shape",
             "mysql postgres",
             "alter condition record template",
             "table",

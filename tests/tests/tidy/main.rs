@@ -185,6 +185,7 @@ fn planted_bugs_are_in_the_named_places_only() {
     let places = [
         "proxy/src/isolation/hidden_rows.rs",
         "proxy/src/isolation/missed_rows.rs",
+        "proxy/src/isolation/speculative/examine.rs",
         "proxy/src/phase_two/batched.rs",
         "proxy/src/phase_two/xa.rs",
         "proxy/src/txn/messaging.rs",

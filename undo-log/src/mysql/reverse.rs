@@ -8,6 +8,7 @@ use crate::{
     record::RowEntry,
     table::{Column, ColumnKind, Datum, Many, Row, Table},
 };
+use std::collections::BTreeSet;
 
 /// The statement that takes a row from one state to another. None if they are equal.
 pub(crate) fn statement(
@@ -52,6 +53,33 @@ pub(crate) fn statement(
             Some(format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), key()?))
         }
     })
+}
+
+/// The UPDATE that gives a row these of its columns, unless it is as it should be. None if a value does not match its column's type.
+pub(crate) fn rewrite(
+    table: &Table,
+    row_entry: &RowEntry,
+    row: &Row,
+    columns: &BTreeSet<usize>,
+) -> Option<String> {
+    let mut pairs = Vec::new();
+    for (at, column) in
+        table.columns.iter().enumerate().filter(|(at, column)| columns.contains(at) || is_timed(column))
+    {
+        let literal = match &row.0[at] {
+            Some(value) => column.kind.literal(value)?,
+            None => "NULL".to_owned(),
+        };
+        pairs.push(format!("{} = {literal}", identifier(&column.name)));
+    }
+    Some(format!(
+        "UPDATE {}.{} SET {} WHERE {} AND ({}) IS NOT TRUE",
+        identifier(&table.schema),
+        identifier(&table.name),
+        pairs.join(", "),
+        where_key(table, &row_entry.key)?,
+        is_row(table, "", row)?
+    ))
 }
 
 /// Whether the column may have ON UPDATE CURRENT_TIMESTAMP.

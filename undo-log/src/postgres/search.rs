@@ -24,28 +24,35 @@ pub enum Net {
 const HELD: &str = "ROWS FROM (pg_catalog.unnest($1::pg_catalog.text::pg_catalog.tid[]), \
     pg_catalog.unnest($2::pg_catalog.text::pg_catalog.xid[])) held (at, by)";
 
-/// Run in the local transaction: the rows that it created. `newest` is the id of a transaction that began
-/// after its last write. After wraparound an old row's `xmin` can look like a future id, so the range is
-/// checked before `pg_xact_status` is called.
-pub fn own_rows(table: &Table, newest: u64) -> String {
+/// A condition on the table `t`: the current transaction has created the row. `newest` is the id of a transaction that began
+/// after its last write. After wraparound an old row's `xmin` can look like a future id, so the range is checked before
+/// `pg_xact_status` is called.
+pub fn is_own_row(newest: u64) -> String {
     let top = "(SELECT pg_catalog.pg_current_xact_id()::pg_catalog.text::pg_catalog.int8)";
     let behind = format!(
         "((t.xmin::pg_catalog.text::pg_catalog.int8 - {top} % 4294967296 + 4294967296) % 4294967296)"
     );
     format!(
-        "SELECT pg_catalog.encode(pg_catalog.record_send(t.*), 'hex') FROM {} t WHERE CASE WHEN pg_catalog.age(t.xmin) > 0 THEN false \
-         WHEN {behind} + {top} >= {newest} THEN false \
-         ELSE pg_catalog.pg_xact_status(({behind} + {top})::pg_catalog.text::pg_catalog.xid8) = 'in progress' END",
-        target(table)
+        "CASE WHEN pg_catalog.age(t.xmin) > 0 THEN false WHEN {behind} + {top} >= {newest} THEN false \
+         ELSE pg_catalog.pg_xact_status(({behind} + {top})::pg_catalog.text::pg_catalog.xid8) = 'in progress' END"
     )
 }
 
-/// Run by the service account: the positions of at most `most` rows with a non-zero `xmax`. Each comes with
-/// its `xmin`, because a position can be reused.
-pub fn held(table: &Table, most: usize) -> String {
+/// Run in the local transaction: the rows that it created, among those that meet a condition on `t`.
+pub fn own_rows(table: &Table, condition: &str, newest: u64) -> String {
     format!(
-        "SELECT pg_catalog.array_agg(ctid)::text, pg_catalog.array_agg(xmin)::text, pg_catalog.count(*) FROM (SELECT ctid, xmin FROM {} \
-         WHERE xmax <> '0'::pg_catalog.xid LIMIT {most}) held",
+        "SELECT pg_catalog.encode(pg_catalog.record_send(t.*), 'hex') FROM {} t WHERE {condition} AND {}",
+        target(table),
+        is_own_row(newest)
+    )
+}
+
+/// Run by the service account: the positions of at most `most` rows that meet a condition on `t`, and have a non-zero `xmax`.
+/// Each comes with its `xmin`, because a position can be reused.
+pub fn held(table: &Table, condition: &str, most: usize) -> String {
+    format!(
+        "SELECT pg_catalog.array_agg(ctid)::text, pg_catalog.array_agg(xmin)::text, pg_catalog.count(*) FROM (SELECT ctid, xmin FROM {} t \
+         WHERE {condition} AND xmax <> '0'::pg_catalog.xid LIMIT {most}) held",
         target(table)
     )
 }

@@ -128,12 +128,14 @@ pub struct SideEffects {
 pub struct TriggerBody {
     events: i16,
     routines: Vec<Routine>,
+    /// The UPDATE and DELETE statements in it.
+    pub row_changes: Vec<super::RowChange>,
 }
 
 impl TriggerBody {
     /// `events` is the trigger's `pg_trigger.tgtype`, and `source` the text of its function.
     pub fn read(events: i16, source: &str) -> Self {
-        Self { events, routines: routines(source, Some(&[])) }
+        Self { events, routines: routines(source, Some(&[])), row_changes: super::row_changes_in(source) }
     }
 }
 

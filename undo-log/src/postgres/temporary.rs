@@ -1,18 +1,69 @@
-//! Recognizes DDL that concerns only a temporary function. Sequelize's `findOrCreate` sends it.
+//! Recognizes the statements that make an object which ends with its session, and so needs no undo.
 
-use super::{analyze::Tokens, lexer::tokens};
+use super::{Class, analyze::Tokens, lexer::tokens};
 
-/// Whether it creates or drops one function in `pg_temp`, and nothing else.
-pub fn defines_temporary_function(sql: &[u8]) -> bool {
-    let is = |standard: bool| {
-        let Ok(all) = tokens(sql, standard) else { return false };
+/// An object that lasts no longer than its session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionObject {
+    /// The statement creates or drops one function in `pg_temp`, and nothing else. Sequelize's `findOrCreate` sends that.
+    Function,
+    /// It creates a temporary table. Its query, if any, neither writes, locks nor calls a user's function.
+    Table,
+    /// It declares a cursor WITH HOLD for such a query. Django's `iterator()` sends that.
+    HeldCursor,
+    /// It drops, empties or indexes tables, which must be temporary ones.
+    NamedTables,
+}
+
+/// What a statement does, if it can concern only objects of its session.
+pub fn session_object(sql: &[u8]) -> Option<SessionObject> {
+    let read = |standard: bool| {
+        let all = tokens(sql, standard).ok()?;
         let end = all.iter().rposition(|token| !token.is_punct(sql, b';')).map_or(0, |last| last + 1);
-        Tokens { sql, tokens: &all[..end] }.defines_temporary_function()
+        Tokens { sql, tokens: &all[..end] }.session_object()
     };
-    is(true) && (!sql.contains(&b'\\') || is(false))
+    read(true).filter(|found| !sql.contains(&b'\\') || read(false) == Some(*found))
 }
 
 impl Tokens<'_> {
+    fn session_object(&self) -> Option<SessionObject> {
+        if self.defines_temporary_function() {
+            return Some(SessionObject::Function);
+        }
+        let position = |word: &str| (0..self.tokens.len()).find(|at| self.is(*at, word));
+        if (0..self.tokens.len()).any(|at| self.is_punct(at, b';')) {
+            return None;
+        }
+        if self.is(0, "DECLARE") {
+            let query = position("HOLD").filter(|hold| self.is(hold + 1, "FOR"))? + 2;
+            return self.only_reads_from(query).then_some(SessionObject::HeldCursor);
+        }
+        let temporary = 1 + usize::from(self.is_any(1, &["LOCAL", "GLOBAL"]));
+        if self.is(0, "CREATE")
+            && self.is_any(temporary, &["TEMP", "TEMPORARY"])
+            && self.is(temporary + 1, "TABLE")
+        {
+            let starts_query = |at: &usize| {
+                let first = (at + 1..).find(|next| !self.is_punct(*next, b'(')).unwrap_or_default();
+                self.is(*at, "AS") && self.is_any(first, &["SELECT", "WITH", "VALUES", "TABLE", "EXECUTE"])
+            };
+            let query = (0..self.tokens.len()).find(starts_query);
+            let is_harmless = !self.has("INHERITS") && query.is_none_or(|at| self.only_reads_from(at + 1));
+            return is_harmless.then_some(SessionObject::Table);
+        }
+        let names_tables = self.is(0, "TRUNCATE")
+            || self.is(0, "DROP") && self.is(1, "TABLE")
+            || self.is(0, "CREATE") && self.is(1 + usize::from(self.is(1, "UNIQUE")), "INDEX");
+        (names_tables && !self.has("CONCURRENTLY")).then_some(SessionObject::NamedTables)
+    }
+
+    /// Whether the tokens from this one on are a plain read.
+    fn only_reads_from(&self, start: usize) -> bool {
+        self.tokens
+            .get(start..)
+            .is_some_and(|tokens| Tokens { sql: self.sql, tokens }.classify() == Class::Read)
+    }
+
     fn defines_temporary_function(&self) -> bool {
         let starts = |words: &[&str]| {
             words.iter().enumerate().all(|(at, word)| self.is(at, word)).then_some(words.len())
@@ -38,13 +89,17 @@ impl Tokens<'_> {
 mod tests {
     use super::*;
 
+    fn is_function(sql: &[u8]) -> bool {
+        session_object(sql) == Some(SessionObject::Function)
+    }
+
     #[test]
     fn only_one_temporary_function_counts() {
         for sql in [
             "CREATE OR REPLACE FUNCTION pg_temp.f(OUT a t, OUT b text) AS $a$ BEGIN x; END $a$ LANGUAGE plpgsql",
             "drop function if exists \"pg_temp\".f(int, int);",
         ] {
-            assert!(defines_temporary_function(sql.as_bytes()), "{sql}");
+            assert!(is_function(sql.as_bytes()), "{sql}");
         }
         for sql in [
             "CREATE FUNCTION f() RETURNS int RETURN 1",
@@ -54,7 +109,7 @@ mod tests {
             "DROP FUNCTION pg_temp.f(); DROP TABLE t",
             "CREATE TABLE pg_temp.t ()",
         ] {
-            assert!(!defines_temporary_function(sql.as_bytes()), "{sql}");
+            assert!(!is_function(sql.as_bytes()), "{sql}");
         }
     }
 }

@@ -46,6 +46,34 @@ pub fn tables_written_by(body: &str) -> Option<BTreeSet<String>> {
     Some(names)
 }
 
+/// An UPDATE or DELETE in the body of a function.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RowChange {
+    /// The name of its table, without the schema.
+    pub table: String,
+    /// The names in its WHERE clause.
+    pub condition: BTreeSet<String>,
+}
+
+/// The UPDATE and DELETE statements that stand in a function's body.
+pub fn row_changes_in(body: &str) -> Vec<RowChange> {
+    let Ok(all) = tokens(body.as_bytes(), true) else { return Vec::new() };
+    let words = Tokens { sql: body.as_bytes(), tokens: &all };
+    let change_at = |at: usize| {
+        // `DO UPDATE` belongs to an upsert, and `FOR UPDATE` to a read.
+        let is_clause = at > 0 && words.is_any(at - 1, &["DO", "FOR", "KEY"]);
+        if is_clause || !words.is_any(at, &["UPDATE", "DELETE"]) {
+            return None;
+        }
+        let target = words.target_after(at)?;
+        let statement = (target..all.len()).take_while(|next| !words.is_punct(*next, b';'));
+        let condition =
+            statement.skip_while(|next| !words.is(*next, "WHERE")).filter_map(|next| words.name(next));
+        Some(RowChange { table: words.name(target)?, condition: condition.collect() })
+    };
+    (0..all.len()).filter_map(change_at).collect()
+}
+
 impl Tokens<'_> {
     /// If a write begins at this token, the position of the last part of its table's name.
     fn target_after(&self, at: usize) -> Option<usize> {

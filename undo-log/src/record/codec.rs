@@ -17,6 +17,8 @@ const ORPHANS: u8 = 5;
 const ADOPTERS: u8 = 6;
 /// Adds the counters.
 const COUNTERS: u8 = 7;
+/// Adds the large objects.
+const LARGE_OBJECTS: u8 = 8;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 const HEADER: usize = 1 + 1 + 4 + 4;
@@ -70,6 +72,9 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
             w.list(&Vec::from_iter(&counters.rows), |w, row| w.number(**row));
         });
     }
+    if version >= LARGE_OBJECTS {
+        body.list(&record.large_objects, |w, oid| w.number(*oid));
+    }
     let body = body.0;
     let stored_form = |flag: u8, stored: &[u8]| {
         let mut bytes = Vec::with_capacity(HEADER + stored.len());
@@ -104,6 +109,9 @@ fn with_compressed<T>(body: &[u8], read: impl FnOnce(&[u8]) -> T) -> T {
 
 /// The lowest version that can express the record.
 fn version(record: &UndoRecord) -> u8 {
+    if !record.large_objects.is_empty() {
+        return LARGE_OBJECTS;
+    }
     if !record.counters.is_empty() {
         return COUNTERS;
     }
@@ -126,7 +134,7 @@ fn version(record: &UndoRecord) -> u8 {
 pub(super) fn decode(bytes: &[u8]) -> Result<UndoRecord, DecodeError> {
     let damaged = DecodeError::Damaged;
     let version = *bytes.first().ok_or(damaged("it is empty"))?;
-    if !matches!(version, PLACES | MOVES | LABELS | ORPHANS | ADOPTERS | COUNTERS) {
+    if !matches!(version, PLACES | MOVES | LABELS | ORPHANS | ADOPTERS | COUNTERS | LARGE_OBJECTS) {
         return Err(DecodeError::Version(version));
     }
     let header = bytes.get(..HEADER).ok_or(damaged("it is truncated"))?;
@@ -238,7 +246,8 @@ impl<'a> Reader<'a> {
         })?;
         let orphans = if version >= ORPHANS { self.list(Self::number)? } else { Vec::new() };
         let counters = if version >= COUNTERS { self.list(Self::counters)? } else { Vec::new() };
-        self.0.is_empty().then_some(UndoRecord { tables, rows, changes, orphans, counters })
+        let large_objects = if version >= LARGE_OBJECTS { self.list(Self::number)? } else { Vec::new() };
+        self.0.is_empty().then_some(UndoRecord { tables, rows, changes, orphans, counters, large_objects })
     }
 
     fn counters(&mut self) -> Option<CounterTable> {

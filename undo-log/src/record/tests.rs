@@ -52,6 +52,7 @@ fn record() -> impl Strategy<Value = UndoRecord> {
                 changes,
                 orphans: Vec::new(),
                 counters: Vec::new(),
+                large_objects: Vec::new(),
             })
         })
     })
@@ -104,6 +105,7 @@ fn golden() -> UndoRecord {
         changes: vec![Change { row: 0, before: Some(image(None)), moved_to: None }],
         orphans: Vec::new(),
         counters: Vec::new(),
+        large_objects: Vec::new(),
     }
 }
 
@@ -208,6 +210,16 @@ fn the_golden_sample_of_version_7_is_still_read() {
     assert_eq!(const_hex::encode(with_row(0).encode()), GOLDEN_V7);
     assert_eq!(UndoRecord::decode(&with_row(0).encode()), Ok(with_row(0)));
     assert!(UndoRecord::decode(&with_row(1).encode()).is_err());
+}
+
+/// Stored in databases since version 8, for records with large objects.
+const GOLDEN_V8: &str = "08009300000075935506010000000400000073686f70040000006974656d020000000200000069640100000000040000006e6f74650507000000757466386d623401000000000000000100000000000000010000000100000037020000006b370100000037010200000001010000003701030000006e657701000000000000000102000000010100000037000000000000000000000100000074400000";
+
+#[test]
+fn the_golden_sample_of_version_8_is_still_read() {
+    let record = UndoRecord { large_objects: vec![16_500], ..golden() };
+    assert_eq!(const_hex::encode(record.encode()), GOLDEN_V8);
+    assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
 }
 
 #[test]

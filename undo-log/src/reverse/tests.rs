@@ -50,6 +50,7 @@ fn record(after: Vec<Option<Row>>, changes: Vec<(u32, Option<Row>, Option<u32>)>
             .collect(),
         orphans: Vec::new(),
         counters: Vec::new(),
+        large_objects: Vec::new(),
     }
 }
 
@@ -168,6 +169,7 @@ fn values_of_postgresql_are_parameters() {
             changes: vec![Change { row: 0, before: before.cloned(), moved_to: None }],
             orphans: Vec::new(),
             counters: Vec::new(),
+            large_objects: Vec::new(),
         };
         let Verdict::Undo(steps) = reverse(&record, &[postgres_table()], &[after]) else { panic!() };
         undone.extend(steps.into_iter().map(|s| (s.sql, s.params)));

@@ -1,29 +1,47 @@
 //! Whether the rows that an INSERT conflicts with can be found from the values that it gives to unique keys.
 
-use super::{ANY_VALUE, Key, Locked, Table};
-
-impl Key {
-    /// Why a table's rows cannot be found by this key, if they cannot.
-    pub fn unsearchable(&self) -> Option<String> {
-        let prefix = self.parts.iter().any(|part| part.prefix.is_some());
-        prefix.then(|| format!("its unique index {} covers only a prefix of a column", self.name))
-    }
-}
+use super::{ANY_VALUE, Derived, Key, KeyPart, Locked, Table};
 
 impl Table {
     /// Why the rows that REPLACE or ON DUPLICATE KEY UPDATE conflict with cannot be found, if they cannot.
     pub fn conflicts_unknown(&self) -> Option<String> {
-        let derived =
-            self.derived.iter().find(|key| key.locked == Locked::WithRow || key.name.ends_with(ANY_VALUE));
-        let why = match derived {
-            Some(key) => format!("its unique index {} is on a generated column or an expression", key.name),
-            None if self.is_keyless() && !self.uniques.is_empty() => {
+        let is_unknown = |index: &&Derived| {
+            index.name.ends_with(ANY_VALUE) || index.locked == Locked::WithRow && index.timed
+        };
+        let has_unique_index = !self.uniques.is_empty() || self.computed_uniques().next().is_some();
+        let why = match self.derived.iter().find(is_unknown) {
+            Some(index) => format!(
+                "its unique index {} is multi-valued, or follows from an automatic timestamp",
+                index.name
+            ),
+            None if self.is_keyless() && has_unique_index => {
                 "it has a unique index but no primary key".into()
             }
-            None => self.uniques.iter().chain([&self.key]).find_map(Key::unsearchable)?,
+            None => return None,
         };
         Some(format!(
             "{why}, so the rows that an upsert would change cannot be found (use UPDATE, then INSERT)"
         ))
+    }
+
+    /// Its unique indexes on generated columns or expressions. The parts of each key are the stored columns that decide its values.
+    pub fn computed_uniques(&self) -> impl Iterator<Item = Key> {
+        self.derived.iter().filter(|index| index.locked == Locked::WithRow).map(|index| {
+            let inputs = index.from.iter().filter_map(|name| self.column(name));
+            Key {
+                name: index.name.as_str().into(),
+                parts: inputs.map(|column| KeyPart { column, prefix: None }).collect(),
+            }
+        })
+    }
+
+    /// Whether it has no key of any kind, so that a new row depends on no other.
+    pub fn takes_any_row(&self) -> bool {
+        self.is_keyless()
+            && self.uniques.is_empty()
+            && self.derived.is_empty()
+            && self.parents.is_empty()
+            && self.referenced.is_empty()
+            && self.auto_increment.is_none()
     }
 }

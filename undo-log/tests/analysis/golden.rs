@@ -250,6 +250,7 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
         changes: vec![Change { row: 0, before, moved_to }],
         orphans: Vec::new(),
         counters: Vec::new(),
+        large_objects: Vec::new(),
     };
     let record = UndoRecord::decode(&record.encode()).expect("what was written");
     match reverse(&record, std::slice::from_ref(&table), &left) {

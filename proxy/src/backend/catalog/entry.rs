@@ -25,7 +25,7 @@ pub struct Entry {
     /// Not even an XA branch may write it. On MySQL its storage engine has no transactions. On PostgreSQL it is unlogged,
     /// foreign, a system catalog or the proxy's own.
     pub non_transactional: bool,
-    /// Triggers that an undo would fire: their events on MySQL, their names on PostgreSQL.
+    /// Triggers that an undo would fire: their whole definitions on MySQL, their names on PostgreSQL.
     pub triggers: Vec<String>,
     /// Its foreign keys, if an undo can turn off the server's checks of them. On PostgreSQL that is when its
     /// triggers can be suppressed.
@@ -50,6 +50,7 @@ pub struct MySqlEntry {
     pub created: String,
     /// The generated columns in their order, each with its name and its expression.
     pub generated: Vec<(String, String)>,
+    pub triggers: Vec<super::triggers::Trigger>,
 }
 
 /// What is known only of a PostgreSQL table.
@@ -57,6 +58,12 @@ pub struct MySqlEntry {
 pub struct PostgresEntry {
     /// It has triggers that the undo suppresses.
     pub fires: bool,
+    /// What to do about the triggers that the undo cannot suppress.
+    pub trigger_remedy: &'static str,
+    /// The size of the table and its partitions. Only `atone check` reads it.
+    pub bytes: Option<u64>,
+    /// Set if row-level security is enabled.
+    pub row_security: Option<RowSecurity>,
     /// What its triggers' functions search for.
     pub trigger_bodies: Vec<TriggerBody>,
     /// A write to it has no side effects. It has no triggers, no cascading foreign keys, and no user functions in its
@@ -84,6 +91,15 @@ pub struct PostgresEntry {
     pub is_simple: bool,
 }
 
+/// The row-level security of a PostgreSQL table.
+#[derive(Debug, Clone, Copy)]
+pub struct RowSecurity {
+    /// The policies also apply to the table's owner.
+    pub binds_owner: bool,
+    /// A policy may allow an UPDATE or DELETE of a row that no policy lets the same role read.
+    pub may_write_unreadable_rows: bool,
+}
+
 impl Entry {
     /// Whether a table of an undo record is this one.
     pub fn is(&self, shape: &Shape) -> bool {
@@ -107,23 +123,17 @@ impl Entry {
         self.mysql.created.is_empty() && !self.non_transactional
     }
 
-    /// MySQL: the table's description, or the reason why no write to it can be undone.
+    /// MySQL: the table's description, or the reason why no write to it can be undone. Its triggers may forbid some writes too.
     pub fn protectable(&self) -> Result<&Table, String> {
-        let table = self.table.as_ref().map_err(String::clone)?;
-        match self.triggers.first() {
-            Some(event) => Err(format!(
-                "it has a trigger on {event}, whose writes are not captured (set mode = \"auto\", or do its work in the application)"
-            )),
-            None => Ok(table),
-        }
+        self.table.as_ref().map_err(String::clone)
     }
 
     /// PostgreSQL: the table's description, or the reason why an undo could not restore its rows.
     pub fn restorable(&self) -> Result<&Table, String> {
         if let Some(trigger) = self.triggers.first() {
             return Err(format!(
-                "it has the trigger {trigger}, which the undo would fire. To let the undo disable ordinary triggers, run: \
-                 GRANT SET ON PARAMETER session_replication_role TO the service account"
+                "it has the trigger {trigger}, which the undo would fire. {}",
+                self.postgres.trigger_remedy
             ));
         }
         self.table.as_ref().map_err(Clone::clone)

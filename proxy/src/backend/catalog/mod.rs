@@ -5,4 +5,5 @@ pub mod entry;
 pub mod load_turns;
 pub mod schema_version;
 pub mod table_cache;
+pub mod triggers;
 pub mod ttl_cache;

@@ -1,5 +1,6 @@
 //! Table descriptions from `information_schema`, cached for a second.
 
+use super::triggers::Definition;
 use super::{checks, derived, footprint::Footprint, foreign_keys::of_table, version, writers::Writers};
 use crate::backend::{
     Entry, ForeignKeys, Reference,
@@ -71,7 +72,11 @@ impl Catalog {
         let Ok(table) = &entry.table else { return Ok(false) };
         let named = (table.schema.as_str(), table.name.as_str());
         if created(conn, named).await? != entry.mysql.created
-            || triggers(conn, named).await? != entry.triggers
+            || !Definition::all_of(conn, named)
+                .await?
+                .iter()
+                .map(Definition::fingerprint)
+                .eq(entry.triggers.iter().cloned())
         {
             return Ok(false);
         }
@@ -176,7 +181,7 @@ pub(super) async fn read(
             named,
         )
         .await?;
-    let triggers = triggers(conn, named).await?;
+    let triggers = Definition::all_of(conn, named).await?;
     let keys_across = of_table(conn, mariadb, named).await?;
     let cascades = cascades(&keys_across);
     let name = format!("{schema}.{table}");
@@ -207,13 +212,17 @@ pub(super) async fn read(
         name,
         related_by_check: table.as_ref().map(|table| checks::related(table, &created)).unwrap_or_default(),
         table,
-        triggers,
+        triggers: triggers.iter().map(Definition::fingerprint).collect(),
         cascades,
         parents,
         quiet: checkable.then_some(keys_across),
         confirmed: Default::default(),
         shape: Default::default(),
-        mysql: MySqlEntry { created, generated: generated_columns(&columns, mariadb) },
+        mysql: MySqlEntry {
+            created,
+            generated: generated_columns(&columns, mariadb),
+            triggers: triggers.iter().flat_map(Definition::analyzed).collect(),
+        },
         postgres: Default::default(),
     }))
 }
@@ -270,12 +279,6 @@ fn without_next(mut text: String) -> String {
         text.replace_range(at..at + NEXT.len() + digits, "");
     }
     text
-}
-
-async fn triggers(conn: &mut Conn, named: (&str, &str)) -> Result<Vec<String>, mysql_async::Error> {
-    let query = "SELECT EVENT_MANIPULATION FROM information_schema.TRIGGERS \
-        WHERE TRIGGER_SCHEMA = ? AND EVENT_OBJECT_TABLE = ? ORDER BY TRIGGER_NAME";
-    conn.exec(query, named).await
 }
 
 fn describe(

@@ -20,6 +20,7 @@ mod reads;
 mod requirements;
 mod schema;
 mod server;
+mod triggers;
 mod tx;
 mod undo_log;
 mod version;

@@ -2,6 +2,7 @@
 //! views with a locking clause.
 
 use super::footprint::is_number;
+use atone_undo_log::mysql::analyze::CodeEffects;
 use atone_undo_log::mysql::{
     analyze::{Names, names_in},
     sql::SqlMode,
@@ -16,17 +17,33 @@ pub struct Writers {
     /// With their schemas.
     views: Views,
     locking: Views,
+    /// The names of those functions and views that only compute or read.
+    harmless: BTreeSet<String>,
 }
 
 type Views = BTreeSet<(String, String)>;
 
-const ROUTINES: &str = "SELECT DISTINCT LOWER(ROUTINE_NAME) FROM information_schema.ROUTINES \
+const ROUTINES: &str = "SELECT LOWER(ROUTINE_NAME), IF(ROUTINE_TYPE = 'FUNCTION', ROUTINE_DEFINITION, NULL) \
+    FROM information_schema.ROUTINES \
     WHERE ROUTINE_TYPE <> 'PROCEDURE' AND ROUTINE_SCHEMA NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
 const VIEWS: &str = "SELECT LOWER(TABLE_SCHEMA), LOWER(TABLE_NAME), VIEW_DEFINITION FROM information_schema.VIEWS \
     WHERE TABLE_SCHEMA NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
 
 impl Writers {
-    /// The first name in a statement that may write; `schema` is the session's default, in lower case.
+    /// Like [`Self::mentioned`], without the functions and views that only compute or read.
+    pub fn writing(&self, names: &Names, schema: Option<&str>) -> Option<String> {
+        self.mentioned(names, schema)?;
+        let others =
+            |all: &[String]| all.iter().filter(|name| !self.harmless.contains(*name)).cloned().collect();
+        let rest = Names {
+            called: others(&names.called),
+            qualifiers: names.qualifiers.clone(),
+            all: others(&names.all),
+        };
+        self.mentioned(&rest, schema).map(str::to_owned)
+    }
+
+    /// The first name in a statement that is or calls a stored function; `schema` is the session's default, in lower case.
     pub fn mentioned<'n>(&self, names: &'n Names, schema: Option<&str>) -> Option<&'n str> {
         let mut called = names.called.iter().chain(&names.qualifiers);
         let function = called.find(|n| self.functions.contains(*n));
@@ -106,8 +123,14 @@ pub(super) fn locks(names: &Names) -> bool {
 /// Loads the names. Reading views can be slow, so it is skipped unless there are functions or `may_lock` is
 /// set.
 pub(super) async fn read(conn: &mut Conn, may_lock: bool) -> Result<Writers, mysql_async::Error> {
-    let functions: Vec<String> = conn.query(ROUTINES).await?;
-    let mut writers = Writers { functions: functions.into_iter().collect(), ..Writers::default() };
+    let functions: Vec<(String, Option<String>)> = conn.query(ROUTINES).await?;
+    let mut writers =
+        Writers { functions: functions.iter().map(|(name, _)| name.clone()).collect(), ..Writers::default() };
+    let without_effects = |body: Option<String>| {
+        let effects = CodeEffects::of(&body?).ok()?;
+        (effects.written.is_empty() && !effects.has_state).then_some(effects.names)
+    };
+    let mut objects = Vec::from_iter(functions.into_iter().map(|(name, body)| (name, without_effects(body))));
     if may_lock || !writers.functions.is_empty() {
         let views: Vec<(String, String, Option<String>)> = conn.query(VIEWS).await?;
         let read = |text: Option<String>| {
@@ -116,8 +139,29 @@ pub(super) async fn read(conn: &mut Conn, may_lock: bool) -> Result<Writers, mys
         let views: Vec<_> =
             views.into_iter().map(|(schema, name, text)| ((schema, name), read(text))).collect();
         writers.add_views(&views);
+        let used = views
+            .into_iter()
+            .filter(|(view, _)| writers.views.contains(view) || writers.locking.contains(view));
+        objects.extend(used.map(|((_, name), names)| (name, names.filter(|names| !locks(names)))));
     }
+    writers.harmless = harmless(objects);
     Ok(writers)
+}
+
+/// The names of the functions and views that have no effects, and use none that has. An object with effects of its own has no names.
+fn harmless(mut objects: Vec<(String, Option<Names>)>) -> BTreeSet<String> {
+    let mut harmful = BTreeSet::new();
+    loop {
+        let is_harmful = |(name, names): &mut (String, Option<Names>)| {
+            harmful.contains(name)
+                || names.as_ref().is_none_or(|names| names.all.iter().any(|used| harmful.contains(used)))
+        };
+        let found = Vec::from_iter(objects.extract_if(.., is_harmful).map(|(name, _)| name));
+        if found.is_empty() {
+            return objects.into_iter().map(|(name, _)| name).collect();
+        }
+        harmful.extend(found);
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use super::{
     foreign_keys, forms, keys, owners,
     pool::{Connection, Session},
 };
-use crate::backend::{BackendError, Entry, catalog::entry::PostgresEntry};
+use crate::backend::{BackendError, Entry, RowSecurity, catalog::entry::PostgresEntry};
 use atone_undo_log::postgres::TriggerBody;
 use atone_undo_log::{
     postgres::{Field, Form, Layout, column_default, quote},
@@ -30,8 +30,7 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
     rn.nspname, rc.relname, \
     ARRAY(SELECT DISTINCT g.tgname::text FROM tree t JOIN pg_trigger g ON g.tgrelid = t.oid \
         WHERE NOT g.tgisinternal AND g.tgenabled = 'O' ORDER BY 1), \
-    has_parameter_privilege('session_replication_role', 'SET') AND NOT EXISTS (SELECT FROM tree t \
-        JOIN pg_constraint d ON d.conrelid = t.oid AND d.contype IN ('p', 'u', 'x') AND d.condeferrable), \
+    has_parameter_privilege('session_replication_role', 'SET'), \
     c.relkind IN ('r', 'p') AND NOT EXISTS (SELECT FROM tree t JOIN pg_class p ON p.oid = t.oid \
             WHERE p.relkind <> 'p' AND p.relhassubclass OR p.relkind NOT IN ('r', 'p')) \
         AND NOT EXISTS (SELECT FROM tree t JOIN pg_rewrite r ON r.ev_class = t.oid) \
@@ -63,7 +62,17 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
         ) r(names) WHERE cardinality(r.names) > 1), \
     EXISTS (SELECT FROM tree t JOIN pg_trigger g ON g.tgrelid = t.oid WHERE NOT g.tgisinternal AND g.tgenabled <> 'D'), \
     ARRAY(SELECT DISTINCT g.tgtype || ' ' || p.prosrc FROM tree t JOIN pg_trigger g ON g.tgrelid = t.oid \
-        JOIN pg_proc p ON p.oid = g.tgfoid WHERE NOT g.tgisinternal AND g.tgenabled IN ('O', 'A')) \
+        JOIN pg_proc p ON p.oid = g.tgfoid WHERE NOT g.tgisinternal AND g.tgenabled IN ('O', 'A')), \
+    EXISTS (SELECT FROM tree t JOIN pg_constraint d ON d.conrelid = t.oid AND d.condeferrable \
+    WHERE d.contype = 'x' OR d.contype = 'u' AND EXISTS (SELECT FROM pg_attribute a \
+    WHERE a.attrelid = t.oid AND a.attnum = ANY (d.conkey) AND a.attgenerated <> '')), \
+    EXISTS (SELECT FROM tree t WHERE row_security_active(t.oid)), \
+    c.relforcerowsecurity AND NOT (SELECT rolsuper OR rolbypassrls FROM pg_roles WHERE oid = c.relowner), \
+    EXISTS (SELECT FROM pg_policy w WHERE w.polrelid = c.oid AND CASE WHEN w.polcmd = 'r' THEN NOT w.polpermissive \
+    WHEN w.polcmd IN ('w', 'd') AND w.polpermissive THEN NOT EXISTS (SELECT FROM pg_policy r WHERE r.polrelid = c.oid \
+    AND r.polcmd IN ('r', '*') AND r.polpermissive AND (r.polroles = '{0}' OR r.polroles @> w.polroles) \
+    AND pg_get_expr(r.polqual, c.oid) IN ('true', pg_get_expr(w.polqual, c.oid))) ELSE false END), \
+    current_user::text \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     JOIN pg_class rc ON rc.oid = coalesce(pg_partition_root(c.oid), c.oid) \
     JOIN pg_namespace rn ON rn.oid = rc.relnamespace WHERE c.oid = $1";
@@ -154,8 +163,27 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     }
     let locked_as = format!("{}.{}", row.try_get::<_, String>(8)?, row.try_get::<_, String>(9)?);
     let across = foreign_keys::read(&references, &parents)?;
-    let (ordinary, can_be_quiet): (Vec<String>, bool) = (row.try_get(10)?, row.try_get(11)?);
-    let has_code_only_in_triggers: bool = row.try_get(12)?;
+    let ordinary: Vec<String> = row.try_get(10)?;
+    let may_suppress_triggers: bool = row.try_get(11)?;
+    let has_unverifiable_constraint: bool = row.try_get(18)?;
+    let can_be_quiet = may_suppress_triggers && !has_unverifiable_constraint;
+    let always_enabled: Vec<String> = row.try_get(7)?;
+    let trigger_remedy = if !always_enabled.is_empty() {
+        "It is enabled ALWAYS or REPLICA. Wait until the tool that has added it, such as pg_repack, has finished, or run \
+         ALTER TABLE … ENABLE TRIGGER"
+    } else if may_suppress_triggers {
+        "Disabling it would also disable the check of a deferrable exclusion constraint, or of a deferrable unique constraint on a \
+         generated column. Make that constraint NOT DEFERRABLE"
+    } else {
+        "To let the undo disable ordinary triggers, run: GRANT SET ON PARAMETER session_replication_role TO the service account"
+    };
+    let row_security = if row.try_get(4)? {
+        Some(RowSecurity { binds_owner: row.try_get(20)?, may_write_unreadable_rows: row.try_get(21)? })
+    } else {
+        None
+    };
+    // A policy may call functions.
+    let has_code_only_in_triggers = row.try_get(12)? && row_security.is_none();
     let has_triggers: bool = row.try_get(16)?;
     let trigger_bodies: Vec<&str> = row.try_get(17)?;
     let mut entry = Entry {
@@ -164,7 +192,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         non_transactional: persistence == "u"
             || !matches!(kind.as_str(), "r" | "p")
             || matches!(schema.as_str(), "atone" | "pg_catalog" | "information_schema" | "pg_toast"),
-        triggers: row.try_get(7)?,
+        triggers: always_enabled,
         quiet: None,
         cascades: across.keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect(),
         parents: across.parents_locked_as(),
@@ -174,6 +202,9 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         mysql: Default::default(),
         postgres: PostgresEntry {
             fires: !ordinary.is_empty(),
+            trigger_remedy,
+            bytes: None,
+            row_security,
             self_contained: has_code_only_in_triggers && !has_triggers && !across.cascades,
             has_code_only_in_triggers,
             trigger_bodies: trigger_bodies.into_iter().filter_map(trigger_body).collect(),
@@ -270,8 +301,11 @@ fn obstacle(row: &Row, (schema, kind, persistence): (&str, &str, &str)) -> Resul
         }
         "r" | "p" if is(5)? => "one of its partitions is a foreign or unlogged table",
         "r" | "p" if is(6)? => "it has rules, which rewrite statements. Use triggers instead",
-        "r" | "p" if is(4)? => {
-            "it has row level security, so a statement and its undo may see different rows. Set mode = \"auto\", or write it outside global transactions"
+        "r" | "p" if is(19)? => {
+            let service = quote(row.try_get(22)?);
+            return Ok(Some(format!(
+                "it has row-level security, whose policies would hide rows from the undo. Run ALTER ROLE {service} BYPASSRLS"
+            )));
         }
         "r" | "p" if is(14)? => {
             "it is published without a replica identity, so an undo could not delete its rows. Add a primary key, or set \

@@ -19,11 +19,16 @@ const OWNER_READS: &str = "SELECT pg_has_role(datdba, current_user, 'USAGE') OR 
     FROM pg_database WHERE datname = current_database()";
 
 /// The tables of applications. Those that belong to an extension are left out.
-const TABLES: &str = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+const TABLES: &str = "SELECT c.oid, \
+    coalesce((SELECT sum(pg_relation_size(relid))::int8 FROM pg_partition_tree(c.oid)), pg_relation_size(c.oid)) \
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind IN ('r', 'p', 'f') AND c.relpersistence <> 't' AND NOT c.relispartition AND c.oid >= 16384 \
     AND n.nspname <> 'atone' AND NOT EXISTS (SELECT FROM pg_depend d \
         WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')";
 
+/// One table whose policies apply to the service account, or NULL.
+const HIDES_ROWS: &str =
+    "SELECT min(oid::regclass::text) FROM pg_class WHERE relrowsecurity AND row_security_active(oid)";
 /// The number of physical standbys, and whether a commit waits for one.
 const STANDBYS: &str = "SELECT count(*), current_setting('synchronous_standby_names') <> '' \
     AND current_setting('synchronous_commit') NOT IN ('off', 'local') FROM pg_stat_replication r \
@@ -46,6 +51,8 @@ impl Postgres {
         for table in session.query(TABLES, &[]).await? {
             if let Some(mut entry) = session.describe(table.try_get(0).map_err(database)?).await? {
                 session.check_owner(&mut entry, &account.owners).await?;
+                entry.postgres.bytes =
+                    table.try_get::<_, Option<i64>>(1).map_err(database)?.map(i64::cast_unsigned);
                 entries.push(entry);
             }
         }
@@ -119,6 +126,18 @@ impl Postgres {
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
         found.extend(PoolLimits::examine(name, account, allowed));
         found.extend(owners::examine(&client, name, &account.owners).await.map_err(database)?);
+        let hidden: Option<String> =
+            client.query_typed_one(HIDES_ROWS, &[]).await.and_then(|row| row.try_get(0)).map_err(database)?;
+        found.push(Finding::unless(
+            name,
+            hidden.is_none(),
+            "no policy hides rows from the service account",
+            &format!(
+                "tables with row-level security, such as {}, cannot be written in a global transaction. Run ALTER ROLE {} BYPASSRLS",
+                hidden.unwrap_or_default(),
+                atone_undo_log::postgres::quote(&account.user)
+            ),
+        ));
         if account.mode.may_prepare() {
             found.extend(super::xa::examine(&client, name, &account.user).await?);
         }

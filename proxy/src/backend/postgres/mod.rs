@@ -189,6 +189,11 @@ impl Postgres {
         self.connect(|pools| async move { pools.queries.get().await }).await
     }
 
+    /// A connection for COMMIT PREPARED and ROLLBACK PREPARED. It may have any role.
+    async fn finishing_connection(&self) -> Result<(Session, Arc<str>), BackendError> {
+        self.connect(|pools| async move { pools.finishers.get().await }).await
+    }
+
     /// The table with this OID, at most a second old. None if it does not exist or is temporary.
     pub async fn entry(&self, oid: u32) -> Result<Option<Arc<Entry>>, BackendError> {
         if let Some(known) = self.catalog.recent(oid) {
@@ -251,6 +256,11 @@ impl Postgres {
         Box::pin(self.entry(oid)).await
     }
 
+    /// Whether this proxy has seen row-level security on the table that lock keys name so.
+    pub fn has_row_security(&self, table: &str) -> bool {
+        self.catalog.has_row_security(table)
+    }
+
     /// Whether the database has deferrable triggers or constraints. At most a second old.
     pub async fn defers(&self) -> Result<bool, BackendError> {
         if let Some(known) = self.catalog.recently_deferrable() {
@@ -276,7 +286,9 @@ impl Postgres {
 
     pub(super) fn close_idle(&self) {
         let pools = self.primary.connections();
-        [pools.transactions, pools.queries, pools.holds].iter().for_each(pool::Pool::close_idle);
+        [pools.transactions, pools.queries, pools.holds, pools.finishers]
+            .iter()
+            .for_each(pool::Pool::close_idle);
     }
 
     pub(super) async fn close(&self) {

@@ -2,6 +2,7 @@
 //! background, because the relay cannot wait.
 
 use super::Postgres;
+use crate::backend::Entry;
 use crate::{
     backend::{BackendError, Neighborhood, catalog::schema_version::Version},
     tasks,
@@ -42,6 +43,8 @@ struct Loaded {
     versions: Option<Vec<(u32, Option<Version>)>>,
     /// `None`: a write may have side effects.
     reach: Option<Neighborhood>,
+    /// The tables of that name. There are none if a write may have side effects.
+    entries: Arc<[Arc<Entry>]>,
 }
 
 impl Neighborhoods {
@@ -74,6 +77,21 @@ impl Postgres {
             tasks::spawn("table lookup", self.clone().reload(name.to_owned(), now, slot.loaded.clone()));
         }
         fresh?.reach.clone()
+    }
+
+    /// The tables of this name in all schemas, if a write to any of them changes only its own rows. Otherwise there are none.
+    pub async fn plain_tables(self: &Arc<Self>, name: &str) -> Result<Arc<[Arc<Entry>]>, BackendError> {
+        // This also starts the next load in time.
+        self.neighborhood(name);
+        let fresh = {
+            let slots = self.catalog.neighborhoods.slots();
+            let loaded = slots.get(name).and_then(|slot| slot.loaded.as_ref());
+            loaded.filter(|loaded| loaded.asked.elapsed() < TTL).map(|loaded| loaded.entries.clone())
+        };
+        match fresh {
+            Some(entries) => Ok(entries),
+            None => Ok(Box::pin(self.load_neighborhood(name, Instant::now(), None)).await?.entries),
+        }
     }
 
     async fn reload(self: Arc<Self>, name: String, asked: Instant, before: Option<Loaded>) {
@@ -112,6 +130,7 @@ impl Postgres {
         }
         let (mut names, mut plain, mut exact) =
             (BTreeSet::new(), (1..=MAX_RELATIONS).contains(&versions.len()), true);
+        let mut entries = Vec::new();
         for (oid, version) in &versions {
             if !plain {
                 break;
@@ -120,11 +139,20 @@ impl Postgres {
             exact &= entry.as_ref().is_some_and(|entry| entry.confirmed.is_at(*version));
             let own = |name: &str| ["atone.", "pg_catalog."].iter().any(|schema| name.starts_with(schema));
             match entry.filter(|entry| entry.postgres.self_contained && !own(&entry.name)) {
-                Some(entry) if exact || version.is_none() => names.extend(entry.neighborhood()),
+                Some(entry) if exact || version.is_none() => {
+                    names.extend(entry.neighborhood());
+                    entries.push(entry);
+                }
                 Some(_) | None => plain = false,
             }
         }
         let reach = plain.then(|| names.into_iter().collect());
-        Ok(Loaded { asked, described: asked, versions: exact.then_some(versions), reach })
+        Ok(Loaded {
+            asked,
+            described: asked,
+            versions: exact.then_some(versions),
+            reach,
+            entries: entries.into_iter().filter(|_| plain).collect(),
+        })
     }
 }

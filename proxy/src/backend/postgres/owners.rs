@@ -304,6 +304,13 @@ impl Session {
         entry.postgres.runs_as_service = matches!(run_as, RunAs::Trusted | RunAs::NoCode(_));
         let mut refusal = match run_as {
             RunAs::Trusted | RunAs::NoCode(_) => None,
+            RunAs::Owner(owner)
+                if entry.postgres.row_security.is_some_and(|security| security.binds_owner) =>
+            {
+                Some(format!(
+                    "its undo runs as its owner {owner}, from whom its policies would hide rows. Add {owner} to trusted_owners"
+                ))
+            }
             RunAs::Owner(owner) => {
                 let types: Vec<u32> = layout
                     .fields

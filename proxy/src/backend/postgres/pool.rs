@@ -31,6 +31,8 @@ pub struct Pools {
     pub queries: Pool,
     /// For holds, so that they never make a transaction wait for a connection.
     pub holds: Pool,
+    /// For finishing XA branches. These connections keep the role that they have set last, and run nothing else.
+    pub finishers: Pool,
 }
 
 #[derive(Clone)]
@@ -143,6 +145,7 @@ impl Pools {
             transactions: pool(limits.transactions),
             queries: pool(limits.queries),
             holds: pool(limits.holds),
+            finishers: pool(limits.finishers),
         }
     }
 }

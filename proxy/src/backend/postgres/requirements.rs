@@ -65,10 +65,12 @@ async fn missing_roles(client: &Client) -> Result<Vec<String>, Error> {
 pub(super) async fn missing_grants(client: &Client) -> Result<Vec<String>, Error> {
     let about = "SELECT current_user::text, current_database()::text, \
         to_regnamespace('atone') IS NOT NULL OR has_database_privilege(current_database(), 'CREATE'), \
-        has_parameter_privilege('session_replication_role', 'SET')";
+        has_parameter_privilege('session_replication_role', 'SET'), \
+        EXISTS (SELECT FROM pg_class WHERE relrowsecurity AND row_security_active(oid))";
     let (roles, row) = (missing_roles(client).await?, client.query_typed_one(about, &[]).await?);
     let (user, database) = (quote(row.try_get(0)?), quote(row.try_get(1)?));
     let (has_schema, may_suppress_triggers): (bool, bool) = (row.try_get(2)?, row.try_get(3)?);
+    let is_bound_by_policies: bool = row.try_get(4)?;
     let statements = [
         (!roles.is_empty()).then(|| format!("GRANT {} TO {user};", roles.join(", "))),
         (!has_schema).then(|| format!("GRANT CREATE ON DATABASE {database} TO {user};")),
@@ -77,6 +79,8 @@ pub(super) async fn missing_grants(client: &Client) -> Result<Vec<String>, Error
                 "GRANT SET ON PARAMETER session_replication_role TO {user};  -- only for tables with triggers"
             )
         }),
+        is_bound_by_policies
+            .then(|| format!("ALTER ROLE {user} BYPASSRLS;  -- only for tables with row-level security")),
     ];
     Ok(statements.into_iter().flatten().collect())
 }

@@ -48,11 +48,19 @@ impl Postgres {
         Ok(session.finish(number)?.map_or(0, i64::cast_unsigned))
     }
 
-    /// The positions of rows that are or were locked, deleted or updated. None if there are too many.
-    pub async fn held(&self, entry: &Entry, table: &Table) -> Result<Option<Places>, BackendError> {
+    /// The positions of the rows that meet a condition, and are or were locked, deleted or updated. None if there are too many.
+    pub async fn held(
+        &self,
+        entry: &Entry,
+        table: &Table,
+        condition: &str,
+    ) -> Result<Option<Places>, BackendError> {
         let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;
-        let query =
-            Query { sql: &held(table, HELD_LIMIT + 1), params: &[], columns: &["text", "text", "int8"] };
+        let query = Query {
+            sql: &held(table, condition, HELD_LIMIT + 1),
+            params: &[],
+            columns: &["text", "text", "int8"],
+        };
         let rows = session.query_as(owner.as_deref(), query).await?;
         session.end_reading().await?;
         let read = |row: &Row| {

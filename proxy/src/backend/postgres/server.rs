@@ -70,6 +70,7 @@ impl Server for Postgres {
         pools.transactions.close();
         pools.queries.close();
         pools.holds.close();
+        pools.finishers.close();
     }
 
     fn forget(&self) {

@@ -11,7 +11,7 @@ use crate::backend::{catalog::schema_version::UndoEntries, own_tables::UNDO_LOG}
 use crate::config::OwnerPolicy;
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    postgres::{Layout, Matching, before_images, hold_rows},
+    postgres::{Layout, Matching, before_images, hold_rows, quote},
     reverse::Step,
     table::{Captured, Datum, Row, Table},
 };
@@ -419,6 +419,38 @@ impl Tx {
             self.prepared.insert(sql.to_owned(), statement.clone());
         }
         Ok(statement)
+    }
+
+    pub async fn violated_deferrable_key(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+    ) -> Result<Option<String>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
+        let role = self.role((&table.schema, &table.name), "ROW SHARE").await?;
+        for key in
+            [&table.key].into_iter().chain(&table.uniques).filter(|key| layout.deferrable.contains(&key.name))
+        {
+            let columns =
+                Vec::from_iter(key.parts.iter().map(|part| (&*table.columns[part.column].name, part.column)));
+            let list =
+                Vec::from_iter(columns.iter().map(|(name, _)| format!("t.{}", quote(name)))).join(", ");
+            for rows in rows.chunks(rows_per_query(columns.len())) {
+                let matching = Matching::columns(table, &columns, rows);
+                let sql = format!("{} GROUP BY {list} HAVING count(*) > 1", matching.select("1", table));
+                let params = values(entry, &matching);
+                let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
+                if !self.query_as(role.as_deref(), query).await?.is_empty() {
+                    return Ok(Some(key.name.clone()));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    pub async fn delete_large_objects(&mut self, oids: &[u32]) -> Result<(), BackendError> {
+        let sql = "SELECT lo_unlink(oid) FROM pg_largeobject_metadata WHERE oid = ANY ($1)";
+        self.session.query(sql, &[(&oids, Type::OID_ARRAY)]).await.map(drop)
     }
 
     pub async fn delete_self_referencing(&mut self, _: &Entry, _: &Step<'_>) -> Result<bool, BackendError> {

@@ -36,6 +36,7 @@ macro_rules! version_of_c {
             ", CASE WHEN c.relhasindex THEN ", xmins!("pg_index", "indrelid"),
             " END, CASE WHEN c.relhastriggers THEN ", xmins!("pg_trigger", "tgrelid"),
             " END, CASE WHEN c.relhasrules THEN ", xmins!("pg_rewrite", "ev_class"),
+            " END, CASE WHEN c.relrowsecurity THEN ", xmins!("pg_policy", "polrelid"),
             " END)"
         )
     };

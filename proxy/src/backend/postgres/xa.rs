@@ -96,25 +96,39 @@ impl Postgres {
         name: &str,
         verb: &str,
     ) -> Result<Arc<str>, BackendError> {
-        const OWNER: &str = "SELECT owner::text, current_setting('is_superuser')::bool FROM pg_prepared_xacts \
-            WHERE gid = $1 AND database = current_database()";
-        // The transactions that wait for this one may hold all connections of their own pool.
-        let (mut session, primary) = self.query_connection().await?;
-        let Some(row) = session.query(OWNER, &[(&name, Type::TEXT)]).await?.pop() else { return Ok(primary) };
-        let (owner, superuser): (String, bool) =
-            (session.finish(row.try_get(0))?, session.finish(row.try_get(1))?);
+        const OWNER: &str =
+            "SELECT owner::text FROM pg_catalog.pg_prepared_xacts WHERE gid OPERATOR(pg_catalog.=) $1";
+        let (mut session, primary) = self.finishing_connection().await?;
         let finish = format!("{verb} PREPARED '{name}'");
-        if superuser {
-            return session.run(&finish).await.map(|()| primary);
+
+        // Nearly every branch commits, and belongs to the same role as the previous one.
+        if verb == "COMMIT" && session.run(&finish).await.is_ok() {
+            return Ok(primary);
         }
-        // The statement runs none of that role's code. Until the role is reset, the connection counts as busy, so it
-        // does not return to the pool.
-        let client = session.ask();
-        let database = |error| BackendError::database(&self.name, error);
-        client.batch_execute(&format!("SET ROLE {}", quote(&owner))).await.map_err(database)?;
-        let finished = client.batch_execute(&finish).await;
-        client.batch_execute("RESET ROLE").await.map_err(database)?;
-        session.finish(finished).map(|()| primary)
+        let Some(row) = session.query(OWNER, &[(&name, Type::TEXT)]).await?.pop() else { return Ok(primary) };
+        let owner: String = session.finish(row.try_get(0))?;
+        // The statements on this connection run none of that role's code.
+        session.run(&format!("SET ROLE {}", quote(&owner))).await?;
+        session.run(&finish).await.map(|()| primary)
+    }
+
+    /// The definitions of the views, functions and policies that SQL may reach, and a query of each table that shares rows with one
+    /// that it names. The search is by name, and over-approximates.
+    pub async fn definitions_reached(&self, sql: &str) -> Result<Vec<String>, BackendError> {
+        const REACHED: &str = "WITH RECURSIVE sources(source, is_given) AS (SELECT $1::text COLLATE \"C\", true \
+            UNION SELECT code COLLATE \"C\", false FROM sources, regexp_split_to_array(lower(source), '[^[:alnum:]_$]+') words, LATERAL ( \
+                SELECT coalesce(nullif(prosrc, ''), pg_get_functiondef(oid)) FROM pg_proc \
+                    WHERE oid >= 16384 AND lower(proname) = ANY (words) \
+                UNION ALL SELECT unnest(ARRAY(SELECT pg_get_viewdef(c.oid) WHERE c.relkind = 'v' \
+                    UNION ALL SELECT pg_get_expr(polqual, polrelid) FROM pg_policy WHERE polrelid = c.oid \
+                    UNION ALL SELECT 'TABLE ' || (CASE c.oid WHEN inhrelid THEN inhparent ELSE inhrelid END)::regclass \
+                        FROM pg_inherits WHERE c.oid IN (inhrelid, inhparent))) \
+                    FROM pg_class c WHERE c.oid >= 16384 AND (lower(relname) = ANY (words) \
+                        OR relname !~ '^[[:alnum:]_$]+$' AND strpos(source, relname) > 0)) reached(code) WHERE code IS NOT NULL) \
+            SELECT source FROM sources WHERE NOT is_given";
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.query(REACHED, &[(&sql, Type::TEXT)]).await?;
+        session.finish(rows.iter().map(|row| row.try_get(0)).collect())
     }
 
     /// The backends that wait for a prepared transaction, also behind other waiters, each with its name.

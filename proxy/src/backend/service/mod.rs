@@ -15,6 +15,7 @@ use super::{
     BackendError, DeclaredCounters, Entry, Messaging, MySql, Postgres, PrimaryInfo, Version,
     pool_limits::CONNECT_TIMEOUT, reloadable::Reloadable, shared_query::SharedQuery,
 };
+use crate::config::WriteRules;
 use crate::{
     backend::primary::Server,
     config::{Account, Database, Dialect, Mode},
@@ -58,6 +59,7 @@ pub struct Backend {
     unverified: AtomicBool,
     messaging: Messaging,
     counters: DeclaredCounters,
+    rules: WriteRules,
     prepared_waits: xa::WaitCache,
     side: Side,
     row_lock_waits: SharedQuery<Vec<(u64, u64)>>,
@@ -95,6 +97,7 @@ impl Backend {
             unverified: AtomicBool::new(false),
             messaging: Messaging::new(config),
             counters: DeclaredCounters::new(config.write_rules()),
+            rules: config.write_rules(),
             prepared_waits: xa::WaitCache::default(),
             side,
             row_lock_waits: Default::default(),
@@ -117,6 +120,10 @@ impl Backend {
 
     pub fn counters(&self) -> &DeclaredCounters {
         &self.counters
+    }
+
+    pub fn rules(&self) -> &WriteRules {
+        &self.rules
     }
 
     pub fn messaging(&self) -> &Messaging {

@@ -195,6 +195,26 @@ impl Tx {
         on!(&mut self.side, tx => tx.missing_parent(entry, row).await)
     }
 
+    /// PostgreSQL: the name of a deferrable unique constraint in which one of these rows has a duplicate.
+    pub async fn violated_deferrable_key(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+    ) -> Result<Option<String>, BackendError> {
+        match &mut self.side {
+            Open::MySql(_) => Ok(None),
+            Open::Postgres(tx) => tx.violated_deferrable_key(entry, rows).await,
+        }
+    }
+
+    /// PostgreSQL: deletes those of these large objects that still exist.
+    pub async fn delete_large_objects(&mut self, oids: &[u32]) -> Result<(), BackendError> {
+        match &mut self.side {
+            Open::Postgres(tx) if !oids.is_empty() => tx.delete_large_objects(oids).await,
+            Open::Postgres(_) | Open::MySql(_) => Ok(()),
+        }
+    }
+
     /// Retries a DELETE that a foreign key refused, if the row is referenced only by itself. Returns whether
     /// it was deleted.
     pub async fn delete_self_referencing(

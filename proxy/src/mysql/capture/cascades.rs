@@ -10,6 +10,7 @@ use super::{
     watch::Watch,
     write_error::{WriteError, altered, refused, table_of},
 };
+use crate::backend::Firing;
 use crate::{
     backend::{Entry, Reference},
     mysql::{
@@ -75,6 +76,11 @@ pub async fn watch_with_children(
                 return Err(refused(&entry.name, &why));
             }
             let child = child.ok_or_else(altered)?;
+            if let Some(why) =
+                link.mysql.trigger_refusal(&child, &Firing::of_cascade(), &link.resource.rules).await?
+            {
+                return Err(refused(&entry.name, &key.unprotected(&why)));
+            }
             first_queries(link, &[&child], false, &[]).await?;
             let rows = lock_children(&mut link.server, &child, key, &values).await?;
             let at = watch.table(&child);

@@ -55,17 +55,21 @@ pub async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<(), Write
         .await?;
         if table.is_keyless() {
             let query = watched.scope_of_rows(table).ok_or_else(altered)?.query(table);
-            count_copies(link, watched, query).await?;
+            count_copies(link, watched, query, Visibility::Latest).await?;
         }
     }
     Ok(())
 }
 
 /// Watches a part of a table without a key.
-pub async fn count_copies(link: &Link, watched: &mut Watched, query: String) -> Result<(), WriteError> {
+pub async fn count_copies(
+    link: &Link,
+    watched: &mut Watched,
+    query: String,
+    visibility: Visibility,
+) -> Result<(), WriteError> {
     let copies =
-        read_as_service(link, table_of(&watched.entry)?, Visibility::Latest, std::slice::from_ref(&query))
-            .await?;
+        read_as_service(link, table_of(&watched.entry)?, visibility, std::slice::from_ref(&query)).await?;
     watched.scope = Some((query, copies));
     Ok(())
 }

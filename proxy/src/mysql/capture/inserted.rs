@@ -27,6 +27,10 @@ use crate::{
 };
 use atone_undo_log::mysql::{analyze::Conflict, capture::probe};
 use atone_undo_log::table::Datum;
+use atone_undo_log::{
+    mysql::capture,
+    table::{Captured, ColumnKind, Table},
+};
 use std::collections::{BTreeSet, HashSet};
 
 const HINT: &str =
@@ -42,14 +46,23 @@ pub async fn capture_inserted(
     let (plan, write) = (job.plan, &job.plan.write);
     let table = table_of(&plan.entry)?;
     images::read_inserts(&mut link.server, branch, None).await?;
-    let probes = Probes { table, given, rows: given.values(plan, table, evaluate(link, job, given).await?) };
+    let evaluated = evaluate(link, job, given).await?;
+    let whole_rows = if given.has_whole_rows { images_of(table, &evaluated) } else { None };
+    let generated = &plan.entry.mysql.generated;
+    let probes = Probes { table, generated, given, rows: given.values(plan, table, evaluated) };
     refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
     let (mut watch, mut hits) = (Watch::default(), Vec::new());
     watch.table(&plan.entry);
     if table.is_keyless() {
         // A query without rows leaves nothing to look for.
-        if !probes.rows.is_empty() || given.columns.is_empty() {
-            count_copies(link, &mut watch.0[0], given.scope(&probes.rows).query(table)).await?;
+        if whole_rows.is_none() && (!probes.rows.is_empty() || given.columns.is_empty()) {
+            count_copies(
+                link,
+                &mut watch.0[0],
+                given.scope(table, &probes.rows).query(table),
+                Visibility::Latest,
+            )
+            .await?;
         }
     } else if write.conflict != Conflict::Keep {
         // Only values that exist are locked, because the lock for a missing one would cover a gap.
@@ -70,8 +83,40 @@ pub async fn capture_inserted(
     let rewritten = given.locked_statement.clone().or_else(|| given.rewritten(plan, job.sql(), &probes.rows));
     let mut ran = send_write(link, job, rewritten, table.auto_increment.is_some()).await?;
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
+    if let Some(new) = whole_rows {
+        if ran.ok.warnings == 0 && ran.ok.affected == new.len() as u64 {
+            let (entry, gone, changed, kept) = (plan.entry.clone(), Vec::new(), Vec::new(), Vec::new());
+            let recorded = record_differences(
+                &link.resource,
+                branch,
+                vec![Difference { entry, gone, changed, kept, new }],
+                false,
+            );
+            return Ok((ran, recorded));
+        }
+        // The server may have stored other values. The new rows are those that are not committed yet.
+        let query = given.scope(table, &probes.rows).query(table);
+        if let Err(error) = count_copies(link, &mut watch.0[0], query, Visibility::Committed).await {
+            return Ok((ran, Err(error)));
+        }
+    }
     let compared = compare_inserted(link, branch, job, &probes, (watch, hits), &ran).await;
     Ok((ran, compared))
+}
+
+/// The new rows of a table without keys, from the evaluated values of all its columns. `None` if one may be stored differently.
+fn images_of(table: &Table, evaluated: &[TextRow]) -> Option<Vec<Captured>> {
+    let values = evaluated.concat();
+    let image = |row: &[Option<Datum>]| {
+        // A TIMESTAMP column may store the current time in place of NULL.
+        let is_exact = table
+            .columns
+            .iter()
+            .zip(row)
+            .all(|(column, value)| value.is_some() || column.kind != ColumnKind::Timestamp);
+        capture::decode(table, row.to_vec()).filter(|_| is_exact)
+    };
+    values.chunks(table.columns.len()).map(image).collect()
 }
 
 async fn evaluate(link: &mut Link, job: Job<'_>, given: &GivenValues) -> Result<Vec<TextRow>, WriteError> {

@@ -38,6 +38,8 @@ pub enum Reader {
 /// The evaluated rows of an INSERT.
 pub struct Probes<'a> {
     pub table: &'a Table,
+    /// The generated columns of the table.
+    pub generated: &'a [(String, String)],
     pub given: &'a GivenValues,
     pub rows: Vec<RowLiterals>,
 }
@@ -55,6 +57,8 @@ impl Probes<'_> {
         self.all()
             .into_iter()
             .rev()
+            // Equal inputs of a computed index may give NULL, which conflicts with nothing.
+            .filter(|(key, _)| !self.given.is_computed(&self.given.keys[*key]))
             .filter(|lookup| !later.insert((lookup.0, self.value(*lookup))))
             .map(|(_, row)| row)
             .collect()
@@ -76,7 +80,7 @@ pub async fn find_by_values(
     let batches: Vec<&[UniqueValue]> = by_key.flat_map(|lookups| lookups.chunks(VALUES_PER_PROBE)).collect();
     let query = |batch: &&[UniqueValue]| {
         let values: Vec<_> = batch.iter().filter_map(|lookup| probes.value(*lookup)).collect();
-        probe::probe(probes.table, &probes.given.keys[batch[0].0], &values)
+        probe::probe(probes.table, probes.generated, &probes.given.keys[batch[0].0], &values)
     };
     let queries = batches.iter().map(query);
     let results: Vec<Vec<TextRow>> = match reader {

@@ -132,6 +132,7 @@ pub async fn commit_branch(
     // The name of the XA transaction holds the branch's id.
     branch.id = link.server.xa().map_or(branch.id, |xa| xa.branch);
     binding.set_paused(true);
+    binding.prepared.forget();
     link.server.close_gate().await?;
     let settings = link.settings().await?;
     let max_allowed_packet = settings.max_allowed_packet;
@@ -142,6 +143,7 @@ pub async fn commit_branch(
         mysql: &link.mysql,
         client: &mut link.client,
         commit,
+        only_commits: commit == COMMIT || settings.commits_plainly && commit.eq_ignore_ascii_case("COMMIT"),
         max_allowed_packet,
         skipped_foreign_keys: link.settings.skipped_foreign_keys(),
     };

@@ -1,5 +1,6 @@
 //! Tells the client that its statement has failed or is refused, with the server's own error where there is one.
 
+use crate::mysql::plan::{Scope, no_plan_error};
 use crate::{
     mysql::{
         capture::{Attempt, WriteError},
@@ -49,15 +50,29 @@ pub async fn stop_write(
     Ok(failed.map_or(Attempt::Answered, Attempt::failed_with))
 }
 
-/// The catalog has no such table. Returns the server's own error, unless it is a temporary table.
-pub async fn no_table(link: &mut Link, table: &TableName) -> Result<(), End> {
+/// Answers a write to a table that the catalog does not have. The client gets the server's own error, unless it is a temporary table.
+/// The write to such a table is relayed, and is never undone.
+pub async fn no_table(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    table: &TableName,
+) -> Result<(), End> {
     let schema = table.schema.as_deref().unwrap_or_default();
-    let show = show_create(schema, &table.name);
-    match link.server.query_one(&show).await? {
-        QueryResult::Error(error) => link.send_reply(&error.payload).await,
-        QueryResult::Ok(..) | QueryResult::Rows(_) | QueryResult::TooMany => {
-            link.fail(&ClientError::no_table(&table.to_string())).await
-        }
+    let shown = link.server.query_one(&show_create(schema, &table.name)).await?;
+    if let QueryResult::Error(error) = shown {
+        return link.send_reply(&error.payload).await;
+    }
+    let is_temporary = shown.text(1).is_some_and(|definition| definition.starts_with("CREATE TEMPORARY"));
+    let plan = statement.plan();
+    if !is_temporary || plan.may_lock() || !plan.write().is_ok_and(|write| write.join.is_none()) {
+        return link.fail(&ClientError::no_table(&table.to_string())).await;
+    }
+    let settings = link.settings().await?;
+    let allowed = link.frontend.planner(&settings, Scope::Global).refuse_writers(plan.names()).await;
+    match allowed {
+        Ok(()) => tx.relay(link, &statement.command).await.map(drop),
+        Err(no) => link.fail(&no_plan_error(no)).await,
     }
 }
 

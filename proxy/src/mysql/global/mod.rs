@@ -8,6 +8,7 @@ mod bulk;
 mod claim;
 mod commit;
 mod failure;
+pub mod own_writes;
 mod phase_one;
 mod prepared_rows;
 mod read;

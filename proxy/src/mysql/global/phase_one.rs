@@ -23,6 +23,8 @@ pub struct LocalTransaction<'a> {
     pub client: &'a mut Packets,
     /// The statement that commits.
     pub commit: &'a str,
+    /// That statement does nothing else, so XA PREPARE can replace it.
+    pub only_commits: bool,
     pub max_allowed_packet: usize,
     /// The session has had foreign key checks off.
     pub skipped_foreign_keys: bool,
@@ -94,7 +96,12 @@ impl Local for LocalTransaction<'_> {
             }
         }
         let end_xa = self.server.xa().map(|xa| xa.end(undo.prepare.is_some(), self.mysql.is_mariadb()));
-        let sql = [&first, "; ", &end_xa.unwrap_or_default(), self.commit].concat();
+        let mut sql = [&first, "; ", &end_xa.unwrap_or_default()].concat();
+        if undo.prepare.is_some() && self.only_commits && !self.mysql.is_mariadb() {
+            sql.truncate(sql.len() - "; ".len());
+        } else {
+            sql += self.commit;
+        }
         let results = self.server.run_payload(&self.server.query_payload(&sql), &[]).await?;
         Ok(match results.as_slice() {
             // The insert failed, so COMMIT did not run.

@@ -3,6 +3,7 @@
 //! At READ COMMITTED, InnoDB's UPDATE skips a locked row unless its last committed version matches. A locking read with
 //! the same condition waits for the row, as a DELETE does. `PreparedWait` then ends that wait with an error.
 
+use crate::mysql::transaction::Transaction;
 use crate::{
     backend::BackendError,
     mysql::{
@@ -14,7 +15,6 @@ use crate::{
     },
     txn::ClientError,
 };
-use atone_protocol::Xid;
 use atone_undo_log::mysql::{
     analyze::{Selection, Verb, Write, names_in},
     capture::lock_matching,
@@ -24,11 +24,11 @@ use std::sync::Arc;
 /// Refuses a write with a join, subquery, trigger or routine that could miss such rows. They cannot be locked ahead.
 pub async fn refuse_indirect_reads(
     link: &mut Link,
-    xid: Option<Xid>,
+    tx: &mut Transaction,
     plan: &Plan,
     settings: &Arc<Settings>,
 ) -> Result<(), WriteError> {
-    if !link.may_be_read_committed(settings).await? {
+    if !has_prepared_writes(tx).await? || !link.may_be_read_committed(settings).await? {
         return Ok(());
     }
     let has_query = plan
@@ -38,7 +38,7 @@ pub async fn refuse_indirect_reads(
         Some(names) if !has_query => link.mysql.runs_queries(names, settings.lowercase_schema()).await?,
         _ => true,
     };
-    if reads && has_prepared_branch(link, xid).await? {
+    if reads {
         return Err(WriteError::Refused(ClientError::behind_prepared_branch()));
     }
     Ok(())
@@ -47,18 +47,22 @@ pub async fn refuse_indirect_reads(
 /// Locks the rows that an uncaptured statement will change, if it could otherwise miss such a row.
 pub async fn lock_ahead(
     link: &mut Link,
-    xid: Option<Xid>,
+    tx: &mut Transaction,
     statement: &Statement,
     settings: &Arc<Settings>,
 ) -> Result<(), WriteError> {
+    let plan = statement.plan();
+    if plan.is_read() && plan.calls_only_built_ins() || !has_prepared_writes(tx).await? {
+        return Ok(());
+    }
     let input = WriteInput::new(link, statement, settings.clone());
     let plan = &*input.sql.plan;
-    refuse_indirect_reads(link, xid, plan, settings).await?;
+    refuse_indirect_reads(link, tx, plan, settings).await?;
     if !plan.says(b"UPDATE") || link.isolation_level(settings).await? == IsolationLevel::RepeatableRead {
         return Ok(());
     }
     let (Ok(write), Ok(sql)) = (plan.write(), plan.sql()) else { return Ok(()) };
-    let needed = may_skip_own_rows(link, xid, write, settings).await;
+    let needed = may_skip_own_rows(link, write, settings).await;
     if !needed.map_err(|error| WriteError::Refused(ClientError::backend(&error)))? {
         return Ok(());
     }
@@ -74,12 +78,7 @@ pub async fn lock_ahead(
 }
 
 /// A join and a lookup by primary key always wait.
-async fn may_skip_own_rows(
-    link: &Link,
-    xid: Option<Xid>,
-    write: &Write,
-    settings: &Settings,
-) -> Result<bool, BackendError> {
+async fn may_skip_own_rows(link: &Link, write: &Write, settings: &Settings) -> Result<bool, BackendError> {
     if write.verb != Verb::Update || write.join.is_some() {
         return Ok(false);
     }
@@ -95,10 +94,9 @@ async fn may_skip_own_rows(
     {
         return Ok(false);
     }
-    has_prepared_branch(link, xid).await
+    Ok(true)
 }
 
-async fn has_prepared_branch(link: &Link, xid: Option<Xid>) -> Result<bool, BackendError> {
-    let (prepared, _) = link.resource.backend.prepared().await?;
-    Ok(prepared.iter().any(|(owner, _)| Some(*owner) == xid))
+async fn has_prepared_writes(tx: &mut Transaction) -> Result<bool, WriteError> {
+    Ok(tx.binding.prepared_writes().await.map_err(WriteError::Refused)?.is_some())
 }

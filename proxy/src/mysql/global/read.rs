@@ -4,6 +4,7 @@ use super::{
     commit::commit_relayed,
     uncaptured::{run_in_xa, runs_uncaptured},
 };
+use crate::config::Mode;
 use crate::{
     backend::{Reach, Tables},
     isolation::lock_check::LockRequest,
@@ -43,6 +44,10 @@ pub async fn read_in_global(
     let allowed =
         link.frontend.planner(&settings, Scope::Global).refuse_writers(statement.plan().names()).await;
     match allowed.map_err(no_plan_error) {
+        // An XA branch keeps its row locks until the decision, so it needs no global ones.
+        Ok(()) if locks && link.resource.backend.mode() == Mode::Xa && link.server.xa().is_some() => {
+            run_in_xa(link, tx, statement).await?;
+        }
         Ok(()) if locks => {
             // More than a semicolon after it would make the server send a second result.
             let unterminated = statement.unterminated().filter(|_| statement.plan().may_be_multi_statement());

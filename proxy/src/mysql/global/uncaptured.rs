@@ -3,6 +3,7 @@
 //!
 //! In an XA transaction the server refuses whatever would commit, so a procedure needs no fence.
 
+use super::own_writes::describe_write;
 use super::{commit::commit_relayed, failure::stop_write, prepared_rows::lock_ahead, xa::start_xa};
 use crate::{
     mysql::{
@@ -59,7 +60,7 @@ pub async fn run_uncaptured(link: &mut Link, tx: &mut Transaction, statement: &S
         Err(stop) => return link.stop(stop).await,
     }
     tx.show_statement(plan);
-    if let Err(stopped) = Box::pin(lock_ahead(link, tx.xid(), statement, &settings)).await {
+    if let Err(stopped) = Box::pin(lock_ahead(link, tx, statement, &settings)).await {
         return stop_write(link, tx, stopped, autocommit).await.map(drop);
     }
     let reach = reach_by(link, &settings, statement).await;
@@ -70,6 +71,7 @@ pub async fn run_uncaptured(link: &mut Link, tx: &mut Transaction, statement: &S
     let mut branch = tx.take_branch();
     // It counts even if it fails: a procedure may have written before its error.
     branch.xa.get_or_insert_default().reach(&reach);
+    describe_write(link, statement, &settings, &reach, &mut branch.written_rows).await;
     // It may change the rows that were inserted earlier. If some are not found, phase one checks their table.
     if let Err(CommitError::Database(error)) = read_inserts(&mut link.server, &mut branch, None).await {
         tx.branch = Some(branch);

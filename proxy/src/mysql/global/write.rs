@@ -48,8 +48,7 @@ pub async fn write_in_global(
     if !write.has_query && write.join.is_none() && write.rows.query.is_none() {
         tx.used.uses_only(Some(&plan.entry));
     } else if link.resource.backend.mode().may_prepare()
-        && let Err(stopped) =
-            Box::pin(refuse_indirect_reads(link, tx.xid(), job.shared, &input.settings)).await
+        && let Err(stopped) = Box::pin(refuse_indirect_reads(link, tx, job.shared, &input.settings)).await
     {
         return Box::pin(stop_write(link, tx, stopped, autocommit)).await;
     }
@@ -209,7 +208,7 @@ pub async fn refuse_unplanned(
     no: NoPlan,
 ) -> Result<(), End> {
     match no {
-        NoPlan::NoTable(table) => no_table(link, &table).await,
+        NoPlan::NoTable(table) => no_table(link, tx, statement, &table).await,
         NoPlan::Unsupported(_) | NoPlan::Table(..) | NoPlan::TooManyRows(_)
             if link.resource.backend.mode().may_prepare() =>
         {

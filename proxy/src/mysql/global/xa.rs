@@ -37,7 +37,7 @@ pub async fn start_xa(link: &mut Link, tx: &mut Transaction, has_local_writes: b
     let branch = crate::ids::branch();
     let name = link.resource.backend.xa_name(xid, branch);
     let mut statements = Vec::new();
-    if !autocommit {
+    if !link.take_deferred_begin() && !autocommit {
         statements.push(ROLLBACK.to_owned());
         statements.extend(tx.beginning.level.map(|level| format!("SET TRANSACTION ISOLATION LEVEL {level}")));
     }

@@ -56,9 +56,11 @@ pub struct Link {
     pub statements: Statements,
     pub diagnostics: DiagnosticsArea,
     pub transaction_start: TransactionStart,
+    /// See [`Self::defer_begin`].
+    pub(super) has_deferred_begin: bool,
     pub write_log: Arc<WriteLog>,
     /// The plan of the client's current command.
-    running: Arc<Plan>,
+    pub(super) running: Arc<Plan>,
 }
 
 /// A COM_STMT_EXECUTE that may or may not reach the server.
@@ -91,6 +93,7 @@ impl Link {
             statements: Statements::default(),
             diagnostics: DiagnosticsArea::default(),
             transaction_start: TransactionStart::default(),
+            has_deferred_begin: false,
             write_log,
         }
     }

@@ -20,6 +20,7 @@ mod autocommit;
 mod command;
 mod connection;
 mod control_result;
+mod deferred_begin;
 mod diagnostics;
 mod diagnostics_reply;
 mod found_rows;

@@ -48,6 +48,13 @@ impl TransactionStart {
         !self.characterized && is_opened == in_transaction
     }
 
+    /// Whether the current command has this text and only begins a transaction, for which no characteristics were set.
+    pub(super) fn is_plain_begin(&self, text: &[u8]) -> bool {
+        matches!(canonical(text, &OPENS), Some("BEGIN" | "START TRANSACTION"))
+            && self.by.is_empty()
+            && !self.characterized
+    }
+
     pub fn may_have_savepoint(&self) -> bool {
         self.saved
     }

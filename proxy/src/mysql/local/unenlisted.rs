@@ -21,7 +21,7 @@ pub async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unche
     }
     let (schema, mysql) = (target.schema.as_ref().or(settings.schema.as_ref())?, &link.mysql);
     let entry = mysql.table(schema, &target.name).await.ok()??;
-    if entry.protectable().is_err() || !entry.cascades.is_empty() {
+    if entry.protectable().is_err() || !entry.is_plain_table() {
         return None;
     }
     // A write that is not admitted is checked.

@@ -47,7 +47,7 @@ pub async fn write_in_local(
             return execute_local(link, tx, job, rerun).await;
         }
         // The settings were predicted, and the table may exist in the session's real default schema.
-        Err(NoPlan::NoTable(_)) if link.settings.current().is_none() => {
+        Err(NoPlan::NoTable(_) | NoPlan::NeedsNoCheck) if link.settings.current().is_none() => {
             return link.settings().await.map(|_| Attempt::Repeat);
         }
         // A temporary or missing table, and no function that writes.
@@ -57,6 +57,7 @@ pub async fn write_in_local(
             let reach = reach_of(link, statement).await?;
             matches!(reach, Reach::Tables(tables) if tables.written.iter().all(|name| *name == table))
         }
+        Err(NoPlan::NeedsNoCheck) => true,
         Ok(_) | Err(_) => false,
     };
     if needs_no_check {

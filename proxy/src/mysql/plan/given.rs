@@ -27,6 +27,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct GivenValues {
     /// The unique keys by which its rows are found.
     pub keys: Vec<Key>,
+    /// The names of those that are on generated columns or expressions. Their parts are the inputs of those.
+    computed_keys: Vec<String>,
+    /// All columns of a table without keys are evaluated, so the new rows need not be read.
+    pub has_whole_rows: bool,
     /// The columns that are evaluated.
     pub columns: Vec<usize>,
     /// Their results are the values of those columns, row after row.
@@ -161,19 +165,30 @@ impl<C: Catalog> Planner<'_, C> {
         let (mut keys, mut columns) = (Vec::new(), BTreeMap::new());
         // If every row gets a new number, the rows can be found by it.
         let numbered = table.auto_increment.filter(|at| place(*at).is_none());
+        let is_plain = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
+        if is_plain && table.takes_any_row() {
+            let exact = |at: usize| {
+                Some((at, column(at, true).ok().filter(|_| probe::is_stored_as_evaluated(table, at))?))
+            };
+            if let Some(all) = (0..table.columns.len()).map(exact).collect() {
+                let given = self.evaluating(table, text, names.len(), keys, all).map_err(refused)?;
+                return Ok(GivenValues { has_whole_rows: true, ..given });
+            }
+        }
+        let computed = Vec::from_iter(table.computed_uniques().filter(|_| overwrites));
         if table.is_keyless() {
             let usable = (0..table.columns.len())
                 .filter(|at| Scope::can_use(table, *at) && table.auto_increment != Some(*at));
             columns.extend(usable.filter_map(|at| Some((at, column(at, false).ok()?))));
         } else if numbered.is_none() || write.is_upsert() {
             let mut refusal = None;
-            for key in [&table.key].into_iter().chain(&table.uniques) {
+            for key in [&table.key].into_iter().chain(&table.uniques).chain(&computed) {
                 if key.parts.iter().any(|part| Some(part.column) == numbered) {
                     continue;
                 }
                 let pins = overwrites || *key == table.key && numbered.is_none();
                 let parts = key.parts.iter().map(|part| Ok((part.column, column(part.column, pins)?)));
-                match key.unsearchable().map_or_else(|| parts.collect::<Result<Vec<_>, String>>(), Err) {
+                match parts.collect::<Result<Vec<_>, String>>() {
                     Ok(parts) => {
                         columns.extend(parts);
                         keys.push(key.clone());
@@ -186,7 +201,8 @@ impl<C: Catalog> Planner<'_, C> {
                 return Err(refused(why));
             }
         }
-        self.evaluating(table, text, names.len(), keys, columns).map_err(refused)
+        let given = self.evaluating(table, text, names.len(), keys, columns).map_err(refused)?;
+        Ok(GivenValues { computed_keys: computed.iter().map(|key| key.name.to_string()).collect(), ..given })
     }
 
     /// The plan that evaluates these columns. `width` is the number of values in a row.
@@ -331,10 +347,14 @@ impl GivenValues {
 
     /// The value that a row gives to a key. None if it cannot conflict.
     pub fn of_key(&self, key: &Key, row: &RowLiterals) -> Option<Vec<String>> {
-        key.parts
-            .iter()
-            .map(|part| row.get(self.columns.binary_search(&part.column).ok()?)?.clone())
-            .collect()
+        let null = || self.is_computed(key).then(|| "NULL".to_owned());
+        let value = |column: usize| row.get(self.columns.binary_search(&column).ok()?)?.clone().or_else(null);
+        key.parts.iter().map(|part| value(part.column)).collect()
+    }
+
+    /// Whether one of its keys is on generated columns or expressions.
+    pub fn is_computed(&self, key: &Key) -> bool {
+        self.computed_keys.iter().any(|name| **name == *key.name)
     }
 
     /// The statement with the pinned values written in. None if there are none.
@@ -346,9 +366,11 @@ impl GivenValues {
     }
 
     /// Without a key: a scope that holds the new rows. A column that is given NULL may store something else.
-    pub fn scope(&self, rows: &[RowLiterals]) -> Scope {
+    pub fn scope(&self, table: &Table, rows: &[RowLiterals]) -> Scope {
         let mut scope = Scope::default();
-        for (at, column) in self.columns.iter().enumerate() {
+        for (at, column) in
+            self.columns.iter().enumerate().filter(|(_, column)| Scope::can_use(table, **column))
+        {
             let values: Option<BTreeSet<&String>> = rows.iter().map(|row| row[at].as_ref()).collect();
             values.into_iter().flatten().for_each(|value| scope.allow(*column, Some(value.clone())));
         }

@@ -5,6 +5,7 @@ use super::{
     statement_plan::Plan,
     table_plans::{Catalog, Slot, UsedTable},
 };
+use crate::backend::MySqlEntry;
 use crate::{
     backend::{BackendError, Entry, MySql},
     mysql::settings::{IsolationLevel, Settings},
@@ -39,6 +40,8 @@ pub enum NoPlan {
     NonTransactional(String, String),
     /// The catalog has no such table.
     NoTable(TableName),
+    /// It is a local INSERT into a table that [`Table::takes_any_row`], so no global lock can concern it.
+    NeedsNoCheck,
     /// The INSERT has more rows than this limit.
     TooManyRows(usize),
     /// The catalog query failed.
@@ -146,7 +149,7 @@ impl<'a, C: Catalog> Planner<'a, C> {
                 related_by_check: entry.related_by_check.clone(),
                 confirmed: Default::default(),
                 shape: Default::default(),
-                mysql: Default::default(),
+                mysql: MySqlEntry { triggers: entry.mysql.triggers.clone(), ..MySqlEntry::default() },
                 postgres: Default::default(),
             }),
             _ => entry,
@@ -155,7 +158,7 @@ impl<'a, C: Catalog> Planner<'a, C> {
 }
 
 impl Planner<'_> {
-    /// Refuses stored functions and views that call them, because their writes are not captured. `names` are those of a
+    /// Refuses stored functions that may write, and views that call them, because those writes are not captured. `names` are those of a
     /// statement. The catalog has no version for its list of functions, so each run asks.
     pub async fn refuse_writers(&self, names: Option<&Names>) -> Result<(), NoPlan> {
         let names = names.ok_or_else(|| Unsupported::new("a statement with names that are not UTF-8"))?;
@@ -169,7 +172,7 @@ impl Planner<'_> {
         if let Some(view) = writers.locking(names, schema).filter(|_| self.scope == Scope::Global) {
             return Err(Unsupported::new(format!("view {view}, whose definition locks rows,")).into());
         }
-        match writers.mentioned(names, schema) {
+        match writers.writing(names, schema) {
             None => Ok(()),
             Some(name) => Err(Unsupported::new(format!(
                 "{name}, which is or calls a stored function and may write rows,"
@@ -184,6 +187,7 @@ pub fn no_plan_error(no: NoPlan) -> ClientError {
     match no {
         NoPlan::Unsupported(what) => ClientError::unsupported(&what),
         NoPlan::Table(table, why) | NoPlan::NonTransactional(table, why) => ClientError::table(&table, &why),
+        NoPlan::NeedsNoCheck => ClientError::unsupported(&Unsupported::new("an INSERT without keys")),
         NoPlan::NoTable(table) => ClientError::no_table(&table.to_string()),
         NoPlan::TooManyRows(max_rows) => ClientError::too_large(&format!(
             "the local transaction would change over {max_rows} rows (max_rows)"

@@ -111,7 +111,7 @@ impl Values {
     }
 
     /// The literal or parameter that a write gives to a column. `None` for NULL, DEFAULT and expressions. `sql` is the plan's text.
-    pub(super) fn key_value(&self, sql: &str, value: &Value, charset: &str) -> Option<KeyValue> {
+    pub fn key_value(&self, sql: &str, value: &Value, charset: &str) -> Option<KeyValue> {
         let ValueKind::Param(at) = value.kind else { return constant_key_value(sql, value) };
         match self.origins.get(at)? {
             Origin::Number => Some(KeyValue::Number(self.literals[at].as_str().to_owned())),

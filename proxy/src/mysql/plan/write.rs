@@ -12,6 +12,7 @@ use super::{
     table_plans::Catalog,
     values::Values,
 };
+use crate::backend::Firing;
 use crate::{backend::Entry, mysql::settings::IsolationLevel, resource::Resource};
 use atone_undo_log::{
     Unsupported,
@@ -91,8 +92,36 @@ impl Planner<'_> {
             self.refuse_writers(plan.names()).await?;
         }
         let (mut run, table_plan) = planned?;
+        if !run.entry.triggers.is_empty() || !run.targets().is_empty() {
+            Box::pin(self.refuse_triggers(&run, resource)).await?;
+        }
         run.is_counter_update = is_counter_update(&resource.backend, &table_plan.whole_entry, plan, values);
         Ok(run)
+    }
+
+    /// Refuses a write if it, or its undo, would fire a trigger whose effects cannot be protected.
+    async fn refuse_triggers(&self, run: &RunPlan, resource: &Resource) -> Result<(), NoPlan> {
+        let write = &run.write;
+        let joined = run.targets().iter().skip(1).map(|target| &target.entry);
+        for entry in [&run.entry].into_iter().chain(joined).filter(|entry| !entry.triggers.is_empty()) {
+            // The undo of a changed key, or of a change in a table without a key, may delete the row and insert it again.
+            let may_move_rows =
+                write.verb == Verb::Update && (run.key_change.is_some() || protectable(entry)?.is_keyless());
+            let overwrites = write.conflict != Conflict::Keep;
+            let mut firing = if overwrites || may_move_rows {
+                Firing::of_any_write()
+            } else {
+                Firing::of(write.verb, entry)
+            };
+            firing.relies_on_unique_values = overwrites || write.ignore;
+            if self.scope == Scope::Local {
+                firing = Firing { by_undo: Vec::new(), relies_on_unique_values: true, ..firing };
+            }
+            if let Some(why) = self.catalog.trigger_refusal(entry, &firing, &resource.rules).await? {
+                return Err(NoPlan::Table(entry.name.clone(), why));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -161,7 +190,14 @@ impl<C: Catalog> Planner<'_, C> {
         let table = protectable(&entry)?;
         let cascades = targets[0].effect.cascades(&entry).next().is_some();
         let is_direct = !(table.is_keyless() || cascades || write.ignore || write.join.is_some());
-        if is_local && !is_direct {
+        if is_local
+            && write.verb == Verb::Insert
+            && !write.has_query
+            && table.takes_any_row()
+            && entry.triggers.is_empty()
+        {
+            return Err(NoPlan::NeedsNoCheck);
+        } else if is_local && !is_direct {
             return Err(unknown_keys());
         }
 

@@ -8,6 +8,7 @@ use super::{
     reset::{change_user, reset_connection},
     xa::follow_xa,
 };
+use crate::mysql::global::own_writes;
 use crate::mysql::{plan::Role, speculative, transaction::SpeculativeReads};
 use crate::{
     mysql::{
@@ -32,6 +33,12 @@ impl Session {
         let body = self.body_of(&command, sql.is_some());
         let mut sql = sql.unwrap_or_else(|| self.link.frontend.plans.empty());
         self.link.command_received(&command, &sql.plan);
+
+        // Only a statement with an xid can replace a deferred BEGIN.
+        let has_xid = matches!(self.tags.xid, Ok(Some(_))) || self.tx.binding.joined().is_some();
+        if !has_xid || !command.runs_sql() || sql.plan.may_be_multi_statement() {
+            self.link.send_deferred_begin().await?;
+        }
 
         // Handle the commands that run no statement.
         match command.code() {
@@ -141,6 +148,10 @@ impl Session {
         if link.resource.backend.mode().may_prepare() {
             let written = self.may_have_written || !tx.writes.entries().is_empty();
             Box::pin(follow_xa(link, tx, statement, written)).await?;
+            link.send_deferred_begin().await?;
+            if tx.binding.may_miss_own_writes() && statement.command.runs_sql() {
+                Box::pin(own_writes::check_read(link, tx, statement)).await?;
+            }
         }
         self.reads.note_mark(link, &mut tx.snapshot_mark).await;
         if !self.reads.are_checked() {

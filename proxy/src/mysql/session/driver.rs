@@ -17,6 +17,7 @@ use super::{
     kill::{killed_connection, relay_kill},
     routing::decide,
 };
+use crate::wire::mysql::packet;
 use crate::{
     isolation::interrupt::InterruptGate,
     mysql::{
@@ -147,6 +148,14 @@ impl Session {
             tx.binding.write_log.writes(false);
         } else if matches!(route, Route::Control(_)) {
             tx.used.uses_only(None);
+        }
+        let only_begins = matches!(route, Route::Relay(_) | Route::Commit(_) | Route::CheckAndCommit(_))
+            && !tx.has_written();
+        if only_begins && link.defer_begin(command) {
+            return link
+                .send_reply(&packet::ok(0, 0, link.state.lasting_status()))
+                .await
+                .map(|()| Attempt::Answered);
         }
         if matches!(route, Route::Read(_) | Route::Relay(_))
             && let Some(session) = killed_connection(&statement.sql)

@@ -130,6 +130,7 @@ impl Session {
             && !self.reads.are_checked()
             && !changes_user(&mut self.link.client).await?
         {
+            self.link.send_deferred_begin().await?;
             self.link.transaction_start.forget();
             self.tx.used.uses_any();
             match Box::pin(inspect_large(&mut self.link, &self.tx.binding, &self.tags)).await? {

@@ -27,6 +27,8 @@ pub struct Settings {
     pub sql_mode: String,
     pub no_auto_value_on_zero: bool,
     pub foreign_key_checks: bool,
+    /// By `completion_type`, a plain COMMIT neither begins the next transaction nor closes the connection.
+    pub commits_plainly: bool,
     /// `character_set_client`.
     pub charset: String,
     /// The step between generated keys.
@@ -63,11 +65,12 @@ pub enum IsolationLevel {
 pub const SETTINGS_QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set_client AS BINARY), \
     CAST(@@character_set_connection AS BINARY), CAST(@@auto_increment_increment AS BINARY), CAST(@@max_allowed_packet AS BINARY), \
     CAST(@@sql_select_limit AS BINARY), CAST(CURRENT_USER() AS BINARY), CAST(DATABASE() AS BINARY), \
-    CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY), CAST(@@foreign_key_checks + 0 AS BINARY)";
+    CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY), CAST(@@foreign_key_checks + 0 AS BINARY), \
+    CAST(@@completion_type AS BINARY)";
 
 impl Settings {
     /// The number of columns of [`SETTINGS_QUERY`].
-    pub const COLUMNS: usize = 11;
+    pub const COLUMNS: usize = 12;
 
     /// All values in one string, as the server computes it for comparison.
     pub fn fingerprint(&self) -> Vec<u8> {
@@ -123,6 +126,7 @@ impl Settings {
         Ok(Self {
             lowercase_schema: schema.as_ref().map(|schema| schema.to_lowercase()),
             plan_context,
+            commits_plainly: text(11).as_deref() == Some("NO_CHAIN"),
             mode: SqlMode {
                 ansi_quotes: has("ANSI_QUOTES"),
                 no_backslash_escapes: has("NO_BACKSLASH_ESCAPES"),

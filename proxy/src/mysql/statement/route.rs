@@ -207,6 +207,7 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
         Class::Release(name) => Route::Savepoint(Savepoint::Release(name.clone())),
         Class::Control(control) => call(statement, control),
         Class::Unsupported(_) if plan.only_reads() => Route::Read(Effect::None),
+        Class::Unsupported(_) if plan.facts().defines_temporary_table => Route::Read(Effect::TemporaryTables),
         Class::Unsupported(what) => Route::Unknown(what.clone()),
     }
 }

@@ -61,7 +61,9 @@ pub fn relaying(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject, 
     // An outstanding ReadyForQuery may end the transaction that the recorded tag belongs to.
     let fits =
         xid.is_none() || (xid.map(|tag| tag.xid) == joined || may_join) && relay.pending.readies() == 0;
-    if reads && fits && link.resource.ddl.closed.is_empty() {
+    let own = xid.map(|tag| tag.xid).or(joined);
+    let may_miss_own_writes = own.is_some_and(|own| txn.binding.prepared.may_exist(&link.resource, own));
+    if reads && fits && !may_miss_own_writes && link.resource.ddl.closed.is_empty() {
         Relaying::Pass(xid)
     } else {
         Relaying::Intercept

@@ -11,13 +11,15 @@ mod resume;
 mod rewritten;
 
 use super::{
+    catalog::entry_of,
     link::{Link, Stop},
     reserve::Reserved,
     results::missed_rows,
-    statement::Execution,
+    round_trip::{Place, side_query},
+    statement::{Execution, Param},
     transaction::{AFTER_ERROR, Transaction},
 };
-use crate::config::Mode;
+use crate::{config::Mode, txn::ClientError, wire::postgres::text_at};
 use atone_undo_log::postgres::Class;
 pub use lookup::{end_prediction, locks_plain_tables, release_prediction};
 use lookup::{is_plain, predict_plain};
@@ -46,7 +48,12 @@ pub async fn choose_method(
     let is_global = txn.binding.is_bound();
     let known = match link.resource.backend.mode() {
         _ if !is_global => predict_plain(link, txn, name, execution),
-        Mode::At => Some(true),
+        Mode::At => {
+            if !execution.statement.plan.traits.may_need_read_access {
+                Box::pin(refuse_unreadable_rows(link, txn, name)).await?;
+            }
+            Some(true)
+        }
         Mode::Xa => Some(false),
         // Any transaction can be prepared, so a write that cannot be captured makes it an XA branch.
         Mode::Auto => None,
@@ -86,5 +93,31 @@ pub async fn capture<'a>(
             missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
             Ok(None)
         }
+    }
+}
+
+/// For an UPDATE or DELETE that reads no column. The capture does read the rows, so the table's policies for SELECT would apply too,
+/// and the statement would silently skip the rows that only those hide.
+async fn refuse_unreadable_rows(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<(), Stop> {
+    const APPLIES: &str = "SELECT c.oid FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1) \
+        AND pg_catalog.row_security_active(c.oid)";
+    // A table that the session has written under this name is almost certainly the one that is meant.
+    let known = entry_of(&link.resource, txn.targets.written.get(name).copied()).await?;
+    if known.is_some_and(|entry| entry.postgres.row_security.is_none()) {
+        return Ok(());
+    }
+    let place = Place::after_statement(link);
+    let rows = side_query(link, txn, place, APPLIES, &[Param::of_type_text(name)], 1).await?;
+    link.proceed()?;
+    let oid = rows.first().and_then(|row| text_at(row, 0)?.parse().ok());
+    match entry_of(&link.resource, oid).await? {
+        Some(entry)
+            if entry.postgres.row_security.is_some_and(|security| security.may_write_unreadable_rows) =>
+        {
+            let why = "its policies let this role change rows that it may not read, and those cannot be captured. Add a WHERE clause \
+                on a column, which applies the policies for SELECT too";
+            Err(ClientError::table(&entry.name, why).into())
+        }
+        _ => Ok(()),
     }
 }

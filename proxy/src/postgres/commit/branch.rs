@@ -20,6 +20,7 @@ use crate::{
     wire::postgres::build,
 };
 use atone_protocol::Xid;
+use std::sync::LazyLock;
 use std::{io, sync::Arc};
 
 /// The maximum size of one part of an undo record.
@@ -43,6 +44,18 @@ const INSERT_UNDO: &str = concat!(
     durable!()
 );
 
+/// Precedes PREPARE TRANSACTION. It takes the branch's marks, inserts its empty undo record, and makes the prepare durable. It fails
+/// if the service account `$8` could not finish a transaction of the current role.
+static RECORD_XA_BRANCH: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "INSERT INTO atone.undo_log (xid, branch_id, part, parts, status, record) VALUES ($6::pg_catalog.text, $7::pg_catalog.int8, 0, 1, \
+         'NORMAL', '') RETURNING {}, (SELECT pg_catalog.count(taken) FROM ({MARK}) marked(taken)), CASE WHEN NOT {} \
+         THEN ('the service account cannot finish the XA branches of ' || current_user)::pg_catalog.int4 END",
+        durable!(),
+        may_finish("$8::pg_catalog.name", "current_user")
+    )
+});
+
 /// A local transaction that is about to commit as a branch.
 struct LocalCommit<'a> {
     link: &'a mut Link,
@@ -50,7 +63,9 @@ struct LocalCommit<'a> {
     write_log: &'a WriteLog,
     /// The Execute message of the client's COMMIT. `None`: a Sync commits.
     commit: Option<&'a [u8]>,
-    /// Its isolation level, once it is about to be prepared.
+    /// That COMMIT has AND CHAIN.
+    chains: bool,
+    /// The isolation level of the next transaction in the chain, once this one is about to be prepared.
     prepared_at: Option<String>,
 }
 
@@ -62,10 +77,12 @@ pub async fn commit_branch(
     commit: Option<&[u8]>,
 ) -> Result<Committed, End> {
     txn.binding.set_paused(true);
+    txn.binding.prepared.forget();
     let (resource, primary) = (link.resource.clone(), link.server.identity.clone());
     let (session, lock_wait) = (link.server.id, link.lock_wait());
     let (marks, write_log) = (std::mem::take(&mut txn.writes.marks), &*txn.binding.write_log);
-    let mut local = LocalCommit { link, marks, write_log, commit, prepared_at: None };
+    let chains = std::mem::take(&mut txn.writes.commit_chains);
+    let mut local = LocalCommit { link, marks, write_log, commit, chains, prepared_at: None };
     let mut phase_one = PhaseOne {
         local: &mut local,
         backend: &resource.backend,
@@ -118,6 +135,7 @@ impl Local for LocalCommit<'_> {
             |entry: &Arc<Entry>| entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated);
         all_captured
             && branch.postgres.unexplained.is_empty()
+            && branch.postgres.large_object_writes.is_none()
             && branch.tables.iter().all(|entry| plain(entry) && !may_be_refused(entry))
     }
 
@@ -143,6 +161,10 @@ impl Local for LocalCommit<'_> {
 
     /// The prepared transaction will belong to the current role.
     async fn check_finishable(&mut self) -> Result<(), CommitError> {
+        // The statement that marks the branch repeats this check, in case the session has set another role since.
+        if self.link.has_finishable_role && !self.chains {
+            return Ok(());
+        }
         let service = self.link.resource.backend.account().user.clone();
         let sql = format!(
             "SELECT {}, current_user, pg_catalog.current_setting('transaction_isolation')",
@@ -154,6 +176,7 @@ impl Local for LocalCommit<'_> {
         if text(0) != "t" {
             return Err(CommitError::Unfinishable(unfinishable(&service, &text(1))));
         }
+        self.link.has_finishable_role = true;
         self.prepared_at = Some(text(2).into_owned());
         Ok(())
     }
@@ -165,13 +188,13 @@ impl Local for LocalCommit<'_> {
             link.queue_prepared(concat!("SELECT ", durable!()), Vec::new(), ReplyAction::Drop);
         }
         if undo.prepare.is_some() {
-            link.queue_prepared(
-                MARK,
-                std::mem::take(&mut self.marks).into_params(undo.xid),
-                ReplyAction::Drop,
-            );
+            let mut values = std::mem::take(&mut self.marks).into_params(undo.xid);
+            values.push(Some(undo.xid.to_string().into_bytes()));
+            values.push(Some(undo.branch.as_u64().to_be_bytes().to_vec()));
+            values.push(Some(link.resource.backend.account().user.clone().into_bytes()));
+            link.queue_prepared(&RECORD_XA_BRANCH, values, ReplyAction::Drop);
         }
-        for (at, part) in undo.parts.iter().enumerate().rev() {
+        for (at, part) in undo.parts.iter().enumerate().rev().filter(|_| undo.prepare.is_none()) {
             let values = vec![
                 Some(undo.xid.to_string().into_bytes()),
                 Some(undo.branch.as_u64().to_be_bytes().to_vec()),
@@ -199,6 +222,7 @@ impl Local for LocalCommit<'_> {
         if matches!(attempt, CommitAttempt::Refused(_)) {
             // The error may mean that one of them is missing.
             link.statements.own.forget_all();
+            link.has_finishable_role = false;
         }
         Ok(attempt)
     }

@@ -3,8 +3,8 @@
 //! RETURNING has given the after images, and from PostgreSQL 18 on the before images too.
 
 use super::{
-    behind_ddl::before_images, cascades::follow_cascades, key_changes, restorable::check_restorable,
-    search::search_tables,
+    behind_ddl::before_images, cascades::follow_cascades, evidence::Evidence, key_changes,
+    large_objects::created_large_objects, restorable::check_restorable, search::search_tables,
 };
 use crate::postgres::{catalog::backend_of, link::Link};
 use crate::{
@@ -15,11 +15,15 @@ use atone_undo_log::table::{Captured, Datum};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The service account reads the before images that were not returned: it does not see the uncommitted changes, and
-/// the row locks keep the rows stable. Other changes are found by their foreign keys, or else by a scan of their tables.
+/// the row locks keep the rows stable. Other changes are found by their foreign keys, or else by a search of their tables.
 pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterImages, CommitError> {
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     let mut after = AfterImages::default();
+    if let Some(writes) = branch.postgres.large_object_writes.take() {
+        branch.postgres.large_objects = Box::pin(created_large_objects(link, &writes)).await?;
+    }
+    let evidence = if branch.may_need_search() { Evidence::of(branch) } else { Evidence::default() };
     for name in std::mem::take(&mut branch.postgres.moved) {
         if branch.postgres.unexplained.contains_key(&name)
             || !key_changes::collapse(branch, &name, &mut after)
@@ -47,7 +51,9 @@ pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterIm
         branch.postgres.uncaptured.extend(branch.postgres.unexplained.keys().cloned());
         drop_uncaptured(branch, &mut after);
     }
-    search_tables(link, branch, &mut after, true).await?;
+    if !branch.postgres.uncaptured.is_empty() {
+        Box::pin(search_tables(link, branch, &mut after, evidence, true)).await?;
+    }
     check_restorable(backend, branch, &after).await?;
     Ok(after)
 }

@@ -4,6 +4,7 @@
 //! were really written. DDL is checked by the table locks that it holds.
 
 use super::{
+    evidence::Evidence,
     finish::{Committed, FailedCommit, commit_error_response, finish, roll_back},
     queries::query_one,
     search::search_tables,
@@ -83,7 +84,8 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
         }
         // Some keys of these tables are locked. Find out whether they belong to the written rows.
         let mut found = AfterImages::default();
-        match search_tables(link, branch, &mut found, false).await {
+        let evidence = Evidence::of(branch);
+        match search_tables(link, branch, &mut found, evidence, false).await {
             Ok(()) => {
                 // The search result replaces the returned rows of these tables.
                 let is_searched =

@@ -8,9 +8,11 @@
 mod behind_ddl;
 mod branch;
 mod cascades;
+mod evidence;
 mod finish;
 mod images;
 mod key_changes;
+mod large_objects;
 mod local;
 mod queries;
 mod restorable;
@@ -24,6 +26,7 @@ use super::{
 };
 use crate::txn::Branch;
 use branch::commit_branch;
+pub use evidence::Evidence;
 pub use finish::{Committed, FailedCommit, commit_action, commit_error_response};
 use local::commit_checked;
 pub use search::search_tables;
@@ -32,12 +35,13 @@ pub use search::search_tables;
 pub async fn commit_writes(
     link: &mut Link,
     txn: &mut Transaction,
-    branch: Branch,
+    mut branch: Branch,
     commit: Option<&[u8]>,
 ) -> Result<Committed, End> {
     link.pipeline.close_gate().await;
     // From here on a cancel request would hit the proxy's own statements.
     let _suspended = link.server.cancellable.suspend().await;
+    txn.writes.add_evidence_to(&mut branch);
     let committed = match txn.binding.xid() {
         Some(xid) => commit_branch(link, txn, (xid, branch), commit).await?,
         None => commit_checked(link, txn, branch, commit).await?,

@@ -13,14 +13,29 @@ use atone_undo_log::decode_hex;
 use atone_undo_log::table::{Captured, Table};
 use std::sync::Arc;
 
-/// Returns the isolation level and the tables that the client may not read. It also switches the transaction
+/// Returns the isolation level, the tables that the client may not read, and whether policies apply to it. It also switches the transaction
 /// to UTF-8, which the undo record uses.
 const FIRST: &str = "SELECT pg_catalog.current_setting('transaction_isolation'), \
     CASE pg_catalog.current_setting('client_encoding') WHEN 'UTF8' THEN '' \
     ELSE pg_catalog.set_config('client_encoding', 'UTF8', true) END, \
     (SELECT pg_catalog.string_agg(c.oid::pg_catalog.regclass::pg_catalog.text, ', ') FROM pg_catalog.pg_class c \
     WHERE c.oid = ANY ($1::pg_catalog.text::pg_catalog.oid[]) AND NOT (pg_catalog.has_table_privilege(c.oid, 'SELECT') \
-    AND pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE')))";
+    AND pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE'))), \
+    (SELECT pg_catalog.bool_or(pg_catalog.row_security_active(t)) FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.oid[]) t)";
+
+/// What the client's transaction can see of some tables.
+pub struct Visibility {
+    pub isolation: String,
+    /// A policy may hide rows of one of them.
+    pub has_row_security: bool,
+}
+
+impl Visibility {
+    /// Whether a committed row that the transaction does not see is one that it has removed itself.
+    pub fn shows_removed_rows(&self) -> bool {
+        self.isolation == "read committed" && !self.has_row_security
+    }
+}
 
 /// Their OIDs, as an array literal.
 pub fn oids(entries: &[Arc<Entry>]) -> String {
@@ -64,10 +79,13 @@ pub async fn query_all(
     ))
 }
 
-/// Checks the privileges first, since a failing query would abort the transaction. Returns the isolation level.
-pub async fn check_readable(link: &mut Link, entries: &[Arc<Entry>]) -> Result<String, CommitError> {
+/// Checks the privileges first, since a failing query would abort the transaction.
+pub async fn check_readable(link: &mut Link, entries: &[Arc<Entry>]) -> Result<Visibility, CommitError> {
     let row = query_one(link, FIRST, &[&oids(entries)], entries).await?.pop().unwrap_or_default();
-    let Some(closed) = text_at(&row, 2) else { return Ok(text_at(&row, 0).unwrap_or_default().to_owned()) };
+    let Some(closed) = text_at(&row, 2) else {
+        let isolation = text_at(&row, 0).unwrap_or_default().to_owned();
+        return Ok(Visibility { isolation, has_row_security: text_at(&row, 3) == Some("t") });
+    };
     let why = format!("the account may not read {closed} (grant it SELECT)");
     Err(CommitError::Unsearchable(entries.first().map_or_else(String::new, |e| e.name.clone()), why))
 }

@@ -51,6 +51,7 @@ pub async fn run_commit(
         }
     }
     if !link.skips() {
+        txn.add_large_objects_to_branch();
         match txn.writes.branch.take().filter(|branch| !branch.is_empty() && !link.block.has_failed()) {
             Some(branch) => return commit_written(link, txn, branch, frame, chain).await,
             None => commit_unwritten(link, txn, frame, chain).await?,
@@ -99,6 +100,7 @@ async fn commit_written(
     frame: &[u8],
     chain: bool,
 ) -> Result<(), Stop> {
+    txn.writes.commit_chains = chain;
     match commit_writes(link, txn, branch, Some(frame)).await? {
         Committed::Yes { reply, prepared_at } => {
             link.reply.bytes.extend(reply);

@@ -2,11 +2,12 @@
 
 use super::{
     block::{begin_block, roll_back_to, run_commit, run_rollback, run_savepoint},
+    session_objects::run_on_session_object,
     unchanged::admit_statement,
 };
 use crate::postgres::{
     link::{Expected, Link, Stop},
-    round_trip::{check_counters, count_what_is_deferred, rely_on_counts, send},
+    round_trip::{check_counters, count_what_is_deferred, send},
     statement::{Command, Execution, Statement},
     transaction::Transaction,
 };
@@ -24,7 +25,9 @@ pub async fn run_command(
         Command::Setting => set(link, txn, statement, frame).await,
         Command::ResetAll => reset_all(link, txn, statement, frame).await,
         Command::DiscardAll => discard_all(link, txn, statement, frame).await,
-        Command::TemporaryFunction => define_temporary(link, txn, frame).await,
+        Command::OnSessionObject(object, refusal) => {
+            Box::pin(run_on_session_object(link, txn, (object, refusal), execution)).await
+        }
         Command::Begin => begin_block(link, frame),
         Command::Commit { chain } => run_commit(link, txn, frame, chain).await,
         Command::Rollback { chain } => run_rollback(link, txn, frame, chain).await,
@@ -92,14 +95,4 @@ async fn discard_all(
     link.portals.transaction_ended();
     txn.binding.unbind();
     Ok(())
-}
-
-/// Creates or drops a temporary function. Its catalog rows end with the session, and need no undo.
-async fn define_temporary(link: &mut Link, txn: &mut Transaction, frame: &[u8]) -> Result<(), Stop> {
-    rely_on_counts(link, txn, false);
-    check_counters(link, txn).await?;
-    link.proceed()?;
-    link.pipeline.pass(frame, Expected::Execute);
-    txn.writes.counters.expect_catalog_changes();
-    Ok(check_counters(link, txn).await?)
 }

@@ -8,6 +8,7 @@ mod block;
 mod command;
 mod multi_statement;
 mod rules;
+mod session_objects;
 mod syntax;
 mod unchanged;
 

@@ -54,6 +54,7 @@ pub async fn run_watched(
         }
         Watch::LockingRead if statement.calls() => rely_on_counts(link, txn, false),
         Watch::Nothing | Watch::Read | Watch::LockingRead => {}
+        Watch::ByText => txn.show_statement(statement),
         Watch::Counted(how) => prepare_counted(link, txn, how, statement).await?,
         // A SAVEPOINT whose name the proxy cannot parse.
         Watch::Unparsed if statement.starts_with(&["SAVEPOINT"]) => {

@@ -8,7 +8,7 @@
 //! If one is undecided, the claim is rolled back, which frees its row locks, and runs again.
 
 use crate::postgres::{
-    commit::{commit_error_response, search_tables},
+    commit::{Evidence, commit_error_response, search_tables},
     link::{End, Link, Rewind, Stop},
     reserve::{renew_snapshot, table_named},
     round_trip::{check_counters, send},
@@ -236,7 +236,9 @@ impl Claim {
                 .is_some()
         {
             let mut after = AfterImages::default();
-            match search_tables(link, &mut unknown, &mut after, txn.binding.is_bound()).await {
+            match search_tables(link, &mut unknown, &mut after, Evidence::default(), txn.binding.is_bound())
+                .await
+            {
                 Ok(()) => locks.extend(&Locks::of(&unknown, Some(&after))),
                 Err(CommitError::Lost) => return Err(End::Done.into()),
                 Err(error @ (CommitError::Database(_) | CommitError::Unsupported(..))) => {

@@ -5,6 +5,7 @@
 
 mod checked_read;
 mod claim;
+pub mod own_writes;
 mod read_committed;
 mod rows_read;
 mod side_effects;

@@ -88,6 +88,8 @@ pub struct Link {
     pub plans: Arc<Plans>,
     /// The subject of the message at which the relay has stopped. It is kept so that its text is lexed only once.
     pub left_by_relay: Option<Subject>,
+    /// When the session last prepared an XA branch, the service account could finish those of its role.
+    pub has_finishable_role: bool,
     write_log: Arc<WriteLog>,
 }
 
@@ -116,6 +118,7 @@ impl Link {
             replay: Replay::default(),
             plans,
             left_by_relay: None,
+            has_finishable_role: false,
             resource,
             client,
             server,
@@ -228,7 +231,11 @@ impl Link {
     /// The ErrorResponse of an error that the client gets next. The running write counts as failed.
     pub fn error_response(&self, failure: &ClientError) -> Vec<u8> {
         self.write_log.failed(failure);
-        failure.response()
+        let backend = self.resource.backend.postgres();
+        match failure.without_key_if(|table| backend.is_some_and(|backend| backend.has_row_security(table))) {
+            Some(without_key) => without_key.response(),
+            None => failure.response(),
+        }
     }
 
     /// Like [`Self::fail`], with one of the proxy's own errors.

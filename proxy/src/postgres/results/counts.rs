@@ -5,12 +5,16 @@ use super::{errors::UNCOUNTED, keys::record_uncaptured};
 use crate::postgres::{
     catalog::entry_of,
     link::Link,
-    transaction::{BaselineRequest, Counters, Counts, Transaction, UncapturedChange, WriteSet},
+    transaction::{
+        BaselineRequest, Counters, Counts, Transaction, UncapturedChange, WriteSet, large_objects,
+    },
 };
 use crate::{backend::Entry, config::Mode, resource::Resource, txn::ClientError, wire::postgres::Rows};
 
 /// Why the service account may not see a table.
-pub const NOT_KEPT: &str = "it is a temporary table, or was created in this transaction";
+const NOT_KEPT: &str = "it was created in this transaction";
+/// The start of the name of a session's schema for temporary tables. The server lets nobody else use it.
+const TEMPORARY_SCHEMA: &str = "pg_temp_";
 
 /// Records the result of a baseline query.
 pub fn set_baseline(
@@ -50,8 +54,20 @@ pub async fn compare_counts(
         txn.writes.counters.restart_at(counts);
         return Ok(());
     };
-    for uncaptured in txn.writes.counters.check(counts, Counters::has_written(rows)) {
-        if let Err(failure) = note_uncaptured(link, txn, &uncaptured).await {
+    let all = txn.writes.counters.check(counts, Counters::has_written(rows));
+    for uncaptured in &all {
+        // A local transaction may still join a global one, so its large objects are noted too.
+        let noted = if !large_objects::note_counted(&mut txn.writes.large_objects, uncaptured, &all) {
+            note_uncaptured(link, txn, uncaptured).await
+        } else if txn.writes.large_objects.has_other_change
+            && txn.binding.is_bound()
+            && !link.resource.backend.mode().may_prepare()
+        {
+            Err(large_objects::refusal())
+        } else {
+            Ok(())
+        };
+        if let Err(failure) = noted {
             link.recovery.commit_refused();
             return Err((last, failure));
         }
@@ -67,6 +83,9 @@ pub async fn note_uncaptured(
 ) -> Result<(), ClientError> {
     if txn.checks_local_writes(link) {
         return record_uncaptured(link, &mut txn.writes, uncaptured).await;
+    }
+    if uncaptured.table.starts_with(TEMPORARY_SCHEMA) {
+        return Ok(());
     }
     let refused = |why: &str| ClientError::uncaptured(&uncaptured.table, why);
     if uncaptured.counted < uncaptured.captured {
@@ -101,7 +120,9 @@ pub fn leaves_to_xa(resource: &Resource, writes: &mut WriteSet, entry: &Entry, r
     };
     let leaves = needed && !entry.non_transactional;
     if leaves {
-        writes.open_branch().xa.get_or_insert_default().tables.whole(entry);
+        let branch = writes.open_branch();
+        branch.xa.get_or_insert_default().tables.whole(entry);
+        branch.written_rows.add_table(&entry.name);
     }
     leaves
 }

@@ -26,12 +26,13 @@ const DEFINITIONS: [u32; 6] = [1249, 1259, 2606, 2611, 2618, 2620];
 pub async fn record_keys(
     link: &Link,
     writes: &mut WriteSet,
-    Write { verb, assigned, .. }: &Write,
+    write: &Write,
     Returned { rows, overflow, requested, .. }: &Returned,
 ) -> Result<(), ClientError> {
+    let Write { verb, assigned, .. } = write;
     let (verb, gone) = (*verb, *verb == Verb::Delete);
     for (oid, rows) in overflow {
-        writes.counters.captured(*oid, *rows);
+        writes.counters.captured(*oid, *rows, write);
         if let Some(entry) = shared_table(link, writes, *oid).await? {
             whole_table(writes, *oid, &entry, gone);
         }
@@ -40,7 +41,7 @@ pub async fn record_keys(
         rely_if_counted(writes);
         return Ok(());
     };
-    rows.iter().for_each(|row| writes.counters.captured(row.found, 1));
+    rows.iter().for_each(|row| writes.counters.captured(row.found, 1, write));
     let Some(entry) = shared_table(link, writes, target).await? else {
         rely_if_counted(writes);
         return Ok(());

@@ -1,6 +1,6 @@
 //! Adds the rows that a write returned in a global transaction to its branch, as images.
 
-use super::counts::{NOT_KEPT, leaves_to_xa, note_uncaptured};
+use super::counts::{leaves_to_xa, note_uncaptured};
 use crate::postgres::{
     catalog::backend_of,
     link::{CapturedRow, Link},
@@ -13,16 +13,21 @@ use std::{collections::BTreeSet, sync::Arc};
 pub async fn record_rows(
     link: &Link,
     txn: &mut Transaction,
-    Write { verb, assigned, .. }: &Write,
+    write: &Write,
     rows: &[CapturedRow],
 ) -> Result<(), ClientError> {
+    let Write { verb, assigned, .. } = write;
     let Some(target) = rows.first().map(|r| r.target) else { return Ok(()) };
     let (verb, resource, backend) = (*verb, &link.resource, backend_of(&link.resource));
     let sample = rows.iter().find(|row| row.found == target).unwrap_or(&rows[0]);
     let entry = backend.entry_fitting(target, &sample.row).await.map_err(|e| ClientError::backend(&e))?;
-    let entry = entry.ok_or_else(|| ClientError::table(&format!("number {target}"), NOT_KEPT))?;
+    let Some(entry) = entry else {
+        // The table is temporary, or new in this transaction. The row counters tell which, by its schema.
+        txn.writes.counters.rely();
+        return Ok(());
+    };
     if resource.rules.excludes(&entry.name) {
-        rows.iter().for_each(|row| txn.writes.counters.captured(row.found, 1));
+        rows.iter().for_each(|row| txn.writes.counters.captured(row.found, 1, write));
         txn.writes.counters.rely();
         return Ok(());
     }
@@ -55,7 +60,7 @@ pub async fn record_rows(
     let mut moved = false;
     let (mut captured, mut children) = (Vec::with_capacity(rows.len()), BTreeSet::new());
     for row in rows {
-        txn.writes.counters.captured(row.found, 1);
+        txn.writes.counters.captured(row.found, 1, write);
         if row.found != row.target && !layout.partitioned {
             // An inheritance child, with its own key and columns.
             children.insert(row.found);
@@ -115,8 +120,14 @@ pub async fn record_rows(
     for child in children {
         let rows = rows.iter().filter(|row| row.found == child).count() as u64;
         let table = format!("a table that inherits from {}", entry.name);
-        let uncaptured =
-            UncapturedChange { oid: child, table, captured: 0, counted: rows, cumulative: false };
+        let uncaptured = UncapturedChange {
+            oid: child,
+            table,
+            captured: 0,
+            counted: rows,
+            versions: Default::default(),
+            cumulative: false,
+        };
         note_uncaptured(link, txn, &uncaptured).await?;
     }
     Ok(())

@@ -14,6 +14,7 @@ use crate::postgres::{
     statement::{BlockRole, Execution, ReadCheckKind, Route, Situation, Statement, Unchanged, route},
     transaction::Budget,
 };
+use crate::{config::Mode, postgres::isolation::own_writes::note_plain_statement};
 use crate::{
     txn::ClientError,
     wire::postgres::{Message, Reader},
@@ -80,6 +81,11 @@ impl Session {
         }
         let reserved = reserve(link, txn, execution).await?;
         speculative::before_statement(link, txn, execution, reads.is_enabled()).await?;
+        if link.resource.backend.mode() == Mode::Xa
+            && Box::pin(note_plain_statement(link, txn, execution)).await?
+        {
+            return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
+        }
         match choose_method(link, txn, execution).await? {
             Method::Returning => self.capture(execution, reserved).await,
             Method::Counters => self.run_unchanged(Unchanged::WRITE, execution, reserved).await,
@@ -99,6 +105,11 @@ impl Session {
         let statement = &execution.statement;
         let reserved = reserve(link, txn, execution).await?;
         speculative::before_statement(link, txn, execution, reads.is_enabled()).await?;
+        if link.resource.backend.mode() == Mode::Xa
+            && Box::pin(note_plain_statement(link, txn, execution)).await?
+        {
+            return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
+        }
         if txn.binding.is_bound()
             || reads.allow_row_check(link, txn, statement).await?
                 && locks_plain_tables(link, txn, statement).await?

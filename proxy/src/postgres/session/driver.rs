@@ -17,6 +17,7 @@
 
 use super::Session;
 use crate::backend::Hold;
+use crate::postgres::isolation::own_writes;
 use crate::postgres::{
     capture::{RepeatableRead, end_prediction, release_prediction},
     isolation::{CheckedRead, Claim, Sources, await_sources, claimed_tables},
@@ -89,6 +90,10 @@ impl Session {
     async fn drive(&mut self, execution: &Execution, is_new: bool) -> Result<(), Stop> {
         let Self { link, txn, reads, .. } = self;
 
+        if is_new && txn.binding.may_miss_own_writes() {
+            Box::pin(own_writes::check_read(link, txn, execution)).await?;
+        }
+
         // At `read_committed` a write first waits for the rows that it will read.
         let mut sources: Option<Sources> = None;
         if is_new && reads.is_enabled() {
@@ -119,6 +124,9 @@ impl Session {
             Box::pin(claim.end_hold()).await;
         }
         ran?;
+        if self.txn.writes.counters.are_expected() {
+            self.txn.writes.note_values(execution);
+        }
         if takes_locks {
             let Self { link, txn, reads, .. } = self;
             Box::pin(await_advisory_locks(link, txn, execution, &earlier_locks, reads.is_enabled())).await?;

@@ -10,12 +10,15 @@ use super::{
     prepared::{on_bind, on_close, on_describe_statement, on_parse, unshare_named},
     sync::abort_for_global_rollback,
 };
-use crate::postgres::transaction::BatchEnd;
+use crate::postgres::transaction::{
+    BatchEnd,
+    large_objects::{self, LargeObjectCall},
+};
 use crate::postgres::{
     binding::{join_by_tag, note_refused, release_binding, writes_unchecked},
     ddl::await_ddl,
     link::{End, Expected, Link, MALFORMED, Stop},
-    round_trip::{report, send},
+    round_trip::{check_counters, expects_counts, report, send},
     statement::{Scope, Subject},
 };
 use crate::{
@@ -268,10 +271,13 @@ impl Session {
 
     async fn on_function_call(&mut self, message: &Message) -> Result<(), End> {
         let Self { link, txn, reads, .. } = self;
+        let large_object_call = LargeObjectCall::of(message.body());
+        let is_isolated = reads.are_isolated(link, txn).await?;
+        if let Some(call) = large_object_call.filter(|_| !is_isolated && link.block.is_explicit()) {
+            return self.on_large_object_call(message, call).await;
+        }
         let failure = match txn.scope(link) {
-            _ if reads.are_isolated(link, txn).await? => {
-                ClientError::unchecked_read("a fast-path function call")
-            }
+            _ if is_isolated => ClientError::unchecked_read("a fast-path function call"),
             Scope::Unchecked => return self.relay(message, &Subject::Nothing).await,
             // After a write in a pipeline it would commit that.
             Scope::Local if link.block.is_explicit() || !txn.writes.may_have_written() => {
@@ -280,6 +286,29 @@ impl Session {
             Scope::Local | Scope::Global => unsupported_message(message.tag),
         };
         self.refuse_message(message, &Subject::Nothing, failure.into()).await
+    }
+}
+
+impl Session {
+    /// Relays a driver's call of a function for large objects, inside `BEGIN … COMMIT`.
+    async fn on_large_object_call(&mut self, message: &Message, call: LargeObjectCall) -> Result<(), End> {
+        let Self { link, txn, .. } = self;
+        if call == LargeObjectCall::Deletes
+            && txn.binding.is_bound()
+            && !link.resource.backend.mode().may_prepare()
+        {
+            return self.refuse_message(message, &Subject::Nothing, large_objects::refusal().into()).await;
+        }
+        if call.changes_data() {
+            // The message shows what it changes, so the row counters need not.
+            if expects_counts(link, txn) {
+                check_counters(link, txn).await?;
+                txn.writes.counters.forget_within();
+            }
+            txn.announce_branch(&mut link.client, true);
+        }
+        call.note_in(&mut txn.writes.large_objects);
+        self.relay(message, &Subject::Nothing).await
     }
 }
 

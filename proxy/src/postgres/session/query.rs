@@ -2,6 +2,7 @@
 //! and the replies are those of the simple protocol.
 
 use super::Session;
+use crate::postgres::isolation::own_writes::may_read_own_writes;
 use crate::postgres::speculative::needs_interception;
 use crate::postgres::{
     execute::{MultiStatement, Step, check_syntax, finish_prepare},
@@ -145,7 +146,9 @@ impl Session {
         let fails = self.link.block.has_failed()
             && self.link.block.abort_reason().is_none()
             && !statements.iter().any(recovers);
-        Ok((is_needed || statements.iter().any(names_function)) && !fails)
+        let may_miss_own_writes =
+            self.txn.binding.may_miss_own_writes() && statements.iter().any(|one| may_read_own_writes(one));
+        Ok((is_needed || may_miss_own_writes || statements.iter().any(names_function)) && !fails)
     }
 
     /// Whether relaying these local statements could write or commit something unchecked.

@@ -61,7 +61,8 @@ impl Session {
             }
             let (has_sql, is_followed) =
                 (matches!(tag, b'Q' | b'P' | b'B'), link.settings.checks_writes || txn.binding.is_local());
-            if is_followed && (tag == b'F' || tag == b'Q' && link.batch.survives_query())
+            if tag == b'F'
+                || is_followed && tag == b'Q' && link.batch.survives_query()
                 || has_sql && length > SCAN_LIMIT
             {
                 return Ok(true);

@@ -59,6 +59,9 @@ impl Session {
         {
             return Box::pin(self.refuse_commit(stop)).await;
         }
+        if commits(&self.link) {
+            self.txn.add_large_objects_to_branch();
+        }
         match self.txn.writes.branch.take_if(|branch| commits(&self.link) && !branch.is_empty()) {
             Some(branch) => self.commit_at_sync(branch).await,
             None => self.sync().await,

@@ -36,6 +36,10 @@ pub fn matching_query(
 /// The bytes that an image must have in a column that the statement equates with one of its values.
 pub fn equated_value(table: &Restricted, equality: &Equality, execution: &Execution) -> Option<Datum> {
     let layout = table.entry.postgres.layout.as_ref()?;
+    // A wait would tell the client whether a row that a policy hides from it has this value.
+    if table.entry.postgres.row_security.is_some() {
+        return None;
+    }
     image_value(equality, table.table()?, layout, &|marker| execution.argument(marker))
 }
 

@@ -4,6 +4,7 @@
 //! that is possible, and otherwise runs as it is.
 
 use super::text::Statement;
+use atone_undo_log::postgres::SessionObject;
 use atone_undo_log::{
     Unsupported,
     control::Control,
@@ -71,6 +72,8 @@ pub struct Unchanged<'a> {
 }
 
 impl Unchanged<'_> {
+    /// A write or locking read of an XA branch, whose tables are known.
+    pub const BY_TEXT: Self = Self { watch: Watch::ByText, check: None };
     /// A write whose rows cannot be returned.
     pub const WRITE: Self = Self { watch: Watch::Counted(&Counted::Plain), check: None };
 }
@@ -84,6 +87,8 @@ pub enum Watch<'a> {
     Read,
     /// It is a local read whose locked rows cannot be identified. It is counted if it calls functions.
     LockingRead,
+    /// It belongs to an XA branch, and changes or locks only rows of the tables that it names.
+    ByText,
     /// Only the counters reveal its writes.
     Counted(&'a Counted),
     /// It is a local statement that is not analysed, such as DDL.
@@ -105,7 +110,8 @@ pub enum Command<'a> {
     Setting,
     ResetAll,
     DiscardAll,
-    TemporaryFunction,
+    /// It makes or removes an object that ends with the session. If that turns out to be wrong, it is refused for this reason.
+    OnSessionObject(SessionObject, &'a Unsupported),
     Begin,
     /// COMMIT, or a local PREPARE TRANSACTION.
     Commit {
@@ -170,10 +176,12 @@ pub fn route(statement: &Statement, now: Situation) -> Route<'_> {
             Route::Command(Command::Commit { chain: false })
         }
         Class::Unsupported(_) if is_local => Route::Unchanged(unchanged(Watch::Unparsed)),
-        Class::Unsupported(_) if statement.plan.definition.is_temporary_function => {
-            Route::Command(Command::TemporaryFunction)
-        }
-        Class::Unsupported(what) => Route::Refuse(what.clone()),
+        Class::Unsupported(what) => match statement.plan.definition.session_object {
+            // `read_committed` could not check the rows of its query.
+            Some(SessionObject::HeldCursor) if now.isolated => Route::Refuse(what.clone()),
+            Some(object) => Route::Command(Command::OnSessionObject(object, what)),
+            None => Route::Refuse(what.clone()),
+        },
     }
 }
 

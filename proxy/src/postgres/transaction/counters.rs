@@ -8,7 +8,9 @@
 //! those of the tables that its triggers and cascades can reach.
 
 use crate::postgres::catalog::FIRST_USER_OID;
+use crate::txn::RowVersions;
 use crate::wire::postgres::{Row, text_at};
+use atone_undo_log::postgres::{Verb, Write};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The counts of all tables. System catalogs are included, so DDL shows too.
@@ -38,10 +40,19 @@ macro_rules! changed {
     };
 }
 
+/// The counts of one table as text: all changed rows, the updated ones and the deleted ones.
+macro_rules! counts_as_text {
+    () => {
+        "rows || ':' || pg_catalog.pg_stat_get_xact_tuples_updated(oid) || ':' || pg_catalog.pg_stat_get_xact_tuples_deleted(oid)"
+    };
+}
+
 /// The counts before the first statement. It also stores them in a transaction-local setting.
 pub const BASELINE: &str = concat!(
     "SELECT pg_catalog.set_config('atone.counts', ',' || coalesce((SELECT \
-     pg_catalog.string_agg(oid || ':' || rows, ',') || ',' FROM (",
+     pg_catalog.string_agg(oid || ':' || ",
+    counts_as_text!(),
+    ", ',') || ',' FROM (",
     tables!(),
     ") counted WHERE rows > 0), ''), true), pg_catalog.current_setting('track_counts'), \
      pg_catalog.current_setting('atone.lock_wait', true)"
@@ -50,9 +61,13 @@ pub const BASELINE: &str = concat!(
 /// The columns of the current counts.
 macro_rules! counts_from {
     () => {
-        "SELECT oid::pg_catalog.text, name, rows::pg_catalog.text, pg_catalog.current_setting('track_counts'), \
+        concat!(
+            "SELECT oid::pg_catalog.text, name, ",
+            counts_as_text!(),
+            ", pg_catalog.current_setting('track_counts'), \
          pg_catalog.pg_current_xact_id_if_assigned()::pg_catalog.text, \
          pg_catalog.current_setting('atone.lock_wait', true) FROM "
+        )
     };
 }
 
@@ -71,7 +86,9 @@ macro_rules! changed_among {
 
 /// Like [`BASELINE`], for some tables. It stores nothing.
 pub const BASELINE_OF_SOME: &str = concat!(
-    "SELECT coalesce((SELECT pg_catalog.string_agg(oid || ':' || rows, ',') FROM ",
+    "SELECT coalesce((SELECT pg_catalog.string_agg(oid || ':' || ",
+    counts_as_text!(),
+    ", ',') FROM ",
     changed_among!(),
     "), ''), pg_catalog.current_setting('track_counts'), pg_catalog.current_setting('atone.lock_wait', true)"
 );
@@ -84,7 +101,7 @@ pub const PROOF: &str = concat!(
     "SELECT (SELECT CASE WHEN pg_catalog.current_setting('track_counts') <> 'on' THEN 'uncounted' \
      WHEN pg_catalog.count(*) = 0 THEN '0' ELSE 'changed [' || pg_catalog.min(name) || ']' END FROM ",
     changed!(),
-    " AND pg_catalog.strpos(pg_catalog.current_setting('atone.counts'), ',' || oid || ':' || rows || ',') = 0)\
+    " AND pg_catalog.strpos(pg_catalog.current_setting('atone.counts'), ',' || oid || ':' || rows || ':') = 0)\
      ::pg_catalog.int4"
 );
 
@@ -100,7 +117,42 @@ pub fn says_uncounted(message: &str) -> bool {
 }
 
 /// Table name and count, by OID.
-pub type Counts = BTreeMap<u32, (String, u64)>;
+pub type Counts = BTreeMap<u32, (String, Count)>;
+
+/// The numbers of changed rows in one table.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Count {
+    rows: u64,
+    updated: u64,
+    deleted: u64,
+}
+
+impl Count {
+    fn parse(text: &str) -> Option<Self> {
+        let mut numbers = text.split(':').map(|number| number.parse().ok());
+        Some(Self { rows: numbers.next()??, updated: numbers.next()??, deleted: numbers.next()?? })
+    }
+
+    fn since(self, before: Self) -> Self {
+        Self {
+            rows: self.rows.saturating_sub(before.rows),
+            updated: self.updated.saturating_sub(before.updated),
+            deleted: self.deleted.saturating_sub(before.deleted),
+        }
+    }
+
+    fn versions(self) -> RowVersions {
+        RowVersions { created: self.rows.saturating_sub(self.deleted), removed: self.updated + self.deleted }
+    }
+}
+
+/// The rows of one table that statements have returned.
+#[derive(Debug, Clone, Copy, Default)]
+struct Captured {
+    rows: u64,
+    /// The most versions that they stand for.
+    versions: RowVersions,
+}
 
 /// The tables whose counts are read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -157,7 +209,9 @@ pub struct Counters {
     /// The baseline was not queried, so the counts may include earlier transactions.
     old: bool,
     /// Rows captured since the baseline, by table.
-    captured: BTreeMap<u32, u64>,
+    captured: BTreeMap<u32, Captured>,
+    /// The most versions that the transaction has created and removed apart from those, by table.
+    versions: BTreeMap<u32, RowVersions>,
     /// Changes to system catalogs are expected in the next comparison.
     ignores_catalogs: bool,
     /// A statement has run whose writes only the counters can reveal.
@@ -174,6 +228,8 @@ pub struct UncapturedChange {
     pub table: String,
     pub captured: u64,
     pub counted: u64,
+    /// The versions that the counted rows stand for.
+    pub versions: RowVersions,
     /// There was no baseline, so the count may include earlier transactions.
     pub cumulative: bool,
 }
@@ -212,7 +268,9 @@ impl Counters {
 
     /// Drops the baseline within a transaction.
     pub fn forget_within(&mut self) {
+        let versions = self.take_versions();
         self.forget();
+        self.versions = versions;
         self.within = true;
     }
 
@@ -236,15 +294,32 @@ impl Counters {
         self.ignores_catalogs = true;
     }
 
-    /// Counts captured rows.
-    pub fn captured(&mut self, table: u32, rows: u64) {
-        *self.captured.entry(table).or_default() += rows;
+    /// Counts the rows that a write has returned.
+    pub fn captured(&mut self, table: u32, rows: u64, write: &Write) {
+        let may_replace_rows = write.verb != Verb::Insert || !write.assigned.is_empty();
+        let captured = self.captured.entry(table).or_default();
+        captured.rows += rows;
+        captured.versions += RowVersions {
+            created: if write.verb == Verb::Delete { 0 } else { rows },
+            removed: if may_replace_rows { rows } else { 0 },
+        };
+    }
+
+    /// The most row versions that the transaction has created and removed in each table. Call it after the last comparison.
+    pub fn take_versions(&mut self) -> BTreeMap<u32, RowVersions> {
+        self.keep_captured_of(&CountedTables::default());
+        std::mem::take(&mut self.versions)
     }
 
     /// The rows captured so far were written while only the `counted` tables had a baseline. Those of other tables are
     /// included in a later one.
     pub fn keep_captured_of(&mut self, counted: &CountedTables) {
-        self.captured.retain(|oid, _| counted.contains(*oid));
+        self.captured.retain(|oid, captured| {
+            if !counted.contains(*oid) {
+                *self.versions.entry(*oid).or_default() += captured.versions;
+            }
+            counted.contains(*oid)
+        });
     }
 
     /// Parses the result of [`COUNTS`]. `None` if `track_counts` is off.
@@ -255,7 +330,7 @@ impl Counters {
             if text(3)? != "on" {
                 return None;
             }
-            counts.insert(text(0)?.parse().ok()?, (text(1)?.to_owned(), text(2)?.parse().ok()?));
+            counts.insert(text(0)?.parse().ok()?, (text(1)?.to_owned(), Count::parse(text(2)?)?));
         }
         Some(counts)
     }
@@ -268,7 +343,7 @@ impl Counters {
         }
         let count = |pair: &str| {
             let (table, rows) = pair.split_once(':')?;
-            Some((table.parse().ok()?, (String::new(), rows.parse().ok()?)))
+            Some((table.parse().ok()?, (String::new(), Count::parse(rows)?)))
         };
         text(0)?.split(',').filter(|pair| !pair.is_empty()).map(count).collect()
     }
@@ -298,33 +373,37 @@ impl Counters {
     pub fn restart_at(&mut self, counts: Counts) {
         self.baseline = Some(counts);
         self.old = false;
-        self.captured.clear();
+        self.keep_captured_of(&CountedTables::default());
     }
 
     /// Returns the tables with uncaptured changes, and makes `counts` the new baseline. `written`: the transaction has an id.
     pub fn check(&mut self, counts: Counts, written: bool) -> Vec<UncapturedChange> {
         let mut uncaptured = Vec::new();
         if let Some(before) = self.baseline.as_ref().filter(|_| written || !self.old) {
-            let mut compare = |oid: u32, table: &str, counted, cumulative| {
-                let captured = self.captured.get(&oid).copied().unwrap_or_default();
-                if counted != captured && (oid >= FIRST_USER_OID || !self.ignores_catalogs) {
+            // A table with captured rows but no count was dropped, or never existed.
+            let dropped =
+                self.captured.keys().filter(|oid| self.tables.contains(**oid) && !counts.contains_key(oid));
+            let mut changes =
+                Vec::from_iter(dropped.map(|oid| (*oid, format!("number {oid}"), Count::default())));
+            for (oid, (table, now)) in &counts {
+                let earlier = before.get(oid).map(|(_, count)| *count).unwrap_or_default();
+                changes.push((*oid, table.clone(), now.since(earlier)));
+            }
+            for (oid, table, count) in changes {
+                let captured = self.captured.remove(&oid).unwrap_or_default().rows;
+                let versions = count.versions();
+                *self.versions.entry(oid).or_default() += versions;
+                if count.rows != captured && (oid >= FIRST_USER_OID || !self.ignores_catalogs) {
+                    let cumulative = self.old && count.rows > 0;
                     uncaptured.push(UncapturedChange {
                         oid,
-                        table: table.to_owned(),
+                        table,
                         captured,
-                        counted,
+                        counted: count.rows,
+                        versions,
                         cumulative,
                     });
                 }
-            };
-            for (oid, (table, now)) in &counts {
-                compare(*oid, table, now.saturating_sub(before.get(oid).map_or(0, |b| b.1)), self.old);
-            }
-            // A table with captured rows but no count was dropped, or never existed.
-            for oid in
-                self.captured.keys().filter(|oid| self.tables.contains(**oid) && !counts.contains_key(oid))
-            {
-                compare(*oid, &format!("number {oid}"), 0, false);
             }
         }
         self.ignores_catalogs = false;
@@ -338,22 +417,37 @@ mod tests {
     use super::*;
 
     fn counts(list: &[(u32, u64)]) -> Counts {
-        list.iter().map(|(t, n)| (*t, (format!("s.t{t}"), *n))).collect()
+        list.iter().map(|(t, n)| (*t, (format!("s.t{t}"), Count { rows: *n, ..Count::default() }))).collect()
+    }
+
+    fn insert() -> Write {
+        let (table, reference, assigned) = Default::default();
+        Write {
+            verb: Verb::Insert,
+            table,
+            reference,
+            assigned,
+            returning: false,
+            end: 0,
+            values: true,
+            calls: false,
+            contained: None,
+        }
     }
 
     #[test]
     fn only_what_was_captured_may_be_counted() {
         let mut counters = Counters::default();
         counters.begin(CountedTables::All, counts(&[(1, 5), (2, 7)]));
-        counters.captured(1, 2);
+        counters.captured(1, 2, &insert());
         let more = counters.check(counts(&[(1, 7), (2, 8)]), true);
         assert_eq!(more.len(), 1);
         assert_eq!((more[0].table.as_str(), more[0].captured, more[0].counted), ("s.t2", 0, 1));
         // Only later changes count from here on.
         assert!(counters.check(counts(&[(1, 7), (2, 8)]), true).is_empty());
-        counters.captured(3, 1);
+        counters.captured(3, 1, &insert());
         assert_eq!(counters.check(counts(&[(1, 7), (2, 8)]), true)[0].counted, 0);
-        counters.captured(3, 1);
+        counters.captured(3, 1, &insert());
         assert!(counters.check(counts(&[(1, 7), (2, 8), (3, 1)]), true).is_empty());
     }
 
@@ -361,11 +455,11 @@ mod tests {
     fn a_wider_baseline_keeps_the_earlier_one_of_each_table() {
         let mut counters = Counters::default();
         counters.begin(CountedTables::Some([1].into()), counts(&[(1, 5)]));
-        counters.captured(1, 1);
-        counters.captured(2, 1);
+        counters.captured(1, 1, &insert());
+        counters.captured(2, 1, &insert());
         // A trigger has written a second row of table 1. Table 2 is not counted yet.
         counters.begin(CountedTables::Some([1, 2].into()), counts(&[(1, 7), (2, 4)]));
-        counters.captured(3, 1);
+        counters.captured(3, 1, &insert());
         let more = counters.check(counts(&[(1, 7), (2, 4)]), true);
         assert_eq!(Vec::from_iter(more.iter().map(|one| (one.oid, one.captured, one.counted))), [(1, 1, 2)]);
     }
@@ -383,10 +477,13 @@ mod tests {
     #[test]
     fn counts_that_are_off_prove_nothing() {
         let row = |words: &[&str]| words.iter().map(|t| Some(t.as_bytes().to_vec())).collect::<Vec<_>>();
-        assert!(Counters::read(&[row(&["1259", "pg_catalog.pg_class", "0", "on"])]).is_some());
-        assert!(Counters::read(&[row(&["1259", "pg_catalog.pg_class", "0", "off"])]).is_none());
+        assert!(Counters::read(&[row(&["1259", "pg_catalog.pg_class", "0:0:0", "on"])]).is_some());
+        assert!(Counters::read(&[row(&["1259", "pg_catalog.pg_class", "0:0:0", "off"])]).is_none());
         assert_eq!(Counters::read_baseline(&[row(&[",", "on"])]), Some(Counts::new()));
-        assert_eq!(Counters::read_baseline(&[row(&[",7:1,9:22,", "on"])]).map(|c| c[&9].1), Some(22));
+        assert_eq!(
+            Counters::read_baseline(&[row(&[",7:1:0:0,9:22:2:3,", "on"])]).map(|c| c[&9].1.versions()),
+            Some(RowVersions { created: 19, removed: 5 })
+        );
         assert_eq!(Counters::read_baseline(&[row(&[",", "off"])]), None);
         assert_eq!(Counters::read_baseline(&[row(&[",7,", "on"])]), None);
     }

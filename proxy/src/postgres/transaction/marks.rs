@@ -6,6 +6,7 @@
 
 use crate::postgres::statement::Param;
 use atone_protocol::Xid;
+use atone_undo_log::postgres::Write;
 use atone_undo_log::postgres::{Class, Verb};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -31,7 +32,8 @@ pub const MARK: &str = concat!(
     "SELECT pg_catalog.pg_advisory_xact_lock_shared($1::pg_catalog.int4 # m, root::pg_catalog.int4) FROM \
      (SELECT coalesce(pg_catalog.pg_partition_root(oid)::pg_catalog.oid, oid) AS root, mark FROM (SELECT oid, mark FROM ",
     counts!(),
-    " WHERE pg_catalog.strpos(nullif(pg_catalog.current_setting('atone.written', true), ''), ',' || entry) = 0 \
+    " WHERE pg_catalog.current_setting('atone.written', true) <> '' \
+     AND pg_catalog.strpos(pg_catalog.current_setting('atone.written', true), ',' || entry) = 0 \
      UNION ALL SELECT pg_catalog.unnest($2::pg_catalog.text::pg_catalog.oid[]), 0 \
      UNION ALL SELECT pg_catalog.unnest($3::pg_catalog.text::pg_catalog.oid[]), -1 \
      UNION ALL SELECT pg_catalog.unnest($5::pg_catalog.text::pg_catalog.oid[]), -2) written) roots, \
@@ -65,6 +67,14 @@ impl Marks {
 
     pub fn note_opaque(&mut self) {
         self.opaque = true;
+    }
+
+    /// Notes a write that is neither captured nor counted.
+    pub fn note_write(&mut self, write: &Write, table: u32) {
+        self.note_captured(write.verb, table);
+        if !write.assigned.is_empty() {
+            self.updated.insert(table);
+        }
     }
 
     pub fn note_captured(&mut self, verb: Verb, table: u32) {

@@ -5,6 +5,7 @@
 
 mod budget;
 mod counters;
+pub mod large_objects;
 mod marks;
 mod name_cache;
 mod speculative_reads;
@@ -130,6 +131,16 @@ impl Transaction {
         }
     }
 
+    /// Call it before the commit. In a global transaction, the branch takes over what was done to large objects.
+    pub fn add_large_objects_to_branch(&mut self) {
+        if self.writes.large_objects.any() {
+            let writes = std::mem::take(&mut self.writes.large_objects);
+            if self.binding.is_bound() {
+                self.writes.open_branch().postgres.large_object_writes = Some(Box::new(writes));
+            }
+        }
+    }
+
     /// Global lock checks for this session.
     pub fn lock_check<'a>(&self, link: &'a mut Link) -> LockCheck<'a> {
         link.resource.lock_check(self.binding.xid(), link.server.id, &mut link.client)
@@ -237,6 +248,7 @@ impl Transaction {
             self.reservations.release();
         } else if link.block.is_idle() {
             self.binding.forget_tag();
+            self.writes.large_objects = Default::default();
             self.targets.ended(&link.resource);
         }
     }

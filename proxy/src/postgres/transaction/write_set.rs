@@ -7,11 +7,10 @@ use crate::{
     ids,
     isolation::{locks::Locks, missed_rows::MissCheck},
     resource::Resource,
-    txn::{Branch, ClientError},
+    txn::{Branch, ClientError, LargeObjectWrites},
 };
 use atone_protocol::{BranchId, UndoMark};
-use atone_undo_log::postgres::Class;
-use atone_undo_log::postgres::ProposedRows;
+use atone_undo_log::postgres::{Class, ProposedRows, likely_rows::MentionedValues};
 use std::sync::Arc;
 
 /// A queued write or locking read whose rows have not been captured yet.
@@ -83,6 +82,11 @@ pub struct WriteSet {
     pub branch: Option<Branch>,
     /// The server's row counters, which reveal uncaptured changes.
     pub counters: Counters,
+    /// The values in the statements that have run with those counters.
+    mentioned: MentionedValues,
+    pub large_objects: LargeObjectWrites,
+    /// The COMMIT that is about to run has AND CHAIN.
+    pub commit_chains: bool,
     /// The branch whose keys are reserved, and the number of its changes that they cover.
     reserved: Option<(BranchId, usize)>,
 }
@@ -93,6 +97,28 @@ impl WriteSet {
         self.branch.get_or_insert_with(|| Branch::new(ids::branch()))
     }
 
+    /// Remembers the values of a statement that may change rows without returning them.
+    pub fn note_values(&mut self, execution: &Execution) {
+        // The markers of a statement without a template are its parameters.
+        for marker in 0..execution.statement.values().lexed.values.len().max(execution.bind.values.len()) {
+            if let Some(argument) = execution.argument(marker) {
+                self.mentioned.add_argument(&argument);
+            }
+        }
+        // The text also has the values that are no markers, such as those in the body of a DO.
+        if !matches!(execution.statement.class(), Class::Write(_)) && execution.statement.text.is_ascii() {
+            self.mentioned.add_text(&execution.statement.text);
+        }
+    }
+
+    /// Gives a branch that is about to commit what a search of its tables needs.
+    pub fn add_evidence_to(&mut self, branch: &mut Branch) {
+        if branch.may_need_search() {
+            branch.postgres.mentioned = std::mem::take(&mut self.mentioned);
+            branch.postgres.row_versions = self.counters.take_versions();
+        }
+    }
+
     /// Whether changes have been captured.
     pub fn has_changes(&self) -> bool {
         self.branch.as_ref().is_some_and(|branch| !branch.is_empty())
@@ -101,6 +127,7 @@ impl WriteSet {
     /// Like [`Self::may_have_written`], but locking reads do not count.
     pub fn may_have_changed_rows(&self) -> bool {
         self.counters.relied_on()
+            || self.large_objects.any()
             || self
                 .running
                 .iter()
@@ -145,6 +172,8 @@ impl WriteSet {
         self.branch = None;
         self.running.clear();
         self.counters.forget();
+        self.mentioned = MentionedValues::default();
+        self.large_objects = LargeObjectWrites::default();
     }
 }
 

@@ -17,6 +17,19 @@ impl Client {
         }
     }
 
+    /// What the XA branches of a transaction have written in one resource. See [`TargetRequest::XaWrites`].
+    pub async fn xa_writes(
+        &self,
+        xid: crate::Xid,
+        resource: String,
+        session: u64,
+    ) -> Result<Vec<Vec<u8>>, CallError> {
+        match self.call(Request::Target(TargetRequest::XaWrites { xid, resource, session }), TIMEOUT).await? {
+            Answer::XaWrites(branches) => Ok(branches),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+
     /// How a target is called. An unknown one is refused.
     pub async fn policy(&self, target: &str) -> Result<Policy, CallError> {
         match self.call(Request::Target(TargetRequest::Policy(target.to_owned())), TIMEOUT).await? {

@@ -18,9 +18,12 @@ impl From<TargetRequest> for wire::TargetRequest {
             TargetRequest::Messages { xid, resource, lineage } => {
                 Body::Messages(wire::Messages { xid: xid.to_string(), resource, lineage: number(lineage) })
             }
-            TargetRequest::Xa { xid, branch, resource, lineage, session } => {
+            TargetRequest::Xa { xid, branch, resource, lineage, session, writes } => {
                 let (xid, branch) = (xid.to_string(), branch.as_u64());
-                Body::Xa(wire::Xa { xid, branch, resource, lineage: number(lineage), session })
+                Body::Xa(wire::Xa { xid, branch, resource, lineage: number(lineage), session, writes })
+            }
+            TargetRequest::XaWrites { xid, resource, session } => {
+                Body::XaWrites(wire::ListXaWrites { xid: xid.to_string(), resource, session })
             }
             TargetRequest::Policy(target) => Body::Policy(target),
             TargetRequest::Deliver(Message { id, target, key, payload, traceparent, is_retry }) => {
@@ -49,7 +52,11 @@ pub(super) fn request(request: wire::TargetRequest) -> Result<TargetRequest, Wir
             resource: xa.resource,
             lineage: Lineage::new(xa.lineage),
             session: xa.session,
+            writes: xa.writes,
         },
+        Body::XaWrites(ask) => {
+            TargetRequest::XaWrites { xid: xid(&ask.xid)?, resource: ask.resource, session: ask.session }
+        }
         Body::Policy(target) => TargetRequest::Policy(target),
         Body::Deliver(wire::Deliver { id, target, key, payload, traceparent, is_retry }) => {
             TargetRequest::Deliver(Message { id, target, key, payload, traceparent, is_retry })

@@ -84,8 +84,15 @@ impl Leader {
                 let branch = BranchId::new(u64::from_le_bytes(digest(&resource)));
                 Entry::AddBranch { xid, branch, resource, lineage, kind: Kind::Messages }
             }
-            TargetRequest::Xa { xid, branch, resource, lineage, .. } => {
-                Entry::AddBranch { xid, branch, resource, lineage, kind: Kind::Xa }
+            TargetRequest::Xa { xid, branch, resource, lineage, session, writes } => {
+                let entry =
+                    Entry::AddBranch { xid, branch, resource: resource.clone(), lineage, kind: Kind::Xa };
+                let answer = self.propose_in(FIRST_UPGRADE, entry).await;
+                self.publish_xa_writes((xid, branch), &resource, session, writes).await;
+                return answer;
+            }
+            TargetRequest::XaWrites { xid, resource, session } => {
+                return self.list_xa_writes(xid, resource, session).await;
             }
         };
         self.propose_in(FIRST_UPGRADE, entry).await

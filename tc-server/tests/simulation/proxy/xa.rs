@@ -31,8 +31,14 @@ impl Proxy {
             return Ended::Failed;
         }
         let (resource, lineage) = (self.databases[database].name(), Lineage::new(database as u64 + 1));
-        let register =
-            TargetRequest::Xa { xid: of.0, branch: of.1, resource, lineage, session: of.1.as_u64() };
+        let register = TargetRequest::Xa {
+            xid: of.0,
+            branch: of.1,
+            resource,
+            lineage,
+            session: of.1.as_u64(),
+            writes: Vec::new(),
+        };
         let answer = self.call(Request::Target(register), BUDGET).await;
         if !matches!(answer, Some(Answer::Registered(_))) {
             return self.give_up(connection, (of, database), answer).await;

@@ -3,7 +3,7 @@
 //!
 //! The tests in `mixed` cover many statement forms. Those in `undecided` keep transactions undecided while others search
 //! for their rows, and accept no needless lock error. Those in `faults` do the same through an election among three coordinators.
-//! `stored_reads` has its own schedules and oracle, for transactions that store what they have read.
+//! `stored_reads` has its own schedules and oracle, for transactions that store what they have read. So has `xa`, for XA branches.
 //!
 //! `ATONE_SCHEDULES` sets the number of schedules per test, and `ATONE_SCHEDULE_FROM` the first seed (default 1).
 //! `ATONE_SCHEDULE_SEED` runs and prints a single schedule. `ATONE_SCHEDULE_SHRINK` sets how many failures are shrunk.
@@ -22,6 +22,7 @@ mod shrink;
 mod statements;
 mod stored_reads;
 mod trace;
+mod xa;
 
 use atone_tests::servers::Kind;
 use atone_tests::servers::binaries::Profile;

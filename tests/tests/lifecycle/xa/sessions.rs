@@ -78,7 +78,8 @@ async fn waits_for_prepared_branches_end(setup: &mut Setup, session: &mut Sessio
     let shown = atone(&setup.coordinator.url(), &["tx", "show", &xid]).unwrap().1;
     assert!(shown.split_whitespace().any(|word| word == "xa"), "{shown}");
     assert!(!setup.prepared().await[0].contains(&xid));
-    assert_eq!(run(session, "SELECT v FROM t WHERE id = 1").await, "10");
+    assert_eq!(run(other, "SELECT v FROM t WHERE id = 1").await, "10");
+    fails(session, "SELECT v FROM t WHERE id = 1", "an earlier local transaction").await;
 
     let code = fails(session, "UPDATE t SET v = 12 WHERE id = 1", "an earlier local transaction").await;
     assert_eq!(code, if setup.kind.is_postgres() { "55000" } else { "1568" });

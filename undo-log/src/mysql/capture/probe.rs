@@ -4,6 +4,7 @@ use super::{
     Literal,
     query::{ALL_ROWS, condition_by, name_of, select_list, splice},
 };
+use crate::table::{Derived, KeyPart};
 use crate::{
     mysql::{analyze::Write, sql::identifier},
     table::{ColumnKind, Key, Storage, Table},
@@ -106,16 +107,88 @@ pub fn with_values(
 
 /// Reads the rows that have one of these values of a unique key. An extra column has a digit for each value, which
 /// is 1 if the row has it.
-pub fn probe(table: &Table, key: &Key, values: &[Vec<String>]) -> String {
-    let has = |value| format!("({}) IS TRUE", condition_by(table, key, "", std::slice::from_ref(value)));
+/// `generated` are the table's generated columns, each with its expression.
+pub fn probe(table: &Table, generated: &[(String, String)], key: &Key, values: &[Vec<String>]) -> String {
+    let computed = table.derived.iter().find(|index| !index.links() && index.name == *key.name);
+    let condition = |values: &[Vec<String>]| {
+        let each = |value: &Vec<String>| match computed {
+            Some(index) => has_computed_value(table, generated, index, key, value),
+            None => has_prefixes(table, key, value),
+        };
+        if computed.is_none() && key.parts.iter().all(|part| part.prefix.is_none()) {
+            return condition_by(table, key, "", values);
+        }
+        Vec::from_iter(values.iter().map(|value| format!("({})", each(value)))).join(" OR ")
+    };
+    let has = |value| format!("({}) IS TRUE", condition(std::slice::from_ref(value)));
     format!(
         "SELECT {}, CAST(CONCAT({}) AS BINARY) FROM {} FORCE INDEX ({}) WHERE {} {ALL_ROWS}",
         select_list(table),
         values.iter().map(has).collect::<Vec<_>>().join(", "),
         name_of(table),
         identifier(&key.name),
-        condition_by(table, key, "", values)
+        condition(values)
     )
+}
+
+/// The condition that a row conflicts with this value in an index that covers only the start of some columns.
+fn has_prefixes(table: &Table, key: &Key, value: &[String]) -> String {
+    let has = |(part, literal): (&KeyPart, &String)| {
+        let whole = condition_by(
+            table,
+            &Key { name: key.name.clone(), parts: vec![part.clone()] },
+            "",
+            &[vec![literal.clone()]],
+        );
+        let Some(length) = part.prefix else { return whole };
+        let column = &table.columns[part.column];
+        // The signs have the column's character set, because strings of different collations cannot be joined.
+        let sign = |text: &str| column.kind.literal(text.as_bytes()).unwrap_or_default();
+        let mut start = format!("LEFT({literal}, {length})");
+        for special in ["|", "%", "_"] {
+            start = format!("REPLACE({start}, {}, CONCAT({}, {0}))", sign(special), sign("|"));
+        }
+        let name = identifier(&column.name);
+        format!(
+            "({whole} OR CHAR_LENGTH({literal}) >= {length} AND {name} LIKE CONCAT({start}, {}) ESCAPE '|')",
+            sign("%")
+        )
+    };
+    Vec::from_iter(key.parts.iter().zip(value).map(has)).join(" AND ")
+}
+
+/// The condition that a row conflicts in this index with a new row that has `value` in the columns of `inputs`.
+fn has_computed_value(
+    table: &Table,
+    generated: &[(String, String)],
+    index: &Derived,
+    inputs: &Key,
+    value: &[String],
+) -> String {
+    // Build the new row as a derived table. The empty join gives each value its column's type and collation.
+    let names = Vec::from_iter(inputs.parts.iter().map(|part| identifier(&table.columns[part.column].name)));
+    let typed = Vec::from_iter(
+        names.iter().zip(value).map(|(name, literal)| format!("IF(FALSE, t.{name}, {literal}) AS {name}")),
+    );
+    let mut row = format!(
+        "(SELECT {} FROM (SELECT 1) one LEFT JOIN (SELECT {} FROM {} LIMIT 0) t ON FALSE) v",
+        typed.join(", "),
+        names.join(", "),
+        name_of(table)
+    );
+    for (name, expression) in generated.iter().filter(|(name, _)| index.from.contains(&name.to_lowercase())) {
+        row = format!("(SELECT v.*, {expression} AS {} FROM {row}) v", identifier(name));
+    }
+    Vec::from_iter(
+        index.parts.iter().map(|part| format!("{0} = (SELECT {0} FROM {row} LIMIT 1)", part.value)),
+    )
+    .join(" AND ")
+}
+
+/// Whether [`stored_value`] gives the exact image of this column, for a value that is stored without a warning.
+pub fn is_stored_as_evaluated(table: &Table, column: usize) -> bool {
+    table.columns[column].kind != ColumnKind::Float
+        && !matches!(table.storage(column), Storage::Year | Storage::Padded)
 }
 
 /// Reads rows in the order of the AUTO_INCREMENT column, from this number on. It skips other sessions' new rows.

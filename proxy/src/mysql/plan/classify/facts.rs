@@ -5,6 +5,7 @@ use super::{
     read_kind::{ReadKind, read_kind_of},
     words::may_lock,
 };
+use atone_undo_log::mysql::sql::is_unconditional;
 use atone_undo_log::mysql::{
     analyze::{Class, Locks, classify, classify_tokens, locks},
     sql::{SqlMode, tokens},
@@ -21,6 +22,8 @@ pub struct Facts {
     pub returns: ReadKind,
     /// It is no write, and has FOR UPDATE or FOR SHARE.
     pub locks_rows: bool,
+    /// It only creates or drops temporary tables, which commits nothing.
+    pub defines_temporary_table: bool,
 }
 
 impl Facts {
@@ -28,12 +31,26 @@ impl Facts {
         let Ok(all) = tokens(text, mode) else {
             // The server either rejects it too, or lexes it differently.
             let returns = ReadKind::Uncheckable("a statement that the proxy cannot parse");
-            return Self { class: classify(text, mode), kind: Kind::Unparsed, returns, locks_rows: false };
+            return Self {
+                class: classify(text, mode),
+                kind: Kind::Unparsed,
+                returns,
+                locks_rows: false,
+                defines_temporary_table: false,
+            };
         };
         let class = classify_tokens(text, mode, &all);
         let locks_rows = class != Class::Write && may_lock(text) && locks(text, mode) != Locks::None;
         let kind = kind_of(text, &all, &class, mode);
         let returns = read_kind_of(text, &all, &class, locks_rows);
-        Self { class, kind, returns, locks_rows }
+        let is = |at: usize, word: &str| all.get(at).is_some_and(|token| token.is_word(text, word));
+        let is_one_statement = all.iter().rev().skip(1).all(|token| !token.is_punct(text, b';'));
+        let defines_temporary_table = (is(0, "CREATE") || is(0, "DROP"))
+            && is(1, "TEMPORARY")
+            && is(2, "TABLE")
+            && is_one_statement
+            && !locks_rows
+            && is_unconditional(text, mode);
+        Self { class, kind, returns, locks_rows, defines_temporary_table }
     }
 }

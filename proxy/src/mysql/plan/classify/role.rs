@@ -54,6 +54,7 @@ pub fn role_of(text: &[u8], mode: SqlMode) -> Role {
         Class::Commit(_) => Role::Commit,
         Class::Rollback(_) => Role::Rollback,
         Class::Write => Role::Write,
+        Class::Unsupported(_) if facts.defines_temporary_table => Role::Read,
         Class::Unsupported(_) if facts.kind == Kind::Unparsed => Role::Write,
         Class::Unsupported(_) => Role::Other,
         Class::Empty

@@ -2,6 +2,7 @@
 //! its own global transaction has written. They saw that table without the branch's changes.
 
 use super::queries;
+use crate::postgres::catalog::backend_of;
 use crate::postgres::{
     catalog::entry_of,
     link::{Link, Stop},
@@ -58,6 +59,12 @@ pub async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement
         true => Err(Stop::Refused(ClientError::behind_prepared_branch())),
         false => Ok(()),
     }
+}
+
+/// Whether a write may run a trigger, cascade or function, in whichever schema its table is.
+pub async fn may_run_code(link: &Link, statement: &Statement) -> bool {
+    let Some(name) = &statement.plan.traits.plain_target else { return true };
+    !backend_of(&link.resource).plain_tables(name).await.is_ok_and(|tables| !tables.is_empty())
 }
 
 /// Whether a write to this table may run a trigger, cascade or function.

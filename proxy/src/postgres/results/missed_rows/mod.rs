@@ -43,8 +43,15 @@ pub async fn note(
         txn.writes.before_queue.get_or_insert_with(|| link.resource.undecided.mark());
         if txn.binding.is_bound() && link.resource.backend.mode().may_prepare() {
             txn.writes.marks.note_statement(statement.class());
-            checks.extend(matches_rows.then_some(MissedRows::Prepared));
-            checks.push(MissedRows::IndirectReads);
+            // Without an answer from the coordinator, the marks in the database decide.
+            if !matches!(txn.binding.prepared_writes().await, Ok(None)) {
+                checks.extend(matches_rows.then_some(MissedRows::Prepared));
+                checks.push(MissedRows::IndirectReads);
+            } else if txn.writes.counters.are_expected()
+                && indirect_reads::may_run_code(link, statement).await
+            {
+                txn.writes.marks.note_opaque();
+            }
         }
         if may_insert && !statement.plan.skipping_inserts().is_empty() {
             let mark = Box::pin(skipped_inserts::mark(link, txn, statement)).await;

@@ -5,7 +5,7 @@ use crate::postgres::statement::first_word::starts_with;
 use crate::wire::text::mentions;
 use atone_undo_log::{
     alter::Extension,
-    postgres::{Class, Counted, Ddl, NestedDdl, defines_temporary_function, tokens},
+    postgres::{Class, Counted, Ddl, NestedDdl, SessionObject, session_object, tokens},
 };
 
 /// What a statement does to the definitions of tables. For a query or a write, nothing is set.
@@ -17,8 +17,8 @@ pub struct Definition {
     pub takes_tables: bool,
     /// It creates something that references other tables.
     pub adds_reference: bool,
-    /// It creates or drops one temporary function, and nothing else.
-    pub is_temporary_function: bool,
+    /// Set if it may concern only objects that end with the session.
+    pub session_object: Option<SessionObject>,
     /// Set if it is DDL on tables or indexes.
     pub on_tables: Option<TableDdl>,
     /// The DDL in the body of a DO.
@@ -58,7 +58,7 @@ impl Definition {
             may_define: starts_with(text, "CREATE ALTER DROP"),
             takes_tables: takes_tables(sql),
             adds_reference: starts_with(text, "CREATE") && mentions(text, b"REFERENCES"),
-            is_temporary_function: defines_temporary_function(text),
+            session_object: session_object(text),
             on_tables,
             nested: if starts_with(text, "DO") { NestedDdl::of(sql) } else { None },
             fenced_names: if fences.is_empty() { String::new() } else { naming(text) },

@@ -5,6 +5,7 @@
 use super::reads::{reads_unlocked_tables, returns_table_rows};
 use crate::postgres::statement::first_word::{moves_block, skip_comments, starts_with};
 use crate::wire::text::{mentions, places};
+use atone_undo_log::postgres::Verb;
 use atone_undo_log::{
     postgres::{Class, Counted, locks_beside_write, stream, tokens},
     token::{Kind, Token},
@@ -72,6 +73,8 @@ pub struct Traits {
     pub is_nowait: bool,
     /// It may take advisory locks, which a rollback does not always release.
     pub takes_advisory_locks: bool,
+    /// False for an UPDATE or DELETE that neither has a condition on a column nor returns rows.
+    pub may_need_read_access: bool,
     /// It may take advisory locks that last until its transaction ends.
     pub takes_transaction_locks: bool,
     /// It may use `dblink`, whose effects a rollback does not undo.
@@ -150,6 +153,12 @@ impl Traits {
             locks_beside_write: (is_write || is_unparsed) && says_lock(sql),
             is_nowait: says("NOWAIT"),
             takes_advisory_locks: says("advisory"),
+            may_need_read_access: match class {
+                Class::Write(write) => {
+                    write.verb == Verb::Insert || write.returning || has_condition_on_name(sql)
+                }
+                _ => true,
+            },
             takes_transaction_locks: says("advisory_xact_lock"),
             reaches_other_server: says("dblink"),
             changes_session_state: says("nextval setval set_config"),
@@ -167,6 +176,14 @@ impl Traits {
 pub fn has_inner_semicolon(text: &[u8]) -> bool {
     let end = text.iter().rposition(|byte| !byte.is_ascii_whitespace() && *byte != b';').unwrap_or(0);
     memchr::memchr(b';', &text[..end]).is_some()
+}
+
+/// Whether a name follows the last WHERE, unlike in `WHERE true` or `WHERE 1 = 1`.
+fn has_condition_on_name(sql: &str) -> bool {
+    let Some(at) = places(sql.as_bytes(), b"WHERE").last() else { return false };
+    let mut words =
+        sql[at + "WHERE".len()..].split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty());
+    words.any(|word| !word.eq_ignore_ascii_case("true"))
 }
 
 fn returned_column(write: &str) -> Option<String> {

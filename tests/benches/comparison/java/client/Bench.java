@@ -409,7 +409,7 @@ public final class Bench {
       case "local" ->
           withTpcc(w -> branches(db, w), () -> new Transaction.Held(db, false, postgres));
       case "xa" -> withTpcc(xa(db, postgres), () -> new Transaction.Held(db, true, postgres));
-      case "atone" -> withTpcc(tagged(db), () -> new Transaction.Global(db, true));
+      case "atone", "atone-xa" -> withTpcc(tagged(db), () -> new Transaction.Global(db, true));
       case "atone-session" -> withTpcc(bound(db), () -> new Transaction.Global(db, false));
       case "seata", "seata-sync", "seata-on-atone" -> Seata.mode(db);
       default -> throw new IllegalArgumentException(name);

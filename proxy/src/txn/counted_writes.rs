@@ -1,0 +1,43 @@
+//! What is known of a PostgreSQL transaction's writes only by their number.
+
+use std::collections::BTreeSet;
+
+/// A number of row versions in one table. An INSERT creates one, a DELETE removes one, and an UPDATE does both.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RowVersions {
+    pub created: u64,
+    pub removed: u64,
+}
+
+impl RowVersions {
+    /// More than any search can find.
+    pub const UNKNOWN: Self = Self { created: u64::MAX, removed: u64::MAX };
+}
+
+impl std::ops::AddAssign for RowVersions {
+    fn add_assign(&mut self, more: Self) {
+        self.created = self.created.saturating_add(more.created);
+        self.removed = self.removed.saturating_add(more.removed);
+    }
+}
+
+/// What a local transaction has done to large objects.
+#[derive(Debug, Default)]
+pub struct LargeObjectWrites {
+    /// How many it has created at most.
+    pub created: u64,
+    /// How many pages its SQL statements have added.
+    pub counted_pages: u64,
+    /// The objects that FunctionCall messages have opened for writing.
+    pub opened_for_writing: BTreeSet<u32>,
+    /// Such a message has written an open object.
+    pub has_written_open_object: bool,
+    /// It has deleted an object, or SQL has overwritten a page.
+    pub has_other_change: bool,
+}
+
+impl LargeObjectWrites {
+    pub fn any(&self) -> bool {
+        self.created > 0 || self.counted_pages > 0 || self.has_written_open_object || self.has_other_change
+    }
+}
