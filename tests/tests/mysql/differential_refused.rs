@@ -74,7 +74,6 @@ pub const TEXT: Refused = &[
             "Q CREATE USER x",
         ],
     ),
-    ("tracking the session", &["Q CREATE TEMPORARY TABLE x (a INT)"]),
     (
         "loading a file",
         &["Q LOAD DATA LOCAL INFILE 'any' INTO TABLE t", "Q LOAD DATA LOCAL INFILE 'any' INTO TABLE t"],
@@ -141,7 +140,6 @@ pub const GUARDED: Refused = &[
     (
         "other tables",
         &[
-            "Q CREATE TEMPORARY TABLE x (id INT PRIMARY KE",
             "Q CREATE TABLE m (id INT PRIMARY KEY) ENGINE ",
             "Q CREATE TABLE n (a INT)",
             "Q UPDATE w SET s = 'seen' WHERE id = 1",

@@ -9,7 +9,7 @@ const TABLES: &str = "CREATE TABLE post (id INT PRIMARY KEY);
 INSERT INTO post VALUES (1), (2), (3);
 CREATE TABLE post_tag (post INT NOT NULL, tag VARCHAR(9), FOREIGN KEY (post) REFERENCES post (id));
 INSERT INTO post_tag VALUES (1, 'a'), (1, 'a'), (1, 'A'), (1, NULL), (2, 'a'), (2, 'b'), (2, 'b');
-CREATE TABLE post_seq (next_val BIGINT);
+CREATE TABLE post_seq (last_post BIGINT);
 INSERT INTO post_seq VALUES (1);
 CREATE TABLE log (n INT AUTO_INCREMENT, at TIMESTAMP(3) DEFAULT NOW(3) ON UPDATE NOW(3), f FLOAT, c CHAR(3), doc JSON,
   e ENUM('x', 'y'), code INT UNIQUE, KEY (n));
@@ -30,8 +30,8 @@ async fn equal_rows_are_counted() {
         "DELETE t FROM post_tag t JOIN post ON post.id = t.post WHERE post.id = 2 AND t.tag = 'c'",
         "UPDATE post LEFT JOIN post_tag t ON post.id = t.post SET t.tag = 'joined' WHERE post.id > 1",
         "REPLACE INTO post_tag VALUES (1, 'a')",
-        "SELECT next_val FROM post_seq FOR UPDATE",
-        "UPDATE post_seq SET next_val = 51 WHERE next_val = 1",
+        "SELECT last_post FROM post_seq FOR UPDATE",
+        "UPDATE post_seq SET last_post = 51 WHERE last_post = 1",
         "SELECT tag FROM post JOIN post_tag ON post = id WHERE id = 3 FOR UPDATE",
     ];
     check("keyless_counted", TABLES, &statements).await;
@@ -53,14 +53,14 @@ async fn values_that_the_server_makes() {
 async fn a_row_is_locked_by_its_values() {
     let schema = impatient_schema("keyless_locks", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let script = "UPDATE post_seq SET next_val = 51 | INSERT INTO post_tag VALUES (3, 'c')";
+        let script = "UPDATE post_seq SET last_post = 51 | INSERT INTO post_tag VALUES (3, 'c')";
         let mut holder = inside(&schema, kind, script).await;
         let mut global = inside(&schema, kind, "SET @atone_lock_wait_ms = 0").await;
         let mut local = schema.app(kind).await;
         local.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
         for statement in [
-            "SELECT next_val FROM post_seq FOR UPDATE",
-            "UPDATE post_seq SET next_val = 101",
+            "SELECT last_post FROM post_seq FOR UPDATE",
+            "UPDATE post_seq SET last_post = 101",
             "DELETE FROM post_tag WHERE post = 3",
         ] {
             for conn in [&mut global, &mut local] {
@@ -80,11 +80,11 @@ async fn a_row_that_was_changed_behind_the_proxy_blocks_the_undo() {
     let schema = impatient_schema("keyless_dirty", TABLES).await;
     for kind in Kind::mysql_servers() {
         let (before, mut direct) = (schema.dump(kind).await, schema.direct(kind).await);
-        let mut app = inside(&schema, kind, "UPDATE post_seq SET next_val = 51").await;
+        let mut app = inside(&schema, kind, "UPDATE post_seq SET last_post = 51").await;
         let xid = sql::one(&mut app, "SELECT atone_xid()").await.unwrap().unwrap();
-        direct.query_drop("UPDATE post_seq SET next_val = 101").await.unwrap();
+        direct.query_drop("UPDATE post_seq SET last_post = 101").await.unwrap();
         assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}");
-        direct.query_drop("UPDATE post_seq SET next_val = 51").await.unwrap();
+        direct.query_drop("UPDATE post_seq SET last_post = 51").await.unwrap();
         retry(&schema, &xid);
         assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back", "{kind:?}");
         assert_eq!(schema.dump(kind).await, before, "{kind:?}");

@@ -116,9 +116,8 @@ async fn simple_queries_inside() {
     for kind in Kind::postgres_versions() {
         let refused = [
             ("notices", "CALL or DO"),
-            ("cursors", "WITH HOLD"),
             ("writes and what they return", "TRUNCATE"),
-            ("definitions", "CREATE"),
+            ("definitions", "ALTER"),
             ("two phases", "PREPARE TRANSACTION"),
             // The other session, outside any global transaction.
             ("a lock that is not free", "is locked by global transaction"),
@@ -215,7 +214,8 @@ async fn local_writes_inside() {
             ("names that are used again", "something is left"),
             ("two phases of a writer", "PREPARE TRANSACTION"),
             ("other settings of the session", "client_encoding is not UTF8"),
-            ("functions over the protocol among writes", "it is a system catalog"),
+            // The notification is held until the global transaction is decided.
+            ("functions over the protocol among writes", "direct:\n  A masked x"),
         ];
         differential_global(kind, &sessions, &refused).await;
     }

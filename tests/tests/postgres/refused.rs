@@ -80,8 +80,6 @@ async fn tables_that_cannot_be_protected() {
           $$BEGIN INSERT INTO log (what) VALUES (TG_OP); RETURN NULL; END$$;
         CREATE TRIGGER trg AFTER INSERT OR UPDATE OR DELETE ON fires FOR EACH ROW EXECUTE FUNCTION note();
         ALTER TABLE fires ENABLE ALWAYS TRIGGER trg;
-        CREATE TABLE late (id int PRIMARY KEY DEFERRABLE, v int); INSERT INTO late VALUES (1, 1);
-        CREATE TRIGGER trg AFTER UPDATE ON late FOR EACH STATEMENT EXECUTE FUNCTION note();
         CREATE TABLE parent (id int PRIMARY KEY, v int); INSERT INTO parent VALUES (1, 1);
         CREATE UNLOGGED TABLE child (id int, p int REFERENCES parent ON DELETE CASCADE); INSERT INTO child VALUES (1, 1);
         CREATE TABLE ruled (id int PRIMARY KEY, v int); INSERT INTO ruled VALUES (1, 1);
@@ -99,7 +97,6 @@ async fn tables_that_cannot_be_protected() {
         "INSERT INTO fires VALUES (2, 2)",
         "UPDATE fires SET v = 2",
         "DELETE FROM fires",
-        "INSERT INTO late VALUES (2, 2)",
         "DELETE FROM parent",
         "UPDATE ruled SET v = 2",
         "UPDATE seen SET v = 2",
@@ -187,30 +184,6 @@ async fn a_copy_behind_a_refusal() {
         assert!(!answer.iter().any(|message| message.kind == b'G'), "{kind:?}: {answer:?}");
         assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(schema.dump().await, before, "{kind:?}");
-    }
-}
-
-#[tokio::test]
-async fn temporary_tables() {
-    for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "temporary", TABLE).await;
-        let mut raw = schema.raw(true).await.unwrap();
-        raw.query("CREATE TEMP TABLE tt (id int PRIMARY KEY)").await.unwrap();
-        raw.query("CREATE TEMP TABLE c (id int PRIMARY KEY)").await.unwrap();
-        raw.one("SELECT atone_begin()").await.unwrap();
-        for statement in
-            ["INSERT INTO tt VALUES (1)", "INSERT INTO c VALUES (1)", "CREATE TEMP TABLE tt2 (id int)"]
-        {
-            let (state, message) = error_of(&mut raw, statement).await;
-            assert_eq!(state, "0A000", "{kind:?}: {statement}: {message}");
-        }
-        assert_eq!(raw.one("SELECT count(*) FROM tt").await.unwrap(), "0");
-        assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
-        assert_eq!(
-            error_of(&mut raw, "INSERT INTO tt VALUES (1)").await,
-            Default::default(),
-            "{kind:?}: outside"
-        );
     }
 }
 
@@ -318,7 +291,6 @@ async fn rows_that_could_not_be_restored() {
     let statements = [
         "UPDATE doc SET seq = DEFAULT WHERE id = 1",
         "INSERT INTO doc (id, v) VALUES (1, 2) ON CONFLICT (id) DO UPDATE SET seq = DEFAULT",
-        "DECLARE c CURSOR WITH HOLD FOR SELECT now()::timestamp without time zone",
     ];
     refused("given_back", tables, &statements).await;
 }

@@ -47,6 +47,16 @@ async fn triggers() {
         &["INSERT INTO fires VALUES (2, 2)", "UPDATE fires SET v = 2", "DELETE FROM fires WHERE id = 1"],
     )
     .await;
+    check(
+        "deferrable_key",
+        "CREATE TABLE log (id serial PRIMARY KEY, what text);
+         CREATE TABLE late (id int PRIMARY KEY DEFERRABLE, v int); INSERT INTO late VALUES (1, 1);
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS
+           $$BEGIN INSERT INTO log (what) VALUES (TG_OP); RETURN NULL; END$$;
+         CREATE TRIGGER trg AFTER UPDATE ON late FOR EACH STATEMENT EXECUTE FUNCTION note()",
+        &["INSERT INTO late VALUES (2, 2)", "UPDATE late SET v = 3"],
+    )
+    .await;
 }
 
 /// Deferred triggers fire at COMMIT, whatever was rolled back to a savepoint before.

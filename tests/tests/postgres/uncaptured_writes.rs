@@ -312,9 +312,11 @@ async fn keys_assigned_at_any_isolation_level() {
 #[tokio::test]
 async fn what_stays_refused() {
     for kind in Kind::postgres_versions() {
-        let schema =
-            schema(kind, "counted_not", &format!("{TABLE}; CREATE UNLOGGED TABLE light (a int); {SLY}"))
-                .await;
+        let tables = format!(
+            "{TABLE}; CREATE UNLOGGED TABLE light (a int);
+             CREATE FUNCTION sweep() RETURNS int LANGUAGE sql AS 'DELETE FROM c RETURNING 1'"
+        );
+        let schema = schema(kind, "counted_not", &tables).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
@@ -329,7 +331,7 @@ async fn what_stays_refused() {
         assert!(message.contains("light") && message.contains("unlogged"), "{kind:?}: {message}");
         // The same applies to the writes of a read.
         raw.query("BEGIN ISOLATION LEVEL REPEATABLE READ").await.unwrap();
-        assert_eq!(error_of(&mut raw, "SELECT sly()").await.0, "");
+        assert_eq!(error_of(&mut raw, "SELECT sweep()").await.0, "");
         assert_eq!(error_of(&mut raw, "COMMIT").await.0, "0A000", "{kind:?}");
         // Writes that only the counters show are still detected.
         raw.query("BEGIN; WITH x AS (UPDATE t SET v = 1) SELECT 1").await.unwrap();
