@@ -4,8 +4,6 @@
 use crate::case::{Mode, TABLE, check, check_modes, error_of, schema};
 use atone_tests::{postgres::message, servers::Kind};
 
-const SLY: &str = "CREATE FUNCTION sly() RETURNS int LANGUAGE sql AS 'UPDATE t SET v = 9 RETURNING 1'";
-
 const LOCAL: [Mode; 2] = [Mode::Local, Mode::PreparedLocal];
 
 #[tokio::test]

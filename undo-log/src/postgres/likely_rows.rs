@@ -39,7 +39,8 @@ impl MentionedValues {
     /// Adds a text, and each number, UUID and word in it. That also finds the values in a JSON document, an array or a DO block.
     pub fn add_text(&mut self, text: &str) {
         self.add_value(text);
-        let start = &text[..text.floor_char_boundary(MAX_SEARCHED)];
+        let end = (0..=MAX_SEARCHED.min(text.len())).rfind(|at| text.is_char_boundary(*at));
+        let start = &text[..end.unwrap_or_default()];
         for part in start.split(|c: char| !c.is_alphanumeric() && c != '-' && c != '_') {
             self.add_value(part);
         }

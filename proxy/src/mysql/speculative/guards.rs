@@ -38,9 +38,7 @@ pub async fn await_writers(
         return Ok(());
     }
     // A wait tells the client something of the rows. The server checks its privileges when it prepares the statement.
-    if statement.command.is_query()
-        && syntax_error(&mut link.server, statement.sql.text()).await.map_err(End::from)?.is_some()
-    {
+    if statement.command.is_query() && syntax_error(&mut link.server, statement.sql.text()).await?.is_some() {
         return Ok(());
     }
     wait(link, tx, writers, &[]).await.map(drop)

@@ -61,25 +61,21 @@ pub async fn before_statement(
     let is_speculative = txn.reads.isolation() == Isolation::ReadSpeculative;
     match statement.class() {
         _ if statement.plan.traits.is_plain_read => {
-            if is_speculative || may_have_set {
-                let mut coverage = Coverage::RestrictedTables;
-                if txn.reads.may_be_serializable() || txn.reads.log.is_full() {
-                    coverage = Box::pin(prepare_read(link, txn, execution, may_have_set)).await?;
-                }
-                txn.reads.read_queued(
-                    link.resource.undecided.view(),
-                    txn.binding.joined(),
-                    execution,
-                    coverage,
-                );
+            if !is_speculative && !may_have_set {
+                return link.proceed();
             }
+            let mut coverage = Coverage::RestrictedTables;
+            if txn.reads.may_be_serializable() || txn.reads.log.is_full() {
+                coverage = Box::pin(prepare_read(link, txn, execution, may_have_set)).await?;
+            }
+            txn.reads.read_queued(link.resource.undecided.view(), txn.binding.joined(), execution, coverage);
         }
         Class::Locking(Some(locking))
             if locking.exclusive && !locking.weak && locking.waits && !locking.skips =>
         {
-            if link.resource.undecided.view().peek(|view| view.has_other_branches(txn.binding.xid()))
-                == Some(true)
-            {
+            let has_others =
+                link.resource.undecided.view().peek(|view| view.has_other_branches(txn.binding.xid()));
+            if has_others == Some(true) {
                 Box::pin(await_children(link, txn, execution, may_have_set)).await?;
             }
         }
