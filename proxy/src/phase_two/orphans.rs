@@ -60,12 +60,10 @@ impl<'a> StoredBranch<'a> {
     /// Makes its changes final.
     pub async fn keep(&self) -> Result<(), BackendError> {
         self.settle_messages(Settlement::Deliver).await?;
-        match self.is_prepared {
-            true => xa::commit(self.backend, self.xid, self.id).await.map(drop),
-            false => {
-                self.backend.delete_records(&[(self.xid, self.id)], Writability::Unknown).await.map(drop)
-            }
+        if self.is_prepared {
+            xa::commit(self.backend, self.xid, self.id).await?;
         }
+        self.backend.delete_records(&[(self.xid, self.id)], Writability::Unknown).await.map(drop)
     }
 
     async fn settle_messages(&self, settlement: Settlement) -> Result<(), BackendError> {

@@ -370,8 +370,8 @@ async fn an_xa_branch_does_not_share_a_counter() {
     for kind in kinds() {
         let mut shop = start(kind).await;
         let uncapturable = match kind.is_postgres() {
-            true => "ALTER TABLE t ENABLE ROW LEVEL SECURITY",
-            false => "CREATE TRIGGER low BEFORE INSERT ON t FOR EACH ROW SET NEW.s = LOWER(NEW.s)",
+            true => "CREATE RULE extra AS ON INSERT TO t DO ALSO NOTHING",
+            false => "CREATE TRIGGER extra AFTER INSERT ON t FOR EACH ROW DELETE FROM stock WHERE FALSE",
         };
         run(&mut shop.direct().await, uncapturable).await;
         shop.restart_with(&format!("mode = \"auto\"\n{}", declaration("stock", "n", "decrease", &[])));

@@ -31,12 +31,19 @@ async fn check(kind: Kind, tables: &[&str]) {
     let (code, report, _) = run(&["--json"]);
     let report: Value = serde_json::from_str(&report).unwrap();
     let gaps = report["databases"][0]["gaps"].as_array().unwrap();
-    let found: Vec<_> = gaps.iter().map(|gap| json!([gap["table"], gap["statements"]])).collect();
-    let expected = [json!(["shop.child", ["INSERT", "UPDATE", "DELETE"]]), json!(["shop.t", ["DELETE"]])];
+    // A table has one gap for each reason.
+    let found = Vec::from_iter(gaps.iter().flat_map(|gap| {
+        gap["statements"].as_array().unwrap().iter().map(|statement| json!([gap["table"], statement]))
+    }));
+    let expected =
+        [["shop.child", "INSERT"], ["shop.child", "UPDATE"], ["shop.child", "DELETE"], ["shop.t", "DELETE"]]
+            .map(|pair| json!(pair));
     assert_eq!((code, &found[..]), (1, &expected[..]), "{report:#}");
 
     let (mut app, _) = shop.global().await;
-    for (gap, write) in gaps.iter().zip(["INSERT INTO child VALUES (2, 2)", "DELETE FROM t WHERE id = 1"]) {
+    for (gap, write) in
+        [(&gaps[0], "INSERT INTO child VALUES (2, 2)"), (&gaps[gaps.len() - 1], "DELETE FROM t WHERE id = 1")]
+    {
         let (_, message) = app.query(write).await.expect_err(write);
         let why = gaps[0]["reason"].as_str().unwrap();
         assert!(message.contains(why) && message.contains(gap["fix"].as_str().unwrap()), "{message}: {gap}");
@@ -51,13 +58,16 @@ const NO_KEY: &str = "CREATE TABLE no_key (a INT)";
 
 #[tokio::test]
 async fn on_mysql() {
-    let trigger = "CREATE TRIGGER same BEFORE UPDATE ON child FOR EACH ROW SET NEW.id = NEW.id";
-    check(Kind::MySql, &["USE shop", CHILD, trigger, NO_KEY, "CREATE TABLE log (a INT) ENGINE = MyISAM"])
-        .await;
+    // The undo of an INSERT is a DELETE, and the other way round, so one trigger refuses both.
+    let [on_delete, on_update] = ["DELETE", "UPDATE"].map(|event| {
+        format!("CREATE TRIGGER on_{event} AFTER {event} ON child FOR EACH ROW INSERT INTO no_key VALUES (1)")
+    });
+    let log = "CREATE TABLE log (a INT) ENGINE = MyISAM";
+    check(Kind::MySql, &["USE shop", CHILD, NO_KEY, &on_delete, &on_update, log]).await;
 }
 
 #[tokio::test]
 async fn on_postgres() {
-    let policy = "ALTER TABLE child ENABLE ROW LEVEL SECURITY";
-    check(Kind::Pg15, &[CHILD, policy, NO_KEY, "CREATE UNLOGGED TABLE log (a INT)"]).await;
+    let unlogged = "ALTER TABLE child SET UNLOGGED";
+    check(Kind::Pg15, &[CHILD, unlogged, NO_KEY, "CREATE UNLOGGED TABLE log (a INT)"]).await;
 }

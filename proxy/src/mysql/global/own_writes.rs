@@ -78,9 +78,11 @@ async fn concerns_other_rows(
     settings: &Arc<Settings>,
     written: &WrittenRows,
 ) -> Result<bool, End> {
-    let input = WriteInput::new(link, statement, settings.clone());
-    let plan = &*input.sql.plan;
-    let (Ok(values), Some(_)) = (&input.values, plan.tables_read()) else { return Ok(false) };
+    let sql = link.frontend.plans.in_utf8(&statement.sql, settings);
+    let plan = &*sql.plan;
+    let params = link.params_of(&statement.command).filter(|_| settings.unreadable.is_none());
+    let values = params.map(|params| Values::of(&sql, params, 0..0, settings));
+    let (Some(Ok(values)), Some(_)) = (&values, plan.tables_read()) else { return Ok(false) };
     let Some(conditions) = plan.conditions(values) else { return Ok(false) };
     for place in conditions.uses() {
         let mut path = place.path();

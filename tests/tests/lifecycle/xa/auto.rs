@@ -26,6 +26,8 @@ const POSTGRES: &[&str] = &[
     "CREATE POLICY positive ON special FOR INSERT WITH CHECK (n > 0)",
     "CREATE FUNCTION adds() RETURNS trigger AS 'BEGIN UPDATE t SET v = v + 5 WHERE id = 2; RETURN NEW; END' LANGUAGE plpgsql",
     "CREATE TRIGGER adds AFTER INSERT ON special FOR EACH ROW EXECUTE FUNCTION adds()",
+    // The undo would fire it too, so AT cannot protect the table.
+    "ALTER TABLE special ENABLE ALWAYS TRIGGER adds",
     "CREATE PROCEDURE doubles() AS 'UPDATE t SET v = v * 2' LANGUAGE sql",
     "CREATE PROCEDURE defines() AS 'UPDATE t SET v = 0; CREATE TABLE u ()' LANGUAGE sql",
     "CREATE VIEW seen AS SELECT * FROM t",

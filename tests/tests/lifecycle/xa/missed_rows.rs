@@ -138,12 +138,15 @@ async fn after_update(setup: &mut Setup, first: &mut Session, later: &mut Sessio
         for (id, expected) in [(1, "55000"), (2, ""), (77, "")] {
             assert_eq!(state(&client.execute(&by_key, &[&0, &5, &id]).await).0, expected, "{before} {id}");
         }
+        // Each local transaction is prepared even if it changes no row, and the server has room for five.
+        run(later, "BEGIN").await;
         for condition in ["id = 77", "x.id = 2 AND v = 5", "id >= 3", "id = ANY ('{7,8}')", "id IN (2, 77)"] {
             later
                 .execute(&tagged(&format!("UPDATE t x SET v = v + 1 WHERE {condition}"), &xid))
                 .await
                 .expect(condition);
         }
+        run(later, "COMMIT").await;
         run(first, &format!("SELECT atone_commit('{xid}')")).await;
         assert_eq!(setup.values().await, "5 21");
         setup.reset().await;
