@@ -29,6 +29,7 @@ const POSTGRES: &[&str] = &[
     // The undo would fire it too, so AT cannot protect the table.
     "ALTER TABLE special ENABLE ALWAYS TRIGGER adds",
     "CREATE PROCEDURE doubles() AS 'UPDATE t SET v = v * 2' LANGUAGE sql",
+    "CREATE PROCEDURE trims() AS 'DELETE FROM t WHERE v > 15' LANGUAGE sql",
     "CREATE PROCEDURE defines() AS 'UPDATE t SET v = 0; CREATE TABLE u ()' LANGUAGE sql",
     "CREATE VIEW seen AS SELECT * FROM t",
     "CREATE UNLOGGED TABLE unsafe (id int PRIMARY KEY)",
@@ -58,12 +59,14 @@ pub async fn check(setup: &mut Setup) {
         (&too_many, "xa", "10"),
     ];
     cases.extend(match postgres {
-        true => [
+        true => vec![
             ("UPDATE seen SET v = v + 1", "at", "11 21"),
             ("CALL doubles()", "at", "20 40"),
-            ("BEGIN ISOLATION LEVEL REPEATABLE READ; CALL doubles(); COMMIT", "xa", "20 40"),
+            ("BEGIN ISOLATION LEVEL REPEATABLE READ; CALL doubles(); COMMIT", "at", "20 40"),
+            // Under a fixed snapshot, the deleted rows cannot be told from those of other sessions.
+            ("BEGIN ISOLATION LEVEL REPEATABLE READ; CALL trims(); COMMIT", "xa", "10"),
         ],
-        false => [
+        false => vec![
             ("CALL doubles()", "xa", "20 40"),
             ("BEGIN; INSERT INTO t VALUES (3, 30); prepared CALL doubles(); COMMIT", "xa", "20 40 60"),
             ("SELECT bump()", "xa", "11 21"),
