@@ -161,6 +161,7 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         | Answer::Newest(_)
         | Answer::Reserved { .. }
         | Answer::Retryable(_)
+        | Answer::HasBranches(_)
         | Answer::Decisions(_)
         | Answer::XaWrites(_)
         | Answer::Undecided(_)

@@ -4,6 +4,7 @@
 use crate::{
     activity::Registry,
     backend::Backend,
+    gateway::UnroutedRequests,
     isolation::deadlock::{DeadlockMonitor, MonitoredDatabases, serve_requests},
     phase_two::{Backends, RollbackSignals, Runner},
     tasks,
@@ -36,6 +37,8 @@ pub struct Coordinators {
 /// A tenant's connection.
 pub struct TenantConnection {
     pub client: Client,
+    /// What the tenant's gateways add to `atone coverage`.
+    pub unrouted: Arc<UnroutedRequests>,
     served: watch::Sender<Backends>,
     watched: watch::Sender<MonitoredDatabases>,
 }
@@ -58,9 +61,12 @@ impl Coordinators {
         client.set_session_handler(Box::new(move |request| {
             sessions.answer(request, |resource| own.borrow().contains_key(resource))
         }));
-        let own = now.clone();
+        let unrouted = Arc::new(UnroutedRequests::default());
+        let (own, requests) = (now.clone(), unrouted.clone());
         client.set_coverage_handler(Box::new(move || {
-            own.borrow().values().flat_map(|backend| backend.write_counts().list(backend.name())).collect()
+            let backends = own.borrow();
+            let writes = backends.values().flat_map(|backend| backend.write_counts().list(backend.name()));
+            writes.chain(requests.list()).collect()
         }));
         let (coordinator, own) = (client.downgrade(), now.clone());
         client.set_outbox_handler(Box::new(move |request| {
@@ -84,7 +90,7 @@ impl Coordinators {
             {}
         };
         tasks::spawn("deadlock requests", until(self.stop.clone(), serve));
-        let connection = Arc::new(TenantConnection { client, served, watched });
+        let connection = Arc::new(TenantConnection { client, unrouted, served, watched });
         self.open.insert(tenant.to_owned(), connection.clone());
         connection
     }
@@ -94,10 +100,10 @@ impl Coordinators {
         futures_util::future::join_all(self.open.values().map(|one| one.client.return_lease())).await;
     }
 
-    /// The client of a tenant, which may have no database here.
-    pub fn client(&mut self, tenant: &str) -> Client {
+    /// The connection of a tenant, which may have no database here.
+    pub fn connection(&mut self, tenant: &str) -> Arc<TenantConnection> {
         let open = self.open.get(tenant).cloned();
-        open.unwrap_or_else(|| self.join(tenant, Backends::new())).client.clone()
+        open.unwrap_or_else(|| self.join(tenant, Backends::new()))
     }
 
     /// Checks that the coordinator would accept these databases, because one refused database makes it refuse

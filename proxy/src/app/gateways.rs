@@ -26,10 +26,16 @@ impl Gateways {
         let mut running = Self::default();
         for section in &config.gateways {
             let listener = Arc::new(bind(section.listen, "gateway: listen").await?);
-            let client = coordinators.client(&section.tenant(coordinators.tls.as_deref())?);
+            let tenant = coordinators.connection(&section.tenant(coordinators.tls.as_deref())?);
             let metrics = Arc::new(GatewayMetrics::default());
             running.all.push((address(&listener)?, metrics.clone()));
-            let one = Arc::new(Gateway::new(section.clone(), client, metrics, running.work.clone()));
+            let one = Arc::new(Gateway::new(
+                section.clone(),
+                tenant.client.clone(),
+                metrics,
+                tenant.unrouted.clone(),
+                running.work.clone(),
+            ));
             let closing = running.closing.clone();
             keep_running("gateway listener", &running.closing, move || {
                 gateway::serve(one.clone(), listener.clone(), closing.clone())

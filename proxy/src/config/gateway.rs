@@ -191,6 +191,11 @@ pub struct Route {
 }
 
 impl Route {
+    /// Whether it was written with `*` for its method.
+    pub fn has_any_method(&self) -> bool {
+        self.method.is_none()
+    }
+
     /// Whether it matches a request. A missed request would run without a transaction, so this accepts every
     /// spelling of the path that a web framework may send to the same handler.
     pub fn matches(&self, method: &Method, path: &str) -> bool {
@@ -213,7 +218,13 @@ impl Route {
 
     fn matches_segments(&self, path: &[String]) -> bool {
         let length = path.len() == self.segments.len() || (self.open && path.len() > self.segments.len());
-        length && self.segments.iter().zip(path).all(|(own, part)| own.as_ref().is_none_or(|own| own == part))
+        let is_same = |index: usize, own: &str| {
+            // Rails and others send `/orders.json` to the handler of `/orders`.
+            let stem = path[index].rsplit_once('.').map(|(stem, _format)| stem);
+            own == path[index] || (index + 1 == path.len() && stem == Some(own))
+        };
+        let mut segments = self.segments.iter().enumerate();
+        length && segments.all(|(index, own)| own.as_deref().is_none_or(|own| is_same(index, own)))
     }
 }
 
@@ -280,6 +291,9 @@ mod tests {
         {
             assert!(matches("post /orders", &format!("POST {path}")), "{path}");
         }
+        assert!(matches("POST /orders", "POST /orders.json"));
+        assert!(matches("PUT /orders/*/pay", "PUT /orders/1/pay.xml/"));
+        assert!(!matches("PUT /orders/*", "PUT /orders.json/1"));
         for request in ["GET /orders", "POST /orders/1", "POST /order", "POST /"] {
             assert!(!matches("POST /orders", request), "{request}");
         }

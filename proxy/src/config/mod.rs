@@ -17,7 +17,7 @@ pub use atone_protocol::address::Networks;
 pub use counter::{Counter, Direction};
 pub use database::{Access, Account, Database, Dialect, Mode, OwnerPolicy};
 pub use flags::Flags;
-pub use gateway::{Gateway, Success};
+pub use gateway::{Gateway, Route, Success};
 pub use isolation::Isolation;
 pub use server_tls::{ServerTls, SslMode};
 pub use version_column::VersionColumn;

@@ -8,6 +8,8 @@ use hyper::{
 use percent_encoding::percent_decode;
 
 pub const XID: HeaderName = HeaderName::from_static("atone-xid");
+/// In a response, tells the caller that the request ran in its transaction.
+pub const JOINED: HeaderName = HeaderName::from_static("atone-joined");
 /// CGI and WSGI servers give this header the same variable as `Atone-Xid`.
 const XID_WITH_UNDERSCORE: HeaderName = HeaderName::from_static("atone_xid");
 const SEATA_XID: HeaderName = HeaderName::from_static("tx_xid");

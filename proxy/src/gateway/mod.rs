@@ -3,8 +3,11 @@
 //! | Module | Job |
 //! |---|---|
 //! | `listener` | Accepts HTTP/1.1 and HTTP/2 connections |
+//! | `routing` | Finds a request's route |
+//! | `unrouted` | Counts the writing requests that have none |
 //! | `transaction` | Begins, forwards and decides |
 //! | `verdict` | Reads success or failure from a response |
+//! | `success_rule` | Checks a rule against a JSON body |
 //! | `replay` | Keeps a request for a retry |
 //! | `carriers` | The headers that carry an xid |
 //! | `upstream` | Forwards a request to the application |
@@ -13,28 +16,32 @@ mod carriers;
 mod grpc_web;
 mod listener;
 mod replay;
+mod routing;
+mod success_rule;
 mod transaction;
+mod unrouted;
 mod upstream;
 mod verdict;
 
 pub use listener::serve;
+pub use unrouted::UnroutedRequests;
 
 use crate::{
     config,
     metrics::gateway::{GatewayMetrics, Outcome},
 };
-use atone_protocol::Client;
+use atone_protocol::{Client, Xid};
 use axum::{
     Json,
     body::Body,
     response::{IntoResponse, Response},
 };
-use hyper::{Request, StatusCode};
+use hyper::{Request, StatusCode, header::HeaderValue};
 use serde_json::json;
 use std::{net::SocketAddr, sync::Arc};
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
-use upstream::Upstream;
+use upstream::{Failure, Upstream};
 
 /// One `[[gateway]]`.
 pub struct Gateway {
@@ -42,8 +49,9 @@ pub struct Gateway {
     upstream: Upstream,
     coordinator: Client,
     metrics: Arc<GatewayMetrics>,
+    unrouted: Arc<UnroutedRequests>,
     /// `max_concurrency`.
-    turns: Semaphore,
+    turns: Arc<Semaphore>,
     /// Its connections and undecided transactions, which a shutdown waits for.
     work: TaskTracker,
 }
@@ -53,11 +61,12 @@ impl Gateway {
         config: config::Gateway,
         coordinator: Client,
         metrics: Arc<GatewayMetrics>,
+        unrouted: Arc<UnroutedRequests>,
         work: TaskTracker,
     ) -> Self {
-        let turns =
-            Semaphore::new(config.max_concurrency.map_or(Semaphore::MAX_PERMITS, |limit| limit as usize));
-        Self { upstream: Upstream::new(&config), turns, config, coordinator, metrics, work }
+        let turns = config.max_concurrency.map_or(Semaphore::MAX_PERMITS, |limit| limit as usize);
+        let turns = Arc::new(Semaphore::new(turns));
+        Self { upstream: Upstream::new(&config), turns, config, coordinator, metrics, unrouted, work }
     }
 
     async fn handle(self: Arc<Self>, client: SocketAddr, mut request: Request<Body>) -> Response {
@@ -71,25 +80,49 @@ impl Gateway {
             Ok(xid) => xid.flatten(),
             Err(why) => return error(StatusCode::BAD_REQUEST, &why),
         };
-        let route =
-            self.config.routes.iter().find(|route| route.matches(request.method(), request.uri().path()));
-        let outcome = match (joined, route) {
-            (None, Some(route)) => {
-                let name = route.to_string();
-                return transaction::run(self, name, client, request).await;
-            }
-            // The caller began this transaction, and decides it.
-            (Some(xid), _) => {
-                carriers::put_xid(request.headers_mut(), xid);
-                Outcome::Joined
-            }
-            (None, None) => Outcome::Forwarded,
-        };
-        self.metrics.count(outcome);
-        match self.upstream.relay(request).await {
-            Ok(response) => response,
-            Err(failure) => error(failure.status(), &failure.to_string()),
+        if let Some(xid) = joined {
+            return self.join(xid, request).await;
         }
+        match routing::find(&self.config.routes, &request).map(ToString::to_string) {
+            Some(name) => transaction::run(self, name, client, request).await,
+            None => self.forward(request).await,
+        }
+    }
+
+    /// Forwards a request in its caller's transaction, which the caller decides.
+    async fn join(&self, xid: Xid, mut request: Request<Body>) -> Response {
+        self.metrics.count(Outcome::Joined);
+        carriers::put_xid(request.headers_mut(), xid);
+        let is_writing = !request.method().is_safe();
+        match self.upstream.relay(request).await {
+            Ok(mut response) => {
+                response.headers_mut().insert(carriers::JOINED, HeaderValue::from_static("true"));
+                response
+            }
+            Err(failure) => {
+                // The application may have done half of its work, and the caller sees only an answer that it may ignore.
+                if is_writing && !matches!(failure, Failure::Unreachable) {
+                    transaction::roll_back(self, xid, &failure.to_string()).await;
+                }
+                error(failure.status(), &failure.to_string())
+            }
+        }
+    }
+
+    /// Forwards a request without a transaction.
+    async fn forward(&self, request: Request<Body>) -> Response {
+        self.metrics.count(Outcome::Forwarded);
+        let is_writing = !request.method().is_safe();
+        let pattern = is_writing.then(|| unrouted::pattern(request.method(), request.uri().path()));
+        let response = match self.upstream.relay(request).await {
+            Ok(response) => response,
+            Err(failure) => return error(failure.status(), &failure.to_string()),
+        };
+        // Failures are left out, because scanners would fill the list with paths that do not exist.
+        if let Some(pattern) = pattern.filter(|_| response.status().as_u16() < 400) {
+            self.unrouted.count(self.config.listen, pattern);
+        }
+        response
     }
 }
 

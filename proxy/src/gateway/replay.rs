@@ -44,6 +44,22 @@ impl Replay {
         matches!(self.body, Kept::Whole(_))
     }
 
+    /// Lets a streamed body through, but for its last frame, which waits for `gate`. An application that reads its
+    /// request before it works thus starts only after the gate.
+    pub fn hold_back_end(&mut self, gate: impl Future<Output = ()> + Send + 'static) {
+        let Kept::Once(slot) = &mut self.body else { return };
+        let frames = Box::pin(BodyStream::new(slot.take().unwrap_or_default()).peekable());
+        let gated = stream::unfold((frames, Some(gate)), async |(mut frames, mut gate)| {
+            let frame = frames.next().await?;
+            let is_last = frame.is_ok() && frames.as_mut().peek().await.is_none();
+            if let Some(gate) = gate.take_if(|_| is_last) {
+                gate.await;
+            }
+            Some((frame, (frames, gate)))
+        });
+        *slot = Some(Body::new(StreamBody::new(gated)));
+    }
+
     /// The request for the next attempt.
     pub fn request(&mut self) -> Request<Body> {
         let body = match &mut self.body {

@@ -1,6 +1,12 @@
 //! One request in its own global transaction. The client gets no response before the decision.
 
-use super::{Gateway, carriers, error, replay::Replay, upstream::Failure, verdict::failure_of};
+use super::{
+    Gateway, carriers, error,
+    replay::Replay,
+    routing,
+    upstream::Failure,
+    verdict::{self, Verdict},
+};
 use crate::{config::Success, metrics::gateway::Outcome, tasks};
 use atone_protocol::{
     CallError, Refusal, TxStatus, Xid,
@@ -13,7 +19,7 @@ use axum::{
 };
 use hyper::{
     Request, StatusCode,
-    header::{HeaderName, HeaderValue},
+    header::{HeaderName, HeaderValue, VARY},
 };
 use serde_json::json;
 use std::{
@@ -21,7 +27,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// How long a response waits for the undo, so that the client's next request finds the old rows.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
@@ -63,21 +69,11 @@ async fn serve(
     done: &mut oneshot::Sender<Response>,
 ) -> Option<(Outcome, Response)> {
     let config = &gateway.config;
-    let applies = |rule: &&Success| {
-        rule.routes.is_empty()
-            || rule.routes.iter().any(|route| route.matches(request.method(), request.uri().path()))
-    };
+    let applies = |rule: &&Success| rule.routes.is_empty() || routing::find(&rule.routes, &request).is_some();
     let rules = Vec::from_iter(config.success.iter().filter(applies).cloned());
-    let admit = async {
-        let request = match config.retries {
-            0 => Replay::once(request),
-            _ => Replay::read(request, config.max_retry_bytes).await.ok()?,
-        };
-        Some((request, gateway.turns.acquire().await.ok()?))
-    };
     let admitted = tokio::select! {
         biased;
-        admitted = tokio::time::timeout(Duration::from_millis(config.timeout_ms), admit) => admitted,
+        admitted = tokio::time::timeout(Duration::from_millis(config.timeout_ms), admit(gateway, request)) => admitted,
         () = done.closed() => return None,
     };
     let (mut request, _turn) = match admitted {
@@ -101,7 +97,8 @@ async fn serve(
     let (first, mut retries) = (Instant::now(), config.retries);
     loop {
         let xid = gateway.coordinator.new_xid(first.elapsed().min(MAX_SENIORITY), config.strict);
-        let (outcome, response) = transact(gateway, (xid, name), client, request.request(), &rules).await;
+        let attempt = Attempt { xid, name, client, is_retry: retries < config.retries };
+        let (outcome, response) = transact(gateway, attempt, request.request(), &rules).await;
         let may_retry = matches!(outcome, Outcome::RolledBack | Outcome::CommitRefused)
             && retries > 0
             && request.is_repeatable()
@@ -114,15 +111,51 @@ async fn serve(
     }
 }
 
+/// A request's place within `max_concurrency`, which is free again once this is dropped. The place of a streamed request
+/// arrives later.
+type Turn = oneshot::Receiver<OwnedSemaphorePermit>;
+
+/// Reads a request's body and then waits for its turn, so that a slow upload keeps nobody waiting. `None` if the body
+/// breaks off.
+async fn admit(gateway: &Gateway, request: Request<Body>) -> Option<(Replay, Turn)> {
+    let config = &gateway.config;
+    let mut request = if config.retries > 0 || config.max_concurrency.is_some() {
+        Replay::read(request, config.max_retry_bytes).await.ok()?
+    } else {
+        Replay::once(request)
+    };
+    let (give, turn) = oneshot::channel();
+    let turns = gateway.turns.clone();
+    let take_turn = async move {
+        // The semaphore is never closed. If the request has ended meanwhile, the turn is dropped at once.
+        if let Ok(permit) = turns.acquire_owned().await {
+            let _ = give.send(permit);
+        }
+    };
+    if request.is_repeatable() || config.max_concurrency.is_none() {
+        take_turn.await;
+    } else {
+        request.hold_back_end(take_turn);
+    }
+    Some((request, turn))
+}
+
 fn not_begun(code: StatusCode, text: &str, xid: Xid) -> (Outcome, Response) {
     (Outcome::NotBegun, failed(code, text, xid, "not_begun"))
 }
 
-/// One attempt.
+/// One attempt of a request, with its own global transaction.
+struct Attempt<'a> {
+    xid: Xid,
+    name: &'a str,
+    client: SocketAddr,
+    is_retry: bool,
+}
+
+/// Begins the attempt's transaction, forwards the request, and decides.
 async fn transact(
     gateway: &Gateway,
-    (xid, name): (Xid, &str),
-    client: SocketAddr,
+    Attempt { xid, name, client, is_retry }: Attempt<'_>,
     mut request: Request<Body>,
     rules: &[Success],
 ) -> (Outcome, Response) {
@@ -138,25 +171,53 @@ async fn transact(
     let origin = Origin { client: client.to_string(), traceparent, ..Origin::default() };
     gateway.coordinator.report_details(Details { xid, branch: None, origin, elapsed: Duration::ZERO });
     let fetch = gateway.upstream.fetch(request, gateway.config.max_response_bytes);
-    match tokio::time::timeout_at(deadline, fetch).await.unwrap_or(Err(Failure::Timeout)) {
-        Ok(mut complete) => match failure_of(&mut complete, rules, gateway.config.max_response_bytes).await {
-            None => commit(gateway, xid, complete.response).await,
-            Some(reason) => {
-                let status = roll_back(gateway, xid, &reason).await;
-                (Outcome::RolledBack, labelled(complete.response, xid, status))
-            }
-        },
+    let mut complete = match tokio::time::timeout_at(deadline, fetch).await.unwrap_or(Err(Failure::Timeout)) {
+        Ok(complete) => complete,
         Err(failure) => {
-            let reason = failure.to_string();
-            let status = roll_back(gateway, xid, &reason).await;
-            (Outcome::UpstreamFailed, failed(failure.status(), &reason, xid, status))
+            let response = fail(gateway, xid, failure.status(), &failure.to_string()).await;
+            return (Outcome::UpstreamFailed, response);
         }
+    };
+    let verdict = verdict::of(&mut complete, rules, gateway.config.max_response_bytes).await;
+    let response = complete.response;
+
+    // From here on, the gateway may replace the application's response with an error of its own.
+    let (outcome, mut error) = match verdict {
+        Verdict::Failed(reason) => {
+            let status = roll_back(gateway, xid, &reason).await;
+            return (Outcome::RolledBack, labelled(response, xid, status));
+        }
+        Verdict::Unreadable(reason) => {
+            (Outcome::UpstreamFailed, fail(gateway, xid, StatusCode::BAD_GATEWAY, &reason).await)
+        }
+        // The earlier attempt had to write, and was undone. A success without a write may be its response, from a cache.
+        Verdict::Succeeded if is_retry && gateway.coordinator.has_branches(xid).await != Ok(true) => {
+            let reason = "the request was undone, and its retry reports success without a write";
+            (Outcome::CommitRefused, fail(gateway, xid, StatusCode::CONFLICT, reason).await)
+        }
+        Verdict::Succeeded => match commit(gateway, xid).await {
+            Ok(status) => return (Outcome::Committed, labelled(response, xid, status.as_str())),
+            Err(refused) => refused,
+        },
+    };
+    // Without the application's CORS headers, a browser would hide the error from the page.
+    let is_cors = |name: &HeaderName| name.as_str().starts_with("access-control-") || name == VARY;
+    for (name, value) in response.headers().iter().filter(|(name, _)| is_cors(name)) {
+        error.headers_mut().append(name, value.clone());
     }
+    (outcome, error)
 }
 
-async fn commit(gateway: &Gateway, xid: Xid, response: Response) -> (Outcome, Response) {
+/// Rolls back, and makes the gateway's own response.
+async fn fail(gateway: &Gateway, xid: Xid, code: StatusCode, reason: &str) -> Response {
+    let status = roll_back(gateway, xid, reason).await;
+    failed(code, reason, xid, status)
+}
+
+/// Commits, or returns the gateway's own response.
+async fn commit(gateway: &Gateway, xid: Xid) -> Result<TxStatus, (Outcome, Response)> {
     match gateway.coordinator.commit_as(DECIDER, xid).await {
-        Ok(status) => (Outcome::Committed, labelled(response, xid, status.as_str())),
+        Ok(status) => Ok(status),
         Err(CallError::Refused(
             refusal @ (Refusal::Finished { .. } | Refusal::RollbackOnly { .. } | Refusal::ReadUndone { .. }),
         )) => {
@@ -164,18 +225,19 @@ async fn commit(gateway: &Gateway, xid: Xid, response: Response) -> (Outcome, Re
             tracing::warn!(%xid, %refusal, "the gateway cannot commit");
             let status = roll_back(gateway, xid, "the commit failed").await;
             let text = "the commit failed: the global transaction was rolled back";
-            (Outcome::CommitRefused, failed(StatusCode::CONFLICT, text, xid, status))
+            Err((Outcome::CommitRefused, failed(StatusCode::CONFLICT, text, xid, status)))
         }
         Err(error) => {
             tracing::error!(%xid, %error, "the gateway does not know whether its commit succeeded");
             let text = "the coordinator did not confirm the commit; the outcome is unknown";
-            (Outcome::Unknown, failed(StatusCode::SERVICE_UNAVAILABLE, text, xid, "unknown"))
+            // HTTP clients and load balancers repeat a request after 502, 503 or 504, which could commit it twice.
+            Err((Outcome::Unknown, failed(StatusCode::INTERNAL_SERVER_ERROR, text, xid, "unknown")))
         }
     }
 }
 
-/// Returns the transaction's status.
-async fn roll_back(gateway: &Gateway, xid: Xid, reason: &str) -> &'static str {
+/// Rolls back, and returns the transaction's status.
+pub async fn roll_back(gateway: &Gateway, xid: Xid, reason: &str) -> &'static str {
     match gateway.coordinator.rollback_as(DECIDER, xid, reason, ROLLBACK_WAIT).await {
         // The application has the xid, and may have committed it.
         Ok(status) | Err(CallError::Refused(Refusal::Finished { status, .. })) => status.as_str(),

@@ -1,20 +1,27 @@
 //! Decides from the application's response whether its transaction commits.
 
-use super::upstream::Complete;
+use super::{success_rule, upstream::Complete};
 use crate::config::Success;
 use flate2::read::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
 use hyper::{
-    HeaderMap, StatusCode,
+    HeaderMap,
     header::{CONTENT_ENCODING, HeaderName},
 };
-use serde_json::Value;
 use std::{borrow::Cow, io::Read};
 
 const DECISION: HeaderName = HeaderName::from_static("atone-decision");
 
-/// The reason for a rollback, if the response reports a failure. It takes the decision header out. A decompressed body may
-/// have `limit` bytes.
-pub async fn failure_of(complete: &mut Complete, rules: &[Success], limit: usize) -> Option<String> {
+/// What a response says about its request.
+pub enum Verdict {
+    Succeeded,
+    /// The response reports a failure, so the client may see it. The text is the reason for the rollback.
+    Failed(String),
+    /// A rule cannot be checked. The response may look like a success, so the client must not see it.
+    Unreadable(String),
+}
+
+/// Judges a response, and takes the decision header out. A decompressed body may have `limit` bytes.
+pub async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> Verdict {
     let Complete { response, grpc_status, body } = complete;
     let (status, headers) = (response.status(), response.headers_mut());
     let decision = headers
@@ -24,50 +31,47 @@ pub async fn failure_of(complete: &mut Complete, rules: &[Success], limit: usize
         .cloned();
     headers.remove(DECISION);
     if !status.is_success() && !status.is_redirection() {
-        return Some(format!("the upstream answered {}", status.as_u16()));
-    } else if let Some(code) = grpc_status.as_ref().filter(|code| *code != "0") {
-        return Some(format!("the upstream answered with gRPC status {}", code.to_str().unwrap_or("?")));
-    } else if let Some(decision) = decision {
+        return Verdict::Failed(format!("the upstream answered {}", status.as_u16()));
+    }
+    if let Some(code) = grpc_status.as_ref().filter(|code| *code != "0") {
+        let code = code.to_str().unwrap_or("?");
+        return Verdict::Failed(format!("the upstream answered with gRPC status {code}"));
+    }
+    if let Some(decision) = decision {
         if !decision.as_bytes().eq_ignore_ascii_case(b"rollback") {
             tracing::warn!(
                 ?decision,
                 "unknown Atone-Decision, so the request is rolled back; expected rollback or commit"
             );
         }
-        return Some("the upstream asked for it with Atone-Decision".to_owned());
-    } else if rules.is_empty()
-        || status.is_redirection()
-        || [StatusCode::NO_CONTENT, StatusCode::RESET_CONTENT].contains(&status)
-    {
-        return None;
+        return Verdict::Failed("the upstream asked for it with Atone-Decision".to_owned());
     }
-    let (headers, body) = (headers.clone(), body.clone());
-    let read = tokio::task::spawn_blocking(move || {
-        json_of(&headers, body.as_deref().ok_or("it has trailers")?, limit)
+    // A response without a body has only its status to report a failure with.
+    if rules.is_empty() || status.is_redirection() || body.as_ref().is_some_and(|body| body.is_empty()) {
+        return Verdict::Succeeded;
+    }
+    let (headers, body, rules) = (headers.clone(), body.clone(), rules.to_vec());
+    let check = tokio::task::spawn_blocking(move || {
+        check_rules(&rules, &plain_body(&headers, body.as_deref().ok_or("it has trailers")?, limit)?)
     });
-    match read.await.unwrap_or_else(|error| Err(error.to_string())) {
-        Ok(json) => rules
-            .iter()
-            .find(|rule| !holds(rule, &json))
-            .map(|rule| format!("the upstream's response reports a failure at {}", rule.pointer)),
-        Err(why) => {
-            tracing::warn!(why, "the success rule cannot read a response, so the request is rolled back");
-            Some(format!("the success rule cannot read the upstream's response: {why}"))
-        }
-    }
+    check.await.unwrap_or_else(|error| Err(error.to_string())).unwrap_or_else(|why| {
+        tracing::warn!(why, "the success rule cannot read a response, so the request is rolled back");
+        Verdict::Unreadable(format!("the success rule cannot read the upstream's response: {why}"))
+    })
 }
 
-/// Some servers send `null` or an empty list for no errors.
-fn holds(rule: &Success, json: &Value) -> bool {
-    match json.pointer(&rule.pointer) {
-        found if rule.absent => {
-            found.is_none_or(|value| value.is_null() || value.as_array().is_some_and(Vec::is_empty))
+fn check_rules(rules: &[Success], body: &[u8]) -> Result<Verdict, String> {
+    for rule in rules {
+        if !success_rule::holds(rule, body).ok_or("it is not a JSON object or array")? {
+            let reason = format!("the upstream's response reports a failure at {}", rule.pointer);
+            return Ok(Verdict::Failed(reason));
         }
-        found => found.is_some_and(|value| rule.values.contains(value)),
     }
+    Ok(Verdict::Succeeded)
 }
 
-fn json_of(headers: &HeaderMap, body: &[u8], limit: usize) -> Result<Value, String> {
+/// The body without its `Content-Encoding`.
+fn plain_body<'b>(headers: &HeaderMap, body: &'b [u8], limit: usize) -> Result<Cow<'b, [u8]>, String> {
     let codings = headers
         .get_all(CONTENT_ENCODING)
         .iter()
@@ -76,11 +80,7 @@ fn json_of(headers: &HeaderMap, body: &[u8], limit: usize) -> Result<Value, Stri
     for coding in Vec::from_iter(codings).into_iter().rev() {
         body = decompress(&coding.trim_ascii().to_ascii_lowercase(), &body, limit)?.into();
     }
-    // The parser's message could quote the body.
-    match serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body)) {
-        Ok(json @ Value::Object(_)) | Ok(json @ Value::Array(_)) => Ok(json),
-        Ok(_) | Err(_) => Err("it is not a JSON object or array".to_owned()),
-    }
+    Ok(body)
 }
 
 fn decompress(coding: &[u8], packed: &[u8], limit: usize) -> Result<Vec<u8>, String> {
@@ -129,27 +129,10 @@ mod tests {
             ("identity, br", [b"\x8b\x04\x80", BODY, b"\x03"].concat()),
         ] {
             let headers = HeaderMap::from_iter([(CONTENT_ENCODING, HeaderValue::from_static(coding))]);
-            assert_eq!(json_of(&headers, &body, 100).unwrap()["code"], 0, "{coding}");
-            assert!(json_of(&headers, &body, 5).unwrap_err().contains("max_response_bytes"), "{coding}");
-            assert!(json_of(&headers, &body[..body.len() / 2], 100).is_err(), "{coding}");
-        }
-    }
-
-    #[test]
-    fn a_rule_wants_one_of_its_values_or_none() {
-        let rule = |keys: &str| toml::from_str::<Success>(keys).unwrap();
-        let (code, errors) =
-            (rule("pointer = '/a/code'\nvalues = [0, 'ok']"), rule("pointer = '/errors'\nabsent = true"));
-        for (rule, body, expected) in [
-            (&code, r#"{"a":{"code":0}}"#, true),
-            (&code, r#"{"a":{"code":"ok"}}"#, true),
-            (&code, r#"{"a":{"code":"0"}}"#, false),
-            (&code, "{}", false),
-            (&errors, r#"{"data":1}"#, true),
-            (&errors, r#"{"errors":[]}"#, true),
-            (&errors, r#"{"errors":[{}]}"#, false),
-        ] {
-            assert_eq!(holds(rule, &serde_json::from_str(body).unwrap()), expected, "{body}");
+            assert_eq!(plain_body(&headers, &body, 100).unwrap(), BODY, "{coding}");
+            assert!(plain_body(&headers, &body, 5).unwrap_err().contains("max_response_bytes"), "{coding}");
+            let half = plain_body(&headers, &body[..body.len() / 2], 100);
+            assert!(half.is_err() || half.is_ok_and(|half| half != BODY), "{coding}");
         }
     }
 }

@@ -15,6 +15,14 @@ const COLUMNS = [
   ["Statement", (one) => one.statement || "(others)", "code text"],
 ];
 
+/** @type {import("../dom.js").Column[]} */
+const REQUEST_COLUMNS = [
+  ["Count", (one) => one.count, "number"],
+  ["Last", (one) => `${duration(one.idle_ms)} ago`, "number"],
+  ["Gateway", (one) => one.gateway],
+  ["Request", (one) => one.request, "code text"],
+];
+
 /** @param {import("../api.js").Json[]} tables */
 function summary(tables) {
   if (tables.length === 0) return note("No global transaction has written, or no write matches.");
@@ -38,6 +46,10 @@ export default function coverage(parameters) {
     const tables = [...page.tables].map((one) =>
       section(`${one.resource}: ${one.table || "no table"}`, table(one.statements, COLUMNS, "")),
     );
+    const requests = [...(page.unrouted_requests ?? [])];
+    if (requests.length > 0) {
+      tables.push(section("Requests that matched no route", table(requests, REQUEST_COLUMNS, "")));
+    }
     return [missing, summary(page.tables), tables];
   }
   return { title: "Coverage", controls, load };

@@ -154,6 +154,7 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
         Request::Depend(reads) => Body::Depend(reads.into()),
         Request::AwaitDecisions(request) => Body::AwaitDecisions(request.into()),
         Request::IsRetryable { xid } => Body::IsRetryable(wire::StatusOf { xid: xid.to_string() }),
+        Request::HasBranches { xid } => Body::HasBranches(wire::StatusOf { xid: xid.to_string() }),
         Request::Commit { xid, by } => Body::Commit(wire::Commit { xid: xid.to_string(), by }),
         Request::Rollback { xid, reason, by, wait } => {
             Body::Rollback(wire::Rollback { xid: xid.to_string(), reason, by, wait_ms: ms(wait) })
@@ -349,6 +350,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::Depend(reads) => Request::Depend(dependencies::dependencies(reads)?),
         Body::AwaitDecisions(request) => Request::AwaitDecisions(dependencies::await_decisions(request)?),
         Body::IsRetryable(s) => Request::IsRetryable { xid: xid(&s.xid)? },
+        Body::HasBranches(s) => Request::HasBranches { xid: xid(&s.xid)? },
         Body::Commit(c) => Request::Commit { xid: xid(&c.xid)?, by: c.by },
         Body::Rollback(r) => Request::Rollback {
             xid: xid(&r.xid)?,
@@ -375,6 +377,7 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::Undecided(undecided) => answer::Body::Undecided(undecided.into()),
         Answer::Decisions(decisions) => answer::Body::Decisions(decisions.into()),
         Answer::Retryable(is_retryable) => answer::Body::Retryable(is_retryable),
+        Answer::HasBranches(found) => answer::Body::HasBranches(found),
         Answer::Accepted => answer::Body::Accepted(wire::Done {}),
         Answer::Lease(lease) => answer::Body::Lease(lease.into()),
         Answer::Newest(position) => answer::Body::Newest(position.into()),
@@ -431,6 +434,7 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
         answer::Body::Undecided(list) => Answer::Undecided(undecided::answer(list)?),
         answer::Body::Decisions(decisions) => Answer::Decisions(dependencies::decisions(&decisions)?),
         answer::Body::Retryable(is_retryable) => Answer::Retryable(is_retryable),
+        answer::Body::HasBranches(found) => Answer::HasBranches(found),
         answer::Body::Accepted(_) => Answer::Accepted,
         answer::Body::Lease(lease) => Answer::Lease(lease.into()),
         answer::Body::Newest(position) => Answer::Newest(position.into()),

@@ -265,6 +265,11 @@ pub enum Request {
         /// The transaction.
         xid: Xid,
     },
+    /// Queries whether the transaction has written, or is writing.
+    HasBranches {
+        /// The transaction.
+        xid: Xid,
+    },
     /// Commits the transaction.
     Commit {
         /// The transaction.
@@ -410,6 +415,8 @@ pub enum Answer {
     },
     /// The answer to [`Request::IsRetryable`].
     Retryable(bool),
+    /// The answer to [`Request::HasBranches`].
+    HasBranches(bool),
     /// The answer to [`Request::AwaitDecisions`].
     Decisions(Decisions),
     /// The undecided branches.

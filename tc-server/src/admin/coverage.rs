@@ -22,6 +22,11 @@ pub(super) async fn report(
     let is = |name: &str, value: &str| parameters.get(name).is_none_or(|wanted| wanted == value);
     let table = parameters.get("table").map(|name| enlisted_name(name));
     let FromProxies { mut found, missing } = leader.coverage().await;
+    let mut unrouted_requests = by_request(found.iter().filter(|entry| !entry.request.is_empty()));
+    // A request belongs to no database, table or account.
+    let is_filtered = ["database", "table", "account"].iter().any(|name| parameters.contains_key(*name));
+    unrouted_requests.truncate(if is_filtered { 0 } else { limit });
+    found.retain(|entry| entry.request.is_empty());
     found.retain(|entry| is("database", &entry.resource) && is("account", &entry.account));
     found.retain(|entry| table.as_ref().is_none_or(|table| *table == entry.table));
     let mut tables = by_table(found);
@@ -36,13 +41,33 @@ pub(super) async fn report(
         });
     });
     tables.iter_mut().for_each(|table| table.statements.truncate(limit));
-    Ok(Json(api::Coverage { tables, missing_proxies: missing }))
+    Ok(Json(api::Coverage { tables, unrouted_requests, missing_proxies: missing }))
+}
+
+/// Adds up the gateways' entries of all proxies. The most frequent request comes first.
+fn by_request<'a>(entries: impl Iterator<Item = &'a CoverageEntry>) -> Vec<api::UnroutedRequest> {
+    let mut requests = BTreeMap::new();
+    for entry in entries {
+        let sum = requests.entry((&entry.resource, &entry.request)).or_insert_with(|| api::UnroutedRequest {
+            gateway: truncate(entry.resource.clone()),
+            request: truncate(entry.request.clone()),
+            count: 0,
+            idle_ms: entry.idle_ms,
+        });
+        sum.count = sum.count.saturating_add(entry.untagged);
+        sum.idle_ms = sum.idle_ms.min(entry.idle_ms);
+    }
+    let mut requests = Vec::from_iter(requests.into_values());
+    requests.sort_by_key(|request| Reverse(request.count));
+    requests
 }
 
 /// Adds up the entries of all proxies. What is not protected comes first.
 fn by_table(entries: Vec<CoverageEntry>) -> Vec<api::TableCoverage> {
     let mut tables: BTreeMap<_, (api::WriteCounts, BTreeMap<_, api::StatementCoverage>)> = BTreeMap::new();
-    for CoverageEntry { resource, table, account, statement, tagged, untagged, refused, idle_ms } in entries {
+    for entry in entries {
+        let CoverageEntry { resource, table, account, statement, tagged, untagged, refused, idle_ms, .. } =
+            entry;
         let (total, statements) = tables.entry((truncate(resource), truncate(table))).or_default();
         let one = statements.entry((truncate(account), truncate(statement))).or_insert_with_key(
             |(account, statement)| api::StatementCoverage {

@@ -8,8 +8,23 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct Coverage {
     pub tables: Vec<TableCoverage>,
+    /// Empty if a filter is given.
+    pub unrouted_requests: Vec<UnroutedRequest>,
     /// The proxies that did not reply.
     pub missing_proxies: Vec<String>,
+}
+
+/// Successful requests with a writing method that matched no route of a gateway, and so ran without a transaction.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct UnroutedRequest {
+    /// The gateway's `listen` address.
+    pub gateway: String,
+    /// The method and the path, with `*` for each segment that looks like an id.
+    pub request: String,
+    pub count: u64,
+    /// The time since the last one.
+    pub idle_ms: u64,
 }
 
 /// The writes to a table that global transactions use.

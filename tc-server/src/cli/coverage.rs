@@ -63,5 +63,22 @@ fn report(answer: &api::Coverage) -> String {
             answer.tables.len()
         ),
     };
-    text + &summary + &missing_proxies(&answer.missing_proxies)
+    text + &summary + &unrouted(&answer.unrouted_requests) + &missing_proxies(&answer.missing_proxies)
+}
+
+fn unrouted(requests: &[api::UnroutedRequest]) -> String {
+    if requests.is_empty() {
+        return String::new();
+    }
+    let rows = table(
+        requests,
+        "",
+        &[
+            ("gateway", |one| cell(&one.gateway)),
+            ("count", |one| cell(&one.count)),
+            ("last", |one| format!("{} ago", duration(one.idle_ms))),
+            ("request", |one| cell(&one.request)),
+        ],
+    );
+    format!("\nthese requests matched no route, and ran without a global transaction:\n{rows}")
 }

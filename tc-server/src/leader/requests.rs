@@ -178,6 +178,11 @@ impl Leader {
             Request::IsRetryable { xid } => {
                 Answer::Retryable(self.node.read(|state| state.is_retryable(xid)))
             }
+            Request::HasBranches { xid } => {
+                let is_registered =
+                    self.node.read(|state| state.transaction(xid).is_some_and(|tx| !tx.branches.is_empty()));
+                Answer::HasBranches(is_registered || !self.open_branches(xid).is_empty())
+            }
             Request::Commit { xid, by } => self.commit(xid, &by).await,
             Request::Rollback { xid, reason, by, wait } => self.rollback(xid, reason, &by, wait).await,
             Request::Target(request) => self.answer_target("", request).await,

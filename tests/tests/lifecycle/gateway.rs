@@ -370,7 +370,7 @@ async fn without_a_coordinator_the_client_sees_no_success() {
     assert_eq!((refused.outcome(), &refused.body["status"]), ((503, "not_begun"), &json!("not_begun")));
     assert_eq!(call(setup.plain, "GET /orders", &[]).await.outcome(), (200, "none"));
     let unknown = pending.await.unwrap();
-    assert_eq!((unknown.outcome(), &unknown.body["status"]), ((503, "unknown"), &json!("unknown")));
+    assert_eq!((unknown.outcome(), &unknown.body["status"]), ((500, "unknown"), &json!("unknown")));
 }
 
 #[tokio::test(flavor = "multi_thread")]

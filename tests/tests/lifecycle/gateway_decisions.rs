@@ -10,11 +10,13 @@ use axum::extract::{Request, State};
 use axum::response::Response;
 use futures_util::future::join_all;
 use http_body_util::BodyExt;
-use hyper::HeaderMap;
+use hyper::{HeaderMap, body::Incoming};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 #[derive(Default)]
 struct Application {
@@ -23,12 +25,18 @@ struct Application {
     calls: AtomicUsize,
     running: AtomicUsize,
     most_running: AtomicUsize,
+    /// It has answered a request with an `Idempotency-Key`, and does nothing for the next one.
+    has_cached: AtomicBool,
 }
 
 /// Adds 1 to each row of the header `rows`, in autocommit. It answers with the request's body, and with each header whose name
 /// starts with `reply-`.
 async fn respond(State(application): State<Arc<Application>>, headers: HeaderMap, body: Bytes) -> Response {
     application.calls.fetch_add(1, Relaxed);
+    let is_cached = headers.contains_key("idempotency-key") && application.has_cached.swap(true, Relaxed);
+    if is_cached || !headers.contains_key("rows") {
+        return Response::default();
+    }
     application.most_running.fetch_max(application.running.fetch_add(1, Relaxed) + 1, Relaxed);
     let (pooled, (kind, port)) =
         (application.pool.lock().unwrap().pop(), *application.database.get().unwrap());
@@ -92,13 +100,16 @@ impl<const N: usize> Setup<N> {
     }
 }
 
-/// The status code with `Atone-Status`, and the body.
-async fn post((port, path): (u16, &str), headers: &[(&str, &str)], body: &[u8]) -> (String, Bytes) {
+async fn send((port, path): (u16, &str), headers: &[(&str, &str)], body: Body) -> Response<Incoming> {
     let request = Request::post(format!("http://127.0.0.1:{port}{path}"));
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     let client = Client::builder(TokioExecutor::new()).build_http();
-    let (head, body) =
-        client.request(request.body(Body::from(body.to_vec())).unwrap()).await.unwrap().into_parts();
+    client.request(request.body(body).unwrap()).await.unwrap()
+}
+
+/// The status code with `Atone-Status`, and the body.
+async fn post(target: (u16, &str), headers: &[(&str, &str)], body: &[u8]) -> (String, Bytes) {
+    let (head, body) = send(target, headers, body.to_vec().into()).await.into_parts();
     assert!(!head.headers.contains_key("atone-decision"));
     let outcome = format!("{} {}", head.status.as_u16(), head.headers["atone-status"].to_str().unwrap());
     (outcome, body.collect().await.unwrap().to_bytes())
@@ -124,14 +135,87 @@ async fn a_header_or_a_rule_rolls_back_under_the_status_200() {
         ("/rest", brotli, packed(br#"{"code":5}"#), false),
         ("/graphql", plain, br#"{"data":{}}"#.to_vec(), true),
         ("/graphql", plain, br#"{"errors":[{}]}"#.to_vec(), false),
-        ("/graphql", plain, b"<html>".to_vec(), false),
+        ("/graphql", plain, br#"[{"data":{}},{"errors":[{}]}]"#.to_vec(), false),
+        ("/rest", plain, Vec::new(), true),
+        ("/rest.json", plain, br#"{"code":5}"#.to_vec(), false),
+        ("/rest", plain, b"{\"code\":0,\"msg\":\"\xb3\xc9\xb9\xa6\"}".to_vec(), true),
     ] {
         let reply = post((setup.gateways[0], path), &[("rows", "1"), header], &body).await;
         let expected = if commits { "200 committed" } else { "200 rolled_back" };
         assert_eq!((&*reply.0, &reply.1[..]), (expected, &body[..]), "{path} {header:?}");
         assert_eq!(setup.growth().await, usize::from(commits));
     }
+
+    // A page that the rule cannot read would look like a success.
+    let (outcome, body) = post((setup.gateways[0], "/graphql"), &[("rows", "1")], b"<html>").await;
+    assert_eq!((&*outcome, setup.growth().await), ("502 rolled_back", 0));
+    assert!(String::from_utf8_lossy(&body).contains("the success rule cannot read"));
     assert!(setup.proxy.log().contains("the success rule cannot read a response"));
+}
+
+#[tokio::test]
+async fn the_gateways_own_error_keeps_the_cors_headers() {
+    let setup = Setup::start(Kind::Maria, ["success = [{ pointer = \"/code\", values = [0] }]"]).await;
+    let origin = ("reply-access-control-allow-origin", "https://shop.example");
+    // The second request's write is refused, so its commit is too.
+    for (rows, body, code) in [("1", "<html>", 502), ("1;TRUNCATE\tt", r#"{"code":0}"#, 409)] {
+        let headers = [("rows", rows), origin, ("reply-set-cookie", "order=1")];
+        let response = send((setup.gateways[0], "/orders"), &headers, body.into()).await;
+        assert_eq!(response.status(), code);
+        assert_eq!(response.headers()["access-control-allow-origin"], origin.1);
+        assert!(!response.headers().contains_key("set-cookie"));
+    }
+}
+
+#[tokio::test]
+async fn a_retry_that_is_answered_from_a_cache_is_no_success() {
+    let mut setup = Setup::start(Kind::Maria, ["retries = 2"]).await;
+    let mut holder = app(Kind::Maria, setup.proxy.port(Kind::Maria)).await;
+    let xid = run(&mut holder, "SELECT atone_create()").await;
+    run(&mut holder, &format!("UPDATE t SET v = 7 WHERE id = 2 /*atone_xid='{xid}'*/")).await;
+    // The application ignores the lock error of its second write.
+    let headers = [("rows", "1 2"), ("idempotency-key", "one")];
+    let (outcome, _) = post((setup.gateways[0], "/orders"), &headers, b"").await;
+    run(&mut holder, &format!("SELECT atone_rollback('{xid}')")).await;
+    assert_eq!((&*outcome, setup.application.calls.load(Relaxed)), ("409 rolled_back", 2));
+    assert_eq!(setup.growth().await, 0);
+}
+
+#[tokio::test]
+async fn a_slow_upload_takes_its_turn_only_at_its_end() {
+    let keys = ["max_concurrency = 1", "max_concurrency = 1\nmax_retry_bytes = 2"];
+    let mut setup = Setup::start(Kind::Maria, keys).await;
+    for gateway in setup.gateways {
+        let mut slow = TcpStream::connect(("127.0.0.1", gateway)).await.unwrap();
+        let start = "POST /orders HTTP/1.1\r\nHost: shop\r\nRows: 1\r\nContent-Length: 6\r\n\r\nabc";
+        slow.write_all(start.as_bytes()).await.unwrap();
+        for _ in 0..3 {
+            assert_eq!(post((gateway, "/orders"), &[("rows", "2")], b"").await.0, "200 committed");
+        }
+        slow.write_all(b"def").await.unwrap();
+        let mut status = [0; 12];
+        slow.read_exact(&mut status).await.unwrap();
+        assert_eq!((&status, setup.growth().await), (b"HTTP/1.1 200", 4));
+    }
+    // Streamed requests still run one at a time.
+    assert_eq!(opposite_orders(setup.gateways[1], 24, b"order").await, 24);
+    assert_eq!(setup.application.most_running.load(Relaxed), 1);
+}
+
+#[tokio::test]
+async fn coverage_lists_the_writing_requests_without_a_route() {
+    let setup = Setup::start(Kind::Maria, [""]).await;
+    let client = Client::builder(TokioExecutor::new()).build_http();
+    for (method, path) in
+        [("PUT", "/orders/1"), ("PUT", "/orders/2"), ("GET", "/orders/1"), ("POST", "/orders")]
+    {
+        let uri = format!("http://127.0.0.1:{}{path}", setup.gateways[0]);
+        let request = Request::builder().method(method).uri(uri).body(Body::empty()).unwrap();
+        assert_eq!(client.request(request).await.unwrap().status(), 200);
+    }
+    let page = setup.proxy.coordinator_api().get("/v1/coverage").unwrap().1;
+    let [only] = &page["unrouted_requests"].as_array().unwrap()[..] else { panic!("{page}") };
+    assert_eq!((only["request"].as_str(), only["count"].as_u64()), (Some("PUT /orders/*"), Some(2)));
 }
 
 /// Eight users update the same rows in opposite orders. Returns how many requests have committed.

@@ -19,6 +19,14 @@ impl Client {
         self.send_or_drop(FromProxy::WritesCommitted(committed));
     }
 
+    /// Whether a transaction has a branch, be it registered or still open.
+    pub async fn has_branches(&self, xid: Xid) -> Result<bool, CallError> {
+        match self.call(Request::HasBranches { xid }, TIMEOUT).await? {
+            Answer::HasBranches(found) => Ok(found),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+
     /// Whether a transaction is wholly undone, and had writes that failed only because of other transactions.
     pub async fn is_retryable(&self, xid: Xid) -> Result<bool, CallError> {
         match self.call(Request::IsRetryable { xid }, TIMEOUT).await? {

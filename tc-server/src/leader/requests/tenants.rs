@@ -43,33 +43,45 @@ impl Leader {
                 causes.find(named).unwrap_or("one of its branches cannot be undone").into()
             });
         } else if let Answer::Refused(Refusal::Conflict {
+            key,
             holder,
             holder_status: TxStatus::Active,
             deadlock,
             blocked,
-            ..
         }) = &mut answer
             && deadlock.is_empty()
+            && !key.is_fence()
             && let Some(idle) = self.idle_time(*holder)
         {
             let seconds = idle.as_secs();
-            *blocked =
-                format!("idle for {seconds} s; it may be waiting for a connection that the waiters hold")
-                    .into();
+            *blocked = format!(
+                "idle for {seconds} s; it may have waited for a connection that the waiters hold: set \
+                 max_concurrency in the gateway or the client package, and decide through an address without a \
+                 pooler"
+            )
+            .into();
         }
         answer
     }
 
-    /// For how long a transaction has neither written nor waited for a lock, if that is long.
+    /// For how long a transaction has done nothing, if that is long.
+    ///
+    /// A pause that has just ended counts too. The first waiter that times out frees a connection, which lets the
+    /// holder go on, so the other waiters find it active again.
     fn idle_time(&self, xid: Xid) -> Option<Duration> {
-        let last = self.node.read(|state| Some(state.transaction(xid)?.timeline.last()?.at))?;
+        let (last, last_pause) = self.node.read(|state| {
+            let timeline = &state.transaction(xid)?.timeline;
+            let pauses = timeline.windows(2).map(|pair| pair[1].at.saturating_sub(pair[0].at));
+            let last_pause = pauses.map(Duration::from_millis).rfind(|pause| *pause >= IDLE);
+            Some((timeline.last()?.at, last_pause))
+        })?;
         let idle = Duration::from_millis(self.now().saturating_sub(last));
         // The lists are searched only for a holder that is slow.
         let is_busy = || {
             !self.open_branches(xid).is_empty()
                 || self.waits().iter().any(|wait| wait.waiter.xid == Some(xid))
         };
-        (idle >= IDLE && !is_busy()).then_some(idle)
+        if idle >= IDLE && !is_busy() { Some(idle) } else { last_pause }
     }
 
     /// Whether this message concerns another tenant's transaction.
@@ -108,6 +120,7 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         | Request::PipelinedBegin { xid, .. }
         | Request::Failed { xid, .. }
         | Request::IsRetryable { xid }
+        | Request::HasBranches { xid }
         | Request::Commit { xid, .. }
         | Request::Rollback { xid, .. }
         | Request::StatusOf { xid } => Some(*xid),

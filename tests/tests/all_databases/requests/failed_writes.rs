@@ -100,6 +100,10 @@ async fn only_a_strict_transaction_is_concerned(shop: &Shop) {
         if message.contains("(active: idle for ") { Ok(()) } else { Err(message) }
     })
     .await;
+    // The holder goes on, as it does once the first waiter has timed out.
+    holder.run(HELD).await.unwrap();
+    let (_, message) = strict(shop).await.run(HELD).await.unwrap_err();
+    assert!(message.contains("set max_concurrency"), "{:?}: {message}", shop.kind);
     holder.decide("rollback").await;
 }
 
