@@ -15,7 +15,7 @@ impl Control {
     /// The name of the result column.
     pub fn column_name(&self) -> &str {
         self.column.as_deref().unwrap_or(match self.function {
-            Function::Commit | Function::Rollback => "status",
+            Function::Commit | Function::Rollback | Function::Status => "status",
             Function::Tcc => "token",
             Function::Barrier => "barrier",
             Function::Publish => "id",
@@ -49,6 +49,8 @@ pub enum Function {
     Commit,
     /// `atone_rollback([xid])`
     Rollback,
+    /// `atone_status(xid)`
+    Status,
     /// `atone_tcc(target, confirm_path, cancel_path[, payload[, headers]])`
     Tcc,
     /// `atone_barrier(token)`
@@ -60,7 +62,7 @@ pub enum Function {
 }
 
 /// The functions that have a name.
-const NAMES: [(&str, Function); 11] = [
+const NAMES: [(&str, Function); 12] = [
     ("atone_begin", Function::Begin),
     ("atone_create", Function::Create),
     ("atone_join_local", Function::JoinLocal),
@@ -69,6 +71,7 @@ const NAMES: [(&str, Function); 11] = [
     ("atone_leave", Function::Leave),
     ("atone_commit", Function::Commit),
     ("atone_rollback", Function::Rollback),
+    ("atone_status", Function::Status),
     ("atone_tcc", Function::Tcc),
     ("atone_barrier", Function::Barrier),
     ("atone_publish", Function::Publish),
@@ -101,7 +104,7 @@ impl Function {
         match self {
             Self::Begin | Self::Create => arguments <= 3,
             Self::Xid | Self::Leave => arguments == 0,
-            Self::Join | Self::JoinLocal | Self::SetXid | Self::Barrier => arguments == 1,
+            Self::Join | Self::JoinLocal | Self::SetXid | Self::Barrier | Self::Status => arguments == 1,
             Self::Tcc => matches!(arguments, 3..=5),
             Self::Publish => matches!(arguments, 3 | 4),
             Self::Commit | Self::Rollback => arguments <= 1,

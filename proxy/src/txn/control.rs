@@ -1,6 +1,6 @@
 //! Control operations: begin, create, join, leave, commit and rollback, for both protocols.
 
-use super::{Binding, ClientError, ErrorKind, Scope, messaging};
+use super::{Binding, ClientError, ErrorKind, Scope, messaging, tag::Tag};
 use atone_protocol::{CallError, Refusal, TxStatus, Xid, primaries::Standing, targets::Payload};
 use atone_undo_log::control::Function;
 use std::time::Duration;
@@ -107,6 +107,14 @@ pub async fn execute<S: ControlSession>(
         Function::JoinLocal if !session.in_local_transaction() => {
             return Err(ClientError::misuse(NOT_OPEN).into());
         }
+        // A replica takes no write, so the xid matters only to reads, as that of a tag does.
+        Function::JoinLocal if session.binding().resource().backend.is_read_only() => {
+            let xid = parse_xid(argument(0))?;
+            session.binding().check_same(xid)?;
+            session.binding().record_tag(Tag { xid, inherited: false });
+            Some(xid)
+        }
+        Function::Status => return Ok(Some(status(session.binding(), argument(0)).await?.to_owned())),
         Function::JoinLocal => Some(join(session, argument(0), Scope::LocalTransaction).await?),
         Function::Tcc => {
             return Ok(Some(Box::pin(messaging::tcc(session, std::array::from_fn(argument))).await?));
@@ -204,6 +212,16 @@ async fn join<S: ControlSession>(
         Err(error) => error,
     };
     Err(ClientError::call(xid, &error).into())
+}
+
+/// The status of a global transaction, or `unknown` if the coordinator has never seen it or no longer retains it.
+async fn status(binding: &Binding, xid: Option<&str>) -> Result<&'static str, ClientError> {
+    let xid = parse_xid(xid)?;
+    match binding.resource().coordinator.status(xid).await {
+        Ok(found) => Ok(found.map_or("unknown", |(status, _reason)| status.as_str())),
+        Err(CallError::Unavailable(cause)) => Err(ClientError::not_executed(&cause)),
+        Err(error) => Err(ClientError::call(xid, &error)),
+    }
 }
 
 /// Fails if the local transaction has written. Otherwise a commit must not wait for it.

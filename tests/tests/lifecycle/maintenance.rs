@@ -145,6 +145,18 @@ async fn a_replica_is_served_for_reads_under_another_name() {
             run(&mut reader, &format!("BEGIN; SELECT v FROM t {tag}; COMMIT; SELECT v FROM t {tag}")).await,
             "10"
         );
+        // The client packages join every local transaction, also one that only reads.
+        let xid = proxy.coordinator_api().begin("", 600_000).unwrap();
+        run(&mut reader, "BEGIN").await;
+        assert_eq!(run(&mut reader, &format!("SELECT atone_join_local('{xid}')")).await, xid);
+        assert_eq!(run(&mut reader, "SELECT v FROM t").await, "10");
+        reader.query("DELETE FROM t").await.unwrap_err();
+        run(&mut reader, "ROLLBACK").await;
+        let status = format!("SELECT atone_status('{xid}')");
+        assert_eq!(run(&mut reader, &status).await, "active");
+        proxy.coordinator_api().commit(&xid).unwrap();
+        assert_eq!(run(&mut reader, &status).await, "committed");
+        assert_eq!(run(&mut reader, "SELECT atone_status('01ARZ3NDEKTSV4RRFFQ69G5FAV')").await, "unknown");
         assert_eq!(health(&proxy)["status"], "ready");
     }
 }
