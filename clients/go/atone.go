@@ -26,6 +26,8 @@ type Client struct {
 	DB *sql.DB
 	// It has a pool of its own: sessions that wait for a transaction's locks may hold all of the application's.
 	control control
+	// The places of SetMaxConcurrency, or nil.
+	turns chan struct{}
 }
 
 // Open is like [sql.Open]. The data source must lead to the proxy.
@@ -54,6 +56,23 @@ func New(connector driver.Connector) *Client {
 	return client
 }
 
+// SetMaxConcurrency limits how many global transactions run at once. Keep it below the smallest pool that they use.
+// Zero means no limit. Call it before the first transaction.
+func (c *Client) SetMaxConcurrency(limit int) {
+	c.turns = nil
+	if limit > 0 {
+		c.turns = make(chan struct{}, limit)
+	}
+}
+
+// DecideWith makes the client begin and decide through this pool, which it then owns. Behind PgBouncer, give it one that
+// leads straight to the proxy. Call it before the first transaction.
+func (c *Client) DecideWith(db *sql.DB) error {
+	old := c.control.db
+	c.control.db = db
+	return old.Close()
+}
+
 // Close closes the client's pools.
 func (c *Client) Close() error {
 	return errors.Join(c.DB.Close(), c.control.db.Close())
@@ -77,44 +96,69 @@ func (c *Client) Transaction(ctx context.Context, options Options, work func(con
 	if outer := current(ctx); outer != nil {
 		return nested(ctx, outer, work)
 	}
+	options.Timeout = cmp.Or(options.Timeout, defaultTimeout)
 	for attempt := 0; ; attempt++ {
-		xid, err := c.control.create(ctx, options.Name, cmp.Or(options.Timeout, defaultTimeout))
-		if err != nil {
-			return fmt.Errorf("atone: cannot begin a global transaction: %w", err)
-		}
-		s, err := newScope(xid, true)
-		if err != nil {
-			return err
-		}
-		isUndone, err := c.run(ctx, s, work)
+		s, mayRepeat, err := c.attempt(ctx, options, work)
 		if err == nil {
+			if s.writes.Load() == 0 {
+				warnOnce(fmt.Sprintf("atone: the global transaction %q committed without a write that Atone saw", options.Name))
+			}
 			s.committed()
 			return nil
 		}
-		if !isUndone || !s.hasConflict.Load() || attempt >= options.Retries {
+		if !mayRepeat || attempt >= options.Retries {
 			return err
 		}
 		time.Sleep(rand.N(maxBackoff * time.Duration(attempt+1)))
 	}
 }
 
+// attempt waits for a turn, runs the work in a new transaction, and decides that.
+func (c *Client) attempt(ctx context.Context, options Options, work func(context.Context) error) (*scope, bool, error) {
+	if c.turns != nil {
+		select {
+		case c.turns <- struct{}{}:
+			defer func() { <-c.turns }()
+		case <-ctx.Done():
+			return nil, false, ctx.Err()
+		case <-time.After(options.Timeout):
+			return nil, false, errNoTurn
+		}
+	}
+	xid, err := c.control.create(ctx, options.Name, options.Timeout)
+	if err != nil {
+		return nil, false, fmt.Errorf("atone: cannot begin a global transaction: %w", err)
+	}
+	s, err := newScope(xid, true)
+	if err != nil {
+		return nil, false, err
+	}
+	isUndone, err := c.run(ctx, s, work)
+	return s, isUndone && s.hasConflict.Load(), err
+}
+
 func (c *Client) run(ctx context.Context, s *scope, work func(context.Context) error) (isUndone bool, err error) {
 	mayHaveCommitted := false
 	defer func() {
+		s.isRolledBack.Store(!s.isCommitted.Load())
 		s.hasEnded.Store(true)
 		isUndone = !mayHaveCommitted && c.control.rollback(s.xid)
 	}()
-	err = work(enter(ctx, s))
+	if err = work(enter(ctx, s)); err != nil {
+		// An error may also come while rows are read.
+		s.observe(err)
+		return false, err
+	}
+	if obstacle := s.obstacle(); obstacle != nil {
+		return false, fmt.Errorf("%w: %w", ErrRolledBack, obstacle)
+	}
+	if s.outerWriters.Load() > 0 {
+		return false, fmt.Errorf("%w: %w", ErrRolledBack, errStillOpen)
+	}
 	s.hasEnded.Store(true)
-	// An error may also come while rows are read.
-	s.observe(err)
-	if failure := s.nestedFailure.Load(); err == nil && failure != nil {
-		err = fmt.Errorf("%w: a nested block has failed after it had written: %w", ErrRolledBack, *failure)
-	}
-	if err == nil {
-		err = c.control.commit(s)
-		mayHaveCommitted = !errors.Is(err, ErrRolledBack)
-	}
+	err = c.control.commit(s)
+	s.isCommitted.Store(err == nil)
+	mayHaveCommitted = !errors.Is(err, ErrRolledBack)
 	return false, err
 }
 
@@ -122,7 +166,8 @@ func nested(ctx context.Context, s *scope, work func(context.Context) error) err
 	before, err := s.writes.Load(), errors.New("it has panicked")
 	defer func() {
 		if s.observe(err); err != nil && s.writes.Load() > before {
-			s.nestedFailure.Store(&err)
+			failure := fmt.Errorf("a nested block has failed after it had written: %w", err)
+			s.failure.Store(&failure)
 		}
 	}()
 	err = work(ctx)

@@ -62,6 +62,8 @@ type transaction struct {
 	conn        *conn
 	joined      *scope
 	uncommitted int64
+	// The scope in which it began, and another one whose outerWriters counts it.
+	begunIn, countedIn *scope
 	// The server may have ended it, so that further statements need tags.
 	mayHaveEnded bool
 }
@@ -72,7 +74,7 @@ func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx
 		return nil, err
 	}
 	// Its statements may come without a context.
-	c.local = &transaction{Tx: tx, conn: c}
+	c.local = &transaction{Tx: tx, conn: c, begunIn: current(ctx)}
 	if s := current(ctx); s != nil {
 		if err := c.join(ctx, s); err != nil {
 			return nil, errors.Join(err, c.local.Rollback())
@@ -81,15 +83,22 @@ func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx
 	return c.local, nil
 }
 
-func (t *transaction) Commit() error {
+func (t *transaction) end() {
 	t.conn.local = nil
+	if t.countedIn != nil {
+		t.countedIn.outerWriters.Add(-1)
+	}
+}
+
+func (t *transaction) Commit() error {
+	t.end()
 	err := t.Tx.Commit()
 	t.joined.observe(err)
 	return err
 }
 
 func (t *transaction) Rollback() error {
-	t.conn.local = nil
+	t.end()
 	if t.joined != nil {
 		t.joined.writes.Add(-t.uncommitted)
 	}
@@ -107,6 +116,19 @@ func (c *conn) join(ctx context.Context, s *scope) error {
 	err := c.call(ctx, "atone_join_local('"+s.xid+"')")
 	if err == nil {
 		c.local.joined = s
+	}
+	return err
+}
+
+// leave frees a local transaction that has only read in a block that has committed.
+func (c *conn) leave(ctx context.Context) error {
+	local := c.local
+	if local == nil || local.joined == nil || !local.joined.isCommitted.Load() || local.uncommitted > 0 {
+		return nil
+	}
+	err := c.call(ctx, "atone_leave()")
+	if err == nil {
+		local.joined = nil
 	}
 	return err
 }
@@ -138,6 +160,9 @@ func (c *conn) textFor(s *scope, text string) string {
 
 // run sends a statement within its global transaction.
 func run[T any](ctx context.Context, c *conn, text string, send func(text string) (T, error)) (result T, err error) {
+	if err = c.leave(ctx); err != nil {
+		return result, err
+	}
 	s, local := c.scopeOf(ctx), c.local
 	if s == nil && local == nil {
 		return send(text)
@@ -156,6 +181,10 @@ func run[T any](ctx context.Context, c *conn, text string, send func(text string
 		s.writes.Add(1)
 		if sent == text {
 			local.uncommitted++
+		}
+		if local != nil && local.begunIn != s && local.countedIn == nil {
+			local.countedIn = s
+			s.outerWriters.Add(1)
 		}
 	}
 	result, err = send(sent)

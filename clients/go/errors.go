@@ -17,6 +17,9 @@ var (
 	// ErrNotInitiator is the error of OnCommit in a service that has only joined the transaction.
 	ErrNotInitiator = errors.New("atone: OnCommit works only in the service that began the transaction; use atone_publish")
 
+	errNoTurn    = errors.New("atone: the transaction did not get its turn within its timeout; see SetMaxConcurrency")
+	errStillOpen = errors.New("a local transaction is still open at the end of the block, and the commit would wait " +
+		"for it; begin it inside the block")
 	errMalformed = errors.New("atone: the xid is malformed: it must be one that Atone issued")
 )
 

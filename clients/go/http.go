@@ -2,6 +2,7 @@ package atone
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -12,10 +13,16 @@ import (
 	"sync"
 )
 
+// The headers of requests and responses in a global transaction.
 const (
-	xidHeader      = "Atone-Xid"
-	seataHeader    = "TX_XID"
-	conflictHeader = "Atone-Conflict"
+	// XidHeader carries the xid in a request.
+	XidHeader = "Atone-Xid"
+	// JoinedHeader confirms in a response that the request ran in its caller's transaction.
+	JoinedHeader = "Atone-Joined"
+	// ConflictHeader reports a deadlock or a lock timeout in a response.
+	ConflictHeader = "Atone-Conflict"
+
+	seataHeader = "TX_XID"
 )
 
 // Participant makes a handler join the transaction of a request's header. If the handler panics or answers with a 5xx
@@ -24,7 +31,7 @@ const (
 // Use it only for callers that you trust, and never at a public edge.
 func (c *Client) Participant(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		given := slices.Concat(r.Header.Values(xidHeader), r.Header.Values(seataHeader))
+		given := slices.Concat(r.Header.Values(XidHeader), r.Header.Values(seataHeader))
 		if len(given) == 0 {
 			next.ServeHTTP(w, r)
 			return
@@ -34,7 +41,11 @@ func (c *Client) Participant(next http.Handler) http.Handler {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
 		}
-		guarded := &response{ResponseWriter: w, scope: s, rollback: sync.OnceFunc(func() { c.control.rollback(s.xid) })}
+		w.Header().Set(JoinedHeader, "true")
+		guarded := &response{ResponseWriter: w, scope: s, rollback: sync.OnceFunc(func() {
+			s.isRolledBack.Store(true)
+			c.control.rollback(s.xid)
+		})}
 		status := http.StatusInternalServerError
 		defer func() {
 			s.hasEnded.Store(true)
@@ -56,9 +67,9 @@ type response struct {
 func (r *response) before(status int) {
 	r.hasFailed = r.hasFailed || status >= http.StatusInternalServerError
 	if r.scope.hasConflict.Load() {
-		r.Header().Set(conflictHeader, "true")
+		r.Header().Set(ConflictHeader, "true")
 	}
-	if r.hasFailed && r.scope.writes.Load() > 0 || r.scope.nestedFailure.Load() != nil {
+	if r.hasFailed && r.scope.writes.Load() > 0 || r.scope.obstacle() != nil {
 		r.rollback()
 	}
 }
@@ -81,8 +92,6 @@ func (r *response) Flush() {
 
 func (r *response) Unwrap() http.ResponseWriter { return r.ResponseWriter }
 
-var hostPattern = regexp.MustCompile(`^(?:(?:\*\.)?[\w.-]+|\[[0-9a-f:]+\])(?::\d+)?$`)
-
 // Transport makes an HTTP client send the xid to these hosts: host, host:port or *.domain. Each redirect is judged by
 // itself. A nil base stands for [http.DefaultTransport].
 func Transport(base http.RoundTripper, forwardTo ...string) (http.RoundTripper, error) {
@@ -98,26 +107,48 @@ func Transport(base http.RoundTripper, forwardTo ...string) (http.RoundTripper, 
 	return transport{base, hosts}, nil
 }
 
+var (
+	hostPattern = regexp.MustCompile(`^(?:(?:\*\.)?[\w.-]+|\[[0-9a-f:]+\])(?::\d+)?$`)
+	safeMethods = []string{"", http.MethodGet, http.MethodHead, http.MethodOptions}
+	// A load balancer answers so for a service that did not.
+	noAnswer = []int{http.StatusBadGateway, http.StatusGatewayTimeout}
+)
+
 type transport struct {
 	base  http.RoundTripper
 	hosts []string
 }
 
 func (t transport) RoundTrip(request *http.Request) (*http.Response, error) {
-	s := current(request.Context())
-	if s == nil || !t.isListed(request.URL) {
+	ctx := request.Context()
+	if !IsActive(ctx) || !t.isListed(request.URL) {
 		return t.base.RoundTrip(request)
 	}
-	s.writes.Add(1)
-	// A redirect copies the headers of the caller's request.
-	request = request.Clone(request.Context())
-	request.Header.Set(xidHeader, s.xid)
-	request.Header[seataHeader] = []string{s.xid}
-	response, err := t.base.RoundTrip(request)
-	if err == nil && response.Header.Get(conflictHeader) != "" {
-		s.hasConflict.Store(true)
+	line := request.Method + " " + request.URL.RequestURI()
+	call := BeginCall(ctx, request.URL.Host, line, slices.Contains(safeMethods, request.Method))
+	if call == nil {
+		return t.base.RoundTrip(request)
 	}
-	return response, err
+	// A redirect copies the headers of the caller's request.
+	request = request.Clone(ctx)
+	request.Header.Set(XidHeader, call.Xid())
+	request.Header[seataHeader] = []string{call.Xid()}
+	response, err := t.base.RoundTrip(request)
+	if err != nil {
+		call.Failed(err)
+		return nil, err
+	}
+	answer := Answer{
+		IsSuccess:   response.StatusCode < http.StatusBadRequest,
+		HasJoined:   response.Header.Get(JoinedHeader) != "",
+		HasConflict: response.Header.Get(ConflictHeader) != "",
+	}
+	if !answer.HasJoined && slices.Contains(noAnswer, response.StatusCode) {
+		call.Failed(nil)
+	} else if err := call.Answered(answer); err != nil {
+		return nil, errors.Join(err, response.Body.Close())
+	}
+	return response, nil
 }
 
 func (t transport) isListed(url *url.URL) bool {

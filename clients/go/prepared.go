@@ -16,6 +16,9 @@ type prepared struct {
 
 func (c *conn) PrepareContext(ctx context.Context, text string) (driver.Stmt, error) {
 	p := &prepared{conn: c, text: text}
+	if err := c.leave(ctx); err != nil {
+		return nil, err
+	}
 	if err := p.prepare(ctx, c.textFor(c.scopeOf(ctx), text)); err != nil {
 		return nil, err
 	}

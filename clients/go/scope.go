@@ -2,6 +2,9 @@ package atone
 
 import (
 	"context"
+	"fmt"
+	"net/http"
+	"reflect"
 	"regexp"
 	"sync"
 	"sync/atomic"
@@ -10,6 +13,7 @@ import (
 var xidPattern = regexp.MustCompile(`^[0-7][0-9A-HJKMNP-TV-Za-hjkmnp-tv-z]{25}$`)
 
 // scope is this service's part in a global transaction. Goroutines with its context share it until it ends.
+// After a rollback they stay in it, so that the proxy refuses their writes.
 type scope struct {
 	xid     string
 	decides bool
@@ -17,12 +21,16 @@ type scope struct {
 	writes atomic.Int64
 	// A statement met a deadlock or a lock timeout, here or in a service that was called.
 	hasConflict atomic.Bool
-	// The error of a nested block that had written.
-	nestedFailure atomic.Pointer[error]
-	hasEnded      atomic.Bool
+	// What prevents the commit, such as the error of a nested block that had written.
+	failure atomic.Pointer[error]
+	// The open local transactions that began before this scope and have written in it.
+	outerWriters atomic.Int64
 
-	mutex    sync.Mutex
-	onCommit []func()
+	hasEnded, isRolledBack, isCommitted atomic.Bool
+
+	mutex      sync.Mutex
+	onCommit   []func()
+	unanswered []*Call
 }
 
 type scopeKey struct{}
@@ -38,9 +46,34 @@ func enter(ctx context.Context, s *scope) context.Context {
 	return context.WithValue(ctx, scopeKey{}, s)
 }
 
+// ginKey is the key under which a *gin.Context returns itself.
+const ginKey = "_gin-gonic/gin/contextkey"
+
 func current(ctx context.Context) *scope {
-	if s, _ := ctx.Value(scopeKey{}).(*scope); s != nil && !s.hasEnded.Load() {
+	s, isSet := ctx.Value(scopeKey{}).(*scope)
+	if !isSet {
+		// By default, Gin's context does not pass on the values of its request's.
+		if gin := reflect.Indirect(reflect.ValueOf(ctx.Value(ginKey))); gin.Kind() == reflect.Struct {
+			if request, _ := gin.FieldByName("Request").Interface().(*http.Request); request != nil {
+				s, _ = request.Context().Value(scopeKey{}).(*scope)
+			}
+		}
+	}
+	if s != nil && (!s.hasEnded.Load() || s.isRolledBack.Load()) {
 		return s
+	}
+	return nil
+}
+
+// obstacle returns why the transaction must not commit, or nil.
+func (s *scope) obstacle() error {
+	if failure := s.failure.Load(); failure != nil {
+		return *failure
+	}
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	if len(s.unanswered) > 0 {
+		return fmt.Errorf("a call to %s got no answer, so half of its work may be done", s.unanswered[0].host)
 	}
 	return nil
 }
@@ -54,6 +87,27 @@ func (s *scope) observe(err error) {
 // IsActive reports whether the context is in a global transaction.
 func IsActive(ctx context.Context) bool {
 	return current(ctx) != nil
+}
+
+// Current returns the xid of the context's global transaction. Whoever knows it can decide the transaction.
+func Current(ctx context.Context) (xid string, ok bool) {
+	if s := current(ctx); s != nil {
+		return s.xid, true
+	}
+	return "", false
+}
+
+// Observe records a statement that the context's transaction has run without this package's connector, and its error
+// if it has one. It serves to cover a further driver.
+func Observe(ctx context.Context, statement string, err error) {
+	s := current(ctx)
+	if s == nil {
+		return
+	}
+	if found := kindOf(statement); found == kindWrite || found == kindMixed {
+		s.writes.Add(1)
+	}
+	s.observe(err)
 }
 
 // Detached returns a context outside the global transaction. Its work needs a local transaction of its own.

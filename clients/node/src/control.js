@@ -13,10 +13,15 @@ const { detached } = require("./scope.js");
 
 const REPEAT_MS = 10_000;
 const REPEAT_PAUSE_MS = 250;
+/** A transaction lasts for at most ten minutes. */
+const AWAIT_COMMIT_MS = 660_000;
+const MAX_POLL_PAUSE_MS = 1000;
 const REFUSED = [...FINISHED, ...READ_UNDONE];
 
 class Control {
   #pool;
+  /** @type {Map<string, (() => unknown)[]>} The commit hooks that wait, by xid. */
+  #awaited = new Map();
 
   /** @param {any} pool */
   constructor(pool) {
@@ -55,6 +60,46 @@ class Control {
       process.emitWarning(`a global rollback failed with ${Object(error).code}`, "AtoneWarning");
       return false;
     }
+  }
+
+  /**
+   * Runs the action in the background once another service has committed the transaction.
+   * @param {string} xid
+   * @param {() => unknown} action
+   */
+  awaitCommit = (xid, action) => {
+    const actions = this.#awaited.get(xid);
+    if (actions) return void actions.push(action);
+    this.#awaited.set(xid, [action]);
+    detached(async () => {
+      const isCommitted = await this.#poll(xid);
+      const due = isCommitted ? this.#awaited.get(xid) : [];
+      this.#awaited.delete(xid);
+      for (const one of due ?? []) {
+        try {
+          await one();
+        } catch (error) {
+          process.emitWarning(`a commit hook failed: ${error}`, "AtoneWarning");
+        }
+      }
+    });
+  };
+
+  /**
+   * Resolves to whether the transaction has committed.
+   * @param {string} xid
+   */
+  async #poll(xid) {
+    const deadline = performance.now() + AWAIT_COMMIT_MS;
+    for (let pause = 20; performance.now() < deadline; pause = Math.min(2 * pause, MAX_POLL_PAUSE_MS)) {
+      await sleep(pause);
+      // An error leaves the outcome open.
+      const status = await this.#call("atone_status", xid).catch(() => "active");
+      if (status === "unknown") break;
+      if (status !== "active") return status === "committed";
+    }
+    process.emitWarning("commit hooks were dropped, because their transaction's outcome is unknown", "AtoneWarning");
+    return false;
   }
 
   /**

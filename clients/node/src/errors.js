@@ -7,6 +7,8 @@ const READ_UNDONE = [1213, "40001"];
 const FINISHED = [1792, "25006"];
 /** MySQL looks for a stored function: 1046 without a schema, and 1370 without the right. */
 const UNKNOWN_FUNCTION = [1305, 1046, 1370, "42883"];
+const NOT_ATONE =
+  "this connection does not lead to the Atone proxy, so its writes could not be undone; point its URL at the proxy";
 
 class AtoneError extends Error {
   name = this.constructor.name;
@@ -39,7 +41,9 @@ class NotAtoneError extends AtoneError {}
  * @param {(number | string)[]} codes
  */
 function hasCode(error, codes) {
-  return codes.includes(error?.errno) || codes.includes(error?.code);
+  // Prisma's adapters report the database's code as a text, in the cause.
+  const adapted = error?.cause?.originalCode;
+  return codes.some((code) => code === error?.errno || code === error?.code || String(code) === adapted);
 }
 
 /**
@@ -47,15 +51,14 @@ function hasCode(error, codes) {
  * @param {unknown} cause
  */
 function explain(cause) {
-  const message =
-    "this connection does not lead to the Atone proxy, so its writes could not be undone; point its URL at the proxy";
-  return hasCode(cause, UNKNOWN_FUNCTION) ? new NotAtoneError(message, { cause }) : cause;
+  return hasCode(cause, UNKNOWN_FUNCTION) ? new NotAtoneError(NOT_ATONE, { cause }) : cause;
 }
 
 module.exports = {
   AtoneError,
   CONFLICT,
   FINISHED,
+  NOT_ATONE,
   NotAtoneError,
   OutcomeUnknownError,
   READ_UNDONE,

@@ -1,47 +1,98 @@
-// Forwards the xid in calls of `fetch`. Its diagnostics channels report each request by itself, redirects too.
+// Forwards the xid in calls of `fetch` and `node:http`, on which axios and got build. Each redirect is a call of its own.
 const { subscribe } = require("node:diagnostics_channel");
-const { current, forward } = require("./scope.js");
+const { Agent } = require("node:http");
+const { Call } = require("./call.js");
+const { notCovered } = require("./coverage.js");
+const { current } = require("./scope.js");
 
 const ENTRY = /^(?:(?:\*\.)?[\w.-]+|\[[0-9a-f:]+\])(?::\d+)?$/;
+const XID_HEADERS = ["Atone-Xid", "TX_XID"];
 
 /** @type {string[] | undefined} */
 let hosts;
-/** @type {WeakMap<object, import("./scope.js").Scope>} */
-const calls = new WeakMap();
+/** @type {WeakMap<object, import("./call.js").Call>} */
+const fetches = new WeakMap();
 
 /** @param {readonly string[]} forwardTo */
-function instrumentFetch(forwardTo) {
+function instrumentHttp(forwardTo) {
   const entries = forwardTo.map((entry) => entry.toLowerCase());
   const wrong = entries.find((entry) => !ENTRY.test(entry));
   if (wrong !== undefined) throw new TypeError(`${wrong} is not host, host:port or *.domain`);
   if (!hosts) {
-    subscribe("undici:request:create", created);
-    subscribe("undici:request:headers", answered);
+    watchFetch();
+    patchAgent();
   }
   hosts = entries;
 }
 
-/** @param {URL} url */
-function isListed({ protocol, hostname, port }) {
-  const names = [hostname, `${hostname}:${port || (protocol === "https:" ? 443 : 80)}`];
-  return hosts?.some((one) => names.some((name) => (one.startsWith("*") ? name.endsWith(one.slice(1)) : name === one)));
+/**
+ * The URL, if its host gets the xid.
+ * @param {string} address
+ */
+function listed(address) {
+  if (!URL.canParse(address)) return undefined;
+  const url = new URL(address);
+  const names = [url.hostname, `${url.hostname}:${url.port || (url.protocol === "https:" ? 443 : 80)}`];
+  const matches = (/** @type {string} */ one) =>
+    names.some((name) => (one.startsWith("*") ? name.endsWith(one.slice(1)) : name === one));
+  return hosts?.some(matches) ? url : undefined;
 }
 
-/** @param {any} message */
-function created({ request }) {
-  const scope = current();
-  if (!scope || !URL.canParse(request.origin) || !isListed(new URL(request.origin))) return;
-  const xid = forward();
-  for (const name of ["Atone-Xid", "TX_XID"]) request.addHeader(name, xid);
-  calls.set(request, scope);
+function watchFetch() {
+  subscribe("undici:request:create", (/** @type {any} */ { request }) => {
+    const scope = current();
+    const url = scope && listed(`${String(request.origin).replace(/\/$/, "")}${request.path}`);
+    if (!scope || !url) return;
+    for (const name of XID_HEADERS) request.addHeader(name, scope.xid);
+    fetches.set(request, new Call(scope, request.method, url));
+  });
+  subscribe("undici:request:headers", (/** @type {any} */ { request, response }) => {
+    const call = fetches.get(request);
+    if (!call || response.statusCode < 200) return;
+    // Names and values alternate.
+    const names = [...response.headers].filter((_, at) => at % 2 === 0).map((name) => String(name).toLowerCase());
+    call.answered(response.statusCode, names);
+  });
+  subscribe("undici:request:error", (/** @type {any} */ { request, error }) => fetches.get(request)?.failed(error));
 }
 
-/** @param {any} message */
-function answered({ request, response }) {
-  const scope = calls.get(request);
-  if (scope && response.headers.some((/** @type {Buffer} */ part) => String(part).toLowerCase() === "atone-conflict")) {
-    scope.hasConflict = true;
+/** A request passes its agent while it is constructed, so still in its caller's context. */
+function patchAgent() {
+  /** @type {any} */
+  const prototype = Agent.prototype;
+  const { addRequest } = prototype;
+  prototype.addRequest = function (/** @type {any[]} */ ...args) {
+    const scope = current();
+    if (scope) forward(scope, args[0], args[1]);
+    return addRequest.apply(this, args);
+  };
+}
+
+/**
+ * @param {import("./scope.js").Scope} scope
+ * @param {any} request
+ * @param {{ port?: number }} options
+ */
+function forward(scope, request, { port }) {
+  const host = request.host.includes(":") ? `[${request.host}]` : request.host;
+  // The path of a request to an HTTP proxy is the whole URL.
+  const isProxied = !request.path.startsWith("/");
+  const url = listed(isProxied ? request.path : `${request.protocol}//${host}:${port}${request.path}`);
+  if (!url) return;
+  if (request.headersSent) {
+    const error = notCovered(scope, `a request to ${url.host} with Expect or raw headers cannot carry the xid`);
+    if (error) throw error;
+    return;
   }
+  for (const name of XID_HEADERS) request.setHeader(name, scope.xid);
+  const call = new Call(scope, request.method, url);
+  // A listener would change what Node.js does with a response or an error that has no other.
+  const { emit } = request;
+  request.emit = function (/** @type {string} */ event, /** @type {any[]} */ ...args) {
+    if (event === "response") call.answered(args[0].statusCode, Object.keys(args[0].headers));
+    if (event === "error" || event === "timeout") call.failed(args[0]);
+    return emit.call(this, event, ...args);
+  };
 }
 
-module.exports = { instrumentFetch };
+module.exports = { instrumentHttp };

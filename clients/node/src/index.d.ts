@@ -9,6 +9,11 @@ export interface TransactionOptions {
   retries?: number;
 }
 
+export interface Options {
+  /** The most global transactions that run at once. Keep it below the smallest pool that they use. */
+  maxConcurrency?: number;
+}
+
 /** A pool of `pg`, `mysql2` or `mysql2/promise`. */
 export interface Pool {
   query(sql: string, values: string[]): unknown;
@@ -22,7 +27,13 @@ export class Atone {
    * @param pool leads to the proxy, and serves to begin and decide. Use a pool of its own: sessions that wait for a
    * transaction's locks may hold all of the application's.
    */
-  constructor(pool: Pool);
+  constructor(pool: Pool, options?: Options);
+
+  /**
+   * Runs the work in the transaction of an xid that has come over any transport. If it rejects after it has written,
+   * that transaction is rolled back. Use it only for callers that you trust.
+   */
+  join<T>(xid: string, work: () => T | Promise<T>): Promise<T>;
 
   /**
    * Runs the work in the current global transaction, or else in a new one. That commits when the work resolves, and
@@ -49,8 +60,26 @@ export function instrumentPg(pg: { Client: unknown; Pool: unknown }): void;
 /** Does the same for the module `mysql2`, and thereby for `mysql2/promise`. */
 export function instrumentMysql2(mysql2: object): void;
 
-/** Makes `fetch` send the xid to these hosts: `host`, `host:port` or `*.domain`. Each redirect is judged by itself. */
+/** Does the same for a `PrismaClient` with a driver adapter, before its first query. It returns the client. */
+export function instrumentPrisma<T extends object>(client: T): T;
+
+/** Does the same for the copy of postgres.js that has made `sql`. The copy in `node_modules` needs no call. */
+export function instrumentPostgresJs(sql: unknown): void;
+
+/**
+ * Makes `fetch` and `node:http`, and so axios and got, send the xid to these hosts: `host`, `host:port` or `*.domain`.
+ * Each redirect is judged by itself.
+ */
+export function instrumentHttp(forwardTo: readonly string[]): void;
+
+/** Another name of {@link instrumentHttp}. */
 export function instrumentFetch(forwardTo: readonly string[]): void;
+
+/** With `strict`, work that may not be covered makes its transaction fail. Otherwise it gives one warning. */
+export function configure(options: { strict?: boolean }): void;
+
+/** The xid of this code's global transaction. Whoever knows it can decide the transaction. */
+export function current(): string | undefined;
 
 /** Whether this code runs in a global transaction. */
 export function isActive(): boolean;

@@ -1,10 +1,15 @@
 // One CommonJS module serves `import` too, so that both share the current transaction.
+const { configure } = require("./coverage.js");
 const { AtoneError, NotAtoneError, OutcomeUnknownError, RolledBackError } = require("./errors.js");
-const { instrumentFetch } = require("./fetch.js");
+const { instrumentHttp } = require("./http.js");
 const { instrumentMysql2 } = require("./mysql2.js");
 const { instrumentPg } = require("./pg.js");
-const { carry, detached, forward, isActive, onCommit } = require("./scope.js");
+const { instrumentPostgresJs } = require("./postgres.js");
+const { instrumentPrisma } = require("./prisma.js");
+const { carry, currentXid: current, detached, forward, isActive, onCommit } = require("./scope.js");
 const { Atone } = require("./transaction.js");
+
+const instrumentFetch = instrumentHttp;
 
 module.exports = {
   Atone,
@@ -13,11 +18,16 @@ module.exports = {
   OutcomeUnknownError,
   RolledBackError,
   carry,
+  configure,
+  current,
   detached,
   forward,
   instrumentFetch,
+  instrumentHttp,
   instrumentMysql2,
   instrumentPg,
+  instrumentPostgresJs,
+  instrumentPrisma,
   isActive,
   onCommit,
 };

@@ -1,13 +1,21 @@
 // The driver `mysql2`.
 const { errorMonitor } = require("node:events");
-const { explain } = require("./errors.js");
-const { carry, carryAll, detached, isActive } = require("./scope.js");
-const { patch, queued, sessionOf } = require("./session.js");
+const { carry, carryAll, current, detached, isActive } = require("./scope.js");
+const { patch, queued, refusalOf, registered, sessionOf } = require("./session.js");
 
 /** @param {any} mysql2 */
 function instrumentMysql2(mysql2) {
   const { Connection, Pool } = mysql2;
   if (!Connection?.createQuery) throw new TypeError("pass the module mysql2, not mysql2/promise");
+  patchConnection(Connection);
+  patchPool(Pool);
+  // A pool's connections may share only this base class.
+  const base = Object.getPrototypeOf(Connection);
+  registered.push(base.createQuery ? base : Connection);
+}
+
+/** @param {any} Connection */
+function patchConnection(Connection) {
   patch(Connection.prototype, "query", (connection, query, [sql, ...rest]) => {
     // A pool passes the command that it has already returned to its caller.
     const isCommand = typeof sql?.start === "function";
@@ -28,6 +36,10 @@ function instrumentMysql2(mysql2) {
       callback?.(error, statement);
     });
   });
+}
+
+/** @param {any} Pool */
+function patchPool(Pool) {
   // The socket's events would otherwise stay in the transaction that has opened it.
   patch(Pool.prototype, "getConnection", (_, borrow, args) => detached(() => borrow(...args)));
   for (const name of ["query", "execute"]) {
@@ -63,15 +75,17 @@ function carryEvents(command) {
  */
 function run(connection, original, send) {
   const session = sessionOf(connection);
-  const { text, needsProbe, settle } = session.prepare(original);
+  const scope = current();
+  const { text, needsProbe, needsLeave, settle } = session.prepare(original);
   /** @type {unknown} */
   let refusal;
+  const call = needsLeave ? "SELECT atone_leave()" : "SELECT atone_xid()";
   const probe =
-    needsProbe && connection.constructor.createQuery("SELECT atone_xid()", [], undefined, connection.config);
+    (needsProbe || needsLeave) && connection.constructor.createQuery(call, [], undefined, connection.config);
   if (probe) {
     probe.query = probe.sql;
     probe.on("error", (/** @type {unknown} */ error) => {
-      refusal = explain(error);
+      refusal = refusalOf(session, scope, error);
     });
     probe.on("result", () => {
       session.isVerified = true;
@@ -136,4 +150,4 @@ function reuse(connection, statement) {
     isActive() ? connection.execute(statement.query, ...args) : execute(...carryAll(args));
 }
 
-module.exports = { instrumentMysql2 };
+module.exports = { instrumentMysql2, patchConnection, patchPool };

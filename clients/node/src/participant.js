@@ -1,5 +1,7 @@
 // A request in its caller's transaction. If it fails after it has written, it rolls that transaction back, so that the
 // caller's fallback cannot commit half of it.
+const { RolledBackError } = require("./errors.js");
+const { checkPrisma } = require("./prisma.js");
 const { Scope, carry, enter } = require("./scope.js");
 
 /** @typedef {import("node:http").IncomingMessage} Request */
@@ -26,11 +28,13 @@ function participate(control, request, response, next) {
   if (xid === undefined) return enter(undefined, next);
   let scope;
   try {
-    scope = new Scope(String(xid));
+    scope = new Scope(String(xid), undefined, control.awaitCommit);
   } catch (malformed) {
     response.writeHead(400, { "Content-Type": "text/plain" }).end(Object(malformed).message);
     return;
   }
+  checkPrisma(scope);
+  response.setHeader("Atone-Joined", "true");
   guard(control, scope, request, response);
   enter(scope, () => {
     // A body's events come from the socket's context.
@@ -60,9 +64,9 @@ function guard(control, scope, request, response) {
     const send = response[name].bind(response);
     response[name] = (/** @type {unknown[]} */ ...args) => {
       scope.hasEnded ||= name === "end";
-      const hasFailed = response.statusCode >= 500 || failed.has(request);
-      if (!rollback && ((hasFailed && scope.writes > 0) || scope.nestedFailure)) {
-        isHeld = true;
+      const hasFailed = response.statusCode >= 500 || failed.has(request) || scope.hasFailed;
+      if (!rollback && ((hasFailed && scope.writes > 0) || scope.obstacle())) {
+        isHeld = scope.isRolledBack = true;
         rollback = control.rollback(scope.xid).then(() => {
           isHeld = false;
         });
@@ -74,4 +78,27 @@ function guard(control, scope, request, response) {
   }
 }
 
-module.exports = { fail, participate };
+/**
+ * Runs work in a transaction whose xid has come over any transport.
+ * @template T
+ * @param {import("./control.js").Control} control
+ * @param {string} xid
+ * @param {() => T | Promise<T>} work
+ */
+async function join(control, xid, work) {
+  const scope = new Scope(xid, undefined, control.awaitCommit);
+  try {
+    const result = await enter(scope, async () => await work());
+    const obstacle = scope.obstacle();
+    if (obstacle) throw new RolledBackError(obstacle.message, obstacle);
+    return result;
+  } catch (error) {
+    scope.isRolledBack = scope.writes > 0 || scope.obstacle() !== undefined;
+    if (scope.isRolledBack) await control.rollback(xid);
+    throw error;
+  } finally {
+    scope.hasEnded = true;
+  }
+}
+
+module.exports = { fail, join, participate };

@@ -1,18 +1,52 @@
 // The driver `pg`.
-const { explain } = require("./errors.js");
-const { carry, detached } = require("./scope.js");
-const { patch, queued, sessionOf } = require("./session.js");
+const { carry, current, detached } = require("./scope.js");
+const { patch, queued, refusalOf, registered, sessionOf } = require("./session.js");
 
 /** @type {WeakMap<object, Promise<unknown>>} The running probe of a client. It resolves to its error, if any. */
 const probes = new WeakMap();
 
 /** @param {any} pg */
 function instrumentPg(pg) {
-  patch(pg.Client.prototype, "query", query);
+  patchClient(pg.Client);
+  patchPool(pg.Pool);
+  registered.push(pg.Client);
+}
+
+/** @param {any} Client */
+function patchClient(Client) {
+  patch(Client.prototype, "query", query);
   // The socket's events would otherwise stay in the transaction that has opened it.
-  patch(pg.Client.prototype, "connect", (_, connect, args) => detached(() => connect(...args)));
-  patch(pg.Pool.prototype, "connect", (_, connect, args) => detached(() => connect(...args)));
-  patch(pg.Pool.prototype, "query", (_, query, args) => queued(textOf(args[0]) ?? "", () => query(...args)));
+  patch(Client.prototype, "connect", (_, connect, args) => detached(() => connect(...args)));
+}
+
+/** @param {any} Pool */
+function patchPool(Pool) {
+  patch(Pool.prototype, "connect", (_, connect, args) => detached(() => connect(...args)));
+  patch(Pool.prototype, "query", (_, query, args) => queued(textOf(args[0]) ?? "", () => query(...args)));
+}
+
+/**
+ * Runs what must precede a statement. Resolves to the error that the statement then gets, if any.
+ * @param {ReturnType<typeof sessionOf>} session
+ * @param {(text: string) => Promise<unknown>} send
+ * @param {{ needsProbe: boolean, needsLeave: boolean, wasInLocal: boolean }} needs
+ */
+async function precede(session, send, { needsProbe, needsLeave, wasInLocal }) {
+  const scope = current();
+  // On a plain database the probe fails, which must not abort a local transaction that may go on.
+  const needsSavepoint = needsProbe && wasInLocal && !session.isRegistered;
+  try {
+    if (needsLeave && !needsProbe) await send("SELECT atone_leave()");
+    if (!needsProbe) return undefined;
+    if (needsSavepoint) await send("SAVEPOINT atone_probe");
+    await send("SELECT atone_xid()");
+    session.isVerified = true;
+    return undefined;
+  } catch (cause) {
+    // If this fails too, so does the statement, with the server's own error.
+    if (needsSavepoint) await send("ROLLBACK TO atone_probe").catch(() => {});
+    return refusalOf(session, scope, cause);
+  }
 }
 
 /** @param {any} config a text, a configuration, or a submittable such as a cursor or a stream */
@@ -30,12 +64,10 @@ function query(client, send, [config, values, callback]) {
   if (config == null) return send(config);
   const session = sessionOf(client);
   const before = textOf(config) ?? "";
-  const { text, needsProbe, failed, settle } = session.prepare(before);
+  const { text, failed, settle, ...needs } = session.prepare(before);
+  const needsProbe = needs.needsProbe || needs.needsLeave;
   if (needsProbe && !probes.has(client)) {
-    const verified = () => {
-      session.isVerified = true;
-    };
-    const probe = send("SELECT atone_xid()").then(verified, explain);
+    const probe = precede(session, send, needs);
     probes.set(client, probe);
     probe.then(() => probes.delete(client));
   }
@@ -90,4 +122,4 @@ function query(client, send, [config, values, callback]) {
   );
 }
 
-module.exports = { instrumentPg };
+module.exports = { instrumentPg, patchClient, patchPool };

@@ -1,21 +1,40 @@
 // The block that begins and decides a global transaction, and the hooks for web frameworks.
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Control } = require("./control.js");
+const { warnOnce } = require("./coverage.js");
 const { OutcomeUnknownError, RolledBackError } = require("./errors.js");
-const { fail, participate } = require("./participant.js");
+const { instrumentLibraries } = require("./libraries.js");
+const { fail, join, participate } = require("./participant.js");
+const { checkPrisma } = require("./prisma.js");
 const { Scope, current, enter } = require("./scope.js");
+const { Turns } = require("./turns.js");
 
 const MAX_BACKOFF_MS = 100;
+const STILL_OPEN =
+  "a local transaction is still open at the end of the block, and the commit would wait for it; begin it inside the block";
 
 /** @typedef {import("./index.d.ts").Atone} Declared */
 
 /** @implements {Declared} */
 class Atone {
   #control;
+  #turns;
+  /** @type {Promise<void> | undefined} Until the libraries are instrumented. */
+  #starting;
 
-  /** @param {import("./index.d.ts").Pool} pool */
-  constructor(pool) {
+  /**
+   * @param {import("./index.d.ts").Pool} pool
+   * @param {import("./index.d.ts").Options} options
+   */
+  constructor(pool, { maxConcurrency = Number.MAX_SAFE_INTEGER, ...unknown } = {}) {
+    if (Object.keys(unknown).length > 0) throw new TypeError(`unknown option: ${Object.keys(unknown)}`);
+    if (!Number.isInteger(maxConcurrency) || maxConcurrency < 1)
+      throw new TypeError("maxConcurrency must be at least 1");
     this.#control = new Control(pool);
+    this.#turns = new Turns(maxConcurrency);
+    this.#starting = instrumentLibraries().then(() => {
+      this.#starting = undefined;
+    });
   }
 
   /** @type {Declared["transaction"]} */
@@ -31,44 +50,63 @@ class Atone {
     if (typeof work !== "function") throw new TypeError("call transaction(options, work)");
     const outer = current();
     if (outer) return nested(outer, work);
+    await this.#starting;
     for (let attempt = 0; ; attempt++) {
-      const scope = new Scope(await this.#control.create(name, timeoutMs), []);
-      let result;
-      try {
-        result = await this.#runAndCommit(scope, work);
-      } catch (error) {
-        if (error instanceof OutcomeUnknownError && error.xid === scope.xid) throw error;
-        const isUndone = await this.#control.rollback(scope.xid);
-        if (!isUndone || !scope.hasConflict || attempt === retries) throw error;
-        await sleep(Math.random() * MAX_BACKOFF_MS * (attempt + 1));
-        continue;
+      await this.#turns.take(timeoutMs);
+      const outcome = await this.#attempt(name, timeoutMs, work).finally(() => this.#turns.release());
+      if (outcome.isCommitted) {
+        for (const action of outcome.actions) await action();
+        return outcome.result;
       }
-      for (const action of scope.onCommit ?? []) await action();
-      return result;
+      if (!outcome.mayRepeat || attempt === retries) throw outcome.error;
+      await sleep(Math.random() * MAX_BACKOFF_MS * (attempt + 1));
     }
   }
 
   /**
+   * Runs the work in a new transaction, and decides that.
    * @template T
-   * @param {import("./scope.js").Scope} scope
+   * @param {string} name
+   * @param {number} timeoutMs
    * @param {() => T | Promise<T>} work
+   * @returns {Promise<{ isCommitted: true, result: T, actions: (() => unknown)[] }
+   *   | { isCommitted: false, error: unknown, mayRepeat: boolean }>}
    */
-  async #runAndCommit(scope, work) {
-    let result;
+  async #attempt(name, timeoutMs, work) {
+    const scope = new Scope(await this.#control.create(name, timeoutMs), []);
     try {
+      const uncovered = checkPrisma(scope);
+      if (uncovered) throw uncovered;
       // A query builder starts only when it is awaited, so that happens inside too.
-      result = await enter(scope, async () => await work());
-    } finally {
+      const result = await enter(scope, async () => await work());
       scope.hasEnded = true;
+      const obstacle = scope.obstacle();
+      if (obstacle) throw new RolledBackError(obstacle.message, obstacle);
+      if (scope.outerWriters.size > 0) throw new RolledBackError(STILL_OPEN);
+      await this.#control.commit(scope);
+      scope.isCommitted = true;
+      if (scope.writes === 0) warnOnce(`the global transaction "${name}" committed without a write that Atone saw`);
+      return { isCommitted: true, result, actions: scope.onCommit ?? [] };
+    } catch (error) {
+      scope.isRolledBack = scope.hasEnded = true;
+      const isUnknown = error instanceof OutcomeUnknownError && error.xid === scope.xid;
+      const isUndone = !isUnknown && (await this.#control.rollback(scope.xid));
+      return { isCommitted: false, error, mayRepeat: isUndone && scope.hasConflict };
     }
-    if (scope.nestedFailure)
-      throw new RolledBackError("a nested block has failed after it had written", scope.nestedFailure);
-    await this.#control.commit(scope);
-    return result;
+  }
+
+  /** @type {Declared["join"]} */
+  async join(xid, work) {
+    await this.#starting;
+    return join(this.#control, xid, work);
   }
 
   /** @type {Declared["participant"]} */
-  participant = (request, response, next) => participate(this.#control, request, response, next);
+  participant = (request, response, next) => {
+    const run = () => participate(this.#control, request, response, next);
+    if (this.#starting) this.#starting.then(run);
+    else run();
+  };
 
   /** @type {Declared["errors"]} */
   errors = (error, request, _, next) => {
@@ -103,7 +141,7 @@ async function nested(scope, work) {
   try {
     return await work();
   } catch (cause) {
-    if (scope.writes > before) scope.nestedFailure = { cause };
+    if (scope.writes > before) scope.failure = { message: "a nested block has failed after it had written", cause };
     throw cause;
   }
 }

@@ -1,14 +1,16 @@
 const assert = require("node:assert/strict");
+const { once } = require("node:events");
 const { readFileSync } = require("node:fs");
+const { createServer } = require("node:http");
 const { test } = require("node:test");
-const { setImmediate: tick } = require("node:timers/promises");
+const { setImmediate: tick, setTimeout: sleep } = require("node:timers/promises");
 const { Atone, NotAtoneError, RolledBackError, instrumentFetch, instrumentPg, onCommit } = require("atone-client");
 const { kindOf, tagged } = require("../src/sql.js");
 
 const XID = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
 
 /** A driver like `pg` that records its statements. `errors` has the SQLSTATE for each that starts with a key. */
-function setUp(errors = {}) {
+function setUp(errors = {}, options = {}) {
   const sent = [];
   async function query(config) {
     const text = (config.text ?? config).replace(tagged("", XID), " @").replace(/^SELECT atone_(\w+).*/, "$1");
@@ -23,7 +25,7 @@ function setUp(errors = {}) {
     return type;
   });
   instrumentPg({ Client, Pool });
-  return { sent, client: new Client(), atone: new Atone({ query }) };
+  return { sent, client: new Client(), atone: new Atone({ query }, options) };
 }
 
 test("statements are classified and tagged", () => {
@@ -75,6 +77,29 @@ test("a commit is repeated until it has an answer", async () => {
     RolledBackError,
   );
   assert.deepEqual(sent, ["create", "commit", "commit", "rollback"]);
+});
+
+test("a call that is still under way prevents the commit", async () => {
+  const server = createServer(() => {}).listen(0, "127.0.0.1");
+  await once(server, "listening");
+  instrumentFetch(["127.0.0.1"]);
+  const { sent, atone } = setUp();
+  const work = async () => {
+    fetch(`http://127.0.0.1:${server.address().port}`, { method: "POST" }).catch(() => {});
+    await once(server, "request");
+  };
+  await assert.rejects(atone.transaction("test", work), /got no answer/);
+  server.close().closeAllConnections();
+  assert.deepEqual(sent, ["create", "rollback"]);
+});
+
+test("a transaction waits for its turn, but not beyond its timeout", async () => {
+  const { sent, atone } = setUp({}, { maxConcurrency: 1 });
+  const first = atone.transaction("test", () => sleep(100));
+  const [hasty, patient] = [1, 60_000].map((timeoutMs) => atone.transaction({ timeoutMs }, () => {}));
+  await assert.rejects(hasty, /did not get its turn/);
+  await Promise.all([first, patient]);
+  assert.deepEqual(sent, ["create", "commit", "create", "commit"]);
 });
 
 test("wrong options are errors", async () => {

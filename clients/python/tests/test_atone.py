@@ -1,10 +1,11 @@
 import asyncio
+import http.client
 import pathlib
 
 import pytest
 
 import atone
-from atone import _control, _http, _session, _sql
+from atone import _calls, _control, _session, _settings, _sql
 
 XID = "01ARZ3NDEKTSV4RRFFQ69G5FAV"
 STATEMENTS = (pathlib.Path(__file__).parents[2] / "statements.tsv").read_text().splitlines()[1:]
@@ -44,6 +45,7 @@ def test_a_local_transaction_joins_once_and_again_after_an_error(database):
         ]
         session.failed(ValueError())
         session.prepare("C", False, database.call)
+        session.end(undone=False)
         assert XID in session.prepare("D", True, database.call)
     assert session.prepare("E", True, database.call) == "E"
     assert database.calls == ["create", "join_local", "join_local", "commit"]
@@ -91,10 +93,52 @@ def test_a_with_block_cannot_be_retried(database):
 
 
 def test_only_listed_hosts_get_the_xid(database):
-    hosts = _http.Hosts(["stock", "pay:443", "*.svc", "[::1]:8080"])
+    hosts = _calls.Hosts(["stock", "pay:443", "*.svc", "[::1]:8080"])
     listed = ["http://STOCK:81", "https://pay", "http://a.b.svc", "http://[::1]:8080"]
     others = ["http://pay", "http://stock.example", "http://xsvc", "http://stock@other"]
-    with atone.transaction():
-        assert [url for url in listed + others if hosts.headers(url)] == listed
+    assert [url for url in listed + others if url in hosts] == listed
     with pytest.raises(ValueError):
-        _http.Hosts(["http://stock"])
+        _calls.Hosts(["http://stock"])
+
+
+def test_a_function_that_returns_a_coroutine_is_refused(database):
+    with pytest.raises(TypeError, match="coroutine"):
+        atone.transaction()(lambda: asyncio.sleep(0))()
+    assert database.calls == ["create", "rollback"]
+
+
+def test_a_transaction_waits_for_its_turn_but_not_beyond_its_timeout(database, monkeypatch):
+    monkeypatch.setattr(_settings, "turns", None)
+    atone.configure(max_concurrency=1)
+    with atone.transaction(), atone.detached(), pytest.raises(atone.AtoneError, match="turn"):
+        atone.transaction(timeout=0.01)(lambda: None)()
+    atone.transaction()(lambda: None)()
+    assert database.calls == ["create", "commit"] * 2
+
+
+def test_the_switch_for_test_suites_needs_no_proxy(database, monkeypatch):
+    monkeypatch.setattr(_settings, "is_testing", True)
+    with atone.transaction():
+        atone.on_commit(lambda: database.calls.append("action"))
+    assert database.calls == ["action"]
+
+
+def test_an_unregistered_connection_to_a_plain_database_warns_or_fails(database, monkeypatch, caplog):
+    def call(function):
+        raise ValueError(1305)
+
+    session, sent = _session.Session(), []
+    with atone.transaction():
+        assert session.prepare("DELETE FROM t", False, call, sent.append) == "DELETE FROM t"
+    assert [text.split()[0] for text in sent] == ["SAVEPOINT", "ROLLBACK", "RELEASE"]
+    assert "does not lead to the Atone proxy" in caplog.text
+    monkeypatch.setattr(_settings, "is_strict", True)
+    with pytest.raises(atone.RolledBack), atone.transaction(), pytest.raises(atone.NotAtone):
+        session.prepare("DELETE FROM t", False, call, sent.append)
+
+
+def test_a_call_by_urllib_is_noticed(database, monkeypatch):
+    monkeypatch.setattr(_calls, "_lists", {"test": _calls.Hosts(["127.0.0.1"])})
+    monkeypatch.setattr(_settings, "is_strict", True)
+    with pytest.raises(atone.AtoneError, match="has no xid"), atone.transaction():
+        http.client.HTTPConnection("127.0.0.1", 9).putrequest("POST", "/")

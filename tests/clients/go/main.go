@@ -12,6 +12,7 @@ import (
 	"log"
 	"net/http"
 	"os"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -58,9 +59,42 @@ func open(port string) *atone.Client {
 		driver, source = "pgx", "postgres://app:app-password@127.0.0.1:%s/shop?sslmode=disable"
 	}
 	opened := must(atone.Open(driver, fmt.Sprintf(source, os.Getenv(port))))
-	opened.DB.SetMaxOpenConns(4)
-	opened.DB.SetMaxIdleConns(4)
+	opened.DB.SetMaxOpenConns(number("POOL_SIZE"))
+	opened.DB.SetMaxIdleConns(number("POOL_SIZE"))
+	opened.SetMaxConcurrency(number("MAX_CONCURRENCY"))
+	must(0, opened.DecideWith(must(sql.Open(driver, fmt.Sprintf(source, os.Getenv("DECISION_PORT"))))))
 	return opened
+}
+
+func number(variable string) int { return must(strconv.Atoi(os.Getenv(variable))) }
+
+// aroundBlocks keeps one local transaction open around blocks, as the steps reuse and unfinished describe.
+func aroundBlocks(ctx context.Context, one step) error {
+	tx, err := proxy.DB.BeginTx(ctx, nil)
+	if err != nil {
+		return err
+	}
+	defer tx.Rollback()
+	block := func(work func(context.Context) error) error {
+		return proxy.Transaction(ctx, atone.Options{Name: "it's conformance"}, work)
+	}
+	send := func(text string, args ...any) func(context.Context) error {
+		return func(ctx context.Context) error {
+			_, err := tx.ExecContext(ctx, text, args...)
+			return err
+		}
+	}
+	if one.Op == "unfinished" {
+		return block(send(insert, one.Number))
+	}
+	if err := block(send("SELECT id FROM entry")); err != nil {
+		return err
+	}
+	finish := func(ctx context.Context) error { return errors.Join(send(insert, one.Number)(ctx), tx.Commit()) }
+	if one.Text == "block" {
+		return block(finish)
+	}
+	return finish(ctx)
 }
 
 // local runs a statement in a local transaction. Only its BEGIN has the context.
@@ -117,6 +151,11 @@ func run(ctx context.Context, steps []step, status *int) (err error) {
 			err = local(ctx, proxy.DB, "UPDATE account SET n = n + 1 WHERE id = "+mark, one.Number, (*sql.Tx).Commit)
 		case "transaction":
 			err = proxy.Transaction(ctx, atone.Options{Name: "it's conformance", Retries: one.Number}, rest)
+		case "reuse", "unfinished":
+			err = aroundBlocks(ctx, one)
+		case "rejoin":
+			xid, _ := atone.Current(ctx)
+			err = proxy.Join(atone.Detached(ctx), xid, rest)
 		case "detached":
 			err = rest(atone.Detached(ctx))
 		case "on_commit":
@@ -159,6 +198,7 @@ func kindOf(err error) string {
 }
 
 func main() {
+	atone.SetStrict(true)
 	dialect := mysql.New(mysql.Config{Conn: proxy.DB})
 	if isPostgres {
 		dialect = postgres.New(postgres.Config{Conn: proxy.DB})

@@ -1,10 +1,10 @@
 // Express and Sequelize, as CommonJS.
 const express = require("express");
 const { DataTypes, Sequelize, Transaction } = require("sequelize");
-const { describe, directUrl, proxyUrl, run, transactions } = require("./steps.cjs");
+const { describe, directUrl, poolSize, proxyUrl, run, transactions } = require("./steps.cjs");
 
 const [sequelize, direct] = [proxyUrl, directUrl].map((url) => {
-  const source = new Sequelize(url, { logging: false, pool: { max: 4 } });
+  const source = new Sequelize(url, { logging: false, pool: { max: poolSize } });
   source.define(
     "entry",
     { id: { type: DataTypes.BIGINT, primaryKey: true } },
@@ -23,6 +23,7 @@ function insert(source, isLocal, id) {
 const database = {
   write: (way, id) => insert(sequelize, way === "orm", id),
   bypass: (way, id) => insert(direct, way === "local", id),
+  afterCommit: (hook) => sequelize.transaction(async (transaction) => transaction.afterCommit(hook)),
   async abort(_, id) {
     const transaction = await sequelize.transaction();
     await sequelize.models.entry.create({ id }, { transaction });

@@ -1,4 +1,6 @@
 // What both services share, and the ways to write with the drivers alone.
+const http = require("node:http");
+const { text: readText } = require("node:stream/consumers");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { promisify } = require("node:util");
 const atone = require("atone-client");
@@ -7,22 +9,26 @@ const pg = require("pg");
 
 atone.instrumentPg(pg);
 atone.instrumentMysql2(mysql);
-atone.instrumentFetch(["127.0.0.1"]);
+atone.instrumentHttp(["127.0.0.1"]);
+atone.configure({ strict: true });
 
 const isPostgres = process.env.FAMILY === "postgres";
 const query = isPostgres ? "" : "?allowPublicKeyRetrieval=true";
 const url = (port) => `${process.env.FAMILY}://app:app-password@127.0.0.1:${port}/shop${query}`;
 const [proxyUrl, directUrl] = [process.env.PROXY_PORT, process.env.DIRECT_PORT].map(url);
+const poolSize = Number(process.env.POOL_SIZE);
 const INSERT = `INSERT INTO entry (id) VALUES (${isPostgres ? "$1" : "?"})`;
 
 function createPool(uri) {
   const pool = isPostgres
-    ? new pg.Pool({ connectionString: uri, max: 4 })
-    : mysql.createPool({ uri, connectionLimit: 4 });
+    ? new pg.Pool({ connectionString: uri, max: poolSize })
+    : mysql.createPool({ uri, connectionLimit: poolSize });
   return pool.on("error", () => {}).on("connect", (client) => client.on("error", () => {}));
 }
 
-const transactions = new atone.Atone(createPool(proxyUrl));
+const transactions = new atone.Atone(createPool(url(process.env.DECISION_PORT)), {
+  maxConcurrency: Number(process.env.MAX_CONCURRENCY),
+});
 const pool = createPool(proxyUrl);
 let statement;
 
@@ -56,6 +62,33 @@ const byDriver = {
   },
 };
 
+/** Runs the work with a function that sends a statement within one local transaction. What it leaves open is rolled back. */
+async function inLocal(work) {
+  const connection = await (isPostgres ? pool.connect() : pool.promise().getConnection());
+  try {
+    await connection.query("BEGIN");
+    await work((text, values) => connection.query(text, values));
+  } finally {
+    await connection.query("ROLLBACK");
+    connection.release();
+  }
+}
+
+const block = (work) => transactions.transaction("it's conformance", work);
+
+const clients = {
+  async fetch(url, options, body) {
+    const reply = await fetch(url, { ...options, body });
+    return [reply.status, await reply.text()];
+  },
+  async http(url, options, body) {
+    const reply = await new Promise((resolve, reject) =>
+      http.request(url, options, resolve).on("error", reject).end(body),
+    );
+    return [reply.statusCode, await readText(reply)];
+  },
+};
+
 /** `database` has the steps that use the ORM. */
 async function run(steps, database, response) {
   for (const { op, text, number, steps: inner } of steps) {
@@ -69,10 +102,22 @@ async function run(steps, database, response) {
       later: () => void setTimeout(rest, 300),
       try: () => rest().catch(() => {}),
       async call() {
-        const headers = { "Content-Type": "application/json" };
-        const reply = await fetch(text.split(" ")[1], { method: "POST", headers, body: JSON.stringify(inner) });
-        const body = await reply.text();
-        if (!reply.ok) throw new Error(body);
+        const [client, url] = text.split(" ");
+        const options = { method: "POST", headers: { "Content-Type": "application/json" } };
+        const [status, body] = await clients[client](url, options, JSON.stringify(inner));
+        if (status >= 400) throw new Error(body);
+      },
+      after_commit: () => database.afterCommit(rest),
+      reuse: () =>
+        inLocal(async (send) => {
+          await block(() => send("SELECT id FROM entry"));
+          const finish = () => send(INSERT, [number]).then(() => send("COMMIT"));
+          await (text === "block" ? block(finish) : finish());
+        }),
+      unfinished: () => inLocal((send) => block(() => send(INSERT, [number]))),
+      rejoin() {
+        const xid = atone.current();
+        return atone.detached(() => transactions.join(xid, rest));
       },
       sleep: () => sleep(number),
       status: () => response.status(number) && undefined,
@@ -93,4 +138,4 @@ function describe(error) {
   return `${Object.keys(kinds).find((name) => cause instanceof kinds[name]) ?? "other"} ${cause} ${cause.cause}`;
 }
 
-module.exports = { describe, directUrl, isPostgres, proxyUrl, run, transactions };
+module.exports = { describe, directUrl, isPostgres, poolSize, proxyUrl, run, transactions };

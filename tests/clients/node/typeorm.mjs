@@ -4,9 +4,9 @@ import Fastify from "fastify";
 import { DataSource, EntitySchema } from "typeorm";
 import steps from "./steps.cjs";
 
-const { describe, directUrl, isPostgres, proxyUrl, run, transactions } = steps;
+const { describe, directUrl, isPostgres, poolSize, proxyUrl, run, transactions } = steps;
 const Entry = new EntitySchema({ name: "entry", columns: { id: { type: "bigint", primary: true } } });
-const options = { type: process.env.FAMILY, poolSize: 4, entities: [Entry], extra: { allowPublicKeyRetrieval: true } };
+const options = { type: process.env.FAMILY, poolSize, entities: [Entry], extra: { allowPublicKeyRetrieval: true } };
 const open = (url) => new DataSource({ ...options, url }).initialize();
 const [source, direct] = await Promise.all([proxyUrl, directUrl].map(open));
 

@@ -78,6 +78,10 @@ class DjangoScript(Script):
         with transaction.atomic(), connections["default"].cursor() as cursor:
             cursor.execute("UPDATE account SET n = n + 1 WHERE id = %s", [number])
 
+    def after_commit(self, hook):
+        with transaction.atomic():
+            transaction.on_commit(hook)
+
     def failure(self, text):
         return Http404() if text == "handled" else RuntimeError("planned")
 

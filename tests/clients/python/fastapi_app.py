@@ -8,7 +8,7 @@ import atone.asgi
 import atone.sqlalchemy
 import httpx
 import uvicorn
-from fastapi import BackgroundTasks, FastAPI, Request
+from fastapi import BackgroundTasks, FastAPI, HTTPException, Request
 from fastapi.responses import PlainTextResponse
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from steps import DIRECT_PORT, IS_POSTGRES, PORT, PROXY_PORT, describe
@@ -22,6 +22,7 @@ engine, direct = (
 atone.sqlalchemy.instrument(engine)
 atone.sqlalchemy.instrument(direct)
 client = httpx.AsyncClient(follow_redirects=True, timeout=60)
+jobs = []
 app = FastAPI()
 app.add_middleware(atone.asgi.ParticipantMiddleware)
 app.add_exception_handler(Exception, lambda _, error: PlainTextResponse(describe(error), 500))
@@ -32,6 +33,7 @@ class Script:
 
     def __init__(self, background):
         self.background = background
+        """None unless the request has an xid."""
 
     async def run(self, steps):
         for step in steps:
@@ -66,6 +68,23 @@ class Script:
                 atone.on_commit(lambda: self.run(steps))
             case "carried":
                 await asyncio.create_task(self.run(steps))
+            case "reuse":
+                async with AsyncSession(engine) as session:
+                    async with atone.transaction("conformance"):
+                        await session.get(Entry, number)
+                    async with atone.transaction("conformance") if text == "block" else contextlib.nullcontext():
+                        session.add(Entry(id=number))
+                        await session.commit()
+            case "unfinished":
+                async with AsyncSession(engine) as session, atone.transaction():
+                    session.add(Entry(id=number))
+            case "rejoin":
+                xid = atone.current()
+                with atone.detached():
+                    async with atone.join(xid):
+                        await self.run(steps)
+            case "later" if self.background is None:
+                asyncio.get_running_loop().call_later(0.3, lambda: jobs.append(asyncio.create_task(self.run(steps))))
             case "later":
                 self.background.add_task(asyncio.sleep, 0.3)
                 self.background.add_task(self.run, steps)
@@ -79,12 +98,12 @@ class Script:
             case "status":
                 self.status = number
             case _:
-                raise RuntimeError("planned")
+                raise HTTPException(409) if text == "handled" else RuntimeError("planned")
 
 
 @app.post("/run")
 async def run(request: Request, background: BackgroundTasks):
-    script = Script(background)
+    script = Script(background if atone.is_active() else None)
     await script.run(await request.json())
     return PlainTextResponse("", script.status)
 

@@ -1,19 +1,22 @@
 """Flask over WSGI, with SQLAlchemy."""
 
+import contextlib
+
 import atone.sqlalchemy
 import atone.wsgi
 from flask import Flask, request
 from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
-from steps import DIRECT_PORT, IS_POSTGRES, PROXY_PORT, Script, describe, serve
+from steps import DECISION_PORT, DIRECT_PORT, IS_POSTGRES, PROXY_PORT, Script, describe, serve
 from tables import ADD, INSERT, POOL, Entry
+from werkzeug.exceptions import Conflict
 
 DRIVER, QUERY = ("postgresql+psycopg", "sslmode=disable") if IS_POSTGRES else ("mysql+pymysql", "ssl_disabled=true")
-engine, direct = (
+engine, direct, decisions = (
     create_engine(f"{DRIVER}://app:app-password@127.0.0.1:{port}/shop?{QUERY}", **POOL)
-    for port in (PROXY_PORT, DIRECT_PORT)
+    for port in (PROXY_PORT, DIRECT_PORT, DECISION_PORT)
 )
-atone.sqlalchemy.instrument(engine)
+atone.sqlalchemy.instrument(engine, decide_with=decisions)
 atone.sqlalchemy.instrument(direct)
 app = Flask(__name__)
 
@@ -44,6 +47,21 @@ class FlaskScript(Script):
         with engine.begin() as connection:
             connection.execute(ADD, {"id": number})
 
+    def reuse(self, way, number):
+        with Session(engine) as session:
+            with atone.transaction("it's conformance"):
+                session.get(Entry, number)
+            with atone.transaction("it's conformance") if way == "block" else contextlib.nullcontext():
+                session.add(Entry(id=number))
+                session.commit()
+
+    def unfinished(self, _, number):
+        with engine.connect() as connection, atone.transaction():
+            connection.execute(INSERT, {"id": number})
+
+    def failure(self, text):
+        return Conflict() if text == "handled" else RuntimeError("planned")
+
 
 @app.post("/run")
 def run():
@@ -52,5 +70,6 @@ def run():
     return "", script.status
 
 
+app.register_error_handler(Conflict, lambda _: ("", 409))
 app.register_error_handler(Exception, lambda error: (describe(error), 500))
 serve(atone.wsgi.ParticipantMiddleware(app))

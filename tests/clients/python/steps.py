@@ -8,18 +8,18 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import atone
-import atone.httpx
 import atone.requests
 import httpx
 import requests
 import waitress
 
 PORT, PROXY_PORT, DIRECT_PORT = (int(os.environ[name]) for name in ("PORT", "PROXY_PORT", "DIRECT_PORT"))
+DECISION_PORT = int(os.environ["DECISION_PORT"])
 IS_POSTGRES = os.environ["FAMILY"] == "postgres"
 KINDS = {atone.RolledBack: "rolled_back", atone.OutcomeUnknown: "unknown", atone.NotAtone: "not_atone"}
 
 atone.requests.instrument(["127.0.0.1"])
-atone.httpx.instrument(["127.0.0.1"])
+atone.configure(strict=True, max_concurrency=int(os.environ["MAX_CONCURRENCY"]))
 clients = {"requests": requests, "httpx": httpx.Client(follow_redirects=True)}
 workers = ThreadPoolExecutor(2)
 
@@ -39,12 +39,18 @@ class Script:
 
     def step(self, op, text, number, steps):
         match op:
-            case "write" | "abort" | "bypass" | "add":
+            case "write" | "abort" | "bypass" | "add" | "reuse" | "unfinished":
                 getattr(self, op)(text, number)
             case "transaction" if number:
                 atone.transaction("conformance", retries=number)(self.run)(steps)
             case "transaction":
                 with atone.transaction("it's conformance", timeout=30):
+                    self.run(steps)
+            case "after_commit":
+                self.after_commit(lambda: self.run(steps))
+            case "rejoin":
+                xid = atone.current()
+                with atone.detached(), atone.join(xid):
                     self.run(steps)
             case "detached":
                 with atone.detached():

@@ -1,11 +1,13 @@
 """What the services with SQLAlchemy share."""
 
+import os
+
 from sqlalchemy import BigInteger, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 INSERT = text("INSERT INTO entry (id) VALUES (:id)")
 ADD = text("UPDATE account SET n = n + 1 WHERE id = :id")
-POOL = {"pool_size": 4, "max_overflow": 0}
+POOL = {"pool_size": int(os.environ["POOL_SIZE"]), "max_overflow": 0}
 
 
 class Base(DeclarativeBase):

@@ -98,6 +98,23 @@ pub fn node(package: &Path, script: &str) -> Result<Command> {
     Ok(command)
 }
 
+/// The command that runs a Rails example, with Debian's gems.
+pub fn rails(example: &str) -> Result<Command> {
+    program("rails", &["ruby-railties", "ruby-activerecord", "ruby-pg", "puma"])?;
+    let mut command = Command::new(program("ruby", &["ruby"])?);
+    command.arg(folder(example).join("app.rb"));
+    Ok(command)
+}
+
+/// The command that runs a PHP example in PHP's own server, on the port in `PORT`.
+pub fn php(example: &str) -> Result<Command> {
+    let php = program("php", &["php-cli", "php-pgsql", "php-mysql"])?;
+    let mut command = Command::new("sh");
+    command.args(["-c", "exec \"$0\" -q -S \"127.0.0.1:$PORT\" index.php"]).arg(php);
+    command.current_dir(folder(example));
+    Ok(command)
+}
+
 /// The command that runs a Go example.
 pub fn go(example: &str) -> Result<Command> {
     let go = program("go", &["golang-go"])?;

@@ -1,7 +1,10 @@
 """Global transactions through the Atone proxy."""
 
+from ._configure import configure
 from ._errors import AtoneError, NotAtone, OutcomeUnknown, RolledBack
+from ._participant import join
 from ._scope import carry, detached, forward, is_active, on_commit
+from ._scope import current_xid as current
 from ._transaction import transaction
 
 __all__ = [
@@ -10,9 +13,12 @@ __all__ = [
     "OutcomeUnknown",
     "RolledBack",
     "carry",
+    "configure",
+    "current",
     "detached",
     "forward",
     "is_active",
+    "join",
     "on_commit",
     "transaction",
 ]

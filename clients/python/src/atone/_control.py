@@ -39,6 +39,14 @@ class Database(abc.ABC):
     async def acall(self, function: str, *arguments: str) -> str:
         return await asyncio.to_thread(self.call, function, *arguments)
 
+    def is_in_test_case(self) -> bool:
+        """Whether a test framework keeps a local transaction open around this code."""
+        return False
+
+    def release_thread(self) -> None:
+        """Closes what belongs to this thread, which is about to end."""
+        return None
+
 
 databases: list[Database] = []
 """The first one serves to begin and decide."""
@@ -55,7 +63,7 @@ def complete(coroutine: Coroutine[Any, Any, T]) -> T:
 
 class Control:
     def __init__(self, *, is_async: bool) -> None:
-        self._is_async = is_async
+        self.is_async = is_async
 
     async def create(self, name: str, timeout: float) -> str:
         return await self._call("atone_create", name, str(round(timeout * 1000)), "strict")
@@ -80,7 +88,7 @@ class Control:
             return False
 
     async def pause(self, seconds: float) -> None:
-        if self._is_async:
+        if self.is_async:
             await asyncio.sleep(seconds)
         else:
             time.sleep(seconds)
@@ -101,7 +109,7 @@ class Control:
             raise AtoneError('no database: add "atone.django" to INSTALLED_APPS, or call atone.sqlalchemy.instrument')
         try:
             with detached():
-                if self._is_async:
+                if self.is_async:
                     return await databases[0].acall(function, *arguments)
                 return databases[0].call(function, *arguments)
         except Exception as error:

@@ -1,5 +1,7 @@
 """This service's part in a global transaction."""
 
+import abc
+import asyncio
 import contextlib
 import functools
 import re
@@ -16,8 +18,33 @@ T = TypeVar("T")
 _XID = re.compile(r"[0-7][0-9A-HJKMNP-TV-Za-hjkmnp-tv-z]{25}")
 
 
+def owner() -> object:
+    """The task or else the thread that runs this code."""
+    with contextlib.suppress(RuntimeError):
+        if task := asyncio.current_task():
+            return task
+    return threading.current_thread()
+
+
+class Unit(abc.ABC):
+    """An ORM's session, which may hold changes that it has not sent yet."""
+
+    owner: object
+
+    @abc.abstractmethod
+    def has_pending(self) -> bool: ...
+
+    @abc.abstractmethod
+    async def flush(self, is_async: bool) -> None: ...
+
+    @abc.abstractmethod
+    async def discard(self, is_async: bool) -> None:
+        """Rolls its local transaction back."""
+
+
 class Scope:
-    """Tasks and threads that inherit it share it until it ends."""
+    """Tasks and threads that inherit it share it until it ends. After a rollback they stay in it, so that the proxy
+    refuses their writes."""
 
     def __init__(self, xid: str, *, decides: bool) -> None:
         if not _XID.fullmatch(xid):
@@ -28,14 +55,40 @@ class Scope:
         """The writes and calls that may have taken effect. A local rollback takes its own back."""
         self.has_conflict = False
         """A statement met a deadlock or a lock timeout, here or in a service that was called."""
-        self.nested_failure: BaseException | None = None
-        """The exception of a nested block that had written."""
-        self.has_ended = False
+        self.failure: AtoneError | None = None
+        """What prevents the commit, such as the exception of a nested block that had written."""
+        self.unanswered: dict[object, str] = {}
+        """The calls that have no answer, each with its host."""
+        self.open_writers: dict[object, object] = {}
+        """The sessions whose open local transaction has written, each with its `owner`."""
+        self.units: dict[object, Unit] = {}
+        """The ORM's sessions that were used."""
+        self.await_commit: Callable[[Callable[[], object]], None] | None = None
+        """A participant's way to run an action once the transaction has committed."""
+        self.has_failed = False
+        """A participant's handler has raised, whatever status that is answered with."""
+        self.has_ended = self.is_rolled_back = self.is_committed = False
         self._lock = threading.Lock()
 
     def count(self, writes: int) -> None:
         with self._lock:
             self.writes += writes
+
+    def obstacle(self) -> AtoneError | None:
+        """Why the transaction must not commit, if there is a reason."""
+        hosts = list(self.unanswered.values())
+        if self.failure or not hosts:
+            return self.failure
+        return AtoneError(f"a call to {hosts[0]} got no answer, so half of its work may be done")
+
+    def after_commit(self, action: Callable[[], object]) -> None:
+        """Runs a framework's own commit hook after the global commit, whichever service decides."""
+        if self.is_committed:
+            action()
+        elif self.on_commit is not None:
+            self.on_commit.append(action)
+        elif self.await_commit:
+            self.await_commit(action)
 
 
 variable: ContextVar[Scope | None] = ContextVar("atone", default=None)
@@ -43,7 +96,19 @@ variable: ContextVar[Scope | None] = ContextVar("atone", default=None)
 
 def current() -> Scope | None:
     scope = variable.get()
-    return None if scope is None or scope.has_ended else scope
+    return None if scope is None or scope.has_ended and not scope.is_rolled_back else scope
+
+
+def current_xid() -> str | None:
+    """The xid of this code's global transaction. Whoever knows it can decide the transaction."""
+    scope = current()
+    return scope.xid if scope else None
+
+
+def record_exception() -> None:
+    """A web framework is about to answer an exception."""
+    if scope := current():
+        scope.has_failed = True
 
 
 @contextlib.contextmanager

@@ -1,18 +1,28 @@
 """The block that begins and decides a global transaction."""
 
+import concurrent.futures
 import functools
 import inspect
 import random
+import sys
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
 
+from . import _control, _settings
 from ._control import Control, complete
 from ._errors import AtoneError, OutcomeUnknown, RolledBack
-from ._scope import Scope, current, variable
+from ._libraries import instrument_libraries
+from ._scope import Scope, Unit, current, entered, owner, variable
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 MAX_BACKOFF_SECONDS = 0.1
+_TURN_PAUSE_SECONDS = 0.005
+_STILL_OPEN = (
+    "a local transaction is still open at the end of the block, or a session has changes that it has not sent; "
+    "commit it inside the block"
+)
 
 
 class _Attempt:
@@ -20,41 +30,116 @@ class _Attempt:
 
     def __init__(self, control: Control) -> None:
         self._control = control
+        self._scope: Scope | None = None
         self.may_repeat = False
         """It is wholly undone, and has met a deadlock, a lock timeout or a change that was rolled back."""
 
     async def begin(self, name: str, timeout: float) -> None:
-        outer = current()
+        instrument_libraries()
+        self._name, outer = name, current()
         self._is_nested = outer is not None
-        self._scope = outer or Scope(await self._control.create(name, timeout), decides=True)
+        is_testing = _settings.is_testing or any(one.is_in_test_case() for one in _control.databases[:1])
+        if outer is None and is_testing:
+            return
+        self._scope = outer or await self._create(timeout)
         self._writes_before = self._scope.writes
         self._token = variable.set(self._scope)
 
     async def end(self, error: BaseException | None) -> None:
-        variable.reset(self._token)
         scope = self._scope
+        if scope is None:
+            return
+        variable.reset(self._token)
         if self._is_nested:
             if error is not None and scope.writes > self._writes_before:
-                scope.nested_failure = error
+                scope.failure = AtoneError("a nested block has failed after it had written")
+                scope.failure.__cause__ = error
             return
-        scope.has_ended = True
-        if error is not None:
-            return await self._roll_back()
         try:
-            if scope.nested_failure is not None:
-                raise RolledBack("a nested block has failed after it had written") from scope.nested_failure
-            await self._control.commit(scope)
-        except OutcomeUnknown:
-            raise
-        except AtoneError:
-            await self._roll_back()
-            raise
+            await (self._commit(scope) if error is None else self._roll_back(scope))
+        finally:
+            self._release_turn()
+        if not scope.is_committed:
+            return
+        if not scope.writes:
+            _settings.warn_once(f"the global transaction {self._name!r} committed without a write that Atone saw")
         for action in scope.on_commit or ():
             if inspect.isawaitable(result := action()):
                 await result
 
-    async def _roll_back(self) -> None:
-        self.may_repeat = await self._control.rollback(self._scope.xid) and self._scope.has_conflict
+    async def _create(self, timeout: float) -> Scope:
+        """Waits for a turn, and begins a transaction."""
+        turns, deadline = _settings.turns, time.monotonic() + timeout
+        # Threads and the tasks of any event loop share the turns, so a task polls.
+        while turns and not turns.acquire(timeout=0 if self._control.is_async else timeout):
+            if time.monotonic() >= deadline:
+                raise AtoneError("the transaction did not get its turn within its timeout; see max_concurrency")
+            await self._control.pause(_TURN_PAUSE_SECONDS)
+        self._release_turn: Callable[[], None] = turns.release if turns else lambda: None
+        try:
+            return Scope(await self._control.create(self._name, timeout), decides=True)
+        except BaseException:
+            self._release_turn()
+            raise
+
+    async def _commit(self, scope: Scope) -> None:
+        scope.has_ended = True
+        try:
+            if obstacle := scope.obstacle():
+                raise RolledBack(str(obstacle)) from obstacle.__cause__
+            # The commit would wait for this code's own local transaction, or go on without a part of its work.
+            if owner() in list(scope.open_writers.values()) or any(unit.has_pending() for unit in _own_units(scope)):
+                raise RolledBack(_STILL_OPEN)
+            await self._control.commit(scope)
+        except OutcomeUnknown:
+            scope.is_rolled_back = True
+            raise
+        except AtoneError:
+            await self._roll_back(scope)
+            raise
+        scope.is_committed = True
+
+    async def _roll_back(self, scope: Scope) -> None:
+        scope.has_ended = scope.is_rolled_back = True
+        try:
+            # A session's row locks would hold up the undo, and a retry must not see its objects' undone values.
+            with entered(None):
+                for unit in _own_units(scope):
+                    await unit.discard(self._control.is_async)
+        finally:
+            self.may_repeat = await self._control.rollback(scope.xid) and scope.has_conflict
+
+
+def _own_units(scope: Scope) -> list[Unit]:
+    """The sessions of this task or thread. Others may still be in use."""
+    return [unit for unit in list(scope.units.values()) if unit.owner is owner()]
+
+
+def _refuse_in_dependency() -> None:
+    """FastAPI runs a dependency with `yield` apart from the handler, and its second half after the response."""
+    frame: Any = sys._getframe(2)
+    if not frame.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
+        return
+    while (frame := frame.f_back) and frame.f_globals.get("__name__") == "contextlib":
+        pass
+    caller = frame.f_globals.get("__name__", "") if frame else ""
+    advice = "in a FastAPI dependency; decorate the handler with @atone.transaction()"
+    if caller.startswith("anyio."):
+        raise AtoneError(f"a block would not cover the handler {advice}")
+    if caller.startswith("fastapi."):
+        message = f"a block may commit only after the response {advice}"
+        if _settings.is_strict:
+            raise AtoneError(message)
+        _settings.warn_once(message)
+
+
+def _finished(result: object) -> object:
+    """Returns a function's result, unless its work is still to come."""
+    if not inspect.isawaitable(result) and not isinstance(result, concurrent.futures.Future):
+        return result
+    if inspect.iscoroutine(result):
+        result.close()
+    raise TypeError("the function returned a coroutine or a future, which would run after the commit; await it inside")
 
 
 class transaction:
@@ -76,12 +161,14 @@ class transaction:
         self._attempt: _Attempt | None = None
 
     def __enter__(self) -> None:
+        _refuse_in_dependency()
         complete(self._enter(Control(is_async=False)))
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         complete(self.__aexit__(kind, error, traceback))
 
     async def __aenter__(self) -> None:
+        _refuse_in_dependency()
         await self._enter(Control(is_async=True))
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -110,7 +197,7 @@ class transaction:
         @functools.wraps(function)
         def run(*args: Any, **kwargs: Any) -> Any:
             async def work() -> Any:
-                return function(*args, **kwargs)
+                return _finished(function(*args, **kwargs))
 
             return complete(self._run(Control(is_async=False), name, work))
 

@@ -1,9 +1,10 @@
 """Joins the transaction of a request's header, in any ASGI application."""
 
+import sys
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
-from ._http import CONFLICT_HEADER, Participant
+from ._participant import Participant
 from ._scope import entered
 
 Message = MutableMapping[str, Any]
@@ -33,10 +34,12 @@ class ParticipantMiddleware:
         async def guarded(message: Message) -> None:
             nonlocal has_started
             if message["type"] == "http.response.start":
-                has_started = True
+                # A handler for a status, such as 404, sends its response while its exception is being handled.
+                participant.scope.has_failed |= message["status"] >= 400 and sys.exc_info()[1] is not None
                 await participant.before_response(message["status"])
-                if participant.scope.has_conflict:
-                    message["headers"] = [*message.get("headers", ()), (CONFLICT_HEADER.lower().encode(), b"true")]
+                has_started = True
+                added = [(name.lower().encode(), value.encode()) for name, value in participant.headers()]
+                message["headers"] = [*message.get("headers", ()), *added]
             elif not message.get("more_body"):
                 # Background tasks follow within the same call.
                 await participant.end()

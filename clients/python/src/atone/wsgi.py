@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from ._control import complete
-from ._http import CONFLICT_HEADER, Participant
+from ._participant import Participant
 from ._scope import entered
 
 Application = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
@@ -28,8 +28,7 @@ class ParticipantMiddleware:
 
         def start(status: str, headers: list[tuple[str, str]], *error: Any) -> Any:
             complete(participant.before_response(int(status[:3])))
-            conflict = [(CONFLICT_HEADER, "true")] if participant.scope.has_conflict else []
-            return start_response(status, headers + conflict, *error)
+            return start_response(status, headers + participant.headers(), *error)
 
         return _Body(participant, lambda: self._app(environ, start))
 

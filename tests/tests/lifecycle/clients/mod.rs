@@ -1,8 +1,10 @@
 //! The conformance suite of the client packages. `tests/clients/README.md` describes the services that it drives.
 
+mod full_pools;
 mod peers;
 mod rules;
 mod service;
+mod stacks;
 
 use atone_tests::load;
 use atone_tests::servers::Kind;

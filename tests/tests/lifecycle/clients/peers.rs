@@ -108,30 +108,46 @@ type Seen = (String, Option<String>);
 pub struct Peers {
     pub listed: String,
     pub other: String,
+    /// A listed host that reads a request, and closes the connection without an answer.
+    pub broken: String,
     seen: Arc<Mutex<Vec<Seen>>>,
 }
 
 impl Peers {
     /// The first has these paths: `/redirect` to the other, `/rollback` of the xid, and `/outage/SECONDS` of the relay.
+    /// It acknowledges every call but those of `/silent`, and the first of `/flaky` after each [`Self::take`], which gets 504.
     pub fn start(api: &Api, relay: &Relay) -> Self {
         let listeners = ["127.0.0.1", "127.0.0.2"].map(listen);
         let [listed, other] = listeners.each_ref().map(|one| format!("http://{}", one.local_addr().unwrap()));
-        let peers = Self { listed, other, seen: Arc::default() };
+        let closing = listen("127.0.0.1");
+        let broken = format!("http://{}", closing.local_addr().unwrap());
+        tokio::spawn(async move {
+            while let Ok((mut caller, _)) = closing.accept().await {
+                let _ = caller.read(&mut [0; 4096]).await;
+            }
+        });
+        let peers = Self { listed, other, broken, seen: Arc::default() };
         let state = (peers.seen.clone(), peers.other.clone(), api.clone(), relay.clone());
         let respond = move |request: Request| async move {
             let ((seen, other, api, relay), (head, body)) = (state, request.into_parts());
             axum::body::to_bytes(body, usize::MAX).await.unwrap();
             let xid = ["Atone-Xid", "TX_XID"].iter().find_map(|name| head.headers.get(*name));
             let (path, xid) = (head.uri.path(), xid.map(|xid| xid.to_str().unwrap().to_owned()));
+            let is_first = !seen.lock().unwrap().iter().any(|(earlier, _)| earlier == path);
             seen.lock().unwrap().push((path.to_owned(), xid.clone()));
+            let joined = [("Atone-Joined", "true")];
             if path == "/redirect" {
-                return Redirect::to(&format!("{other}/redirected")).into_response();
+                return (joined, Redirect::to(&format!("{other}/redirected"))).into_response();
+            } else if path == "/silent" {
+                return StatusCode::OK.into_response();
+            } else if path == "/flaky" && is_first {
+                return StatusCode::GATEWAY_TIMEOUT.into_response();
             } else if path == "/rollback" {
                 tokio::task::block_in_place(|| api.rollback(&xid.unwrap()).unwrap());
             } else if let Some(seconds) = path.strip_prefix("/outage/") {
                 relay.down_until.send_replace(Instant::now() + Duration::from_secs(seconds.parse().unwrap()));
             }
-            StatusCode::OK.into_response()
+            (joined, StatusCode::OK).into_response()
         };
         for listener in listeners {
             tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond.clone())).into_future());

@@ -2,7 +2,7 @@
 
 use super::peers::Peers;
 use super::service::{Reply, Service, Stack, block, call, leaf, nest};
-use atone_tests::wait;
+use atone_tests::{servers::ports, wait};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -20,6 +20,12 @@ pub async fn check(stack: &mut Stack, service: Service) {
     suite.a_failure_cannot_be_swallowed().await;
     suite.a_bypass_is_an_error().await;
     suite.the_xid_goes_only_to_listed_hosts().await;
+    suite.a_call_needs_an_acknowledgement_and_an_answer().await;
+    suite.a_block_without_a_write_is_logged_once();
+    suite.work_that_outlives_a_rollback_fails().await;
+    suite.commit_hooks_wait_for_the_global_commit().await;
+    suite.a_read_joins_nothing_for_good().await;
+    suite.an_xid_can_be_carried_by_hand().await;
     suite.a_commit_is_repeated().await;
     let log = suite.service.process.log();
     assert_eq!(suite.xids.iter().find(|xid| log.contains(*xid)), None, "an xid was logged");
@@ -225,6 +231,85 @@ impl Suite<'_> {
             let expected = expected.map(|(path, has_xid)| (path.to_owned(), has_xid.then(|| xid.clone())));
             assert_eq!(seen, expected, "{client}");
         }
+    }
+
+    /// The services are strict, so a missing acknowledgement is an error.
+    async fn a_call_needs_an_acknowledgement_and_an_answer(&mut self) {
+        for client in self.service.package.clients {
+            let to =
+                |peer: &str, path: &str| nest("try", vec![call(client, &format!("{peer}{path}"), vec![])]);
+            let listed = &self.peers.listed;
+            for unsure in [to(listed, "/silent"), to(listed, "/flaky"), to(&self.peers.broken, "/")] {
+                self.peers.take();
+                assert_fails(self.run(&[block(0, vec![write(1), unsure])]), "rolled_back");
+            }
+            self.peers.take();
+            assert_ok(&[self.run(&[block(0, vec![write(2), to(listed, "/flaky"), to(listed, "/flaky")])])]);
+            // Nobody listens there, so nobody can have done half of the work.
+            let refused = to(&format!("http://127.0.0.1:{}", ports::free()), "/");
+            assert_ok(&[self.run(&[block(0, vec![write(3), refused])])]);
+            // A participant rolls back for its own calls too.
+            let (xid, _) = self.run_joined(&[write(4), to(&self.peers.broken, "/")]);
+            assert_eq!(self.stack.api.commit(&xid).unwrap().0, 409, "{client}");
+            self.expect(client, [2, 3], 0).await;
+        }
+    }
+
+    fn a_block_without_a_write_is_logged_once(&mut self) {
+        assert_ok(&[0, 1].map(|_| self.run(&[block(0, vec![])])));
+        let log = self.service.process.log();
+        assert_eq!(log.matches("committed without a write").count(), 1, "{log}");
+    }
+
+    async fn work_that_outlives_a_rollback_fails(&mut self) {
+        // The detached write shows that the job has got past the other.
+        let job = vec![nest("try", vec![write(1)]), nest("detached", vec![write(2)])];
+        assert_fails(self.run(&[block(0, vec![write(3), nest("later", job), throw()])]), "other");
+        self.until_written(2).await;
+        self.expect("a job after the rollback", [2], 0).await;
+    }
+
+    async fn commit_hooks_wait_for_the_global_commit(&mut self) {
+        if !self.service.package.has_commit_hooks {
+            return;
+        }
+        let hook = |id| nest("after_commit", vec![nest("detached", vec![write(id)])]);
+        assert_ok(&[self.run(&[block(0, vec![write(1), hook(2)])])]);
+        assert_fails(self.run(&[block(0, vec![write(3), hook(4), throw()])]), "other");
+        let (undone, kept) = (self.run_joined(&[hook(5)]), self.run_joined(&[hook(6)]));
+        assert_ok(&[undone.1, kept.1]);
+        assert_eq!(self.stack.entries(self.service.kind).await, [1, 2].into());
+        self.stack.api.rollback(&undone.0).unwrap();
+        self.stack.api.commit(&kept.0).unwrap();
+        self.until_written(6).await;
+        self.expect("the framework's hooks", [1, 2, 6], 0).await;
+    }
+
+    async fn a_read_joins_nothing_for_good(&mut self) {
+        if !self.service.package.keeps_local_transactions {
+            return;
+        }
+        assert_ok(&[self.run(&[leaf("reuse", "block", 1), leaf("reuse", "outside", 2)])]);
+        let (status, text) = self.run(&[leaf("unfinished", "", 3)]);
+        assert!(status == 500 && text.contains("local transaction is still open"), "{status} {text}");
+        self.expect("a local transaction around blocks", [1, 2], 0).await;
+    }
+
+    async fn an_xid_can_be_carried_by_hand(&mut self) {
+        let rejoin = |steps| nest("rejoin", steps);
+        assert_ok(&[self.run(&[block(0, vec![rejoin(vec![write(1)])])])]);
+        assert_fails(self.run(&[block(0, vec![rejoin(vec![write(2)]), throw()])]), "other");
+        let swallowed = nest("try", vec![rejoin(vec![write(3), throw()])]);
+        assert_fails(self.run(&[block(0, vec![swallowed])]), "rolled_back");
+        self.expect("current and join", [1], 0).await;
+    }
+
+    async fn until_written(&mut self, id: usize) {
+        wait::until("the entry is written", async || {
+            let entries = self.stack.entries(self.service.kind).await;
+            if entries.contains(&id) { Ok(()) } else { Err(entries) }
+        })
+        .await;
     }
 
     /// It comes last, because it breaks the pools' connections.

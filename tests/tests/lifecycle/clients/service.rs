@@ -22,18 +22,22 @@ const START_ATTEMPTS: usize = 5;
 
 /// A service, and what it can do.
 pub struct Package {
-    command: fn() -> Result<Command>,
+    pub command: fn() -> Result<Command>,
     /// Its ways to write in a local transaction, and in autocommit.
     pub local: &'static [&'static str],
-    autocommit: &'static [&'static str],
+    pub autocommit: &'static [&'static str],
     pub clients: &'static [&'static str],
     /// The package sees an error that the framework answers with a status below 500.
     pub sees_handled_errors: bool,
     /// WSGI servers drop headers with an underscore.
     pub takes_seata_header: bool,
+    /// Its framework has hooks that run after a local commit.
+    pub has_commit_hooks: bool,
+    /// A local transaction can stay open around blocks. Django refuses that.
+    pub keeps_local_transactions: bool,
 }
 
-fn folder(language: &str) -> String {
+pub fn folder(language: &str) -> String {
     workspace().join("tests/clients").join(language).display().to_string()
 }
 
@@ -44,6 +48,8 @@ pub static SPRING: Package = Package {
     clients: &["feign", "template", "built", "client"],
     sees_handled_errors: true,
     takes_seata_header: true,
+    has_commit_hooks: true,
+    keeps_local_transactions: true,
 };
 pub static DJANGO: Package = Package {
     command: || examples::python_script(&folder("python"), "django_app.py"),
@@ -52,12 +58,15 @@ pub static DJANGO: Package = Package {
     clients: &["requests", "httpx"],
     sees_handled_errors: true,
     takes_seata_header: false,
+    has_commit_hooks: true,
+    keeps_local_transactions: false,
 };
 pub static FLASK: Package = Package {
     command: || examples::python_script(&folder("python"), "flask_app.py"),
     local: &["orm", "local"],
     autocommit: &["autocommit"],
-    sees_handled_errors: false,
+    has_commit_hooks: false,
+    keeps_local_transactions: true,
     ..DJANGO
 };
 pub static FASTAPI: Package = Package {
@@ -70,16 +79,20 @@ pub static SEQUELIZE: Package = Package {
     command: || examples::node(folder("node").as_ref(), "sequelize.cjs"),
     local: &["orm", "prepared"],
     autocommit: &["autocommit", "callbacks", "reused"],
-    clients: &["fetch"],
+    clients: &["fetch", "http"],
     ..SPRING
 };
-pub static TYPEORM: Package =
-    Package { command: || examples::node(folder("node").as_ref(), "typeorm.mjs"), ..SEQUELIZE };
+pub static TYPEORM: Package = Package {
+    command: || examples::node(folder("node").as_ref(), "typeorm.mjs"),
+    has_commit_hooks: false,
+    ..SEQUELIZE
+};
 pub static GO: Package = Package {
     command: || examples::go(&folder("go")),
     local: &["orm", "local"],
     autocommit: &["autocommit", "reused"],
     clients: &["client"],
+    sees_handled_errors: false,
     ..FASTAPI
 };
 
@@ -145,13 +158,29 @@ impl Stack {
         self.databases.iter().position(|database| database.kind() == kind).unwrap()
     }
 
+    pub fn proxy_port(&self, kind: Kind) -> u16 {
+        self.proxy.port(kind)
+    }
+
     pub fn serve(&self, package: &'static Package, kind: Kind) -> Service {
+        self.serve_with(package, kind, &[])
+    }
+
+    /// Starts a service with these environment variables in place of the usual ones.
+    pub fn serve_with(&self, package: &'static Package, kind: Kind, variables: &[(&str, u16)]) -> Service {
         let (mut command, logs) = ((package.command)().unwrap(), TempDir::new("service").unwrap());
         let (port, relay) = (ports::free(), Relay::start(kind, self.proxy.port(kind)));
         let direct = self.databases[self.index(kind)].port();
         command.env("FAMILY", if kind.is_postgres() { "postgres" } else { "mysql" });
-        let ports = [("PORT", port), ("PROXY_PORT", relay.port), ("DIRECT_PORT", direct)];
-        command.envs(ports.map(|(name, port)| (name, port.to_string())));
+        let usual = [
+            ("PORT", port),
+            ("PROXY_PORT", relay.port),
+            ("DECISION_PORT", relay.port),
+            ("DIRECT_PORT", direct),
+            ("POOL_SIZE", 4),
+            ("MAX_CONCURRENCY", 100),
+        ];
+        command.envs(usual.iter().chain(variables).map(|(name, number)| (name, number.to_string())));
         let mut process = Process::start("service", &mut command, &logs.join("log")).unwrap();
         let mut listens = || process.until("listening", || TcpStream::connect(("127.0.0.1", port)).ok());
         (1..START_ATTEMPTS).find_map(|_| listens().ok()).unwrap_or_else(|| listens().unwrap());

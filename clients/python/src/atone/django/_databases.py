@@ -1,7 +1,9 @@
 """Puts the statements of all Django's databases into their global transaction."""
 
+import asyncio
 import contextlib
 import functools
+import logging
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -13,8 +15,8 @@ from django.db.backends.utils import CursorWrapper
 
 from .._control import Database, databases
 from .._errors import AtoneError, NotAtone
-from .._scope import is_active
-from .._session import Session
+from .._scope import current, detached, is_active, owner
+from .._session import Session, followed
 
 # What a driver's cursor can run without passing Django's execute wrappers.
 _UNWRAPPED = frozenset({"callproc", "copy", "copy_expert", "copy_from", "stream"})
@@ -22,11 +24,22 @@ _UNWRAPPED = frozenset({"callproc", "copy", "copy_expert", "copy_from", "stream"
 
 def instrument(alias: str, excluded: Collection[str]) -> None:
     def connected(connection: BaseDatabaseWrapper, **_: Any) -> None:
+        # A connection without weak references belongs to a driver that has no hook.
+        with contextlib.suppress(TypeError):
+            followed.add(connection.connection)
         if connection.alias in excluded:
             return
         wrapper = next((one for one in connection.execute_wrappers if isinstance(one, _Wrapper)), None)
         (wrapper or _Wrapper(connection)).session = Session()
 
+    # A new connection's own settings are no part of the transaction that happens to open it.
+    connect = BaseDatabaseWrapper.connect
+
+    def connect_outside(connection: BaseDatabaseWrapper) -> None:
+        with detached():
+            connect(connection)
+
+    BaseDatabaseWrapper.connect = connect_outside  # type: ignore[assignment,method-assign]
     connection_created.connect(connected, weak=False, dispatch_uid="atone")
     for connection in connections.all(initialized_only=True):
         connected(connection)
@@ -43,6 +56,30 @@ def _call(connection: BaseDatabaseWrapper, function: str, *arguments: str) -> st
         return str(cursor.fetchone()[0])
 
 
+def _on_commit(register: Callable[..., None], func: Callable[[], object], robust: bool = False) -> None:
+    """Django's `transaction.on_commit`. A local commit is not final within a global transaction."""
+    scope = current()
+    if scope is None or not callable(func):
+        return register(func, robust)
+
+    def run() -> None:
+        try:
+            func()
+        except Exception:
+            if not robust:
+                raise
+            logging.getLogger("atone").exception("a commit hook failed")
+
+    def run_where_django_can() -> object:
+        """The block may be asynchronous, and Django's ORM refuses to run on an event loop."""
+        if isinstance(owner(), asyncio.Task):
+            return sync_to_async(run)()
+        run()
+        return None
+
+    register(lambda: scope.after_commit(run_where_django_can), robust)
+
+
 class _Wrapper:
     """The execute wrapper of one connection."""
 
@@ -53,6 +90,7 @@ class _Wrapper:
         connection.execute_wrappers.insert(0, self)
         for name in ("commit", "rollback"):
             setattr(connection, name, functools.partial(self._end, getattr(connection, name), name == "rollback"))
+        connection.on_commit = functools.partial(_on_commit, connection.on_commit)
         for name in ("make_cursor", "make_debug_cursor"):
             setattr(connection, name, functools.partial(self._make_cursor, getattr(connection, name)))
 
@@ -114,3 +152,10 @@ class _Alias(Database):
 
     async def acall(self, function: str, *arguments: str) -> str:
         return await sync_to_async(self.call)(function, *arguments)
+
+    def is_in_test_case(self) -> bool:
+        blocks = (block for one in connections.all(initialized_only=True) for block in one.atomic_blocks)
+        return any(getattr(block, "_from_testcase", False) for block in blocks)
+
+    def release_thread(self) -> None:
+        connections.close_all()

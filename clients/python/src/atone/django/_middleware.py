@@ -9,10 +9,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, HttpResponseBadRequest
 
 from .._control import complete
-from .._http import CONFLICT_HEADER, Participant
-from .._scope import entered
-
-_FAILED = "atone.failed"
+from .._participant import Participant
+from .._scope import entered, record_exception
 
 
 class ParticipantMiddleware:
@@ -41,12 +39,12 @@ class ParticipantMiddleware:
         with entered(participant.scope if participant else None):
             response = await self._get_response(request) if self._is_async else self._get_response(request)
         if participant:
-            await participant.before_response(500 if _FAILED in request.META else response.status_code)
+            await participant.before_response(response.status_code)
             await participant.end()
-            if participant.scope.has_conflict:
-                response[CONFLICT_HEADER] = "true"
+            for name, value in participant.headers():
+                response[name] = value
         return response
 
     def process_exception(self, request: HttpRequest, exception: Exception) -> None:
         """Django turns some exceptions, such as Http404, into a status below 500."""
-        request.META[_FAILED] = True
+        record_exception()

@@ -1,10 +1,22 @@
 """Reads the setting `ATONE`, and instruments the databases."""
 
+from typing import Any
+
 from django.apps import AppConfig
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
+from .._configure import configure
 from ._databases import instrument
+
+_DEFAULTS: dict[str, Any] = {
+    "DATABASE": "default",
+    "EXCLUDE": [],
+    "FORWARD_TO": None,
+    "MAX_CONCURRENCY": None,
+    "STRICT": None,
+    "TESTING": None,
+}
 
 
 class AtoneConfig(AppConfig):
@@ -12,9 +24,15 @@ class AtoneConfig(AppConfig):
     label = "atone"
 
     def ready(self) -> None:
-        options = {"DATABASE": "default", "EXCLUDE": [], **getattr(settings, "ATONE", {})}
-        if unknown := options.keys() - {"DATABASE", "EXCLUDE"}:
-            raise ImproperlyConfigured(f"ATONE has only the keys DATABASE and EXCLUDE, not {sorted(unknown)}")
+        options = {**_DEFAULTS, **getattr(settings, "ATONE", {})}
+        if unknown := options.keys() - _DEFAULTS.keys():
+            raise ImproperlyConfigured(f"ATONE has only the keys {', '.join(_DEFAULTS)}, not {sorted(unknown)}")
         if unknown := {options["DATABASE"], *options["EXCLUDE"]} - settings.DATABASES.keys():
             raise ImproperlyConfigured(f"ATONE names {sorted(unknown)}, which DATABASES does not have")
+        configure(
+            strict=options["STRICT"],
+            forward_to=options["FORWARD_TO"],
+            max_concurrency=options["MAX_CONCURRENCY"],
+            testing=options["TESTING"],
+        )
         instrument(options["DATABASE"], options["EXCLUDE"])

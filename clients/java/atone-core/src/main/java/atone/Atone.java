@@ -2,8 +2,9 @@ package atone;
 
 import java.time.Duration;
 import java.util.Optional;
-import java.util.concurrent.ConcurrentLinkedQueue;
-import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.Semaphore;
+import java.util.function.Consumer;
+import java.util.function.Predicate;
 import java.util.function.Supplier;
 import javax.sql.DataSource;
 
@@ -18,9 +19,11 @@ public final class Atone {
   /** The response header by which a participant reports a deadlock or a lock timeout. */
   public static final String CONFLICT_HEADER = "Atone-Conflict";
 
-  private static final long MAX_BACKOFF_MS = 100;
+  /** The response header by which a participant confirms that it has joined. */
+  public static final String JOINED_HEADER = "Atone-Joined";
 
   private final Control control;
+  private final Semaphore turns;
 
   /** Code with a result. */
   @FunctionalInterface
@@ -39,7 +42,27 @@ public final class Atone {
    *     its own: sessions that wait for a transaction's locks may hold all of the application's.
    */
   public Atone(Supplier<DataSource> decisions) {
+    this(decisions, Integer.MAX_VALUE);
+  }
+
+  /**
+   * @param maxConcurrency the most global transactions that run at once. Keep it below the smallest
+   *     pool that they use.
+   */
+  public Atone(Supplier<DataSource> decisions, int maxConcurrency) {
+    if (maxConcurrency < 1) {
+      throw new IllegalArgumentException("max-concurrency must be at least 1");
+    }
     control = new Control(decisions);
+    turns = new Semaphore(maxConcurrency, true);
+  }
+
+  /**
+   * In strict mode, work that may not be covered makes its transaction fail. Otherwise it gives one
+   * warning.
+   */
+  public static void setStrict(boolean isStrict) {
+    Coverage.isStrict = isStrict;
   }
 
   /** Like the longer form, with a timeout of 60 s and no retries. */
@@ -49,7 +72,8 @@ public final class Atone {
 
   /**
    * Runs the work in the current global transaction, or else in a new one. That commits on return,
-   * and rolls back on any exception.
+   * and rolls back on any exception. If the work returns a future, the block waits for it. A
+   * publisher is refused.
    *
    * @param retries how often a new transaction runs again after a deadlock, a lock timeout, or a
    *     read of a change that was then rolled back
@@ -57,61 +81,31 @@ public final class Atone {
    */
   public <T, E extends Throwable> T transaction(
       String name, Duration timeout, int retries, Work<T, E> work) throws E {
+    return transaction(name, timeout, retries, error -> true, work);
+  }
+
+  /**
+   * Like the shorter form.
+   *
+   * @param rollsBack whether an exception calls for a rollback. Any other is thrown after the
+   *     commit.
+   */
+  public <T, E extends Throwable> T transaction(
+      String name, Duration timeout, int retries, Predicate<Throwable> rollsBack, Work<T, E> work)
+      throws E {
     if (retries < 0) {
       throw new IllegalArgumentException("retries must not be negative");
     }
+    var block = new Block<>(work, timeout, rollsBack);
     Scope current = Scope.current();
-    if (current != null && Scope.isLeftToSeata()) {
-      try (var participant = new Participant(control, current);
-          var entered = participant.enter()) {
-        return nested(current, work);
-      }
-    } else if (current != null) {
-      return nested(current, work);
+    if (current == null) {
+      return block.run(control, turns, name, retries);
+    } else if (!Scope.isLeftToSeata()) {
+      return block.runNested(current);
     }
-    for (int attempt = 0; ; attempt++) {
-      var scope = new Scope(control.create(name, timeout), new ConcurrentLinkedQueue<>());
-      T result;
-      try {
-        result = runAndCommit(scope, work);
-      } catch (Throwable error) {
-        boolean isUnknown =
-            error instanceof AtoneException.OutcomeUnknown unknown
-                && unknown.xid().equals(scope.xid);
-        if (isUnknown || !control.rollback(scope.xid) || !scope.hasConflict || attempt == retries) {
-          throw error;
-        }
-        Control.pause(ThreadLocalRandom.current().nextLong(MAX_BACKOFF_MS * (attempt + 1)));
-        continue;
-      }
-      scope.onCommit.forEach(Runnable::run);
-      return result;
-    }
-  }
-
-  private <T, E extends Throwable> T runAndCommit(Scope scope, Work<T, E> work) throws E {
-    T result;
-    try (var entered = Scope.enter(scope)) {
-      result = work.run();
-    } finally {
-      scope.hasEnded = true;
-    }
-    if (scope.nestedFailure != null) {
-      throw new AtoneException.RolledBack(scope.nestedFailure);
-    }
-    control.commit(scope);
-    return result;
-  }
-
-  private static <T, E extends Throwable> T nested(Scope scope, Work<T, E> work) throws E {
-    int before = scope.writes.get();
-    try {
-      return work.run();
-    } catch (Throwable error) {
-      if (scope.writes.get() > before) {
-        scope.nestedFailure = error;
-      }
-      throw error;
+    try (var participant = new Participant(control, current);
+        var entered = participant.enter()) {
+      return block.runNested(current);
     }
   }
 
@@ -122,6 +116,53 @@ public final class Atone {
    */
   public Participant join(String xid) {
     return new Participant(control, new Scope(xid, null));
+  }
+
+  /**
+   * Runs the work in the transaction of an xid that has come over any transport. If it throws after
+   * it has written, that transaction is rolled back.
+   */
+  public <T, E extends Throwable> T join(String xid, Work<T, E> work) throws E {
+    try (var participant = join(xid);
+        var entered = participant.enter()) {
+      try {
+        return work.run();
+      } catch (Throwable error) {
+        participant.fail();
+        throw error;
+      }
+    }
+  }
+
+  /** The xid of this thread's global transaction. Whoever knows it can decide the transaction. */
+  public static Optional<String> current() {
+    return Optional.ofNullable(Scope.current()).map(scope -> scope.xid);
+  }
+
+  /**
+   * Returns a way to run an action once the current transaction is decided, by whichever service.
+   * The action learns whether it has committed. It is lost if the process dies first. Empty outside
+   * a transaction, and in one that Seata's client has begun.
+   */
+  public static Optional<Consumer<Consumer<Boolean>>> afterDecision() {
+    Scope scope = Scope.isLeftToSeata() ? null : Scope.current();
+    if (scope == null) {
+      return Optional.empty();
+    }
+    return Optional.of(
+        action -> {
+          scope.outcome.add(action);
+          Optional.ofNullable(scope.askForOutcome.getAndSet(null)).ifPresent(Runnable::run);
+        });
+  }
+
+  /**
+   * Captures the current transaction. Each call of the result runs a thread in it, until that is
+   * closed.
+   */
+  public static Supplier<Entered> capture() {
+    Scope scope = Scope.current();
+    return () -> Scope.enter(scope);
   }
 
   /** Whether this thread is in a global transaction. */

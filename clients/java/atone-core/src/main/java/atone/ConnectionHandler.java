@@ -29,6 +29,9 @@ final class ConnectionHandler implements InvocationHandler {
   /** The server may have ended the local transaction, so the next statement joins again. */
   private boolean mayHaveEnded;
 
+  /** Null until a transaction uses it. See {@link #isSharded()}. */
+  private Boolean isSharded;
+
   ConnectionHandler(Connection target) {
     this.target = target;
   }
@@ -47,7 +50,10 @@ final class ConnectionHandler implements InvocationHandler {
           case "setAutoCommit" -> call.first(Boolean.class) ? Sql.COMMIT : null;
           default -> null;
         };
-    if (kind != null) {
+    if (call.name().equals("close")) {
+      // A pool rolls back, but a routing source may commit later, below this wrapper.
+      end(0);
+    } else if (kind != null) {
       return execute(Scope.current(), kind, () -> call.on(target));
     }
     return switch (call.name()) {
@@ -60,9 +66,22 @@ final class ConnectionHandler implements InvocationHandler {
   /** The xid that such a statement needs in its text, or null. */
   String tagFor(Scope scope, Sql kind) throws SQLException {
     boolean isData = kind == Sql.READ || kind == Sql.WRITE;
-    return scope != null && (kind == Sql.MIXED || isData && target.getAutoCommit())
+    return scope != null && (kind == Sql.MIXED || isData && (target.getAutoCommit() || isSharded()))
         ? scope.xid
         : null;
+  }
+
+  /**
+   * ShardingSphere would send a join to only one of its databases, so each statement needs a tag.
+   */
+  private boolean isSharded() throws SQLException {
+    if (isSharded == null) {
+      Connection physical = target.unwrap(Connection.class);
+      isSharded =
+          physical != null
+              && physical.getClass().getName().startsWith("org.apache.shardingsphere.");
+    }
+    return isSharded;
   }
 
   /** Runs a statement, which has the tag of {@link #tagFor}. */
@@ -72,7 +91,8 @@ final class ConnectionHandler implements InvocationHandler {
       switch (kind) {
         case BEGIN, COMMIT, MIXED -> end(0);
         case ROLLBACK -> end(uncommitted);
-        case SETTING, READ, WRITE -> {}
+        case READ, WRITE -> leave();
+        case SETTING -> {}
       }
       if (tagFor(scope, kind) != null) {
         verify();
@@ -81,6 +101,9 @@ final class ConnectionHandler implements InvocationHandler {
         join(scope);
         uncommitted += kind == Sql.WRITE ? 1 : 0;
         joined.writes.addAndGet(kind == Sql.WRITE ? 1 : 0);
+        if (kind == Sql.WRITE) {
+          joined.openWriters.put(this, Thread.currentThread());
+        }
       }
       return statement.run();
     } catch (SQLException error) {
@@ -95,9 +118,20 @@ final class ConnectionHandler implements InvocationHandler {
   private void end(int undone) {
     if (joined != null) {
       joined.writes.addAndGet(-undone);
+      joined.openWriters.remove(this);
     }
     joined = null;
     uncommitted = 0;
+  }
+
+  /** Frees a local transaction that has only read in a block that has committed. */
+  private void leave() throws SQLException {
+    if (joined != null && joined.isCommitted && uncommitted == 0) {
+      try (var statement = target.createStatement()) {
+        statement.execute("SELECT atone_leave()");
+      }
+      end(0);
+    }
   }
 
   private void join(Scope scope) throws SQLException {

@@ -4,6 +4,9 @@ import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.Collections;
+import java.util.concurrent.Executors;
+import java.util.concurrent.ScheduledExecutorService;
+import java.util.concurrent.TimeUnit;
 import java.util.function.Supplier;
 import javax.sql.DataSource;
 
@@ -11,6 +14,20 @@ import javax.sql.DataSource;
 record Control(Supplier<DataSource> source) {
   private static final Duration REPEAT_FOR = Duration.ofSeconds(10);
   private static final long REPEAT_PAUSE_MS = 250;
+  private static final long POLL_PAUSE_MS = 100;
+
+  /** A transaction lasts for at most ten minutes. */
+  private static final Duration POLL_FOR = Duration.ofMinutes(11);
+
+  private static final ScheduledExecutorService POLLER =
+      Executors.newScheduledThreadPool(
+          2,
+          task -> {
+            var thread = new Thread(task, "atone commit hooks");
+            thread.setDaemon(true);
+            return thread;
+          });
+
   private static final String FINISHED = "25006";
 
   /** A commit's error if the transaction has read a change that was then rolled back. */
@@ -49,6 +66,34 @@ record Control(Supplier<DataSource> source) {
           .log(Level.WARNING, "a global rollback failed with SQLSTATE {0}", error.getSQLState());
       return false;
     }
+  }
+
+  /** Completes the scope's outcome in the background, once the transaction is decided. */
+  void askForOutcome(Scope scope) {
+    poll(scope, System.nanoTime());
+  }
+
+  private void poll(Scope scope, long start) {
+    Runnable ask =
+        () -> {
+          String status;
+          try {
+            status = call("atone_status", scope.xid);
+          } catch (SQLException | RuntimeException unreachable) {
+            status = System.nanoTime() - start < POLL_FOR.toNanos() ? "active" : "unknown";
+          }
+          switch (status) {
+            case "active" -> poll(scope, start);
+            case "unknown" ->
+                System.getLogger("atone")
+                    .log(
+                        Level.WARNING,
+                        "commit hooks were dropped, because the outcome of their transaction is"
+                            + " unknown");
+            default -> scope.outcome.complete(status.equals("committed"));
+          }
+        };
+    POLLER.schedule(ask, POLL_PAUSE_MS, TimeUnit.MILLISECONDS);
   }
 
   /** Both decisions are idempotent, so they are repeated until there is an answer. */

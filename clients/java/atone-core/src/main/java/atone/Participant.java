@@ -8,11 +8,11 @@ public final class Participant implements AutoCloseable {
   private final Control control;
   private final Scope scope;
   private boolean hasFailed;
-  private boolean hasRolledBack;
 
   Participant(Control control, Scope scope) {
     this.control = control;
     this.scope = scope;
+    scope.askForOutcome.set(() -> control.askForOutcome(scope));
   }
 
   /** Runs this thread in the transaction until the result is closed. */
@@ -32,8 +32,8 @@ public final class Participant implements AutoCloseable {
 
   /** Rolls back if that is due. Call it before any part of the response is sent. */
   public synchronized void beforeResponse() {
-    if (!hasRolledBack && (hasFailed && scope.writes.get() > 0 || scope.nestedFailure != null)) {
-      hasRolledBack = true;
+    if (!scope.isRolledBack && (hasFailed && scope.writes.get() > 0 || scope.obstacle() != null)) {
+      scope.isRolledBack = true;
       control.rollback(scope.xid);
     }
   }

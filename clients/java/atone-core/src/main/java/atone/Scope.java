@@ -2,13 +2,19 @@ package atone;
 
 import java.lang.reflect.Method;
 import java.sql.SQLException;
+import java.util.Map;
 import java.util.Optional;
 import java.util.Queue;
 import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.regex.Pattern;
 
-/** This service's part in a global transaction. Threads that carry it share it until it ends. */
+/**
+ * This service's part in a global transaction. Threads that carry it share it until it ends. After
+ * a rollback they stay in it, so that the proxy refuses their writes.
+ */
 final class Scope {
   private static final Pattern XID = Pattern.compile("[0-7][0-9A-HJKMNP-TV-Za-hjkmnp-tv-z]{25}");
   private static final Set<String> CONFLICTS = Set.of("40001", "40P01", "55P03");
@@ -29,10 +35,24 @@ final class Scope {
   /** A statement met a deadlock or a lock timeout, here or in a service that was called. */
   volatile boolean hasConflict;
 
-  /** The exception of a nested block that had written. */
-  volatile Throwable nestedFailure;
+  /** What prevents the commit, such as the exception of a nested block that had written. */
+  volatile Throwable failure;
+
+  /** The calls that have no answer. */
+  final Set<OutgoingCall> unanswered = ConcurrentHashMap.newKeySet();
+
+  /** The connections whose open local transaction has written, each with its thread. */
+  final Map<ConnectionHandler, Thread> openWriters = new ConcurrentHashMap<>();
+
+  /** A participant learns it by {@link #askForOutcome}. */
+  final Outcome outcome = new Outcome();
+
+  /** Null unless the transaction's outcome must be asked for, and nobody has done so yet. */
+  final AtomicReference<Runnable> askForOutcome = new AtomicReference<>();
 
   volatile boolean hasEnded;
+  volatile boolean isRolledBack;
+  volatile boolean isCommitted;
 
   Scope(String xid, Queue<Runnable> onCommit) {
     if (!XID.matcher(xid).matches()) {
@@ -46,7 +66,7 @@ final class Scope {
   static Scope current() {
     var own = CURRENT.get();
     if (own != null) {
-      return own.filter(scope -> !scope.hasEnded).orElse(null);
+      return own.filter(scope -> !scope.hasEnded || scope.isRolledBack).orElse(null);
     }
     try {
       String xid = SEATA_XID == null ? null : (String) SEATA_XID.invoke(null);
@@ -66,6 +86,21 @@ final class Scope {
     var before = CURRENT.get();
     CURRENT.set(Optional.ofNullable(scope));
     return before == null ? CURRENT::remove : () -> CURRENT.set(before);
+  }
+
+  /** Why the transaction must not commit, or null. */
+  Throwable obstacle() {
+    if (failure != null) {
+      return failure;
+    }
+    return unanswered.stream()
+        .findAny()
+        .map(
+            call ->
+                new AtoneException(
+                    "a call to " + call.host + " got no answer, so half of its work may be done",
+                    null))
+        .orElse(null);
   }
 
   void observe(SQLException error) {

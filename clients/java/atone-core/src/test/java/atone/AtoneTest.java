@@ -14,6 +14,9 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Locale;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.SubmissionPublisher;
+import java.util.concurrent.TimeUnit;
 import javax.sql.DataSource;
 import org.apache.seata.core.context.RootContext;
 import org.junit.jupiter.api.Test;
@@ -114,6 +117,31 @@ class AtoneTest {
     failingCommits = 1;
     atone.transaction("test", Duration.ofMinutes(1), 1, () -> null);
     assertEquals(List.of("create", "commit", "rollback", "create", "commit"), sent);
+  }
+
+  @Test
+  void aBlockWaitsForAFutureAndRefusesAPublisher() {
+    var failed = CompletableFuture.failedFuture(new IllegalStateException());
+    assertEquals(failed, atone.transaction("test", () -> failed));
+    assertThrows(AtoneException.class, () -> atone.transaction("test", SubmissionPublisher::new));
+    atone.transaction(
+        "test",
+        () ->
+            CompletableFuture.runAsync(
+                () -> sent.add("work"),
+                CompletableFuture.delayedExecutor(50, TimeUnit.MILLISECONDS)));
+    assertEquals(
+        List.of("create", "rollback", "create", "rollback", "create", "work", "commit"), sent);
+  }
+
+  @Test
+  void aTransactionWaitsForItsTurnButNotBeyondItsTimeout() {
+    var one = new Atone(() -> driver, 1);
+    Atone.Work<Object, RuntimeException> second =
+        () -> one.transaction("test", Duration.ofMillis(1), 0, () -> null);
+    one.transaction("test", () -> assertThrows(AtoneException.class, () -> Atone.detached(second)));
+    second.run();
+    assertEquals(List.of("create", "commit", "create", "commit"), sent);
   }
 
   @Test

@@ -24,6 +24,11 @@ public class App {
   static final ThreadLocal<String> ROUTE = new ThreadLocal<>();
 
   public static void main(String[] args) {
+    if (!System.getenv("DECISION_PORT").equals(System.getenv("PROXY_PORT"))) {
+      System.setProperty("atone.datasource.url", pool("DECISION_PORT").getJdbcUrl());
+      System.setProperty("atone.datasource.username", "app");
+      System.setProperty("atone.datasource.password", "app-password");
+    }
     SpringApplication.run(App.class, args);
   }
 
@@ -38,7 +43,7 @@ public class App {
     pool.setJdbcUrl(url.formatted(System.getenv(port)));
     pool.setUsername("app");
     pool.setPassword("app-password");
-    pool.setMaximumPoolSize(4);
+    pool.setMaximumPoolSize(Integer.parseInt(System.getenv("POOL_SIZE")));
     return pool;
   }
 

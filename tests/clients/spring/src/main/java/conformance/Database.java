@@ -5,8 +5,11 @@ import java.sql.PreparedStatement;
 import java.sql.SQLException;
 import java.util.List;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.SingleConnectionDataSource;
 import org.springframework.stereotype.Component;
 import org.springframework.transaction.interceptor.TransactionAspectSupport;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /** The steps that use the database. */
 @Component
@@ -61,6 +64,41 @@ class Database {
 
   void add(long id) {
     blocks.local(() -> jdbc.update("UPDATE account SET n = n + 1 WHERE id = ?", id));
+  }
+
+  void afterCommit(Runnable hook) {
+    var synchronization =
+        new TransactionSynchronization() {
+          @Override
+          public void afterCommit() {
+            hook.run();
+          }
+        };
+    blocks.local(() -> TransactionSynchronizationManager.registerSynchronization(synchronization));
+  }
+
+  /** Keeps one local transaction open around blocks, as the steps reuse and unfinished describe. */
+  void aroundBlocks(Script.Step step) {
+    try (var connection = jdbc.getDataSource().getConnection()) {
+      connection.setAutoCommit(false);
+      var local = new JdbcTemplate(new SingleConnectionDataSource(connection, true));
+      if (step.op().equals("unfinished")) {
+        blocks.global(() -> local.update(INSERT, step.number()));
+      }
+      blocks.global(() -> local.execute("SELECT id FROM entry"));
+      Runnable finish =
+          () -> {
+            local.update(INSERT, step.number());
+            local.execute("COMMIT");
+          };
+      if (step.text().equals("block")) {
+        blocks.global(finish);
+      } else {
+        finish.run();
+      }
+    } catch (SQLException error) {
+      throw new IllegalStateException(error);
+    }
   }
 
   /** The second parameter is set only once. */

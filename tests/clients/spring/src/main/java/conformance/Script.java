@@ -17,6 +17,7 @@ import org.springframework.web.client.RestTemplate;
 public class Script {
   public record Step(String op, String text, int number, List<Step> steps) {}
 
+  private final Atone atone;
   private final Database database;
   private final Blocks blocks;
   private final Peer feign;
@@ -25,12 +26,14 @@ public class Script {
   private final RestClient client;
 
   Script(
+      Atone atone,
       Database database,
       Blocks blocks,
       Peer feign,
       RestTemplate template,
       RestTemplateBuilder templates,
       RestClient.Builder clients) {
+    this.atone = atone;
     this.database = database;
     this.blocks = blocks;
     this.feign = feign;
@@ -62,6 +65,19 @@ public class Script {
           }
         }
         case "detached" -> Atone.detached(() -> blocks.async(rest).join());
+        case "after_commit" -> database.afterCommit(rest);
+        case "reuse", "unfinished" -> database.aroundBlocks(step);
+        case "rejoin" -> {
+          String xid = Atone.current().orElseThrow();
+          Atone.detached(
+              () ->
+                  atone.join(
+                      xid,
+                      () -> {
+                        rest.run();
+                        return null;
+                      }));
+        }
         case "on_commit" -> Atone.onCommit(rest);
         case "carried" -> blocks.async(rest).join();
         case "later" ->

@@ -2,12 +2,13 @@ package atone.spring;
 
 import atone.Atone;
 import atone.Hosts;
+import atone.dubbo.AtoneDubbo;
 import java.lang.invoke.MethodHandleProxies;
 import java.lang.invoke.MethodHandles;
 import java.lang.invoke.MethodType;
 import java.util.List;
-import java.util.Map;
 import java.util.function.Consumer;
+import java.util.function.Predicate;
 import javax.sql.DataSource;
 import org.springframework.aop.Advisor;
 import org.springframework.aop.support.ComposablePointcut;
@@ -16,6 +17,7 @@ import org.springframework.aop.support.annotation.AnnotationMatchingPointcut;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.BeanFactoryPostProcessor;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
@@ -25,12 +27,9 @@ import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Role;
-import org.springframework.core.env.ConfigurableEnvironment;
 import org.springframework.core.env.Environment;
-import org.springframework.core.env.MapPropertySource;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.function.SingletonSupplier;
-import org.springframework.web.client.RestTemplate;
 
 /** Connects Atone to the application's data sources, requests and HTTP clients. */
 @AutoConfiguration
@@ -39,6 +38,9 @@ import org.springframework.web.client.RestTemplate;
 public class AtoneAutoConfiguration {
   /** Outside {@code @Transactional}, whose default order is the last. */
   private static final int ADVICE_ORDER = -100;
+
+  private static final String CIRCUIT_BREAKER_FACTORY =
+      "org.springframework.cloud.client.circuitbreaker.CircuitBreakerFactory";
 
   /** Post-processors are made before the bean of the properties can be. */
   private static AtoneProperties early(Environment environment) {
@@ -52,8 +54,38 @@ public class AtoneAutoConfiguration {
 
   @Bean
   @ConditionalOnMissingBean
-  Atone atone(DecisionPool pool) {
-    return new Atone(pool);
+  Atone atone(DecisionPool pool, AtoneProperties properties) {
+    return new Atone(pool, properties.maxConcurrency());
+  }
+
+  /** What depends on which libraries the application has. */
+  @Bean
+  static BeanFactoryPostProcessor atoneLibraries(Environment environment) {
+    var properties = early(environment);
+    var hosts = new Hosts(properties.forwardTo());
+    Atone.setStrict(properties.strict());
+    return beans -> {
+      Predicate<String> has = name -> ClassUtils.isPresent(name, beans.getBeanClassLoader());
+      if (has.test("org.springframework.transaction.TransactionExecutionListener")) {
+        beans.addBeanPostProcessor(new CommitHooks());
+      }
+      if (has.test(CIRCUIT_BREAKER_FACTORY)) {
+        beans.addBeanPostProcessor(
+            new CircuitBreakers(
+                ClassUtils.resolveClassName(CIRCUIT_BREAKER_FACTORY, beans.getBeanClassLoader())));
+      }
+      if (properties.forwardTo().isEmpty()) {
+        return;
+      }
+      if (has.test("org.springframework.web.client.RestClient")) {
+        Rest.install(beans, hosts);
+      } else if (has.test("org.springframework.web.client.RestTemplate")) {
+        throw new IllegalStateException("atone.forward-to needs Spring Boot 3.4 or later");
+      }
+      if (has.test("org.springframework.web.reactive.function.client.WebClient")) {
+        Reactive.install(beans, hosts);
+      }
+    };
   }
 
   @Bean
@@ -92,47 +124,54 @@ public class AtoneAutoConfiguration {
   }
 
   @Configuration(proxyBeanMethods = false)
-  @ConditionalOnClass(name = "org.springframework.web.client.RestClient")
-  static class Rest {
-    /** As Spring Boot 3 and 4 name them. */
-    private static final List<String> TEMPLATE_CUSTOMIZERS =
-        List.of(
-            "org.springframework.boot.web.client.RestTemplateCustomizer",
-            "org.springframework.boot.restclient.RestTemplateCustomizer");
-
-    private static final Map<String, Object> NO_REDIRECTS =
-        Map.of(
-            "spring.http.client.redirects", "dont-follow",
-            "spring.http.clients.redirects", "dont-follow");
-
-    /** Interceptors do not see redirects, and the clients would take the xid along. */
-    @Bean
-    static BeanFactoryPostProcessor atoneRestClients(ConfigurableEnvironment environment) {
-      var hosts = early(environment).forwardTo();
-      var clients = new RestClients(new Hosts(hosts));
-      return beans -> {
-        if (hosts.isEmpty()) {
-          return;
-        }
-        environment.getPropertySources().addLast(new MapPropertySource("atone", NO_REDIRECTS));
-        beans.addBeanPostProcessor(clients);
-        for (String name : TEMPLATE_CUSTOMIZERS) {
-          if (ClassUtils.isPresent(name, beans.getBeanClassLoader())) {
-            var type = ClassUtils.resolveClassName(name, beans.getBeanClassLoader());
-            beans.registerSingleton(name, implement(type, clients::customize));
-          }
-        }
-      };
+  @ConditionalOnClass(name = "org.apache.dubbo.rpc.Filter")
+  static class Dubbo {
+    Dubbo(AtoneProperties properties, Atone atone) {
+      AtoneDubbo.configure(
+          new Hosts(properties.forwardTo()), properties.participant() ? atone : null);
     }
+  }
 
-    private static Object implement(Class<?> customizer, Consumer<RestTemplate> action) {
-      try {
-        var signature = MethodType.methodType(void.class, Object.class);
-        var accept = MethodHandles.publicLookup().findVirtual(Consumer.class, "accept", signature);
-        return MethodHandleProxies.asInterfaceInstance(customizer, accept.bindTo(action));
-      } catch (ReflectiveOperationException error) {
-        throw new IllegalStateException(error);
+  /** A class of its own, so that it is loaded only with its library. */
+  private static final class Rest {
+    static void install(ConfigurableListableBeanFactory beans, Hosts hosts) {
+      var clients = new RestClients(hosts);
+      beans.addBeanPostProcessor(clients);
+      for (String parent : List.of("web.client", "restclient")) {
+        addCustomizer(beans, parent + ".RestTemplateCustomizer", clients::customize);
+        addCustomizer(beans, parent + ".RestClientCustomizer", clients::customizeBuilder);
       }
+    }
+  }
+
+  private static final class Reactive {
+    static void install(ConfigurableListableBeanFactory beans, Hosts hosts) {
+      var clients = new WebClients(hosts);
+      beans.addBeanPostProcessor(clients);
+      for (String parent : List.of("web.reactive.function.client", "webclient")) {
+        addCustomizer(beans, parent + ".WebClientCustomizer", clients::customize);
+      }
+    }
+  }
+
+  /**
+   * Spring Boot 3 and 4 have these interfaces in different packages, so they are implemented by
+   * name.
+   */
+  private static <T> void addCustomizer(
+      ConfigurableListableBeanFactory beans, String nameInBoot, Consumer<T> action) {
+    String name = "org.springframework.boot." + nameInBoot;
+    if (!ClassUtils.isPresent(name, beans.getBeanClassLoader())) {
+      return;
+    }
+    try {
+      var signature = MethodType.methodType(void.class, Object.class);
+      var accept = MethodHandles.publicLookup().findVirtual(Consumer.class, "accept", signature);
+      var type = ClassUtils.resolveClassName(name, beans.getBeanClassLoader());
+      beans.registerSingleton(
+          name, MethodHandleProxies.asInterfaceInstance(type, accept.bindTo(action)));
+    } catch (ReflectiveOperationException error) {
+      throw new IllegalStateException(error);
     }
   }
 }

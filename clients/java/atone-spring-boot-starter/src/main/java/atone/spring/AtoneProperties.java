@@ -9,6 +9,9 @@ import org.springframework.boot.context.properties.bind.DefaultValue;
  *
  * @param enabled Whether the starter does anything.
  * @param participant Whether to join the transaction of a request's header. Never at a public edge.
+ * @param strict Whether work that may not be covered makes its transaction fail. Otherwise it gives
+ *     one warning.
+ * @param maxConcurrency The most global transactions that run at once. The default is no limit.
  * @param forwardTo The hosts that get the xid: host, host:port or *.domain.
  * @param excludedDataSources The names of DataSource beans that stay outside global transactions.
  * @param datasource Where transactions are begun and decided.
@@ -17,6 +20,8 @@ import org.springframework.boot.context.properties.bind.DefaultValue;
 public record AtoneProperties(
     @DefaultValue("true") boolean enabled,
     boolean participant,
+    boolean strict,
+    @DefaultValue("2147483647") int maxConcurrency,
     @DefaultValue List<String> forwardTo,
     @DefaultValue List<String> excludedDataSources,
     @DefaultValue Datasource datasource) {

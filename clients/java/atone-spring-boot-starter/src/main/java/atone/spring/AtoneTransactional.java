@@ -24,4 +24,10 @@ public @interface AtoneTransactional {
 
   /** How often the method runs again after a deadlock or a lock timeout. */
   int retries() default 0;
+
+  /** Exceptions that roll back although one of their superclasses is in {@link #noRollbackFor}. */
+  Class<? extends Throwable>[] rollbackFor() default {};
+
+  /** Exceptions that are thrown after a commit. The class nearest to an exception's own decides. */
+  Class<? extends Throwable>[] noRollbackFor() default {};
 }

@@ -8,12 +8,14 @@ import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.jdbc.DataSourceBuilder;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+import org.springframework.util.ReflectionUtils;
 
 /**
  * The connections that begin and decide transactions. A commit cannot use the application's pool,
  * because sessions that wait for its locks may hold all of that.
  */
 final class DecisionPool implements Supplier<DataSource>, AutoCloseable {
+  private static final String DYNAMIC_DATASOURCE = "com.baomidou.dynamic.datasource.";
   private static final int SIZE = 10;
   private static final long CONNECTION_TIMEOUT_MS = 5000;
 
@@ -56,6 +58,8 @@ final class DecisionPool implements Supplier<DataSource>, AutoCloseable {
       return like(standard == null ? any : standard);
     } else if (source instanceof DelegatingDataSource delegating) {
       return like(delegating.getTargetDataSource());
+    } else if (source != null && source.getClass().getName().startsWith(DYNAMIC_DATASOURCE)) {
+      return like(withinDynamic(source));
     } else if (source instanceof HikariDataSource hikari) {
       var copy = new HikariDataSource();
       hikari.copyStateTo(copy);
@@ -70,6 +74,16 @@ final class DecisionPool implements Supplier<DataSource>, AutoCloseable {
           "cannot read the proxy's URL from the primary DataSource; set atone.datasource.url",
           error);
     }
+  }
+
+  /** The primary source of dynamic-datasource's routing source, or the pool of that. */
+  private static Object withinDynamic(Object source) {
+    var primary = ReflectionUtils.findMethod(source.getClass(), "getDataSource", String.class);
+    if (primary != null) {
+      return ReflectionUtils.invokeMethod(primary, source, "");
+    }
+    var pool = ReflectionUtils.findMethod(source.getClass(), "getRealDataSource");
+    return pool == null ? null : ReflectionUtils.invokeMethod(pool, source);
   }
 
   @Override

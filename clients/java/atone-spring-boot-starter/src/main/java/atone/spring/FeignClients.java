@@ -1,10 +1,14 @@
 package atone.spring;
 
 import atone.Atone;
+import atone.AtoneException;
 import atone.Hosts;
+import atone.OutgoingCall;
 import feign.Capability;
 import feign.Client;
 import feign.Request;
+import feign.Response;
+import java.io.IOException;
 import java.net.URI;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -20,21 +24,35 @@ public final class FeignClients implements Capability {
   @Override
   public Client enrich(Client client) {
     return (request, options) -> {
-      if (!Atone.isActive() || !hosts.contains(URI.create(request.url()))) {
+      var call =
+          Atone.isActive()
+              ? OutgoingCall.begin(hosts, request.httpMethod().name(), URI.create(request.url()))
+                  .orElse(null)
+              : null;
+      if (call == null) {
         return client.execute(request, options);
       }
-      var response = client.execute(withXid(request), withoutRedirects(options));
-      if (response.headers().containsKey(Atone.CONFLICT_HEADER)) {
-        Atone.reportConflict();
+      Response response;
+      try {
+        response = client.execute(withXid(request, call), withoutRedirects(options));
+      } catch (IOException | RuntimeException error) {
+        call.failed(error);
+        throw error;
+      }
+      try {
+        call.answered(response.status(), response.headers()::containsKey);
+      } catch (AtoneException notJoined) {
+        response.close();
+        throw notJoined;
       }
       // Exceptions and logs show the response's request.
       return response.toBuilder().request(request).build();
     };
   }
 
-  private static Request withXid(Request request) {
+  private static Request withXid(Request request, OutgoingCall call) {
     var headers = new LinkedHashMap<>(request.headers());
-    var xid = List.of(Atone.forward().orElseThrow());
+    var xid = List.of(call.xid());
     headers.put(Atone.XID_HEADER, xid);
     headers.put(Atone.SEATA_HEADER, xid);
     return Request.create(

@@ -62,6 +62,7 @@ final class ParticipantFilter extends OncePerRequestFilter
       WebAsyncUtils.getAsyncManager(request)
           .registerCallableInterceptor(ATTRIBUTE, new OnWorker(participant));
     }
+    response.setHeader(Atone.JOINED_HEADER, "true");
     var guarded = new GuardedResponse(response, participant);
     try (var entered = participant.enter()) {
       chain.doFilter(request, guarded);

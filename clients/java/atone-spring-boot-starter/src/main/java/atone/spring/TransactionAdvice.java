@@ -1,6 +1,8 @@
 package atone.spring;
 
 import atone.Atone;
+import java.util.List;
+import java.util.function.Predicate;
 import java.util.function.Supplier;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.aopalliance.intercept.MethodInvocation;
@@ -36,6 +38,19 @@ record TransactionAdvice(Supplier<Atone> atone, Environment environment)
     // Each attempt needs the rest of the interceptor chain anew.
     Atone.Work<Object, Throwable> work =
         () -> ((ProxyMethodInvocation) call).invocableClone().proceed();
-    return atone.get().transaction(name, timeout, block.retries(), work);
+    return atone.get().transaction(name, timeout, block.retries(), rollsBack(block), work);
+  }
+
+  private static Predicate<Throwable> rollsBack(AtoneTransactional block) {
+    return error -> {
+      for (Class<?> type = error.getClass(); type != null; type = type.getSuperclass()) {
+        if (List.of(block.rollbackFor()).contains(type)) {
+          return true;
+        } else if (List.of(block.noRollbackFor()).contains(type)) {
+          return false;
+        }
+      }
+      return true;
+    };
   }
 }

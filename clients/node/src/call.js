@@ -1,0 +1,56 @@
+// A call to another service within a global transaction.
+const { notCovered } = require("./coverage.js");
+
+const SAFE_METHODS = ["GET", "HEAD", "OPTIONS"];
+/** With these errors no connection was made, so the service has done nothing. */
+const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
+/** A load balancer answers so for a service that did not. */
+const NO_ANSWER = [502, 504];
+
+/** Until it is answered, it prevents the commit, because the service may have done half of its work. */
+class Call {
+  #scope;
+  #host;
+  #request;
+  /** Earlier attempts of the same request that got no answer. */
+  #repeats;
+  #hasFailed = false;
+
+  /**
+   * @param {import("./scope.js").Scope} scope
+   * @param {string} method
+   * @param {URL} url
+   */
+  constructor(scope, method, url) {
+    this.#scope = scope;
+    this.#host = url.host;
+    this.#request = `${method} ${url}`;
+    const calls = /** @type {Call[]} */ ([...scope.unanswered.keys()]);
+    this.#repeats = calls.filter((call) => call.#hasFailed && call.#request === this.#request);
+    scope.writes++;
+    if (!SAFE_METHODS.includes(method)) scope.unanswered.set(this, url.host);
+  }
+
+  /**
+   * @param {number} status
+   * @param {string[]} headers their names in lower case
+   */
+  answered(status, headers) {
+    const scope = this.#scope;
+    const hasJoined = headers.includes("atone-joined");
+    if (headers.includes("atone-conflict")) scope.hasConflict = true;
+    if (!hasJoined && NO_ANSWER.includes(status)) return this.failed(undefined);
+    for (const call of status < 400 ? [this, ...this.#repeats] : [this]) scope.unanswered.delete(call);
+    // An error may come from a load balancer, or from a handler outside the participant.
+    if (hasJoined || status >= 400) return;
+    notCovered(scope, `${this.#host} did not confirm that it joined the global transaction; make it a participant`);
+  }
+
+  /** @param {any} error */
+  failed(error) {
+    this.#hasFailed = true;
+    if (NOT_CONNECTED.includes(error?.code)) this.#scope.unanswered.delete(this);
+  }
+}
+
+exports.Call = Call;

@@ -1,0 +1,54 @@
+// Instruments the libraries that the application loads, without being told of them.
+const { onLoad } = require("./modules.js");
+const { patchMysql } = require("./mysql.js");
+const { patchConnection, patchPool: patchMysql2Pool } = require("./mysql2.js");
+const { patchClient, patchPool } = require("./pg.js");
+const { findPostgresJs } = require("./postgres.js");
+const { patchPrismaRuntime } = require("./prisma.js");
+const { current } = require("./scope.js");
+const { patch } = require("./session.js");
+
+/** @type {Promise<void> | undefined} */
+let ready;
+
+/** Starts once. It resolves when the ES modules are instrumented too. */
+function instrumentLibraries() {
+  if (ready) return ready;
+  onLoad(/^pg\/lib\/client\.js$/, (module) => patchClient(module.exports));
+  onLoad(/^pg-pool\/index\.js$/, (module) => patchPool(module.exports));
+  onLoad(/^mysql2\/lib\/connection\.js$/, (module) => patchConnection(module.exports));
+  onLoad(/^mysql2\/lib\/pool\.js$/, (module) => patchMysql2Pool(module.exports));
+  onLoad(/^mysql\/lib\/(Connection|Pool)\.js$/, (module) => patchMysql(module.exports));
+  // A generated client has its own copy of the runtime.
+  onLoad(/\/runtime\/(client|library)\.js$/, patchPrismaRuntime);
+  onLoad(/^@nestjs\/core\/exceptions\/exceptions-handler\.js$/, (module) => patchNest(module.exports));
+  onLoad(/^sequelize\/lib\/transaction\.js$/, (module) => patchSequelize(module.exports));
+  ready = findPostgresJs();
+  return ready;
+}
+
+/**
+ * Nest answers an exception by itself, so the error middleware of Express never sees it.
+ * @param {any} exports
+ */
+function patchNest({ ExceptionsHandler }) {
+  patch(ExceptionsHandler.prototype, "next", (_, next, args) => {
+    const scope = current();
+    if (scope) scope.hasFailed = true;
+    return next(...args);
+  });
+}
+
+/**
+ * A local commit is not final within a global transaction.
+ * @param {any} Transaction
+ */
+function patchSequelize(Transaction) {
+  patch(Transaction.prototype, "afterCommit", (_, register, [hook]) => {
+    const scope = current();
+    if (!scope || typeof hook !== "function") return register(hook);
+    return register((/** @type {unknown} */ transaction) => scope.afterCommit(() => hook(transaction)));
+  });
+}
+
+module.exports = { instrumentLibraries };

@@ -1,0 +1,35 @@
+"""Changes the package's settings."""
+
+import threading
+from collections.abc import Iterable
+
+from . import _settings
+from ._calls import list_hosts
+from ._libraries import instrument_libraries
+
+
+def configure(
+    *,
+    strict: bool | None = None,
+    forward_to: Iterable[str] | None = None,
+    max_concurrency: int | None = None,
+    testing: bool | None = None,
+) -> None:
+    """Changes the settings that are given.
+
+    `strict`: work that may not be covered makes its transaction fail. Otherwise it gives one warning.
+    `forward_to`: the hosts that get the xid, as `host`, `host:port` or `*.domain`.
+    `max_concurrency`: the most global transactions that this process runs at once.
+    `testing`: blocks run without a global transaction, so that a test suite needs no proxy.
+    """
+    if max_concurrency is not None:
+        if max_concurrency < 1:
+            raise ValueError("max_concurrency must be at least 1")
+        _settings.turns = threading.Semaphore(max_concurrency)
+    if forward_to is not None:
+        list_hosts("configure", forward_to)
+    if strict is not None:
+        _settings.is_strict = strict
+    if testing is not None:
+        _settings.is_testing = testing
+    instrument_libraries()

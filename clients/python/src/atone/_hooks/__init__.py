@@ -1,0 +1,1 @@
+"""One module for each library. Importing it patches that library."""

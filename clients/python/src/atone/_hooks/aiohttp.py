@@ -1,0 +1,42 @@
+"""Forwards the xid in the calls that `aiohttp` makes, by a middleware that every request gets."""
+
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from aiohttp import ClientRequest, ClientResponse, ClientSession
+
+from .._calls import calling, is_listed
+from .._errors import AtoneError
+from .._scope import current
+from .._settings import not_covered
+
+_request = ClientSession._request
+_HAS_MIDDLEWARES = "middlewares" in inspect.signature(_request).parameters
+
+
+async def _with_xid(
+    request: ClientRequest, send: Callable[[ClientRequest], Awaitable[ClientResponse]]
+) -> ClientResponse:
+    with calling(request.method, str(request.url), request.headers) as call:
+        response = await send(request)
+    try:
+        if call:
+            call.answered(response.status, response.headers)
+    except BaseException:
+        response.close()
+        raise
+    return response
+
+
+async def _request_with_xid(session: ClientSession, method: str, url: Any, **options: Any) -> ClientResponse:
+    scope = current()
+    if scope and _HAS_MIDDLEWARES:
+        given = options.get("middlewares")
+        options["middlewares"] = (*(session._middlewares if given is None else given), _with_xid)
+    elif scope and is_listed(str(session._build_url(url))):
+        not_covered(scope, AtoneError("aiohttp before 3.12 cannot forward the xid"))
+    return await _request(session, method, url, **options)
+
+
+ClientSession._request = _request_with_xid  # type: ignore[assignment,method-assign]

@@ -1,0 +1,28 @@
+"""The package's settings, and what it does about work that a global transaction may not cover."""
+
+import logging
+import threading
+
+from ._errors import AtoneError
+from ._scope import Scope
+
+is_strict = False
+is_testing = False
+turns: threading.Semaphore | None = None
+"""The places of `max_concurrency`."""
+
+_warned: set[str] = set()
+
+
+def warn_once(message: str) -> None:
+    if message not in _warned:
+        _warned.add(message)
+        logging.getLogger("atone").warning("%s", message)
+
+
+def not_covered(scope: Scope, error: AtoneError) -> None:
+    """Warns once. In strict mode, prevents the commit and raises the error instead."""
+    if not is_strict:
+        return warn_once(str(error))
+    scope.failure = scope.failure or error
+    raise error
