@@ -250,7 +250,7 @@ mod tests {
             ("DROP TABLE t", global, "OnSessionObject"),
             ("DROP VIEW v", global, "Refuse"),
             ("DROP TABLE t", local, "Unparsed"),
-            ("DROP FUNCTION pg_temp.f()", global, "TemporaryFunction"),
+            ("DROP FUNCTION pg_temp.f()", global, "OnSessionObject"),
             ("PREPARE TRANSACTION 'a'", local, "Unparsed"),
             ("PREPARE TRANSACTION 'a'", Situation { written: true, ..local }, "Commit"),
             ("PREPARE TRANSACTION 'a'", Situation { in_block: true, ..global }, "Refuse"),

@@ -25,6 +25,7 @@ const account = {
   user: "app",
   password: "app-password",
   database: "shop",
+  allowPublicKeyRetrieval: true,
 };
 const INSERT = `INSERT INTO entry (id) VALUES (${isPostgres ? "$1" : "?"})`;
 
@@ -47,9 +48,7 @@ function createPrisma() {
     execFileSync("node_modules/.bin/prisma", ["generate", `--schema=${family}.prisma`], { cwd, env });
   }
   const { PrismaClient } = createRequire(import.meta.url)(`./generated/${family}`);
-  const adapter = isPostgres
-    ? new PrismaPg(account)
-    : new PrismaMariaDb({ ...account, allowPublicKeyRetrieval: true, connectTimeout: 20_000 });
+  const adapter = isPostgres ? new PrismaPg(account) : new PrismaMariaDb({ ...account, connectTimeout: 20_000 });
   return packaged.instrumentPrisma(
     new PrismaClient({ adapter, transactionOptions: { maxWait: 30_000, timeout: 30_000 } }),
   );
@@ -74,7 +73,7 @@ async function startNest() {
 
 const [prisma, nestUrl] = [createPrisma(), await startNest()];
 const self = `http://127.0.0.1:${process.env.PORT}/add`;
-const sql = postgres({ ...account, max: 4 });
+const sql = postgres(`postgres://app:app-password@127.0.0.1:${account.port}/shop`, { max: 4 });
 const [otherPg, otherMysql2, oldMysql] = [
   new secondPg.Pool(account),
   secondMysql2.createPool(account),

@@ -87,11 +87,13 @@ class Entry(Base):
 @contextlib.asynccontextmanager
 async def lifespan(app):
     url, state = f"postgres://{ADDRESS}", app.state
+    # After an exception, uvicorn closes the connection without saying so.
+    connector = aiohttp.TCPConnector(force_close=True)
     with psycopg_pool.ConnectionPool(url, open=False) as state.psycopg:
         async with (
             psycopg_pool.AsyncConnectionPool(url, kwargs={"autocommit": True}, open=False) as state.psycopg_async,
             asyncpg.create_pool(url, min_size=1, max_size=4) as state.asyncpg,
-            aiohttp.ClientSession(raise_for_status=True) as state.http,
+            aiohttp.ClientSession(raise_for_status=True, connector=connector) as state.http,
         ):
             yield
 

@@ -260,7 +260,8 @@ async fn buy(cluster: &Cluster, direct: &mut Client, rollback_share: f64) -> (us
     direct.run(&format!("DELETE FROM product | INSERT INTO product VALUES (1, {STOCK})")).await.unwrap();
     let buyer = async |seed: u64| {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut client = cluster.client(Variant { second_proxy: seed % 2 == 0, ..Variant::default() }).await;
+        let mut client =
+            cluster.client(Variant { second_proxy: seed.is_multiple_of(2), ..Variant::default() }).await;
         let (mut sold, mut failed) = (0, 0);
         for _ in 0..orders_each {
             client.begin_global().await;
