@@ -62,7 +62,8 @@ impl Coordinators {
             sessions.answer(request, |resource| own.borrow().contains_key(resource))
         }));
         let unrouted = Arc::new(UnroutedRequests::default());
-        let (own, requests) = (now.clone(), unrouted.clone());
+        let own = now.clone();
+        let requests = unrouted.clone();
         client.set_coverage_handler(Box::new(move || {
             let backends = own.borrow();
             let writes = backends.values().flat_map(|backend| backend.write_counts().list(backend.name()));

@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn a_full_list_stays_bounded_and_loses_no_count() {
-        let (requests, gateway) = (UnroutedRequests::default(), "127.0.0.1:80".parse().unwrap());
+        let requests = UnroutedRequests::default();
+        let gateway = "127.0.0.1:80".parse().unwrap();
         (0..2 * MAX_ENTRIES).for_each(|number| requests.count(gateway, number.to_string()));
         let list = requests.list();
         assert_eq!(list.len(), MAX_ENTRIES + 1);

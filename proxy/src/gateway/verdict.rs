@@ -50,7 +50,9 @@ pub async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> Ver
     if rules.is_empty() || status.is_redirection() || body.as_ref().is_some_and(|body| body.is_empty()) {
         return Verdict::Succeeded;
     }
-    let (headers, body, rules) = (headers.clone(), body.clone(), rules.to_vec());
+    let headers = headers.clone();
+    let body = body.clone();
+    let rules = rules.to_vec();
     let check = tokio::task::spawn_blocking(move || {
         check_rules(&rules, &plain_body(&headers, body.as_deref().ok_or("it has trailers")?, limit)?)
     });

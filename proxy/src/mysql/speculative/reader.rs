@@ -7,7 +7,7 @@ use crate::{
     },
     mysql::{
         link::{End, Link},
-        plan::{Plan, Scope, Values},
+        plan::{NoPlan, Plan, Scope, Values},
         service_reads::ImageReads,
         settings::Settings,
         statement::Statement,
@@ -22,7 +22,10 @@ use atone_undo_log::{
     },
     table::{Datum, Row},
 };
-use std::sync::{Arc, OnceLock};
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+};
 
 /// A session, for the examination of its reads.
 pub struct SessionReader<'a> {
@@ -131,8 +134,16 @@ impl Reader for SessionReader<'_> {
         for place in conditions.uses() {
             let mut path = place.path();
             let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
-            // A name that the catalog does not know belongs to a common table expression or a temporary table.
-            let entry = self.link.frontend.planner(&settings, Scope::Global).entry(&name).await.ok();
+            let entry = match self.link.frontend.planner(&settings, Scope::Global).entry(&name).await {
+                Ok(entry) => Some(entry),
+                // The read may have met an undecided row, so its session must not go on to commit.
+                Err(NoPlan::Backend(error)) => {
+                    let why = format!("cannot check a read of {name} for undecided rows: {error}");
+                    return Err(End::Broken(io::Error::other(why)));
+                }
+                // The name may belong to a common table expression or a temporary table.
+                Err(_) => None,
+            };
             entries.push(entry.filter(|entry| !entry.is_view()));
         }
         Ok(sql.plan.table_uses(values, &conditions, entries))
