@@ -61,9 +61,7 @@ pub const TEXT: Refused = &[
     (
         "definitions",
         &[
-            "Q CREATE TEMPORARY TABLE tt (a INT)",
             "Q ALTER TABLE tt ADD b VARCHAR(5) DEFAULT 'x",
-            "Q DROP TEMPORARY TABLE tt",
             "Q CREATE TABLE IF NOT EXISTS t (a INT)",
             "Q CREATE TABLE t (a INT)",
             "Q CREATE TABLE n (a INT, b INT AS (a + 1))",
