@@ -14,14 +14,15 @@ RUN apt-get update && apt-get install --yes --no-install-recommends ca-certifica
 RUN useradd --uid 8091 --home-dir /var/lib/atone --create-home atone
 COPY --from=build /atone/target/release/atone-proxy /atone/target/release/atone /usr/local/bin/
 USER atone
-# For an embedded coordinator, set data_dir = "/var/lib/atone/data".
+# The default data_dir, for the generated certificate and an embedded coordinator.
+ENV ATONE_DATA_DIR=/var/lib/atone/data
 VOLUME /var/lib/atone
 WORKDIR /etc/atone
 # http of proxy.toml.
 EXPOSE 7092
 # Checks liveness. Load balancers check readiness at /v1/health/serving.
 HEALTHCHECK CMD ["curl", "--fail", "--silent", "--max-time", "3", "http://127.0.0.1:7092/v1/health/alive"]
-# Allow more time than shutdown_delay_s plus drain_timeout_s: docker stop --time 40
+# Allow more time than shutdown_delay_s, client_wait_s and drain_timeout_s together: docker stop --time 410
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["atone-proxy"]
 CMD ["--config", "/etc/atone/proxy.toml"]

@@ -24,6 +24,12 @@ pub fn shown_statement(sql: &[u8], tokens: impl Iterator<Item = Result<Token, Le
     truncate(redact(sql, tokens, MAX_TEXT))
 }
 
+/// A statement's plan. Its text is built only if an operator asks for it.
+pub trait RunningStatement: Send + Sync {
+    /// The statement without its literals and comments.
+    fn text_for_operators(&self) -> String;
+}
+
 /// Whether a session runs a statement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Phase {
@@ -61,6 +67,7 @@ struct State {
     origin: Origin,
     xid: Option<Xid>,
     phase: Phase,
+    running: Option<Arc<dyn RunningStatement>>,
     /// When its local transaction first wrote or locked in a global one.
     started: Option<Instant>,
     /// When it last left [`Phase::Idle`].
@@ -106,9 +113,17 @@ impl Activity {
         let mut state = self.state();
         (state.phase, state.xid) = (phase, xid);
         state.busy_since = (phase != Phase::Idle).then(|| state.busy_since.unwrap_or_else(Instant::now));
+        if phase != Phase::Active {
+            state.running = None;
+        }
         if phase == Phase::Idle {
             state.end_local_transaction();
         }
+    }
+
+    /// Records the statement that the session runs until its phase changes.
+    pub fn set_running(&self, statement: Arc<dyn RunningStatement>) {
+        self.state().running = Some(statement);
     }
 
     /// Whether its local transaction began before this time.
@@ -179,6 +194,7 @@ impl Activity {
             origin: state.origin.clone(),
             xid: state.xid,
             state: state.phase.as_str().to_owned(),
+            statement: state.running.as_ref().map(|running| running.text_for_operators()).unwrap_or_default(),
             connected: self.connected.elapsed(),
         }
     }

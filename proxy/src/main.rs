@@ -34,6 +34,9 @@ struct Arguments {
     #[arg(long, value_name = "FILE", requires = "database",
         conflicts_with_all = ["check", "check_tables", "http", "coordinator_http", "data_dir"])]
     init: Option<PathBuf>,
+    /// With --init: a schema that global transactions may write. May be repeated.
+    #[arg(long = "schema", value_name = "NAME", requires = "init")]
+    schemas: Vec<String>,
     /// The command line of `atone`, for its commands that need the databases.
     #[arg(long, hide = true, num_args = 1.., allow_hyphen_values = true)]
     for_cli: Option<Vec<OsString>>,
@@ -63,7 +66,7 @@ async fn run() -> ExitCode {
         return ExitCode::FAILURE;
     }
     if let Some(file) = &arguments.init {
-        let Err(error) = Box::pin(atone_proxy::init(&arguments.flags, file)).await else {
+        let Err(error) = Box::pin(atone_proxy::init(&arguments.flags, &arguments.schemas, file)).await else {
             return ExitCode::SUCCESS;
         };
         eprintln!("atone: {error}");

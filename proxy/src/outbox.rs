@@ -51,6 +51,7 @@ pub async fn run(backend: Arc<Backend>, coordinator: Client) {
         while let Some(retention) = messaging.barrier {
             log(&backend, backend.purge_barriers(retention).await);
             sleep(PURGE_INTERVAL).await;
+            backend.await_wake().await;
         }
     };
     tokio::join!(outbox, barrier, std::future::pending::<()>());
@@ -122,6 +123,7 @@ async fn measure(backend: &Backend, coordinator: &Client, found: mpsc::Sender<St
         }
         sleep(Duration::from_secs((total / COUNTED_PER_S).clamp(COUNT_INTERVAL_S.0, COUNT_INTERVAL_S.1)))
             .await;
+        backend.await_wake().await;
     }
 }
 
@@ -145,6 +147,7 @@ async fn watch_waiting(backend: &Backend, coordinator: &Client) {
             log(backend, backend.settle_messages(&xid, settlement).await);
         }
         sleep(WAITING_INTERVAL).await;
+        backend.await_wake().await;
     }
 }
 

@@ -4,7 +4,9 @@ import { el, note } from "./dom.js";
 import audit from "./pages/audit.js";
 import cluster from "./pages/cluster.js";
 import coverage from "./pages/coverage.js";
+import databases from "./pages/databases.js";
 import locks from "./pages/locks.js";
+import losses from "./pages/losses.js";
 import messages from "./pages/messages.js";
 import overview from "./pages/overview.js";
 import sessions from "./pages/sessions.js";
@@ -24,6 +26,8 @@ const PAGES = [
   ["sessions", "Sessions", sessions],
   ["coverage", "Coverage", coverage],
   ["messages", "Messages", messages],
+  ["databases", "Databases", databases],
+  ["losses", "Lost commits", losses],
   ["cluster", "Cluster", cluster],
   ["audit", "Audit log", audit],
 ];

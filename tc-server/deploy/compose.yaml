@@ -1,7 +1,8 @@
-# A trial cluster: three coordinators and a proxy in front of PostgreSQL. From this directory:
-#   export POSTGRES_PASSWORD=secret
+# A trial cluster: three coordinators and a proxy in front of PostgreSQL and MySQL. From this directory:
+#   export POSTGRES_PASSWORD=secret MYSQL_ROOT_PASSWORD=secret
 #   docker compose --profile monitoring up --build    # the profile adds Prometheus and Grafana
 #   psql postgres://postgres:secret@127.0.0.1:15432/shop
+#   mysql --comments -h127.0.0.1 -P13306 -uroot -psecret warehouse
 #   docker compose exec tc1 atone top
 # The console is at http://127.0.0.1:7091, and Grafana at http://127.0.0.1:3000.
 # The coordinators have no TLS and no tokens, so all ports are published on loopback only. For production, see docs/security.md.
@@ -23,22 +24,14 @@ services:
     <<: *coordinator
     volumes: [./compose/tc3.toml:/etc/atone/tc.toml:ro, tc3:/var/lib/atone]
 
-  # Forms the cluster at the first start, and exits.
-  init:
-    <<: *coordinator
-    restart: "no"
-    depends_on: [tc1, tc2, tc3]
-    environment: { ATONE_SERVER: "tc1:7091" }
-    entrypoint: [sh, -c]
-    command:
-      - |
-        for node in tc2 tc3; do
-          until atone --server $$node:7091 health; do
-            atone health || atone cluster init
-            atone cluster add $$node:8091 || sleep 1
-          done
-        done
-    healthcheck: { disable: true }
+  mysql:
+    image: mysql:8.4
+    restart: unless-stopped
+    environment:
+      MYSQL_DATABASE: warehouse
+      MYSQL_ROOT_PASSWORD: ${MYSQL_ROOT_PASSWORD:?choose a password}
+    volumes: [mysql:/var/lib/mysql]
+    healthcheck: { test: [CMD, mysqladmin, ping, --host=127.0.0.1], interval: 2s, retries: 60 }
 
   postgres:
     image: postgres:18
@@ -54,12 +47,16 @@ services:
     restart: unless-stopped
     stop_grace_period: 40s
     depends_on:
-      init: { condition: service_completed_successfully }
+      tc1: { condition: service_started }
+      tc2: { condition: service_started }
+      tc3: { condition: service_started }
+      mysql: { condition: service_healthy }
       postgres: { condition: service_healthy }
     environment:
       POSTGRES_PASSWORD: ${POSTGRES_PASSWORD}
+      MYSQL_ROOT_PASSWORD: ${MYSQL_ROOT_PASSWORD}
     volumes: [./compose/proxy.toml:/etc/atone/proxy.toml:ro, proxy:/var/lib/atone]
-    ports: [127.0.0.1:15432:15432]
+    ports: [127.0.0.1:15432:15432, 127.0.0.1:13306:13306]
 
   prometheus:
     image: prom/prometheus:v3.5.0
@@ -79,4 +76,4 @@ services:
       - ./grafana-dashboard.json:/etc/grafana/dashboards/atone.json:ro
     ports: [127.0.0.1:3000:3000]
 
-volumes: { tc1: {}, tc2: {}, tc3: {}, postgres: {}, proxy: {} }
+volumes: { tc1: {}, tc2: {}, tc3: {}, mysql: {}, postgres: {}, proxy: {} }

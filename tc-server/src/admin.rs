@@ -229,6 +229,7 @@ fn leader_routes() -> Vec<Route> {
         Route::post("/v1/losses/{loss}/ack", "acknowledge_loss", losses::acknowledge)
             .body::<api::DecideBody>()
             .reply::<api::Loss>(&[200]),
+        Route::get("/v1/resources", "list_databases", primaries::list).reply::<api::Databases>(&[200]),
         Route::post("/v1/resources/{resource}/primary", "set_primary", primaries::set)
             .body::<api::PrimaryBody>()
             .reply::<api::Primary>(&[200]),

@@ -3,12 +3,14 @@
 //! Field names are released. The doc comments become the document's descriptions.
 
 mod coverage;
+mod databases;
 mod losses;
 mod requests;
 mod responses;
 mod rows;
 
 pub use coverage::*;
+pub use databases::*;
 pub use losses::*;
 pub use requests::*;
 pub use responses::*;

@@ -68,6 +68,10 @@ enum Work {
         /// The default NAME is "mysql", or the PostgreSQL database's name.
         #[arg(value_name = "[NAME=]URL", required = true)]
         databases: Vec<String>,
+        /// Let global transactions write only this schema, so that the service account needs no right to write others. May be
+        /// repeated. The default is the schema that a URL names, or else all.
+        #[arg(long = "schema", value_name = "NAME")]
+        schemas: Vec<String>,
         /// The file to write.
         #[arg(long, value_name = "FILE", default_value = "proxy.toml")]
         config: std::path::PathBuf,
@@ -372,7 +376,7 @@ pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
         Work::Ask(command) => Ok(ask(arguments, command)?),
         Work::Certs(command) => Ok(certs::run(command)?.into()),
         Work::Token(command) => Ok(token::run(command)?.into()),
-        Work::Init { databases, config } => Err(doctor::init(databases, config).into()),
+        Work::Init { databases, schemas, config } => Err(doctor::init(databases, schemas, config).into()),
         Work::Check { config } => Ok(doctor::check_tables(config, arguments.json)?.into()),
         Work::Recovery(_) => Err(doctor::hand_over().into()),
         Work::Doctor { config } => Ok(doctor::run(config)?.into()),

@@ -4,6 +4,7 @@
 //! look for the next leader. Membership changes are in `raft`, and the leader's work is in `leader`.
 
 mod bootstrap;
+mod formation;
 mod peer_requests;
 mod runs;
 
@@ -46,6 +47,7 @@ pub struct Cluster {
     directory: Directory,
     addresses: Addresses,
     snapshot_after: u64,
+    retention_mib: u32,
     environment: Arc<Environment>,
     reached: Acknowledged,
     inbox: Arc<Inbox>,
@@ -69,6 +71,7 @@ impl Cluster {
             directory,
             addresses,
             snapshot_after: config.snapshot_after,
+            retention_mib: config.retention_mib.get(),
             environment: Arc::new(environment),
             inbox: Arc::default(),
             identity: watch::channel(identity).0,
@@ -247,7 +250,11 @@ impl Cluster {
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "observe", &leader, async move { driven.observe().await });
             let driven = Arc::clone(&leader);
-            while_leading(&spawner, "upgrade", &leader, async move { driven.upgrade_when_ready().await });
+            let retention_mib = self.retention_mib;
+            while_leading(&spawner, "upgrade", &leader, async move {
+                driven.upgrade_when_ready().await;
+                driven.log_retention(retention_mib).await;
+            });
             tracing::info!(node = node.identity().node, term, "became leader");
             self.current_leader.send_replace(Some(leader));
             tokio::select! {

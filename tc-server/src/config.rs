@@ -21,6 +21,10 @@ pub struct Config {
     pub advertise: Option<String>,
     /// With an empty data directory, wait to be added to a cluster instead of creating one.
     pub join: bool,
+    /// The gRPC addresses of all nodes, in the same order on each. With them the cluster forms by itself.
+    pub members: Vec<String>,
+    /// The memory for older finished transactions. The leader's value applies to all nodes.
+    pub retention_mib: NonZeroU32,
     /// The HTTP address for operators and monitoring, as `host:port`.
     pub http: String,
     /// The directory for everything this node stores.
@@ -121,6 +125,10 @@ pub struct TargetConfig {
     pub tls: Option<bool>,
     /// HTTPS and Kafka: the CA certificates to trust in place of the system's.
     pub ca_file: Option<PathBuf>,
+    /// HTTPS and Kafka: the client certificate, in PEM.
+    pub certificate_file: Option<PathBuf>,
+    /// The private key of that certificate, in PEM.
+    pub key_file: Option<PathBuf>,
     /// Kafka: the SASL mechanism.
     pub sasl: Option<String>,
     /// Headers for every call. Untyped, because the parser's errors would show their values.
@@ -166,6 +174,8 @@ impl Default for Config {
             listen: "127.0.0.1:8091".to_owned(),
             advertise: None,
             join: false,
+            members: Vec::new(),
+            retention_mib: const { NonZeroU32::new(atone_protocol::DEFAULT_RETENTION_MIB).unwrap() },
             http: "127.0.0.1:7091".to_owned(),
             data_dir: PathBuf::from("./atone-tc-data"),
             tls: None,
@@ -192,7 +202,7 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// The file is invalid.
-    #[error("{}: {why}valid keys: node_id, listen, advertise, join, http, data_dir, tokens_file, insecure, \
+    #[error("{}: {why}valid keys: node_id, listen, advertise, join, members, http, data_dir, retention_mib, tokens_file, insecure, \
          [tls], [otlp], [seata] and [[target]]", path.display())]
     Parse {
         /// The file.
@@ -206,6 +216,20 @@ impl Config {
     /// The prefix of these keys in messages. An embedded coordinator's keys are in the proxy's file.
     pub(crate) fn prefix(&self) -> &'static str {
         if self.embedded { "coordinator_" } else { "" }
+    }
+
+    /// Checks that `members`, if it is set, names this node and no node twice.
+    pub(crate) fn check_members(&self) -> Result<(), String> {
+        let own = self.advertise.as_ref().unwrap_or(&self.listen);
+        if !self.members.is_empty() && !self.members.contains(own) {
+            return Err(format!(
+                "members does not list this node's address, {own}; add it, or correct advertise"
+            ));
+        }
+        if std::collections::BTreeSet::from_iter(&self.members).len() < self.members.len() {
+            return Err("members lists an address twice".into());
+        }
+        Ok(())
     }
 
     /// Reads a file.

@@ -50,12 +50,20 @@ pub fn examine(config: &Config) -> Vec<Finding> {
         let listener = seata.check().and_then(|()| port("[seata] listen", &seata.listen.to_string(), in_use));
         found.push(listener.map(|(_, text)| text));
     }
+    found.extend(config.check_members().err().map(Err));
     found.extend(crate::targets::Targets::new(&config.targets).err().map(Err));
     let blocked =
         http.as_ref().ok().filter(|_| in_use).and_then(|(at, _)| count_blocked(*at, config.tls.is_some()));
     found.extend(blocked.map(blocked_rollbacks));
     found.extend([http.map(|(_, text)| text), directory(&config.data_dir, used)]);
     found
+}
+
+/// A note if the HTTP API admits everybody.
+pub fn missing_tokens(config: &Config) -> Option<String> {
+    config.tokens_file.is_none().then(|| format!(
+        "{}tokens_file is not set, so whoever reaches {} can read rows and decide transactions; see atone token create",
+        config.prefix(), config.http))
 }
 
 /// Tries to reach each target. One that is down is no fault of the configuration: it may start later.

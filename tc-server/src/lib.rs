@@ -49,3 +49,4 @@ pub mod parts {
 pub use config::{Config, ConfigError, Otlp, SeataConfig, TargetConfig};
 pub use security::SecurityError;
 pub use server::{Running, StartError, start};
+pub use tokens::OperatorToken;

@@ -55,6 +55,9 @@ pub enum StartError {
     /// The `[seata]` section is invalid.
     #[error("{0}")]
     Seata(String),
+    /// The key `members` is invalid.
+    #[error("{0}")]
+    Members(String),
     /// The Raft node cannot start.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -77,6 +80,7 @@ pub struct Running {
 /// Starts a coordinator. A single-node cluster returns once it is the leader. Any other node returns once it
 /// listens.
 pub async fn start(config: Config) -> Result<Running, StartError> {
+    config.check_members().map_err(StartError::Members)?;
     let (grpc_listener, grpc) = listen("listen", &config.listen).await?;
     let (http_listener, http) = listen(&format!("{}http", config.prefix()), &config.http).await?;
     let seata_listener = match &config.seata {
@@ -128,6 +132,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         cluster.stop().await;
         return Err(error.into());
     }
+    spawner.spawn("cluster formation", Arc::clone(&cluster).form(config.members.clone()));
     let seata = seata_listener.map(|((listener, address), section)| {
         tracing::info!(%address, "accepting Seata clients");
         spawner.spawn("seata listener", seata::accept(seata, listener, section, spawner.clone()));
@@ -175,7 +180,9 @@ fn serve_grpc(cluster: &Arc<Cluster>, peers: Option<PeerService>, acceptor: Acce
 /// Starts the node. Errors in its directory are returned here. Waiting for peers continues in the background.
 async fn begin(cluster: &Arc<Cluster>, spawner: &Spawner) -> Result<(), NodeError> {
     let Some(me) = cluster.identity() else {
-        tracing::info!("this node belongs to no cluster yet: use atone cluster init or atone cluster add");
+        tracing::info!(
+            "this node belongs to no cluster yet: unless members is set, use atone cluster init or atone cluster add"
+        );
         spawner.spawn("node", Arc::clone(cluster).run(spawner.clone()));
         return Ok(());
     };

@@ -5,6 +5,7 @@
 //! reports and tasks are in the leader's memory, not here. Rows never reach the coordinator.
 
 mod apply;
+mod archive;
 mod callbacks;
 mod dependencies;
 mod enlistment;
@@ -20,6 +21,7 @@ mod phase_one;
 mod phase_two;
 mod pivot;
 mod resolve;
+mod retention;
 mod saga_ids;
 mod seata;
 mod stored;
@@ -37,9 +39,10 @@ pub use failed_writes::{FAILED_WRITES_FORMAT, FailedWrites};
 pub use in_doubt::IN_DOUBT;
 pub use key::{Key, Keys};
 pub use locks::{Hold, Lock, Locks};
-pub use losses::{BranchCopy, LOSSES_FORMAT, Loss, Losses, LostTransaction};
+pub use losses::{BranchCopy, LOSSES_FORMAT, Loss, Losses, LostTransaction, RESTORES_FORMAT};
+pub use retention::ARCHIVE_FORMAT;
 pub use seata::{SEATA_FORMAT, SeataBranch, SeataClient, SeataMode, SeataRegister, SeataReport};
-pub use stored::{Additions, LoggedOrigins, StateV1, StateV2, StateV3};
+pub use stored::{Additions, AdditionsV8, LoggedOrigins, StateV1, StateV2, StateV3};
 pub use topology::{Primary, Reporter, TOPOLOGY_FORMAT, Topology, TopologyChange};
 pub use transaction::{Branch, BranchStatus, Decision, Event, EventKind, Transaction};
 pub use undo_counts::UndoCounts;
@@ -71,7 +74,7 @@ pub const DEFAULT_TIMEOUT_MS: u64 = 60_000;
 pub const HORIZON_MS: u64 = 15 * 60_000;
 /// How long a finished transaction is retained.
 pub const KEEP_MS: u64 = 60 * 60_000;
-/// Maximum finished transactions retained in full. Of older ones only the outcome is kept, until the horizon.
+/// Maximum finished transactions retained in full before [`ARCHIVE_FORMAT`].
 pub const MAX_FINISHED: usize = 200_000;
 /// How far a caller's clock may be ahead. An xid from the future would outlive its horizon.
 pub const AHEAD_MS: u64 = 5 * 60_000;
@@ -126,9 +129,17 @@ pub struct State {
     /// Snapshots store them after the losses.
     #[serde(skip_serializing)]
     view_leases: ViewLeases,
-    /// Snapshots store them last.
+    /// Snapshots store them after the view leases.
     #[serde(skip_serializing)]
     dependencies: AllDependencies,
+    /// Snapshots store this field and the following ones in [`AdditionsV8`].
+    #[serde(skip_serializing)]
+    retention: retention::Retention,
+    #[serde(skip_serializing)]
+    restores: losses::Restores,
+    /// The undecided transactions that only one account may commit, each with that account.
+    #[serde(skip_serializing)]
+    creators: BTreeMap<Xid, String>,
 }
 
 impl State {
@@ -150,22 +161,23 @@ impl State {
     /// The retained transactions whose xid starts with this prefix.
     pub fn starting_with(&self, prefix: XidPrefix) -> impl Iterator<Item = Xid> {
         let outcomes = self.outcomes.within(prefix.range());
-        self.transactions.range(prefix.range()).map(|(xid, _)| *xid).chain(outcomes)
+        let archived = self.retention.archive.within(prefix.range()).map(|(xid, _)| xid);
+        self.transactions.range(prefix.range()).map(|(xid, _)| *xid).chain(archived).chain(outcomes)
     }
 
-    /// A transaction, if it is retained in full.
+    /// A transaction that is unfinished or has finished recently. [`Self::retained`] finds older ones too.
     pub fn transaction(&self, xid: Xid) -> Option<&Transaction> {
         self.transactions.get(&xid).map(Arc::as_ref)
     }
 
-    /// All transactions, ordered by begin time.
+    /// All transactions that are not archived, ordered by begin time.
     pub fn transactions(&self) -> impl DoubleEndedIterator<Item = (Xid, &Transaction)> {
         self.transactions.iter().map(|(xid, tx)| (*xid, tx.as_ref()))
     }
 
-    /// The transactions with a lower xid, ordered by begin time.
-    pub fn transactions_before(&self, xid: Xid) -> impl DoubleEndedIterator<Item = (Xid, &Transaction)> {
-        self.transactions.range(..xid).map(|(xid, tx)| (*xid, tx.as_ref()))
+    /// The only account that may commit an undecided transaction, if it has one.
+    pub fn creator(&self, xid: Xid) -> Option<&str> {
+        self.creators.get(&xid).map(String::as_str)
     }
 
     /// The key of an unfinished branch's undo record.
@@ -205,6 +217,9 @@ impl State {
             losses: self.losses.clone(),
             view_leases: self.view_leases.clone(),
             dependencies: self.dependencies.clone(),
+            retention: self.retention.clone(),
+            restores: self.restores.clone(),
+            creators: self.creators.clone(),
         }
     }
 
@@ -235,6 +250,9 @@ impl State {
         }
         if !self.dependencies.is_empty() {
             bytes = postcard::to_extend(&self.dependencies, bytes).unwrap_or_default();
+        }
+        if let Some(additions) = self.additions_v8() {
+            bytes = postcard::to_extend(&additions, bytes).unwrap_or_default();
         }
         crc32fast::hash(&bytes)
     }

@@ -19,7 +19,9 @@ const FILE: u64 = 1 << 20;
 /// What a token's holder may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Role {
-    /// Read transactions, locks, cluster status, the audit log and metrics.
+    /// Read the health status and the metrics. It sees no xid and no key.
+    Monitor,
+    /// Also read transactions, locks, cluster status and the audit log, with whole xids and the keys of rows.
     View,
     /// Also begin, decide and resolve transactions, read the rows of branches, and change the cluster.
     Operate,
@@ -28,6 +30,7 @@ pub(crate) enum Role {
 impl Role {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
+            Self::Monitor => "monitor",
             Self::View => "view",
             Self::Operate => "operate",
         }
@@ -53,7 +56,7 @@ pub enum TokensError {
         source: std::io::Error,
     },
     /// A line is invalid.
-    #[error("\"{}\": line {line} is not of the form 'NAME view|operate sha256:…', or repeats a name", path.display())]
+    #[error("\"{}\": line {line} is not of the form 'NAME monitor|view|operate sha256:…', or repeats a name", path.display())]
     Line {
         /// The file.
         path: PathBuf,
@@ -114,7 +117,7 @@ impl Tokens {
 fn parse(line: &str) -> Option<(Holder, Hash)> {
     let mut words = line.split_whitespace();
     let (name, role, hash) = (words.next()?, words.next()?, words.next()?);
-    let role = [Role::View, Role::Operate].into_iter().find(|known| known.as_str() == role)?;
+    let role = [Role::Monitor, Role::View, Role::Operate].into_iter().find(|known| known.as_str() == role)?;
     let hex = hash.strip_prefix("sha256:")?;
     let mut hash = [0; 32];
     if words.next().is_some() || hex.len() != 64 || !hex.is_ascii() {
@@ -163,6 +166,25 @@ impl Token {
     /// Its line in the file.
     pub(crate) fn line(&self, holder: &Holder) -> String {
         format!("{} {} sha256:{}", holder.name, holder.role.as_str(), hex(&hash(&self.0)))
+    }
+}
+
+/// A first token with the role `operate`, for `atone init`.
+pub struct OperatorToken {
+    /// What its holder sends.
+    pub secret: String,
+    /// Its line in the tokens file.
+    pub line: String,
+}
+
+impl OperatorToken {
+    /// Generates one.
+    pub fn random() -> Self {
+        let token = Token::random();
+        Self {
+            line: token.line(&Holder { name: "operator".to_owned(), role: Role::Operate }),
+            secret: token.0,
+        }
     }
 }
 

@@ -65,6 +65,8 @@ try {
   await screenshot("locks");
   await open("Sessions");
   await sees("waiting");
+  const waiter = page.getByRole("row").filter({ hasText: "waiting" }).filter({ hasText: "UPDATE t SET v = ?" });
+  await waiter.getByRole("cell").nth(6).getByRole("link").waitFor();
   assert(await button("Kill").first().isDisabled());
   await screenshot("sessions");
   await open("Coverage");
@@ -85,6 +87,13 @@ try {
   await sees("Branch 2 on target:events");
   await sees("locks held, reserved, held back");
   await screenshot("transaction-kinds");
+  await open("Databases");
+  await sees("served");
+  await screenshot("databases");
+  await page.getByRole("link", { name: "Loss 1" }).click();
+  await sees("shop.item (4711)");
+  assert(await button("Acknowledge").isDisabled());
+  await screenshot("loss");
   await open("Cluster");
   await sees("atone-proxy-");
   await sees("Seata clients");
@@ -130,6 +139,12 @@ try {
   await page.keyboard.press("Enter");
   await message.waitFor({ state: "detached" });
   await sees("order-8");
+
+  await open("Lost commits");
+  await activate(button("Acknowledge"));
+  await page.keyboard.type("entered again");
+  await page.keyboard.press("Enter");
+  await sees("acknowledged by dba");
 
   await open("Audit log");
   await sees("the target is back");

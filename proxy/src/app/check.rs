@@ -15,8 +15,15 @@ pub async fn run(config: Result<Config, String>, as_json: bool) -> bool {
             return false;
         }
     };
+    let databases = match super::discovery::all_sections(&config).await {
+        Ok(databases) => databases,
+        Err(error) => {
+            eprintln!("atone-proxy: {error}");
+            return false;
+        }
+    };
     let mut results = Vec::new();
-    for database in &config.databases {
+    for database in &databases {
         results.push((database.name.as_str(), examine(database).await));
     }
     let passed = results.iter().all(|(_, result)| {

@@ -4,6 +4,7 @@
 use crate::{
     activity::Registry,
     backend::Backend,
+    config::CommitBy,
     gateway::UnroutedRequests,
     isolation::deadlock::{DeadlockMonitor, MonitoredDatabases, serve_requests},
     phase_two::{Backends, RollbackSignals, Runner},
@@ -24,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 pub struct Coordinators {
     pub addresses: Vec<String>,
     pub embedded: Option<Embedded>,
+    pub commit_by: CommitBy,
     /// This proxy's client certificate.
     pub tls: Option<Arc<Tls>>,
     pub rollback_signals: Arc<RollbackSignals>,
@@ -56,6 +58,9 @@ impl Coordinators {
         let ((served, now), (watched, known)) =
             (watch::channel(backends), watch::channel(MonitoredDatabases::new()));
         self.embedded.iter().for_each(|embedded| client.set_embedded(embedded.clone()));
+        if self.commit_by == CommitBy::Creator {
+            client.restrict_commits();
+        }
         client.set_verifier(witness(now.clone()));
         let (sessions, own) = (self.sessions.clone(), now.clone());
         client.set_session_handler(Box::new(move |request| {

@@ -1,19 +1,21 @@
 //! The set of served databases, and how a reload changes it.
 //!
 //! Start-up is a change from the empty set. Everything that can fail happens in [`Databases::prepare`],
-//! before anything changes. A database that is down at start-up waits, and is added when it is up.
+//! before anything changes. A database that is down or broken at start-up waits, and is added when it is up. So does one that a
+//! pattern has matched.
 
 use super::{
     address, bind,
     coordinators::{Coordinators, TenantConnection, keep_running},
+    discovery::expand,
     http::Status,
     listener::{Listener, Listeners},
-    monitor::{watch, watch_catalog},
-    waiting::{Arrival, WaitingDatabase},
+    monitor::{watch, watch_catalog, watch_progress},
+    waiting::{self, Arrival, WaitingDatabase},
 };
 use crate::{
-    backend::{Backend, Claim, keep},
-    config::{Account, Database},
+    backend::{Backend, keep},
+    config::{Account, Database, same_server},
     isolation::{ddl_queue::DdlWatch, deadlock::DeadlockMonitor, undecided::UndecidedRows},
     metrics::sessions::SessionCounter,
     phase_two::{Backends, RollbackSignals, await_deletions},
@@ -33,6 +35,9 @@ use tokio::{
     sync::{mpsc, watch},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// Why a database waits that a pattern has just matched.
+const NOT_OPENED: &str = "it is being opened";
 
 /// State shared by all databases. Only a restart changes it.
 pub struct SharedState {
@@ -66,7 +71,6 @@ struct PreparedDatabase {
     account: Account,
     tenant: String,
     backend: Arc<Backend>,
-    claim: Option<Claim>,
     /// The listening address, with port 0 resolved.
     address: SocketAddr,
 }
@@ -85,17 +89,32 @@ struct ServedDatabase {
     stop: CancellationToken,
 }
 
+/// A database's listening socket. One that a pattern has matched has none: its clients come through its section's.
+type Socket = Option<Arc<TcpListener>>;
+
+fn downgrade(socket: &Socket) -> Weak<TcpListener> {
+    socket.as_ref().map(Arc::downgrade).unwrap_or_default()
+}
+
+/// What has become of one wanted database.
+enum Opened {
+    Unchanged,
+    New(Box<PreparedDatabase>, Socket),
+    Renewed(Box<Database>, Arc<Backend>),
+    Waiting(Arc<WaitingDatabase>, Socket),
+}
+
 /// The databases to remove and to add.
 #[derive(Default)]
 pub struct Reconfiguration {
     gone: Vec<String>,
-    new: Vec<(PreparedDatabase, Arc<TcpListener>)>,
+    new: Vec<(PreparedDatabase, Socket)>,
     /// Those that keep their sessions, each with a backend that has tried the new credentials, certificates and limits.
     renewed: Vec<(Database, Arc<Backend>)>,
-    waiting: Vec<(Arc<WaitingDatabase>, Arc<TcpListener>)>,
+    waiting: Vec<(Arc<WaitingDatabase>, Socket)>,
 }
 
-/// What an unreachable database means.
+/// What a database that cannot be opened means.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IfDown {
     Wait,
@@ -131,15 +150,9 @@ impl Reconfiguration {
             backend.close().await;
         }
         for (ready, _) in self.new {
-            drop(ready.claim);
             ready.backend.close().await;
         }
     }
-}
-
-/// One server under two names would have two separate sets of global locks.
-fn same_server(one: &str, other: &str) -> String {
-    format!("databases '{one}' and '{other}' are the same server; remove one of them")
 }
 
 impl Databases {
@@ -147,7 +160,7 @@ impl Databases {
         Self { shared, databases: BTreeMap::new(), waiting: BTreeMap::new() }
     }
 
-    /// Opens the databases at start-up. Those that are down will wait, unless all are: then the fault is more
+    /// Opens the databases at start-up. Those that are down or broken will wait, unless all are: then the fault is more
     /// likely in the configuration or on this machine.
     pub async fn prepare_start(
         &self,
@@ -167,6 +180,7 @@ impl Databases {
         wanted: &[Database],
         coordinators: &Coordinators,
     ) -> Result<Reconfiguration, String> {
+        let wanted = &expand(wanted, &self.shared.listeners.discovery.listings.borrow())?;
         self.prepare(wanted, coordinators.tls.as_deref(), IfDown::Fail).await?.accepted_by(coordinators).await
     }
 
@@ -183,13 +197,16 @@ impl Databases {
             return Err(error);
         }
         let stays = |name: &String| {
-            wanted.iter().any(|d| d.name == *name) && !change.new.iter().any(|(r, _)| r.config.name == *name)
+            wanted.iter().any(|d| d.name == *name)
+                && !change.new.iter().any(|(r, _)| r.config.name == *name)
+                && !change.waiting.iter().any(|(one, _)| one.config.name == *name)
         };
         change.gone =
             self.databases.keys().chain(self.waiting.keys()).filter(|name| !stays(name)).cloned().collect();
         Ok(change)
     }
 
+    /// Opens the wanted databases side by side, so that a slow one does not delay the others.
     async fn open(
         &self,
         wanted: &[Database],
@@ -197,46 +214,76 @@ impl Databases {
         if_down: IfDown,
         change: &mut Reconfiguration,
     ) -> Result<(), String> {
-        let mut seen = BTreeMap::new();
-        for database in wanted {
-            let account = database.account()?;
-            let waiting = self.waiting.get(&database.name);
-            if waiting.is_some_and(|(known, _)| known.config == *database && known.account == account) {
-                continue;
+        let mut result = Ok(());
+        for opened in
+            join_all(wanted.iter().map(|database| self.open_one(database, certificate, if_down))).await
+        {
+            match opened {
+                Ok(Opened::Unchanged) => {}
+                Ok(Opened::New(ready, socket)) => change.new.push((*ready, socket)),
+                Ok(Opened::Renewed(config, backend)) => change.renewed.push((*config, backend)),
+                Ok(Opened::Waiting(waiting, socket)) => change.waiting.push((waiting, socket)),
+                Err(error) => result = result.and(Err(error)),
             }
-            let known = self.databases.get(&database.name).map(|one| &one.ready);
-            let backend = match known.filter(|known| known.config == *database && known.account == account) {
-                Some(same) => same.backend.clone(),
-                None => {
-                    let tenant = database.tenant(certificate)?;
-                    let listener = self.listener(database).await?;
-                    let backend = match Backend::open(database, account.clone()).await {
-                        Ok(backend) => Arc::new(backend),
-                        Err(error) if if_down == IfDown::Wait && error.is_unreachable() => {
-                            let (both, stop) =
-                                ((database.clone(), account), self.shared.accepting.child_token());
-                            let waiting =
-                                WaitingDatabase::new(both, address(&listener)?, error.to_string(), stop);
-                            change.waiting.push((waiting, listener));
-                            continue;
-                        }
-                        Err(error) => return Err(error.to_string()),
-                    };
-                    if known.is_some_and(|known| known.keeps_sessions(database, &backend)) {
-                        change.renewed.push((database.clone(), backend.clone()));
-                    } else {
-                        change.new.push((self.claim(database, tenant, &backend, &listener).await?, listener));
-                    }
-                    backend
-                }
-            };
-            if !database.read_only
-                && let Some(other) = seen.insert(backend.primary_info().primary, &database.name)
+        }
+        result?;
+
+        // No server may be served under two names.
+        let mut seen = BTreeMap::new();
+        for database in wanted.iter().filter(|database| !database.read_only) {
+            let new =
+                change.new.iter().map(|(ready, _)| ready).find(|ready| ready.config.name == database.name);
+            if let Some(ready) = new.or_else(|| Some(&self.databases.get(&database.name)?.ready))
+                && let Some(other) = seen.insert(ready.backend.primary_info().primary, &database.name)
             {
                 return Err(same_server(other, &database.name));
             }
         }
         Ok(())
+    }
+
+    async fn open_one(
+        &self,
+        config: &Database,
+        certificate: Option<&Tls>,
+        if_down: IfDown,
+    ) -> Result<Opened, String> {
+        let account = config.account()?;
+        let served = self.databases.get(&config.name).map(|one| &one.ready);
+        if self
+            .waiting
+            .get(&config.name)
+            .is_some_and(|(known, _)| known.config == *config && known.account == account)
+            || served.is_some_and(|known| known.config == *config && known.account == account)
+        {
+            return Ok(Opened::Unchanged);
+        }
+        let tenant = config.tenant(certificate)?;
+        let is_matched = config.matched_database.is_some();
+        let socket = if is_matched { None } else { Some(self.listener(config).await?) };
+        let address = socket.as_deref().map_or(Ok(config.listen), address)?;
+        let reason = if is_matched && served.is_none() {
+            NOT_OPENED.to_owned()
+        } else {
+            match waiting::open(config, &account).await.map(Arc::new) {
+                Ok(backend) if served.is_some_and(|known| known.keeps_sessions(config, &backend)) => {
+                    return Ok(Opened::Renewed(Box::new(config.clone()), backend));
+                }
+                Ok(backend) => match self.claim(config, tenant, &backend, address).await {
+                    Ok(ready) => return Ok(Opened::New(Box::new(ready), socket)),
+                    Err(reason) => {
+                        backend.close().await;
+                        reason
+                    }
+                },
+                Err(error) => error.to_string(),
+            }
+        };
+        if if_down == IfDown::Fail && !is_matched {
+            return Err(reason);
+        }
+        let stop = self.shared.accepting.child_token();
+        Ok(Opened::Waiting(WaitingDatabase::new((config.clone(), account), address, reason, stop), socket))
     }
 
     /// Takes the embedded coordinator's lock in an opened database, if that is needed.
@@ -245,38 +292,59 @@ impl Databases {
         config: &Database,
         tenant: String,
         backend: &Arc<Backend>,
-        listener: &TcpListener,
+        address: SocketAddr,
     ) -> Result<PreparedDatabase, String> {
         let ours = self.databases.values().any(|one| one.ready.backend.lineage() == backend.lineage());
-        let claim = match self.shared.embedded && !ours && !config.read_only {
-            true => backend.claim().await.map_err(|e| e.to_string())?,
-            false => None,
-        };
-        let (config, account) = (config.clone(), Account::clone(&backend.account()));
-        Ok(PreparedDatabase {
-            config,
-            account,
-            tenant,
-            backend: backend.clone(),
-            claim,
-            address: address(listener)?,
-        })
+        if self.shared.embedded && !ours && !config.read_only {
+            backend.claim().await.map_err(|error| error.to_string())?;
+        }
+        let account = Account::clone(&backend.account());
+        Ok(PreparedDatabase { config: config.clone(), account, tenant, backend: backend.clone(), address })
     }
 
-    /// Starts serving a waiting database that has come up, after the same checks as a reload.
-    pub async fn admit(&mut self, arrival: Arrival, coordinators: &mut Coordinators) {
-        let Arrival { database, backend, refusal } = arrival;
-        match self.prepare_arrival(&database, &backend, coordinators).await {
-            Ok(change) => {
-                self.change(change, coordinators);
-                tracing::info!(resource = backend.name(), "the database is up and is served now");
-            }
-            Err(why) => {
-                backend.close().await;
-                // Nobody listens if a reload has removed the database.
-                let _ = refusal.send(why);
+    /// The change that adds the databases which patterns match now, and removes the dropped ones.
+    pub fn prepare_matches(&self, configured: &[Database]) -> Result<Reconfiguration, String> {
+        let wanted = expand(configured, &self.shared.listeners.discovery.listings.borrow())?;
+        let known = self.databases.keys().chain(self.waiting.keys());
+        let gone = known.filter(|name| wanted.iter().all(|one| one.name != **name)).cloned().collect();
+        let mut change = Reconfiguration { gone, ..Reconfiguration::default() };
+        for config in wanted {
+            if !self.databases.contains_key(&config.name) && !self.waiting.contains_key(&config.name) {
+                let account = config.account()?;
+                let address = config.listen;
+                let stop = self.shared.accepting.child_token();
+                change.waiting.push((
+                    WaitingDatabase::new((config, account), address, NOT_OPENED.to_owned(), stop),
+                    None,
+                ));
             }
         }
+        Ok(change)
+    }
+
+    /// Starts serving waiting databases that have come up, after the same checks as a reload. They are added together, because each
+    /// change reopens the stream to the coordinator.
+    pub async fn admit(&mut self, arrivals: Vec<Arrival>, coordinators: &mut Coordinators) {
+        let prepared = join_all(
+            arrivals.iter().map(|one| self.prepare_arrival(&one.database, &one.backend, coordinators)),
+        )
+        .await;
+        let mut all = Reconfiguration::default();
+        for (Arrival { backend, refusal, .. }, change) in arrivals.into_iter().zip(prepared) {
+            match change {
+                Ok(change) => {
+                    all.gone.extend(change.gone);
+                    all.new.extend(change.new);
+                    tracing::info!(resource = backend.name(), "the database is up and is served now");
+                }
+                Err(why) => {
+                    backend.close().await;
+                    // Nobody listens if a reload has removed the database.
+                    let _ = refusal.send(why);
+                }
+            }
+        }
+        self.change(all, coordinators);
     }
 
     async fn prepare_arrival(
@@ -287,8 +355,7 @@ impl Databases {
     ) -> Result<Reconfiguration, String> {
         let config = &database.config;
         let waits = self.waiting.get(&config.name).filter(|(known, _)| Arc::ptr_eq(known, database));
-        let listener =
-            waits.and_then(|(_, listener)| listener.upgrade()).ok_or("it is no longer configured")?;
+        let socket = waits.ok_or("it is no longer configured")?.1.upgrade();
         let primary = backend.primary_info().primary;
         if let Some(other) = self.databases.values().find(|one| {
             !(config.read_only || one.ready.config.read_only)
@@ -296,11 +363,12 @@ impl Databases {
         }) {
             return Err(same_server(&other.ready.config.name, &config.name));
         }
-        let ready =
-            self.claim(config, config.tenant(coordinators.tls.as_deref())?, backend, &listener).await?;
+        let ready = self
+            .claim(config, config.tenant(coordinators.tls.as_deref())?, backend, database.address)
+            .await?;
         let change = Reconfiguration {
             gone: vec![config.name.clone()],
-            new: vec![(ready, listener)],
+            new: vec![(ready, socket)],
             ..Reconfiguration::default()
         };
         change.accepted_by(coordinators).await
@@ -312,8 +380,8 @@ impl Databases {
             known.listen == database.listen && (known.listen.port() != 0 || known.name == database.name)
         };
         let served = self.databases.values().map(|one| (&one.ready.config, &one.listener));
-        let mut open = served.chain(self.waiting.values().map(|(one, listener)| (&one.config, listener)));
-        let reused = open.find(|(known, _)| same(known)).and_then(|(_, listener)| listener.upgrade());
+        let open = served.chain(self.waiting.values().map(|(one, listener)| (&one.config, listener)));
+        let reused = open.filter(|(known, _)| same(known)).find_map(|(_, listener)| listener.upgrade());
         match reused {
             Some(listener) => Ok(listener),
             None => {
@@ -349,7 +417,7 @@ impl Databases {
             }
         }
         for (one, listener) in change.waiting {
-            self.waiting.insert(one.config.name.clone(), (one.clone(), Arc::downgrade(&listener)));
+            self.waiting.insert(one.config.name.clone(), (one.clone(), downgrade(&listener)));
             one.start(listener, self.shared.arrivals.clone());
         }
         self.publish(coordinators);
@@ -370,8 +438,8 @@ impl Databases {
 
     fn begin(
         &self,
-        mut ready: PreparedDatabase,
-        listener: Arc<TcpListener>,
+        ready: PreparedDatabase,
+        listener: Socket,
         connection: Arc<TenantConnection>,
     ) -> ServedDatabase {
         let shared = &self.shared;
@@ -401,7 +469,18 @@ impl Databases {
             backend.announce_to(connection.client.clone());
         }
         let (served, client, bound) = (backend.clone(), connection.client.clone(), monitor.clone());
-        keep_running("primary monitor", &stop, move || watch(served.clone(), client.clone(), bound.clone()));
+        let claims = shared.embedded && !backend.is_read_only();
+        keep_running("primary monitor", &stop, move || {
+            watch(served.clone(), client.clone(), bound.clone(), claims)
+        });
+        let served = backend.clone();
+        let client = connection.client.clone();
+        keep_running("restore monitor", &stop, move || watch_progress(served.clone(), client.clone()));
+        if ready.config.also_serve.is_some() {
+            let served = backend.clone();
+            let discovery = shared.listeners.discovery.clone();
+            keep_running("database discovery", &stop, move || discovery.clone().run(served.clone()));
+        }
         let served = backend.clone();
         keep_running("catalog monitor", &stop, move || watch_catalog(served.clone()));
         let (served, client) = (backend.clone(), connection.client.clone());
@@ -410,16 +489,16 @@ impl Databases {
             let (served, client) = (served.clone(), client.clone());
             async move { served.on_each_primary(|| crate::outbox::run(served.clone(), client.clone())).await }
         });
-        if shared.embedded && !backend.is_read_only() {
-            let (served, mut claim) = (backend.clone(), ready.claim.take());
-            keep_running("embedded coordinator claim", &stop, move || keep(served.clone(), claim.take()));
+        if claims {
+            let served = backend.clone();
+            keep_running("embedded coordinator claim", &stop, move || keep(served.clone()));
         }
         let (served, waits) = (backend.clone(), monitor.clone());
         keep_running("deadlock monitor", &stop, move || waits.clone().watch(served.clone()));
         connection.watch(monitor, backend.clone());
         let accepting =
             shared.listeners.add(&ready.config, resource, sessions.clone(), closing.clone(), None);
-        let weak_listener = Arc::downgrade(&listener);
+        let weak_listener = downgrade(&listener);
         let accepting = accept(accepting, listener, &stop);
         ServedDatabase { ready, accepting, listener: weak_listener, connection, sessions, closing, stop }
     }
@@ -451,13 +530,11 @@ impl Databases {
     }
 }
 
-fn accept(
-    listener: Arc<Listener>,
-    socket: Arc<TcpListener>,
-    stop: &CancellationToken,
-) -> (Arc<Listener>, DropGuard) {
+fn accept(listener: Arc<Listener>, socket: Socket, stop: &CancellationToken) -> (Arc<Listener>, DropGuard) {
     let (serving, stop) = (listener.clone(), stop.child_token());
-    keep_running("listener", &stop, move || serving.clone().serve(socket.clone()));
+    if let Some(socket) = socket {
+        keep_running("listener", &stop, move || serving.clone().serve(socket.clone()));
+    }
     (listener, stop.drop_guard())
 }
 
@@ -474,9 +551,7 @@ impl PreparedDatabase {
 impl ServedDatabase {
     fn renew(&mut self, config: Database, tried: &Backend) {
         self.ready.backend.reconnect_like(tried);
-        if let Some(socket) = self.listener.upgrade() {
-            self.accepting = accept(self.accepting.0.renewed(&config), socket, &self.stop);
-        }
+        self.accepting = accept(self.accepting.0.renewed(&config), self.listener.upgrade(), &self.stop);
         (self.ready.config, self.ready.account) = (config, Account::clone(&tried.account()));
     }
 

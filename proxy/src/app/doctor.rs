@@ -1,10 +1,10 @@
 //! `atone-proxy --check`: runs the start-up checks against the real environment and reports what to fix. It
 //! changes nothing, and may run beside a proxy that uses the same file.
 
-use super::{embedded, listener::Listeners};
+use super::{discovery, embedded, listener::Listeners};
 use crate::{
     backend::{Finding, examine, examine_accounts},
-    config::{Config, Gateway},
+    config::{CommitBy, Config, Gateway},
 };
 use atone_protocol::client::{Probed, probe};
 use std::{net::SocketAddr, time::Duration};
@@ -27,7 +27,12 @@ pub async fn run(config: Result<Config, String>) -> bool {
             let mut found = vec![Finding::Pass(format!("{}: the configuration is valid", config.source()))];
             found.push(Listeners::examine(&config));
             found.extend(ports(&config).await);
-            for database in &config.databases {
+            found.extend(weak_settings(&config));
+            let databases = discovery::all_sections(&config).await.unwrap_or_else(|error| {
+                found.push(Finding::Fail(error));
+                config.databases.clone()
+            });
+            for database in &databases {
                 match database.account() {
                     Ok(account) => {
                         found.extend(examine(&database.name, &account).await);
@@ -54,6 +59,23 @@ pub async fn run(config: Result<Config, String>) -> bool {
         }
     }
     failures == 0
+}
+
+/// A note for each safe setting that `atone init` writes and this configuration lacks.
+fn weak_settings(config: &Config) -> Vec<Finding> {
+    let mut notes = Vec::from_iter(embedded::missing_tokens(config));
+    if config.commit_by != CommitBy::Creator {
+        notes.push(
+            "any account that learns an xid can commit its transaction; set commit_by = \"creator\""
+                .to_owned(),
+        );
+    }
+    for database in &config.databases {
+        // The check of the database reports an invalid account.
+        let weak = database.account().map(|account| account.weak_settings()).unwrap_or_default();
+        notes.extend(weak.iter().map(|note| format!("database '{}': {note}", database.name)));
+    }
+    notes.into_iter().map(Finding::Note).collect()
 }
 
 /// Checks that each address is free, or used by the proxy that runs with this file.

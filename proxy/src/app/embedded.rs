@@ -50,6 +50,14 @@ pub fn examine(config: &Config) -> Option<Vec<Result<String, String>>> {
         .map(|own| own.map_or_else(|why| vec![Err(why)], |own| atone_tc_server::doctor::examine(&own)))
 }
 
+/// A note for `doctor` if its HTTP API admits everybody.
+pub fn missing_tokens(config: &Config) -> Option<String> {
+    // `examine` reports invalid settings.
+    atone_tc_server::doctor::missing_tokens(&settings(config)?.ok()?)
+}
+
+pub use atone_tc_server::OperatorToken;
+
 /// Tries to reach its targets.
 pub async fn probe_targets(config: &Config) -> Vec<Result<String, String>> {
     atone_tc_server::doctor::probe_targets(&translate(config).unwrap_or_default()).await
@@ -67,7 +75,9 @@ fn settings(config: &Config) -> Option<Result<atone_tc_server::Config, String>> 
 fn translate(config: &Config) -> Result<atone_tc_server::Config, String> {
     let wrong = |section| move |error: toml::de::Error| format!("{section} {}", error.message());
     let targets: Result<_, _> = config.targets.0.iter().cloned().map(toml::Table::try_into).collect();
+    let defaults = atone_tc_server::Config::default();
     Ok(atone_tc_server::Config {
+        retention_mib: config.coordinator_retention_mib.unwrap_or(defaults.retention_mib),
         listen: "127.0.0.1:0".into(),
         http: config.coordinator_http.to_string(),
         data_dir: config.data_dir.clone(),
@@ -83,6 +93,6 @@ fn translate(config: &Config) -> Result<atone_tc_server::Config, String> {
         targets: targets.map_err(wrong("[[target]]"))?,
         seata: config.seata.clone().map(toml::Table::try_into).transpose().map_err(wrong("[seata]"))?,
         embedded: true,
-        ..atone_tc_server::Config::default()
+        ..defaults
     })
 }

@@ -25,7 +25,11 @@ use axum::{
     routing::get,
     serve::ListenerExt,
 };
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
@@ -44,12 +48,31 @@ pub struct Status {
 pub struct HttpState {
     pub status_view: watch::Receiver<Status>,
     pub metrics: Arc<SessionCounter>,
-    pub gateways: Vec<(SocketAddr, Arc<GatewayMetrics>)>,
+    /// They are set as the last step of the start.
+    pub gateways: Arc<OnceLock<Vec<RunningGateway>>>,
     /// Cancelled when shutdown begins.
     pub shutdown: CancellationToken,
 }
 
+/// A gateway's listening address and metrics.
+type RunningGateway = (SocketAddr, Arc<GatewayMetrics>);
+
+impl HttpState {
+    fn is_starting(&self) -> bool {
+        self.gateways.get().is_none()
+    }
+
+    fn gateways(&self) -> &[RunningGateway] {
+        self.gateways.get().map_or(&[], Vec::as_slice)
+    }
+}
+
 impl Status {
+    /// Whether a coordinator has accepted this proxy since its start. It learns the cluster's time then.
+    fn has_reached_coordinator(&self) -> bool {
+        self.coordinators.iter().any(|client| client.cluster_time().is_some())
+    }
+
     /// Whether it has databases, and all are down.
     fn reaches_no_database(&self) -> bool {
         let is_down = |backend: &Backend| backend.probe_failure().is_some_and(|error| error.is_unreachable());
@@ -88,10 +111,15 @@ async fn contain(request: Request, next: Next) -> Response {
     response.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }
 
-/// For load balancers. Unlike [`health`] it ignores the coordinator, which reads and many writes do not need.
+/// For load balancers. Unlike [`health`] it ignores an outage of the coordinator, which reads and many writes do not need. But a
+/// proxy that has never reached one is probably misconfigured, and must not replace one that works.
 async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
     let (code, status) = if page.shutdown.is_cancelled() {
         (StatusCode::SERVICE_UNAVAILABLE, "ending")
+    } else if page.is_starting() {
+        (StatusCode::SERVICE_UNAVAILABLE, "starting")
+    } else if !page.status_view.borrow().has_reached_coordinator() {
+        (StatusCode::SERVICE_UNAVAILABLE, "no coordinator")
     } else if page.status_view.borrow().reaches_no_database() {
         (StatusCode::SERVICE_UNAVAILABLE, NO_DATABASE)
     } else {
@@ -125,7 +153,7 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         panics: BTreeMap<&'static str, u64>,
     }
     let status_view = page.status_view.borrow().clone();
-    let coordinator_connected = status_view.coordinators.iter().all(Client::connected);
+    let coordinator_connected = !page.is_starting() && status_view.coordinators.iter().all(Client::connected);
     let coordinator_trouble = status_view.coordinators.iter().find_map(Client::trouble);
     let (mut primaries, mut refused, mut listening) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
     for (backend, address) in &status_view.backends {
@@ -147,6 +175,8 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
     let panics = tasks::panics();
     let status = if page.shutdown.is_cancelled() {
         "ending"
+    } else if page.is_starting() {
+        "starting"
     } else if panics.values().any(tasks::Panics::is_failing) {
         "a task has panicked"
     } else if !coordinator_connected {
@@ -166,7 +196,7 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         coordinator_trouble,
         databases,
         listening,
-        gateways: page.gateways.iter().map(|(address, _)| *address).collect(),
+        gateways: page.gateways().iter().map(|(address, _)| *address).collect(),
         primaries,
         refused,
         waiting,
@@ -186,7 +216,7 @@ async fn scrape(State(page): State<HttpState>) -> impl IntoResponse {
     let mut scrape = Scrape::default();
     page.metrics.render(&mut scrape);
     let status_view = page.status_view.borrow().clone();
-    let connected = status_view.coordinators.iter().all(Client::connected);
+    let connected = !page.is_starting() && status_view.coordinators.iter().all(Client::connected);
     scrape.gauge(
         "atone_proxy_coordinator_connected",
         "Whether a coordinator is connected",
@@ -214,6 +244,6 @@ async fn scrape(State(page): State<HttpState>) -> impl IntoResponse {
         status_view.waiting.iter().map(|database| (database.config.name.as_str(), &database.metrics));
     let all: Vec<_> = served.chain(waiting).collect();
     database::render(&mut scrape, &all);
-    gateway::render(&mut scrape, &page.gateways);
+    gateway::render(&mut scrape, page.gateways());
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], scrape.encode())
 }

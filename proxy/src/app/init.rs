@@ -1,8 +1,9 @@
 //! `atone init`: writes a first configuration file, and prints the grants that its service accounts lack.
 
+use super::embedded::OperatorToken;
 use crate::{
     backend::missing_grants,
-    config::{Database, Flags},
+    config::{Config, Database, FirstFile, Flags},
 };
 use std::{
     fs::OpenOptions,
@@ -12,18 +13,28 @@ use std::{
 };
 
 /// Fails if the file exists, or if a database cannot be examined. In that case the file stays.
-pub async fn run(flags: &Flags, file: &Path) -> Result<(), String> {
-    let (config, shown) = (flags.config()?, file.display());
-    create(file, &flags.as_file()?).map_err(|error| match error.kind() {
+pub async fn run(flags: &Flags, schemas: &[String], file: &Path) -> Result<(), String> {
+    let shown = file.display();
+    let tokens_file = file.with_file_name("atone-tokens");
+    let FirstFile { text, notes } = FirstFile::new(flags, schemas, &tokens_file)?;
+    let config = Config::parse(&text)?;
+    create(file, &text).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
             format!("{shown} already exists: move it away, or choose another name")
         }
         _ => format!("{shown} cannot be written: {error}"),
     })?;
     println!("wrote {shown}");
+    create_token(&tokens_file)?;
+    for note in notes {
+        println!("note: {note}");
+    }
     let mut is_complete = true;
     for database in &config.databases {
         let about = format!("database '{}', for applications at {}", database.name, database.listen);
+        for note in database.account()?.weak_settings() {
+            println!("note: database '{}': {note}", database.name);
+        }
         match grants(database).await {
             Ok(grants) if grants.is_empty() => println!("\n{about}: its service account has all grants"),
             Ok(grants) => println!("\n{about}: run as an administrator\n  {}", grants.join("\n  ")),
@@ -39,6 +50,23 @@ pub async fn run(flags: &Flags, file: &Path) -> Result<(), String> {
         ));
     }
     println!("\nnext: atone doctor --config {shown} && atone-proxy --config {shown}");
+    Ok(())
+}
+
+/// Creates the tokens file with an operator's token, unless an earlier run has done so.
+fn create_token(tokens_file: &Path) -> Result<(), String> {
+    if tokens_file.exists() {
+        println!("kept the tokens in {}", tokens_file.display());
+        return Ok(());
+    }
+    let OperatorToken { secret, line } = OperatorToken::random();
+    let secret_file = tokens_file.with_file_name("operator.token");
+    for (file, text) in [(secret_file.as_path(), secret), (tokens_file, line)] {
+        create(file, &format!("{text}\n"))
+            .map_err(|error| format!("{} cannot be written: {error}", file.display()))?;
+    }
+    let shown = secret_file.display();
+    println!("wrote {shown}, for the console and the command line: export ATONE_TOKEN=$(cat {shown})");
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! The listeners: each accepts the connections of one database, and runs a session task for each.
 
+use super::discovery::Discovery;
 use crate::{
     activity::{Activity, Registry},
     backend::Finding,
@@ -21,8 +22,14 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
-use tokio::net::{TcpListener, TcpStream};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::Notify,
+};
 use tokio_util::sync::CancellationToken;
+
+/// How long a client waits for a database that a pattern matches, but that is not served yet.
+const NEW_DATABASE_WAIT: Duration = Duration::from_secs(10);
 
 /// What the listeners of all databases share.
 pub struct Listeners {
@@ -33,6 +40,9 @@ pub struct Listeners {
     /// Lists them for operators.
     pub registry: Arc<Registry>,
     directory: Mutex<Directory>,
+    /// Signals a new listener in the directory.
+    added: Notify,
+    pub discovery: Arc<Discovery>,
 }
 
 /// Finds the database that a PostgreSQL client names, whichever listener it came through.
@@ -41,6 +51,14 @@ struct Directory {
     listeners: Vec<Weak<Listener>>,
     /// The configured databases that have no listener yet, by name.
     expected: Vec<(String, Account)>,
+    /// The sections with `also_serve`.
+    patterns: Vec<(Database, Account)>,
+}
+
+fn with_patterns(databases: &[Database]) -> Vec<(Database, Account)> {
+    let sections = databases.iter().filter(|section| section.also_serve.is_some());
+    // The check of the configuration has refused an invalid account.
+    sections.filter_map(|section| Some((section.clone(), section.account().ok()?))).collect()
 }
 
 impl Listeners {
@@ -48,8 +66,20 @@ impl Listeners {
         let tls = ClientTls::new(config)?.map(Arc::new);
         let expected =
             config.databases.iter().filter_map(|one| Some((one.name.clone(), one.account().ok()?)));
-        let directory = Mutex::new(Directory { listeners: Vec::new(), expected: expected.collect() });
-        Ok(Self { tls, password_key: Arc::default(), all_sessions, registry: Arc::default(), directory })
+        let directory = Mutex::new(Directory {
+            listeners: Vec::new(),
+            expected: expected.collect(),
+            patterns: with_patterns(&config.databases),
+        });
+        Ok(Self {
+            tls,
+            password_key: Arc::default(),
+            all_sessions,
+            registry: Arc::default(),
+            directory,
+            added: Notify::new(),
+            discovery: Arc::default(),
+        })
     }
 
     /// The `doctor` check of the certificate for clients.
@@ -69,6 +99,7 @@ impl Listeners {
 
     /// Stops expecting the databases that a reload has removed.
     pub fn reloaded(&self, databases: &[Database]) {
+        self.directory().patterns = with_patterns(databases);
         self.directory().expected.retain(|(name, _)| databases.iter().any(|database| database.name == *name));
     }
 
@@ -105,6 +136,7 @@ impl Listeners {
         directory.expected.retain(|(name, _)| *name != config.name);
         directory.listeners.retain(|known| known.strong_count() > 0);
         directory.listeners.push(Arc::downgrade(&listener));
+        self.added.notify_waiters();
         listener
     }
 
@@ -121,6 +153,36 @@ impl Listeners {
             }
             Frontend::Postgres(_) | Frontend::MySql(_) => None,
         })
+    }
+
+    /// The name of the section whose pattern matches this database of the server behind `entry`.
+    fn matching_section(&self, entry: &postgres::Frontend, database: &str) -> Option<String> {
+        let ours = entry.resource.backend.account();
+        let directory = self.directory();
+        let mut of_server =
+            directory.patterns.iter().filter(|(_, other)| other.host == ours.host && other.port == ours.port);
+        of_server.find(|(section, _)| section.also_serves(database)).map(|(section, _)| section.name.clone())
+    }
+
+    /// Waits until a database that a section's pattern matches is served. `None` if it does not exist.
+    async fn await_matched(
+        &self,
+        entry: &postgres::Frontend,
+        section: &str,
+        database: &str,
+    ) -> Option<(Arc<Listener>, Arc<postgres::Frontend>)> {
+        if !self.discovery.exists(section, database).await {
+            return None;
+        }
+        loop {
+            let added = self.added.notified();
+            if let Some(found) =
+                self.sibling(entry, |frontend| frontend.resource.backend.database() == database)
+            {
+                return Some(found);
+            }
+            added.await;
+        }
     }
 
     /// Whether this database of the server behind `entry` is configured but not served yet.
@@ -224,10 +286,18 @@ impl Listener {
         };
         let serves =
             |frontend: &postgres::Frontend| frontend.resource.backend.database() == applicant.database();
-        let sibling = if serves(entry) { None } else { self.shared.sibling(entry, serves) };
-        if sibling.is_none() && !serves(entry) && self.shared.expects(entry, applicant.database()) {
-            applicant.refuse_as_unavailable().await;
-            return None;
+        let mut sibling = if serves(entry) { None } else { self.shared.sibling(entry, serves) };
+        if sibling.is_none() && !serves(entry) {
+            // A database that should be protected is never relayed without protection.
+            let section = self.shared.matching_section(entry, applicant.database());
+            if let Some(section) = &section {
+                let served = self.shared.await_matched(entry, section, applicant.database());
+                sibling = tokio::time::timeout(NEW_DATABASE_WAIT, served).await.unwrap_or_default();
+            }
+            if sibling.is_none() && (section.is_some() || self.shared.expects(entry, applicant.database())) {
+                applicant.refuse_as_unavailable().await;
+                return None;
+            }
         }
         let (listener, frontend) = sibling.unwrap_or_else(|| (self.clone(), entry.clone()));
         drop(arrival);

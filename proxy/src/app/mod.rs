@@ -3,6 +3,7 @@
 pub mod check;
 mod coordinators;
 mod databases;
+mod discovery;
 pub mod doctor;
 mod embedded;
 mod gateways;
@@ -33,6 +34,11 @@ use tokio::{
     sync::{mpsc, watch},
 };
 use tokio_util::sync::CancellationToken;
+use waiting::Arrival;
+
+/// The most waiting databases that are added at once, and how long the first one waits for others.
+const MAX_ARRIVALS: usize = 64;
+const ARRIVAL_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs the proxy until a signal stops it. Its file is read again on SIGHUP.
 pub async fn run(mut config: Config) -> Result<(), String> {
@@ -43,7 +49,8 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         (Arc::new(SessionCounter::default()), Arc::new(RollbackSignals::default()));
     let (status_view, page) = watch::channel(http::Status::default());
     let listeners = Arc::new(Listeners::new(&config, metrics.clone())?);
-    let (arrivals, mut arrived) = mpsc::channel(1);
+    let (arrivals, mut arrived) = mpsc::channel(MAX_ARRIVALS);
+    let mut listings = listeners.discovery.listings.subscribe();
     let mut served = Databases::new(SharedState {
         listeners: listeners.clone(),
         rollback_signals: rollback_signals.clone(),
@@ -56,7 +63,21 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         status_view,
         arrivals,
     });
-    // Databases come first, so that a bad one is reported before a coordinator starts.
+
+    // The HTTP port opens first, so that a liveness probe is answered during a slow start.
+    let listener = bind(config.http, "http").await?;
+    let http = address(&listener)?;
+    let listener = listener.into_std().map_err(|e| format!("http {http}: {e}"))?;
+    let ending = CancellationToken::new();
+    let page = http::HttpState {
+        status_view: page,
+        metrics: metrics.clone(),
+        gateways: Arc::default(),
+        shutdown: ending.clone(),
+    };
+    tasks::spawn("http", until(stop.clone(), http::serve(listener, page.clone())));
+
+    // Databases come next, so that a bad one is reported before a coordinator starts.
     let change = tokio::select! {
         change = served.prepare_start(&config.databases, certificate.as_deref()) => change?,
         () = signals.end() => return Ok(()),
@@ -66,6 +87,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     let mut coordinators = Coordinators {
         addresses,
         embedded: embedded.in_process(),
+        commit_by: config.commit_by,
         tls: certificate,
         rollback_signals,
         sessions: listeners.registry.clone(),
@@ -75,17 +97,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     served.change(change, &mut coordinators);
     let gateways = Gateways::start(&config, &mut coordinators).await?;
     served.publish(&coordinators);
-    let listener = bind(config.http, "http").await?;
-    let http = address(&listener)?;
-    let listener = listener.into_std().map_err(|e| format!("http {http}: {e}"))?;
-    let ending = CancellationToken::new();
-    let page = http::HttpState {
-        status_view: page,
-        metrics: metrics.clone(),
-        gateways: gateways.all.clone(),
-        shutdown: ending.clone(),
-    };
-    tasks::spawn("http", until(stop.clone(), http::serve(listener, page)));
+    page.gateways.get_or_init(|| gateways.all.clone());
     let addresses = served.addresses(&config.databases)? + &gateways.addresses();
     print_line(&format!("atone-proxy ready{addresses} http={http}"))
         .map_err(|e| format!("standard output: {e}"))?;
@@ -101,8 +113,12 @@ pub async fn run(mut config: Config) -> Result<(), String> {
                 },
             },
             Some(arrival) = arrived.recv() => tokio::select! {
-                () = served.admit(arrival, &mut coordinators) => {}
+                () = async { served.admit(gather(arrival, &mut arrived).await, &mut coordinators).await } => {}
                 () = signals.end() => break None,
+            },
+            Ok(()) = listings.changed() => match served.prepare_matches(&config.databases) {
+                Ok(change) => served.change(change, &mut coordinators),
+                Err(error) => tracing::error!("cannot serve the databases that also_serve matches: {error}; fix it and reload"),
             },
             why = embedded.failure() => break Some(why),
         }
@@ -112,6 +128,15 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         if failed.is_none() && config.shutdown_delay_s > 0 {
             tracing::info!("shutting down: not ready, but serving for {} s more", config.shutdown_delay_s);
             tokio::time::sleep(Duration::from_secs(config.shutdown_delay_s)).await;
+        }
+        if failed.is_none() && config.client_wait_s > 0 {
+            // Pools replace their connections by age. Closing one here could race with its next statement.
+            tracing::info!(
+                sessions = metrics.open(),
+                "shutting down: waiting up to {} s for clients to leave",
+                config.client_wait_s
+            );
+            metrics.wait_for_sessions(Duration::from_secs(config.client_wait_s)).await;
         }
         let limit = Duration::from_secs(config.drain_timeout_s);
         tracing::info!(sessions = metrics.open(), "shutting down: draining sessions (timeout {limit:?})");
@@ -139,6 +164,13 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         () = signals.end() => tracing::warn!(sessions = metrics.open(), "second signal: shutting down immediately"),
     }
     failed.map_or(Ok(()), Err)
+}
+
+/// Collects the waiting databases that come up at about the same time.
+async fn gather(first: Arrival, queue: &mut mpsc::Receiver<Arrival>) -> Vec<Arrival> {
+    tokio::time::sleep(ARRIVAL_DELAY).await;
+    let others = std::iter::from_fn(|| queue.try_recv().ok());
+    [first].into_iter().chain(others).take(MAX_ARRIVALS).collect()
 }
 
 /// Applies the databases and targets in the file. An invalid file or an unusable database changes nothing.

@@ -1,4 +1,4 @@
-//! Background probes of a database: which server is the primary, and DDL that bypassed the proxy.
+//! Background probes of a database: which server is the primary, DDL that bypassed the proxy, restores, and whether it is unused.
 
 use crate::{
     backend::{Backend, RETRY_PAUSE},
@@ -20,6 +20,10 @@ const AFTER_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Connections that break together cause one probe.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
+/// The pause between the heartbeats of a dormant database.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// After a slow catalog read, the pause is this multiple of its duration.
 const CATALOG_BACKOFF_FACTOR: u32 = 20;
 
@@ -27,6 +31,7 @@ const CATALOG_BACKOFF_FACTOR: u32 = 20;
 pub async fn watch_catalog(backend: Arc<Backend>) {
     let mut took = Duration::ZERO;
     loop {
+        backend.await_wake().await;
         let begun = Instant::now();
         backend.refresh_side_effects().await;
         // Only two slow reads in a row indicate a large catalog.
@@ -35,12 +40,57 @@ pub async fn watch_catalog(backend: Arc<Backend>) {
     }
 }
 
+/// Looks for a restore of the database, forever.
+pub async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        backend.await_wake().await;
+        // The next round repeats a check that has failed. No undo record is deleted without a check of its own.
+        let check = tokio::time::timeout(AFTER_PROBE_TIMEOUT, backend.check_progress(&coordinator));
+        if let Some(Ok(Err(error))) = Box::pin(backend.on_this_primary(check)).await {
+            tracing::debug!(resource = backend.name(), %error, "cannot check atone.progress");
+        }
+    }
+}
+
+/// Keeps an unused database dormant until it is needed, or until its heartbeat finds work or fails.
+async fn stay_dormant(backend: &Backend, coordinator: &Client, round: u64, claims: bool) {
+    let mut connection = None;
+    let mut is_in_order = async || {
+        let heartbeat = backend.heartbeat(coordinator, &mut connection, claims);
+        // After a failure the probes run again, and report its cause.
+        matches!(tokio::time::timeout(HEARTBEAT_TIMEOUT, heartbeat).await, Ok(Ok(true)))
+    };
+    if !is_in_order().await || !backend.fall_dormant().await {
+        return;
+    }
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
+            () = backend.await_wake() => break,
+            () = backend.probe_requested() => break,
+            () = coordinator.next_probe_round(backend.name(), round) => break,
+        }
+        if !is_in_order().await {
+            break;
+        }
+        // An operator's request may have opened a pooled connection.
+        backend.close_idle();
+    }
+    backend.wake().await;
+    backend.request_probe();
+}
+
 /// Probes the primary every second, after a broken connection and at the coordinator's request. A probe
-/// opens a connection, so most are skipped while the database is idle.
-pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<DeadlockMonitor>) {
+/// opens a connection, so most are skipped while the database is idle. `claims`: the proxy holds the embedded coordinator's lock there.
+pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<DeadlockMonitor>, claims: bool) {
+    let mut last_activity = Instant::now();
     let (mut last, mut round, mut running) = (Instant::now(), 0, tokio::task::JoinSet::new());
     loop {
         backend.close_idle();
+        if backend.take_activity() || backend.is_used() {
+            last_activity = Instant::now();
+        }
         let requested = async {
             tokio::select! {
                 () = backend.probe_requested() => {}
@@ -56,6 +106,10 @@ pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<Dea
             && backend.skip_probe().await
         {
             backend.metrics().reached(true);
+            if last_activity.elapsed() >= backend.account().idle_timeout {
+                Box::pin(stay_dormant(&backend, &coordinator, round, claims)).await;
+                last_activity = Instant::now();
+            }
             continue;
         }
         (last, round) = (Instant::now(), coordinator.probe_round(backend.name()));
@@ -82,7 +136,7 @@ async fn after_probe(backend: Arc<Backend>, coordinator: Client, is_needed: bool
         if coordinator.connected()
             && matches!(coordinator.standing(backend.name()), None | Some(Standing::Undecided(_)))
         {
-            match Box::pin(backend.contents()).await {
+            match Box::pin(backend.contents(coordinator.probe_round(backend.name()))).await {
                 Ok(contents) => coordinator.report_contents(contents),
                 Err(error) => {
                     tracing::warn!(resource = backend.name(), %error, "cannot read what the server has kept")

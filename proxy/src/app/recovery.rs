@@ -32,7 +32,8 @@ struct Orphan<'a> {
 pub async fn run(arguments: Vec<OsString>) -> Result<()> {
     let invocation = Invocation::parse(arguments)?;
     let config = Config::load(invocation.command.config()?)?;
-    let mut writable = config.databases.iter().filter(|database| !database.read_only);
+    let databases = super::discovery::all_sections(&config).await?;
+    let mut writable = databases.iter().filter(|database| !database.read_only);
     let mut backends = Vec::new();
     let result = match &invocation.command {
         Recovery::Orphans { action, rows, .. } => {

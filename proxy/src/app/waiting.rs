@@ -1,9 +1,9 @@
-//! A database that was down when the proxy started. Its port is open and refuses clients, until the database
-//! can be served.
+//! A database that is not served yet: it was down or broken when the proxy started, or a pattern has just matched it. Its port is open
+//! and refuses clients, until the database can be served.
 
 use super::coordinators::keep_running;
 use crate::{
-    backend::Backend,
+    backend::{Backend, BackendError},
     config::{Account, Database, Dialect},
     metrics::database::DatabaseMetrics,
     mysql, postgres, tasks,
@@ -27,6 +27,18 @@ const REFUSED_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_REFUSALS: usize = 64;
 /// How long a client may take to read its refusal.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the start-up checks of one database may take. A lock on one of the proxy's tables would hold them up forever.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limits the databases that are opened at once, because they may all be on one server.
+static OPENING: Semaphore = Semaphore::const_new(16);
+
+/// Connects to a database, and runs its start-up checks.
+pub async fn open(config: &Database, account: &Account) -> Result<Backend, BackendError> {
+    let _turn = OPENING.acquire().await;
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, Box::pin(Backend::open(config, account.clone()))).await;
+    opened.unwrap_or_else(|_| Err(BackendError::Timeout(config.name.clone())))
+}
 
 pub struct WaitingDatabase {
     pub config: Database,
@@ -63,20 +75,22 @@ impl WaitingDatabase {
         self.reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Starts refusing clients and retrying the database.
-    pub fn start(self: &Arc<Self>, listener: Arc<TcpListener>, arrivals: mpsc::Sender<Arrival>) {
-        tracing::warn!(resource = self.config.name, "{}; it will be served when it is up", self.reason());
-        let this = self.clone();
-        keep_running("listener", &self.stop, move || this.clone().refuse_clients(listener.clone()));
+    /// Starts refusing clients and retrying the database. A matched database has no `listener` of its own.
+    pub fn start(self: &Arc<Self>, listener: Option<Arc<TcpListener>>, arrivals: mpsc::Sender<Arrival>) {
+        if let Some(listener) = listener {
+            tracing::warn!(resource = self.config.name, "{}; it will be served when it is up", self.reason());
+            let this = self.clone();
+            keep_running("listener", &self.stop, move || this.clone().refuse_clients(listener.clone()));
+        }
         let this = self.clone();
         keep_running("database retry", &self.stop, move || this.clone().retry(arrivals.clone()));
     }
 
     async fn retry(self: Arc<Self>, arrivals: mpsc::Sender<Arrival>) {
-        let mut pause = RETRY_INTERVAL;
+        let mut pause = if self.config.matched_database.is_some() { Duration::ZERO } else { RETRY_INTERVAL };
         loop {
             tokio::time::sleep(pause).await;
-            let (reason, down) = match Backend::open(&self.config, self.account.clone()).await {
+            let (reason, down) = match open(&self.config, &self.account).await {
                 Ok(backend) => {
                     let (refusal, refused) = oneshot::channel();
                     let arrival = Arrival { database: self.clone(), backend: Arc::new(backend), refusal };

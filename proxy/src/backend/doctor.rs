@@ -14,6 +14,11 @@ pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<String>
     }
 }
 
+/// PostgreSQL: the names of the server's databases.
+pub async fn databases_of_server(name: &str, account: &Account) -> Result<Vec<String>, BackendError> {
+    Box::pin(Postgres::all_databases(name, account)).await
+}
+
 /// Runs the startup checks on a database.
 pub async fn examine(name: &str, account: &Account) -> Vec<Finding> {
     let for_reads = || vec![Finding::of(name, Ok(()), "it can be served for reads")];

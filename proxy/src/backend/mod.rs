@@ -37,7 +37,7 @@ pub use catalog::entry::{
 };
 pub use catalog::schema_version::Version;
 pub use catalog::triggers::{Firing, Trigger};
-pub use doctor::{examine, missing_grants};
+pub use doctor::{databases_of_server, examine, missing_grants};
 pub use error::{BackendError, Cause};
 pub use finding::Finding;
 pub use hold::Hold;
@@ -51,7 +51,7 @@ pub use postgres::{
 };
 pub use primary::PrimaryInfo;
 pub(crate) use service::RETRY_PAUSE;
-pub use service::claim::{Claim, keep};
+pub use service::claim::keep;
 pub use service::outbox::{Due, Lane, MAX_SIGNALLED, Messaging, Setback, Settlement};
 pub use service::xa::{Blocker, XaName};
 pub use service::{Backend, tx::Tx};

@@ -1,12 +1,17 @@
 //! A `[[database]]` section, and the server and service account that it names.
 
 use super::{
-    Counter, Networks, ServerTls, WriteRules, address,
+    Counter, Networks, ServerTls, SslMode, WriteRules, address,
     url::{Environment, Key, Url},
 };
 use atone_protocol::tls::{Peer, Tls as Certificate};
 use serde::Deserialize;
-use std::{net::SocketAddr, num::NonZeroU16, path::PathBuf, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    num::NonZeroU16,
+    path::PathBuf,
+    time::Duration,
+};
 
 /// The service account has three pools, and a rollback uses more than one.
 const MIN_SERVICE_CONNECTIONS: usize = 8;
@@ -22,6 +27,14 @@ pub struct Database {
     pub listen: SocketAddr,
     /// The server and the service account.
     pub url: String,
+    /// PostgreSQL: a pattern for further databases of the server, which are served on the same port with the same settings.
+    pub also_serve: Option<String>,
+    /// Set in a section that such a pattern has produced. It replaces the URL's database, and the section has no port of its own.
+    #[serde(skip)]
+    pub matched_database: Option<String>,
+    /// The only schemas that global transactions may write. If it is empty, they may write all.
+    #[serde(default)]
+    schemas: WritableSchemas,
     /// A file that holds the account's password.
     pub password_file: Option<PathBuf>,
     /// An environment variable that holds it.
@@ -208,6 +221,21 @@ pub enum Dialect {
     Postgres,
 }
 
+/// The key `schemas`. An empty list stands for all.
+#[derive(Clone, Default, PartialEq, Deserialize)]
+#[serde(transparent)]
+pub struct WritableSchemas(pub Vec<String>);
+
+impl WritableSchemas {
+    /// Why the tables of a schema cannot be written in a global transaction, if that is so.
+    pub fn refusal(&self, schema: &str) -> Option<String> {
+        let is_allowed = self.0.is_empty() || self.0.iter().any(|listed| listed == schema);
+        (!is_allowed).then(|| {
+            format!("the proxy's key schemas does not list {schema}. Add it there, and run atone doctor")
+        })
+    }
+}
+
 /// PostgreSQL: when a statement of the service account runs as the table's owner.
 #[derive(Clone, PartialEq)]
 pub struct OwnerPolicy {
@@ -236,6 +264,7 @@ pub struct Account {
     /// Password.
     pub password: String,
     pub owners: OwnerPolicy,
+    pub schemas: WritableSchemas,
     /// PostgreSQL: the schema `atone` may be created although it would be published.
     pub allow_publication: bool,
     /// The schema `atone` is neither checked nor created.
@@ -250,6 +279,27 @@ pub struct Account {
     pub warning: Option<String>,
 }
 
+impl Account {
+    /// The safe settings that `atone init` writes and that this database lacks, as notes for `atone doctor`.
+    pub fn weak_settings(&self) -> Vec<&'static str> {
+        let mut notes = Vec::new();
+        if !is_local(&self.host) && self.socket.is_none() && self.tls.mode != SslMode::VerifyFull {
+            notes.push("the server is not verified, so whoever takes its address gets the passwords; set sslmode=verify-full in url");
+        }
+        if self.dialect == Dialect::Postgres && !self.read_only && !self.owners.always_run_as_owner {
+            notes.push("always_run_as_owner is not set, so a table's owner can race the check for its code");
+        }
+        notes
+    }
+}
+
+/// Whether a URL's host is a loopback address or a socket.
+pub(super) fn is_local(host: &str) -> bool {
+    host.starts_with('/')
+        || host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
 impl Database {
     pub(super) fn check(&self) -> Result<(), String> {
         let wrong = |what: &str| Err(format!("database '{}': {what}", self.name));
@@ -258,6 +308,16 @@ impl Database {
         }
         if self.always_run_as_owner && self.account()?.dialect != Dialect::Postgres {
             return wrong("always_run_as_owner applies only to PostgreSQL; remove it");
+        }
+        if self.also_serve.is_some() && self.account()?.dialect != Dialect::Postgres {
+            return wrong("also_serve applies only to PostgreSQL; a MySQL section serves its whole server");
+        }
+        if self
+            .also_serve
+            .as_ref()
+            .is_some_and(|pattern| pattern.is_empty() || pattern.contains(['%', '?', '[', '^', ',']))
+        {
+            return wrong("also_serve: give one name, in which * stands for any text, as in \"tenant_*\"");
         }
         if self.allow_publication && self.account()?.dialect != Dialect::Postgres {
             return wrong("allow_publication applies only to PostgreSQL; remove it");
@@ -367,7 +427,8 @@ impl Database {
         };
         Ok(Account {
             dialect: url.dialect,
-            database: database.to_owned(),
+            database: self.matched_database.as_deref().unwrap_or(database).to_owned(),
+            schemas: self.schemas.clone(),
             tls: ServerTls::read(&url, socket.is_some()).map_err(in_url)?,
             host,
             port,

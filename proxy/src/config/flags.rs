@@ -8,29 +8,6 @@ use super::{
 use std::{net::SocketAddr, path::PathBuf};
 use toml::{Table, Value};
 
-const FILE_START: &str = r#"# The configuration of atone-proxy. docs/configuration.md describes all keys.
-
-# Without coordinators, the proxy runs its own. Several proxies need a cluster of atone-tc.
-# coordinators = ["tc1:8091", "tc2:8091", "tc3:8091"]
-# The embedded coordinator's log, which records what is committed. Keep it on a lasting disk.
-data_dir = "atone-data"
-# Health and metrics.
-# http = "127.0.0.1:7092"
-"#;
-
-const SECTION_KEYS: [(&str, &str); 4] = [
-    ("name", "The first start records it in the database. It cannot change afterwards."),
-    ("listen", "Applications connect here, with their own accounts. Use 0.0.0.0 to admit other machines."),
-    ("url", "The server and the proxy's service account. Add ?sslmode=verify-full to verify the server."),
-    ("password_env", "The variable that holds the account's password."),
-];
-
-const SECTION_END: &str = r#"# Run writes that cannot be undone as XA branches, instead of refusing them.
-# mode = "auto"
-# Tables that are never locked or undone. `atone check` suggests some.
-# exclude_tables = ["sessions"]
-"#;
-
 /// The flags that stand in for a configuration file.
 #[derive(clap::Args)]
 pub struct Flags {
@@ -56,7 +33,8 @@ pub struct Flags {
 
 impl Flags {
     /// The `[[database]]` sections.
-    fn sections(&self) -> Result<Vec<Table>, String> {
+    /// `adapt` may change each URL.
+    pub(super) fn sections(&self, mut adapt: impl FnMut(&str) -> String) -> Result<Vec<Table>, String> {
         if !self.listen.is_empty() && self.listen.len() != self.database.len() {
             return Err("give --listen once for each --database, or not at all".into());
         }
@@ -67,8 +45,9 @@ impl Flags {
                 Some((name, text)) if !name.contains([':', '@', '/']) => (Some(name), text),
                 _ => (None, argument.as_str()),
             };
+            let text = adapt(text);
             let url =
-                Url::parse(text, &environment).map_err(|what| format!("database {}: {what}", index + 1))?;
+                Url::parse(&text, &environment).map_err(|what| format!("database {}: {what}", index + 1))?;
             let (default_name, port, variable) = match url.dialect {
                 Dialect::MySql => ("mysql", ports.0.next(), "MYSQL_PWD"),
                 Dialect::Postgres => {
@@ -84,7 +63,7 @@ impl Flags {
             databases.push(table([
                 ("name", Some(name)),
                 ("listen", listen.or(port.map(|port: u16| format!("127.0.0.1:{port}")))),
-                ("url", Some(text.to_owned())),
+                ("url", Some(text)),
                 (
                     "password_env",
                     environment(variable)
@@ -96,26 +75,13 @@ impl Flags {
         Ok(databases)
     }
 
-    /// The text of a configuration file for the databases, with comments.
-    pub(crate) fn as_file(&self) -> Result<String, String> {
-        let mut text = FILE_START.to_owned();
-        for section in self.sections()? {
-            text.push_str("\n[[database]]\n");
-            for (key, comment) in SECTION_KEYS {
-                text.extend(section.get(key).map(|value| format!("# {comment}\n{key} = {value}\n")));
-            }
-            text.push_str(SECTION_END);
-        }
-        Ok(text)
-    }
-
     /// The configuration, with defaults for all other keys.
     pub fn config(&self) -> Result<Config, String> {
         let mut keys = table([
             ("http", self.http.map(|address| address.to_string())),
             ("coordinator_http", self.coordinator_http.map(|address| address.to_string())),
         ]);
-        keys.insert("database".into(), self.sections()?.into());
+        keys.insert("database".into(), self.sections(str::to_owned)?.into());
         let mut config: Config =
             keys.try_into().map_err(|error: toml::de::Error| error.message().to_owned())?;
         if let Some(directory) = &self.data_dir {

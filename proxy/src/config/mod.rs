@@ -2,9 +2,11 @@
 
 mod counter;
 mod database;
+mod first_file;
 mod flags;
 mod gateway;
 mod isolation;
+mod pattern;
 mod server_tls;
 #[cfg(test)]
 mod tests;
@@ -15,7 +17,8 @@ mod write_rules;
 use atone_protocol::address;
 pub use atone_protocol::address::Networks;
 pub use counter::{Counter, Direction};
-pub use database::{Access, Account, Database, Dialect, Mode, OwnerPolicy};
+pub use database::{Access, Account, Database, Dialect, Mode, OwnerPolicy, WritableSchemas};
+pub use first_file::FirstFile;
 pub use flags::Flags;
 pub use gateway::{Gateway, Route, Success};
 pub use isolation::Isolation;
@@ -26,9 +29,10 @@ pub use write_rules::WriteRules;
 use atone_protocol::tls::{Files, Tls as Certificate};
 use serde::Deserialize;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt::Debug,
     net::SocketAddr,
+    num::NonZeroU32,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -76,6 +80,14 @@ pub struct Config {
     /// How long the proxy keeps serving after SIGTERM while it reports not ready, in seconds.
     #[serde(default)]
     pub shutdown_delay_s: u64,
+    /// How long the proxy then waits for its clients to disconnect by themselves, in seconds.
+    #[serde(default)]
+    pub client_wait_s: u64,
+    /// Who may commit a global transaction over SQL.
+    #[serde(default)]
+    pub commit_by: CommitBy,
+    /// The embedded coordinator's `retention_mib`.
+    pub coordinator_retention_mib: Option<NonZeroU32>,
     /// The databases.
     #[serde(default, rename = "database")]
     pub databases: Vec<Database>,
@@ -88,6 +100,17 @@ pub struct Config {
     /// The file that it was read from.
     #[serde(skip)]
     file: Option<PathBuf>,
+}
+
+/// Who may commit a global transaction over SQL. An operator always may, over the HTTP API.
+#[derive(Debug, Default, Deserialize, Clone, Copy, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+pub enum CommitBy {
+    /// Any account that knows the xid.
+    #[default]
+    Anyone,
+    /// Only the account that began the transaction, on the same database.
+    Creator,
 }
 
 /// The `[[target]]` sections.
@@ -114,8 +137,14 @@ pub struct Tls {
     pub key: Option<PathBuf>,
 }
 
+/// The systemd unit and the image set the variable, because their working directory is read-only. A directory that an earlier start
+/// has created there stays in use.
 fn default_data_dir() -> PathBuf {
-    "./atone-data".into()
+    let usual = PathBuf::from("./atone-data");
+    match std::env::var_os("ATONE_DATA_DIR") {
+        Some(directory) if !usual.exists() => directory.into(),
+        Some(_) | None => usual,
+    }
 }
 
 fn default_http() -> SocketAddr {
@@ -150,14 +179,26 @@ fn without_values(text: &str, error: &toml::de::Error) -> String {
     format!("line {line}{key}: {}", error.message())
 }
 
+/// One server under two names would have two separate sets of global locks.
+pub fn same_server(one: &str, other: &str) -> String {
+    format!("databases '{one}' and '{other}' are the same server; remove one of them")
+}
+
 impl Config {
     /// Reads and checks the file.
     pub fn load(path: &Path) -> Result<Self, String> {
         let at = |e: String| format!("{}: {e}", path.display());
         let text = std::fs::read_to_string(path).map_err(|e| at(format!("cannot be read: {e}")))?;
-        let config: Self = toml::from_str(&text).map_err(|e| at(without_values(&text, &e)))?;
-        config.check().map_err(at)?;
-        Ok(Self { file: Some(path.to_owned()), ..config })
+        let mut config = Self::parse(&text).map_err(at)?;
+        config.file = Some(path.to_owned());
+        Ok(config)
+    }
+
+    /// Reads and checks the text of a file.
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let config: Self = toml::from_str(text).map_err(|error| without_values(text, &error))?;
+        config.check()?;
+        Ok(config)
     }
 
     /// Reads its file again.
@@ -180,7 +221,10 @@ impl Config {
     pub fn fixed(&self, new: &Self) -> Vec<&'static str> {
         // These are paths, addresses and numbers, so their debug output is complete and holds no secret.
         let differ = |old: &dyn Debug, new: &dyn Debug| format!("{old:?}") != format!("{new:?}");
-        let keys: [(&str, &dyn Debug, &dyn Debug); 15] = [
+        let keys: [(&str, &dyn Debug, &dyn Debug); 18] = [
+            ("client_wait_s", &self.client_wait_s, &new.client_wait_s),
+            ("commit_by", &self.commit_by, &new.commit_by),
+            ("coordinator_retention_mib", &self.coordinator_retention_mib, &new.coordinator_retention_mib),
             ("coordinators", &self.coordinators, &new.coordinators),
             ("data_dir", &self.data_dir, &new.data_dir),
             ("http", &self.http, &new.http),
@@ -222,13 +266,21 @@ impl Config {
         if self.shutdown_delay_s > 3_600 {
             return Err("shutdown_delay_s: at most 3600".into());
         }
+        if self.client_wait_s > 86_400 {
+            return Err("client_wait_s: at most 86400".into());
+        }
+        if self.coordinator_retention_mib.is_some() && !self.coordinators.is_empty() {
+            return Err("coordinator_retention_mib: only for the embedded coordinator; put retention_mib into each tc.toml".into());
+        }
         if self.max_rows == 0 {
             return Err("max_rows: must be at least 1".into());
         }
         if self.tls.certificate.is_some() != self.tls.key.is_some() {
             return Err("[tls]: give both certificate and key, or neither".into());
         }
-        let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut addresses = BTreeSet::new();
+        let mut servers = BTreeMap::new();
         for database in &self.databases {
             let name = &database.name;
             let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'_' || b == b'-';
@@ -248,7 +300,12 @@ impl Config {
                 return Err(format!("database '{name}': require_tls needs [tls], which has enabled = false"));
             }
             database.check()?;
-            database.account()?;
+            let account = database.account()?;
+            if !database.read_only
+                && let Some(other) = servers.insert((account.host, account.port, account.database), name)
+            {
+                return Err(same_server(other, name));
+            }
             database.tenant(None)?;
         }
         for gateway in &self.gateways {

@@ -150,6 +150,54 @@ impl Url {
     }
 }
 
+/// An application's URL, split into what the proxy understands and what only the application's driver does.
+pub struct ApplicationUrl {
+    /// The URL without its parameters.
+    pub base: String,
+    /// The parameters that have an effect, each as `name=value`.
+    pub kept: Vec<String>,
+    /// The names of the other parameters.
+    pub dropped: Vec<String>,
+    /// The schemas that those name.
+    pub schemas: Vec<String>,
+}
+
+impl ApplicationUrl {
+    pub fn split(text: &str) -> Self {
+        // A `?` before the `@` belongs to the password.
+        let text = text.trim();
+        let host_start = text[..parameters_start(text)].rfind('@').unwrap_or_default();
+        let end = text[host_start..].find('?').map_or(text.len(), |at| host_start + at);
+        let mut url =
+            Self { base: text[..end].to_owned(), kept: Vec::new(), dropped: Vec::new(), schemas: Vec::new() };
+        for parameter in
+            text[end..].trim_start_matches('?').split('&').filter(|parameter| !parameter.is_empty())
+        {
+            match parameter.split_once('=') {
+                Some((name, value)) if is_name(name) && key(name).is_none() => {
+                    url.dropped.push(name.to_owned());
+                    if matches!(normalized(name).as_str(), "schema" | "currentschema") {
+                        let schemas = percent_decode_str(value).decode_utf8_lossy();
+                        url.schemas.extend(schemas.split(',').map(str::to_owned));
+                    }
+                }
+                // The parser reports a malformed one.
+                Some(_) | None => url.kept.push(parameter.to_owned()),
+            }
+        }
+        url
+    }
+
+    /// The URL for the proxy.
+    pub fn text(&self) -> String {
+        if self.kept.is_empty() {
+            self.base.clone()
+        } else {
+            format!("{}?{}", self.base, self.kept.join("&"))
+        }
+    }
+}
+
 /// Accepts JDBC's prefix and SQLAlchemy's driver suffix.
 fn dialect(scheme: &str) -> Option<Dialect> {
     let scheme = scheme.to_ascii_lowercase();

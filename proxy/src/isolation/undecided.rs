@@ -206,6 +206,20 @@ impl UndecidedRows {
         Ok(listed.unwrap_or_else(no_branches))
     }
 
+    /// Whether the undecided branches are known to have only inserted rows into these tables. False if that cannot be checked.
+    pub async fn are_all_inserts(&self, tables: &std::collections::BTreeSet<String>) -> bool {
+        let scope = Scope::Tables(tables.iter().cloned().collect());
+        let Ok(listed) = self.list(None, scope, None, 1).await else { return false };
+        self.images(&listed.branches).await.iter().all(|images| {
+            let Images::Known(record) = images else { return false };
+            let mut overwritten = record.changes.iter().filter(|change| change.before.is_some());
+            !overwritten.any(|change| {
+                let shape = &record.tables[record.rows[change.row as usize].table as usize];
+                tables.contains(&format!("{}.{}", shape.schema, shape.name))
+            })
+        })
+    }
+
     /// Like [`Self::list`], for SKIP LOCKED. It must not skip a row whose commit its client has seen, so the leader confirms any
     /// branch that is listed.
     pub async fn list_to_skip(

@@ -13,6 +13,8 @@ pub const DEADLOCK: u16 = 1213;
 pub const DUPLICATE_KEY: u16 = 1062;
 /// ER_QUERY_INTERRUPTED.
 pub const INTERRUPTED: u16 = 1317;
+/// The account lacks a privilege on a table, or on a column.
+pub const ACCESS_DENIED: [u16; 2] = [1142, 1143];
 /// ER_PARSE_ERROR.
 pub const SYNTAX: u16 = 1064;
 /// Errors of a statement that was killed or timed out.

@@ -4,7 +4,8 @@
 //! only text that was written anew, and only what the client could run itself.
 
 use super::{
-    link::{End, Link, QueryResult, TextRow, syntax_error},
+    error::ACCESS_DENIED,
+    link::{End, Link, QueryResult, TextRow, code_of, syntax_error},
     plan::{QueryNames, Scope},
     settings::Settings,
     shared::Frontend,
@@ -18,8 +19,11 @@ use crate::{
 };
 use atone_undo_log::{condition::Equality, mysql::capture::image_of_number};
 use atone_undo_log::{
-    mysql::{capture::MatchingImages, sql::SqlMode},
-    table::{Datum, Row},
+    mysql::{
+        capture::MatchingImages,
+        sql::{SqlMode, identifier},
+    },
+    table::{Datum, Row, Table},
 };
 use std::{
     convert::Infallible,
@@ -58,6 +62,22 @@ pub async fn is_allowed(
         frontend.service_reads.allowed.insert(key, Instant::now());
     }
     Ok(allowed)
+}
+
+/// Whether the session may read all columns of a table. Like the result of [`is_allowed`], a yes is cached for its account.
+pub async fn may_read_table(link: &mut Link, table: &Table) -> Result<bool, End> {
+    let query = format!("SELECT * FROM {}.{}", identifier(&table.schema), identifier(&table.name));
+    let key = (link.settings().await?.account.clone(), query);
+    let frontend = link.frontend.clone();
+    if frontend.service_reads.readable.get(&key).is_some_and(|checked| checked.elapsed() < RIGHTS_TTL) {
+        return Ok(true);
+    }
+    let error = syntax_error(&mut link.server, key.1.as_bytes()).await?;
+    if error.is_none() {
+        frontend.service_reads.readable.insert(key, Instant::now());
+    }
+    // The server checks privileges before it opens the table, so any other error is no denial.
+    Ok(!error.and_then(|reply| code_of(&reply)).is_some_and(|code| ACCESS_DENIED.contains(&code)))
 }
 
 /// The rows of a query in a schema and, unless that is UTC, a time zone. `None` if it fails.

@@ -56,10 +56,16 @@ type ReadRight = (String, Option<String>, Arc<[String]>);
 pub struct ServiceReads {
     pub running: Semaphore,
     pub allowed: Cache<ReadRight, Instant>,
+    /// When an account was last found to be allowed the query for a whole table.
+    pub readable: Cache<(String, String), Instant>,
 }
 
 impl Default for ServiceReads {
     fn default() -> Self {
-        Self { running: Semaphore::new(CONCURRENT_READS), allowed: Cache::new(REMEMBERED_RIGHTS) }
+        Self {
+            running: Semaphore::new(CONCURRENT_READS),
+            allowed: Cache::new(REMEMBERED_RIGHTS),
+            readable: Cache::new(REMEMBERED_RIGHTS),
+        }
     }
 }

@@ -71,6 +71,7 @@ impl Delivery {
 
     pub async fn run(mut self, mut signals: mpsc::Receiver<Lane>) {
         while self.last_busy.elapsed() < MAX_IDLE || !self.schedule.is_empty() {
+            self.backend.await_wake().await;
             while let Ok(lane) = signals.try_recv() {
                 self.schedule.add_signalled(lane);
             }

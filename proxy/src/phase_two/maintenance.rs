@@ -131,12 +131,14 @@ async fn count_loop(backend: &Backend) {
     loop {
         backend.metrics().undo(backend.undo_rows().await.ok());
         tokio::time::sleep(COUNT_EVERY).await;
+        backend.await_wake().await;
     }
 }
 
 async fn record_position_loop(backend: &Backend, coordinator: &Client) {
     loop {
         tokio::time::sleep(NOTE_EVERY).await;
+        backend.await_wake().await;
         let Some(log) = coordinator.log_position() else { continue };
         match backend.record_position(&log).await {
             Ok(true) => {}
@@ -154,6 +156,7 @@ async fn sweep_loop(backend: &Backend, coordinator: &Client) {
     loop {
         if !std::mem::take(&mut is_behind) {
             tokio::time::sleep(SWEEP_EVERY).await;
+            backend.await_wake().await;
         }
         match tokio::time::timeout(LIMIT, sweep(backend, coordinator, &mut cursor)).await {
             Ok(Ok(more)) => is_behind = more,

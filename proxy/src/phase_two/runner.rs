@@ -75,6 +75,10 @@ impl Runner {
                 continue;
             };
             let backend = maintenance.backend.clone();
+            if backend.note_activity() {
+                // The monitor then wakes the database. The task need not wait for that.
+                backend.request_probe();
+            }
             if task.kind == TaskKind::Forget {
                 if !maintenance.forget(&task) {
                     backend.metrics().task(task.kind, Instant::now(), Err(RetryReason::Busy));

@@ -94,7 +94,7 @@ impl ClientError {
     pub fn undo_table() -> Self {
         Self::new(
             ErrorKind::AccessDenied,
-            "permission denied: the table atone.undo_log is reserved for the proxy",
+            "permission denied: the table atone.undo_log is reserved for the proxy; restore a dump on a direct connection",
         )
     }
 

@@ -100,7 +100,7 @@ pub async fn execute<S: ControlSession>(
     };
     let xid = match function {
         Function::Xid => session.binding().joined(),
-        Function::Create => Some(create(session.binding(), std::array::from_fn(argument)).await?),
+        Function::Create => Some(create(session, std::array::from_fn(argument)).await?),
         Function::Begin => Some(begin(session, std::array::from_fn(argument)).await?),
         Function::SetXid if argument(0).is_none_or(str::is_empty) => leave(session)?,
         Function::Join | Function::SetXid => Some(join(session, argument(0), Scope::Session).await?),
@@ -167,16 +167,25 @@ async fn begin<S: ControlSession>(
         return Err(ClientError::misuse(message).into());
     }
     session.prepare_to_enter().await?;
-    let xid = create(session.binding(), arguments).await?;
+    let xid = create(session, arguments).await?;
     session.binding().bind(xid, Scope::Session);
     Ok(xid)
 }
 
 /// Begins a global transaction and binds nothing.
-async fn create(binding: &Binding, [name, timeout, options]: [Option<&str>; 3]) -> Result<Xid, ClientError> {
+async fn create<S: ControlSession>(
+    session: &mut S,
+    [name, timeout, options]: [Option<&str>; 3],
+) -> Result<Xid, ControlError<S::End>> {
     let timeout = parse_timeout(timeout)?;
+    let mut creator = String::new();
+    if session.binding().resource().coordinator.restricts_commits() {
+        creator = Box::pin(qualified_account(session)).await?;
+    }
+    let binding = session.binding();
     let xid = binding.resource().coordinator.new_xid(Duration::ZERO, is_strict(options)?);
-    let begun = binding.resource().coordinator.begin_pipelined(xid, name.unwrap_or_default(), timeout).await;
+    let begun =
+        binding.resource().coordinator.begin_as(&creator, xid, name.unwrap_or_default(), timeout).await;
     begun.map_err(|error| match &error {
         CallError::Unavailable(cause) => ClientError::not_executed(cause),
         CallError::Refused(_) => ClientError::call(xid, &error),
@@ -257,9 +266,8 @@ async fn decide<S: ControlSession>(
         // The open local transaction goes first: its row locks would block phase two.
         session.discard_writes().await.map_err(ControlError::End)?;
     }
-    let account = session.account().await.map_err(ControlError::End)?;
+    let by = qualified_account(session).await?;
     let binding = session.binding();
-    let by = format!("{account} on {}", binding.resource().backend.name());
     let coordinator = &binding.resource().coordinator;
     binding.set_paused(true);
     let outcome = match commit {
@@ -267,11 +275,17 @@ async fn decide<S: ControlSession>(
         false => coordinator.rollback_as(&by, xid, "asked by the application", ROLLBACK_WAIT).await,
     };
     binding.set_paused(false);
-    // The session stays bound only if the outcome is unknown, so that it can repeat the request.
-    if own && !matches!(outcome, Err(CallError::Unavailable(_))) {
+    // The session stays bound only if the transaction may still be undecided.
+    if own && !matches!(outcome, Err(CallError::Unavailable(_) | CallError::Refused(Refusal::NotCreator))) {
         binding.unbind();
     }
     Ok(outcome.map_err(|error| ClientError::call(xid, &error))?)
+}
+
+/// The session's account with its database. Accounts of two databases differ even if their names are equal.
+async fn qualified_account<S: ControlSession>(session: &mut S) -> Result<String, ControlError<S::End>> {
+    let account = session.account().await.map_err(ControlError::End)?;
+    Ok(format!("{account} on {}", session.binding().resource().backend.name()))
 }
 
 fn parse_xid(text: Option<&str>) -> Result<Xid, ClientError> {

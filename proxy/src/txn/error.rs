@@ -21,7 +21,7 @@ pub enum ErrorKind {
     TransactionTooLarge,
     /// A result is too large to buffer until its lock check.
     ResultTooLarge,
-    /// The statement names the schema `atone`.
+    /// The statement names the schema `atone`, or commits another account's transaction.
     AccessDenied,
     /// Authentication cannot be relayed safely.
     Authentication,
@@ -415,10 +415,14 @@ impl ClientError {
             return Self::new(ErrorKind::Retry, format!("{reason}; {advice}"));
         }
         Self::conflict(refusal, RETRY).unwrap_or_else(|| {
-            let kind = if matches!(refusal, Refusal::Invalid(_)) {
-                ErrorKind::Internal
-            } else {
-                ErrorKind::Finished
+            let kind = match refusal {
+                Refusal::Invalid(_) => ErrorKind::Internal,
+                Refusal::NotCreator => ErrorKind::AccessDenied,
+                Refusal::Unknown
+                | Refusal::Finished { .. }
+                | Refusal::RollbackOnly { .. }
+                | Refusal::ReadUndone { .. }
+                | Refusal::Conflict { .. } => ErrorKind::Finished,
             };
             let subject =
                 xid.map_or_else(|| "lock check".to_owned(), |xid| format!("global transaction {xid}"));
@@ -426,16 +430,18 @@ impl ClientError {
         })
     }
 
-    /// The same error without the key of its locked row, if that row is in a table that `hides_rows`.
-    pub fn without_key_if(&self, hides_rows: impl Fn(&str) -> bool) -> Option<Self> {
-        let key = self.key.as_ref().filter(|key| hides_rows(key.table()))?;
-        let message = self.message.replace(&format!("({})", key.shown()), "(a row under row-level security)");
-        Some(Self { message, ..self.clone() })
-    }
-
     /// The error for a lock conflict; `None` for any other refusal.
+    ///
+    /// Like the databases' own lock errors, it does not quote the row's key. A statement can wait for a row that its account may not
+    /// read: through a foreign key, a trigger or a policy, or because its whole table is checked.
     fn conflict(refusal: &Refusal, advice: &str) -> Option<Self> {
         let Refusal::Conflict { deadlock, holder_status, key, .. } = refusal else { return None };
+        let mut refusal = refusal.clone();
+        if let Refusal::Conflict { key: quoted, .. } = &mut refusal
+            && !key.is_fence()
+        {
+            *quoted = LockKey::new(key.table(), key.index(), &[], "a row");
+        }
         let error = if !deadlock.is_empty() {
             Self::new(ErrorKind::Deadlock, format!("{refusal}; {advice}"))
         } else if *holder_status == TxStatus::Blocked {

@@ -15,7 +15,7 @@ impl From<&CommitError> for BranchOutcome {
                     Self::LockWait
                 }
                 CallError::Refused(Refusal::Conflict { .. }) => Self::HolderRollingBack,
-                CallError::Refused(Refusal::Invalid(_)) => Self::Unprotected,
+                CallError::Refused(Refusal::Invalid(_) | Refusal::NotCreator) => Self::Unprotected,
                 CallError::Refused(
                     Refusal::Unknown
                     | Refusal::Finished { .. }

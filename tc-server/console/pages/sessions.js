@@ -11,6 +11,9 @@ function kill({ resource, connection }) {
   return button({ label: "Kill", text, path: `sessions/${encodeURIComponent(resource)}/${connection}/kill` });
 }
 
+/** @param {import("../api.js").Json} one */
+const blocker = (one) => el("div", {}, xidLink(one.xid) ?? `connection ${one.connection}`);
+
 /** @type {import("../dom.js").Column[]} */
 const COLUMNS = [
   ["Connection", (session) => `${session.resource} ${session.connection}`],
@@ -21,7 +24,8 @@ const COLUMNS = [
     ({ state, wait }) => [badge(state), wait && el("small", {}, `${duration(wait.waited_ms)} for ${awaited(wait)}`)],
   ],
   ["Transaction", (session) => xidLink(session.xid)],
-  ["Statement", (session) => session.statements.at(-1), "code text"],
+  ["Statement", (session) => session.statement ?? session.statements.at(-1), "code text"],
+  ["Blocked by", (session) => session.wait?.blocked_by.map(blocker)],
   ["Action", kill],
 ];
 

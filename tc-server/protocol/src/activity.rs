@@ -52,6 +52,8 @@ pub struct SessionInfo {
     pub origin: Origin,
     /// Its global transaction.
     pub xid: Option<Xid>,
+    /// The running statement without its literals. Empty if the session is idle, or only relays.
+    pub statement: String,
     /// `active`, `idle` or `idle in transaction`.
     pub state: String,
     /// How long it has been connected.

@@ -161,6 +161,7 @@ struct Shared {
     outbox: OnceLock<targets::OutboxHandler>,
     /// The databases' check of the current leader's log has passed.
     verified: AtomicBool,
+    restricts_commits: AtomicBool,
     repeated: [AtomicU64; RETRY_REASONS.len()],
 }
 
@@ -239,6 +240,7 @@ impl Client {
             coverage: OnceLock::new(),
             outbox: OnceLock::new(),
             verified: AtomicBool::new(false),
+            restricts_commits: AtomicBool::new(false),
             repeated: Default::default(),
         });
         let (queue, outgoing) = mpsc::channel(QUEUE);
@@ -265,7 +267,22 @@ impl Client {
     /// Like [`Self::begin`], but returns as soon as the leader knows the transaction. If that leader fails within a few
     /// milliseconds, the xid is unknown until this client has reached the next.
     pub async fn begin_pipelined(&self, xid: Xid, name: &str, timeout: Duration) -> Result<(), CallError> {
-        match self.call(Request::PipelinedBegin { xid, name: name.to_owned(), timeout }, TIMEOUT).await? {
+        self.begin_as("", xid, name, timeout).await
+    }
+
+    /// Like [`Self::begin_pipelined`], and names the account that begins. That matters only after [`Self::restrict_commits`].
+    pub async fn begin_as(
+        &self,
+        account: &str,
+        xid: Xid,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<(), CallError> {
+        let creator = if self.restricts_commits() { account.to_owned() } else { String::new() };
+        match self
+            .call(Request::PipelinedBegin { xid, name: name.to_owned(), timeout, creator }, TIMEOUT)
+            .await?
+        {
             Answer::Accepted | Answer::Done => Ok(()),
             answer => Err(self.unexpected(&answer)),
         }
@@ -347,7 +364,8 @@ impl Client {
 
     /// Like [`Self::commit`], and names who decides in the timeline.
     pub async fn commit_as(&self, by: &str, xid: Xid) -> Result<TxStatus, CallError> {
-        match self.call(Request::Commit { xid, by: by.to_owned() }, DECISION_TIMEOUT).await? {
+        let only_own = !by.is_empty() && self.restricts_commits();
+        match self.call(Request::Commit { xid, by: by.to_owned(), only_own }, DECISION_TIMEOUT).await? {
             Answer::Status(status, _) => Ok(status),
             answer => Err(self.unexpected(&answer)),
         }
@@ -393,6 +411,16 @@ impl Client {
     /// starts.
     pub fn set_verifier(&self, verifier: LogVerifier) {
         let _ = self.shared.verifier.set(verifier);
+    }
+
+    /// From now on an account can commit only the transactions that it has begun, and no other account can commit those.
+    pub fn restrict_commits(&self) {
+        self.shared.restricts_commits.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`Self::restrict_commits`] was called.
+    pub fn restricts_commits(&self) -> bool {
+        self.shared.restricts_commits.load(Ordering::Relaxed)
     }
 
     /// Reopens the stream and repeats the check of the leader's log.

@@ -102,11 +102,14 @@ fn status(number: i32) -> Result<TxStatus, WireError> {
 pub fn request_to_wire(request: Request) -> proxy_message::Body {
     use proxy_message::Body;
     match request {
-        Request::Begin { xid, name, timeout } => {
-            Body::Begin(wire::Begin { xid: xid.to_string(), name, timeout_ms: ms(timeout) })
-        }
-        Request::PipelinedBegin { xid, name, timeout } => {
-            Body::PipelinedBegin(wire::Begin { xid: xid.to_string(), name, timeout_ms: ms(timeout) })
+        Request::Begin { xid, name, timeout } => Body::Begin(wire::Begin {
+            xid: xid.to_string(),
+            name,
+            timeout_ms: ms(timeout),
+            creator: String::new(),
+        }),
+        Request::PipelinedBegin { xid, name, timeout, creator } => {
+            Body::PipelinedBegin(wire::Begin { xid: xid.to_string(), name, timeout_ms: ms(timeout), creator })
         }
         Request::Enlistment(request) => request.into(),
         Request::Open(branch) => Body::Open(branch.into()),
@@ -155,7 +158,9 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
         Request::AwaitDecisions(request) => Body::AwaitDecisions(request.into()),
         Request::IsRetryable { xid } => Body::IsRetryable(wire::StatusOf { xid: xid.to_string() }),
         Request::HasBranches { xid } => Body::HasBranches(wire::StatusOf { xid: xid.to_string() }),
-        Request::Commit { xid, by } => Body::Commit(wire::Commit { xid: xid.to_string(), by }),
+        Request::Commit { xid, by, only_own } => {
+            Body::Commit(wire::Commit { xid: xid.to_string(), by, only_own })
+        }
         Request::Rollback { xid, reason, by, wait } => {
             Body::Rollback(wire::Rollback { xid: xid.to_string(), reason, by, wait_ms: ms(wait) })
         }
@@ -179,6 +184,7 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
         }
         FromProxy::Changes(changes) => (0, Body::BranchChanges(changes.into())),
         FromProxy::WritesCommitted(committed) => (0, Body::WritesCommitted(committed.into())),
+        FromProxy::Progress(report) => (0, Body::Progress(report.into())),
         FromProxy::Contents(contents) => (0, Body::Contents(contents.into())),
         FromProxy::Coverage(list) => (0, Body::CoverageList(list)),
         FromProxy::Hold(reserve) => (0, Body::Hold(reserve.into())),
@@ -264,6 +270,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::Details(details) => return activity::details(details).map(FromProxy::Details),
         Body::SessionList(l) => return Ok(FromProxy::Sessions(l.request, activity::sessions(l.sessions)?)),
         Body::OutboxList(list) => return Ok(FromProxy::Outbox(list)),
+        Body::Progress(report) => return Ok(FromProxy::Progress(report.into())),
         Body::Contents(contents) => return Ok(FromProxy::Contents(contents.into())),
         Body::CoverageList(list) => return Ok(FromProxy::Coverage(list)),
         Body::WritesCommitted(writes) => {
@@ -302,8 +309,13 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::Begin(b) => {
             Request::Begin { xid: xid(&b.xid)?, name: b.name, timeout: Duration::from_millis(b.timeout_ms) }
         }
-        Body::PipelinedBegin(wire::Begin { xid: text, name, timeout_ms }) => {
-            Request::PipelinedBegin { xid: xid(&text)?, name, timeout: Duration::from_millis(timeout_ms) }
+        Body::PipelinedBegin(wire::Begin { xid: text, name, timeout_ms, creator }) => {
+            Request::PipelinedBegin {
+                xid: xid(&text)?,
+                name,
+                creator,
+                timeout: Duration::from_millis(timeout_ms),
+            }
         }
         Body::Open(branch) => Request::Open(open_branches::branch(branch)?),
         Body::Close(close) => Request::Close { key: open_branches::key(close.key)?, lost: close.lost },
@@ -351,7 +363,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::AwaitDecisions(request) => Request::AwaitDecisions(dependencies::await_decisions(request)?),
         Body::IsRetryable(s) => Request::IsRetryable { xid: xid(&s.xid)? },
         Body::HasBranches(s) => Request::HasBranches { xid: xid(&s.xid)? },
-        Body::Commit(c) => Request::Commit { xid: xid(&c.xid)?, by: c.by },
+        Body::Commit(c) => Request::Commit { xid: xid(&c.xid)?, by: c.by, only_own: c.only_own },
         Body::Rollback(r) => Request::Rollback {
             xid: xid(&r.xid)?,
             reason: r.reason,
@@ -420,6 +432,7 @@ fn refusal_to_wire(refusal: Refusal) -> refusal::Body {
         Refusal::ReadUndone { reason } => {
             refusal::Body::RollbackOnly(wire::RollbackOnly { reason, read_undone: true })
         }
+        Refusal::NotCreator => refusal::Body::NotCreator(wire::NotCreator {}),
         Refusal::Invalid(why) => refusal::Body::Invalid(why),
     }
 }
@@ -462,6 +475,7 @@ fn refusal_from_wire(refusal: wire::Refusal) -> Result<Answer, WireError> {
         },
         refusal::Body::RollbackOnly(r) if r.read_undone => Refusal::ReadUndone { reason: r.reason },
         refusal::Body::RollbackOnly(r) => Refusal::RollbackOnly { reason: r.reason },
+        refusal::Body::NotCreator(_) => Refusal::NotCreator,
         refusal::Body::Invalid(why) => Refusal::Invalid(why),
         refusal::Body::Unavailable(why) => return Ok(Answer::Unavailable(why)),
         refusal::Body::NotLeader(n) => return Ok(Answer::NotLeader(n.leader)),

@@ -81,3 +81,6 @@ pub const SESSION_REQUESTS: u32 = 10;
 /// The oldest protocol version that coordinators accept. It covers the previous release, so that coordinators
 /// can be upgraded before proxies.
 pub const OLDEST: u32 = 8;
+
+/// A coordinator's memory for older finished transactions, unless its configuration gives another.
+pub const DEFAULT_RETENTION_MIB: u32 = 128;

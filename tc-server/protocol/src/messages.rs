@@ -223,6 +223,8 @@ pub enum Request {
         name: String,
         /// How long it may stay undecided.
         timeout: Duration,
+        /// The only account that may commit it, or empty. An operator always may.
+        creator: String,
     },
     /// Concerns the enlisted tables.
     Enlistment(EnlistmentRequest),
@@ -276,6 +278,8 @@ pub enum Request {
         xid: Xid,
         /// Who decides, for the timeline. May be empty.
         by: String,
+        /// The commit is refused unless `by` is the transaction's creator, even if it has none.
+        only_own: bool,
     },
     /// Rolls the transaction back.
     Rollback {
@@ -366,6 +370,8 @@ pub enum FromProxy {
     Coverage(CoverageList),
     /// What a server that may become the primary has kept.
     Contents(crate::primaries::Contents),
+    /// A time that the proxy has written to `atone.progress`, or misses there.
+    Progress(crate::primaries::Progress),
     /// The reply to an [`OutboxRequest`].
     Outbox(OutboxList),
     /// Starts the stream's feed. It follows the hello.

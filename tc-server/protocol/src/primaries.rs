@@ -29,6 +29,22 @@ pub struct Contents {
     pub progress: Option<u64>,
     /// The branches that have an undo record or are prepared.
     pub branches: Vec<(Xid, BranchId)>,
+    /// The last [`Standing::Undecided`] received before the reading began. It is not logged.
+    #[serde(skip)]
+    pub round: u64,
+}
+
+/// A time that a server's `atone.progress` has held.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Progress {
+    /// The resource name.
+    pub resource: String,
+    /// The server's identity.
+    pub server: String,
+    /// The time.
+    pub time: u64,
+    /// The server now holds an older time, so it has been restored.
+    pub is_lost: bool,
 }
 
 /// The leader's verdict on the server that a proxy has reported.
@@ -42,6 +58,8 @@ pub struct Verdict {
     pub standing: Standing,
     /// The database has lost commits, and no operator has acknowledged that.
     pub lost_commits: bool,
+    /// The newest time that the database is known to have in `atone.progress`, or 0.
+    pub progress: u64,
 }
 
 /// Whether a server is the primary.

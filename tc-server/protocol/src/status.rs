@@ -74,6 +74,9 @@ pub enum Refusal {
         /// Which branch, and why.
         reason: String,
     },
+    /// Another account has begun the transaction. It stays undecided.
+    #[error("only the account that began it, or an operator, may commit it (commit_by = \"creator\")")]
+    NotCreator,
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),

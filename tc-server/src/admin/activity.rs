@@ -60,7 +60,7 @@ pub(super) async fn sessions(
 }
 
 fn session(session: &SessionInfo, waits: &[Wait]) -> api::Session {
-    let SessionInfo { resource, origin, xid, state, connected } = session;
+    let SessionInfo { resource, origin, xid, state, statement, connected } = session;
     let own = |wait: &&Wait| {
         matches!(wait.waiter, Actor { connection: Some(id), .. } if id == origin.connection)
             && wait.resource == *resource
@@ -71,6 +71,7 @@ fn session(session: &SessionInfo, waits: &[Wait]) -> api::Session {
         resource: resource.clone(),
         xid: xid.map(|xid| xid.to_string()),
         state: if wait.is_some() { "waiting" } else { state }.to_owned(),
+        statement: Some(statement.clone()).filter(|text| !text.is_empty()),
         connected_ms: connected.as_millis() as u64,
         wait: wait.map(show::wait),
     }

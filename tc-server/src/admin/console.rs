@@ -36,6 +36,8 @@ const FILES: &[(&str, &str)] = files![
     "pages/sessions.js",
     "pages/coverage.js",
     "pages/messages.js",
+    "pages/databases.js",
+    "pages/losses.js",
     "pages/cluster.js",
     "pages/audit.js"
 ];

@@ -7,7 +7,7 @@ use super::transactions::{JsonResult, body};
 use super::{ApiError, SharedAdmin};
 use crate::api;
 use crate::leader::LeaderRef;
-use crate::state::{BranchCopy, Entry, Loss, LostTransaction};
+use crate::state::{BranchCopy, Entry, Key, Loss, LostTransaction};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State as Shared};
@@ -26,6 +26,10 @@ fn summary(number: u64, loss: &Loss, now: Now) -> api::Loss {
         returned_count: loss.returned.len(),
         acknowledged_by: loss.acknowledged_by.clone(),
     }
+}
+
+fn row(key: &Key) -> api::LostRow {
+    api::LostRow { table: key.table().to_owned(), index: key.index().to_owned(), key: key.shown().to_owned() }
 }
 
 fn find(leader: &LeaderRef, number: &str) -> Result<(u64, Arc<Loss>), ApiError> {
@@ -56,8 +60,10 @@ pub(super) async fn show(
             kind: copy.kind.clone(),
             lost: copy.is_lost,
             keys: copy.keys,
+            rows: leader.node().read(|state| state.lost_rows(number, one.xid, copy.id).map(row).collect()),
             statements: leader.read_origins(|state, origins| {
-                let branch = state.transaction(one.xid).and_then(|tx| tx.branch(copy.id));
+                let tx = state.retained(one.xid);
+                let branch = tx.as_ref().and_then(|tx| tx.branch(copy.id));
                 let origin = branch.and_then(|branch| origins.of(one.xid).origin(copy.id, branch));
                 origin.map(|origin| origin.statements.clone()).unwrap_or_default()
             }),

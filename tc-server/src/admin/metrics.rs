@@ -75,6 +75,7 @@ fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
         let blocked = state.blocked_rollbacks().count();
         (state.counts(), blocked, state.unfinished().count(), state.locks().len())
     });
+    let archived = leader.node().read(|state| state.archived_bytes()) as usize;
     let counts = leader.counts();
     let failing = leader.failing_targets().iter().map(|problem| problem.count as usize).sum();
     let problems = leader.problems();
@@ -96,6 +97,11 @@ fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
         ("atone_transactions_unfinished", "Decided global transactions still in phase two", unfinished),
         ("atone_transactions_blocked", "Blocked rollbacks that need an operator", blocked),
         ("atone_transactions_known", "Global transactions in memory", known),
+        (
+            "atone_retention_bytes",
+            "Memory of the older finished transactions, which retention_mib limits",
+            archived,
+        ),
         ("atone_target_calls_failing", "Saga steps and TCC branches that keep failing", failing),
         ("atone_locks", "Global locks held", locks),
         ("atone_lock_waiters", "Requests waiting for a global lock", counts.waiters),

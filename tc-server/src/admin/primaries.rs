@@ -1,4 +1,4 @@
-//! The handler with which an operator names a database's primary.
+//! The handlers with which an operator lists the databases, and names the primary of one.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -12,6 +12,10 @@ use axum::http::StatusCode;
 
 /// Maximum bytes of an address or identity.
 const MAX_SERVER: usize = 1024;
+
+pub(super) async fn list(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::Databases> {
+    Ok(Json(api::Databases { databases: admin.leader()?.databases() }))
+}
 
 pub(super) async fn set(
     Shared(admin): Shared<SharedAdmin>,

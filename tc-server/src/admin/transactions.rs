@@ -14,6 +14,7 @@ use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
 use axum::http::StatusCode;
 use serde::de::DeserializeOwned;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -106,8 +107,8 @@ pub(super) async fn list(
             for (xid, tx) in newest(state, wanted, before).take(SCAN_STEP) {
                 let record = origins.of(xid);
                 let has = |status| tx.status() == status || status == TxStatus::Blocked && tx.is_blocked();
-                if wanted.is_none_or(has) && filter.matches(xid, tx, record) {
-                    rows.push(show::summary(xid, tx, record, now));
+                if wanted.is_none_or(has) && filter.matches(xid, &tx, record) {
+                    rows.push(show::summary(xid, &tx, record, now));
                 }
                 if rows.len() == limit {
                     return None;
@@ -129,7 +130,8 @@ fn newest(
     state: &State,
     wanted: Option<TxStatus>,
     before: Option<Xid>,
-) -> Box<dyn Iterator<Item = (Xid, &Transaction)> + '_> {
+) -> Box<dyn Iterator<Item = (Xid, Cow<'_, Transaction>)> + '_> {
+    let borrowed = |(xid, tx)| (xid, Cow::Borrowed(tx));
     let before = before.unwrap_or(Xid::from_u128(u128::MAX));
     match wanted {
         Some(status @ (TxStatus::Active | TxStatus::Blocked)) => {
@@ -140,14 +142,12 @@ fn newest(
             };
             found.retain(|(xid, _)| *xid < before);
             found.sort_unstable_by_key(|(xid, _)| std::cmp::Reverse(*xid));
-            Box::new(found.into_iter())
+            Box::new(found.into_iter().map(borrowed))
         }
         Some(TxStatus::RollingBack) => {
-            Box::new(state.unfinished().rev().filter(move |(xid, _)| *xid < before))
+            Box::new(state.unfinished().rev().filter(move |(xid, _)| *xid < before).map(borrowed))
         }
-        None | Some(TxStatus::Committed | TxStatus::RolledBack) => {
-            Box::new(state.transactions_before(before).rev())
-        }
+        None | Some(TxStatus::Committed | TxStatus::RolledBack) => Box::new(state.retained_before(before)),
     }
 }
 
@@ -160,7 +160,7 @@ pub(super) async fn show(
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let now = show::Now::of(&leader);
     let page = leader.read_origins(|state, origins| {
-        match state.transaction(xid) {
+        match state.retained(xid).as_deref() {
             Some(tx) => {
                 let mut details = show::details(xid, tx, &state.locks_of(xid), origins.of(xid), now);
                 details.dependencies = show::dependencies(state, xid);
@@ -193,7 +193,7 @@ pub(super) async fn commit(
         if by.is_empty() && admin.begun.is_of(xid, &principal) { &admin.requests } else { &admin.audit };
     let by = event.who.clone();
     let act = async {
-        match leader.answer(Request::Commit { xid, by }).await {
+        match leader.answer(Request::Commit { xid, by, only_own: false }).await {
             Answer::Status(status, _) => Ok(outcome(xid, status)),
             answer => {
                 let now = leader.node().read(|state| state.transaction(xid).map(Transaction::status));

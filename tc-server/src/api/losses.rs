@@ -63,6 +63,8 @@ pub struct LostBranch {
     pub lost: bool,
     /// The number of its locks.
     pub keys: u64,
+    /// Its first 16 keys. They are kept for the first 10,000 transactions of a loss. An XA branch has none.
+    pub rows: Vec<LostRow>,
     /// Its first writes without their literals, while the leader still has them.
     pub statements: Vec<String>,
 }
@@ -74,4 +76,13 @@ pub struct ReturnedTransaction {
     pub xid: String,
     /// `rolled_back` once it is undone again, `rolling_back`, `blocked`, or `orphan` if `atone orphans` must undo it.
     pub status: String,
+}
+
+/// The key of a row that a branch has written.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct LostRow {
+    pub table: String,
+    pub index: String,
+    pub key: String,
 }

@@ -387,6 +387,8 @@ pub struct Session {
     pub xid: Option<String>,
     /// `active`, `waiting`, `idle` or `idle in transaction`.
     pub state: String,
+    /// The running statement without its literals. Null if the session is idle, or if the proxy only relays the statement.
+    pub statement: Option<String>,
     pub connected_ms: u64,
     pub wait: Option<Wait>,
 }

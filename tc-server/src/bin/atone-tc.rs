@@ -56,6 +56,9 @@ async fn main() -> ExitCode {
                 Err(text) => println!("note  {text}"),
             }
         }
+        if let Some(text) = Config::load(file).ok().as_ref().and_then(doctor::missing_tokens) {
+            println!("note  {text}");
+        }
         return if found.iter().all(Result::is_ok) { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     match run(arguments).await {

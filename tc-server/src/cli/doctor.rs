@@ -55,9 +55,10 @@ pub(super) fn hand_over() -> DoctorError {
 }
 
 /// Replaces this process with the proxy's program, which writes the file.
-pub(super) fn init(databases: &[String], file: &Path) -> DoctorError {
+pub(super) fn init(databases: &[String], schemas: &[String], file: &Path) -> DoctorError {
     let databases = databases.iter().map(|database| format!("--database={database}").into());
-    become_proxy(["--init".into(), file.into()].into_iter().chain(databases))
+    let schemas = schemas.iter().map(|schema| format!("--schema={schema}").into());
+    become_proxy(["--init".into(), file.into()].into_iter().chain(databases).chain(schemas))
 }
 
 fn become_proxy(arguments: impl Iterator<Item = OsString>) -> DoctorError {

@@ -65,6 +65,11 @@ fn branches(tx: &api::LostTransaction, lost: bool) -> String {
     cell(&Vec::from_iter(tx.branches.iter().filter(|one| one.lost == lost).map(branch)).join(", "))
 }
 
+fn lost_rows(tx: &api::LostTransaction) -> String {
+    let rows = tx.branches.iter().filter(|branch| branch.lost).flat_map(|branch| &branch.rows);
+    cell(&Vec::from_iter(rows.map(|row| format!("{} ({})", row.table, row.key))).join(", "))
+}
+
 fn details(answer: &api::LossDetails) -> String {
     let mut text = losses(std::slice::from_ref(&answer.summary));
     if answer.summary.incomplete {
@@ -80,6 +85,7 @@ fn details(answer: &api::LossDetails) -> String {
             ("committed", |tx| cell(&tx.committed_at)),
             ("kept", |tx| branches(tx, false)),
             ("lost", |tx| branches(tx, true)),
+            ("lost rows", lost_rows),
         ],
     );
     text += "\nrolled back, but came back\n";

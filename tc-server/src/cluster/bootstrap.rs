@@ -20,7 +20,7 @@ pub(super) fn identity(config: &Config, directory: &Directory) -> Result<Option<
     let me = Identity { cluster: ClusterId::random(), node, founder: true, removed: false };
     if directory.has_log() {
         check_legacy_directory(node, directory)?;
-    } else if config.join {
+    } else if config.join || !config.members.is_empty() {
         return Ok(None);
     }
     directory.become_node(&me)?;

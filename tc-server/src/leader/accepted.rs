@@ -8,21 +8,34 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The state may refuse an xid whose time is further from the leader's clock, so its begin waits for the log.
 pub(super) const MAX_SKEW_MS: u64 = 60_000;
 
-/// The tenants of the accepted begins. Logged ones are removed as others are accepted. It is locked after the state.
+/// Whom a transaction belongs to.
+#[derive(Clone, Default)]
+pub(super) struct Owner {
+    pub tenant: String,
+    /// The only account that may commit it, or empty.
+    pub creator: String,
+}
+
+/// The owners of the accepted begins. Logged ones are removed as others are accepted. It is locked after the state.
 #[derive(Default)]
-pub(super) struct Accepted(Mutex<BTreeMap<Xid, String>>);
+pub(super) struct Accepted(Mutex<BTreeMap<Xid, Owner>>);
 
 impl Accepted {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Xid, String>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Xid, Owner>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The tenant of a begin that the state does not know yet.
     pub fn tenant_of(&self, xid: Xid) -> Option<String> {
-        self.lock().get(&xid).cloned()
+        Some(self.lock().get(&xid)?.tenant.clone())
     }
 
-    pub fn unlogged(&self, state: &State) -> MutexGuard<'_, BTreeMap<Xid, String>> {
+    /// The creator of a begin that the state does not know yet.
+    pub fn creator_of(&self, xid: Xid) -> Option<String> {
+        Some(self.lock().get(&xid)?.creator.clone())
+    }
+
+    pub fn unlogged(&self, state: &State) -> MutexGuard<'_, BTreeMap<Xid, Owner>> {
         let mut accepted = self.lock();
         let is_over =
             |xid: Xid| state.status(xid).is_some() || xid.begun_ms() + 2 * MAX_SKEW_MS < state.clock();

@@ -113,9 +113,13 @@ impl Observations {
         self.ended_waits
     }
 
-    pub fn hot_rows(&self, limit: usize) -> Vec<(Lock, Contention)> {
+    /// The keys with the longest recent waits, including those that are still open.
+    pub fn hot_rows(&self, limit: usize, now: Millis) -> Vec<(Lock, Contention)> {
         let [mut all, before] = self.hot.clone();
-        for (lock, Contention { waits, waited_ms }) in before {
+        let open = self.waits().map(|wait| {
+            (wait.want.lock.clone(), Contention { waits: 1, waited_ms: now.saturating_sub(wait.since) })
+        });
+        for (lock, Contention { waits, waited_ms }) in before.into_iter().chain(open) {
             let sum = all.entry(lock).or_default();
             (sum.waits, sum.waited_ms) = (sum.waits + waits, sum.waited_ms + waited_ms);
         }

@@ -1,11 +1,12 @@
 //! Logs each database's primary, keeps branches off its other servers, and shows them to operators.
 
+use super::proxies::progress::RestoreCheck;
 use super::proxies::succession::{ROUND, Succession};
 use super::{Leader, SessionId};
 use crate::api;
-use crate::state::{Entry, LOSSES_FORMAT, State, TOPOLOGY_FORMAT, TopologyChange};
+use crate::state::{Entry, LOSSES_FORMAT, RESTORES_FORMAT, State, TOPOLOGY_FORMAT, TopologyChange};
 use atone_protocol::messages::Answer;
-use atone_protocol::primaries::{Contents, Standing};
+use atone_protocol::primaries::{Contents, Progress, Standing};
 use atone_protocol::{Refusal, Resource};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -28,6 +29,13 @@ fn changes_to_log(state: &State, database: &mut Succession) -> Vec<Entry> {
             }
             Ok(kept) => entries.extend(kept.map(|kept| Entry::Succession(database.lineage, kept.clone()))),
         }
+    } else if database.progress.check == RestoreCheck::AwaitsContents
+        && let Ok(Some(kept)) = database.contents()
+    {
+        entries.push(Entry::Restore(database.lineage, kept.clone()));
+    }
+    if !entries.is_empty() {
+        database.progress.propose_comparison();
     }
     if database.logged != database.primary {
         let change =
@@ -44,6 +52,18 @@ impl Leader {
             database.report_contents(id, contents);
         }
         self.primary_reported.notify_one();
+    }
+
+    /// Handles what a proxy has written to its database's `atone.progress`, or misses there.
+    pub fn report_progress(&self, id: SessionId, report: &Progress) {
+        if let Some(database) = self.memory().proxies.databases.get_mut(&report.resource)
+            && database.views.contains_key(&id)
+        {
+            database.report_progress(report);
+        }
+        if report.is_lost {
+            self.primary_reported.notify_one();
+        }
     }
 
     /// Waits while changes that came back with a failover are undone again. A write could be based on them.
@@ -79,11 +99,19 @@ impl Leader {
                         true => state.topology().primaries.get(&key).cloned().unwrap_or_default(),
                         false => database.primary.clone(),
                     };
+                    let logged = state.progress(&key);
+                    database.progress.follow_log(logged);
                     entries.extend(changes_to_log(state, database));
+                    if state.format() >= RESTORES_FORMAT
+                        && let Some(time) = database.progress.take_due(logged)
+                    {
+                        entries.push(Entry::Progress { resource: key.0, lineage: key.1, time });
+                    }
                 }
                 let has_lost =
                     |resource: &str| state.open_losses().any(|(_, loss)| loss.resource == resource);
-                if entries.is_empty() && memory.proxies.send_verdicts(has_lost) {
+                let only_progress = entries.iter().all(|entry| matches!(entry, Entry::Progress { .. }));
+                if only_progress && memory.proxies.send_verdicts(has_lost) {
                     memory.notify_all();
                     self.inbox.wake.notify_one();
                 }
@@ -145,6 +173,35 @@ impl Leader {
             )),
             None => Err("the change is not decided yet; see atone health".to_owned()),
         }
+    }
+
+    /// The databases that proxies have announced to this leader.
+    pub fn databases(&self) -> Vec<api::Database> {
+        self.with(|state, memory| {
+            let describe = |database: &Succession| {
+                let at_primary = database.views.keys().filter(|id| database.admits(**id));
+                let proxies = Vec::from_iter(
+                    at_primary.filter_map(|id| Some(memory.proxies.sessions.get(id)?.name.clone())),
+                );
+                let losses = state.open_losses().filter(|(_, loss)| loss.resource == database.name);
+                let condition = if proxies.is_empty() {
+                    "unserved"
+                } else if database.is_settled() {
+                    "served"
+                } else {
+                    "checking"
+                };
+                api::Database {
+                    resource: database.name.clone(),
+                    state: condition.to_owned(),
+                    primary: database.primary.server.clone(),
+                    addresses: database.primary.addresses.clone(),
+                    proxies,
+                    open_losses: losses.map(|(number, _)| number).collect(),
+                }
+            };
+            memory.proxies.databases.values().map(describe).collect()
+        })
     }
 
     /// The replicas and copies that connected proxies reach.

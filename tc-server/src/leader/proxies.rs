@@ -1,5 +1,6 @@
 //! The connected proxies, the primaries they report, and the branches they report as locally committed.
 
+pub(super) mod progress;
 pub(super) mod succession;
 
 use crate::state::{Branch, Topology, Transaction};
@@ -208,12 +209,17 @@ impl Proxies {
                     server: view.server.clone(),
                     standing: database.standing(view),
                     lost_commits: has_lost_commits(name),
+                    progress: database.progress.newest(),
                 };
                 if served.verdict.as_ref() != Some(&verdict)
                     && (session.version < VERDICTS
                         || session.outbox.try_send(ToProxy::Verdict(verdict.clone())).is_ok())
                 {
-                    (served.verdict, changed) = (Some(verdict), true);
+                    // No request waits for a change of the progress alone.
+                    let previous =
+                        served.verdict.take().map(|old| Verdict { progress: verdict.progress, ..old });
+                    changed |= previous.as_ref() != Some(&verdict);
+                    served.verdict = Some(verdict);
                 }
             }
         }

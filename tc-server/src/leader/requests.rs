@@ -29,6 +29,7 @@ use super::{
     },
     observations::Place,
 };
+use crate::leader::accepted::Owner;
 use crate::raft::ProposeError;
 use crate::state::{Entry, Lock, Reply, State, Transaction};
 use atone_protocol::messages::{Answer, Request};
@@ -143,8 +144,9 @@ impl Leader {
     /// applied.
     pub async fn answer(self: &Arc<Self>, request: Request) -> Answer {
         match request {
-            Request::Begin { xid, name, timeout } | Request::PipelinedBegin { xid, name, timeout } => {
-                self.begin(xid, name, timeout, "").await
+            Request::Begin { xid, name, timeout } => self.begin(xid, name, timeout, Owner::default()).await,
+            Request::PipelinedBegin { xid, name, timeout, creator } => {
+                self.begin(xid, name, timeout, Owner { tenant: String::new(), creator }).await
             }
             Request::Enlistment(request) => self.answer_enlistment(request).await,
             Request::Open(branch) => self.confirm_open(branch.key).await,
@@ -183,7 +185,7 @@ impl Leader {
                     self.node.read(|state| state.transaction(xid).is_some_and(|tx| !tx.branches.is_empty()));
                 Answer::HasBranches(is_registered || !self.open_branches(xid).is_empty())
             }
-            Request::Commit { xid, by } => self.commit(xid, &by).await,
+            Request::Commit { xid, by, .. } => self.commit(xid, &by).await,
             Request::Rollback { xid, reason, by, wait } => self.rollback(xid, reason, &by, wait).await,
             Request::Target(request) => self.answer_target("", request).await,
             Request::StatusOf { xid } => self.status_of(xid).await,

@@ -52,10 +52,9 @@ impl Leader {
                     return Response::Now(Answer::Reserved { waited: false });
                 };
                 let leader = Arc::clone(self);
-                let tenant = Arc::clone(tenant);
                 let wait = reserve.wait;
                 return Response::Later(Box::pin(async move {
-                    leader.explain_conflict(&tenant, leader.await_reservation(stream, position, wait).await)
+                    leader.explain_conflict(leader.await_reservation(stream, position, wait).await)
                 }));
             }
             Request::ListUndecided(list) if list.is_advice() && !self.is_foreign(tenant, list.xid) => {

@@ -18,6 +18,15 @@ impl Leader {
         }
     }
 
+    /// Logs this node's `retention_mib`, because all nodes must retain the same transactions. The format must be upgraded.
+    pub async fn log_retention(&self, mib: u32) {
+        while self.node.read(State::retention_mib) != mib
+            && self.proposer.propose(Entry::RetentionBudget { mib }).await.is_err()
+        {
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
     /// Requires the format that signed undo records and the other kinds of branch need.
     pub async fn upgrade(&self) -> Result<(), String> {
         self.require_format(FIRST_UPGRADE).await

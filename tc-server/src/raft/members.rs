@@ -18,6 +18,9 @@ use tokio::time::Instant;
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a new node may take to catch up before the caller is told to retry.
 const CATCH_UP: Duration = Duration::from_secs(60);
+/// A learner that gets the leader's newest entries within this time has caught up.
+const SHORT_ROUND: Duration = Duration::from_millis(500);
+const CATCH_UP_POLL: Duration = Duration::from_millis(20);
 /// Timeout of a leadership transfer. Nothing commits during it.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,7 +64,9 @@ pub enum ChangeError {
     OtherCluster(String),
     #[error("the node at {0} runs release {1}, this one {2}: install the same release first")]
     Release(String, String, &'static str),
-    #[error("node {0} is still catching up as a learner; repeat the command")]
+    #[error(
+        "node {0} is still catching up as a learner, without a vote; repeat the command, or give up with: atone cluster remove {0}"
+    )]
     CatchingUp(u64),
     #[error("there is no node {0} in this cluster")]
     Unknown(u64),
@@ -217,14 +222,43 @@ impl Node {
             }
             Some(_) | None => {}
         }
-        let follow = self.raft.add_learner(node, BasicNode::new(address), true);
-        match tokio::time::timeout(CATCH_UP, follow).await {
-            Ok(followed) => followed.map(drop).map_err(raft)?,
-            Err(_) => return Err(ChangeError::CatchingUp(node)),
-        }
+        // openraft's own wait ends as soon as the learner lacks fewer than 10,000 entries, which may be all.
+        let learner = BTreeMap::from([(node, BasicNode::new(address))]);
+        self.change(ChangeMembers::AddNodes(learner), true).await?;
+        tokio::time::timeout(CATCH_UP, self.await_catch_up(node))
+            .await
+            .map_err(|_| ChangeError::CatchingUp(node))??;
+        // In an idle cluster, a learner that has died looks up to date.
+        self.describe(address).await?;
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([node])), true).await?;
         tracing::info!(node, address, "node added to the cluster");
         Ok(node)
+    }
+
+    /// Waits until a learner keeps up with the log, as section 4.2.1 of the Raft dissertation describes. In each round it gets all
+    /// entries that the leader had at the round's start. Once a round is short, its vote cannot hold up a commit for long.
+    async fn await_catch_up(&self, node: u64) -> Result<(), ChangeError> {
+        // The metrics follow a membership change with a short delay.
+        while self.member(node).is_none() {
+            tokio::time::sleep(CATCH_UP_POLL).await;
+        }
+        loop {
+            let begun = Instant::now();
+            let last = self.applied();
+            while self.acknowledged_by(node)? < last {
+                tokio::time::sleep(CATCH_UP_POLL).await;
+            }
+            if begun.elapsed() < SHORT_ROUND {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The last index that a member has acknowledged. Fails if an operator has removed it meanwhile.
+    fn acknowledged_by(&self, node: u64) -> Result<u64, ChangeError> {
+        let reached =
+            self.reached().ok_or_else(|| ChangeError::Raft("leadership lost; try again".to_owned()))?;
+        reached.get(&node).copied().ok_or(ChangeError::Unknown(node))
     }
 
     /// Assigns an id in this cluster to a node without an identity.

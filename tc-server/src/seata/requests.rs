@@ -174,7 +174,7 @@ fn failure(release: (u32, u32), error: CallError) -> Failure {
         Refusal::Finished { .. } | Refusal::RollbackOnly { .. } | Refusal::ReadUndone { .. } => {
             code::NOT_ACTIVE
         }
-        Refusal::Invalid(_) => code::OTHER,
+        Refusal::Invalid(_) | Refusal::NotCreator => code::OTHER,
     };
     (code, refusal.to_string())
 }
@@ -194,7 +194,7 @@ fn commit_response(release: (u32, u32), result: CallResult) -> Response {
                 Some(status::TIMEOUT_ROLLING_BACK)
             }
             Refusal::Unknown => (release >= (1, 7)).then_some(status::FINISHED),
-            Refusal::Conflict { .. } | Refusal::Invalid(_) => None,
+            Refusal::Conflict { .. } | Refusal::Invalid(_) | Refusal::NotCreator => None,
         },
         CallError::Refused(_) | CallError::Unavailable(_) => None,
     };

@@ -90,6 +90,7 @@ impl ProxyStream {
             }
             FromProxy::Changes(changes) => leader.report_changes(changes),
             FromProxy::WritesCommitted(committed) => leader.report_writes(committed),
+            FromProxy::Progress(report) => leader.report_progress(self.id, &report),
             FromProxy::Contents(contents) => leader.report_contents(self.id, contents),
             FromProxy::Coverage(list) => leader.report_coverage(self.id, list),
             FromProxy::Hold(reserve) => leader.hold(self.id, &reserve),

@@ -1,10 +1,9 @@
 //! Applying log entries, and the time-driven transitions: begin, timeout and retention. The match arms follow
 //! a transaction's life cycle.
 
-use super::view::past_horizon;
 use super::{
-    AHEAD_MS, Command, Decision, Effects, Entry, EventKind, HORIZON_MS, KEEP_MS, MAX_TIMEOUT_MS, Millis,
-    Reply, State, Transaction,
+    AHEAD_MS, Command, Effects, Entry, EventKind, HORIZON_MS, KEEP_MS, MAX_TIMEOUT_MS, Millis, Reply, State,
+    Transaction,
 };
 use atone_protocol::{Refusal, Xid, failed_writes::WritesFailed};
 use std::collections::BTreeMap;
@@ -41,6 +40,13 @@ impl State {
             Entry::Decide { xid, commit, by, reason } => self.decide(xid, commit, &by, reason, &mut effects),
             Entry::Begin { xid, name, timeout_ms } => self.begin(xid, name, timeout_ms, String::new()),
             Entry::BeginFor { xid, name, timeout_ms, tenant } => self.begin(xid, name, timeout_ms, tenant),
+            Entry::BeginBy { xid, name, timeout_ms, tenant, creator } => {
+                let reply = self.begin(xid, name, timeout_ms, tenant);
+                if reply == Reply::Done {
+                    self.creators.entry(xid).or_insert(creator);
+                }
+                reply
+            }
             Entry::Led { .. } => Reply::Done,
             Entry::Upgrade { format } => self.upgrade(format),
             Entry::Number { above } => {
@@ -114,6 +120,12 @@ impl State {
             Entry::Enlistment { resource, change } => self.change_enlistment(resource, change),
             Entry::Declined { xid, branch, reason } => self.declined(xid, branch, reason, &mut effects),
             Entry::Succession(lineage, contents) => self.succeed(lineage, &contents, &mut effects),
+            Entry::Restore(lineage, contents) => self.record_loss(lineage, &contents, &mut effects),
+            Entry::Progress { resource, lineage, time } => self.advance_progress(resource, lineage, time),
+            Entry::RetentionBudget { mib } => {
+                self.retention.budget_mib = Some(mib);
+                Reply::Done
+            }
             Entry::AcknowledgeLoss(number, by) => self.acknowledge_loss(number, by),
             Entry::ViewLease { holder, is_held } => self.change_view_lease(holder, is_held),
             Entry::Depend(reads) => self.depend(reads),
@@ -140,7 +152,7 @@ impl State {
                 Some(_) => finished(tx),
             };
         }
-        if self.outcomes.committed(xid).is_some() {
+        if self.past_outcome(xid).is_some() {
             return self.ended(xid);
         }
         // A forgotten xid must not begin again: its late branches would join the new transaction.
@@ -181,27 +193,8 @@ impl State {
             self.expire(xid, effects);
             self.deadlines.remove(&(deadline, xid));
         }
-        while let Some((at, xid)) = self.next_to_forget(self.clock) {
-            self.expiries.remove(&(at, xid));
-            let tx = self.transactions.remove(&xid);
-            self.failed_writes.remove(&xid);
-            self.dependencies.remove(&xid);
-            if let Some(tx) = &tx {
-                self.forget_saga(xid, tx);
-                self.forget_commit(xid, tx);
-            }
-            let committed = tx.map(|tx| tx.decision == Some(Decision::Commit));
-            effects.forgotten.push(xid);
-            match committed.filter(|_| !past_horizon(xid, self.clock)) {
-                Some(committed) => self.outcomes.insert(xid, committed),
-                None => self.forgotten = self.forgotten.max(xid.begun_ms()),
-            }
-        }
+        self.apply_retention(effects);
         self.callback_data.ended_sagas.expire(self.clock);
-        while let Some(xid) = self.next_outcome_to_forget(self.clock) {
-            self.outcomes.remove_oldest();
-            self.forgotten = self.forgotten.max(xid.begun_ms());
-        }
         Reply::Done
     }
 

@@ -51,7 +51,7 @@ impl State {
             Some((None, _)) => WriterState::Undecided,
             Some((Some(Decision::Commit), _)) => WriterState::Committed,
             Some((Some(Decision::Rollback(_)), None)) => WriterState::RollingBack,
-            None if self.outcomes.committed(writer) == Some(true) => WriterState::Committed,
+            None if self.past_outcome(writer) == Some(true) => WriterState::Committed,
             Some((Some(Decision::Rollback(_)), Some(_))) | None => WriterState::Undone,
         }
     }

@@ -287,6 +287,35 @@ pub enum Entry {
     },
     /// A transaction has read undecided rows of others, so its writes commit only if those do.
     Depend(atone_protocol::dependencies::Dependencies),
+    /// `BeginFor` for a transaction that only its creator or an operator may commit.
+    BeginBy {
+        /// The transaction.
+        xid: Xid,
+        /// A label for operators.
+        name: String,
+        /// How long it may stay undecided.
+        timeout_ms: u64,
+        /// The tenant that owns it.
+        tenant: String,
+        /// The account that begins it.
+        creator: String,
+    },
+    /// Sets the archive's budget.
+    RetentionBudget {
+        /// The budget in MiB.
+        mib: u32,
+    },
+    /// A proxy has written this time into a database's `atone.progress`.
+    Progress {
+        /// The resource name.
+        resource: String,
+        /// The identity of the database.
+        lineage: Option<Lineage>,
+        /// The time.
+        time: Millis,
+    },
+    /// `Succession` for a database that has gone back in time while its server kept running.
+    Restore(Option<Lineage>, atone_protocol::primaries::Contents),
 }
 
 /// How an operator ends a branch that cannot finish by itself.

@@ -3,8 +3,12 @@
 //! Before a proxy deletes undo records, it writes the cluster's time into `atone.progress`. A server keeps a prefix of its
 //! commits, so it has every branch whose transaction had committed by the time that it finds there. Each later branch still has
 //! its undo record, or it is lost.
+//!
+//! That comparison is made for each new primary. A restore from a dump needs no restart, so the state also has the newest time that
+//! each database is known to hold. A proxy that finds an older one there asks for the comparison.
 
-use super::{BranchStatus, Decision, Effects, EventKind, Kind, Millis, Reply, State, Transaction};
+use super::archive::CommittedRows;
+use super::{BranchStatus, Decision, Effects, EventKind, Key, Kind, Millis, Reply, State, Transaction};
 use atone_protocol::primaries::Contents;
 use atone_protocol::{BranchId, Lineage, TxStatus, Xid};
 use serde::{Deserialize, Serialize};
@@ -15,6 +19,19 @@ use std::sync::Arc;
 pub const LOSSES_FORMAT: u8 = 7;
 /// The most former primaries of a database, and the most acknowledged losses, that are kept.
 const MAX_KEPT: usize = 16;
+/// The first format with the progress of databases.
+pub const RESTORES_FORMAT: u8 = 8;
+/// The most transactions of one loss whose rows are kept with it.
+const MAX_WITH_ROWS: usize = 10_000;
+
+/// What format 8 adds to [`Losses`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Restores {
+    /// The newest time that each database is known to have in `atone.progress`.
+    progress: BTreeMap<(String, Option<Lineage>), Millis>,
+    /// The rows of the lost transactions, by the number of their loss.
+    rows: BTreeMap<u64, Arc<BTreeMap<Xid, CommittedRows>>>,
+}
 
 /// All that concerns lost commits.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -84,13 +101,29 @@ pub struct BranchCopy {
     pub is_lost: bool,
 }
 
-fn committed_at(tx: &Transaction) -> Option<Millis> {
-    let commit = || tx.timeline.iter().find(|event| event.kind == EventKind::Commit).map(|event| event.at);
-    // A full timeline has no room for the event.
-    (tx.decision == Some(Decision::Commit)).then(|| commit().or(tx.finished_at).unwrap_or(tx.deadline_at))
-}
-
 impl State {
+    /// The newest time that a database is known to have in `atone.progress`, or 0.
+    pub fn progress(&self, database: &(String, Option<Lineage>)) -> Millis {
+        self.restores.progress.get(database).copied().unwrap_or_default()
+    }
+
+    pub(super) fn advance_progress(
+        &mut self,
+        resource: String,
+        lineage: Option<Lineage>,
+        time: Millis,
+    ) -> Reply {
+        let known = self.restores.progress.entry((resource, lineage)).or_default();
+        *known = time.max(*known);
+        Reply::Done
+    }
+
+    /// The first lock keys of a branch of a transaction in the loss with this number.
+    pub fn lost_rows(&self, number: u64, xid: Xid, branch: BranchId) -> impl Iterator<Item = &Key> {
+        let branches = self.restores.rows.get(&number).and_then(|rows| rows.get(&xid)).into_iter().flatten();
+        branches.filter(move |(id, _)| *id == branch).flat_map(|(_, keys)| keys.iter())
+    }
+
     /// The losses.
     pub fn losses(&self) -> &Losses {
         &self.losses
@@ -136,8 +169,11 @@ impl State {
         let covered =
             earlier().filter(|one| one.since <= since).map(|one| one.noticed_at).fold(since, Millis::max);
         let (kept, mut is_proven) = (BTreeSet::from_iter(&contents.branches), false);
-        for (xid, tx) in self.transactions() {
-            let Some(committed_at) = committed_at(tx).filter(|at| *at > covered) else { continue };
+        let archived =
+            self.retention.archive.iter().filter(|(_, record)| record.header().committed_at > Some(covered));
+        for xid in archived.map(|(xid, _)| xid).chain(self.transactions.keys().copied()) {
+            let Some(tx) = self.retained(xid) else { continue };
+            let Some(committed_at) = tx.committed_at().filter(|at| *at > covered) else { continue };
             let mut branches = Vec::new();
             for (id, branch) in tx.branches.iter().filter(|(_, one)| one.status != BranchStatus::Failed) {
                 let is_here = branch.resource == contents.resource
@@ -167,7 +203,7 @@ impl State {
         Loss { since, ..loss }
     }
 
-    /// Records what a database's next primary lacks, and repeats the phase two that it has lost.
+    /// Notes that another server replaces a database's primary, and records what it lacks.
     pub(super) fn succeed(
         &mut self,
         lineage: Option<Lineage>,
@@ -178,8 +214,23 @@ impl State {
         let Some(old) = primary.map(|one| one.server.clone()).filter(|old| *old != contents.server) else {
             return Reply::Done;
         };
+        let former = &mut self.losses.databases.entry(contents.resource.clone()).or_default().former;
+        former.retain(|(server, _)| !server.starts_with(&contents.machine));
+        former.extend((!old.starts_with(&contents.machine)).then_some((old, self.clock)));
+        former.drain(..former.len().saturating_sub(MAX_KEPT));
+        self.record_loss(lineage, contents, effects)
+    }
+
+    /// Records what a database lacks, and repeats the phase two that it has lost.
+    pub(super) fn record_loss(
+        &mut self,
+        lineage: Option<Lineage>,
+        contents: &Contents,
+        effects: &mut Effects,
+    ) -> Reply {
         let mut loss = self.compare(lineage, contents);
         for (xid, branch) in &contents.branches {
+            self.unarchive(*xid);
             let was_undone = match self.transaction(*xid) {
                 Some(tx) if tx.branch(*branch).is_none_or(|one| one.status != BranchStatus::Done) => continue,
                 Some(tx) => tx.decision != Some(Decision::Commit),
@@ -191,15 +242,30 @@ impl State {
                 self.losses.repairs.extend(is_reopened.then_some(*xid));
             }
         }
-        let former = &mut self.losses.databases.entry(loss.resource.clone()).or_default().former;
-        former.retain(|(server, _)| !server.starts_with(&contents.machine));
-        former.extend((!old.starts_with(&contents.machine)).then_some((old, self.clock)));
-        former.drain(..former.len().saturating_sub(MAX_KEPT));
+        if self.format >= RESTORES_FORMAT {
+            self.restores
+                .progress
+                .insert((contents.resource.clone(), lineage), contents.progress.unwrap_or_default());
+        }
         if loss.is_incomplete || !loss.transactions.is_empty() || !loss.returned.is_empty() {
             let number = self.losses.all.keys().next_back().map_or(1, |last| last + 1);
+            self.keep_lost_rows(number, &loss);
             self.losses.all.insert(number, Arc::new(loss));
         }
         Reply::Done
+    }
+
+    /// Copies the rows of a loss's transactions, because a loss outlasts the retention.
+    fn keep_lost_rows(&mut self, number: u64, loss: &Loss) {
+        let rows_of = |xid| match self.retention.archive.get(xid) {
+            Some(record) => Some(record.decode().rows),
+            None => self.retention.rows.get(&xid).cloned(),
+        };
+        let lost = loss.transactions.iter().take(MAX_WITH_ROWS);
+        let rows = BTreeMap::from_iter(lost.filter_map(|tx| Some((tx.xid, rows_of(tx.xid)?))));
+        if !rows.is_empty() {
+            self.restores.rows.insert(number, Arc::new(rows));
+        }
     }
 
     /// Makes a finished branch wait for its phase two again. False if that is not possible.
@@ -228,6 +294,7 @@ impl State {
         let acknowledged = self.losses.all.iter().rev().filter(|(_, loss)| loss.acknowledged_by.is_some());
         if let Some(oldest) = acknowledged.map(|(number, _)| *number).nth(MAX_KEPT) {
             self.losses.all.remove(&oldest);
+            self.restores.rows.remove(&oldest);
         }
         Reply::Done
     }
@@ -235,7 +302,7 @@ impl State {
     /// Called when a transaction's retention ends.
     pub(super) fn forget_commit(&mut self, xid: Xid, tx: &Transaction) {
         self.losses.repairs.remove(&xid);
-        let Some(at) = committed_at(tx).filter(|_| self.format >= LOSSES_FORMAT) else { return };
+        let Some(at) = tx.committed_at().filter(|_| self.format >= LOSSES_FORMAT) else { return };
         let has_record = |branch: &&super::Branch| {
             matches!(branch.kind, Kind::At | Kind::Xa) && branch.status == BranchStatus::Done
         };

@@ -16,7 +16,7 @@ impl State {
         by: &str,
         effects: &mut Effects,
     ) -> Reply {
-        if self.outcomes.committed(xid) == Some(true) {
+        if self.past_outcome(xid) == Some(true) {
             return self.status_reply(xid);
         }
         let unrepeated = self.unrepeated(xid);
@@ -49,6 +49,10 @@ impl State {
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.totals.committed += 1;
         self.dependencies.remove(&xid);
+        self.creators.remove(&xid);
+        if self.format >= super::ARCHIVE_FORMAT {
+            self.retention.keep_rows(xid, tx);
+        }
         // With several branches in one database, a reader may have seen some and not others. Count that like
         // an undo.
         for (id, branch) in &tx.branches {
@@ -71,7 +75,7 @@ impl State {
     }
 
     pub(super) fn rollback(&mut self, xid: Xid, reason: String, by: &str, effects: &mut Effects) -> Reply {
-        if self.outcomes.committed(xid) == Some(false) {
+        if self.past_outcome(xid) == Some(false) {
             return self.status_reply(xid);
         }
         let Some(tx) = self.transactions.get(&xid) else { return self.ended(xid) };
@@ -167,6 +171,7 @@ impl State {
             branches.into_iter().for_each(|id| release(&mut self.locks, xid, tx, id, effects));
         }
         self.deadlines.remove(&(tx.deadline_at, xid));
+        self.creators.remove(&xid);
         self.shrink_failed_writes(xid);
         self.keep_failed_dependency(xid);
         self.totals.rolled_back += 1;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 pub const SEATA_FORMAT: u8 = 6;
 /// With this many finished transactions, further commits of Seata's clients are retained only briefly.
 const MANY_FINISHED: usize = 5_000;
-const BRIEF_RETENTION_MS: u64 = 5_000;
+pub(super) const BRIEF_RETENTION_MS: u64 = 5_000;
 
 /// The branch types that Atone serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

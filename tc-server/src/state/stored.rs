@@ -1,5 +1,7 @@
 //! The snapshot formats of the state, current and old. The lock table is rebuilt from the branches.
 
+use super::losses::Restores;
+use super::retention::Retention;
 use super::{Branch, BranchStatus, Decision, Event, Key, Keys, Locks, Millis, State, Totals, Transaction};
 use atone_protocol::activity::Origin;
 use atone_protocol::{BranchId, LockKey, UndoKey, Xid};
@@ -17,7 +19,32 @@ pub struct Additions {
 /// What version 5 stores after the [`Additions`], unless it is empty.
 pub type LoggedOrigins = Vec<(Xid, BranchId, Arc<Origin>)>;
 
+/// What version 8 stores last, unless it is empty.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+pub struct AdditionsV8 {
+    retention: Retention,
+    restores: Restores,
+    creators: BTreeMap<Xid, String>,
+}
+
 impl State {
+    /// The last section of version 8. `None` if it is empty.
+    pub fn additions_v8(&self) -> Option<AdditionsV8> {
+        let additions = AdditionsV8 {
+            retention: self.retention.clone(),
+            restores: self.restores.clone(),
+            creators: self.creators.clone(),
+        };
+        (additions != AdditionsV8::default()).then_some(additions)
+    }
+
+    /// Completes a state that was read from a snapshot.
+    pub fn add_v8(&mut self, additions: AdditionsV8) {
+        self.retention = additions.retention;
+        self.restores = additions.restores;
+        self.creators = additions.creators;
+    }
+
     /// The origins of branches.
     pub fn origins(&self) -> LoggedOrigins {
         let origins = self.transactions.iter().flat_map(|(xid, tx)| {
@@ -112,6 +139,9 @@ impl From<StateV4> for State {
             losses: super::Losses::default(),
             view_leases: super::ViewLeases::default(),
             dependencies: BTreeMap::new(),
+            retention: Retention::default(),
+            restores: Restores::default(),
+            creators: BTreeMap::new(),
         }
     }
 }

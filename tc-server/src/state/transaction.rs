@@ -193,6 +193,16 @@ impl Transaction {
         }
     }
 
+    /// The time of the decision, if that was to commit.
+    pub fn committed_at(&self) -> Option<Millis> {
+        if self.decision != Some(Decision::Commit) {
+            return None;
+        }
+        let event = self.timeline.iter().find(|event| event.kind == EventKind::Commit);
+        // A full timeline has no room for the event.
+        Some(event.map(|event| event.at).or(self.finished_at).unwrap_or(self.deadline_at))
+    }
+
     /// Whether a branch waits for an operator. Without a rollback, only a confirm or a saga's action can.
     pub fn is_blocked(&self) -> bool {
         self.branches.values().any(|b| b.status == BranchStatus::Blocked)

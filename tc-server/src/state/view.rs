@@ -19,11 +19,6 @@ pub struct Totals {
     pub branches: u64,
 }
 
-/// Whether the xid is too old to have a live branch.
-pub(super) fn past_horizon(xid: Xid, now: Millis) -> bool {
-    xid.begun_ms().saturating_add(super::HORIZON_MS) < now
-}
-
 /// One holder of one lock.
 #[derive(Debug, Clone, Copy)]
 pub struct LockRow<'a> {
@@ -51,7 +46,7 @@ impl LockRow<'_> {
 impl State {
     /// The numbers of retained and of undecided transactions.
     pub fn counts(&self) -> (usize, usize) {
-        (self.transactions.len(), self.deadlines.len())
+        (self.transactions.len() + self.retention.archive.count(), self.deadlines.len())
     }
 
     /// Undecided transactions, in no particular order.
@@ -61,7 +56,7 @@ impl State {
 
     /// A transaction's status and reason, even if only its outcome is retained.
     pub fn status(&self, xid: Xid) -> Option<(TxStatus, String)> {
-        if let Some(tx) = self.transaction(xid) {
+        if let Some(tx) = self.retained(xid) {
             return Some((tx.status(), tx.reason().to_owned()));
         }
         let committed = self.outcomes.committed(xid)?;
@@ -71,20 +66,8 @@ impl State {
     /// Whether a tick at `now` would change anything.
     pub fn due(&self, now: Millis) -> bool {
         self.deadlines.first().is_some_and(|(at, _)| *at <= now)
-            || self.next_to_forget(now).is_some()
-            || self.next_outcome_to_forget(now).is_some()
+            || self.is_retention_due(now)
             || self.callback_data.ended_sagas.has_expired(now)
-    }
-
-    /// The next finished transaction to drop, or to reduce to its outcome.
-    pub(super) fn next_to_forget(&self, now: Millis) -> Option<(Millis, Xid)> {
-        let (at, xid) = self.expiries.first().copied()?;
-        (at <= now || self.expiries.len() > super::MAX_FINISHED).then_some((at, xid))
-    }
-
-    /// The oldest outcome, if no late message about its transaction can arrive any more.
-    pub(super) fn next_outcome_to_forget(&self, now: Millis) -> Option<Xid> {
-        self.outcomes.oldest().filter(|xid| past_horizon(*xid, now))
     }
 
     /// Decided transactions whose phase two is not finished, oldest first.

@@ -6,6 +6,7 @@
 mod broker;
 mod connection;
 mod messages;
+mod producers;
 mod sasl;
 
 use super::settings::{self, Destination};
@@ -19,6 +20,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kafka_protocol::ResponseError;
 use messages::{Metadata, Produced, Record};
+use producers::Producers;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -34,6 +36,9 @@ const MAX_STAGGER: Duration = Duration::from_millis(250);
 
 pub(super) struct Kafka {
     servers: Vec<String>,
+    /// The cluster's other brokers, as of the last metadata. They are asked if no bootstrap server answers.
+    learned: Mutex<Vec<String>>,
+    producers: Producers,
     topic: String,
     connector: Connector,
     stagger: Duration,
@@ -60,10 +65,19 @@ impl Kafka {
         let connector = Connector { tls: tls.map(|tls| TlsConnector::from(Arc::new(tls))), login };
         // The last server has at least half of the attempt.
         let stagger = MAX_STAGGER.min(settings::policy(config)?.timeout / 2 / servers.len() as u32);
-        Ok(Self { servers, topic, connector, stagger, leaders: Mutex::default(), brokers: Mutex::default() })
+        Ok(Self {
+            servers,
+            learned: Mutex::default(),
+            producers: Producers::default(),
+            topic,
+            connector,
+            stagger,
+            leaders: Mutex::default(),
+            brokers: Mutex::default(),
+        })
     }
 
-    /// The first answer of a bootstrap server. With `create`, a broker with `auto.create.topics.enable` creates the topic.
+    /// The first answer of any known broker. With `create`, a broker with `auto.create.topics.enable` creates the topic.
     async fn query_metadata(&self, create: bool) -> Result<Metadata, String> {
         let query = async |server: &str| {
             let metadata =
@@ -71,7 +85,9 @@ impl Kafka {
             metadata.await.map_err(|error| format!("{server}: {error}"))
         };
         let (earlier, later) = self.servers.split_at(rand::random_range(0..self.servers.len()));
-        let (mut untried, mut queries) = (later.iter().chain(earlier), FuturesUnordered::new());
+        let learned = lock(&self.learned).clone();
+        let mut untried = later.iter().chain(earlier).chain(&learned);
+        let mut queries = FuturesUnordered::new();
         let mut why = String::new();
         loop {
             queries.extend(untried.next().map(|server| query(server)));
@@ -85,7 +101,11 @@ impl Kafka {
     }
 
     async fn find_leaders(&self, create: bool) -> Result<Leaders, String> {
-        let Metadata { error, leaders } = self.query_metadata(create).await?;
+        let Metadata { error, leaders, mut brokers } = self.query_metadata(create).await?;
+        if !brokers.is_empty() {
+            brokers.retain(|broker| !self.servers.contains(broker));
+            *lock(&self.learned) = brokers;
+        }
         match error {
             _ if !leaders.is_empty() => Ok(leaders),
             None | Some(ResponseError::UnknownTopicOrPartition | ResponseError::TopicAuthorizationFailed) => {
@@ -146,8 +166,9 @@ impl Kafka {
             headers: call.headers.iter().chain([("Atone-Barrier", call.token.as_str())]).collect(),
             timestamp_ms: wall_ms() as i64,
         };
-        let request = || messages::produce(&self.topic, partition as i32, &record);
-        outcome(broker.produce(&self.connector, request).await?)
+        let request = |stamp| messages::produce(&self.topic, partition as i32, &record, stamp);
+        let attempt = self.producers.attempt(partition, &call.key, &call.token);
+        outcome(broker.produce(&self.connector, attempt, request).await?)
     }
 }
 
@@ -165,7 +186,7 @@ fn partition(leaders: &Leaders, call: &Call) -> usize {
 fn outcome(Produced { error, reason, .. }: Produced) -> Result<Receipt, Failure> {
     let permanent = |why: String| Err(Failure::new(FailureKind::Permanent, why));
     match error {
-        None => Ok(Receipt::Confirmed),
+        None | Some(ResponseError::DuplicateSequenceNumber) => Ok(Receipt::Confirmed),
         Some(ResponseError::MessageTooLarge | ResponseError::RecordListTooLarge) => {
             permanent(format!("{TOO_LARGE}: see the topic's max.message.bytes"))
         }

@@ -4,7 +4,7 @@ use crate::config::TargetConfig;
 use atone_protocol::targets::{Headers, Policy};
 use percent_encoding::percent_decode_str;
 use std::time::Duration;
-use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 const MAX_TIMEOUT_MS: u64 = 60_000;
@@ -42,6 +42,10 @@ pub(super) fn scheme(config: &TargetConfig) -> Result<Scheme, String> {
         "topic: only for a kafka:// or rocketmq:// URL"
     } else if config.ca_file.is_some() && !uses_tls(config) {
         "ca_file: only for an https:// URL, or with tls = true"
+    } else if config.certificate_file.is_some() != config.key_file.is_some() {
+        "give both certificate_file and key_file, or neither"
+    } else if config.certificate_file.is_some() && !uses_tls(config) {
+        "certificate_file: only for an https:// URL, or with tls = true"
     } else {
         return Ok(scheme);
     };
@@ -123,7 +127,17 @@ pub(super) fn tls(config: &TargetConfig) -> Result<ClientConfig, String> {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
     atone_protocol::tls::install_provider();
-    Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
+    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let Some((certificate, key)) = config.certificate_file.as_ref().zip(config.key_file.as_ref()) else {
+        return Ok(builder.with_no_client_auth());
+    };
+    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
+    let chain = chain.map_err(|error| format!("certificate_file {}: {error}", certificate.display()))?;
+    let key =
+        PrivateKeyDer::from_pem_file(key).map_err(|error| format!("key_file {}: {error}", key.display()))?;
+    builder
+        .with_client_auth_cert(chain, key)
+        .map_err(|error| format!("certificate_file and key_file: {error}"))
 }
 
 /// Where the messages for Kafka or RocketMQ go.

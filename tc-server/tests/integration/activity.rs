@@ -191,6 +191,7 @@ async fn sessions_of_all_proxies_are_listed_and_killed() {
         proxy.client.set_session_handler(Box::new(move |request| {
             let origin = Origin { connection, ..origin(&format!("user{connection}")) };
             let own = SessionInfo {
+                statement: String::new(),
                 resource: "orders".into(),
                 origin,
                 xid: None,
@@ -247,7 +248,13 @@ async fn a_blocked_rollback_shows_everywhere_with_its_reason() {
 
     let refused = client.register(register(begin(&client).await, branch(), &[1], WAIT)).await;
     let Err(error @ CallError::Refused(_)) = refused else { panic!("{refused:?}") };
-    assert!(error.to_string().ends_with(&format!("(blocked: {reason})")), "{error}");
+    // The reason quotes a row, which a waiter may have no right to read.
+    assert!(
+        error
+            .to_string()
+            .ends_with("(blocked: one of its branches cannot be undone, and atone tx show says why)"),
+        "{error}"
+    );
     running.stop().await;
 }
 

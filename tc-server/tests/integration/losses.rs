@@ -26,6 +26,7 @@ fn contents(server: &str, progress_s: u64, records: &[u64]) -> Contents {
         machine: server[..2].into(),
         progress: Some(T0 + 1000 * progress_s),
         branches: records.iter().map(|second| (xid(*second), BRANCH)).collect(),
+        round: 0,
     }
 }
 

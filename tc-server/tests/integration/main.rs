@@ -20,6 +20,7 @@ mod phases;
 mod process;
 mod read_checks;
 mod restarts;
+mod retention;
 mod saga_pivots;
 mod seata;
 mod seata_state;

@@ -181,7 +181,7 @@ impl Proxy {
     pub async fn begin(self: &Arc<Self>, xid: Xid, timeout: Duration) -> bool {
         let name = String::new();
         let request = match self.env.with_percent(80) {
-            true => Request::PipelinedBegin { xid, name, timeout },
+            true => Request::PipelinedBegin { xid, name, timeout, creator: String::new() },
             false => Request::Begin { xid, name, timeout },
         };
         if let Some(leader) = self.client.leader().filter(|_| self.env.has(Bug::XidBeforeAccepted)) {

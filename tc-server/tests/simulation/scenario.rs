@@ -317,7 +317,7 @@ impl Scenario {
             return false;
         }
         self.checker.requests_commit(xid);
-        let answer = proxy.call(Request::Commit { xid, by: "app".into() }, DECISION).await;
+        let answer = proxy.call(Request::Commit { xid, by: "app".into(), only_own: false }, DECISION).await;
         matches!(answer, Some(Answer::Status(TxStatus::Committed, _))) && self.check_reply(xid, answer)
     }
 
@@ -330,7 +330,8 @@ impl Scenario {
     async fn commit(&self, xid: Xid) {
         self.checker.requests_commit(xid);
         for _ in 0..4 {
-            let answer = self.request(Request::Commit { xid, by: "app".into() }, DECISION).await;
+            let answer =
+                self.request(Request::Commit { xid, by: "app".into(), only_own: false }, DECISION).await;
             if self.check_reply(xid, answer) {
                 return;
             }

@@ -140,6 +140,11 @@ pub fn patroni() -> Result<PathBuf> {
     Ok(bin)
 }
 
+/// Finds or installs Helm.
+pub fn helm() -> Result<PathBuf> {
+    Ok(conda_forge("helm", "ATONE_HELM_BIN", &["kubernetes-helm"])?.join("helm"))
+}
+
 /// The program directory that `variable` names, or else that of a conda environment in the cache.
 fn conda_forge(name: &str, variable: &str, packages: &[&str]) -> Result<PathBuf> {
     if let Some(bin) = env::var_os(variable) {

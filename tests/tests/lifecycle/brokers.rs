@@ -1,5 +1,7 @@
 //! Messages to a real Kafka and a real RocketMQ, read back by their own Java clients.
 
+mod late_copy;
+
 use crate::deployment::{app, create_shop, doctor, port, run, section, start};
 use crate::modes::until_value;
 use atone_tests::servers::{
@@ -63,16 +65,15 @@ impl Java {
 
     /// The first copy of each message, in the order of its partition or queue.
     fn consume(&self, server: &str) -> Vec<String> {
-        let (output, mut seen) = (
-            install::run(self.command("").arg(self.sources.join("Consume.java")).arg(server)).unwrap(),
-            HashSet::new(),
-        );
-        output
-            .lines()
-            .filter_map(|line| line.strip_prefix("message "))
-            .filter(|line| seen.insert(*line))
-            .map(str::to_owned)
-            .collect()
+        let mut seen = HashSet::new();
+        self.consume_all(server).into_iter().filter(|message| seen.insert(message.clone())).collect()
+    }
+
+    /// Like [`Self::consume`], with all copies.
+    fn consume_all(&self, server: &str) -> Vec<String> {
+        let output =
+            install::run(self.command("").arg(self.sources.join("Consume.java")).arg(server)).unwrap();
+        output.lines().filter_map(|line| line.strip_prefix("message ")).map(str::to_owned).collect()
     }
 }
 
@@ -145,15 +146,21 @@ async fn check(targets: &[String], start_broker: impl Fn() -> Process, consume: 
 async fn kafka() {
     let (java, certificates, _alone) =
         (Java::install("kafka"), Certificates::new().unwrap(), load::run_alone());
-    let [plain, secure, controller] = [(); 3].map(|()| ports::free().to_string());
+    let [plain, secure, mutual, controller] = [(); 4].map(|()| ports::free().to_string());
+    let relayed = ports::free();
+    let relay = late_copy::Relay::to(relayed);
     let properties = fs::read_to_string(java.sources.join("broker.properties")).unwrap();
     let properties = properties
         .replace("{plain}", &plain)
         .replace("{secure}", &secure)
+        .replace("{mutual}", &mutual)
+        .replace("{relayed}", &relayed.to_string())
+        .replace("{relay}", &relay.port().to_string())
         .replace("{controller}", &controller);
     fs::write(java.dir.join("broker.properties"), properties).unwrap();
     let key_store = ["server.key", "server.crt"].map(|file| fs::read(certificates.path(file)).unwrap());
     fs::write(java.dir.join("server.pem"), key_store.concat()).unwrap();
+    fs::copy(certificates.path("ca.crt"), java.dir.join("ca.pem")).unwrap();
     let users = [256, 512].map(|bits| format!("--add-scram=SCRAM-SHA-{bits}=[name=atone,password=sesame]"));
     install::run(
         java.command("kafka.tools.StorageTool format -t AtoneTestCluster000000 -c broker.properties")
@@ -168,11 +175,16 @@ async fn kafka() {
         login("PLAIN"),
         login("SCRAM-SHA-256"),
         login("SCRAM-SHA-512"),
+        certificates.fill(&format!(
+            "url = 'kafka://localhost:{mutual}'\ntls = true\nca_file = 'CERTS/ca.crt'\n\
+            certificate_file = 'CERTS/client.crt'\nkey_file = 'CERTS/client.key'"
+        )),
         format!("url = 'kafka://127.0.0.1:{plain}'"),
     ];
     let broker = || java.start(&mut java.command("kafka.Kafka broker.properties"), "Kafka Server started");
     check(&targets, broker, || java.consume(&format!("127.0.0.1:{plain}"))).await;
     let _broker = broker();
+    late_copy::check(&relay, relayed, || java.consume_all(&format!("127.0.0.1:{plain}"))).await;
     check_quota_and_compaction(&java, &format!("127.0.0.1:{plain}")).await;
 }
 

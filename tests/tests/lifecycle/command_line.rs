@@ -1,6 +1,6 @@
 //! A start without a configuration file, with secrets from the environment, and `atone init`.
 
-use crate::deployment::{admin, url_as};
+use crate::deployment::{self, admin, url_as};
 use atone_tests::install::run;
 use atone_tests::servers::binaries::{Profile, binaries};
 use atone_tests::servers::database::{APP, SERVICE};
@@ -122,4 +122,58 @@ fn init_keeps_the_file_of_a_database_that_it_cannot_reach() {
     assert!(error.contains("atone doctor --config proxy.toml") && !error.contains("den@"), "{error}");
     let doctor = atone(&dir, &["doctor", "--config", "proxy.toml"]).unwrap_err().to_string();
     assert!(doctor.contains("the configuration is valid"), "{doctor}");
+}
+
+#[tokio::test]
+async fn init_limits_the_service_account_to_the_schema_of_an_applications_url() {
+    for (kind, ending) in [
+        (Kind::Maria, "/shop?rewriteBatchedStatements=true"),
+        (Kind::Pg15, "?schema=shop&connection_limit=5"),
+    ] {
+        let database = Database::lease(kind).unwrap();
+        let dir = TempDir::new("init").unwrap();
+        let mut admin = deployment::create_shop(&database).await;
+        let password = if kind.is_postgres() { "PASSWORD" } else { "IDENTIFIED BY" };
+        let setup = format!(
+            "CREATE USER bare {password} 'secret'; CREATE SCHEMA payroll; CREATE TABLE payroll.t (id INT PRIMARY KEY)"
+        );
+        deployment::run(&mut admin, &setup).await;
+        let printed = atone(&dir, &["init", &format!("shop={}{ending}", url_as(&database, "bare"))]).unwrap();
+        assert!(printed.contains("left out parameters"), "{printed}");
+        for grant in printed.lines().filter(|line| line.starts_with("  ")) {
+            admin.query(grant).await.expect(grant);
+        }
+
+        // `doctor` asks for nothing more, and notes each safe setting that a file lacks.
+        let text = std::fs::read_to_string(dir.join("proxy.toml"))
+            .unwrap()
+            .replace(":13306", ":0")
+            .replace(":15432", ":0");
+        std::fs::write(dir.join("free.toml"), format!("http = 0\ncoordinator_http = 0\n{text}")).unwrap();
+        let report = atone(&dir, &["doctor", "--config", "free.toml"]).unwrap();
+        for word in ["GRANT", "pg_hba_file_rules", "commit_by", "tokens_file", "always_run_as_owner"] {
+            assert!(!report.contains(word), "{report}");
+        }
+        let section = &text[text.find("[[database]]").unwrap()..];
+        deployment::doctor(section).has("note", "commit_by").has("note", "coordinator_tokens_file");
+
+        // The account cannot write the other schema, so no global transaction may.
+        let proxy = deployment::start(section).unwrap();
+        let port = deployment::port(&proxy);
+        deployment::rollback_works(&mut deployment::app(kind, port).await).await;
+        let insert = "INSERT INTO payroll.t VALUES (1)";
+        let open = atone_tests::session::Session::open_as;
+        assert!(
+            open(("bare", "secret"), kind, database.port(), "shop")
+                .await
+                .unwrap()
+                .query(insert)
+                .await
+                .is_err()
+        );
+        let mut session = open(atone_tests::servers::database::SERVICE, kind, port, "shop").await.unwrap();
+        let xid = deployment::run(&mut session, "SELECT atone_create()").await;
+        let (code, message) = session.query(&format!("{insert} /*atone_xid='{xid}'*/")).await.unwrap_err();
+        assert_eq!(code, if kind.is_postgres() { "0A000" } else { "1235" }, "{message}");
+    }
 }

@@ -1,6 +1,8 @@
 //! The web console in headless Chromium, through a follower of a cluster with tokens.
 
-use crate::deployment::{app, create_shop, run};
+use crate::deployment::{app, create_shop, run, write_undecided};
+use crate::modes::until_value;
+use crate::restores::Dump;
 use atone_tests::api::atone;
 use atone_tests::install::{self, examples};
 use atone_tests::servers::atone::Section;
@@ -65,6 +67,16 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
     let proxy = Proxy::launch(Profile::Debug, Some(&coordinators), &[section], "").unwrap();
 
     let mut session = app(Kind::Maria, proxy.port(Kind::Maria)).await;
+    let dump = Dump::of(&database);
+    let lost = write_undecided(&mut session, "INSERT INTO item VALUES (4711, 'lost')").await;
+    run(&mut session, &format!("SELECT atone_commit('{lost}')")).await;
+    until_value(&mut direct, "SELECT count(*) FROM atone.undo_log", "0").await;
+    dump.restore(&database, database.port()).unwrap();
+    wait::until("the loss is reported", async || {
+        let shown = atone(&leader.url(), &["--token-file", &own, "lost", "show", "1"]).unwrap();
+        if shown.1.contains("shop.item (4711)") { Ok(()) } else { Err(shown) }
+    })
+    .await;
     for (key, payload) in [(MARKUP, "retried"), ("order-8", "left")] {
         run(&mut session, &format!("SELECT atone_publish('events', '{key}', '{payload}')")).await;
     }

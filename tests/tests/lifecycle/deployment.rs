@@ -113,6 +113,13 @@ pub async fn create_shop(database: &Database) -> Session {
     admin
 }
 
+/// Runs one statement in a new global transaction, by its tag. Returns the xid, which stays undecided.
+pub async fn write_undecided(session: &mut Session, statement: &str) -> String {
+    let xid = run(session, "SELECT atone_create('order', 600000)").await;
+    run(session, &format!("{statement} /*atone_xid='{xid}'*/")).await;
+    xid
+}
+
 /// Rolls the session's global transaction back, and waits until that is done.
 pub async fn roll_back(session: &mut Session) {
     let xid = run(session, "SELECT atone_xid()").await;

@@ -1,15 +1,29 @@
-//! Starts the containers of the Kubernetes manifests as processes on loopback addresses, and calls their probes.
+//! Lints and renders the Helm chart, starts its containers as processes on loopback addresses, and calls their probes.
 
 use crate::deployment::{app, create_shop, rollback_works};
 use crate::manual::{command, line, shell};
 use atone_tests::servers::{Database, Kind, binaries::workspace, ports, process::Process, temp_dir::TempDir};
-use atone_tests::wait::until;
+use atone_tests::{install, wait::until};
+use std::process::Command;
 use yaml_rust2::{Yaml, YamlLoader};
+
+const CHART: &str = "tc-server/deploy/helm";
+const README: &str = "../tc-server/deploy/helm/README.md";
+
+/// Runs Helm on the chart, with the README's database and these further values.
+fn helm(verb: &str, values: &str) -> atone_tests::Result<String> {
+    let install_line = line(README, "helm install");
+    let mut helm = Command::new(install::helm()?);
+    helm.args(verb.split(' ')).arg(workspace().join(CHART)).args(["--kube-version", "1.30.0"]);
+    install::run(helm.args(["--set", install_line.split('\'').nth(1).unwrap(), "--set", values]))
+}
 
 /// Maps the cluster's names, ports and paths to this machine's.
 struct Site {
     dir: TempDir,
     ports: [(u16, u16); 4],
+    /// The output of `helm template`.
+    rendered: String,
 }
 
 struct Pod {
@@ -33,25 +47,35 @@ impl Site {
     }
 
     fn follow(&self, start: &str) {
-        let line = self.localize(line("cluster-operations.md", start).rsplit(" -- ").next().unwrap());
+        let line = self.localize(&line(README, start));
         shell(&format!("cd {} && {line}", self.dir.join("").display())).unwrap();
     }
 
-    fn start(&self, package: &str, address: String, url: &str) -> Pod {
+    fn start(&self, name: &str, workload_kind: &str, address: String, url: &str) -> Pod {
         let home = self.dir.join(&address);
         std::fs::create_dir_all(home.join("etc")).unwrap();
-        let text = self.localize(
-            &std::fs::read_to_string(workspace().join(package).join("deploy/kubernetes.yaml")).unwrap(),
-        );
-        let text = text
+        let text = self
+            .localize(&self.rendered)
+            .replace("$(POD_NAME)", &address)
             .replace("0.0.0.0", &address)
             .replace("/var/lib/atone", home.to_str().unwrap())
             .replace("/etc/atone", home.join("etc").to_str().unwrap());
-        let [config, service, workload, budget] = &YamlLoader::load_from_str(&text).unwrap()[..] else {
-            panic!("{text}")
-        };
+        let objects = YamlLoader::load_from_str(&text).unwrap();
+        let [config, service, workload, budget, policy] =
+            ["ConfigMap", "Service", workload_kind, "PodDisruptionBudget", "NetworkPolicy"].map(|kind| {
+                objects
+                    .iter()
+                    .find(|one| {
+                        one["kind"].as_str() == Some(kind) && one["metadata"]["name"].as_str() == Some(name)
+                    })
+                    .expect(kind)
+            });
         let template = &workload["spec"]["template"];
-        for selector in [&service["spec"]["selector"], &budget["spec"]["selector"]["matchLabels"]] {
+        for selector in [
+            &service["spec"]["selector"],
+            &budget["spec"]["selector"]["matchLabels"],
+            &policy["spec"]["podSelector"]["matchLabels"],
+        ] {
             assert_eq!(selector, &template["metadata"]["labels"]);
         }
         for (name, content) in config["data"].as_hash().unwrap() {
@@ -60,12 +84,12 @@ impl Site {
         let container = template["spec"]["containers"][0].clone();
         let mut program = command("env");
         program.args(container["command"].as_vec().unwrap().iter().map(|word| word.as_str().unwrap()));
-        let process = Process::start(
-            package,
-            program.env("HOSTNAME", &address).env("DATABASE_URL", url),
-            &home.join("log"),
-        )
-        .unwrap();
+        for variable in container["env"].as_vec().unwrap() {
+            if variable["valueFrom"]["secretKeyRef"]["key"].as_str() == Some("shop-url") {
+                program.env(variable["name"].as_str().unwrap(), url);
+            }
+        }
+        let process = Process::start(name, &mut program, &home.join("log")).unwrap();
         Pod { address, container, process }
     }
 }
@@ -89,28 +113,78 @@ impl Pod {
     }
 }
 
-#[tokio::test]
-async fn the_manifests_start_a_cluster_whose_probes_answer() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_chart_forms_a_cluster_whose_probes_answer() {
+    helm("lint --strict", "serviceMonitor.enabled=true").unwrap();
+    assert!(helm("template atone", "proxy.replica=3").is_err(), "an unknown value is refused");
     let site = Site {
         dir: TempDir::new("kubernetes").unwrap(),
         ports: [15432, 7091, 7092, 8091].map(|port| (port, ports::free())),
+        rendered: helm("template atone", "serviceMonitor.enabled=true").unwrap(),
     };
     let database = Database::lease(Kind::Pg15).unwrap();
     create_shop(&database).await;
-    ["atone certs authority", "atone certs node", "atone certs proxy", "atone token create"]
-        .into_iter()
-        .for_each(|start| site.follow(start));
-    let nodes = [0, 1, 2].map(|number| site.start("tc-server", format!("127.0.0.1{number}"), ""));
-    for node in &nodes {
-        node.await_probe("livenessProbe", "200").await;
-        node.await_probe("readinessProbe", "503").await;
+    [
+        "atone certs authority",
+        "atone certs node",
+        "atone certs proxy",
+        "atone token create --name dba",
+        "atone token create --name prometheus",
+    ]
+    .into_iter()
+    .for_each(|start| site.follow(start));
+
+    // While a coordinator is missing there is no cluster, and nothing is ready.
+    let start_node = |number: u8| site.start("atone-tc", "StatefulSet", format!("127.0.0.1{number}"), "");
+    let mut nodes = vec![start_node(0), start_node(1)];
+    let mut proxy = site.start("atone-proxy", "Deployment", "127.0.0.1".into(), &database.url());
+    for pod in nodes.iter().chain([&proxy]) {
+        pod.await_probe("livenessProbe", "200").await;
+        pod.await_probe("readinessProbe", "503").await;
     }
-    site.follow("kubectl exec");
-    let mut proxy = site.start("proxy", "127.0.0.1".into(), &database.url());
+    nodes.push(start_node(2));
     for pod in nodes.iter().chain([&proxy]) {
         pod.await_probe("readinessProbe", "200").await;
         pod.await_probe("livenessProbe", "200").await;
     }
     rollback_works(&mut app(Kind::Pg15, site.ports[0].1).await).await;
+
+    // Prometheus's token opens only the metrics.
+    let token = std::fs::read_to_string(site.dir.join("prometheus.token")).unwrap();
+    let curl = format!(
+        "curl -sk --noproxy '*' -o /dev/null -w '%{{http_code}}' -H 'Authorization: Bearer {}'",
+        token.trim()
+    );
+    for (path, status) in
+        [("metrics", "200"), ("v1/health", "200"), ("v1/locks", "403"), ("v1/transactions", "403")]
+    {
+        let url = format!("https://{}:{}/{path}", nodes[0].address, site.ports[1].1);
+        assert_eq!(shell(&format!("{curl} {url}")).unwrap(), status, "{path}");
+    }
+
+    // The first node loses its volume. It creates no second cluster, and joins again once its old id is removed.
+    let atone = format!(
+        "cd {} && atone --server {}:{} --authority certs/authority.pem --token-file dba.token cluster",
+        site.dir.path().display(),
+        nodes[1].address,
+        site.ports[1].1
+    );
+    let await_voters = async || {
+        until("three nodes vote", async || {
+            shell(&format!("{atone} status --json"))
+                .and_then(|page| if page.matches("\"voter\"").count() == 3 { Ok(()) } else { Err(page) })
+        })
+        .await
+    };
+    await_voters().await;
+    nodes[0].process.kill9();
+    std::fs::remove_dir_all(site.dir.join(&nodes[0].address)).unwrap();
+    nodes[0] = start_node(0);
+    until("it finds the cluster", async || nodes[0].process.log().find("belongs to a cluster").ok_or(()))
+        .await;
+    nodes[0].await_probe("readinessProbe", "503").await;
+    until("its old id is removed", async || shell(&format!("{atone} remove 1"))).await;
+    await_voters().await;
+    nodes[0].await_probe("readinessProbe", "200").await;
     assert!(proxy.process.stop().unwrap().success());
 }

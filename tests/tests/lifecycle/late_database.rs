@@ -1,6 +1,8 @@
-//! A database that is down when the proxy starts.
+//! A database that is down or broken when the proxy starts.
 
-use crate::deployment::{app, create_shop, health, rollback_works, section, start_error, until_health};
+use crate::deployment::{
+    admin, app, create_shop, health, port, rollback_works, run, section, start, start_error, until_health,
+};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Database, Kind, Proxy};
 use atone_tests::session::Session;
@@ -45,9 +47,20 @@ async fn the_others_are_served_and_it_joins_when_it_is_up() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_not_waited_for() {
+async fn a_broken_database_does_not_stop_the_others() {
     let [good, bad] = Database::each([Kind::Maria, Kind::Pg15], Database::lease).unwrap();
-    let wrong = section(&bad.url().replace(":secret@", ":wrong@")).replace("\"shop\"", "\"other\"");
-    let error = start_error(&(section(&good.url()) + &wrong));
-    assert!(error.contains("password authentication failed"), "{error}");
+    create_shop(&good).await;
+    for (url, cause) in [
+        (bad.url().replace(":secret@", ":wrong@"), "password authentication failed"),
+        (bad.url() + "_dropped", "does not exist"),
+    ] {
+        let broken = section(&url).replace("\"shop\"", "\"other\"");
+        assert!(start_error(&broken).contains(cause), "nothing could be served");
+        let mut proxy = start(&(broken + &section(&good.url()))).unwrap();
+        rollback_works(&mut app(Kind::Maria, port(&proxy)).await).await;
+        assert!(health(&proxy)["waiting"]["other"].as_str().unwrap().contains(cause));
+        // The next proxy has a coordinator of its own.
+        assert!(proxy.stop().unwrap().success());
+        run(&mut admin(&good).await, "DROP DATABASE atone").await;
+    }
 }

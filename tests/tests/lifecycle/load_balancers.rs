@@ -1,8 +1,9 @@
-//! A proxy behind a load balancer: the PROXY protocol, and the delay before a shutdown.
+//! A proxy behind a load balancer: the PROXY protocol, readiness, and the waits before a shutdown.
 
 use crate::deployment::{app, create_shop, port, rollback_works, run, section, start, until_health};
-use atone_tests::servers::{Database, Kind};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy, binaries::Profile};
 use atone_tests::session::Session;
+use atone_tests::wait;
 use tokio::{
     io::AsyncWriteExt,
     net::{TcpListener, TcpStream},
@@ -76,4 +77,32 @@ async fn during_the_shutdown_delay_it_is_not_ready_but_serves() {
     assert_eq!(proxy.http().get("/v1/health/serving").unwrap().0, 503);
     rollback_works(&mut app(Kind::Pg15, port(&proxy)).await).await;
     assert!(proxy.stop().unwrap().success(), "a second signal ends it");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn it_is_ready_once_it_has_reached_a_coordinator() {
+    let database = Database::lease(Kind::Maria).unwrap();
+    let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
+    coordinator.kill9();
+    let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+    let readiness = || proxy.http().get("/v1/health/serving").unwrap().0;
+    assert_eq!(readiness(), 503);
+    coordinator.restart().unwrap();
+    until_health(&proxy, "/status", "ready").await;
+    coordinator.kill9();
+    until_health(&proxy, "/status", "no coordinator").await;
+    assert_eq!(readiness(), 200, "an outage must not take all proxies out of service");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn it_stops_as_soon_as_its_clients_have_left() {
+    let database = Database::lease(Kind::Maria).unwrap();
+    create_shop(&database).await;
+    let mut proxy = start(&format!("client_wait_s = 600\n{}", section(&database.url()))).unwrap();
+    let mut pooled = app(Kind::Maria, port(&proxy)).await;
+    crate::manual::shell(&format!("kill {}", proxy.pid().unwrap())).unwrap();
+    wait::until("it waits", async || proxy.log().find("for clients to leave").ok_or(())).await;
+    rollback_works(&mut pooled).await;
+    drop(pooled);
+    assert!(proxy.wait_for_end().unwrap().success());
 }

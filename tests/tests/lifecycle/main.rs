@@ -1,5 +1,6 @@
 //! Running Atone: start, reload, shutdown, identity checks, tenants, metrics and logs, client drivers, and the demo.
 
+mod access_rights;
 mod applications;
 mod blog;
 mod broker_faults;
@@ -22,6 +23,7 @@ mod examples;
 mod first_steps;
 mod gateway;
 mod gateway_decisions;
+mod growth;
 mod harness;
 mod kubernetes;
 mod late_database;
@@ -29,6 +31,7 @@ mod load_balancers;
 mod maintenance;
 mod managed;
 mod manual;
+mod many_databases;
 mod modes;
 mod mysql_servers;
 mod observability;
@@ -39,6 +42,8 @@ mod postgres_servers;
 mod rabbitmq;
 mod recovery;
 mod releases;
+mod restores;
+mod rolling_restart;
 mod seata;
 mod server_identity;
 mod service_pools;

@@ -38,11 +38,11 @@ async fn an_outage_stops_only_the_writes_that_need_the_coordinator() {
     for kind in KINDS {
         run(&mut app(kind, proxy.port(kind)).await, visit).await;
     }
+    let probes =
+        |proxy: &Proxy| ["/v1/health", "/v1/health/serving"].map(|path| proxy.http().get(path).unwrap().0);
+    assert_eq!(probes(&proxy), [503, 200]);
     proxy.restart().unwrap();
-    assert_eq!(
-        ["/v1/health", "/v1/health/serving"].map(|path| proxy.http().get(path).unwrap().0),
-        [503, 200]
-    );
+    assert_eq!(probes(&proxy), [503, 503], "it has never reached a coordinator");
     for kind in KINDS {
         let mut session = app(kind, proxy.port(kind)).await;
         run(&mut session, visit).await;

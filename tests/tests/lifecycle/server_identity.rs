@@ -216,7 +216,7 @@ async fn a_server_has_one_name() {
         let other = text.replace(&known, "name = \"another\"");
         let both = text.clone()
             + &other[other.find("[[database]]").unwrap()..].replace(&first.port(kind).to_string(), "0");
-        for (wrong, reported) in [(other, "already known as"), (both, "already known as")] {
+        for (wrong, reported) in [(other, "already known as"), (both, "are the same server")] {
             std::fs::write(first.config(), wrong).unwrap();
             let why = first.restart().unwrap_err().to_string();
             assert!(why.contains(reported) && why.contains(kind.resource()), "{kind:?}: {why}");

@@ -101,7 +101,12 @@ async fn sessions_and_branches(kind: Kind) {
     })
     .await;
     let (_, message) = holder.query("UPDATE t SET v = 0 WHERE id = 2").await.unwrap_err();
-    assert!(message.contains("shop.t row 1 was changed") && message.contains("operator"), "{message}");
+    assert!(
+        message.contains("atone tx show says why")
+            && !message.contains("row 1")
+            && message.contains("operator"),
+        "{message}"
+    );
     assert!(!message.contains("retry it"), "{message}");
     let (code, report, _) = atone("", &["doctor", "--config", proxy.config().to_str().unwrap()]).unwrap();
     assert!(code == 1 && report.contains("FAIL  blocked rollbacks"), "{report}");
@@ -173,7 +178,11 @@ fn the_compose_file_mounts_valid_configurations() {
             Some(key @ ("listen" | "http")) => format!("{key} = \"127.0.0.1:0\"\n"),
             Some("coordinators") => format!("coordinators = [\"{closed}\"]\n"),
             Some("data_dir") => String::new(),
-            _ => line.replace("${POSTGRES_PASSWORD}@postgres", &format!("secret@{closed}")) + "\n",
+            _ => {
+                line.replace("${POSTGRES_PASSWORD}@postgres", &format!("secret@{closed}"))
+                    .replace("${MYSQL_ROOT_PASSWORD}@mysql", &format!("secret@{closed}"))
+                    + "\n"
+            }
         };
         let text: String = deployment_file(name).lines().map(local).collect();
         if name.ends_with("proxy.toml") {

@@ -88,6 +88,12 @@ pub(super) fn float(value: &[u8]) -> Vec<u8> {
     if canonical.is_nan() { f64::NAN.to_be_bytes().to_vec() } else { canonical.to_be_bytes().to_vec() }
 }
 
+/// A date, given as the days since 2000-01-01. `None` for `infinity`, and for years that are not written with four digits.
+fn shown_date(days: i64) -> Option<String> {
+    let date = jiff::civil::date(2000, 1, 1).checked_add(jiff::Span::new().try_days(days).ok()?).ok()?;
+    (date.year() >= 1000).then(|| format!("'{date}'"))
+}
+
 /// A key value, formatted for display.
 pub(super) fn shown(type_name: &str, value: &[u8]) -> String {
     let int = || -> Option<i64> {
@@ -106,6 +112,7 @@ pub(super) fn shown(type_name: &str, value: &[u8]) -> String {
             Ok(text) => format!("'{}'", text.chars().take(120).collect::<String>()),
             Err(_) => hex(),
         },
+        "date" => int().and_then(shown_date).unwrap_or_else(|| format!("\\x{}", hex())),
         "bool" => (value == [1]).to_string(),
         "jsonb" => match value.get(1..).map(std::str::from_utf8) {
             Some(Ok(text)) => format!("'{}'", text.chars().take(120).collect::<String>()),

@@ -43,6 +43,18 @@ pub struct Entry {
     pub postgres: PostgresEntry,
 }
 
+impl Entry {
+    /// Marks the table as one that cannot be captured if its schema is not among these. The service account could not undo a write.
+    pub fn limit_to(&mut self, schemas: &crate::config::WritableSchemas) {
+        if let Ok(table) = &self.table
+            && let Some(why) = schemas.refusal(&table.schema)
+        {
+            self.table = Err(why);
+            self.postgres.layout = None;
+        }
+    }
+}
+
 /// What is known only of a MySQL or MariaDB table.
 #[derive(Debug, Clone, Default)]
 pub struct MySqlEntry {

@@ -12,6 +12,7 @@ use crate::backend::{
         ttl_cache::TtlCache,
     },
 };
+use crate::config::WritableSchemas;
 use atone_undo_log::{
     mysql::sql::{hex, identifier, without_escapes},
     table::{
@@ -28,6 +29,7 @@ use std::{
 };
 
 pub struct Catalog {
+    pub(super) schemas: WritableSchemas,
     mariadb: bool,
     tables: TableCache<(String, String), Arc<Entry>>,
     pub(super) turns: LoadTurns,
@@ -52,8 +54,9 @@ impl quick_cache::Equivalent<(String, String)> for NameRef<'_> {
 }
 
 impl Catalog {
-    pub(super) fn new(mariadb: bool) -> Self {
+    pub(super) fn new(mariadb: bool, schemas: WritableSchemas) -> Self {
         Self {
+            schemas,
             mariadb,
             tables: TableCache::new(),
             turns: LoadTurns::default(),
@@ -132,7 +135,10 @@ impl Catalog {
     ) -> Result<Option<Arc<Entry>>, mysql_async::Error> {
         let asked = Instant::now();
         let version = version::read(conn, self.mariadb).await;
-        let entry = read(conn, self.mariadb, schema, table).await?.map(Arc::new);
+        let entry = read(conn, self.mariadb, schema, table).await?.map(|mut entry| {
+            entry.limit_to(&self.schemas);
+            Arc::new(entry)
+        });
         // A missing table is not cached: it may be created and written at any moment.
         if let Some(entry) = &entry {
             entry.confirmed.set(version);

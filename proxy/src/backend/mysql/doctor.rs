@@ -28,6 +28,7 @@ impl MySql {
             entries.extend(catalog::read(&mut conn, mariadb, &schema, &table).await.map_err(wrap)?);
         }
         close_quietly(conn).await;
+        entries.iter_mut().for_each(|entry| entry.limit_to(&account.schemas));
         Ok(entries)
     }
 
@@ -37,7 +38,7 @@ impl MySql {
     ) -> Result<Vec<String>, BackendError> {
         let mut conn = Connector::new(name, account).connect().await?;
         let mariadb = ServerSettings::read(&mut conn, name).await?.is_mariadb();
-        let grants = privileges::missing_grants(&mut conn, name, mariadb).await;
+        let grants = privileges::missing_grants(&mut conn, name, mariadb, &account.schemas.0).await;
         close_quietly(conn).await;
         grants
     }
@@ -55,7 +56,7 @@ impl MySql {
             Finding::of(name, Ok(()), &is),
             Finding::of(
                 name,
-                privileges::check(&mut conn, name).await,
+                privileges::check(&mut conn, name, &account.schemas.0).await,
                 "the service account has the required privileges",
             ),
             Finding::of(name, server::writable(&mut conn, name).await, "it is writable"),

@@ -84,7 +84,7 @@ impl MySql {
     pub(super) async fn open(name: &str, account: &Account) -> Result<Self, BackendError> {
         let connector = Connector::new(name, account);
         let mut conn = connector.connect().await?;
-        let started = start(&mut conn, name, account.read_only).await;
+        let started = start(&mut conn, name, account).await;
         close_quietly(conn).await;
         let (settings, lineage, primary_info) = started?;
         settings.examine_lock_waits(name).log(name);
@@ -93,7 +93,7 @@ impl MySql {
         }
         let (mariadb, limits) = (settings.is_mariadb(), PoolLimits::new(account, settings.connection_limit));
         let pools = Pools::new(&connector.options(), limits, mariadb, &primary_info.primary);
-        let (catalog, grants) = (Catalog::new(mariadb), grants::Grants::default());
+        let (catalog, grants) = (Catalog::new(mariadb, account.schemas.clone()), grants::Grants::default());
         let primary = Primary::new(primary_info, pools);
         let (name, user) = (name.to_owned(), Reloadable::new(account.user.clone()));
         Ok(Self {
@@ -137,12 +137,20 @@ impl MySql {
         self.connect(|pools| self.get(pools.transactions)).await
     }
 
+    /// A connection outside the pools, which the server ends if the proxy falls silent. The subqueries of its writes lock no rows.
+    pub(super) async fn dedicated_connection(&self) -> Result<Conn, BackendError> {
+        let mut conn = self.connector.get().connect().await?;
+        let timeout = format!("SET SESSION wait_timeout = {}", IDLE_TIMEOUT.as_secs());
+        for setting in [&timeout, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"] {
+            conn.query_drop(setting).await.map_err(|error| self.wrap(error))?;
+        }
+        Ok(conn)
+    }
+
     /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
     /// connection releases it.
     pub(super) async fn claim(&self, wait: Duration) -> Result<Option<Conn>, BackendError> {
-        let mut conn = self.connector.get().connect().await?;
-        let forgets = format!("SET SESSION wait_timeout = {}", IDLE_TIMEOUT.as_secs());
-        conn.query_drop(forgets).await.map_err(|error| self.wrap(error))?;
+        let mut conn = self.dedicated_connection().await?;
         let asked = conn.exec_first("SELECT GET_LOCK('atone.coordinator', ?)", (wait.as_secs(),)).await;
         let got: Option<Option<i64>> = asked.map_err(|error| self.wrap(error))?;
         Ok((got.flatten() == Some(1)).then_some(conn))
@@ -394,9 +402,10 @@ impl MySql {
 async fn start(
     conn: &mut Conn,
     name: &str,
-    read_only: bool,
+    account: &Account,
 ) -> Result<(ServerSettings, Lineage, PrimaryInfo), BackendError> {
-    privileges::check(conn, name).await?;
+    let read_only = account.read_only;
+    privileges::check(conn, name, &account.schemas.0).await?;
     let settings = ServerSettings::read(conn, name).await?;
     if !read_only {
         settings.check(name)?;

@@ -8,10 +8,22 @@ use mysql_async::{Conn, prelude::Queryable};
 const NEEDED: [&str; 8] =
     ["SELECT", "INSERT", "UPDATE", "DELETE", "TRIGGER", "PROCESS", "SHOW VIEW", "CREATE"];
 
-/// Fails if a global (`*.*`) privilege is missing.
-pub(super) async fn check(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
+/// With the key `schemas`, these are needed only there. The others show the catalog, and a trigger or routine in any schema can write
+/// a protected table.
+const WRITES: [&str; 3] = ["INSERT", "UPDATE", "DELETE"];
+/// What is then needed on the schema `atone`.
+const OWN_WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "CREATE"];
+
+/// Fails if a privilege is missing. `schemas` are the only ones that global transactions write, unless it is empty.
+pub(super) async fn check(conn: &mut Conn, name: &str, schemas: &[String]) -> Result<(), BackendError> {
     let grants = grants(conn, name).await?;
-    let missing = missing(&grants);
+    let missing = missing(&grants, schemas);
+    if let Some(privileges) = missing_on_schemas(&grants, schemas).first() {
+        let what = format!(
+            "the service account cannot undo every write. Ask a DBA to run: GRANT {privileges} TO <the account in url>"
+        );
+        return Err(BackendError::misconfigured(name, what));
+    }
     if missing.is_empty() && may_grant(&grants) {
         return Ok(());
     }
@@ -51,12 +63,14 @@ pub(super) async fn missing_grants(
     conn: &mut Conn,
     name: &str,
     mariadb: bool,
+    schemas: &[String],
 ) -> Result<Vec<String>, BackendError> {
     let grants = grants(conn, name).await?;
     let own = conn.query_first("SELECT CURRENT_USER()").await;
     let own: String = own.map_err(|source| BackendError::database(name, source))?.unwrap_or_default();
     let (user, host) = own.rsplit_once('@').unwrap_or((&own, "%"));
-    let (account, mut global) = (format!("{}@{}", identifier(user), identifier(host)), missing(&grants));
+    let (account, mut global) =
+        (format!("{}@{}", identifier(user), identifier(host)), missing(&grants, schemas));
     global.extend((!may_kill(&grants)).then_some(if mariadb {
         "CONNECTION ADMIN"
     } else {
@@ -66,11 +80,14 @@ pub(super) async fn missing_grants(
         (!global.is_empty()).then(|| format!("GRANT {} ON *.* TO {account};", global.join(", "))),
         (!may_grant(&grants)).then(|| format!("GRANT ALL ON atone.* TO {account} WITH GRANT OPTION;")),
     ];
-    Ok(statements.into_iter().flatten().collect())
+    let on_schemas = missing_on_schemas(&grants, schemas)
+        .into_iter()
+        .map(|privileges| format!("GRANT {privileges} TO {account};"));
+    Ok(statements.into_iter().flatten().chain(on_schemas).collect())
 }
 
 fn may_kill(grants: &[String]) -> bool {
-    ["CONNECTION_ADMIN", "CONNECTION ADMIN", "SUPER"].iter().any(|privilege| holds(grants, privilege))
+    ["CONNECTION_ADMIN", "CONNECTION ADMIN", "SUPER"].iter().any(|privilege| holds(grants, privilege, "*"))
 }
 
 async fn grants(conn: &mut Conn, name: &str) -> Result<Vec<String>, BackendError> {
@@ -86,15 +103,35 @@ fn may_grant(grants: &[String]) -> bool {
     grants.iter().filter(there).any(|grant| grant.contains(" WITH GRANT OPTION"))
 }
 
-/// Whether a privilege is granted on `*.*`.
-fn holds(grants: &[String], privilege: &str) -> bool {
-    let global = grants.iter().filter_map(|grant| grant.strip_prefix("GRANT ")?.split_once(" ON *.* TO "));
-    let mut held = global.flat_map(|(privileges, _)| privileges.split(',')).map(str::trim);
+/// Whether a privilege is granted on all tables of `level`, which is `*` or a quoted schema.
+fn holds(grants: &[String], privilege: &str, level: &str) -> bool {
+    let on = format!(" ON {level}.* TO ");
+    let there = grants.iter().filter_map(|grant| grant.strip_prefix("GRANT ")?.split_once(&on));
+    let mut held = there.flat_map(|(privileges, _)| privileges.split(',')).map(str::trim);
     held.any(|held| held.eq_ignore_ascii_case(privilege) || held.eq_ignore_ascii_case("ALL PRIVILEGES"))
 }
 
-fn missing(grants: &[String]) -> Vec<&'static str> {
-    NEEDED.into_iter().filter(|privilege| !holds(grants, privilege)).collect()
+/// The privileges that are missing on `*.*`.
+fn missing(grants: &[String], schemas: &[String]) -> Vec<&'static str> {
+    let needed = NEEDED.into_iter().filter(|privilege| schemas.is_empty() || !OWN_WRITES.contains(privilege));
+    needed.filter(|privilege| !holds(grants, privilege, "*")).collect()
+}
+
+/// For each schema that lacks some, the privileges in the form `INSERT, UPDATE ON schema.*`.
+fn missing_on_schemas(grants: &[String], schemas: &[String]) -> Vec<String> {
+    let own = (!schemas.is_empty()).then_some(("atone", &OWN_WRITES[..]));
+    let mut found = Vec::new();
+    for (schema, needed) in schemas.iter().map(|schema| (schema.as_str(), &WRITES[..])).chain(own) {
+        let quoted = identifier(schema).to_string();
+        // A DBA may have escaped the wildcard `_`.
+        let levels = ["*", &quoted, &quoted.replace('_', "\\_")];
+        let lacks = |privilege: &&str| !levels.iter().any(|level| holds(grants, privilege, level));
+        let missing = Vec::from_iter(needed.iter().copied().filter(lacks));
+        if !missing.is_empty() {
+            found.push(format!("{} ON {quoted}.*", missing.join(", ")));
+        }
+    }
+    found
 }
 
 /// MySQL: needed privileges that are revoked for one schema. Managed services do that to the server's own
@@ -126,13 +163,13 @@ mod tests {
     #[test]
     fn missing_privileges_are_listed() {
         let all = ["GRANT ALL PRIVILEGES ON *.* TO `a`@`%` WITH GRANT OPTION".to_owned()];
-        assert!(missing(&all).is_empty() && may_grant(&all));
+        assert!(missing(&all, &[]).is_empty() && may_grant(&all));
         let some = [
             "GRANT SELECT, INSERT, UPDATE, DELETE, CREATE, PROCESS, SHOW VIEW ON *.* TO `a`@`%`".to_owned(),
             "GRANT ALL PRIVILEGES ON `atone`.* TO `a`@`%`".to_owned(),
         ];
-        assert_eq!(missing(&some), ["TRIGGER"]);
+        assert_eq!(missing(&some, &[]), ["TRIGGER"]);
         assert!(!may_grant(&some) && may_grant(&[format!("{} WITH GRANT OPTION", some[1])]));
-        assert_eq!(missing(&["GRANT USAGE ON *.* TO `a`@`%`".to_owned()]).len(), 8);
+        assert_eq!(missing(&["GRANT USAGE ON *.* TO `a`@`%`".to_owned()], &[]).len(), 8);
     }
 }

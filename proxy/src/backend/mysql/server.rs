@@ -67,7 +67,7 @@ impl MySql {
                 other => other.map(|()| before.clone()),
             };
         }
-        let refused = match check(conn, &self.name, self.lineage).await {
+        let refused = match check(conn, &self.name, self.lineage, &self.catalog.schemas.0).await {
             Ok(()) => None,
             Err(BackendError::Misconfigured { what, .. }) => Some(what),
             Err(BackendError::Database {
@@ -130,8 +130,13 @@ impl Server for MySql {
 }
 
 /// A server that appeared after startup must be a copy of the original.
-async fn check(conn: &mut Conn, name: &str, lineage: Lineage) -> Result<(), BackendError> {
-    privileges::check(conn, name).await?;
+async fn check(
+    conn: &mut Conn,
+    name: &str,
+    lineage: Lineage,
+    schemas: &[String],
+) -> Result<(), BackendError> {
+    privileges::check(conn, name, schemas).await?;
     ServerSettings::read(conn, name).await?.check(name)?;
     schema::check_replacement(conn, name, lineage).await?;
     writable(conn, name).await

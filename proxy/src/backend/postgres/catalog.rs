@@ -28,8 +28,6 @@ pub(super) struct Catalog {
     tables: TableCache<u32, (Option<Arc<Entry>>, Versions)>,
     /// The OID that each schema and name had last.
     oids: Cache<(String, String), u32>,
-    /// The tables that have been seen with row-level security, by their names in lock keys.
-    with_row_security: dashmap::DashSet<String>,
     /// The tables that were last found expired.
     in_use: Mutex<VecDeque<u32>>,
     pub turns: LoadTurns,
@@ -49,7 +47,6 @@ impl Catalog {
         Self {
             tables,
             oids: Cache::new(CAPACITY),
-            with_row_security: dashmap::DashSet::new(),
             in_use: Mutex::default(),
             turns,
             expressions,
@@ -110,14 +107,7 @@ impl Catalog {
         if let Some(Ok(table)) = entry.as_ref().map(|entry| &entry.table) {
             self.oids.insert((table.schema.clone(), table.name.clone()), oid);
         }
-        if let Some(entry) = entry.as_ref().filter(|entry| entry.postgres.row_security.is_some()) {
-            self.with_row_security.insert(entry.name.clone());
-        }
         self.tables.insert(oid, (entry, versions), asked);
-    }
-
-    pub fn has_row_security(&self, table: &str) -> bool {
-        self.with_row_security.contains(table)
     }
 
     pub fn forget(&self) {

@@ -50,6 +50,7 @@ impl Postgres {
         let (mut session, mut entries) = (pools.queries.get().await?, Vec::new());
         for table in session.query(TABLES, &[]).await? {
             if let Some(mut entry) = session.describe(table.try_get(0).map_err(database)?).await? {
+                entry.limit_to(&account.schemas);
                 session.check_owner(&mut entry, &account.owners).await?;
                 entry.postgres.bytes =
                     table.try_get::<_, Option<i64>>(1).map_err(database)?.map(i64::cast_unsigned);
@@ -59,12 +60,24 @@ impl Postgres {
         Ok(entries)
     }
 
+    pub(in crate::backend) async fn all_databases(
+        name: &str,
+        account: &Account,
+    ) -> Result<Vec<String>, BackendError> {
+        let database = |error| BackendError::database(name, error);
+        let client = Connector::new(name, account).connect().await?;
+        let rows = client.query_typed(super::DATABASES, &[]).await.map_err(database)?;
+        rows.iter().map(|row| row.try_get(0).map_err(database)).collect()
+    }
+
     pub(in crate::backend) async fn missing_grants(
         name: &str,
         account: &Account,
     ) -> Result<Vec<String>, BackendError> {
         let client = Connector::new(name, account).connect().await?;
-        requirements::missing_grants(&client).await.map_err(|error| BackendError::database(name, error))
+        requirements::missing_grants(&client, account)
+            .await
+            .map_err(|error| BackendError::database(name, error))
     }
 
     pub(in crate::backend) async fn examine(
@@ -125,7 +138,7 @@ impl Postgres {
         found.push(Finding::unless(name, dumps, "its owner can dump all of it", "its owner cannot read the row images in the schema atone, and so must run pg_dump with --exclude-schema=atone"));
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
         found.extend(PoolLimits::examine(name, account, allowed));
-        found.extend(owners::examine(&client, name, &account.owners).await.map_err(database)?);
+        found.extend(owners::examine(&client, name, account).await.map_err(database)?);
         let hidden: Option<String> =
             client.query_typed_one(HIDES_ROWS, &[]).await.and_then(|row| row.try_get(0)).map_err(database)?;
         found.push(Finding::unless(

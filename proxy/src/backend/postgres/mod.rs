@@ -57,7 +57,7 @@ use super::{
     reloadable::Reloadable,
 };
 use crate::config::Account;
-use crate::config::OwnerPolicy;
+use crate::config::{OwnerPolicy, WritableSchemas};
 use batch::Request;
 use catalog::Catalog;
 use connect::Connector;
@@ -87,7 +87,12 @@ pub struct Postgres {
     lineage: Lineage,
 
     owners: Arc<OwnerPolicy>,
+    schemas: WritableSchemas,
 }
+
+/// The databases that clients can use.
+pub(super) const DATABASES: &str =
+    "SELECT datname::text, oid::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1";
 
 /// The embedded coordinator's advisory lock: `atone` in ASCII.
 const CLAIM: i64 = 0x61_746f_6e65;
@@ -136,6 +141,7 @@ impl Postgres {
             side_effects: RwLock::default(),
             primary: Primary::new(primary_info, pools),
             owners: account.owners.clone().into(),
+            schemas: account.schemas.clone(),
             lineage,
         };
         opened.refresh_side_effects().await?;
@@ -157,12 +163,18 @@ impl Postgres {
         self.identity_query.sql()
     }
 
-    /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
-    /// connection releases it.
-    pub(super) async fn claim(&self, wait: Duration) -> Result<Option<Client>, BackendError> {
+    /// A connection outside the pools, which the server ends if the proxy falls silent.
+    pub(super) async fn dedicated_connection(&self) -> Result<Client, BackendError> {
         let client = self.connector.get().connect().await?;
         let forgets = format!("SET idle_session_timeout = '{}s'", IDLE_TIMEOUT.as_secs());
         client.batch_execute(&forgets).await.map_err(|error| BackendError::database(&self.name, error))?;
+        Ok(client)
+    }
+
+    /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
+    /// connection releases it.
+    pub(super) async fn claim(&self, wait: Duration) -> Result<Option<Client>, BackendError> {
+        let client = self.dedicated_connection().await?;
         let until = tokio::time::Instant::now() + wait;
         loop {
             let asked = client
@@ -234,6 +246,7 @@ impl Postgres {
         if let Some(entry) = &mut entry {
             entry.confirmed.set(version);
             entry.postgres.is_simple = is_simple;
+            entry.limit_to(&self.schemas);
             Box::pin(session.check_owner(entry, &self.owners)).await?;
             entry.postgres.index_values = self.index_values(&mut session, entry).await?;
         }
@@ -254,11 +267,6 @@ impl Postgres {
         }
         self.catalog.forget();
         Box::pin(self.entry(oid)).await
-    }
-
-    /// Whether this proxy has seen row-level security on the table that lock keys name so.
-    pub fn has_row_security(&self, table: &str) -> bool {
-        self.catalog.has_row_security(table)
     }
 
     /// Whether the database has deferrable triggers or constraints. At most a second old.

@@ -137,10 +137,10 @@ const DEFAULTS: &str = concat!(
     "))"
 );
 
-/// The tables that `doctor` examines.
+/// The tables that `doctor` examines: those in the schemas `$1`, or all if that is empty.
 const TABLES: &str = "SELECT format('%I.%I', n.nspname, c.relname) FROM pg_class c \
     JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
-    AND NOT c.relispartition AND c.oid >= 16384 ORDER BY 1";
+    AND NOT c.relispartition AND c.oid >= 16384 AND (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) ORDER BY 1";
 
 /// Who runs the statements on a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -346,11 +346,12 @@ impl Session {
 pub(super) async fn examine(
     client: &Client,
     name: &str,
-    policy: &OwnerPolicy,
+    account: &crate::config::Account,
 ) -> Result<Vec<Finding>, Error> {
+    let policy = &account.owners;
     let statement: Statement = client.prepare_typed(QUERY, &[Type::TEXT]).await?;
     let (mut refused, mut can_race) = (Vec::new(), false);
-    for table in client.query_typed(TABLES, &[]).await? {
+    for table in client.query_typed(TABLES, &[(&account.schemas.0, Type::TEXT_ARRAY)]).await? {
         let table: &str = table.try_get(0)?;
         let run_as = RunAs::read(client.query_opt(&statement, &[&table]).await?.as_ref(), policy)?;
         can_race |= matches!(run_as, RunAs::NoCode(_));

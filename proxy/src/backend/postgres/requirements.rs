@@ -2,6 +2,7 @@
 //! that is hidden from it, so startup fails instead.
 
 use super::BackendError;
+use crate::config::Account;
 use atone_undo_log::postgres::quote;
 use tokio_postgres::{Client, Error, types::Type};
 
@@ -61,13 +62,28 @@ async fn missing_roles(client: &Client) -> Result<Vec<String>, Error> {
     rows.iter().map(|row| row.try_get(0)).collect()
 }
 
+/// The schemas among `$1` that have a table which the service account may not write.
+const UNWRITABLE_SCHEMAS: &str = "SELECT DISTINCT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+    WHERE n.nspname::text = ANY ($1) AND c.relkind IN ('r', 'p') AND NOT (has_table_privilege(c.oid, 'INSERT') \
+    AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE')) ORDER BY 1";
+/// The owners of tables in the schemas `$1`, or in any if that is empty, as whom an undo cannot run yet.
+const UNREACHABLE_OWNERS: &str = "SELECT DISTINCT r.rolname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+    JOIN pg_roles r ON r.oid = c.relowner WHERE (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) AND c.relkind IN ('r', 'p') \
+    AND c.relpersistence = 'p' AND NOT r.rolsuper AND NOT pg_has_role(r.oid, current_user, 'MEMBER') AND NOT pg_has_role(r.oid, \
+    CASE WHEN current_setting('server_version_num')::int4 < 160000 THEN 'MEMBER' ELSE 'SET' END) ORDER BY 1";
+
 /// The statements that grant what the service account lacks.
-pub(super) async fn missing_grants(client: &Client) -> Result<Vec<String>, Error> {
+pub(super) async fn missing_grants(client: &Client, account: &Account) -> Result<Vec<String>, Error> {
     let about = "SELECT current_user::text, current_database()::text, \
         to_regnamespace('atone') IS NOT NULL OR has_database_privilege(current_database(), 'CREATE'), \
         has_parameter_privilege('session_replication_role', 'SET'), \
-        EXISTS (SELECT FROM pg_class WHERE relrowsecurity AND row_security_active(oid))";
-    let (roles, row) = (missing_roles(client).await?, client.query_typed_one(about, &[]).await?);
+        EXISTS (SELECT FROM pg_class WHERE relrowsecurity AND row_security_active(oid)), \
+        has_table_privilege('pg_hba_file_rules', 'SELECT') AND has_function_privilege('pg_hba_file_rules()', 'EXECUTE')";
+    let schemas = &account.schemas.0;
+    let mut roles = missing_roles(client).await?;
+    roles.retain(|role| role != WRITER || schemas.is_empty());
+    let row = client.query_typed_one(about, &[]).await?;
+    let reads_host_rules: bool = row.try_get(5)?;
     let (user, database) = (quote(row.try_get(0)?), quote(row.try_get(1)?));
     let (has_schema, may_suppress_triggers): (bool, bool) = (row.try_get(2)?, row.try_get(3)?);
     let is_bound_by_policies: bool = row.try_get(4)?;
@@ -81,8 +97,23 @@ pub(super) async fn missing_grants(client: &Client) -> Result<Vec<String>, Error
         }),
         is_bound_by_policies
             .then(|| format!("ALTER ROLE {user} BYPASSRLS;  -- only for tables with row-level security")),
+        (!reads_host_rules).then(|| format!("GRANT SELECT ON pg_hba_file_rules TO {user};")),
+        (!reads_host_rules).then(|| format!("GRANT EXECUTE ON FUNCTION pg_hba_file_rules() TO {user};")),
     ];
-    Ok(statements.into_iter().flatten().collect())
+    let mut statements = Vec::from_iter(statements.into_iter().flatten());
+    for row in client.query_typed(UNWRITABLE_SCHEMAS, &[(schemas, Type::TEXT_ARRAY)]).await? {
+        statements.push(format!(
+            "GRANT INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {} TO {user};",
+            quote(row.try_get(0)?)
+        ));
+    }
+    for row in client.query_typed(UNREACHABLE_OWNERS, &[(schemas, Type::TEXT_ARRAY)]).await? {
+        statements.push(format!(
+            "GRANT {} TO {user};  -- an undo runs as the table's owner",
+            quote(row.try_get(0)?)
+        ));
+    }
+    Ok(statements)
 }
 
 /// The server's limit on the service account's connections, if it has one. Superusers are exempt.

@@ -20,16 +20,27 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// while.
 const SILENT_RETRIES: u32 = 60;
 
-/// The connection that holds the lock.
-pub enum Claim {
-    /// GET_LOCK.
+/// A connection outside the pools. It holds the lock, or sends the heartbeats of a dormant database, or both.
+pub enum Dedicated {
     MySql(Box<Conn>),
-    /// An advisory lock.
     Postgres(Client),
 }
 
-impl Claim {
-    async fn holds(&mut self) -> bool {
+impl Dedicated {
+    /// Runs a statement, and returns the number of changed rows.
+    pub(super) async fn change(&mut self, name: &str, sql: &str) -> Result<u64, BackendError> {
+        match self {
+            Self::MySql(conn) => {
+                conn.query_drop(sql).await.map_err(|error| BackendError::database(name, error))?;
+                Ok(conn.affected_rows())
+            }
+            Self::Postgres(client) => {
+                client.execute_typed(sql, &[]).await.map_err(|error| BackendError::database(name, error))
+            }
+        }
+    }
+
+    pub(super) async fn is_alive(&mut self) -> bool {
         let asked = async {
             match self {
                 Self::MySql(conn) => conn.ping().await.is_ok(),
@@ -42,21 +53,29 @@ impl Claim {
 
 impl Backend {
     /// Takes the lock for the embedded coordinator. Fails if another proxy holds it.
-    pub async fn claim(&self) -> Result<Option<Claim>, BackendError> {
+    pub async fn claim(&self) -> Result<(), BackendError> {
         match self.try_claim(TIMEOUT).await {
-            Ok(Some(claim)) => Ok(Some(claim)),
-            Ok(None) => Err(BackendError::misconfigured(&self.name, CONFLICT)),
+            Ok(Some(claim)) => *self.claim.lock().await = Some(claim),
+            Ok(None) => return Err(BackendError::misconfigured(&self.name, CONFLICT)),
+            // `keep` tries again.
             Err(error) => {
                 tracing::warn!(resource = self.name, %error, "cannot check whether another proxy serves this database with an embedded coordinator");
-                Ok(None)
             }
         }
+        Ok(())
     }
 
-    async fn try_claim(&self, wait: Duration) -> Result<Option<Claim>, BackendError> {
+    pub(super) async fn dedicated_connection(&self) -> Result<Dedicated, BackendError> {
         Ok(match &self.side {
-            Side::MySql(mysql) => mysql.claim(wait).await?.map(|conn| Claim::MySql(Box::new(conn))),
-            Side::Postgres(postgres) => postgres.claim(wait).await?.map(Claim::Postgres),
+            Side::MySql(mysql) => Dedicated::MySql(Box::new(mysql.dedicated_connection().await?)),
+            Side::Postgres(postgres) => Dedicated::Postgres(postgres.dedicated_connection().await?),
+        })
+    }
+
+    async fn try_claim(&self, wait: Duration) -> Result<Option<Dedicated>, BackendError> {
+        Ok(match &self.side {
+            Side::MySql(mysql) => mysql.claim(wait).await?.map(|conn| Dedicated::MySql(Box::new(conn))),
+            Side::Postgres(postgres) => postgres.claim(wait).await?.map(Dedicated::Postgres),
         })
     }
 }
@@ -66,15 +85,19 @@ const CONFLICT: &str = "another proxy serves it with its own embedded coordinato
      stopped, retry: its lock expires after 15 s";
 
 /// Holds the lock forever, following the primary across failovers.
-pub async fn keep(backend: Arc<Backend>, mut claim: Option<Claim>) {
+pub async fn keep(backend: Arc<Backend>) {
     let mut on = backend.primary_info().primary;
     let mut refused = 0;
     loop {
-        tokio::time::sleep(if claim.is_some() { CHECK_INTERVAL } else { RETRY_INTERVAL }).await;
+        let is_held = backend.claim.lock().await.is_some();
+        tokio::time::sleep(if is_held { CHECK_INTERVAL } else { RETRY_INTERVAL }).await;
+        // While the database is dormant, its heartbeats check the connection.
+        backend.await_wake().await;
+        let mut claim = backend.claim.lock().await;
         let primary = backend.primary_info().primary;
-        if let Some(held) = &mut claim
+        if let Some(held) = &mut *claim
             && primary == on
-            && held.holds().await
+            && held.is_alive().await
         {
             continue;
         }
@@ -87,7 +110,11 @@ pub async fn keep(backend: Arc<Backend>, mut claim: Option<Claim>) {
                     tracing::error!(resource = backend.name(), "{CONFLICT}");
                 }
             }
-            Ok(new) => (claim, on, refused) = (new, primary, 0),
+            Ok(new) => {
+                *claim = new;
+                on = primary;
+                refused = 0;
+            }
             Err(error) => {
                 tracing::debug!(resource = backend.name(), %error, "cannot take the embedded coordinator's lock")
             }

@@ -2,6 +2,7 @@
 
 pub mod claim;
 pub mod coordinators;
+pub mod dormancy;
 pub mod enlisted;
 pub mod outbox;
 pub mod portable;
@@ -53,6 +54,9 @@ pub struct Backend {
     /// Signals that the primary should be probed.
     probe_requested: Notify,
     usage: Usage,
+    dormancy: dormancy::Dormancy,
+    /// The connection that holds the embedded coordinator's lock.
+    claim: tokio::sync::Mutex<Option<claim::Dedicated>>,
     metrics: DatabaseMetrics,
     write_counts: WriteCounts,
     /// `atone.coordinators` has not been read successfully yet.
@@ -92,6 +96,8 @@ impl Backend {
             progress: Default::default(),
             probe_requested: Notify::new(),
             usage: Usage::default(),
+            dormancy: Default::default(),
+            claim: Default::default(),
             metrics: DatabaseMetrics::default(),
             write_counts: WriteCounts::default(),
             unverified: AtomicBool::new(false),
@@ -235,6 +241,12 @@ impl Backend {
         if let Err(error) = snapshot.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone()))) {
             tracing::debug!(resource = self.name, %error, "cannot read view and routine definitions");
         }
+    }
+
+    /// PostgreSQL: the server's databases by name, each with its OID.
+    pub async fn databases_of_server(&self) -> Result<BTreeMap<String, String>, BackendError> {
+        let (rows, _) = self.select(super::postgres::DATABASES).await?;
+        Ok(rows.into_iter().map(|[name, oid]| (name, oid)).collect())
     }
 
     /// Clears the catalog cache after a schema change.
@@ -425,6 +437,7 @@ impl Backend {
     /// Closes the connections. Those that are not returned in time are left to the server.
     pub async fn close(&self) {
         let closing = async {
+            drop(self.claim.lock().await.take());
             match &self.side {
                 Side::MySql(mysql) => mysql.close().await,
                 Side::Postgres(postgres) => postgres.close().await,

@@ -13,17 +13,18 @@ use crate::{
         lock_check::LockRequest,
     },
     mysql::{
+        error::ACCESS_DENIED,
         link::{Command, End, Link, QueryResult, ServerConnection},
         plan::Plan,
         transaction::Transaction,
     },
-    txn::ClientError,
+    txn::{ClientError, ErrorKind},
 };
 use atone_undo_log::{
     alter::Extension,
     mysql::{
         analyze::{TableName, Taken, widens_column, write_locked},
-        sql::quoted,
+        sql::{identifier, quoted},
     },
 };
 use std::{collections::BTreeSet, time::Instant};
@@ -31,6 +32,8 @@ use std::{collections::BTreeSet, time::Instant};
 /// Tables that exist, and their neighbours by foreign keys, as lock keys name them.
 #[derive(Default)]
 struct Affected {
+    /// The schema and name of each table, as the statement gives them.
+    names: Vec<(String, String)>,
     tables: BTreeSet<String>,
     children: BTreeSet<String>,
     parents: BTreeSet<String>,
@@ -43,6 +46,7 @@ impl Affected {
             let Some(schema) = schema.or(link.settings().await?.schema.clone()) else { continue };
             match link.mysql.table(&schema, &name).await {
                 Ok(Some(entry)) => {
+                    affected.names.push((schema, name));
                     affected.tables.insert(entry.name.clone());
                     affected.children.extend(entry.children());
                     affected.parents.extend(entry.parents.iter().cloned());
@@ -90,7 +94,11 @@ pub async fn run_ddl(
         Taken::Tables(names) => (false, names),
         Taken::Schema(schema) => (false, tables_of(&mut link.server, &schema).await?),
     };
-    let (affected, wait) = (Affected::of(link, names).await?, link.lock_wait());
+    let affected = Affected::of(link, names).await?;
+    let wait = link.lock_wait();
+    if let Some(denial) = access_denial(link, &affected).await? {
+        return link.fail(&denial).await;
+    }
     // Under LOCK TABLES no other transaction can write them.
     if affected.tables.is_empty() || link.state.tables_locked() {
         let tables = if is_additive { BTreeSet::new() } else { affected.tables };
@@ -133,6 +141,22 @@ pub async fn run_ddl(
         Ok(false) => Err(End::Done),
         Err(error) => link.fail(&ClientError::ddl(&error)).await,
     }
+}
+
+/// The error for an account without any privilege on one of these tables. Its DDL must neither hold up their writers, nor learn
+/// whether they have global locks.
+async fn access_denial(link: &mut Link, affected: &Affected) -> Result<Option<ClientError>, End> {
+    for (schema, name) in &affected.names {
+        let probe = format!("SHOW INDEX FROM {}.{} WHERE 0", identifier(schema), identifier(name));
+        // Any other error comes again for the statement itself, if it matters there.
+        if let QueryResult::Error(error) = link.server.query_one(&probe).await?
+            && ACCESS_DENIED.contains(&error.code)
+        {
+            let message = format!("command denied: this account has no privilege on table '{name}'");
+            return Ok(Some(ClientError::new(ErrorKind::AccessDenied, message)));
+        }
+    }
+    Ok(None)
 }
 
 /// Gives the holders of the tables of a LOCK TABLES … WRITE time to finish. No undo can run under that lock, and gh-ost's

@@ -95,6 +95,12 @@ struct LazyParts {
 }
 
 /// What the plan is made of.
+impl crate::activity::RunningStatement for Plan {
+    fn text_for_operators(&self) -> String {
+        self.shown().to_owned()
+    }
+}
+
 impl Plan {
     pub(super) fn new(text: PlanText, settings: Option<&Settings>) -> Self {
         let (words, body_length) = match &text {

@@ -12,6 +12,7 @@ use crate::{
         error::{INTERRUPTED, MARIADB_STATEMENT_TIMEOUT, MYSQL_STATEMENT_TIMEOUT},
         link::{End, Link, QueryResult, show_create},
         plan::{Keyed, Plan, Scope},
+        service_reads::may_read_table,
         transaction::Transaction,
     },
     txn::{ClientError, ErrorKind},
@@ -53,7 +54,7 @@ pub struct KeyWait<'a> {
     pub xid: Option<Xid>,
     /// The rows that its new values reference.
     pub parents: &'a [LockKey],
-    /// The tables that the session must have a right on, because a wait tells it something of their rows.
+    /// The tables that the session must be allowed to read, because a wait tells it something of their rows.
     pub tables: &'a [Keyed],
     /// When the statement began. Its timeouts count from then.
     pub begun: Instant,
@@ -112,8 +113,13 @@ impl KeyWait<'_> {
     }
 }
 
-/// The session's timeouts. `None` if it has no right on one of these tables, means a temporary table, or is a deadlock's victim.
+/// The session's timeouts. `None` if it may not read one of these tables, means a temporary table, or is a deadlock's victim.
 pub async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option<Timeouts>, WaitError> {
+    for (_, table) in tables {
+        if !Box::pin(may_read_table(link, table)).await? {
+            return Ok(None);
+        }
+    }
     let unknown = tables.iter().filter(|(entry, _)| !link.settings.is_real_table(&entry.name));
     let shows = unknown.map(|(_, table)| show_create(&table.schema, &table.name));
     let statement_timeout = if link.mysql.is_mariadb() { MARIADB_TIMEOUT } else { MYSQL_TIMEOUT };

@@ -67,6 +67,7 @@ impl Session {
 
         let execution = self.link.begin_execution(&mut command);
         let mut statement = Statement { command, body, sql };
+        self.tx.binding.activity().set_running(statement.sql.plan.clone());
         self.announce(&statement);
         match self.before_statement(&statement).await {
             Ok(role) => {

@@ -121,6 +121,9 @@ impl Session {
         self.tx.binding.show(Phase::idle(self.link.state.in_transaction() || self.tx.branch.is_some()));
         self.wait_for_command(stop).await?;
         self.tx.binding.show(Phase::Active);
+        if self.link.resource.backend.note_activity() {
+            Box::pin(self.link.resource.backend.wake()).await;
+        }
         let Some((length, _)) = packet::header(self.link.client.arrived()) else { return Ok(()) };
         self.link.settings.take_effect();
         self.link.resolve_handle(length).await?;

@@ -9,7 +9,8 @@ use crate::{
         speculative::{child_writers, undecided_writers},
     },
     mysql::{
-        link::{End, Link, syntax_error},
+        error::ACCESS_DENIED,
+        link::{End, Link, code_of, syntax_error},
         plan::{Keyed, Plan},
         reserve::{WaitError, may_reserve, timeouts},
         statement::Statement,
@@ -23,25 +24,38 @@ use atone_protocol::{
 };
 use std::{collections::BTreeSet, time::Instant};
 
+/// Whether the server will let a statement read its rows.
+pub enum Access {
+    /// It is not known to refuse.
+    Assumed,
+    /// The account lacks a privilege, so no wait may depend on those rows.
+    Denied,
+}
+
 /// Waits for the transactions whose undecided rows a statement would read. Those that it cannot wait for become dependencies when the
 /// statement is examined.
 pub async fn await_writers(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
-) -> Result<(), WaitError> {
-    let Some(logged) = logged(link, statement).filter(|_| may_reserve(link, tx)) else { return Ok(()) };
+) -> Result<Access, WaitError> {
+    let Some(logged) = logged(link, statement).filter(|_| may_reserve(link, tx)) else {
+        return Ok(Access::Assumed);
+    };
     let resource = link.resource.clone();
     let mut reader = SessionReader::before_statement(link, &mut tx.reads);
     let writers = undecided_writers(&resource.undecided, &mut reader, logged, tx.binding.joined()).await?;
     if writers.is_empty() {
-        return Ok(());
+        return Ok(Access::Assumed);
     }
     // A wait tells the client something of the rows. The server checks its privileges when it prepares the statement.
-    if statement.command.is_query() && syntax_error(&mut link.server, statement.sql.text()).await?.is_some() {
-        return Ok(());
+    if statement.command.is_query()
+        && let Some(reply) = syntax_error(&mut link.server, statement.sql.text()).await?
+    {
+        let is_denied = code_of(&reply).is_some_and(|code| ACCESS_DENIED.contains(&code));
+        return Ok(if is_denied { Access::Denied } else { Access::Assumed });
     }
-    wait(link, tx, writers, &[]).await.map(drop)
+    wait(link, tx, writers, &[]).await.map(|_| Access::Assumed)
 }
 
 /// Waits for the undecided children of the rows that a read has reserved, and is about to lock FOR UPDATE.

@@ -1,7 +1,7 @@
 //! What a session does for its speculative reads before and after each statement.
 
 use super::{
-    guards::await_writers,
+    guards::{Access, await_writers},
     reader::{SessionReader, logged},
 };
 use crate::{
@@ -230,8 +230,13 @@ async fn prepare_write(
 ) -> Result<ControlFlow<()>, End> {
     let plan = statement.plan();
     let resource = link.resource.clone();
-    if has_sources && let Err(error) = await_writers(link, tx, statement).await {
-        return fail_wait(link, tx, error).await.map(ControlFlow::Break);
+    if has_sources {
+        match await_writers(link, tx, statement).await {
+            Ok(Access::Assumed) => {}
+            // The statement will fail without reading anything.
+            Ok(Access::Denied) => return Ok(ControlFlow::Continue(())),
+            Err(error) => return fail_wait(link, tx, error).await.map(ControlFlow::Break),
+        }
     }
 
     if plan.starts_with(&["UPDATE"])

@@ -85,6 +85,8 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
         // Some keys of these tables are locked. Find out whether they belong to the written rows.
         let mut found = AfterImages::default();
         let evidence = Evidence::of(branch);
+        let only_inserts =
+            branch.postgres.uncaptured.iter().all(|table| evidence.counted(table).removed == 0);
         match search_tables(link, branch, &mut found, evidence, false).await {
             Ok(()) => {
                 // The search result replaces the returned rows of these tables.
@@ -99,7 +101,14 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
                 CommitError::Unsearchable(..)
                 | CommitError::TooLarge
                 | CommitError::Backend(BackendError::Uncomputed(..) | BackendError::OwnerCode(..)),
-            ) => txn.lock_check(link).await_free(tables, wait).await?,
+            ) => {
+                let mut tables = tables;
+                // The server itself keeps new rows apart. Only a value that a branch has freed could be needed by an undo.
+                if only_inserts && link.resource.undecided.are_all_inserts(&tables.tables.written).await {
+                    tables.tables.written.clear();
+                }
+                txn.lock_check(link).await_free(tables, wait).await?;
+            }
             Err(error) => return Err(error),
         }
     }

@@ -46,8 +46,11 @@ impl Applicant {
 
     /// Tells it that its database is configured but not served yet.
     pub async fn refuse_as_unavailable(self) {
-        self.refuse::<()>(&ClientError::unreachable("the proxy does not serve it yet").fatal_response())
-            .await;
+        self.refuse::<()>(
+            &ClientError::unreachable("the proxy does not serve it yet, or it does not exist")
+                .fatal_response(),
+        )
+        .await;
     }
 }
 

@@ -231,11 +231,7 @@ impl Link {
     /// The ErrorResponse of an error that the client gets next. The running write counts as failed.
     pub fn error_response(&self, failure: &ClientError) -> Vec<u8> {
         self.write_log.failed(failure);
-        let backend = self.resource.backend.postgres();
-        match failure.without_key_if(|table| backend.is_some_and(|backend| backend.has_row_security(table))) {
-            Some(without_key) => without_key.response(),
-            None => failure.response(),
-        }
+        failure.response()
     }
 
     /// Like [`Self::fail`], with one of the proxy's own errors.

@@ -99,9 +99,11 @@ pub async fn record_results(
         explain_error(link, txn, &ran, running.get(ran.writes.len()));
         return Ok(Outcome::default());
     }
+    // A COPY has completed in an earlier round trip. pg_restore takes an error after its CommandComplete for a mere warning.
+    let earlier = link.reply.complete.filter(|_| link.batch.is_query() && !link.block.is_explicit());
     for rows in counts {
         if let Err(rejection) =
-            compare_counts(link, txn, &rows, ran.last_complete.unwrap_or(usize::MAX)).await
+            compare_counts(link, txn, &rows, ran.last_complete.or(earlier).unwrap_or(usize::MAX)).await
         {
             return reject(link, txn, rejection).await;
         }

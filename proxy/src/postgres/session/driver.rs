@@ -64,6 +64,7 @@ impl Session {
     pub(super) async fn run_statement(&mut self, execution: &Execution) -> Result<(), End> {
         let link = &mut self.link;
         let statement = &execution.statement;
+        self.txn.binding.activity().set_running(statement.plan.clone());
         self.txn.statement_begun(statement, None);
         // A further Execute of a portal only fetches more rows.
         let is_new = link.portals.unfetched(&execution.bind.portal).is_none();

@@ -133,6 +133,9 @@ impl Session {
     }
 
     async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        if self.link.resource.backend.note_activity() {
+            Box::pin(self.link.resource.backend.wake()).await;
+        }
         if self.scan_client()? && self.relay.free() == (0, 0) {
             self.drain_relay().await?;
             self.txn.reads.relay_drained(self.link.resource.undecided.view());

@@ -2,7 +2,7 @@
 
 use super::Client;
 use crate::messages::{FromProxy, Resource};
-use crate::primaries::{Evidence, Standing, Verdict};
+use crate::primaries::{Evidence, Progress, Standing, Verdict};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -24,6 +24,8 @@ struct Served {
     /// The last round that the leader has started.
     round: u64,
     verdict: Option<Verdict>,
+    /// The newest time that the primary is known to have in `atone.progress`, or 0.
+    progress: u64,
 }
 
 impl Served {
@@ -56,7 +58,8 @@ impl Primaries {
         for mut resource in resources.iter().cloned() {
             let same = before.remove(&resource.name).filter(|old| old.resource.lineage == resource.lineage);
             resource.evidence.history = same.map(|old| old.resource.evidence.history).unwrap_or_default();
-            let mut served = Served { resource, probed_at: now, reported_at: now, round: 0, verdict: None };
+            let mut served =
+                Served { resource, probed_at: now, reported_at: now, round: 0, verdict: None, progress: 0 };
             served.extend_history();
             all.insert(served.resource.name.clone(), served);
         }
@@ -102,6 +105,11 @@ impl Primaries {
             if let Standing::Undecided(round) = verdict.standing {
                 served.round = round;
             }
+            served.progress = match verdict.standing {
+                Standing::Primary => served.progress.max(verdict.progress),
+                // The leader may accept an older time after this round.
+                Standing::Undecided(_) | Standing::Refused(_) => 0,
+            };
             served.verdict = Some(verdict);
         }
         self.judged.notify_waiters();
@@ -138,6 +146,26 @@ impl Client {
     /// Reports what a server has kept. If the report is dropped, the next probe repeats it.
     pub fn report_contents(&self, contents: crate::primaries::Contents) {
         self.send_or_drop(FromProxy::Contents(contents));
+    }
+
+    /// The newest time that this proxy or the leader knows the database to have in `atone.progress`, or 0.
+    pub fn known_progress(&self, resource: &str) -> u64 {
+        self.shared.primaries.served().get(resource).map_or(0, |served| served.progress)
+    }
+
+    /// Reports a time that the proxy has written, or misses. If the report is dropped, the next one makes up for it.
+    pub fn report_progress(&self, report: Progress) {
+        if let Some(served) = self.shared.primaries.served().get_mut(&report.resource)
+            && served
+                .verdict
+                .as_ref()
+                .is_some_and(|last| last.standing == Standing::Primary && last.server == report.server)
+        {
+            served.progress = served.progress.max(report.time);
+        }
+        if self.connected() {
+            self.send_or_drop(FromProxy::Progress(report));
+        }
     }
 
     /// Whether the database has lost commits, and no operator has acknowledged that.

@@ -44,8 +44,15 @@ pub(super) fn details(details: wire::Details) -> Result<Details, WireError> {
 }
 
 impl From<SessionInfo> for wire::SessionInfo {
-    fn from(SessionInfo { resource, origin, xid, state, connected }: SessionInfo) -> Self {
-        Self { resource, origin: Some(origin.into()), xid: shown(xid), state, connected_ms: ms(connected) }
+    fn from(SessionInfo { resource, origin, xid, state, statement, connected }: SessionInfo) -> Self {
+        Self {
+            resource,
+            origin: Some(origin.into()),
+            xid: shown(xid),
+            state,
+            statement,
+            connected_ms: ms(connected),
+        }
     }
 }
 
@@ -56,6 +63,7 @@ pub(super) fn sessions(sessions: Vec<wire::SessionInfo>) -> Result<Vec<SessionIn
             origin: session.origin.unwrap_or_default().into(),
             xid: some_xid(&session.xid)?,
             state: truncate(session.state),
+            statement: truncate(session.statement),
             connected: Duration::from_millis(session.connected_ms),
         })
     };

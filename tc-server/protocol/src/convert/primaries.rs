@@ -1,7 +1,7 @@
 //! Conversion of the messages about a database's servers.
 
 use super::number;
-use crate::primaries::{Contents, Evidence, Standing, Verdict};
+use crate::primaries::{Contents, Evidence, Progress, Standing, Verdict};
 use crate::{BranchId, Lineage, Resource, wire};
 
 impl From<Resource> for wire::Resource {
@@ -21,38 +21,59 @@ impl From<wire::Resource> for Resource {
 }
 
 impl From<Verdict> for wire::Verdict {
-    fn from(Verdict { resource, server, standing, lost_commits }: Verdict) -> Self {
+    fn from(Verdict { resource, server, standing, lost_commits, progress }: Verdict) -> Self {
         let (refusal, round) = match standing {
             Standing::Primary => (String::new(), None),
             Standing::Undecided(round) => (String::new(), Some(round)),
             Standing::Refused(why) => (why, None),
         };
-        Self { resource, server, refusal, round, lost_commits }
+        Self { resource, server, refusal, round, lost_commits, progress }
     }
 }
 
 impl From<wire::Verdict> for Verdict {
-    fn from(wire::Verdict { resource, server, refusal, round, lost_commits }: wire::Verdict) -> Self {
+    fn from(
+        wire::Verdict { resource, server, refusal, round, lost_commits, progress }: wire::Verdict,
+    ) -> Self {
         let standing = match round {
             Some(round) => Standing::Undecided(round),
             None if refusal.is_empty() => Standing::Primary,
             None => Standing::Refused(refusal),
         };
-        Self { resource, server, standing, lost_commits }
+        Self { resource, server, standing, lost_commits, progress }
     }
 }
 
 impl From<Contents> for wire::Contents {
-    fn from(Contents { resource, server, machine, progress, branches }: Contents) -> Self {
+    fn from(Contents { resource, server, machine, progress, round, branches }: Contents) -> Self {
         let key =
             |(xid, id): (crate::Xid, BranchId)| wire::BranchKey { xid: xid.to_string(), id: id.as_u64() };
-        Self { resource, server, machine, progress, branches: branches.into_iter().map(key).collect() }
+        Self { resource, server, machine, progress, round, branches: branches.into_iter().map(key).collect() }
     }
 }
 
 impl From<wire::Contents> for Contents {
-    fn from(wire::Contents { resource, server, machine, progress, branches }: wire::Contents) -> Self {
+    fn from(wire::Contents { resource, server, machine, progress, round, branches }: wire::Contents) -> Self {
         let key = |key: wire::BranchKey| Some((key.xid.parse().ok()?, BranchId::new(key.id)));
-        Self { resource, server, machine, progress, branches: branches.into_iter().filter_map(key).collect() }
+        Self {
+            resource,
+            server,
+            machine,
+            progress,
+            round,
+            branches: branches.into_iter().filter_map(key).collect(),
+        }
+    }
+}
+
+impl From<Progress> for wire::Progress {
+    fn from(Progress { resource, server, time, is_lost }: Progress) -> Self {
+        Self { resource, server, time, is_lost }
+    }
+}
+
+impl From<wire::Progress> for Progress {
+    fn from(wire::Progress { resource, server, time, is_lost }: wire::Progress) -> Self {
+        Self { resource, server, time, is_lost }
     }
 }

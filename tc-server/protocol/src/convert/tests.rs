@@ -193,7 +193,11 @@ fn message() -> impl Strategy<Value = FromProxy> {
                 })
             }),
         ids().prop_map(|(xid, branch)| Request::Failed { xid, branch }),
-        (ids(), ".*").prop_map(|((xid, _), by)| Request::Commit { xid, by }),
+        (ids(), ".*", any::<bool>()).prop_map(|((xid, _), by, only_own)| Request::Commit {
+            xid,
+            by,
+            only_own
+        }),
         (ids(), ".*", ".*", time()).prop_map(|((xid, _), reason, by, wait)| Request::Rollback {
             xid,
             reason,
@@ -259,6 +263,7 @@ fn answer() -> impl Strategy<Value = Answer> {
             }
         ),
         ".*".prop_map(|reason| Refusal::RollbackOnly { reason }),
+        Just(Refusal::NotCreator),
         ".*".prop_map(|reason| Refusal::ReadUndone { reason }),
         ".*".prop_map(Refusal::Invalid),
     ];
@@ -316,7 +321,7 @@ fn deadlock_requests_round_trip() {
 #[test]
 fn a_malformed_message_is_an_error() {
     assert!(proxy_from_wire(wire::ProxyMessage { id: 1, body: None }).is_err());
-    let commit = wire::Commit { xid: "x".to_owned(), by: String::new() };
+    let commit = wire::Commit { only_own: false, xid: "x".to_owned(), by: String::new() };
     let message = wire::ProxyMessage { id: 1, body: Some(proxy_message::Body::Commit(commit)) };
     assert!(proxy_from_wire(message).unwrap_err().to_string().contains("'x'"));
 }

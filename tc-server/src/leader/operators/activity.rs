@@ -149,7 +149,7 @@ impl Leader {
 
     /// The keys that sessions have recently waited for, by total waiting time.
     pub fn hot_rows(&self, limit: usize) -> Vec<(Lock, Contention)> {
-        self.activity().hot_rows(limit)
+        self.activity().hot_rows(limit, self.now())
     }
 
     /// One sample a second, for the last five minutes of this leader.

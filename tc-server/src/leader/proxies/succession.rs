@@ -5,8 +5,9 @@
 //! If one still finds the primary writable, the candidate is a copy. Otherwise it succeeds.
 
 use super::SessionId;
+use super::progress::{KnownProgress, RestoreCheck};
 use crate::state::Primary;
-use atone_protocol::primaries::{Contents, Standing};
+use atone_protocol::primaries::{Contents, Progress, Standing};
 use atone_protocol::{Lineage, Resource};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,6 +56,7 @@ pub(in crate::leader) struct Succession {
     reported: bool,
     /// The server that an operator has chosen.
     pub chosen: String,
+    pub progress: KnownProgress,
 }
 
 impl Succession {
@@ -71,6 +73,7 @@ impl Succession {
             contested: None,
             reported: false,
             chosen: String::new(),
+            progress: KnownProgress::default(),
         }
     }
 
@@ -143,8 +146,31 @@ impl Succession {
         Ok(self.chosen.clone())
     }
 
-    pub fn report_contents(&mut self, id: SessionId, contents: Contents) {
-        let is_wanted = !self.is_settled();
+    /// Handles a proxy's report on `atone.progress`. A database that has gone back is treated like a new primary: a round starts,
+    /// so its undecided branches are checked again, and nothing is decided on it before its contents are logged.
+    pub fn report_progress(&mut self, report: &Progress) {
+        if !self.is_primary(&report.server) {
+            return;
+        }
+        self.progress.advance(report.time);
+        if report.is_lost {
+            tracing::warn!(
+                resource = self.name,
+                "the database has gone back in time; checking what it has lost"
+            );
+            self.progress.check = RestoreCheck::AwaitsContents;
+            self.start_round();
+        }
+    }
+
+    pub fn report_contents(&mut self, id: SessionId, mut contents: Contents) {
+        // The primary's contents from before this round lack the branches that have committed since.
+        let is_outdated = contents.server == self.logged.server && contents.round != self.round;
+        let is_wanted = !self.is_settled() && !is_outdated;
+        if contents.progress.is_none() && self.progress.newest() > 0 {
+            // The backup is older than the first row of `atone.progress`.
+            contents.progress = Some(0);
+        }
         if let Some(view) = self.views.get_mut(&id).filter(|view| is_wanted && view.server == contents.server)
         {
             view.contents = Some(contents);
@@ -254,7 +280,9 @@ impl Succession {
     }
 
     pub fn is_settled(&self) -> bool {
-        self.contested.is_none() && self.logged.server == self.primary.server
+        self.contested.is_none()
+            && self.logged.server == self.primary.server
+            && self.progress.check == RestoreCheck::None
     }
 
     /// Whether results from this server count.

@@ -5,7 +5,10 @@
 //! unknown, and nothing can be registered under it.
 
 use super::{plain, unavailable};
-use crate::leader::{Leader, accepted::MAX_SKEW_MS};
+use crate::leader::{
+    Leader,
+    accepted::{MAX_SKEW_MS, Owner},
+};
 use crate::state::{DEFAULT_TIMEOUT_MS, Entry, MAX_TIMEOUT_MS};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::{Refusal, Xid};
@@ -13,7 +16,7 @@ use std::time::Duration;
 
 const MAX_NAME: usize = 256;
 
-fn entry(xid: Xid, name: &str, timeout: Duration, tenant: &str) -> Result<Entry, String> {
+fn entry(xid: Xid, name: &str, timeout: Duration, owner: Owner) -> Result<Entry, String> {
     let timeout_ms = match u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) {
         0 => DEFAULT_TIMEOUT_MS,
         ms if ms > MAX_TIMEOUT_MS => {
@@ -24,7 +27,12 @@ fn entry(xid: Xid, name: &str, timeout: Duration, tenant: &str) -> Result<Entry,
     if name.len() > MAX_NAME {
         return Err(format!("the transaction name exceeds {MAX_NAME} bytes"));
     }
-    Ok(Entry::BeginFor { xid, name: name.to_owned(), timeout_ms, tenant: tenant.to_owned() })
+    let name = name.to_owned();
+    let Owner { tenant, creator } = owner;
+    if creator.is_empty() {
+        return Ok(Entry::BeginFor { xid, name, timeout_ms, tenant });
+    }
+    Ok(Entry::BeginBy { xid, name, timeout_ms, tenant, creator })
 }
 
 impl Leader {
@@ -34,9 +42,9 @@ impl Leader {
         xid: Xid,
         name: String,
         timeout: Duration,
-        tenant: &str,
+        owner: Owner,
     ) -> Answer {
-        match entry(xid, &name, timeout, tenant) {
+        match entry(xid, &name, timeout, owner) {
             Ok(entry) => self.propose(entry).await,
             Err(why) => Answer::Refused(Refusal::Invalid(why)),
         }
@@ -49,16 +57,17 @@ impl Leader {
         tenant: &str,
         request: &Request,
     ) -> Option<impl Future<Output = Answer> + use<>> {
-        let Request::PipelinedBegin { xid, name, timeout } = request else { return None };
+        let Request::PipelinedBegin { xid, name, timeout, creator } = request else { return None };
+        let owner = Owner { tenant: tenant.to_owned(), creator: creator.clone() };
         let usual = xid.begun_ms().abs_diff(self.now()) < MAX_SKEW_MS;
-        let entry = entry(*xid, name, *timeout, tenant).ok().filter(|_| usual)?;
+        let entry = entry(*xid, name, *timeout, owner.clone()).ok().filter(|_| usual)?;
         let logged = self.node.read(|state| {
             let mut accepted = self.accepted.unlogged(state);
             if state.status(*xid).is_some() || accepted.contains_key(xid) {
                 return None;
             }
             let logged = self.proposer.propose_later(entry)?;
-            accepted.insert(*xid, tenant.to_owned());
+            accepted.insert(*xid, owner);
             Some(logged)
         })?;
         Some(async { logged.await.map_or_else(unavailable, plain) })

@@ -64,8 +64,10 @@ impl Leader {
             SeataCall::Report(xid, id, report) => {
                 return self.propose_in(SEATA_FORMAT, Entry::SeataReport(xid, id, report)).await;
             }
-            SeataCall::Begin { xid, name, timeout } => Request::PipelinedBegin { xid, name, timeout },
-            SeataCall::Commit { xid, by } => Request::Commit { xid, by },
+            SeataCall::Begin { xid, name, timeout } => {
+                Request::PipelinedBegin { xid, name, timeout, creator: String::new() }
+            }
+            SeataCall::Commit { xid, by } => Request::Commit { xid, by, only_own: false },
             SeataCall::Rollback { xid, by } => {
                 Request::Rollback { xid, by, reason: String::new(), wait: ROLLBACK_WAIT }
             }

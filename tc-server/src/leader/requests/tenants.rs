@@ -1,7 +1,7 @@
 //! Tenant isolation. A transaction is visible only to the tenant that began it. For any other tenant, it is
 //! unknown.
 
-use crate::leader::Leader;
+use crate::leader::{Leader, accepted::Owner};
 use atone_protocol::messages::{Answer, FromProxy, Request};
 use atone_protocol::{Refusal, TxStatus, Xid};
 use std::sync::Arc;
@@ -15,33 +15,39 @@ impl Leader {
     pub async fn answer_for(self: &Arc<Self>, tenant: &str, request: Request) -> Answer {
         match request {
             request if self.is_foreign(tenant, xid_of_request(&request)) => Answer::Refused(Refusal::Unknown),
-            Request::Begin { xid, name, timeout } | Request::PipelinedBegin { xid, name, timeout } => {
-                self.begin(xid, name, timeout, tenant).await
+            Request::Begin { xid, name, timeout } => {
+                self.begin(xid, name, timeout, Owner { tenant: tenant.to_owned(), creator: String::new() })
+                    .await
+            }
+            Request::PipelinedBegin { xid, name, timeout, creator } => {
+                self.begin(xid, name, timeout, Owner { tenant: tenant.to_owned(), creator }).await
+            }
+            Request::Commit { xid, by, only_own } if !self.may_commit(xid, &by, only_own) => {
+                Answer::Refused(Refusal::NotCreator)
             }
             Request::Target(request) => self.answer_target(tenant, request).await,
             Request::ListUndecided(request) => self.list_undecided(tenant, request).await,
-            request => self.explain_conflict(tenant, self.answer(request).await),
+            request => self.explain_conflict(self.answer(request).await),
         }
     }
 
-    /// Tells a waiter why the holder's rollback is blocked, as far as that concerns the table that it waits for. It may
-    /// have no rights on the others. After a timeout, tells it if the holder is idle.
-    pub(in crate::leader) fn explain_conflict(&self, tenant: &str, mut answer: Answer) -> Answer {
-        if let Answer::Refused(Refusal::Conflict {
-            key,
-            holder,
-            holder_status: TxStatus::Blocked,
-            blocked,
-            ..
-        }) = &mut answer
+    /// Whether an application's account may commit. Operators use the HTTP API, which does not come this way.
+    fn may_commit(&self, xid: Xid, account: &str, only_own: bool) -> bool {
+        let admits = |creator: &str| if creator.is_empty() { !only_own } else { creator == account };
+        self.node.read(|state| match state.transaction(xid) {
+            // The commit of a decided transaction only reports its outcome.
+            Some(tx) => tx.decision.is_some() || admits(state.creator(xid).unwrap_or_default()),
+            None => self.accepted.creator_of(xid).is_none_or(|creator| admits(&creator)),
+        })
+    }
+
+    /// Tells a waiter that the holder's rollback is blocked, or after a timeout that the holder is idle. The cause of a blocked
+    /// rollback is left to operators, because it quotes rows that the waiter may have no right to read.
+    pub(in crate::leader) fn explain_conflict(&self, mut answer: Answer) -> Answer {
+        if let Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Blocked, blocked, .. }) =
+            &mut answer
         {
-            *blocked = self.node.read(|state| {
-                let tx = state.transaction(*holder).filter(|tx| tx.tenant == tenant);
-                let branches = tx.into_iter().flat_map(|tx| tx.branches.values());
-                let mut causes = branches.flat_map(|branch| branch.reason.split("; "));
-                let named = |cause: &&str| cause.split([' ', ':']).any(|word| word == key.table());
-                causes.find(named).unwrap_or("one of its branches cannot be undone").into()
-            });
+            *blocked = "one of its branches cannot be undone, and atone tx show says why".into();
         } else if let Answer::Refused(Refusal::Conflict {
             key,
             holder,
@@ -93,7 +99,7 @@ impl Leader {
     /// transaction.
     pub(in crate::leader) fn is_foreign(&self, tenant: &str, xid: Option<Xid>) -> bool {
         let Some(xid) = xid else { return false };
-        self.node.read(|state| match state.transaction(xid) {
+        self.node.read(|state| match state.retained(xid) {
             Some(tx) => tx.tenant != tenant,
             // Only the outcome is retained, without the tenant.
             None if state.status(xid).is_some() => !tenant.is_empty(),
@@ -149,6 +155,7 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
         | FromProxy::Sessions(..)
         | FromProxy::Coverage(_)
         | FromProxy::Contents(_)
+        | FromProxy::Progress(_)
         | FromProxy::Outbox(_)
         | FromProxy::Primary(_)
         | FromProxy::Report { .. } => None,

@@ -6,10 +6,11 @@
 use super::connection::{Connection, Connector};
 use super::lock;
 use super::messages::Produced;
+use super::producers::{Attempt, Stamp};
 use atone_protocol::targets::{Failure, FailureKind};
 use kafka_protocol::messages::ProduceRequest;
 use std::io;
-use std::sync::Mutex;
+use std::sync::{Mutex, Once};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -25,6 +26,8 @@ pub struct Broker {
     /// Each with the time at which it was opened.
     idle: Mutex<Vec<(Connection, Instant)>>,
     paused_until: Mutex<Instant>,
+    /// Logs that the broker gives no producer id.
+    warning: Once,
 }
 
 impl Broker {
@@ -34,6 +37,7 @@ impl Broker {
             slots: Semaphore::new(MAX_CONNECTIONS),
             idle: Mutex::default(),
             paused_until: Mutex::new(Instant::now()),
+            warning: Once::new(),
         }
     }
 
@@ -41,7 +45,8 @@ impl Broker {
     pub async fn produce(
         &self,
         connector: &Connector,
-        request: impl FnOnce() -> io::Result<ProduceRequest>,
+        mut attempt: Attempt<'_>,
+        request: impl FnOnce(Option<Stamp>) -> io::Result<ProduceRequest>,
     ) -> Result<Produced, Failure> {
         let failed = |error: io::Error| format!("{}: {error}", self.address);
         let _slot = self.slots.acquire().await;
@@ -49,7 +54,20 @@ impl Broker {
             Some(idle) => idle,
             None => (connector.connect(&self.address).await.map_err(failed)?, Instant::now()),
         };
-        let produced = connection.produce(request().map_err(failed)?).await.map_err(failed)?;
+        let producer = match attempt.reuse() {
+            None => connection.new_producer().await.map_err(failed)?,
+            reused => reused,
+        };
+        if producer.is_none() {
+            let advice =
+                "a late copy of a message can follow newer ones; grant IDEMPOTENT_WRITE on the cluster";
+            self.warning.call_once(|| {
+                tracing::warn!(broker = self.address, "Kafka gives no producer id, so {advice}")
+            });
+        }
+        let stamp = producer.map(|producer| attempt.send_by(producer));
+        let produced = connection.produce(request(stamp).map_err(failed)?).await.map_err(failed)?;
+        attempt.finish(produced.error);
         let mut paused_until = lock(&self.paused_until);
         *paused_until = (Instant::now() + produced.throttle.min(MAX_AGE)).max(*paused_until);
         lock(&self.idle).push((connection, opened));

@@ -1,15 +1,18 @@
 //! An authenticated connection to a broker. It has one request at a time, so a cancelled request only costs its connection.
 
 use super::messages::{self, Metadata, Produced, text};
+use super::producers::Producer;
 use super::sasl::Login;
 use futures_util::FutureExt;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{
-    ApiKey, ApiVersionsRequest, ProduceRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest,
-    SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
+    ApiKey, ApiVersionsRequest, InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, RequestHeader,
+    ResponseHeader, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
+    SaslHandshakeResponse,
 };
 use kafka_protocol::protocol::{Decodable, Encodable};
 use std::io;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -21,6 +24,8 @@ const CLIENT_ID: &str = "atone";
 /// The first that can keep a broker from creating the topic.
 const METADATA_VERSION: i16 = 4;
 const MAX_RESPONSE: u32 = 16 << 20;
+/// The pause while a broker fetches a block of producer ids. The timeout of the attempt bounds the repetitions.
+const LOADING_PAUSE: Duration = Duration::from_millis(50);
 
 /// How connections are opened.
 pub struct Connector {
@@ -32,6 +37,8 @@ pub struct Connection {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     correlation_id: i32,
     produce_version: i16,
+    /// The broker gives this account producer ids, as far as is known.
+    is_idempotent: bool,
 }
 
 fn malformed() -> io::Error {
@@ -51,9 +58,12 @@ impl Connector {
             }
             None => Either::Left(tcp),
         };
-        let mut connection = Connection { stream, correlation_id: 0, produce_version: 0 };
+        let mut connection =
+            Connection { stream, correlation_id: 0, produce_version: 0, is_idempotent: false };
         let versions = connection.request((ApiKey::ApiVersions, 0), ApiVersionsRequest::default()).await?;
         connection.produce_version = messages::produce_version(&versions).map_err(io::Error::other)?;
+        connection.is_idempotent =
+            versions.api_keys.iter().any(|api| api.api_key == ApiKey::InitProducerId as i16);
         if let Some(login) = &self.login {
             connection.authenticate(login).await?;
         }
@@ -67,6 +77,23 @@ impl Connection {
             self.request((ApiKey::Metadata, METADATA_VERSION), Metadata::request(topic, create)).await?,
         )
         .ok_or_else(malformed)
+    }
+
+    /// Asks for a producer id. `None` if the broker has none to give: before Kafka 2.8 that needs the right IDEMPOTENT_WRITE.
+    pub async fn new_producer(&mut self) -> io::Result<Option<Producer>> {
+        while self.is_idempotent {
+            let request = InitProducerIdRequest::default().with_transactional_id(None);
+            let answer: InitProducerIdResponse = self.request((ApiKey::InitProducerId, 0), request).await?;
+            match ResponseError::try_from_code(answer.error_code) {
+                None => return Ok(Some(Producer::new(answer.producer_id.0, answer.producer_epoch))),
+                Some(ResponseError::CoordinatorLoadInProgress) => tokio::time::sleep(LOADING_PAUSE).await,
+                Some(ResponseError::ClusterAuthorizationFailed) => self.is_idempotent = false,
+                Some(error) => {
+                    return Err(io::Error::other(format!("Kafka answered {error} for a producer id")));
+                }
+            }
+        }
+        Ok(None)
     }
 
     pub async fn produce(&mut self, request: ProduceRequest) -> io::Result<Produced> {

@@ -1,5 +1,6 @@
 //! Builds a producer's requests, and takes what it needs from their responses.
 
+use super::producers::Stamp;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
@@ -41,6 +42,8 @@ pub struct Metadata {
     pub error: Option<ResponseError>,
     /// The address of each partition's leader, if it has one.
     pub leaders: Vec<Option<String>>,
+    /// The addresses of all the cluster's live brokers.
+    pub brokers: Vec<String>,
 }
 
 impl Metadata {
@@ -61,6 +64,7 @@ impl Metadata {
         Some(Self {
             error: ResponseError::try_from_code(topic.error_code),
             leaders: leaders.collect::<Option<_>>()?,
+            brokers: brokers.iter().map(|broker| format!("{}:{}", &*broker.host, broker.port)).collect(),
         })
     }
 }
@@ -73,19 +77,24 @@ pub struct Record<'a> {
     pub timestamp_ms: i64,
 }
 
-/// A request with only this record, without compression or a producer id.
-pub fn produce(topic: &str, partition: i32, record: &Record) -> io::Result<ProduceRequest> {
+/// A request with only this record, without compression. Without a stamp it is not idempotent.
+pub fn produce(
+    topic: &str,
+    partition: i32,
+    record: &Record,
+    stamp: Option<Stamp>,
+) -> io::Result<ProduceRequest> {
     let bytes = |bytes: &[u8]| bytes.to_vec().into();
     let record = records::Record {
         transactional: false,
         control: false,
         delete_horizon: false,
         partition_leader_epoch: records::NO_PARTITION_LEADER_EPOCH,
-        producer_id: records::NO_PRODUCER_ID,
-        producer_epoch: records::NO_PRODUCER_EPOCH,
+        producer_id: stamp.map_or(records::NO_PRODUCER_ID, |stamp| stamp.producer_id),
+        producer_epoch: stamp.map_or(records::NO_PRODUCER_EPOCH, |stamp| stamp.epoch),
         timestamp_type: TimestampType::Creation,
         offset: 0,
-        sequence: records::NO_SEQUENCE,
+        sequence: stamp.map_or(records::NO_SEQUENCE, |stamp| stamp.sequence),
         timestamp: record.timestamp_ms,
         key: record.key.map(bytes),
         value: record.value.map(bytes),

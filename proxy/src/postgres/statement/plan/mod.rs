@@ -141,6 +141,12 @@ struct OnDemand {
     rewrites: [[OnceLock<Option<Arc<Rewrite>>>; 2]; 2],
 }
 
+impl crate::activity::RunningStatement for Plan {
+    fn text_for_operators(&self) -> String {
+        self.redacted().to_owned()
+    }
+}
+
 impl Plan {
     fn new(sql: Arc<str>, is_template: bool, strings: Strings) -> Self {
         let text = sql.as_bytes();

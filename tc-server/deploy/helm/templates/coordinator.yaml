@@ -1,0 +1,84 @@
+{{- $name := printf "%s-tc" .Release.Name }}
+{{- $values := .Values.coordinator }}
+{{- $this := dict "root" . "part" "tc" "values" $values "memoryMiB" (add $values.baseMemoryMiB (mul 3 $values.retentionMiB)) }}
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: {{ $name }} }
+data:
+  {{- range until (int $values.replicas) }}
+  {{ $name }}-{{ . }}.toml: |
+    members = {{ include "atone.members" $ }}
+    advertise = "{{ $name }}-{{ . }}.{{ $name }}:8091"
+    listen = "0.0.0.0:8091"
+    http = "0.0.0.0:7091"
+    data_dir = "/var/lib/atone/data"
+    retention_mib = {{ int $values.retentionMiB }}
+    tokens_file = "/run/atone/tokens"
+    {{- $values.config | nindent 4 }}
+    [tls]
+    certificate = "/run/atone/node.pem"
+    key = "/run/atone/node.key"
+    authority = "/run/atone/authority.pem"
+  {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {{ include "atone.labels" $this }}
+spec:
+  clusterIP: None
+  # Nodes become ready only once they have found each other.
+  publishNotReadyAddresses: true
+  selector: {{ include "atone.labels" $this }}
+  ports:
+    - { name: grpc, port: 8091 }
+    - { name: https, port: 7091 }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: { name: {{ $name }} }
+spec:
+  serviceName: {{ $name }}
+  replicas: {{ $values.replicas }}
+  podManagementPolicy: Parallel
+  # A restarted node catches up before the next one stops.
+  minReadySeconds: 30
+  selector: { matchLabels: {{ include "atone.labels" $this }} }
+  template:
+    metadata:
+      labels: {{ include "atone.labels" $this }}
+      annotations: { checksum/config: {{ toJson $values | sha256sum | quote }} }
+    spec:
+      {{- include "atone.pod" $this | nindent 6 }}
+      containers:
+        - name: atone-tc
+          {{- include "atone.container" $this | nindent 10 }}
+          command: [atone-tc, --config, /etc/atone/$(POD_NAME).toml]
+          env:
+            - name: POD_NAME
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            {{- range $values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - { name: grpc, containerPort: 8091 }
+            - { name: https, containerPort: 7091 }
+          livenessProbe:
+            httpGet: { scheme: HTTPS, port: 7091, path: /v1/health/alive }
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: { scheme: HTTPS, port: 7091, path: /v1/health }
+      volumes:
+        - { name: config, configMap: { name: {{ $name }} } }
+        - { name: secrets, secret: { secretName: {{ $values.secret | quote }}, defaultMode: 0440 } }
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $values.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources: { requests: { storage: {{ $values.storage }} } }
+---
+{{ include "atone.disruptionBudget" $this }}

@@ -1,0 +1,84 @@
+{{- if .Values.proxy.databases }}
+{{- $name := printf "%s-proxy" .Release.Name }}
+{{- $values := .Values.proxy }}
+{{- $this := dict "root" . "part" "proxy" "values" $values "memoryMiB" $values.memoryMiB }}
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: {{ $name }} }
+data:
+  proxy.toml: |
+    coordinators = {{ include "atone.members" . }}
+    http = "0.0.0.0:7092"
+    data_dir = "/var/lib/atone/data"
+    commit_by = {{ quote $values.commitBy }}
+    shutdown_delay_s = 5
+    client_wait_s = {{ int $values.clientWaitSeconds }}
+    {{- $values.config | nindent 4 }}
+    [coordinator_tls]
+    certificate = "/run/atone/proxy.pem"
+    key = "/run/atone/proxy.key"
+    authority = "/run/atone/authority.pem"
+    {{- range $number, $database := $values.databases }}
+
+    [[database]]
+    name = {{ quote .name }}
+    listen = "0.0.0.0:{{ .port }}"
+    url = "{{ printf "${DATABASE_URL_%d}" $number }}"
+    {{- .config | default "" | nindent 4 }}
+    {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {{ include "atone.labels" $this }}
+spec:
+  selector: {{ include "atone.labels" $this }}
+  ports:
+    - { name: http, port: 7092 }
+    {{- range $values.databases }}
+    - { name: tcp-{{ .port }}, port: {{ .port }} }
+    {{- end }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: { name: {{ $name }} }
+spec:
+  replicas: {{ $values.replicas }}
+  strategy: { rollingUpdate: { maxUnavailable: 0 } }
+  selector: { matchLabels: {{ include "atone.labels" $this }} }
+  template:
+    metadata:
+      labels: {{ include "atone.labels" $this }}
+      annotations: { checksum/config: {{ omit $values "replicas" | toJson | sha256sum | quote }} }
+    spec:
+      {{- include "atone.pod" $this | nindent 6 }}
+      # More than shutdown_delay_s, client_wait_s and drain_timeout_s together.
+      terminationGracePeriodSeconds: {{ add $values.clientWaitSeconds 45 }}
+      containers:
+        - name: atone-proxy
+          {{- include "atone.container" $this | nindent 10 }}
+          command: [atone-proxy, --config, /etc/atone/proxy.toml]
+          env:
+            {{- range $number, $database := $values.databases }}
+            - name: DATABASE_URL_{{ $number }}
+              valueFrom: { secretKeyRef: { name: {{ $values.secret | quote }}, key: "{{ .name }}-url" } }
+            {{- end }}
+            {{- range $values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - { name: http, containerPort: 7092 }
+          livenessProbe:
+            httpGet: { scheme: HTTP, port: 7092, path: /v1/health/alive }
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: { scheme: HTTP, port: 7092, path: /v1/health/serving }
+            periodSeconds: 2
+      volumes:
+        - { name: config, configMap: { name: {{ $name }} } }
+        - { name: secrets, secret: { secretName: {{ $values.secret | quote }}, defaultMode: 0440 } }
+        - { name: data, emptyDir: {} }
+---
+{{ include "atone.disruptionBudget" $this }}
+{{- end }}

@@ -1,0 +1,61 @@
+images:
+  # What precedes atone-tc and atone-proxy in the images' names, without a final slash.
+  registry: ""
+  # The default is the chart's version.
+  tag: ""
+  pullSecrets: []
+
+coordinator:
+  # The node certificate must name each pod. Before you lower this, run `atone cluster remove` for the last nodes.
+  replicas: 3
+  # An existing secret with authority.pem, node.pem, node.key and tokens.
+  secret: atone-tc
+  # The memory for finished transactions. It decides how far `atone lost` reaches back.
+  retentionMiB: 128
+  # The memory for everything else. The limit is this plus three times the retention, because a node that installs a snapshot holds
+  # its old state, the snapshot and its new state.
+  baseMemoryMiB: 640
+  cpu: 500m
+  storage: 10Gi
+  storageClass: ""
+  # Further sections of tc.toml, such as [[target]], and the variables that they name.
+  config: ""
+  env: []
+  nodeSelector: {}
+  tolerations: []
+
+proxy:
+  replicas: 2
+  # An existing secret with authority.pem, proxy.pem and proxy.key. It is mounted at /run/atone.
+  secret: atone-proxy
+  # Each database's URL is the key NAME-url of that secret. `config` holds further keys of its section in proxy.toml.
+  #   - name: shop
+  #     port: 5432
+  #     config: always_run_as_owner = true
+  databases: []
+  commitBy: creator
+  # How long a stopping proxy waits for its clients to leave. Keep it above the maximum lifetime of a connection in their pools.
+  clientWaitSeconds: 360
+  cpu: 500m
+  memoryMiB: 1024
+  # Further top-level keys and sections of proxy.toml, and the variables that they name.
+  config: ""
+  env: []
+  nodeSelector: {}
+  tolerations: []
+
+serviceMonitor:
+  # It needs the Prometheus Operator.
+  enabled: false
+  # An existing secret whose key `token` has the role monitor.
+  tokenSecret: atone-monitor
+  labels: {}
+
+networkPolicy:
+  enabled: true
+  # Who may reach the database ports. The default is every pod of this namespace.
+  applications:
+    - podSelector: {}
+  # Who may reach the HTTP ports. Add the namespace of Prometheus.
+  operators:
+    - podSelector: {}

@@ -1,0 +1,28 @@
+//! The databases that proxies serve.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The databases that a proxy has announced to this leader, by name.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Databases {
+    pub databases: Vec<Database>,
+}
+
+/// One database.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Database {
+    pub resource: String,
+    /// `served`, `checking` while its primary is being decided or compared, or `unserved` if no proxy is at its primary.
+    pub state: String,
+    /// The identity of its primary.
+    pub primary: String,
+    /// The addresses at which proxies reach the primary.
+    pub addresses: Vec<String>,
+    /// The connected proxies that serve it.
+    pub proxies: Vec<String>,
+    /// The numbers of its losses that no operator has acknowledged.
+    pub open_losses: Vec<u64>,
+}

@@ -1,0 +1,65 @@
+//! Forms a cluster from the key `members`, without an operator.
+//!
+//! The first listed node creates the cluster, and the leader adds each listed node that is no voter yet. A node that has lost its disk
+//! must not create a second cluster, so the first node waits until every other one answers that it belongs to none.
+
+use super::{Cluster, PEER_TIMEOUT};
+use crate::leader::LeaderRef;
+use crate::raft::{ClusterId, PeerMessage, PeerReply, PeerRequest, Role};
+use std::sync::Arc;
+use std::time::Duration;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+impl Cluster {
+    /// Brings the nodes at these addresses into one cluster, and keeps doing so. It never removes a node.
+    pub async fn form(self: Arc<Self>, members: Vec<String>) {
+        let Some((first, others)) = members.split_first() else { return };
+        let mut logged = Vec::new();
+        loop {
+            let obstacles = match self.leader() {
+                Some(leader) => add_missing(&leader, &members).await,
+                None if self.identity().is_none() && *first == self.addresses.grpc => {
+                    Vec::from_iter(self.found_if_first(others).await.err())
+                }
+                None => Vec::new(),
+            };
+            for obstacle in obstacles.iter().filter(|obstacle| !logged.contains(*obstacle)) {
+                tracing::warn!("the cluster does not have all its members yet: {obstacle}");
+            }
+            logged = obstacles;
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Creates the cluster, unless one of the `others` may belong to one.
+    async fn found_if_first(&self, others: &[String]) -> Result<(), String> {
+        // A node describes itself to a sender of any cluster.
+        let message =
+            PeerMessage { cluster: ClusterId::random(), from: 0, to: 0, request: PeerRequest::Describe };
+        for address in others {
+            let reply = self.environment.peers.ask(address, &message, PEER_TIMEOUT).await;
+            let reply = reply.map_err(|error| error.to_string())?;
+            if !matches!(reply, PeerReply::Node(node) if node.member_of.is_none()) {
+                return Err(format!(
+                    "{address} belongs to a cluster. If this node has lost its data, remove its old id there with atone cluster remove"
+                ));
+            }
+        }
+        self.found()
+    }
+}
+
+/// Adds the listed nodes that are no voters. Returns why some could not be added.
+async fn add_missing(leader: &LeaderRef, members: &[String]) -> Vec<String> {
+    let mut obstacles = Vec::new();
+    for address in members {
+        let current = leader.node().members();
+        if !current.iter().any(|member| member.address == *address && member.role == Role::Voter)
+            && let Err(error) = leader.node().add(leader.proposer(), address).await
+        {
+            obstacles.push(error.to_string());
+        }
+    }
+    obstacles
+}

@@ -1,0 +1,62 @@
+//! What the leader knows of one database's `atone.progress`, and whether the database may have been restored.
+
+use crate::state::Millis;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The progress is logged at most this often. A restore to a moment since then is noticed unless this leader fails too.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How far the check for a restore has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::leader) enum RestoreCheck {
+    /// No restore is suspected.
+    #[default]
+    None,
+    /// A proxy has found an older time than the database had. The leader waits for the database's contents.
+    AwaitsContents,
+    /// The comparison is on its way to the log.
+    Proposed,
+}
+
+#[derive(Default)]
+pub(in crate::leader) struct KnownProgress {
+    /// The newest time that the database is known to hold, or 0.
+    newest: Millis,
+    logged_at: Option<Instant>,
+    pub check: RestoreCheck,
+}
+
+impl KnownProgress {
+    pub fn newest(&self) -> Millis {
+        self.newest
+    }
+
+    pub fn advance(&mut self, time: Millis) {
+        self.newest = self.newest.max(time);
+    }
+
+    /// Notes that the database's contents are being logged. The time among them replaces the known one.
+    pub fn propose_comparison(&mut self) {
+        self.newest = 0;
+        self.check = RestoreCheck::Proposed;
+    }
+
+    /// Takes over what the log has, after the leader's last proposal has ended. If a comparison has failed to reach the log, the
+    /// old time comes back, and a proxy asks again.
+    pub fn follow_log(&mut self, logged: Millis) {
+        self.advance(logged);
+        if self.check == RestoreCheck::Proposed {
+            self.check = RestoreCheck::None;
+        }
+    }
+
+    /// The time to log now, if one is due.
+    pub fn take_due(&mut self, logged: Millis) -> Option<Millis> {
+        if self.newest <= logged || self.logged_at.is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
+            return None;
+        }
+        self.logged_at = Some(Instant::now());
+        Some(self.newest)
+    }
+}

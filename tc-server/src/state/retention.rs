@@ -1,0 +1,188 @@
+//! How long finished transactions are kept, and in which form.
+//!
+//! 1. The newest few thousand stay as they are, because the leader still works with them.
+//! 2. Older ones move to the [archive](super::archive). They stay there for an hour, or until the archive exceeds its budget.
+//! 3. After that only the outcome remains, until no late message about the transaction can arrive.
+
+use super::archive::{Archive, Archived, CommittedRows, Header, Record};
+use super::seata::BRIEF_RETENTION_MS;
+use super::{Decision, Effects, HORIZON_MS, Key, Keys, MAX_FINISHED, Millis, State, Transaction};
+use atone_protocol::{DEFAULT_RETENTION_MIB, EXISTENCE, Xid};
+use serde::{Deserialize, Serialize};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+
+/// The first format with the archive and with the rows of commits.
+pub const ARCHIVE_FORMAT: u8 = 8;
+/// The finished transactions that are not archived.
+const RECENT: usize = 5_000;
+/// A tick is due only once this many more have finished, so that one log write archives many.
+const ARCHIVE_BATCH: usize = 500;
+/// The most lock keys that are kept of a committed branch.
+const MAX_ROWS: usize = 16;
+
+/// What is retained of finished transactions beyond [`State::transaction`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Retention {
+    pub(super) budget_mib: Option<u32>,
+    pub(super) archive: Archive,
+    /// The rows of the committed transactions that are not archived yet.
+    pub(super) rows: BTreeMap<Xid, CommittedRows>,
+}
+
+impl Retention {
+    /// Keeps the first keys of each branch of a transaction that is about to release them.
+    pub(super) fn keep_rows(&mut self, xid: Xid, tx: &Transaction) {
+        let is_written = |key: &&Key| !key.is_fence() && !key.index().starts_with(EXISTENCE);
+        let mut rows = CommittedRows::new();
+        for (id, branch) in tx.registered().filter(|(_, branch)| branch.seata().is_none()) {
+            let keys = Vec::from_iter(branch.every_key().filter(is_written).take(MAX_ROWS).cloned());
+            if !keys.is_empty() {
+                rows.push((id, Keys::new(keys)));
+            }
+        }
+        if !rows.is_empty() {
+            self.rows.insert(xid, rows);
+        }
+    }
+}
+
+/// Whether the xid is too old to have a live branch.
+fn is_past_horizon(xid: Xid, now: Millis) -> bool {
+    xid.begun_ms().saturating_add(HORIZON_MS) < now
+}
+
+impl State {
+    /// The archive's budget.
+    pub fn retention_mib(&self) -> u32 {
+        self.retention.budget_mib.unwrap_or(DEFAULT_RETENTION_MIB)
+    }
+
+    /// The memory that the archived transactions take.
+    pub fn archived_bytes(&self) -> u64 {
+        self.retention.archive.bytes()
+    }
+
+    /// A transaction in full, even if it is archived.
+    pub fn retained(&self, xid: Xid) -> Option<Cow<'_, Transaction>> {
+        match self.transaction(xid) {
+            Some(tx) => Some(Cow::Borrowed(tx)),
+            None => Some(Cow::Owned(self.retention.archive.get(xid)?.decode().transaction)),
+        }
+    }
+
+    /// The retained transactions with a lower xid, newest first.
+    pub fn retained_before(&self, xid: Xid) -> impl Iterator<Item = (Xid, Cow<'_, Transaction>)> {
+        let mut recent = self.transactions.range(..xid).rev().peekable();
+        let archived = self.retention.archive.within(Xid::from_u128(0)..=xid).rev();
+        let mut archived = archived.filter(move |(other, _)| *other != xid).peekable();
+        std::iter::from_fn(move || {
+            if recent.peek().map(|(xid, _)| **xid) > archived.peek().map(|(xid, _)| *xid) {
+                recent.next().map(|(xid, tx)| (*xid, Cow::Borrowed(tx.as_ref())))
+            } else {
+                archived.next().map(|(xid, record)| (xid, Cow::Owned(record.decode().transaction)))
+            }
+        })
+    }
+
+    /// Whether a transaction has committed, if it is archived or only its outcome remains.
+    pub(super) fn past_outcome(&self, xid: Xid) -> Option<bool> {
+        match self.retention.archive.get(xid).map(Record::header) {
+            Some(header) => Some(header.committed_at.is_some()),
+            None => self.outcomes.committed(xid),
+        }
+    }
+
+    /// Whether [`Self::apply_retention`] has enough to do at `now`.
+    pub(super) fn is_retention_due(&self, now: Millis) -> bool {
+        self.next_to_forget(now).is_some()
+            || self.format >= ARCHIVE_FORMAT && self.expiries.len() > RECENT + ARCHIVE_BATCH
+            || self.next_archived_to_forget(now).is_some()
+            || self.next_outcome_to_forget(now).is_some()
+    }
+
+    /// Moves finished transactions on to their next form.
+    pub(super) fn apply_retention(&mut self, effects: &mut Effects) {
+        // Archive all but the newest.
+        while self.format >= ARCHIVE_FORMAT
+            && self.expiries.len() > RECENT
+            && let Some((forget_at, xid)) = self.expiries.first().copied()
+        {
+            let Some(finished) = self.take_finished(xid, forget_at, effects) else { continue };
+            if forget_at <= self.clock.saturating_add(BRIEF_RETENTION_MS) {
+                self.reduce_to_outcome(xid, &finished.transaction);
+            } else {
+                self.retention.archive.insert(xid, finished);
+            }
+        }
+
+        // Reduce those whose time or space has run out.
+        while let Some((forget_at, xid)) = self.next_to_forget(self.clock) {
+            if let Some(finished) = self.take_finished(xid, forget_at, effects) {
+                self.reduce_to_outcome(xid, &finished.transaction);
+            }
+        }
+        while let Some(xid) = self.next_archived_to_forget(self.clock)
+            && let Some(archived) = self.retention.archive.remove(xid)
+        {
+            self.reduce_to_outcome(xid, &archived.transaction);
+        }
+
+        // Drop the outcomes that nobody can ask for any more.
+        while let Some(xid) = self.next_outcome_to_forget(self.clock) {
+            self.outcomes.remove_oldest();
+            self.forgotten = self.forgotten.max(xid.begun_ms());
+        }
+    }
+
+    /// Takes a transaction back from the archive, so that it can change again.
+    pub(super) fn unarchive(&mut self, xid: Xid) {
+        let Some(Archived { header, mut transaction, rows }) = self.retention.archive.remove(xid) else {
+            return;
+        };
+        // The id of a saga has been among the ended ones since it was archived.
+        transaction.saga = None;
+        self.transactions.insert(xid, Arc::new(transaction));
+        self.expiries.insert((header.forget_at, xid));
+        self.retention.rows.insert(xid, rows);
+    }
+
+    /// Removes a finished transaction from all maps that hold it unencoded.
+    fn take_finished(&mut self, xid: Xid, forget_at: Millis, effects: &mut Effects) -> Option<Archived> {
+        self.expiries.remove(&(forget_at, xid));
+        self.failed_writes.remove(&xid);
+        self.dependencies.remove(&xid);
+        effects.forgotten.push(xid);
+        let rows = self.retention.rows.remove(&xid).unwrap_or_default();
+        let transaction = Arc::unwrap_or_clone(self.transactions.remove(&xid)?);
+        self.forget_saga(xid, &transaction);
+        Some(Archived {
+            header: Header { committed_at: transaction.committed_at(), forget_at },
+            transaction,
+            rows,
+        })
+    }
+
+    fn reduce_to_outcome(&mut self, xid: Xid, tx: &Transaction) {
+        self.forget_commit(xid, tx);
+        if is_past_horizon(xid, self.clock) {
+            self.forgotten = self.forgotten.max(xid.begun_ms());
+        } else {
+            self.outcomes.insert(xid, tx.decision == Some(Decision::Commit));
+        }
+    }
+
+    fn next_to_forget(&self, now: Millis) -> Option<(Millis, Xid)> {
+        let (at, xid) = self.expiries.first().copied()?;
+        (at <= now || self.expiries.len() > MAX_FINISHED).then_some((at, xid))
+    }
+
+    fn next_archived_to_forget(&self, now: Millis) -> Option<Xid> {
+        let (xid, record) = self.retention.archive.iter().next()?;
+        let is_over_budget = self.archived_bytes() > u64::from(self.retention_mib()) << 20;
+        (is_over_budget || record.header().forget_at <= now).then_some(xid)
+    }
+
+    fn next_outcome_to_forget(&self, now: Millis) -> Option<Xid> {
+        self.outcomes.oldest().filter(|xid| is_past_horizon(*xid, now))
+    }
+}
