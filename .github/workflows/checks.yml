@@ -7,6 +7,7 @@ on:
   schedule:
     - cron: "0 3 * * 0"
   workflow_dispatch:
+  workflow_call:
 
 permissions:
   contents: read

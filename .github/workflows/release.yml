@@ -8,6 +8,16 @@ permissions:
   contents: read
 
 jobs:
+  checks:
+    uses: ./.github/workflows/checks.yml
+
+  advisories:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo install --locked cargo-deny --version '^0.19'
+      - run: cargo deny --locked check --config .ci/deny.toml advisories
+
   build:
     strategy:
       matrix:
@@ -20,11 +30,12 @@ jobs:
         shell: bash
     steps:
       - uses: actions/checkout@v4
-      - name: Build
+      - name: Build with the oldest supported Rust
         # An empty RUSTFLAGS overrides the simulation's flag in .cargo/config.toml.
         run: |
-          curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal
-          RUSTFLAGS='' ~/.cargo/bin/cargo +stable build --release --locked -p atone
+          oldest=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+          curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain "$oldest"
+          RUSTFLAGS='' ~/.cargo/bin/cargo build --release --locked -p atone
       - name: Pack
         run: |
           test "$(target/release/atone --version)" = "atone ${GITHUB_REF_NAME#v}"
@@ -59,8 +70,54 @@ jobs:
           name: clients
           path: packages/*
 
+  # Each architecture is built on its own runner, and `publish` joins them under the release's tag.
+  images:
+    needs: [checks, advisories, build, clients]
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v4
+      - name: Build and push
+        env:
+          TOKEN: ${{ github.token }}
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          for program in proxy:proxy tc:tc-server; do
+            image="ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/atone-${program%:*}:${GITHUB_REF_NAME#v}-$(uname -m)"
+            docker build --file "${program#*:}/deploy/Dockerfile" --tag "$image" .
+            docker push "$image"
+          done
+
+  publish:
+    needs: images
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v4
+      - name: Publish the images and the chart
+        env:
+          TOKEN: ${{ github.token }}
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          registry=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          for image in "$registry"/atone-{proxy,tc}:"$version"; do
+            docker buildx imagetools create --tag "$image" "$image-x86_64" "$image-aarch64"
+          done
+          sed -i "s|^  registry: .*|  registry: $registry|" tc-server/deploy/helm/values.yaml
+          helm package tc-server/deploy/helm --version "$version" --app-version "$version"
+          helm push "atone-$version.tgz" "oci://$registry/charts"
+
   draft:
-    needs: [build, clients]
+    needs: publish
     runs-on: ubuntu-24.04
     permissions:
       contents: write
