@@ -147,7 +147,7 @@ impl MissCheck {
         matches!(self.rows, Rows::Unknown).then_some(&mut self.chosen)
     }
 
-    /// The keys of the rows that may be hidden now, which the statement should wait for. Call it again after that wait.
+    /// The keys of the rows that may be hidden now, which the statement should wait for. Call [`Self::restart`] after that wait.
     pub async fn hidden_now<E: Evaluator>(
         &mut self,
         undecided: &UndecidedRows,
@@ -161,6 +161,17 @@ impl MissCheck {
         self.since = Some(listed.mark);
         self.harmless.extend(hidden.harmless.into_iter().chain(hidden.undone));
         Ok(without_values(hidden.keys))
+    }
+
+    /// Starts the check anew after a wait for hidden rows, so that the undo which has ended the wait does not fail the statement.
+    pub async fn restart<E: Evaluator>(
+        &mut self,
+        undecided: &UndecidedRows,
+        evaluator: &mut E,
+    ) -> Result<(), E::Stop> {
+        undecided.catch_up().await;
+        // Rows that others have hidden meanwhile are left to the check after the statement.
+        self.hidden_now(undecided, evaluator).await.map(drop)
     }
 
     /// Whether an undo since this older mark may concern the statement. The view is not confirmed, since the check afterwards

@@ -149,6 +149,12 @@ impl UndecidedRows {
         }
     }
 
+    /// Waits until the view has every undo that is complete now. The leader's grant of a key can overtake the event of its release.
+    pub async fn catch_up(&self) {
+        // Without a leader the view stays behind, and the check after the statement fails.
+        let _ = Box::pin(self.view.read_confirmed(|_| ())).await;
+    }
+
     /// Whether the database itself shows that none of these tables can have a global lock. `None` stands for all tables.
     pub async fn are_unenlisted(&self, tables: Option<&[String]>) -> bool {
         // If the list cannot be read, any table may be in it.

@@ -46,7 +46,7 @@ pub async fn reserve_for_routines(
     if !locks.is_empty() {
         tx.reservations.request_again(&locks);
         match (KeyWait { kind: Wait::Hidden, ..KeyWait::new(None, begun) }).run(link, tx, locks).await {
-            Ok(_) => drop(check.hidden_now(&resource.undecided, &mut images).await),
+            Ok(_) => { let Ok(()) = check.restart(&resource.undecided, &mut images).await; }
             Err(WaitError::End(end)) => return Err(end),
             Err(error) => return fail_wait(link, tx, error).await.map(|()| None),
         }

@@ -92,7 +92,7 @@ impl<'s> Unplanned<'s> {
             let InSession { link, txn, .. } = &mut trial.session;
             txn.reservations.request_again(&locks);
             await_keys(link, txn, xid, locks, (begun, |timeout| Wait::Hidden.limit(timeout)), place).await?;
-            check.hidden_now(&resource.undecided, &mut trial).await?;
+            check.restart(&resource.undecided, &mut trial).await?;
             let InSession { link, txn, .. } = &mut trial.session;
             if txn.is_at_start(link) {
                 renew_snapshot(link, txn).await?;
