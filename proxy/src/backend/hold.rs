@@ -74,7 +74,7 @@ impl Hold {
 
     /// Runs a statement that may itself wait for the rows, as one does that scans the table which it joins to its SKIP LOCKED
     /// query. They are released when it ends, or as soon as anybody waits. The flag is false if that was before its end.
-    pub async fn around<T>(hold: Option<Self>, run: impl Future<Output = T>) -> (T, bool) {
+    pub async fn run_while_held<T>(hold: Option<Self>, run: impl Future<Output = T>) -> (T, bool) {
         let mut run = pin!(run);
         let Some(hold) = hold else { return (run.await, true) };
         let done = tokio::select! {

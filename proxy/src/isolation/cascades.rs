@@ -33,7 +33,8 @@ impl Cascade {
         self.keys.iter().fold(written.to_owned(), |parents, key| {
             let referencing = Vec::from_iter(key.columns.iter().map(|(child, _)| quote(child))).join(", ");
             let referenced = Vec::from_iter(key.columns.iter().map(|(_, parent)| quote(parent))).join(", ");
-            let (schema, table) = (quote(&key.child.0), quote(&key.child.1));
+            let schema = quote(&key.child.0);
+            let table = quote(&key.child.1);
             format!("SELECT * FROM {schema}.{table} WHERE ({referencing}) IN (SELECT {referenced} FROM ({parents}) p)")
         })
     }
@@ -49,7 +50,7 @@ pub struct Cascading<'a> {
 }
 
 impl Cascading<'_> {
-    /// Whether it sets off this foreign key's action.
+    /// Whether the write sets off this foreign key's action.
     fn sets_off(&self, key: &Reference) -> bool {
         let is_assigned = |column: &str| self.assigned.iter().any(|name| name.eq_ignore_ascii_case(column));
         match self.intent {
@@ -59,12 +60,12 @@ impl Cascading<'_> {
         }
     }
 
-    /// Whether it may change rows of other tables.
+    /// Whether the write may change rows of other tables.
     pub fn has_cascades(&self) -> bool {
         self.table.cascades.iter().any(|key| self.sets_off(key))
     }
 
-    /// Its cascades that end in a table with undecided rows of other transactions. `child_of` looks a referencing table up.
+    /// The write's cascades that end in a table with undecided rows of other transactions. `child_of` looks a referencing table up.
     pub async fn contended<F: Future<Output = Option<Arc<Entry>>>>(
         &self,
         undecided: &UndecidedRows,

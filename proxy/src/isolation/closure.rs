@@ -59,7 +59,7 @@ impl Drop for Reservation {
 }
 
 impl Closure {
-    /// For the session with this connection id.
+    /// A closure for the session with this connection id.
     pub fn new<'t>(
         coordinator: &Client,
         (resource, session): (&str, u64),
@@ -118,7 +118,8 @@ fn fence_keys<'t>(tables: impl IntoIterator<Item = &'t str>) -> Vec<LockKey> {
 /// Renews a closure until its sender is dropped.
 async fn keep(reservation: Reservation, mut reopens: watch::Receiver<Option<Instant>>) {
     loop {
-        let (renewal, until) = (Instant::now() + RENEW, *reopens.borrow_and_update());
+        let renewal = Instant::now() + RENEW;
+        let until = *reopens.borrow_and_update();
         match tokio::time::timeout_at(until.map_or(renewal, |until| until.min(renewal)), reopens.changed())
             .await
         {

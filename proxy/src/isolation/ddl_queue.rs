@@ -41,7 +41,7 @@ pub struct QueuedDdl {
 }
 
 impl QueuedDdl {
-    /// Their `children` are closed too, because a write to a child locks its parent's key.
+    /// The tables' `children` are closed too, because a write to a child locks its parent's key.
     pub fn new(site: FenceSite, children: BTreeSet<String>) -> Self {
         let tables = tables_of(&site.reach).chain(children.iter().map(String::as_str));
         let closure = Closure::new(&site.coordinator, (site.backend.name(), site.session), tables);
@@ -93,7 +93,8 @@ impl QueuedDdl {
         (interrupt, victim): (Interrupt, Victim),
         cancelled: impl Future<Output = ()>,
     ) -> Result<bool, CallError> {
-        let (begun, mut cancelled) = (Instant::now(), std::pin::pin!(cancelled));
+        let begun = Instant::now();
+        let mut cancelled = std::pin::pin!(cancelled);
         let left = || wait.saturating_sub(begun.elapsed());
         loop {
             tokio::select! {
@@ -102,7 +103,7 @@ impl QueuedDdl {
             }
             match self.site.try_raise(left()).await {
                 Ok(holder) => {
-                    self.fence = Some(self.site.clone().stand(holder, interrupt, victim));
+                    self.fence = Some(self.site.clone().keep_raised(holder, interrupt, victim));
                     return Ok(true);
                 }
                 Err(CallError::Refused(Refusal::Conflict { holder_status, .. }))
@@ -138,7 +139,7 @@ impl QueuedDdl {
 pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) -> Result<Fence, CallError> {
     let begun = Instant::now();
     let refusal = match site.try_raise(wait).await {
-        Ok(holder) => return Ok(site.stand(holder, interrupt, Victim::Statement)),
+        Ok(holder) => return Ok(site.keep_raised(holder, interrupt, Victim::Statement)),
         Err(refusal @ CallError::Refused(_)) if begun.elapsed() < wait => refusal,
         Err(error) => return Err(error),
     };
@@ -169,7 +170,7 @@ pub struct DdlWatch {
 pub struct Mentioned {
     /// As lock keys name it, or [`FENCE`] for the whole database.
     pub table: String,
-    /// Its schema occurs too.
+    /// The table's schema occurs too.
     pub is_qualified: bool,
     since: Instant,
 }
@@ -180,7 +181,7 @@ impl Mentioned {
         session.is_in_transaction_since(self.since)
     }
 
-    /// Its schema and its own name.
+    /// The table's schema and its own name.
     pub fn parts(&self) -> (&str, &str) {
         self.table.split_once('.').unwrap_or_default()
     }

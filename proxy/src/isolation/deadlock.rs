@@ -212,7 +212,8 @@ impl DeadlockMonitor {
 
     /// Runs forever. The database is queried only while some statement runs long.
     pub async fn watch(self: Arc<Self>, backend: Arc<Backend>) {
-        let (mut before, mut pause) = (BTreeSet::new(), Duration::ZERO);
+        let mut before = BTreeSet::new();
+        let mut pause = Duration::ZERO;
         loop {
             if self.state().is_idle() {
                 self.begun.notified().await;

@@ -89,7 +89,7 @@ impl Duplicate {
         let is_in_index =
             |key: &&LockKey| key.table() == entry.name && index.is_some_and(|(name, _)| key.index() == name);
         // A trigger may have stored other values than the statement gives.
-        let has_triggers = entry.postgres.fires || !entry.triggers.is_empty();
+        let has_triggers = entry.postgres.has_triggers || !entry.triggers.is_empty();
         let reserved = reserved.exclusive.iter().filter(|key| !has_triggers && is_in_index(key));
         Some(Self {
             entry: entry.clone(),

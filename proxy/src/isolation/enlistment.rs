@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 /// A lease costs two log writes and its renewals, so it is taken only after this many local writes.
 const WRITES_BEFORE_LEASE: u32 = 16;
-/// It is not renewed after this long without a local write.
+/// The lease is not renewed after this long without a local write.
 const IDLE: Duration = Duration::from_secs(10);
 /// The longest wait for statements on newly enlisted tables before the lease is renewed anyway.
 const DRAIN_WAIT: Duration = Duration::from_millis(300);
@@ -142,7 +142,8 @@ impl Enlistment {
             while self.state().writes < WRITES_BEFORE_LEASE {
                 self.wanted.notified().await;
             }
-            let (mut holder, mut written) = (rand::random(), Instant::now());
+            let mut holder = rand::random();
+            let mut written = Instant::now();
             while written.elapsed() < IDLE {
                 if !self.state().busy().is_empty() {
                     let _ = tokio::time::timeout(DRAIN_WAIT, self.await_drained()).await;

@@ -78,7 +78,7 @@ impl FenceSite {
     }
 
     /// Keeps a raised fence up. `interrupt` stops the statement if it becomes a deadlock victim, or loses its fence.
-    pub(super) fn stand(self, holder: Holder, interrupt: Interrupt, victim: Victim) -> Fence {
+    pub(super) fn keep_raised(self, holder: Holder, interrupt: Interrupt, victim: Victim) -> Fence {
         let ((lift, asked), (done, lifted)) = (oneshot::channel(), oneshot::channel());
         tasks::spawn("fence", async move {
             self.keep(holder, Arc::new(InterruptGate::new(interrupt)), asked, victim).await;
@@ -126,7 +126,8 @@ impl FenceSite {
                     }
                 }
                 Err(error) => {
-                    let (xid, resource) = (holder.0, self.backend.name());
+                    let xid = holder.0;
+                    let resource = self.backend.name();
                     tracing::warn!(%xid, resource, %error, "cannot renew a fence; it expires {LEASE:?} after its last renewal");
                 }
             }
@@ -140,7 +141,8 @@ impl FenceSite {
         if backend.is_read_only() {
             return Err(read_only(backend));
         }
-        let (xid, branch) = (coordinator.new_xid(Duration::ZERO, false), ids::branch());
+        let xid = coordinator.new_xid(Duration::ZERO, false);
+        let branch = ids::branch();
         coordinator.begin(xid, &format!("fence of connection {}", self.session), LEASE).await?;
         let shared = match &self.reach {
             Reach::Tables(Tables { written, referred }) => {
@@ -149,7 +151,8 @@ impl FenceSite {
             }
             Reach::Everything => vec![LockKey::fence(FENCE, false)],
         };
-        let (resource, lineage) = (backend.name().to_owned(), Some(backend.lineage()));
+        let resource = backend.name().to_owned();
+        let lineage = Some(backend.lineage());
         let register = Register {
             xid,
             branch,

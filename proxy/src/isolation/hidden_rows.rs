@@ -28,9 +28,9 @@ pub struct Hidden {
     pub holders: BTreeSet<Xid>,
     /// The branches that hide none.
     pub harmless: BTreeSet<BranchId>,
-    /// Those that hide the rows in `keys`.
+    /// The branches that hide the rows in `keys`.
     pub hiders: BTreeSet<BranchId>,
-    /// Those that have just been undone.
+    /// The branches that have just been undone.
     pub undone: Vec<BranchId>,
 }
 
@@ -87,7 +87,7 @@ impl Chosen {
         &self.tables
     }
 
-    /// What it says of each use of a table.
+    /// What the statement says of each use of a table.
     pub fn restrictions_mut(&mut self) -> impl Iterator<Item = &mut Restriction> {
         self.tables.iter_mut().map(|table| &mut table.by)
     }
@@ -103,7 +103,7 @@ impl Chosen {
         }
     }
 
-    /// Whether it has no table in which a row could be hidden.
+    /// Whether the statement has no table in which a row could be hidden.
     pub fn is_empty(&self) -> bool {
         self.tables.is_empty()
     }
@@ -135,7 +135,8 @@ impl Chosen {
         let tables = self.tables.iter().map(|table| table.entry.name.clone()).collect();
         // The answer only decides whether a large write closes its tables first.
         let Ok(listed) = undecided.list(None, Scope::Tables(tables), None, 1).await else { return Ok(None) };
-        let (records, mut matches) = (undecided.images(&listed.branches).await, Vec::new());
+        let records = undecided.images(&listed.branches).await;
+        let mut matches = Vec::new();
         for table in &self.tables {
             let mut images = Vec::new();
             for images_of_branch in &records {

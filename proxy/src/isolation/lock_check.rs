@@ -122,7 +122,7 @@ pub struct ReadCheck<'a> {
 
 /// Rows of a SKIP LOCKED read that global transactions hold.
 pub struct HeldRows {
-    /// Their positions among the read's rows.
+    /// The rows' positions among the read's rows.
     pub rows: Vec<usize>,
     /// The first conflict, to report if they cannot be skipped.
     pub conflict: CheckError,
@@ -279,7 +279,8 @@ impl LockCheck<'_> {
         limit: usize,
     ) -> Result<Option<HeldRows>, CheckError> {
         let mut positions: BTreeMap<LockKey, usize> = rows.into_iter().zip(0..).collect();
-        let (mut rows, mut first) = (Vec::new(), None);
+        let mut rows = Vec::new();
+        let mut first = None;
         while rows.len() < limit {
             let error = match self.await_free(wanted.clone(), Duration::ZERO).await {
                 Ok(()) => break,
@@ -373,7 +374,8 @@ mod tests {
 
     #[test]
     fn too_many_keys_are_checked_by_table() {
-        let (fits, exceeds) = (request(CHECK_LIMIT), request(CHECK_LIMIT + 1));
+        let fits = request(CHECK_LIMIT);
+        let exceeds = request(CHECK_LIMIT + 1);
         assert_eq!((fits.locks.len(), fits.tables.written.len()), (CHECK_LIMIT, 0));
         assert_eq!((exceeds.locks.len(), exceeds.tables.written), (0, ["s.t".to_owned()].into()));
     }

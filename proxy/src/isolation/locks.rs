@@ -17,7 +17,7 @@ const KEY_LIMIT: usize = 256;
 pub struct Locks {
     pub exclusive: KeySet,
     pub shared: KeySet,
-    /// Those of counter updates, which are compatible only with each other.
+    /// The locks of counter updates, which are compatible only with each other.
     pub counter: KeySet,
 }
 

@@ -42,7 +42,7 @@ pub struct MissCheck {
     /// The mark from before the statement's snapshot.
     since: Option<UndoMark>,
     rows: Rows,
-    /// Its conditions. They are empty if it names its rows.
+    /// The statement's conditions. They are empty if it names its rows.
     chosen: Chosen,
     /// The branches whose undo would not matter.
     harmless: BTreeSet<BranchId>,
@@ -51,23 +51,23 @@ pub struct MissCheck {
 /// What is known of the rows that a statement should find.
 #[derive(Debug, Clone)]
 enum Rows {
-    /// It gives their keys. If it has found as many rows, it has missed none.
+    /// The statement gives the keys of its rows. If it has found as many rows, it has missed none.
     Named(Vec<LockKey>),
-    /// Their keys were read just before it ran, and no other row was hidden then.
+    /// The keys were read just before the statement ran, and no other row was hidden then.
     Read(Vec<LockKey>),
-    /// Their keys cannot be read beforehand, as for a routine. Its conditions are evaluated on the images of other branches.
+    /// The keys cannot be read beforehand, as for a routine. The statement's conditions are evaluated on the images of other branches.
     Unknown,
-    /// It has failed, because a row with one of its unique values exists.
+    /// The write has failed, because a row with one of its unique values exists.
     Duplicate(Box<Duplicate>),
 }
 
 /// What the view says about a statement that has run.
 pub enum Finding {
-    /// It has missed no row.
+    /// The statement has missed no row.
     Clear,
-    /// It has missed no row, unless one of these is undone.
+    /// The statement has missed no row, unless one of these is undone.
     Suspects(Suspects),
-    /// It may have missed a row.
+    /// The statement may have missed a row.
     Missed,
     /// No leader has confirmed the view.
     Unchecked(CallError),
@@ -110,13 +110,13 @@ fn without_values(keys: KeySet) -> Locks {
 }
 
 impl MissCheck {
-    /// For a statement that gives the keys of all its rows, and is about to run.
+    /// The check for a statement that gives the keys of all its rows, and is about to run.
     pub fn of_named_rows(undecided: &UndecidedRows, xid: Option<Xid>, keys: Vec<LockKey>) -> Self {
         let since = undecided.mark();
         Self { xid, since, rows: Rows::Named(keys), chosen: Chosen::default(), harmless: BTreeSet::new() }
     }
 
-    /// For a statement that has waited for its rows, and is about to run. `keys` is `None` if they could not all be read.
+    /// The check for a statement that has waited for its rows, and is about to run. `keys` is `None` if they could not all be read.
     pub fn after_wait(
         undecided: &UndecidedRows,
         xid: Option<Xid>,
@@ -126,12 +126,12 @@ impl MissCheck {
         Self { xid, since: undecided.mark(), rows: keys.map_or(Rows::Unknown, Rows::Read), chosen, harmless }
     }
 
-    /// For a statement whose rows cannot be read beforehand. Call [`Self::hidden_now`] before it runs.
+    /// The check for a statement whose rows cannot be read beforehand. Call [`Self::hidden_now`] before it runs.
     pub fn of_conditions(chosen: Chosen, xid: Option<Xid>) -> Self {
         Self { xid, since: None, rows: Rows::Unknown, chosen, harmless: BTreeSet::new() }
     }
 
-    /// For a write that has failed with a duplicate-key error. `since` is a mark from before it ran.
+    /// The check for a write that has failed with a duplicate-key error. `since` is a mark from before it ran.
     pub fn of_duplicate(duplicate: Duplicate, xid: Option<Xid>, since: Option<UndoMark>) -> Self {
         Self {
             xid,
@@ -261,7 +261,8 @@ impl MissCheck {
         if planted(Bug::IgnoreHiddenRows) {
             return Finding::Clear;
         }
-        let (xid, since) = (self.xid, self.since);
+        let xid = self.xid;
+        let since = self.since;
         let holders = |view: &Database| match &self.rows {
             Rows::Duplicate(duplicate) => {
                 let is_meant = |key: &LockKey| {
@@ -270,7 +271,8 @@ impl MissCheck {
                 view.holders_of_any(duplicate.table(), is_meant, xid, since)
             }
             Rows::Named(_) | Rows::Read(_) | Rows::Unknown => {
-                let (keys, columns) = (self.keys(), self.chosen.columns());
+                let keys = self.keys();
+                let columns = self.chosen.columns();
                 view.holders_of(&KeyWatch { xid, since, keys, columns, harmless: &self.harmless })
             }
         };

@@ -91,7 +91,8 @@ impl ReadSet {
         let Some(mut records) = undone.collect::<Option<Vec<_>>>().filter(|_| listed.undone.is_some()) else {
             return repeat;
         };
-        let (mut writers, mut absent) = (BTreeSet::new(), Vec::new());
+        let mut writers = BTreeSet::new();
+        let mut absent = Vec::new();
         for (branch, images) in listed.branches.iter().zip(undecided.images(&listed.branches).await) {
             match images {
                 Images::Known(record) => records.push((Some(branch.xid), record)),
@@ -125,7 +126,8 @@ impl ReadSet {
     ) -> Result<BTreeSet<Option<Xid>>, E::Stop> {
         let mut found = BTreeSet::new();
         for table in &self.uses {
-            let (mut labels, mut images) = (Vec::new(), Vec::new());
+            let mut labels = Vec::new();
+            let mut images = Vec::new();
             for (label, record) in records {
                 for effect in record.effects() {
                     let shape = &*record.tables[effect.row.table as usize];

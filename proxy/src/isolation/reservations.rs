@@ -38,15 +38,15 @@ pub struct Reservations {
     resource: Arc<str>,
     counters: DeclaredCounters,
     session: u64,
-    /// For the statements that have not finished.
+    /// The reservations of statements that have not finished.
     expected: Reserved,
-    /// For those that have.
+    /// The reservations of statements that have finished.
     kept: Reserved,
     /// The fence keys of the closed tables that the local transaction uses.
     entered: Reserved,
-    /// Those that the next request replaces.
+    /// The reservations that the next request replaces.
     superseded: Vec<Ticket>,
-    /// For a running statement with too many keys.
+    /// The tables that are closed for a running statement with too many keys.
     closure: Option<Closure>,
     /// The running statement takes the first rows in some order, as the workers of a queue do.
     takes_first_rows: bool,

@@ -39,9 +39,9 @@ const MAX_COUNTER_KEYS: u32 = 100;
 /// How a statement waits for keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    /// For rows that it sees. If it does not wait, it meets their global locks later.
+    /// A wait for rows that the statement sees. Without the wait, the statement meets their global locks later.
     Visible,
-    /// For hidden rows. Nothing meets those later, so a session that does not wait gets the lock error here.
+    /// A wait for hidden rows. Nothing meets those later, so a session that does not wait gets the lock error here.
     Hidden,
 }
 
@@ -86,9 +86,9 @@ pub struct RowWait<'a> {
     pub xid: Option<Xid>,
     /// The keys whose values it gives.
     pub given: Locks,
-    /// It can match no rows besides those of the given keys.
+    /// The statement can match no rows besides those of the given keys.
     pub names_all_rows: bool,
-    /// Its conditions on the tables whose rows it locks. Empty if no row can be hidden from it.
+    /// The statement's conditions on the tables whose rows it locks. Empty if no row can be hidden from it.
     pub conditions: Chosen,
     pub intent: Intent,
     pub mode: LockMode,
@@ -147,7 +147,7 @@ impl RowWait<'_> {
         own.any(|branch| branch.shared.iter().any(|key| keys.contains(key)))
     }
 
-    /// Whether it writes or references more rows than it can reserve, and global transactions seem to write those too. Where that is
+    /// Whether the statement writes or references more rows than it can reserve, and global transactions seem to write those too. Where that is
     /// not known, a DELETE is taken to remove old rows.
     async fn is_large<W: Waiter>(&self, waiter: &mut W, locks: &Locks) -> Result<bool, W::Stop> {
         let keys = match self.intent {
@@ -172,7 +172,7 @@ impl RowWait<'_> {
         let mut reserved = Locks::default();
         let mut has_all_keys = true;
         let mut harmless = BTreeSet::new();
-        // Under steady traffic some row always matches perhaps, so such rows are awaited only once.
+        // Rows whose condition cannot be evaluated are awaited once. Under steady traffic there is always another, so waiting for all would starve.
         let mut least = Match::Perhaps;
         let mut restarts = 0;
         for round in 1..=rounds {

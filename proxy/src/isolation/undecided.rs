@@ -34,11 +34,11 @@ const OUTAGE_POLL: Duration = Duration::from_millis(250);
 /// What is known of a listed branch's rows.
 #[derive(Debug, Clone)]
 pub enum Images {
-    /// It has committed locally. Its tables may have been altered since: see [`UndoRecord::adapt`].
+    /// The branch has committed locally. Its tables may have been altered since: see [`UndoRecord::adapt`].
     Known(Arc<UndoRecord>),
-    /// It has not committed locally, or has finished since it was listed.
+    /// The branch has not committed locally, or has finished since it was listed.
     Absent,
-    /// It has just been undone.
+    /// The branch has just been undone.
     Undone,
     /// The record is too large, damaged or another tenant's, or the query has failed. Only its keys are known.
     Unreadable,

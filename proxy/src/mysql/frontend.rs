@@ -13,7 +13,8 @@ impl Frontend {
     /// Connects a client to the database and relays its authentication.
     pub async fn accept(self: &Arc<Self>, client: TcpStream, origin: Origin) -> Option<(Session, Ticket)> {
         let backend = &self.resource.backend;
-        let (resource, client) = (backend.name(), Packets::new(Stream::Plain(client)));
+        let resource = backend.name();
+        let client = Packets::new(Stream::Plain(client));
         if !self.route.allows(origin) {
             tracing::warn!(resource, client = %origin.address, "refused a client: it is not in allow_from");
             return send_refusal(client, &error::host_not_allowed(origin.address)).await;

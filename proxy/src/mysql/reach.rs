@@ -108,7 +108,7 @@ async fn reach_without_query(link: &Link, sql: &Sql) -> Reach {
     link.mysql.reach(names, schema.as_deref(), only_deletes(plan)).await
 }
 
-/// Whether it is a single DELETE.
+/// Whether the statement is a single DELETE.
 fn only_deletes(plan: &Plan) -> bool {
     plan.starts_with(&["DELETE"]) && !plan.may_be_multi_statement()
 }

@@ -34,7 +34,7 @@ pub(super) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
     for (at, shape) in record.tables.iter().enumerate() {
         let entry = backend.cached_entry(&shape.schema, &shape.name).await.ok()??;
         let table = entry.restorable().ok()?;
-        if entry.postgres.fires
+        if entry.postgres.has_triggers
             || table.is_keyless()
             || Shape::of(table) != **shape
             || !(entry.cascades.is_empty() || keeps_keys(record, at, table))

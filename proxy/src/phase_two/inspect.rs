@@ -83,7 +83,7 @@ async fn add_rows(
     current: &[Option<Row>],
     known: &[bool],
     inspection: &mut Inspection,
-    (most, all): (usize, bool),
+    (max_rows, all): (usize, bool),
 ) -> Result<(), BackendError> {
     let (mut asked, mut others) = (Vec::new(), Vec::new());
     for (at, (row_entry, before)) in record.rows.iter().zip(record.first_images()).enumerate() {
@@ -111,7 +111,7 @@ async fn add_rows(
     }
     let mut bytes = 0;
     for (at, images, state) in &asked {
-        if inspection.rows.len() == most || bytes > MAX_BYTES {
+        if inspection.rows.len() == max_rows || bytes > MAX_BYTES {
             break;
         }
         let row = inspected_row(tx, record, *at, images, state).await?;

@@ -78,7 +78,9 @@ impl Undo<'_> {
             }
             match refusal {
                 Some(why) if later.len() == count => {
-                    let quiet = later.iter().any(|step| entry_of(record, entries, step).1.quiet.is_some());
+                    let quiet = later
+                        .iter()
+                        .any(|step| entry_of(record, entries, step).1.suppressible_foreign_keys.is_some());
                     how = match (how, &why) {
                         (Strategy::Plain, Stop::Blocked(_)) => Strategy::AllowOwnCascades,
                         (Strategy::Plain | Strategy::AllowOwnCascades, _) if quiet => Strategy::Unchecked,
@@ -115,7 +117,7 @@ impl Undo<'_> {
         let Some(step) = entry.table.as_ref().ok().and_then(|table| merged(table, steps)) else {
             return Ok(false);
         };
-        let quiet = entry.quiet.is_some() && entry.postgres.fires;
+        let quiet = entry.suppressible_foreign_keys.is_some() && entry.postgres.has_triggers;
         match self.tx.take(entry, &step, quiet).await {
             Ok(()) => {
                 self.unchecked.extend(quiet.then_some(at));
@@ -141,8 +143,8 @@ impl Undo<'_> {
         for step in steps {
             let (at, entry) = entry_of(record, entries, step);
             let is_next = step.rows.iter().filter(|row| waiting.insert(**row)).count() == step.rows.len();
-            let unnoticed =
-                entry.quiet.is_some() || tables[at].referenced.is_empty() && entry.cascades.is_empty();
+            let unnoticed = entry.suppressible_foreign_keys.is_some()
+                || tables[at].referenced.is_empty() && entry.cascades.is_empty();
             let mut values = step.to.iter().flat_map(|row| tables[at].columns.iter().zip(&row.0));
             let exact =
                 values.all(|(column, value)| value.as_ref().is_none_or(|value| column.kind.is_exact(value)));
@@ -152,7 +154,7 @@ impl Undo<'_> {
                 && exact
                 && let Some([delete, insert]) = recreated(record, tables, step)
             {
-                self.tx.take(entry, &delete, entry.quiet.is_some()).await?;
+                self.tx.take(entry, &delete, entry.suppressible_foreign_keys.is_some()).await?;
                 self.unchecked.insert(at);
                 *step = Cow::Owned(insert);
                 return Ok(true);
@@ -170,7 +172,8 @@ impl Undo<'_> {
         how: Strategy,
     ) -> Result<Option<Stop>, Stop> {
         let (at, entry) = entry_of(record, entries, step);
-        let quiet = entry.quiet.is_some() && (entry.postgres.fires || how == Strategy::Unchecked);
+        let quiet = entry.suppressible_foreign_keys.is_some()
+            && (entry.postgres.has_triggers || how == Strategy::Unchecked);
         match self.tx.take(entry, step, quiet).await {
             Ok(()) => {
                 if quiet {
@@ -201,7 +204,10 @@ impl Undo<'_> {
     ) -> Result<Option<String>, Stop> {
         let Some(row_entry) = step.rows.last().and_then(|row| record.rows.get(*row)) else { return Ok(None) };
         let entry = &entries[row_entry.table as usize];
-        if how == Strategy::Unchecked && entry.quiet.is_some() && self.tx.quiet_steps_never_cascade() {
+        if how == Strategy::Unchecked
+            && entry.suppressible_foreign_keys.is_some()
+            && self.tx.quiet_steps_never_cascade()
+        {
             return Ok(None);
         }
         let (Some(from), Ok(table)) = (step.from.as_deref(), &entry.table) else { return Ok(None) };
@@ -245,7 +251,7 @@ impl Undo<'_> {
         let mut restored = BTreeMap::new();
         for (at, (row_entry, first)) in record.rows.iter().zip(firsts.iter().copied()).enumerate() {
             let entry = &entries[row_entry.table as usize];
-            let (Some(keys), Ok(table)) = (&entry.quiet, &entry.table) else { continue };
+            let (Some(keys), Ok(table)) = (&entry.suppressible_foreign_keys, &entry.table) else { continue };
             if !self.unchecked.contains(&(row_entry.table as usize)) {
                 continue;
             }

@@ -38,14 +38,14 @@ pub struct Binding {
     committed: Option<Xid>,
     /// The targets and lanes of the messages that the open local transaction has published.
     published: Mutex<Vec<(String, Lane)>>,
-    /// Its server is no longer the primary. The session is closed once it is idle, so that its pool replaces it.
+    /// The session's server is no longer the primary. The session is closed once it is idle, so that its pool replaces it.
     pub is_stranded: bool,
-    /// Of the running write.
+    /// Whether the running autocommit write may run again after a lock conflict.
     pub retry: Retry,
     pub open_branch: OpenBranch,
     pub prepared: PreparedWrites,
     pub write_log: Arc<WriteLog>,
-    /// For [`Self::rolled_back`], which begins anew before each statement.
+    /// The timer of [`Self::rolled_back`], which begins anew before each statement.
     poll_timer: ReusableTimer,
 }
 

@@ -37,7 +37,7 @@ pub struct Branch {
     /// The size of the captured rows.
     pub bytes: usize,
     /// Foreign-key or referenced columns may have been updated. Only the images show whether they changed.
-    pub relinked: bool,
+    pub may_change_references: bool,
     /// Rows that referenced a missing parent before the branch, or were that parent, by table index and canonical key.
     pub orphans: BTreeSet<(usize, Datum)>,
     /// Set once it has writes that are not captured, and so must be prepared: the tables that those may have changed.
@@ -88,9 +88,9 @@ pub struct PostgresBranch {
     /// DDL may have truncated, dropped or altered tables, or added foreign keys.
     pub takes_tables: bool,
     /// The tables that local DDL has altered, or given triggers or unique indexes.
-    pub named: Vec<String>,
+    pub altered_tables: Vec<String>,
     /// Tables with foreign keys were created, and have no known rows yet.
-    pub links: bool,
+    pub created_foreign_keys: bool,
     /// The schema versions that the session has read under its table locks, by OID.
     pub versions: BTreeMap<u32, Version>,
     /// The OID that each name of a self-contained write has been confirmed to mean, under the same locks.
@@ -138,7 +138,7 @@ pub enum Change {
         /// The row before the statement; `Some(None)` if it did not exist. `None` if it is unknown or the row
         /// was deleted.
         old: Option<Option<Captured>>,
-        /// Its foreign-key or referenced values may have changed.
+        /// The row's foreign-key or referenced values may have changed.
         linked: bool,
         /// Groups the rows of one statement.
         statement: usize,
@@ -166,7 +166,7 @@ impl Branch {
             tables: Vec::new(),
             changes: Vec::with_capacity(USUAL_CHANGES),
             bytes: 0,
-            relinked: false,
+            may_change_references: false,
             orphans: BTreeSet::new(),
             xa: None,
             written_rows: Default::default(),
@@ -197,10 +197,10 @@ impl Branch {
         !uncaptured.is_empty()
             || !unexplained.is_empty()
             || !moved.is_empty()
-            || self.tables.iter().any(|entry| entry.postgres.fires)
+            || self.tables.iter().any(|entry| entry.postgres.has_triggers)
     }
 
-    /// Whether it has done more than lock rows.
+    /// Whether the branch has done more than lock rows.
     pub fn has_writes(&self) -> bool {
         self.changes.iter().any(|change| !matches!(change, Change::Locked { .. }))
             || !self.postgres.uncaptured.is_empty()
@@ -284,7 +284,7 @@ impl Branch {
         let description = self.description(table).filter(|table| table.refers_or_is_referred_to());
         // An upsert may have updated the row instead of inserting it.
         let surely = gone || new && assigned.is_empty();
-        let fires = self.tables.get(table).is_some_and(|entry| entry.postgres.fires);
+        let fires = self.tables.get(table).is_some_and(|entry| entry.postgres.has_triggers);
         let touched = description.is_some_and(|table| new || fires || table.assigns_references(assigned));
         let unknown = description.is_some() && touched && !surely;
         let linked = |row: &Captured, old: &Option<Option<Captured>>| match old {
@@ -294,7 +294,7 @@ impl Branch {
             None => unknown,
         };
         let linked: Vec<bool> = rows.iter().map(|(row, old)| linked(row, old)).collect();
-        self.relinked |= unknown && rows.iter().any(|(_, old)| old.is_none());
+        self.may_change_references |= unknown && rows.iter().any(|(_, old)| old.is_none());
         self.bytes += rows.iter().map(size).sum::<usize>();
         self.postgres.statements += 1;
         let statement = self.postgres.statements;
@@ -340,7 +340,8 @@ impl Branch {
 
     /// The before images whose foreign keys the undo will write, each with its table index.
     pub fn relinked_rows<'b>(&'b self, after: &AfterImages) -> Vec<(usize, &'b Captured)> {
-        let (mut seen, mut rows) = (BTreeSet::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        let mut rows = Vec::new();
         for change in &self.changes {
             match change {
                 Change::Updated(table, row) | Change::Deleted(table, row) | Change::Moved(table, row, _) => {

@@ -144,7 +144,8 @@ pub async fn confirm_primary(binding: &mut Binding, server: &str) -> Result<(), 
         binding.is_stranded = true;
         return Err(ClientError::not_primary());
     }
-    let (resource, name) = (binding.resource(), binding.resource().backend.name());
+    let resource = binding.resource();
+    let name = binding.resource().backend.name();
     if resource.rules.refuses_after_loss && resource.coordinator.has_lost_commits(name) {
         let why = format!(
             "database '{name}' has lost commits, and takes no global transaction before `atone lost ack`"
@@ -200,7 +201,8 @@ async fn join<S: ControlSession>(
     xid: Option<&str>,
     scope: Scope,
 ) -> Result<Xid, ControlError<S::End>> {
-    let (binding, xid) = (session.binding(), parse_xid(xid)?);
+    let binding = session.binding();
+    let xid = parse_xid(xid)?;
     binding.check_same(xid)?;
     if binding.is_bound() {
         if scope == Scope::Session {

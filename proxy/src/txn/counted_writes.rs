@@ -32,7 +32,7 @@ pub struct LargeObjectWrites {
     pub opened_for_writing: BTreeSet<u32>,
     /// Such a message has written an open object.
     pub has_written_open_object: bool,
-    /// It has deleted an object, or SQL has overwritten a page.
+    /// The transaction has deleted an object, or SQL has overwritten a page.
     pub has_other_change: bool,
 }
 

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 pub(super) const COUNTER_MARK: &str = "counter update";
 
 impl Change {
-    /// Its row, if it may be an update that keeps the key.
+    /// The change's row, if it may be an update that keeps the key.
     pub(super) fn updated_row(&self) -> Option<&Captured> {
         match self {
             Self::Updated(_, row) | Self::Left { row, gone: false, new: false, .. } => Some(row),

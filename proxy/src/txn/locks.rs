@@ -126,7 +126,7 @@ impl Locks {
 
 /// Whether the undo relies on the server's checks at each step.
 fn checked_by_step(entry: &crate::backend::Entry) -> bool {
-    entry.quiet.is_none() || entry.postgres.layout.is_none()
+    entry.suppressible_foreign_keys.is_none() || entry.postgres.layout.is_none()
 }
 
 fn has_references(row: &Captured) -> bool {
@@ -167,7 +167,7 @@ mod tests {
             name: "c".into(),
             table: Err(String::new()),
             triggers: Vec::new(),
-            quiet: None,
+            suppressible_foreign_keys: None,
             cascades: Vec::new(),
             parents: Vec::new(),
             mysql: Default::default(),
@@ -233,7 +233,8 @@ mod tests {
     /// The undo moves the value back, and no row has it in between.
     #[test]
     fn a_value_that_moves_to_another_row_is_locked() {
-        let (was, is) = (row("1", "a", "x"), row("2", "a", "x"));
+        let was = row("1", "a", "x");
+        let is = row("2", "a", "x");
         let changes = vec![Change::Deleted(0, was), Change::Resolved(0, vec![is.clone()])];
         let held = expected(&["c.code.x", "c.id.1", "c.id.2"], &["p.exists.a"]);
         assert_eq!(locks(changes, Some(vec![is])), held);

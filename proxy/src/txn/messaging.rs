@@ -43,7 +43,8 @@ pub(super) async fn tcc(
     let xid = binding.joined().ok_or_else(|| {
         ClientError::misuse("atone_tcc needs a global transaction; begin or join one first")
     })?;
-    let (branch, payload) = (ids::branch(), payload.unwrap_or_default().to_owned());
+    let branch = ids::branch();
+    let payload = payload.unwrap_or_default().to_owned();
     check_payload(payload.len()).map_err(invalid)?;
     let mut headers: Headers = serde_json::from_str(headers.unwrap_or("{}"))
         .map_err(|_| invalid("the headers must be a JSON object of strings"))?;
@@ -96,16 +97,20 @@ pub(super) async fn publish<S: ControlSession>(
     [target, key, delay]: [Option<&str>; 3],
     payload: Payload,
 ) -> Result<String, ControlError<S::End>> {
-    let (resource, xid) = (session.binding().resource().clone(), session.binding().joined());
-    let (backend, coordinator) = (&resource.backend, &resource.coordinator);
+    let resource = session.binding().resource().clone();
+    let xid = session.binding().joined();
+    let backend = &resource.backend;
+    let coordinator = &resource.coordinator;
     if !backend.messaging().outbox {
         return Err(ClientError::misuse(
             "atone_publish needs outbox = true in this database's configuration",
         )
         .into());
     }
-    let (target, key) = (required(target, "target")?, key.unwrap_or_default());
-    let (id, is_null) = (ids::message().to_string(), payload == Payload::Null);
+    let target = required(target, "target")?;
+    let key = key.unwrap_or_default();
+    let id = ids::message().to_string();
+    let is_null = payload == Payload::Null;
     let payload = payload.encode(&id).map_err(invalid)?;
     if key.len() > MAX_KEY {
         return Err(invalid(format!("the key of a message has at most {MAX_KEY} bytes")).into());

@@ -216,8 +216,10 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         if branch.xa.is_some() {
             return Box::pin(self.prepare_xa(branch, true)).await;
         }
-        let (id, key) = (branch.id, crate::ids::undo_key());
-        let (mut registered, mut locks) = (false, Locks::default());
+        let id = branch.id;
+        let key = crate::ids::undo_key();
+        let mut registered = false;
+        let mut locks = Locks::default();
         match self.prepare(&mut branch, key, &mut registered, &mut locks).await {
             Ok(record) => {
                 let record = Arc::new(record);
@@ -299,7 +301,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         }
         failpoint::reach("proxy.before_register").await;
         *registered = true;
-        let (request, coordinator) = (self.request(branch.id, key, locks), self.coordinator);
+        let request = self.request(branch.id, key, locks);
+        let coordinator = self.coordinator;
         let metrics = self.backend.metrics();
         let mut register = pin!(async {
             let begun = Instant::now();
@@ -445,7 +448,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
 
     /// The reply to COMMIT was lost. The guard insert reveals the outcome, or decides it.
     async fn resolve_in_doubt(&mut self, id: BranchId, is_xa: bool) -> Result<CommitOutcome, CommitError> {
-        let (xid, asked) = (self.xid, Instant::now());
+        let xid = self.xid;
+        let asked = Instant::now();
         tracing::warn!(%xid, branch = %id, resource = self.backend.name(), "the reply to a local COMMIT was lost; resolving the in-doubt branch");
         while asked.elapsed() < IN_DOUBT_LIMIT {
             // After a failover the old server must not be asked, even if it still replies.

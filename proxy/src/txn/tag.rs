@@ -17,7 +17,7 @@ use atone_undo_log::carrier::{self, Carried};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tag {
     pub xid: Xid,
-    /// It came only in `tracestate` or `baggage`.
+    /// The xid came only in `tracestate` or `baggage`.
     pub inherited: bool,
 }
 
@@ -80,7 +80,8 @@ pub async fn follow<S: ControlSession>(
     requires_xid: bool,
 ) -> Result<(), ControlError<S::End>> {
     let binding = session.binding();
-    let (joined, recorded) = (binding.joined(), binding.recorded_tag());
+    let joined = binding.joined();
+    let recorded = binding.recorded_tag();
     let Some(mut tag) = tag.or(recorded) else { return Ok(()) };
     let same = binding.check_same(tag.xid);
     if binding.is_bound() && same.is_ok() {
@@ -117,7 +118,8 @@ pub async fn follow<S: ControlSession>(
 
 /// The xid that the session has joined, unless it is inherited and has committed.
 pub async fn unless_late(binding: &mut Binding) -> Option<Xid> {
-    let (xid, tag) = (binding.joined()?, binding.recorded_tag());
+    let xid = binding.joined()?;
+    let tag = binding.recorded_tag();
     let inherited = tag.map_or(binding.inherited, |tag| tag.inherited);
     if !inherited || !binding.has_committed(xid).await {
         return Some(xid);
@@ -132,7 +134,8 @@ mod tests {
 
     #[test]
     fn tags_must_be_well_formed_and_agree() {
-        let (one, two) = (Xid::from_u128(1), Xid::from_u128(2));
+        let one = Xid::from_u128(1);
+        let two = Xid::from_u128(2);
         assert_eq!(resolve(&[]), Ok(None));
         assert_eq!(resolve(&[one.to_string(), one.to_string().to_lowercase()]), Ok(Some(one)));
         assert!(resolve(&[one.to_string(), two.to_string()]).is_err());

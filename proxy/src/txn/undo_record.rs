@@ -116,8 +116,8 @@ struct Builder<'a> {
 impl Builder<'_> {
     fn describe_counters(&mut self, declared: &DeclaredCounters) -> Result<(), CommitError> {
         for (&at, &table) in &self.tables {
-            let (entry, rows) =
-                (&self.branch.tables[at], self.branch.counter_rows.iter().filter(|row| row.0 == at));
+            let entry = &self.branch.tables[at];
+            let rows = self.branch.counter_rows.iter().filter(|row| row.0 == at);
             let rows: BTreeSet<u32> = rows.filter_map(|id| Some(self.rows.get(id)?.0)).collect();
             match declared.of(entry) {
                 Some(found) => {

@@ -40,7 +40,7 @@ struct State {
     xid: Option<Xid>,
     /// The client's current statement.
     running: Option<Arc<dyn HasShape>>,
-    /// Its shape, if it has begun to write in a global transaction.
+    /// The statement's shape, if it has begun to write in a global transaction.
     writing: Option<Arc<Shape>>,
     /// What the coordinator must know before the client gets its error.
     unreported: Option<WritesFailed>,
@@ -224,7 +224,8 @@ impl WriteLog {
 
 impl WriteHook for WriteLog {
     fn take_pending(&self) -> Option<BoxFuture<'static, ()>> {
-        let (failed, coordinator) = (self.state().unreported.take()?, self.resource.coordinator.clone());
+        let failed = self.state().unreported.take()?;
+        let coordinator = self.resource.coordinator.clone();
         Some(Box::pin(async move { coordinator.writes_failed(failed).await }))
     }
 }

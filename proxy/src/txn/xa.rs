@@ -33,7 +33,9 @@ impl<L: Local> PhaseOne<'_, L> {
         mut branch: Branch,
         by_key: bool,
     ) -> Result<CommitOutcome, CommitError> {
-        let (xid, id, mut registered) = (self.xid, branch.id, false);
+        let xid = self.xid;
+        let id = branch.id;
+        let mut registered = false;
         // Its row locks last until the decision, and would hold up the undo of the others that add to the same counters.
         branch.counter_rows.clear();
         if let Err(error) = self.register_xa(&mut branch, by_key, &mut registered).await {
@@ -55,7 +57,8 @@ impl<L: Local> PhaseOne<'_, L> {
         registered: &mut bool,
     ) -> Result<(), CommitError> {
         self.local.check_finishable().await?;
-        let (xid, resource) = (self.xid, self.backend.name());
+        let xid = self.xid;
+        let resource = self.backend.name();
         let mut written = std::mem::take(&mut branch.written_rows);
         let captured = branch.tables.iter().map(|entry| &entry.name);
         captured.chain(branch.postgres.written.values()).for_each(|table| written.add_table(table));
@@ -70,7 +73,8 @@ impl<L: Local> PhaseOne<'_, L> {
             () = self.local.client_gone() => return Err(CommitError::Lost),
         }
         failpoint::reach("proxy.before_register").await;
-        let (begun, lineage) = (Instant::now(), Some(self.backend.lineage()));
+        let begun = Instant::now();
+        let lineage = Some(self.backend.lineage());
         let request = TargetRequest::Xa {
             xid,
             branch: branch.id,

@@ -16,7 +16,7 @@ struct FailingCall {
     since: Instant,
 }
 
-/// It is locked after the state.
+/// This mutex is locked after the state.
 #[derive(Default)]
 pub(super) struct FailingCalls(Mutex<BTreeMap<(Xid, Step), FailingCall>>);
 

@@ -91,7 +91,9 @@ impl Leases {
 
     /// The ends of leases and the acknowledgements that are due.
     pub fn due(&self, resource: &str, set: &Enlistment) -> Vec<EnlistmentChange> {
-        let (mut holders, mut changes, now) = (self.holders(), Vec::new(), Instant::now());
+        let mut holders = self.holders();
+        let mut changes = Vec::new();
+        let now = Instant::now();
         for id in &set.holders {
             // An earlier leader may just have renewed this lease.
             let unheard = || Holder::renewed(0, Vec::new());

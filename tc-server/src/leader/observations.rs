@@ -47,7 +47,7 @@ pub(super) struct CurrentWait {
     pub waiter: Actor,
     /// The first key that was in its way.
     pub want: LockRequest,
-    /// Its position in a queue, which has all its keys.
+    /// The wait's position in a queue, which has all its keys.
     pub position: Option<Place>,
     pub since: Millis,
 }
@@ -93,8 +93,9 @@ impl Observations {
         };
         self.ended_waits += 1;
         if let Some(xid) = waiter.xid {
-            let (resource, table, key) =
-                (lock.resource.to_string(), lock.key.table().to_owned(), lock.key.shown().to_owned());
+            let resource = lock.resource.to_string();
+            let table = lock.key.table().to_owned();
+            let key = lock.key.shown().to_owned();
             self.origins.add_wait(xid, PastWait { resource, table, key, started_at: since, ended_at: now });
         }
         let hot = &mut self.hot[0];

@@ -26,13 +26,13 @@ const MAX_LOGGED: usize = 200;
 pub struct Record {
     /// The session that began it.
     pub begun_by: Option<Arc<Origin>>,
-    /// Its branches that a proxy has described.
+    /// The transaction's branches that a proxy has described.
     pub branches: Vec<BranchRun>,
-    /// Its finished waits for global locks.
+    /// The transaction's finished waits for global locks.
     pub waits: Vec<PastWait>,
     /// The calls to the targets of its branches.
     pub calls: BTreeMap<BranchId, Attempts>,
-    /// It has been handed to the trace exporter.
+    /// The transaction has been handed to the trace exporter.
     pub(super) exported: bool,
     bytes: usize,
 }

@@ -18,7 +18,8 @@ const ROUND_WAIT: Duration = ROUND.saturating_add(Duration::from_secs(1));
 
 /// The entries that bring the log up to date. A successor is logged only together with what it has kept.
 fn changes_to_log(state: &State, database: &mut Succession) -> Vec<Entry> {
-    let (mut entries, old) = (Vec::new(), &database.logged.server);
+    let mut entries = Vec::new();
+    let old = &database.logged.server;
     if !old.is_empty() && *old != database.primary.server && state.format() >= LOSSES_FORMAT {
         match database.contents() {
             Err(()) => return entries,
@@ -126,7 +127,8 @@ impl Leader {
 
     /// Evaluates `decided` until it has a result, for as long as a round may take.
     async fn await_round<T>(&self, decided: impl Fn() -> Option<T>) -> Option<T> {
-        let (mut changes, deadline) = (self.round_ended.subscribe(), Instant::now() + ROUND_WAIT);
+        let mut changes = self.round_ended.subscribe();
+        let deadline = Instant::now() + ROUND_WAIT;
         loop {
             if let Some(result) = decided() {
                 return Some(result);
@@ -206,7 +208,8 @@ impl Leader {
 
     /// The replicas and copies that connected proxies reach.
     pub fn refused_servers(&self) -> Vec<api::RefusedServer> {
-        let (proxies, mut refused) = (&self.memory().proxies, Vec::new());
+        let proxies = &self.memory().proxies;
+        let mut refused = Vec::new();
         for database in proxies.databases.values() {
             for (id, view) in &database.views {
                 if let (Standing::Refused(reason), Some(proxy)) =

@@ -29,7 +29,7 @@ pub(super) struct Session {
     pub name: String,
     /// The tenant of this stream.
     pub tenant: Arc<str>,
-    /// Its protocol version.
+    /// The proxy's protocol version.
     pub version: u32,
     /// Keyed by resource name.
     pub resources: BTreeMap<String, Served>,
@@ -78,7 +78,7 @@ impl Outstanding {
 pub(super) struct Served {
     /// The identity of the database.
     pub lineage: Option<Lineage>,
-    /// Its address, for messages.
+    /// The database's address, for messages.
     pub address: String,
     /// The last one that the proxy was sent.
     verdict: Option<Verdict>,
@@ -102,7 +102,8 @@ pub struct TaskTarget {
 impl TaskTarget {
     /// The target for a branch of this transaction.
     pub fn of(tx: &Transaction, branch: &Branch) -> Self {
-        let (resource, tenant) = (branch.resource.clone(), tx.tenant.clone());
+        let resource = branch.resource.clone();
+        let tenant = tx.tenant.clone();
         Self {
             resource,
             lineage: branch.lineage,
@@ -113,7 +114,7 @@ impl TaskTarget {
 }
 
 impl Session {
-    /// Whether it serves the branch's database for the same tenant. Any proxy may finish a transaction
+    /// Whether the proxy serves the branch's database for the same tenant. Any proxy may finish a transaction
     /// without a tenant.
     fn serves(&self, target: &TaskTarget) -> bool {
         let served = self.resources.get(&target.resource);
@@ -154,8 +155,9 @@ impl Proxies {
         self.next += 1;
         let mut served = BTreeMap::new();
         for resource in resources {
-            let (name, lineage, address) =
-                (resource.name.clone(), resource.lineage, resource.address.clone());
+            let name = resource.name.clone();
+            let lineage = resource.lineage;
+            let address = resource.address.clone();
             let known = self.databases.remove(&name).filter(|known| known.lineage == lineage);
             let mut database = known.unwrap_or_else(|| {
                 let logged = topology.primaries.get(&(name.clone(), lineage)).cloned();
@@ -173,7 +175,9 @@ impl Proxies {
     /// Detects two databases under one name. By their primaries alone, they would look like one database
     /// failing over.
     fn name_conflict(&self, proxy: &str, tenant: &str, new: &Resource) -> Option<String> {
-        let (lineage, name, address) = (new.lineage?, &new.name, &new.address);
+        let lineage = new.lineage?;
+        let name = &new.name;
+        let address = &new.address;
         let other = self.sessions.values().find_map(|session| {
             let served = session.resources.get(name)?;
             let differs = served.lineage.is_some_and(|other| other != lineage);
@@ -339,7 +343,8 @@ impl Proxies {
         let (Some((proxy, served)), Some(lineage)) = (named, lineage) else {
             return Some("no proxy is connected for this database".to_owned());
         };
-        let (address, now) = (&served.address, served.lineage.map_or_else(String::new, |l| l.to_string()));
+        let address = &served.address;
+        let now = served.lineage.map_or_else(String::new, |l| l.to_string());
         Some(format!(
             "the branch ran on another database named '{resource}' (lineage {lineage}) than the one that \
              proxy {proxy} serves at {address} (lineage {now}). If the original still exists: wait until \

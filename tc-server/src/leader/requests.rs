@@ -285,7 +285,8 @@ impl Leader {
         let joined = self.with(|state, memory| {
             // Decided in the meantime: nothing would wake this request.
             if let Some(tx) = state.transaction(xid).filter(|tx| tx.decision.is_some()) {
-                let (status, reason) = (tx.status(), tx.reason().to_owned());
+                let status = tx.status();
+                let reason = tx.reason().to_owned();
                 return Err(Box::new(Refusal::Finished { status, reason }));
             }
             if let Some(reason) = state.transaction(xid).and_then(|tx| tx.rollback_only.clone()) {
@@ -356,7 +357,8 @@ impl Leader {
                 if let Some(tx) =
                     check.xid.and_then(|xid| state.transaction(xid)).filter(|tx| tx.decision.is_some())
                 {
-                    let (status, reason) = (tx.status(), tx.reason().to_owned());
+                    let status = tx.status();
+                    let reason = tx.reason().to_owned();
                     return Err(Box::new(Refusal::Finished { status, reason }));
                 }
                 let waiting = memory.checks.join(want, check.xid, more, state)?;
@@ -470,7 +472,8 @@ fn first_obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
         keys.iter().find_map(|key| Some((want(key.clone(), shared), conflicting(key, shared)?)))
     };
     of(&check.keys, false).or_else(|| of(&check.shared, true)).or_else(|| {
-        let (locks, at) = (state.locks(), &check.resource);
+        let locks = state.locks();
+        let at = &check.resource;
         let held = match check.everything {
             true => locks.held_at(at, check.xid),
             false => check.tables.iter().find_map(|table| locks.held_in(at, table, check.xid)),

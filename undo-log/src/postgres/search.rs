@@ -47,12 +47,12 @@ pub fn own_rows(table: &Table, condition: &str, newest: u64) -> String {
     )
 }
 
-/// Run by the service account: the positions of at most `most` rows that meet a condition on `t`, and have a non-zero `xmax`.
+/// Run by the service account: the positions of at most `max_rows` rows that meet a condition on `t`, and have a non-zero `xmax`.
 /// Each comes with its `xmin`, because a position can be reused.
-pub fn held(table: &Table, condition: &str, most: usize) -> String {
+pub fn held(table: &Table, condition: &str, max_rows: usize) -> String {
     format!(
         "SELECT pg_catalog.array_agg(ctid)::text, pg_catalog.array_agg(xmin)::text, pg_catalog.count(*) FROM (SELECT ctid, xmin FROM {} t \
-         WHERE {condition} AND xmax <> '0'::pg_catalog.xid LIMIT {most}) held",
+         WHERE {condition} AND xmax <> '0'::pg_catalog.xid LIMIT {max_rows}) held",
         target(table)
     )
 }

@@ -104,7 +104,7 @@ impl CounterColumns {
     /// An error says why the column cannot be a counter.
     pub fn resolve(counter: &Counter, entry: &Entry) -> Result<Self, String> {
         let table = entry.table.as_ref().map_err(Clone::clone)?;
-        if entry.postgres.fires || !entry.triggers.is_empty() {
+        if entry.postgres.has_triggers || !entry.triggers.is_empty() {
             return Err("the table has triggers".into());
         }
         if table.is_keyless() {

@@ -27,9 +27,9 @@ pub struct Entry {
     pub non_transactional: bool,
     /// Triggers that an undo would fire: their whole definitions on MySQL, their names on PostgreSQL.
     pub triggers: Vec<String>,
-    /// Its foreign keys, if an undo can turn off the server's checks of them. On PostgreSQL that is when its
+    /// The table's foreign keys, if an undo can turn off the server's checks of them. On PostgreSQL that is when its
     /// triggers can be suppressed.
-    pub quiet: Option<ForeignKeys>,
+    pub suppressible_foreign_keys: Option<ForeignKeys>,
     /// Foreign keys of other tables that reference this one and cascade.
     pub cascades: Vec<Reference>,
     /// The tables that its foreign keys reference, as lock keys name them.
@@ -68,8 +68,8 @@ pub struct MySqlEntry {
 /// What is known only of a PostgreSQL table.
 #[derive(Debug, Clone, Default)]
 pub struct PostgresEntry {
-    /// It has triggers that the undo suppresses.
-    pub fires: bool,
+    /// The table has triggers that the undo suppresses.
+    pub has_triggers: bool,
     /// What to do about the triggers that the undo cannot suppress.
     pub trigger_remedy: &'static str,
     /// The size of the table and its partitions. Only `atone check` reads it.
@@ -153,7 +153,11 @@ impl Entry {
 
     /// The names of its [`Neighborhood`].
     pub fn neighborhood(&self) -> impl Iterator<Item = String> {
-        let children = self.quiet.iter().flat_map(|keys| &keys.children).map(|reference| &reference.child.1);
+        let children = self
+            .suppressible_foreign_keys
+            .iter()
+            .flat_map(|keys| &keys.children)
+            .map(|reference| &reference.child.1);
         std::iter::once(&self.name).chain(&self.parents).chain(children).map(|name| enlisted_name(name))
     }
 
@@ -164,7 +168,7 @@ impl Entry {
             table: self.table.as_ref().map(|table| table.project(used)).map_err(Clone::clone),
             non_transactional: self.non_transactional,
             triggers: self.triggers.clone(),
-            quiet: self.quiet.clone(),
+            suppressible_foreign_keys: self.suppressible_foreign_keys.clone(),
             cascades: self.cascades.clone(),
             parents: self.parents.clone(),
             related_by_check: self.related_by_check.clone(),
@@ -195,15 +199,16 @@ impl Entry {
 
     /// The tables that reference it, as lock keys name them.
     pub fn children(&self) -> impl Iterator<Item = String> {
-        let children = self.quiet.iter().flat_map(|keys| &keys.children);
+        let children = self.suppressible_foreign_keys.iter().flat_map(|keys| &keys.children);
         children.map(|Reference { child: (schema, name), .. }| format!("{schema}.{name}"))
     }
 
     /// Whether the definition and the side effects of a write are the same.
     pub fn acts_like(&self, other: &Self) -> bool {
-        (&self.table, &self.triggers, self.postgres.fires)
-            == (&other.table, &other.triggers, other.postgres.fires)
-            && (&self.quiet, &self.cascades) == (&other.quiet, &other.cascades)
+        (&self.table, &self.triggers, self.postgres.has_triggers)
+            == (&other.table, &other.triggers, other.postgres.has_triggers)
+            && (&self.suppressible_foreign_keys, &self.cascades)
+                == (&other.suppressible_foreign_keys, &other.cascades)
     }
 }
 

@@ -221,7 +221,7 @@ pub(super) async fn read(
         triggers: triggers.iter().map(Definition::fingerprint).collect(),
         cascades,
         parents,
-        quiet: checkable.then_some(keys_across),
+        suppressible_foreign_keys: checkable.then_some(keys_across),
         confirmed: Default::default(),
         shape: Default::default(),
         mysql: MySqlEntry {

@@ -54,7 +54,7 @@ impl MySql {
     pub async fn orphans(&self, rows: &[(&Entry, &Row)]) -> Result<Vec<usize>, BackendError> {
         let mut children: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for (at, (entry, row)) in rows.iter().enumerate() {
-            let (Ok(table), Some(keys)) = (&entry.table, &entry.quiet) else { continue };
+            let (Ok(table), Some(keys)) = (&entry.table, &entry.suppressible_foreign_keys) else { continue };
             for query in keys.parents.iter().filter_map(|parent| parent_query(table, parent, row)) {
                 children.entry(format!("NOT EXISTS ({query})")).or_default().push(at);
             }
@@ -78,7 +78,7 @@ impl MySql {
     pub async fn adopters(&self, rows: &[(&Entry, &Row)]) -> Result<Vec<usize>, BackendError> {
         let mut parents: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for (at, (entry, row)) in rows.iter().enumerate() {
-            let (Ok(table), Some(keys)) = (&entry.table, &entry.quiet) else { continue };
+            let (Ok(table), Some(keys)) = (&entry.table, &entry.suppressible_foreign_keys) else { continue };
             let children = |key: &Reference| {
                 matching(
                     table,

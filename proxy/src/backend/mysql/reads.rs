@@ -31,22 +31,22 @@ impl Visibility {
 }
 
 impl MySql {
-    /// Up to `most` rows of a SELECT in `schema` for each visibility, in one round trip. Each run stops after a second. Text
+    /// Up to `max_rows` rows of a SELECT in `schema` for each visibility, in one round trip. Each run stops after a second. Text
     /// from a client must have been written anew by `atone_undo_log`, and the client must be allowed to run it.
     pub async fn read_expected(
         &self,
         (schema, time_zone): (&str, Option<&str>),
         query: &str,
         visibilities: &[Visibility],
-        most: usize,
+        max_rows: usize,
     ) -> Result<Vec<Vec<Option<Datum>>>, BackendError> {
         let query = match self.mariadb {
             true => format!(
-                "SET STATEMENT max_statement_time = 1, lock_wait_timeout = 1, sql_select_limit = {most} FOR {query}"
+                "SET STATEMENT max_statement_time = 1, lock_wait_timeout = 1, sql_select_limit = {max_rows} FOR {query}"
             ),
             false => query.replacen(
                 "SELECT",
-                &format!("SELECT /*+ MAX_EXECUTION_TIME(1000) SET_VAR(sql_select_limit = {most}) */"),
+                &format!("SELECT /*+ MAX_EXECUTION_TIME(1000) SET_VAR(sql_select_limit = {max_rows}) */"),
                 1,
             ),
         };
@@ -61,8 +61,8 @@ impl MySql {
             statements.insert(0, format!("SET SESSION time_zone = _utf8mb4 {}", hex(zone.as_bytes())));
             statements.push("SET SESSION time_zone = '+00:00'".to_owned());
         }
-        let (statements, most) =
-            (format!("USE {}; {}", identifier(schema), statements.join("; ")), most * visibilities.len());
+        let (statements, max_rows) =
+            (format!("USE {}; {}", identifier(schema), statements.join("; ")), max_rows * visibilities.len());
         let (mut conn, _) = self.query_connection().await?;
         // After an error, the isolation level would apply to the next user of the connection.
         conn.reset_connection(true);
@@ -72,7 +72,7 @@ impl MySql {
             while !result.is_empty() {
                 result
                     .for_each(|row| {
-                        if rows.len() < most {
+                        if rows.len() < max_rows {
                             rows.push(row.unwrap().into_iter().map(bytes).collect());
                         }
                     })

@@ -220,7 +220,9 @@ impl Tx {
     }
 
     pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
-        let (Ok(table), Some(keys)) = (&entry.table, &entry.quiet) else { return Ok(None) };
+        let (Ok(table), Some(keys)) = (&entry.table, &entry.suppressible_foreign_keys) else {
+            return Ok(None);
+        };
         for parent in &keys.parents {
             let Some(query) = parent_query(table, parent, row) else { continue };
             let found = self.conn.query_first::<u8, _>(query + " LIMIT 1 LOCK IN SHARE MODE").await;

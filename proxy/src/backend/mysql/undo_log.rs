@@ -148,10 +148,10 @@ impl MySql {
         Ok(primary)
     }
 
-    pub async fn with_leftovers(&self, cursor: &str, most: usize) -> Result<Vec<String>, BackendError> {
+    pub async fn with_leftovers(&self, cursor: &str, max_rows: usize) -> Result<Vec<String>, BackendError> {
         let (mut conn, _) = self.query_connection().await?;
         let query = format!(
-            "SELECT DISTINCT xid FROM {UNDO_LOG} WHERE part = 0 AND status <> 'NORMAL' AND xid > ? ORDER BY xid LIMIT {most}"
+            "SELECT DISTINCT xid FROM {UNDO_LOG} WHERE part = 0 AND status <> 'NORMAL' AND xid > ? ORDER BY xid LIMIT {max_rows}"
         );
         conn.exec(query, (cursor,)).await.map_err(|e| self.wrap(e))
     }

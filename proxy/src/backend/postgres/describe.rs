@@ -193,7 +193,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
             || !matches!(kind.as_str(), "r" | "p")
             || matches!(schema.as_str(), "atone" | "pg_catalog" | "information_schema" | "pg_toast"),
         triggers: always_enabled,
-        quiet: None,
+        suppressible_foreign_keys: None,
         cascades: across.keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect(),
         parents: across.parents_locked_as(),
         related_by_check: row.try_get(15)?,
@@ -201,7 +201,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         shape: Default::default(),
         mysql: Default::default(),
         postgres: PostgresEntry {
-            fires: !ordinary.is_empty(),
+            has_triggers: !ordinary.is_empty(),
             trigger_remedy,
             bytes: None,
             row_security,
@@ -214,7 +214,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         },
     };
     if can_be_quiet {
-        entry.quiet = Some(across.keys.clone());
+        entry.suppressible_foreign_keys = Some(across.keys.clone());
     } else {
         entry.triggers.extend(ordinary);
     }

@@ -325,7 +325,7 @@ impl Session {
             RunAs::Refused(why) => Some(why),
         };
         // The undo also reads cascading children, and every related table if it suppresses triggers.
-        let keys = entry.quiet.iter().filter(|_| entry.postgres.fires);
+        let keys = entry.suppressible_foreign_keys.iter().filter(|_| entry.postgres.has_triggers);
         let children =
             entry.cascades.iter().chain(keys.clone().flat_map(|keys| &keys.children)).map(|key| &key.child);
         for (schema, name) in children.chain(keys.flat_map(|keys| &keys.parents).map(|key| &key.table)) {

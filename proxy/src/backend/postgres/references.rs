@@ -14,7 +14,8 @@ use atone_undo_log::{
 
 impl Tx {
     pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
-        let (Some(keys), Ok(table), Some(layout)) = (&entry.quiet, &entry.table, &entry.postgres.layout)
+        let (Some(keys), Ok(table), Some(layout)) =
+            (&entry.suppressible_foreign_keys, &entry.table, &entry.postgres.layout)
         else {
             return Ok(None);
         };

@@ -87,10 +87,10 @@ impl Postgres {
         Ok(primary)
     }
 
-    pub async fn with_leftovers(&self, cursor: &str, most: usize) -> Result<Vec<String>, BackendError> {
+    pub async fn with_leftovers(&self, cursor: &str, max_rows: usize) -> Result<Vec<String>, BackendError> {
         let (mut session, _) = self.query_connection().await?;
         let query = format!(
-            "SELECT DISTINCT xid FROM {UNDO_LOG} WHERE part = 0 AND status <> 'NORMAL' AND xid > $1 ORDER BY xid LIMIT {most}"
+            "SELECT DISTINCT xid FROM {UNDO_LOG} WHERE part = 0 AND status <> 'NORMAL' AND xid > $1 ORDER BY xid LIMIT {max_rows}"
         );
         let rows = session.query(&query, &[(&cursor, Type::TEXT)]).await?;
         session.finish(rows.iter().map(|row| row.try_get(0)).collect())

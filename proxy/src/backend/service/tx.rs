@@ -365,10 +365,10 @@ impl Backend {
     }
 
     /// The next xids after `cursor` that have guards or undone records.
-    pub async fn with_leftovers(&self, cursor: &str, most: usize) -> Result<Vec<String>, BackendError> {
+    pub async fn with_leftovers(&self, cursor: &str, max_rows: usize) -> Result<Vec<String>, BackendError> {
         match &self.side {
-            Side::MySql(mysql) => mysql.with_leftovers(cursor, most).await,
-            Side::Postgres(postgres) => postgres.with_leftovers(cursor, most).await,
+            Side::MySql(mysql) => mysql.with_leftovers(cursor, max_rows).await,
+            Side::Postgres(postgres) => postgres.with_leftovers(cursor, max_rows).await,
         }
     }
 

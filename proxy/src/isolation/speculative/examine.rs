@@ -37,7 +37,7 @@ pub(super) struct ChangedRow<'a> {
 }
 
 impl ChangedRow<'_> {
-    /// Whether it is in this table, and has changed in one of these columns.
+    /// Whether the row is in this table, and has changed in one of these columns.
     pub fn concerns(&self, part: &TablePart) -> bool {
         part.rows.entry.is(self.shape) && self.effect.changes(self.shape, part.columns.as_deref())
     }

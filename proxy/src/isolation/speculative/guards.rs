@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 /// own lock lets only one session at a time look for the holders, and lasts until that session has registered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdvisoryLock {
-    /// Its key as the application gives it: one number, or two with a comma.
+    /// The lock's key as the application gives it: one number, or two with a comma.
     pub key: String,
     pub is_exclusive: bool,
 }

@@ -65,7 +65,7 @@ pub struct StartedRead {
 
 /// Why a local transaction must be rolled back.
 pub enum Failure {
-    /// It has read a change that was rolled back.
+    /// The transaction has read a change that was rolled back.
     Undone(Dependency),
     /// There is no leader, or the client has gone.
     Unchecked(CheckError),

@@ -18,7 +18,7 @@ pub trait ReadStatement: Send + Sync {
     /// The names of its tables, in lower case and without their schemas.
     fn table_names(&self) -> &[String];
 
-    /// Its text without literals.
+    /// The statement's text without literals.
     fn shown(&self) -> String;
 }
 
@@ -61,14 +61,14 @@ pub enum SnapshotRule {
     PerStatement,
     /// All use one, which existed when the first read ended.
     OfFirstRead,
-    /// It may have been taken at any time in the transaction.
+    /// The snapshot may have been taken at any time in the transaction.
     Unknown,
 }
 
 /// Which of a statement's tables count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Coverage {
-    /// Those on whose columns it has a condition. A report over a whole table would otherwise depend on every transaction.
+    /// The tables on whose columns the statement has a condition. A report over a whole table would otherwise depend on every transaction.
     RestrictedTables,
     /// All of them, because the application has asked for protection.
     AllTables,
@@ -92,7 +92,7 @@ pub(super) struct Snapshot {
 /// A read that may have seen undecided rows.
 pub(super) struct Read<S> {
     pub statement: S,
-    /// Its global transaction, whose own changes it may see.
+    /// The read's global transaction, whose own changes it may see.
     pub xid: Option<Xid>,
     pub since: Moment,
     pub end: ReadEnd,

@@ -22,7 +22,7 @@ pub struct TablePart {
 /// The tables of one statement.
 #[derive(Debug, Default)]
 pub struct TableUses {
-    /// What it reads besides the rows that it writes.
+    /// What the statement reads besides the rows that it writes.
     pub read: Vec<TablePart>,
     /// For an UPDATE: its rows, and the columns that it sets to a literal or parameter.
     pub saved: Option<TablePart>,

@@ -27,7 +27,8 @@ pub async fn recapture(
     mysql: &MySql,
     branch: &mut Branch,
 ) -> Result<Option<AfterImages>, CommitError> {
-    let (mut incomplete, mut current) = (Vec::new(), Vec::new());
+    let mut incomplete = Vec::new();
+    let mut current = Vec::new();
     for (at, old) in branch.tables.clone().iter().enumerate() {
         let Ok(before) = &old.table else { return Ok(None) };
         let new = mysql.read_table(&before.schema, &before.name).await.map_err(CommitError::Backend)?;
@@ -97,7 +98,8 @@ async fn add_columns(
 fn complete(branch: &mut Branch, incomplete: Incomplete, after: &AfterImages) -> Option<()> {
     let change = &mut branch.changes[incomplete.change];
     let at = change.table();
-    let (table, image) = (branch.tables[at].table.as_ref().ok()?, before_image(change)?);
+    let table = branch.tables[at].table.as_ref().ok()?;
+    let image = before_image(change)?;
     let present = || Some(&after.get(&(at, image.key.bytes.clone()))?.row);
     let Row(values) = incomplete.committed.as_ref().or_else(present)?;
     for column in incomplete.new_columns {

@@ -40,7 +40,8 @@ impl Batch {
     pub fn new(link: &Link, job: Job<'_>) -> Option<Self> {
         let command = Some(&job.statement.command).filter(|command| command.is_query())?;
         let (head, text) = command.payload.split_at(link.text_at(command)?);
-        let (begins, reads_settings) = (job.autocommit, link.settings.current().is_none());
+        let begins = job.autocommit;
+        let reads_settings = link.settings.current().is_none();
         let mut queries =
             leading_queries(job, reads_settings.then(|| settings_query(link, Some(job.settings))));
         let length = command.payload.len() + queries.iter().map(|query| query.len() + 2).sum::<usize>();
@@ -57,7 +58,8 @@ impl Batch {
 
     /// Returns the results from the write's own onward. Those of BEGIN and of the plan's queries stay in `results`.
     pub fn split(&self, link: &mut Link, results: &mut Vec<QueryResult>) -> Vec<QueryResult> {
-        let (rest, at) = (results.split_off(self.leading.min(results.len())), usize::from(self.begins));
+        let rest = results.split_off(self.leading.min(results.len()));
+        let at = usize::from(self.begins);
         if self.reads_found_rows && matches!(results.get(at), Some(QueryResult::Rows(_))) {
             // A trailing FOUND_ROWS() query has counted the rows of the proxy's own queries.
             link.server.found.queried_first(&results.remove(at));
@@ -86,11 +88,11 @@ pub enum KeyedOutcome {
         payload: Bytes,
         seen: Seen,
     },
-    /// It autocommitted without a check, with this reply.
+    /// The write autocommitted without a check, with this reply.
     Committed(Bytes),
-    /// It failed, with its diagnostics if they were fetched.
+    /// The write failed, with its diagnostics if they were fetched.
     Failed(ServerError, Option<DiagnosticsReplies>),
-    /// It did not run, because its keys could not be read.
+    /// The write did not run, because its keys could not be read.
     Unreadable,
 }
 

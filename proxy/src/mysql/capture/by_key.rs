@@ -28,7 +28,8 @@ const MAX_LENGTH: usize = 16 << 10;
 
 /// Whether nothing in the before image can be a reason to refuse the write.
 pub fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: Job<'_>) -> bool {
-    let (plan, write) = (job.plan, &job.plan.write);
+    let plan = job.plan;
+    let write = &job.plan.write;
     let length = job.statement.command.payload.len() + 2 * plan.image.as_ref().map_or(0, String::len);
     job.statement.command.is_query()
         && plan.named.is_some()
@@ -49,8 +50,10 @@ pub async fn capture_by_key(
     branch: &mut Branch,
     job: Job<'_>,
 ) -> Result<Option<Ran>, WriteError> {
-    let (plan, write) = (job.plan, &job.plan.write);
-    let (table, description) = (branch.table(&plan.entry), table_of(&plan.entry)?);
+    let plan = job.plan;
+    let write = &job.plan.write;
+    let table = branch.table(&plan.entry);
+    let description = table_of(&plan.entry)?;
     // The after image clears the statement's warnings. To get them it must be run again.
     let key =
         plan.named.as_ref().filter(|_| job.autocommit && write.verb == Verb::Update && job.is_repeatable());
@@ -95,7 +98,8 @@ pub async fn capture_by_key(
             .map(|now| now.into_iter().map(|row| ((table, row.key.bytes.clone()), row)).collect()),
     };
     (branch.mysql.locked, branch.mysql.opened) = (Some(Instant::now()), opened);
-    branch.relinked |= write.verb == Verb::Update && description.assigns_references(&write.assigned);
+    branch.may_change_references |=
+        write.verb == Verb::Update && description.assigns_references(&write.assigned);
     branch.captured(table, captured, write.verb == Verb::Delete);
     link.note_matched(write.verb, &ok);
     link.server.tracked.wrote();
@@ -115,7 +119,8 @@ pub async fn capture_locked_row(
     table: usize,
     job: Job<'_>,
 ) -> Result<Option<Ran>, WriteError> {
-    let (plan, write) = (job.plan, &job.plan.write);
+    let plan = job.plan;
+    let write = &job.plan.write;
     let is_plain = plan.key_change.is_none() && write.stable && link.settings.is_real_table(&plan.entry.name);
     let key = plan.named.as_ref().filter(|_| is_plain);
     let Some(row) = key.and_then(|key| branch.take_image(table, key)) else { return Ok(None) };
@@ -125,7 +130,7 @@ pub async fn capture_locked_row(
     let captured = Vec::from_iter((rows_matched(&link.server, write.verb, &ran.ok) > 0).then_some(row));
     verify_count(&link.server, plan, captured.len(), &ran.ok)?;
     branch.mysql.locked = Some(Instant::now());
-    branch.relinked |=
+    branch.may_change_references |=
         write.verb == Verb::Update && table_of(&plan.entry)?.assigns_references(&write.assigned);
     branch.captured(table, captured, write.verb == Verb::Delete);
     Ok(Some(ran))

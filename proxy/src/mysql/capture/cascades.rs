@@ -114,7 +114,8 @@ pub async fn find_moved_children(
 ) -> Result<(), WriteError> {
     let mut open: VecDeque<usize> = (0..watch.0.len()).collect();
     while let Some(parent) = open.pop_front() {
-        let (entry, effect) = (watch.0[parent].entry.clone(), watch.0[parent].effect.clone());
+        let entry = watch.0[parent].entry.clone();
+        let effect = watch.0[parent].effect.clone();
         let table = table_of(&entry)?;
         for (key, passed_on) in effect.cascades(&entry).filter(|_| !effect.columns.is_empty()) {
             let moves = |child: &Table| {
@@ -125,11 +126,13 @@ pub async fn find_moved_children(
                 continue;
             };
             let values = |rows| referenced_values(table, key, rows).ok_or_else(altered);
-            let (before, after) = (values(&watch.0[parent].before)?, values(&watch.0[parent].after)?);
+            let before = values(&watch.0[parent].before)?;
+            let after = values(&watch.0[parent].after)?;
             if before == after && watch.0[child].after.len() == watch.0[child].before.len() {
                 continue;
             }
-            let (child_entry, known) = (watch.0[child].entry.clone(), watch.0[child].after.len());
+            let child_entry = watch.0[child].entry.clone();
+            let known = watch.0[child].after.len();
             let rows = lock_children(&mut link.server, &child_entry, key, &Vec::from_iter(after)).await?;
             add_late_rows(link, branch, &mut watch.0[child], rows).await?;
             if watch.0[child].after.len() > known {

@@ -47,7 +47,8 @@ async fn read_as_service(
 /// The last step before the statement: refuses what could not be undone, and counts the rows without a key.
 pub async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
     for watched in watch.0.iter_mut().filter(|watched| !watched.before.is_empty()) {
-        let (table, effect) = (table_of(&watched.entry)?, &watched.effect);
+        let table = table_of(&watched.entry)?;
+        let effect = &watched.effect;
         let reinserted = effect.deletes || table.is_keyless() || effect.assigns(table, &table.key);
         refuse_inexact(&mut link.server, table, &watched.before, |column| {
             reinserted || effect.changes(table, column)
@@ -105,7 +106,8 @@ pub async fn add_late_rows(
     rows.retain(|row| known.insert(row.key.bytes.clone()));
     let existed = branch.existence(&entry.name);
     let unwatched = |state: Option<&'static bool>| {
-        let (existed, watched) = (&existed, &*watched);
+        let existed = &existed;
+        let watched = &*watched;
         rows.iter().filter(move |row| !watched.has(row) && existed.get(&*row.key.bytes) == state)
     };
     // If the statement has changed one of these, the count of written rows shows it.
@@ -122,7 +124,8 @@ pub async fn add_late_rows(
             .zip(&row.row.0)
             .any(|(c, value)| value.as_ref().is_some_and(|v| !c.kind.is_exact(v)))
     };
-    let (effect, changed) = (&watched.effect, |row: &Captured| !same.contains(&row.row));
+    let effect = &watched.effect;
+    let changed = |row: &Captured| !same.contains(&row.row);
     let cascades = effect.cascades(&entry).next().is_some();
     if committed
         .iter()

@@ -133,7 +133,8 @@ pub async fn with_generated_keys(
     ok: &OkPacket,
     step: u64,
 ) -> Result<Vec<Vec<String>>, WriteError> {
-    let (first, count) = (ok.last_insert_id, auto_increment::generated(&keys));
+    let first = ok.last_insert_id;
+    let count = auto_increment::generated(&keys);
     let unverified_error = || WriteError::Aborted(ClientError::ambiguous_generated_keys(&table.full_name()));
     if !auto_increment::mixes(&keys) {
         let number = |at: u64| first.saturating_add(step.saturating_mul(at)).to_string();

@@ -28,8 +28,10 @@ const WRONG_VALUE: u16 = 1525;
 
 /// Runs the write, and adds its rows to `branch`.
 pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>) -> Result<Ran, WriteError> {
-    let (plan, write) = (job.plan, &job.plan.write);
-    let (table, description) = (branch.table(&plan.entry), table_of(&plan.entry)?);
+    let plan = job.plan;
+    let write = &job.plan.write;
+    let table = branch.table(&plan.entry);
+    let description = table_of(&plan.entry)?;
     if plan.image.is_some() {
         // This write may change rows that were inserted earlier.
         images::read_inserts(&mut link.server, branch, Some(table)).await?;
@@ -44,7 +46,10 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
     }
     let queries = Vec::from_iter(plan.key_queries().into_iter().chain(plan.image.clone()));
     let mut results = first_queries(link, &[&plan.entry], job.autocommit, &queries).await?;
-    let (mut captured, mut computed, mut keys, mut image_error) = (Vec::new(), Vec::new(), Vec::new(), None);
+    let mut captured = Vec::new();
+    let mut computed = Vec::new();
+    let mut keys = Vec::new();
+    let mut image_error = None;
     match results.pop_if(|_| plan.image.is_some()) {
         None => keys = resolved_keys(plan, description, results)?,
         Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => image_error = Some(error.message()),
@@ -71,7 +76,8 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
     if moving.is_some() || !plan.key_expressions.is_empty() || auto_increment::mixes(&keys) {
         ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     }
-    branch.relinked |= write.verb == Verb::Update && description.assigns_references(&write.assigned);
+    branch.may_change_references |=
+        write.verb == Verb::Update && description.assigns_references(&write.assigned);
     match (write.verb, moving) {
         (Verb::Insert, _) => {
             let keys = with_generated_keys(

@@ -37,10 +37,12 @@ fn description(branch: &Branch, table: usize) -> Result<&Table, CommitError> {
 
 /// One lookup for each table, unless it has very many new rows.
 fn inserted_rows(branch: &Branch, table: Option<usize>) -> Result<Vec<Lookup>, CommitError> {
-    let (mut unread, mut lookups) = (Vec::from_iter(branch.unread(table)), Vec::new());
+    let mut unread = Vec::from_iter(branch.unread(table));
+    let mut lookups = Vec::new();
     unread.sort_by_key(|(_, table, _)| *table);
     for mut rest in unread.chunk_by(|one, next| one.1 == next.1) {
-        let (table, description) = (rest[0].1, description(branch, rest[0].1)?);
+        let table = rest[0].1;
+        let description = description(branch, rest[0].1)?;
         while !rest.is_empty() {
             let count = capture::inserts_at_once(description, rest.iter().map(|(.., keys)| *keys));
             let now;
@@ -62,7 +64,8 @@ fn by_insert(
     results: Vec<QueryResult>,
     inserts: usize,
 ) -> Result<Vec<Vec<Captured>>, CommitError> {
-    let (mut results, mut positions) = (results, Vec::new());
+    let mut results = results;
+    let mut positions = Vec::new();
     if inserts < 2 {
         return Ok(vec![decode(table, results)?]);
     } else if let [QueryResult::Rows(rows)] = &mut results[..] {
@@ -84,7 +87,8 @@ async fn read_and_resolve(
     lookups: Vec<Lookup>,
     mut counts_opens: bool,
 ) -> Result<AfterImages, CommitError> {
-    let (mut after, mut bytes) = (AfterImages::default(), 0);
+    let mut after = AfterImages::default();
+    let mut bytes = 0;
     for lookups in lookups.chunks(LOOKUPS_AT_ONCE) {
         let queries = Vec::from_iter(lookups.iter().flat_map(|lookup| &lookup.queries));
         let (results, opened) = server.query_counting_opens(&queries, counts_opens).await?;
@@ -93,8 +97,8 @@ async fn read_and_resolve(
         }
         let mut results = results.into_iter();
         for Lookup { table, queries, inserts } in lookups {
-            let (description, own) =
-                (description(branch, *table)?, results.by_ref().take(queries.len()).collect());
+            let description = description(branch, *table)?;
+            let own = results.by_ref().take(queries.len()).collect();
             let divided = match by_insert(description, own, inserts.len()) {
                 Err(CommitError::Database(error)) if error.code == DENIED => {
                     by_insert(description, server.query(&without_update_lock(queries)).await?, inserts.len())?

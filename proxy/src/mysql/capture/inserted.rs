@@ -43,7 +43,8 @@ pub async fn capture_inserted(
     job: Job<'_>,
     given: &GivenValues,
 ) -> Result<Compared, WriteError> {
-    let (plan, write) = (job.plan, &job.plan.write);
+    let plan = job.plan;
+    let write = &job.plan.write;
     let table = table_of(&plan.entry)?;
     images::read_inserts(&mut link.server, branch, None).await?;
     let evaluated = evaluate(link, job, given).await?;
@@ -51,7 +52,8 @@ pub async fn capture_inserted(
     let generated = &plan.entry.mysql.generated;
     let probes = Probes { table, generated, given, rows: given.values(plan, table, evaluated) };
     refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
-    let (mut watch, mut hits) = (Watch::default(), Vec::new());
+    let mut watch = Watch::default();
+    let mut hits = Vec::new();
     watch.table(&plan.entry);
     if table.is_keyless() {
         // A query without rows leaves nothing to look for.
@@ -85,7 +87,10 @@ pub async fn capture_inserted(
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     if let Some(new) = whole_rows {
         if ran.ok.warnings == 0 && ran.ok.affected == new.len() as u64 {
-            let (entry, gone, changed, kept) = (plan.entry.clone(), Vec::new(), Vec::new(), Vec::new());
+            let entry = plan.entry.clone();
+            let gone = Vec::new();
+            let changed = Vec::new();
+            let kept = Vec::new();
             let recorded = record_differences(
                 &link.resource,
                 branch,
@@ -147,7 +152,9 @@ async fn compare_inserted(
     (mut watch, mut hits): (Watch, Vec<Hit>),
     ran: &Ran,
 ) -> Result<(), WriteError> {
-    let (write, ok, name) = (&job.plan.write, &ran.ok, &job.plan.entry.name);
+    let write = &job.plan.write;
+    let ok = &ran.ok;
+    let name = &job.plan.entry.name;
     let not_found = || unverified(name, HINT);
     read_after(link, &mut watch).await?;
     // A stronger lock than INSERT IGNORE has taken would deadlock with another one.
@@ -245,8 +252,8 @@ async fn find_numbered(
     let entry = watched.entry.clone();
     let table = table_of(&entry)?;
     let Some(column) = table.auto_increment.filter(|_| first > 0) else { return Ok(()) };
-    let (index, mut next) =
-        (probe::index_on(&entry.mysql.created, &[&table.columns[column].name]), u128::from(first));
+    let index = probe::index_on(&entry.mysql.created, &[&table.columns[column].name]);
+    let mut next = u128::from(first);
     let new = |watched: &Watched| watched.after.iter().filter(|row| !watched.has(row)).count();
     while missing > 0 {
         let query = probe::numbered_from(table, column, index, next, missing);
@@ -255,7 +262,8 @@ async fn find_numbered(
             .last()
             .and_then(|row| std::str::from_utf8(row.row.0[column].as_deref()?).ok()?.parse::<u128>().ok());
         let Some(last) = last else { break };
-        let (known, before) = (new(watched), watched.before.len());
+        let known = new(watched);
+        let before = watched.before.len();
         add_late_rows(link, branch, watched, rows).await?;
         watched.forget_since(before);
         (missing, next) = (missing - (new(watched) - known), last + 1);

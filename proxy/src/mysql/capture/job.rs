@@ -21,12 +21,12 @@ pub struct Job<'a> {
     /// The plan for all of its runs. The offsets in `plan.write` refer to the text of this one.
     pub shared: &'a Plan,
     pub settings: &'a Settings,
-    /// It is a local transaction of its own.
+    /// The write is a local transaction of its own.
     pub autocommit: bool,
 }
 
 impl Job<'_> {
-    /// Whether it can run again after a rollback, without the client noticing the first run.
+    /// Whether the write can run again after a rollback, without the client noticing the first run.
     pub fn is_repeatable(&self) -> bool {
         !self.plan.write.assigns_variable && !self.shared.may_be_stateful()
     }
@@ -40,12 +40,12 @@ impl Job<'_> {
 
 /// The result of a write.
 pub struct Ran {
-    /// Its OK packet, or the packet that ends its rows.
+    /// The write's OK packet, or the packet that ends its rows.
     pub payload: Bytes,
     pub ok: OkPacket,
     /// The rows of RETURNING.
     pub returned: Option<ReturnedRows>,
-    /// Its saved diagnostics, if the proxy has run queries since.
+    /// The write's saved diagnostics, if the proxy has run queries since.
     pub diagnostics: Option<Diagnostics>,
 }
 
@@ -59,7 +59,7 @@ pub enum Attempt {
     Answered,
     /// The client has the server's error for a duplicate key.
     Duplicate,
-    /// It was rolled back, and must run again.
+    /// The write was rolled back, and must run again.
     Repeat,
 }
 

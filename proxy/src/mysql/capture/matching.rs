@@ -101,7 +101,8 @@ async fn rows_of_join(
     targets: &[Target],
     found: Vec<TextRow>,
 ) -> Result<Vec<Vec<Captured>>, WriteError> {
-    let (mut all, mut from) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut from = 0;
     for target in targets {
         let table = table_of(&target.entry)?;
         let columns = from..from + capture::identifying(table).len();
@@ -135,7 +136,8 @@ async fn compare_matching(
     (mut watch, matched): (Watch, Matched),
     ok: &OkPacket,
 ) -> Result<(), WriteError> {
-    let (write, not_found) = (&job.plan.write, || unverified(&job.plan.entry.name, HINT));
+    let write = &job.plan.write;
+    let not_found = || unverified(&job.plan.entry.name, HINT);
     read_after(link, &mut watch).await?;
     let moved = images::read_keys(&mut link.server, table_of(&watch.0[0].entry)?, &matched.new_keys).await;
     add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
@@ -170,8 +172,10 @@ async fn compare_matching(
 
 /// The statement restricted to the matched rows, where its count could not prove that it wrote no others.
 fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &mut Watch) -> Option<String> {
-    let (write, params) = (&job.plan.write, &job.plan.params);
-    let (mut tables, mut overlaps) = (Vec::new(), false);
+    let write = &job.plan.write;
+    let params = &job.plan.params;
+    let mut tables = Vec::new();
+    let mut overlaps = false;
     for (target, rows) in targets.iter().zip(rows) {
         let at = watch.table(&target.entry);
         overlaps |= rows.iter().any(|row| watch.0[at].cascaded.contains(&row.key.bytes));

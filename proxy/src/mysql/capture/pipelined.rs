@@ -23,7 +23,7 @@ use tokio::time::timeout;
 /// In a transaction this fails (1568) without effect. Outside one it makes the next statement read-only
 /// (1792).
 const LATCH: &str = "SET TRANSACTION READ ONLY";
-/// It is repeated because on MariaDB one KILL QUERY can hit the BEGIN and another the latch.
+/// The latch is repeated because on MariaDB one KILL QUERY can hit the BEGIN and another the latch.
 const LATCHES: usize = 2;
 
 /// The write's error if a latch took effect.

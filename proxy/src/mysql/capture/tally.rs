@@ -14,9 +14,9 @@ use std::collections::HashSet;
 pub struct Tally {
     /// All rows of the statement.
     pub rows: u64,
-    /// Those that were found in no row. They must have got generated numbers.
+    /// The upsert's rows that were found in no table row. They must have got generated numbers.
     pub missing: u64,
-    /// Those that were found in the same row as an earlier one, or that a later one replaces.
+    /// The upsert's rows that were found in the same table row as an earlier one, or that a later one replaces.
     repeated: u64,
     /// The others that were found in no existing row. They must have been inserted.
     fresh: u64,
@@ -32,7 +32,8 @@ impl Tally {
         for hit in hits {
             hit.lookups.iter().for_each(|(_, row)| found[*row].push(&hit.row));
         }
-        let (mut tally, mut seen) = (Self { rows: count as u64, ..Self::default() }, HashSet::new());
+        let mut tally = Self { rows: count as u64, ..Self::default() };
+        let mut seen = HashSet::new();
         for (at, rows) in found.into_iter().enumerate() {
             if replaced.contains(&at) {
                 tally.repeated += 1;

@@ -37,14 +37,17 @@ pub async fn trailing_results(
 /// Queries for the keys after a write, if they must be read and the rows are known in advance. They take no
 /// locks, because after a failed write the rows belong to others.
 pub fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
-    let (plan, step) = (job.plan, job.settings.auto_increment_increment);
+    let plan = job.plan;
+    let step = job.settings.auto_increment_increment;
     let table = plan.table().filter(|_| job.autocommit && !link.state.is_tracked())?;
     let keys = match (plan.write.verb, &plan.named) {
         (Verb::Insert, _) if plan.key_expressions.is_empty() => {
             let keys =
                 resolved_keys(plan, table, Vec::new()).ok().filter(|keys| !auto_increment::mixes(keys))?;
             let number = |at: u64| format!("LAST_INSERT_ID() + {}", step.saturating_mul(at));
-            (!keys_are_numeric(table, &keys)).then_some(())?;
+            if keys_are_numeric(table, &keys) {
+                return None;
+            }
             auto_increment::numbered(keys, (0..).map(number))?
         }
         (Verb::Update, Some(key)) if plan.key_change.is_none() && !plan.keeps_links() => vec![key.clone()],
@@ -52,7 +55,9 @@ pub fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
     };
     let queries = capture::image_of_inserts(table, &keys);
     // After a failed write, each query could wait for other sessions' rows at SERIALIZABLE.
-    (queries.len() == 1).then_some(())?;
+    if queries.len() != 1 {
+        return None;
+    }
     Some(queries.into_iter().map(|query| query.trim_end_matches(" FOR UPDATE").to_owned()).collect())
 }
 

@@ -17,7 +17,7 @@ use std::{
 /// The watched rows of one table.
 pub struct Watched {
     pub entry: Arc<Entry>,
-    /// Their before images, in the order in which they were found.
+    /// The rows' before images, in the order in which they were found.
     pub before: Vec<Captured>,
     keys: HashSet<Datum>,
     /// Everything that may happen to any of them.
@@ -140,7 +140,8 @@ impl Watched {
             }
             found.new = after.into_iter().filter(|row| !keys.contains(&row.key.bytes)).collect();
         }
-        let (gone, new) = (found.gone.len(), found.new.len());
+        let gone = found.gone.len();
+        let new = found.new.len();
         ((effect.deletes || gone <= new) && (inserts || new <= gone)).then_some(found)
     }
 }
@@ -156,7 +157,7 @@ impl Difference {
     pub fn add_to(self, branch: &mut Branch, relied_on: bool) {
         let Self { entry, mut gone, changed, kept, new } = self;
         let table = branch.table(&entry);
-        branch.relinked |= !changed.is_empty();
+        branch.may_change_references |= !changed.is_empty();
         // Within one table too, children are found after their parents and must be restored after them.
         gone.reverse();
         branch.captured(table, changed, false);

@@ -66,7 +66,8 @@ pub async fn run_bulk(link: &mut Link, tx: &mut Transaction, statement: &Stateme
             Err(no) => return refuse_unplanned(link, tx, statement, no).await,
         }
     }
-    let (autocommit, opened_before) = (link.state.autocommits(), tx.branch.is_some());
+    let autocommit = link.state.autocommits();
+    let opened_before = tx.branch.is_some();
     let mut branch = tx.take_branch();
     let settings = &*settings;
     let jobs: Vec<Job> = planned
@@ -87,7 +88,9 @@ async fn run_atomically(
     if let QueryResult::Error(error) = link.server.query_one(&begin).await? {
         return Err(WriteError::Server(error));
     }
-    let (changes, mut replies, mut last) = (branch.changes.len(), Vec::with_capacity(rows.len()), None);
+    let changes = branch.changes.len();
+    let mut replies = Vec::with_capacity(rows.len());
+    let mut last = None;
     for job in rows {
         match capture_and_run(link, branch, *job).await {
             Ok(ran) => {

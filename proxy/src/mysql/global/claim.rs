@@ -69,7 +69,7 @@ pub async fn run_and_check(
 
     // Run it while the service account holds those rows.
     let hold = if planned.is_some() && job.autocommit { None } else { skipped.hold(link).await };
-    let (ran, was_held) = Hold::around(hold, capture_and_run(link, branch, job)).await;
+    let (ran, was_held) = Hold::run_while_held(hold, capture_and_run(link, branch, job)).await;
     let has_missed = match &ran {
         // Without the hold, the write selects other rows than its image query did, and is kept from changing them.
         // A text that excludes the rows selects the same ones either way.

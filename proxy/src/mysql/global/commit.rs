@@ -77,7 +77,8 @@ pub async fn check_empty(link: &mut Link, tx: &Transaction, mut branch: Branch) 
     if branch.tables.is_empty() {
         return Ok(());
     }
-    let (locked, backend) = (branch.mysql.locked.unwrap_or_else(Instant::now), &link.resource.backend);
+    let locked = branch.mysql.locked.unwrap_or_else(Instant::now);
+    let backend = &link.resource.backend;
     let checked =
         match backend.changed(&branch.tables, locked, branch.mysql.opened, &branch.postgres.versions).await {
             Ok(None) => Ok(()),
@@ -137,7 +138,9 @@ pub async fn commit_branch(
     let settings = link.settings().await?;
     let max_allowed_packet = settings.max_allowed_packet;
     let primary = link.server.identity().cloned().unwrap_or_default();
-    let (resource, lock_wait, session) = (link.resource.clone(), link.lock_wait(), link.server.id());
+    let resource = link.resource.clone();
+    let lock_wait = link.lock_wait();
+    let session = link.server.id();
     let mut local = LocalTransaction {
         server: &mut link.server,
         mysql: &link.mysql,

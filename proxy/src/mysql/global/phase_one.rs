@@ -23,7 +23,7 @@ pub struct LocalTransaction<'a> {
     pub client: &'a mut Packets,
     /// The statement that commits.
     pub commit: &'a str,
-    /// That statement does nothing else, so XA PREPARE can replace it.
+    /// The committing statement does nothing else, so XA PREPARE can replace it.
     pub only_commits: bool,
     pub max_allowed_packet: usize,
     /// The session has had foreign key checks off.
@@ -33,7 +33,7 @@ pub struct LocalTransaction<'a> {
 impl Local for LocalTransaction<'_> {
     fn keys_are_known(&self, branch: &Branch) -> bool {
         branch.unread(None).next().is_none()
-            && !branch.relinked
+            && !branch.may_change_references
             && (0..branch.tables.len())
                 .all(|t| branch.description(t).is_some_and(|t| t.has_no_other_unique()))
     }
@@ -141,7 +141,8 @@ async fn adopters(
     after: &AfterImages,
 ) -> Result<Vec<(usize, Datum)>, CommitError> {
     let wanted: Vec<bool> = branch.tables.iter().map(|entry| mysql.may_adopt(entry)).collect();
-    let (mut seen, mut new) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut new = Vec::new();
     for change in branch.changes.iter().filter(|change| wanted[change.table()]) {
         let (old, added) = match change {
             Change::Updated(_, row) | Change::Deleted(_, row) => (Some(row), &[][..]),

@@ -143,7 +143,9 @@ async fn return_rows(
     let kept = if !link.state.read_only() { taken.rows.as_slice() } else { &[] };
     for (entry, row) in kept {
         let branch = tx.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
-        let (table, key, shared) = (branch.table(entry), row.key.clone(), !read.plan.locking.exclusive);
+        let table = branch.table(entry);
+        let key = row.key.clone();
+        let shared = !read.plan.locking.exclusive;
         branch.changes.push(Change::Locked { table, key, shared });
         taken.image.take().into_iter().for_each(|image| branch.keep_image(table, image));
     }

@@ -39,7 +39,8 @@ pub async fn run_in_xa(link: &mut Link, tx: &mut Transaction, statement: &Statem
 /// Runs a statement in an XA branch. In autocommit, phase one follows at once.
 pub async fn run_uncaptured(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
     let command = &statement.command;
-    let (settings, autocommit) = (link.settings().await?, link.state.autocommits());
+    let settings = link.settings().await?;
+    let autocommit = link.state.autocommits();
     let sql = link.sql_under(&statement.sql, &settings);
     let plan = &*sql.plan;
     if let Some(TableName { schema, name }) = target(plan)

@@ -18,7 +18,8 @@ const ISOLATION: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transac
 /// Makes the local transaction an XA transaction of its xid. If it cannot become one, it stays as it is.
 pub async fn start_xa(link: &mut Link, tx: &mut Transaction, has_local_writes: bool) -> Result<(), Stop> {
     let Some(xid) = tx.binding.joined() else { return Ok(()) };
-    let (state, autocommit) = (&link.state, link.state.autocommits());
+    let state = &link.state;
+    let autocommit = link.state.autocommits();
     if link.server.xa().is_some_and(|xa| xa.xid == xid)
         || state.aborted().is_some()
         || state.read_only()

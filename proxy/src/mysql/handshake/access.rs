@@ -11,7 +11,7 @@ use std::{io, net::IpAddr};
 
 /// The size limit for a packet of the reply to [`CURRENT_USER`].
 const PACKET_LIMIT: usize = 4096;
-/// It does not depend on the session's character set or `sql_select_limit`.
+/// The query does not depend on the session's character set or `sql_select_limit`.
 const CURRENT_USER: &[u8] = b"SELECT CAST(CURRENT_USER() AS BINARY) LIMIT 1";
 /// ER_SECURE_TRANSPORT_REQUIRED
 const INSECURE_TRANSPORT: u16 = 3159;
@@ -30,7 +30,7 @@ pub enum Precheck {
     /// The client may use each of these accounts, one of which the server will choose.
     Admit(Vec<Login>),
     Refuse(ClientError),
-    /// It depends on the account that the server chooses.
+    /// The outcome depends on the account that the server chooses.
     Undecided,
 }
 

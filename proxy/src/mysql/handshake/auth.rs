@@ -72,7 +72,8 @@ impl AuthExchange<'_> {
             masking: frontend.route.masking(self.origin, self.client, self.database),
             user: user.split(|byte| *byte == 0).next().unwrap_or_default(),
         };
-        let (must_check, proves) = (check.masking.any(), self.client.is_tls() && frontend.mysql.is_mariadb());
+        let must_check = check.masking.any();
+        let proves = self.client.is_tls() && frontend.mysql.is_mariadb();
         let known = match if must_check || proves { check.before().await } else { Precheck::Undecided } {
             Precheck::Admit(logins) => Some(logins),
             Precheck::Refuse(error) if must_check => return self.fail(&error).await,

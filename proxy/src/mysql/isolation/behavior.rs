@@ -24,17 +24,17 @@ const DIAGNOSTICS: &str = "row_count found_rows";
 #[derive(Default)]
 pub struct Behavior {
     trace: Trace,
-    /// It is an UPDATE whose reply shows whether it has left a row as it was.
+    /// The statement is an UPDATE whose reply shows whether it has left a row as it was.
     pub counts_changes: bool,
-    /// It may skip a row whose unique value exists already.
+    /// The statement may skip a row whose unique value exists already.
     skips_duplicates: bool,
-    /// Its reply is an OK packet that has a warning for each such row.
+    /// The statement's reply is an OK packet that has a warning for each such row.
     pub counts_duplicates: bool,
-    /// It has SKIP LOCKED, in this mode.
+    /// The statement has SKIP LOCKED, in this mode.
     pub skips: Option<Skips>,
     /// Locks that it takes with a subquery are on rows that it then changes.
     pub writes_what_it_locks: bool,
-    /// It takes some of the rows that match, as a worker takes a job: by SKIP LOCKED, or by a write with LIMIT.
+    /// The statement takes some of the rows that match, as a worker takes a job: by SKIP LOCKED, or by a write with LIMIT.
     pub is_claim: bool,
     /// How its routines and triggers choose rows.
     pub searches: BTreeSet<Search>,
@@ -149,7 +149,7 @@ impl Behavior {
         Ok(())
     }
 
-    /// Its trace, given the packet that has ended its reply.
+    /// The statement's trace, given the packet that has ended its reply.
     pub fn trace(&self, end: &[u8]) -> Trace {
         match OkPacket::read(end).filter(|_| self.counts_changes && end.first() == Some(&0)) {
             Some(ok) => trace_of_update(&ok),
@@ -157,7 +157,7 @@ impl Behavior {
         }
     }
 
-    /// Whether it may have skipped a duplicate, given the last packet of its reply.
+    /// Whether the statement may have skipped a duplicate, given the last packet of its reply.
     pub fn may_have_skipped(&self, end: &[u8]) -> bool {
         match OkPacket::read(end).filter(|_| self.counts_duplicates && end.first() == Some(&0)) {
             Some(ok) => ok.warnings > 0,

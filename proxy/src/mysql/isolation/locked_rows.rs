@@ -30,9 +30,9 @@ use std::{collections::BTreeSet, sync::Arc};
     reason = "the large variant is the usual one, and a box would cost an allocation"
 )]
 pub enum Locked {
-    /// They are locked, and no other global transaction holds one.
+    /// The rows are locked, and no other global transaction holds one.
     Rows(LockedRows),
-    /// It has taken no row lock, or has given them back. The statement must run again.
+    /// The read has taken no row lock, or has given them back. The statement must run again.
     RunAgain,
 }
 
@@ -208,7 +208,8 @@ pub async fn send_locked_rows(
         link.client.write(&frames).await?;
         return Ok((relayed, end, ReadRun::OnItsRows));
     }
-    let (mut command, mut run) = (read.statement.command.clone(), ReadRun::AsItCame);
+    let mut command = read.statement.command.clone();
+    let mut run = ReadRun::AsItCame;
     if read.may_find_others(taken) {
         let restricted = match read.on_rows(taken) {
             Some(sql) if command.is_query() => {

@@ -37,9 +37,9 @@ pub struct Read<'a> {
 
 /// Why a locking read cannot lock its rows one by one.
 pub enum NoRead {
-    /// It reads no known table.
+    /// The read reads no known table.
     NoTable,
-    /// Its locks cannot be determined.
+    /// The read's locks cannot be determined.
     Unclear,
 }
 
@@ -105,7 +105,7 @@ pub async fn analyze_read<'a>(
 }
 
 impl Read<'_> {
-    /// Its tables with their keys. Empty if one of them cannot be protected.
+    /// The read's tables with their keys. Empty if one of them cannot be protected.
     pub fn tables(&self) -> &[Keyed] {
         self.plan.reservation.as_ref().map_or(&[], |reservation| &reservation.tables)
     }
@@ -136,7 +136,7 @@ impl Read<'_> {
         locking.drifts && !locking.skips && locking.limit.is_none()
     }
 
-    /// Whether it is an unordered join with LIMIT. The key query may have chosen other rows than the read
+    /// Whether the read is an unordered join with LIMIT. The key query may have chosen other rows than the read
     /// would.
     pub fn is_left_to_the_server(&self, taken: &LockedRows) -> bool {
         let locking = &self.plan.locking;

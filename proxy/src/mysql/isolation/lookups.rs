@@ -107,12 +107,13 @@ impl Lookups {
             let table = entry.table.as_ref().ok()?;
             if is_written(&entry.name) {
                 self.lookup(mysql, &entry.name).await?.add_row(table, &row)?;
-                let (index, bytes) = (table.key.name.as_str().into(), row.entry.canonical.clone());
+                let index = table.key.name.as_str().into();
+                let bytes = row.entry.canonical.clone();
                 with_image
                     .insert(lock_key(&entry.name, &Canonical { index, bytes, shown: Default::default() }));
             }
             // They are unknown if one is on a generated column.
-            let foreign_keys = entry.quiet.as_ref()?;
+            let foreign_keys = entry.suppressible_foreign_keys.as_ref()?;
             let up = foreign_keys.parents.iter().map(|key| (&key.table, &key.columns, false));
             let down = foreign_keys.children.iter().map(|key| (&key.child, &key.columns, true));
             for ((schema, name), columns, is_child) in up.chain(down) {
@@ -158,9 +159,13 @@ impl Lookup {
         let names =
             |key: &Key| Vec::from_iter(key.parts.iter().map(|part| &*table.columns[part.column].name));
         let recorded = row.shape.key.iter().map(|at| row.shape.columns.get(*at as usize).map(|c| &*c.name));
-        recorded.eq(names(&table.key).into_iter().map(Some)).then_some(())?;
+        if !recorded.eq(names(&table.key).into_iter().map(Some)) {
+            return None;
+        }
         if table.is_keyless() {
-            (row.shape.columns == table.columns).then_some(())?;
+            if row.shape.columns != table.columns {
+                return None;
+            }
             self.copies.extend(row.states.iter().flatten().copied().cloned());
         } else {
             self.rows.insert(row.entry.key.clone());
@@ -168,7 +173,9 @@ impl Lookup {
         let prefixes = table.uniques.iter().chain([&table.key]);
         let prefixes = prefixes.filter(|key| key.parts.iter().any(|part| part.prefix.is_some())).map(names);
         let expressions = table.derived.iter().map(|key| key.from.iter().map(String::as_str).collect());
-        prefixes.chain(expressions).all(|columns| !row.frees(&columns)).then_some(())?;
+        if prefixes.chain(expressions).any(|columns| row.frees(&columns)) {
+            return None;
+        }
         for columns in table.uniques.iter().map(names).filter(|columns| row.frees(columns)) {
             let values = row.changed_values(&columns)?;
             self.values.entry(columns.into_iter().map(str::to_owned).collect()).or_default().extend(values);

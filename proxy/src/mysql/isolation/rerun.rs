@@ -64,7 +64,8 @@ impl Restart {
 
     /// Saves these user variables, or `LAST_INSERT_ID()`, so that the restart restores them.
     pub async fn keeping(mut self, link: &mut Link, values: &[String]) -> Result<Option<Self>, End> {
-        let (mut save, mut restore) = (Vec::new(), Vec::new());
+        let mut save = Vec::new();
+        let mut restore = Vec::new();
         for (at, value) in values.iter().enumerate() {
             let copy = format!("@`atone kept {at}`");
             save.push(format!("{copy} = {value}"));
@@ -106,11 +107,11 @@ pub struct Rerun {
     /// How to take a run back. `None`: that is not possible.
     restart: Option<Restart>,
     retry: Retry,
-    /// How it skips locked rows, and when it began to.
+    /// How the statement skips locked rows, and when it began to.
     skips: Option<(Skips, Instant)>,
     /// How much of [`MAX_REPEATS`] it has used.
     repeats: u32,
-    /// Its last run has stopped at a row lock, without waiting.
+    /// The statement's last run has stopped at a row lock, without waiting.
     has_met_row_lock: bool,
     /// The rows that the service account holds, so that the next run of a read with SKIP LOCKED passes them.
     pub(super) held_rows: Option<Box<HeldRows>>,

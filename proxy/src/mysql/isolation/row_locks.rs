@@ -21,7 +21,7 @@ use std::sync::Arc;
 pub enum LockFailure {
     Server(ServerError),
     Unreadable(String),
-    /// They were locked, but the read must fail.
+    /// The rows were locked, but the read must fail.
     Refused(ClientError),
     End(End),
 }

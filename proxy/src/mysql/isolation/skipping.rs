@@ -36,7 +36,8 @@ impl Skipped {
 
     /// The undecided rows of other transactions in these tables.
     pub(super) async fn in_tables(link: &mut Link, xid: Option<Xid>, reach: &Reach, skips: Skips) -> Self {
-        let (resource, mut scope) = (link.resource.clone(), LockRequest::default());
+        let resource = link.resource.clone();
+        let mut scope = LockRequest::default();
         scope.reach(reach);
         // Without the list, the check after the run finds the undecided rows.
         let branches = resource

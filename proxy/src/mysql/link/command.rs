@@ -40,10 +40,10 @@ impl From<End> for Stop {
 /// A complete command.
 #[derive(Clone)]
 pub struct Command {
-    /// Its frames as received.
+    /// The command's frames as received.
     pub frames: Bytes,
     pub payload: Bytes,
-    /// It executes a statement that the proxy has prepared in place of the client's.
+    /// The command executes a statement that the proxy has prepared in place of the client's.
     pub(super) is_substitute: bool,
 }
 
@@ -56,12 +56,12 @@ impl Command {
         self.payload.first().copied().unwrap_or_default()
     }
 
-    /// Whether it is a COM_QUERY, which carries its SQL as text.
+    /// Whether the command is a COM_QUERY, which carries its SQL as text.
     pub fn is_query(&self) -> bool {
         self.code() == command::QUERY
     }
 
-    /// Whether it runs SQL, given as text or prepared.
+    /// Whether the command runs SQL, given as text or prepared.
     pub fn runs_sql(&self) -> bool {
         matches!(self.code(), command::QUERY | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE)
     }

@@ -195,7 +195,9 @@ impl Link {
     /// Begins a command if it is an execution. Clients send its parameter types only once, so they are added if the
     /// proxy has kept an earlier execution from the server.
     pub fn begin_execution(&mut self, command: &mut Command) -> Option<Execution> {
-        (command.code() == command::STMT_EXECUTE).then_some(())?;
+        if command.code() != command::STMT_EXECUTE {
+            return None;
+        }
         if let Some(payload) =
             self.statements.with_unseen_types(&command.payload, self.server.has_attributes())
         {
@@ -344,7 +346,8 @@ impl Link {
 
     /// Whether the session or its transaction may have been set to a level at which a write's queries take no locks.
     pub async fn may_be_read_committed(&mut self, settings: &Arc<Settings>) -> io::Result<bool> {
-        let (levels, mariadb) = (&mut self.settings.isolation, self.mysql.is_mariadb());
+        let levels = &mut self.settings.isolation;
+        let mariadb = self.mysql.is_mariadb();
         Ok(levels.is_lowered()
             || levels.session_default(&mut self.server, settings, mariadb).await?
                 != IsolationLevel::RepeatableRead)
@@ -370,9 +373,11 @@ impl Link {
     /// Sends KILL QUERY for this session, through the service account.
     pub fn interrupter(&self) -> Interrupt {
         let identity = self.server.identity().cloned().unwrap_or_default();
-        let (mysql, id) = (self.mysql.clone(), self.server.id());
+        let mysql = self.mysql.clone();
+        let id = self.server.id();
         Box::new(move || {
-            let (mysql, identity) = (mysql.clone(), identity.clone());
+            let mysql = mysql.clone();
+            let identity = identity.clone();
             Box::pin(async move { mysql.interrupt(id, &identity).await })
         })
     }

@@ -165,8 +165,8 @@ impl Diagnostics {
         // By now MySQL has reset the counts: it counts only its deprecation warning for FOUND_ROWS().
         let deprecate_eof = server.deprecates_eof();
         for at in 0..if found { 2 } else { 0 } {
-            let (listed, count) =
-                (rows_in(&results[at], deprecate_eof), count_in(&results[at + 2], deprecate_eof));
+            let listed = rows_in(&results[at], deprecate_eof);
+            let count = count_in(&results[at + 2], deprecate_eof);
             let more = listed.filter(|listed| count.is_some_and(|count| count < *listed));
             let reply = more.and_then(|n| with_values(&results[at + 2], &[(0, n)], false, deprecate_eof));
             if let Some(reply) = reply {

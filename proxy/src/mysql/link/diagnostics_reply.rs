@@ -79,7 +79,8 @@ pub async fn reply_from_diagnostics(link: &mut Link, command: &Command, sql: &Sq
     if command.code() == command::PING {
         return ping(link, diagnostics, command).await.map(|()| true);
     }
-    let (prepared, deprecate_eof) = (command.code() == command::STMT_EXECUTE, link.server.deprecates_eof());
+    let prepared = command.code() == command::STMT_EXECUTE;
+    let deprecate_eof = link.server.deprecates_eof();
     let may_ask =
         sql.plan.may_ask_diagnostics() && (command.is_query() || prepared && !command.opens_cursor());
     let text = may_ask.then(|| sql.text());

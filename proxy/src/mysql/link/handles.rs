@@ -60,7 +60,7 @@ pub(super) struct Handle {
     /// The server's id.
     pub statement: u32,
     pub comments: Comments,
-    /// Those of its last execution, while another handle has the statement.
+    /// The parameter types of the handle's last execution, while another handle has the statement.
     pub types: Box<[ParamType]>,
 }
 
@@ -72,7 +72,7 @@ struct Shared {
     handles: usize,
     /// The handle that has used it last.
     user: u32,
-    /// Those of its newest handle.
+    /// The comments of the statement's newest handle.
     newest: Comments,
 }
 

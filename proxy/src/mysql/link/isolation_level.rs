@@ -83,7 +83,7 @@ impl LevelTracker {
     }
 }
 
-/// Whether it is one SET SESSION. `@@transaction_isolation` would mean the next transaction only.
+/// Whether the statement is one SET SESSION. `@@transaction_isolation` would mean the next transaction only.
 fn sets_only_default(sql: &[u8]) -> bool {
     let scope = sql.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).nth(1);
     scope.is_some_and(|word| word.eq_ignore_ascii_case(b"SESSION"))

@@ -55,7 +55,7 @@ pub struct Statements {
 }
 
 struct Prepared {
-    /// Its text, lexed once for all executions.
+    /// The statement's text, lexed once for all executions.
     sql: Sql,
     /// The same statement with columns of the proxy, if that has been prepared too.
     extended: Option<Extended>,
@@ -170,7 +170,8 @@ impl Statements {
         let named = params::statement_id(head).filter(|_| NAMING.contains(&head[0]))?;
         let handle = if named == u32::MAX && is_mariadb { self.last? } else { named };
         let id = self.handles.get(handle)?.statement;
-        let (user, unknown) = (self.handles.user(id)?, Resolved { id: NO_STATEMENT, needs_reset: None });
+        let user = self.handles.user(id)?;
+        let unknown = Resolved { id: NO_STATEMENT, needs_reset: None };
         match head[0] {
             command::STMT_CLOSE => {
                 return Some(if self.handles.remove(handle) { Resolved { id, ..unknown } } else { unknown });
@@ -393,8 +394,8 @@ mod tests {
         let mut statements = Statements::default();
         let sql = crate::mysql::plan::Plans::new(Default::default()).read("SELECT ?".into(), None);
         statements.prepared((7, 1), sql, Default::default());
-        let (execute, data) =
-            (command(command::STMT_EXECUTE, 7, b""), command(command::STMT_SEND_LONG_DATA, 7, b"\0\0abc"));
+        let execute = command(command::STMT_EXECUTE, 7, b"");
+        let data = command(command::STMT_SEND_LONG_DATA, 7, b"\0\0abc");
         statements.note(&data);
         assert!(statements.sent_ahead(&execute));
         statements.forget_long_data(&execute);

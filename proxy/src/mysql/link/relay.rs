@@ -236,7 +236,8 @@ async fn reply_to_unknown(client: &mut Packets, server: &mut ServerConnection) -
 /// Copies both directions until one side closes.
 async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> End {
     loop {
-        let (from_client, from_server) = (client.arrived().len(), server.packets.arrived().len());
+        let from_client = client.arrived().len();
+        let from_server = server.packets.arrived().len();
         let passed = async {
             client.pass_on(from_client, &mut server.packets).await?;
             server.packets.pass_on(from_server, client).await?;

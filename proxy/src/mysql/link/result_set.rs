@@ -150,7 +150,8 @@ pub fn end_packet(end: &[u8], deprecate_eof: bool) -> Option<OkPacket> {
     match *end {
         [0xff, ..] => None,
         [0xfe, a, b, c, d, ..] if !deprecate_eof => {
-            let (warnings, status) = (u16::from_le_bytes([a, b]), u16::from_le_bytes([c, d]));
+            let warnings = u16::from_le_bytes([a, b]);
+            let status = u16::from_le_bytes([c, d]);
             Some(OkPacket {
                 affected: 0,
                 last_insert_id: 0,

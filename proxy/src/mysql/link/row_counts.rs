@@ -85,7 +85,8 @@ fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     }
     // A column without an alias is named after its text.
     for item in select_list(text, all).into_iter().filter(|item| !has_alias(text, item)) {
-        let (start, end) = (item.first()?.start, item.last()?.end);
+        let start = item.first()?.start;
+        let end = item.last()?.end;
         if edits.iter().any(|(call, _)| (start..end).contains(&call.start) && !call.is_empty()) {
             let name = text[start..end.min(start + MAX_ALIAS)]
                 .split(|byte| *byte == b'`')
@@ -104,7 +105,8 @@ fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
 fn select_list<'t>(text: &[u8], all: &'t [Token]) -> Vec<&'t [Token]> {
     let is_any = |token: &Token, words: &[&str]| words.iter().any(|word| token.is_word(text, word));
     let mut start = all.iter().take_while(|token| is_any(token, &BEFORE_LIST)).count();
-    let (mut items, mut depth) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut depth = 0;
     for at in (start..=all.len()).filter(move |_| start > 0) {
         match all.get(at) {
             Some(token) if token.is_punct(text, b'(') => depth += 1,

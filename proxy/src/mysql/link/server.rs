@@ -187,7 +187,8 @@ impl ServerConnection {
         behind: Option<&[u8]>,
     ) -> io::Result<Vec<QueryResult>> {
         let mut all: Vec<&str> = queries.iter().map(AsRef::as_ref).collect();
-        let (found, mut results) = (self.found.add_query(&mut all), Vec::new());
+        let found = self.found.add_query(&mut all);
+        let mut results = Vec::new();
         if let Some(behind) = behind {
             self.write(&[&self.frames_of(&all)[..], behind].concat()).await?;
             results = self.results(all.len()).await?;
@@ -264,7 +265,8 @@ impl ServerConnection {
         if !on.is_empty() {
             self.packets.packet(PACKET_LIMIT).await?;
         }
-        let (mut results, mut probed) = (Vec::new(), false);
+        let mut results = Vec::new();
+        let mut probed = false;
         loop {
             let (result, more) = self.result().await?;
             results.push(result);
@@ -384,7 +386,9 @@ impl ServerConnection {
         for _ in 0..columns + usize::from(!deprecate_eof) {
             self.next().await?;
         }
-        let (mut rows, mut bytes, mut too_many) = (Vec::new(), 0, false);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        let mut too_many = false;
         loop {
             let payload = self.next().await?;
             match payload.first() {

@@ -55,8 +55,10 @@ pub async fn raise_again(server: &mut ServerConnection, error: &ServerError) -> 
         return Ok(());
     }
     let state = error.payload.get(4..9).and_then(|state| std::str::from_utf8(state).ok());
-    let (state, text) = (state.unwrap_or("HY000"), hex(error.message().as_bytes()));
-    let (code, signal) = (error.code, "SIGNAL SQLSTATE");
+    let state = state.unwrap_or("HY000");
+    let text = hex(error.message().as_bytes());
+    let code = error.code;
+    let signal = "SIGNAL SQLSTATE";
     let sql = format!("{signal} '{state}' SET MYSQL_ERRNO = {code}, MESSAGE_TEXT = _utf8mb4 {text}");
     server.query_one(&sql).await.map(drop)
 }

@@ -240,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_prepared_statement_is_trusted_while_its_context_is_the_same() {
-        let (mut session, cache) = (SessionSettings::new(None, Vec::new()), SettingsCache::default());
+        let mut session = SessionSettings::new(None, Vec::new());
+        let cache = SettingsCache::default();
         session.confirm(sample(""), &cache);
         let then = session.epochs();
         run(&mut session, "SET sql_mode = 'ANSI_QUOTES'");

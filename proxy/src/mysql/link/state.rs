@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// Its fields change only through the events below.
+/// A connection's protocol state. The fields change only through the events below.
 pub struct ProtocolState {
     /// The status flags of the server's last OK or EOF packet.
     status: u16,

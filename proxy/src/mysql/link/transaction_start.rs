@@ -110,7 +110,7 @@ fn canonical(text: &[u8], statements: &[&'static str]) -> Option<&'static str> {
     statements.iter().copied().find(is_text)
 }
 
-/// Whether it may set characteristics for the next transaction only.
+/// Whether the statement may set characteristics for the next transaction only.
 fn characterizes(text: &[u8]) -> bool {
     let says = |word: &[u8]| mentions(text, word);
     if !says(b"TRANSACTION") && !says(b"TX_") {

@@ -50,20 +50,31 @@ pub async fn check_so_far(link: &mut Link, tx: &mut Transaction) -> Result<Resul
     Ok(Err(failure.for_whole_transaction()))
 }
 
-/// Checks the statement that has just run. `Ok(false)`: it runs again. After `Err`, the transaction must be rolled back.
+/// The outcome of one statement's lock check.
+pub enum Verdict {
+    Passed,
+    /// The statement was rolled back, and must run again.
+    RunAgain,
+    /// The local transaction must be rolled back, and the client gets this error.
+    RollBack(ClientError),
+}
+
+/// Checks the statement that has just run.
 pub async fn check_statement(
     link: &mut Link,
     tx: &mut Transaction,
     entries: &[WriteEntry],
     left: &mut PendingDiagnostics,
     rerun: &mut Rerun,
-) -> Result<Result<bool, ClientError>, End> {
+) -> Result<Verdict, End> {
     let wait = rerun.lock_wait(link);
     Ok(match check(link, entries, left, wait).await {
-        Ok(()) => Ok(true),
-        Err(CheckFailure::Lock(error)) if rerun.after_conflict(link, tx, &error, wait).await? => Ok(false),
-        Err(CheckFailure::Missed) if rerun.after_miss(link).await? => Ok(false),
-        Err(failure) => Err(failure.for_client()?),
+        Ok(()) => Verdict::Passed,
+        Err(CheckFailure::Lock(error)) if rerun.after_conflict(link, tx, &error, wait).await? => {
+            Verdict::RunAgain
+        }
+        Err(CheckFailure::Missed) if rerun.after_miss(link).await? => Verdict::RunAgain,
+        Err(failure) => Verdict::RollBack(failure.for_client()?),
     })
 }
 
@@ -139,8 +150,10 @@ async fn known_keys(
     entries: &[WriteEntry],
     left: &mut PendingDiagnostics,
 ) -> Result<Keys, CheckFailure> {
-    let (mut wanted, mut unknown) = (LockRequest::default(), Vec::new());
-    let (mut queries, mut lookups) = (Vec::new(), Vec::new());
+    let mut wanted = LockRequest::default();
+    let mut unknown = Vec::new();
+    let mut queries = Vec::new();
+    let mut lookups = Vec::new();
     for write_entry in entries {
         let (entry, more, expected) = match write_entry {
             WriteEntry::Unknown(reach, trace) => {

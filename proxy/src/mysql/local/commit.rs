@@ -1,7 +1,7 @@
 //! The commit of local writes, after their lock check: by the client's statement, or by the proxy for one that autocommits.
 
 use super::{
-    check::{check_statement, check_writes},
+    check::{Verdict, check_statement, check_writes},
     ddl::queue_table_lock,
 };
 use crate::mysql::speculative;
@@ -27,9 +27,9 @@ use bytes::Bytes;
 
 /// What follows the check of one statement.
 pub enum Checked {
-    /// It is committed, with this OK payload for the client.
+    /// The statement is committed, with this OK payload for the client.
     Passed(Vec<u8>),
-    /// It was rolled back, and runs again.
+    /// The statement was rolled back, and runs again.
     Repeat,
     /// The transaction was rolled back, and the client gets this ERR payload.
     Failed(Vec<u8>),
@@ -95,9 +95,11 @@ pub async fn check_and_commit(
         return link.roll_back().await.map(|()| Checked::Failed(failure.payload()));
     }
     match check_statement(link, tx, entries, &mut left, rerun).await? {
-        Ok(true) => link.transaction_start.autocommitted(),
-        Ok(false) => return Ok(Checked::Repeat),
-        Err(failure) => return link.roll_back().await.map(|()| Checked::Failed(failure.payload())),
+        Verdict::Passed => link.transaction_start.autocommitted(),
+        Verdict::RunAgain => return Ok(Checked::Repeat),
+        Verdict::RollBack(failure) => {
+            return link.roll_back().await.map(|()| Checked::Failed(failure.payload()));
+        }
     }
     // The statement may have changed the settings that the next one is parsed with.
     let unsettled = link.server.identity().is_some() && link.settings.may_have_changed();

@@ -63,7 +63,8 @@ impl Affected {
     /// and waits for the table. So the parents are closed for as long as that one would wait.
     async fn close_parents(&self, link: &Link) -> Option<Closure> {
         let parents = Vec::from_iter(self.parents.difference(&self.tables).map(String::as_str));
-        let (site, wait) = ((link.resource.backend.name(), link.server.id()), link.lock_wait());
+        let site = (link.resource.backend.name(), link.server.id());
+        let wait = link.lock_wait();
         let closure =
             (!parents.is_empty()).then(|| Closure::new(&link.resource.coordinator, site, parents.clone()))?;
         closure.reopen_in(wait);
@@ -108,8 +109,10 @@ pub async fn run_ddl(
         };
     }
     let _parents = if is_additive { None } else { affected.close_parents(link).await };
-    let (has_children, begun) = (!affected.children.is_empty(), Instant::now());
-    let (mut queued, interrupt) = (affected.queue(link), link.interrupter());
+    let has_children = !affected.children.is_empty();
+    let begun = Instant::now();
+    let mut queued = affected.queue(link);
+    let interrupt = link.interrupter();
     // MySQL locks the children after their parent. That deadlocks with a transaction that has written a child and writes another.
     if is_additive || has_children {
         tokio::select! {
@@ -118,7 +121,8 @@ pub async fn run_ddl(
         }
     }
     if is_additive {
-        let (mysql, session) = (link.mysql.clone(), link.server.id());
+        let mysql = link.mysql.clone();
+        let session = link.server.id();
         let mut relay = Box::pin(tx.relay(link, command));
         return tokio::select! {
             relayed = &mut relay => relayed.map(drop),

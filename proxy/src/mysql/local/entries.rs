@@ -40,7 +40,8 @@ pub fn write_entries(
 /// If an UPDATE touches no unique column and no foreign key, only the row's key must be free. A holder of one
 /// of its other values also holds the row, unless the value came from a write that was itself checked.
 pub fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
-    let (named, table) = (plan.named.as_ref()?, plan.table()?);
+    let named = plan.named.as_ref()?;
+    let table = plan.table()?;
     let mut keys = capture::key_of_numbers(table, named).map(|key| vec![key]);
     match plan.write.verb {
         Verb::Update if plan.keeps_links() => {}
@@ -53,7 +54,8 @@ pub fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
 
 /// The entries for an INSERT. `None`: its rows cannot be identified.
 fn inserted(plan: &RunPlan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>> {
-    let (table, entry) = (plan.table()?, plan.entry.clone());
+    let table = plan.table()?;
+    let entry = plan.entry.clone();
     let found = seen.behind.and_then(|behind| read_behind(table, behind));
     if let Some(rows) = found.filter(|rows| rows.len() as u64 == ok.affected) {
         return Some(vec![WriteEntry::Rows { entry, rows, linked: true, again: false }]);
@@ -76,7 +78,8 @@ fn inserted(plan: &RunPlan, settings: &Settings, ok: &OkPacket, seen: Seen) -> O
 
 /// The entries for an UPDATE or DELETE of `written` rows. `None`: they cannot be identified.
 fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
-    let (table, entry) = (plan.table()?, plan.entry.clone());
+    let table = plan.table()?;
+    let entry = plan.entry.clone();
     if plan.image.is_none() && written <= 1 {
         return entry_by_key(plan).map(|entry| Vec::from_iter((written == 1).then_some(entry)));
     }
@@ -97,7 +100,8 @@ fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> 
         }
         rows.push(row);
     }
-    let (deletes, assigned) = (plan.write.verb == Verb::Delete, &plan.write.assigned);
+    let deletes = plan.write.verb == Verb::Delete;
+    let assigned = &plan.write.assigned;
     let linked = deletes || table.assigns_references(assigned);
     let again = !deletes && (linked || table.assigns_unique(assigned));
     let now = seen.behind.filter(|_| again).and_then(|behind| read_behind(table, behind));

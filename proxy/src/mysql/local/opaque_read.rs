@@ -57,7 +57,8 @@ async fn read_and_await_holders(
     let since = link.resource.undecided.mark();
     let Some((relayed, held, end)) = relay_buffered(link, tx, command, false).await? else { return Ok(()) };
     if !relayed.failed() {
-        let (reach, wait) = (reading.rows.reach(), reading.lock_wait(link));
+        let reach = reading.rows.reach();
+        let wait = reading.lock_wait(link);
         match link.lock_check(None).await_holders(reach, Writers::ANY, since, wait).await {
             Ok(()) => {}
             Err(CheckError::ClientGone) => return Err(End::Done),

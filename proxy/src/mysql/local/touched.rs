@@ -79,7 +79,8 @@ pub async fn find_touched(
     unknown: &[(Reach, Trace)],
     left: &mut PendingDiagnostics,
 ) -> Result<Touched, CheckFailure> {
-    let (resource, mysql) = (link.resource.clone(), link.mysql.clone());
+    let resource = link.resource.clone();
+    let mysql = link.mysql.clone();
     let mut scope = LockRequest { locks: known, ..LockRequest::default() };
     unknown.iter().for_each(|(reach, _)| scope.reach(reach));
     let branches = link.lock_check(None).undecided(&scope).await;
@@ -168,7 +169,8 @@ impl Look<'_> {
         let queries = [&capture::image_without_lock(table, rows)?, related].concat();
         let (committed, latest) =
             tokio::join!(self.read(Visibility::Committed, &queries), self.read(Visibility::Latest, &queries));
-        let (mut committed, latest) = (committed?, latest?);
+        let mut committed = committed?;
+        let latest = latest?;
         let key = |row: &Captured| table.key_of(&row.row);
         let mut versions: BTreeMap<&[u8], [Vec<&Captured>; 2]> = BTreeMap::new();
         for (side, rows) in [&committed, &latest].into_iter().enumerate() {

@@ -19,7 +19,8 @@ pub async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unche
     if !as_read || !target.name.is_ascii() || sql.plan.may_lock() {
         return None;
     }
-    let (schema, mysql) = (target.schema.as_ref().or(settings.schema.as_ref())?, &link.mysql);
+    let schema = target.schema.as_ref().or(settings.schema.as_ref())?;
+    let mysql = &link.mysql;
     let entry = mysql.table(schema, &target.name).await.ok()??;
     if entry.protectable().is_err() || !entry.is_plain_table() {
         return None;

@@ -5,7 +5,7 @@
 //! once: a claim, or a routine that returns the rows of a locking read.
 
 use super::{
-    check::{check_so_far, check_statement},
+    check::{Verdict, check_so_far, check_statement},
     commit::{fail_all, finish_or_repeat},
     fenced::{commits_by_itself, run_fenced},
     skipped_duplicates::entries_for_skipped,
@@ -74,7 +74,7 @@ pub async fn run_oversized(
     Ok(attempt)
 }
 
-/// Whether it is a read that returns rows which it locks.
+/// Whether the statement is a read that returns rows which it locks.
 pub async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, End> {
     let sql = executed_sql(link, &sql.plan).unwrap_or_else(|| sql.clone());
     let plan = &sql.plan;
@@ -173,7 +173,7 @@ async fn run_reaching(
     }
 }
 
-/// Whether it may return the result of a locking read, directly or from a routine.
+/// Whether the statement may return the result of a locking read, directly or from a routine.
 async fn returns_locked_rows(link: &Link, sql: &Sql) -> bool {
     let plan = named_or_own(link, sql).plan;
     if plan.is_write() {
@@ -201,7 +201,7 @@ impl Run<'_> {
         self.predicted.is_some() && link.settings.current().is_none()
     }
 
-    /// What it has written, given the last packet of its reply.
+    /// What the statement has written, given the last packet of its reply.
     async fn entries(&self, link: &Link, tx: &Transaction, end: &[u8]) -> Vec<WriteEntry> {
         if let Some(predicted) = self.predicted
             && let Some(other) = reach_unless(link, predicted, self.statement).await
@@ -231,7 +231,8 @@ impl Run<'_> {
         if buffers {
             link.client.hold_up_to(BUFFER_LIMIT);
         }
-        let (run, _) = Hold::around(hold, tx.relay_reading_settings(link, sent, reads_settings)).await;
+        let (run, _) =
+            Hold::run_while_held(hold, tx.relay_reading_settings(link, sent, reads_settings)).await;
         let held = if buffers { link.client.release_whole() } else { Some(Vec::new()) };
         run?;
         let first = held.as_ref().and_then(|held| held.get(HEADER..)).unwrap_or_default();
@@ -246,13 +247,13 @@ impl Run<'_> {
             let ok = OkPacket::read(first).filter(|_| first.first() == Some(&0));
             let mut left = PendingDiagnostics::Unfetched(ok.map_or(NO_ROWS, |ok| ok.affected.cast_signed()));
             match check_statement(link, tx, &entries, &mut left, rerun).await? {
-                Ok(true) => {
+                Verdict::Passed => {
                     link.diagnostics.statement_left(left.known());
                     let has_written = !is_locking_read(link, &self.statement.sql).await?;
                     entries = Vec::from_iter(has_written.then(|| WriteEntry::Keys(Locks::default())));
                 }
-                Ok(false) => return Ok(Attempt::Repeat),
-                Err(refusal) => failure = Some(refusal),
+                Verdict::RunAgain => return Ok(Attempt::Repeat),
+                Verdict::RollBack(refusal) => failure = Some(refusal),
             }
         }
         tx.writes.add(entries);
@@ -282,7 +283,7 @@ impl Run<'_> {
         if buffers {
             link.client.hold_up_to(if more { usize::MAX } else { BUFFER_LIMIT });
         }
-        let (run, _) = Hold::around(hold, run_in_transaction(link, sent, reads_settings)).await;
+        let (run, _) = Hold::run_while_held(hold, run_in_transaction(link, sent, reads_settings)).await;
         let held = if buffers { link.client.release_whole() } else { Some(Vec::new()) };
         let (relayed, end, passed) = run?;
         let Some(held) = held else {
@@ -323,7 +324,7 @@ async fn run_under_table_locks(
     tx.relay(link, command).await.map(drop)
 }
 
-/// Whether it may be a LOAD statement. A version comment's number may directly precede the word.
+/// Whether the statement may be a LOAD statement. A version comment's number may directly precede the word.
 fn may_load(text: &[u8]) -> bool {
     let within = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphabetic() || *b == b'_');
     places(text, b"LOAD").any(|at| !within(text[..at].last()) && !within(text.get(at + 4)))

@@ -33,11 +33,11 @@ pub struct GivenValues {
     pub has_whole_rows: bool,
     /// The columns that are evaluated.
     pub columns: Vec<usize>,
-    /// Their results are the values of those columns, row after row.
+    /// The queries' results are the values of those columns, row after row.
     pub queries: Vec<String>,
     /// How reliably the INSERT will store those values.
     pub prediction: Prediction,
-    /// What it may do to a row that conflicts.
+    /// What the INSERT may do to a row that conflicts.
     pub effect: RowEffect,
     /// The statement with a locking clause in each of its queries, if it must run in that form.
     pub locked_statement: Option<String>,
@@ -104,7 +104,8 @@ impl<C: Catalog> Planner<'_, C> {
         effect: RowEffect,
         level: IsolationLevel,
     ) -> Result<GivenPlan, NoPlan> {
-        let (write, mode) = (text.write, self.settings.mode);
+        let write = text.write;
+        let mode = self.settings.mode;
         let mut given = self.unique_values(table, text)?;
         let source = write.rows.query.clone().map(|span| probe::text_of(text.sql, span, write, text.markers));
         for query in given.queries.iter_mut().filter(|_| write.has_query) {
@@ -162,7 +163,8 @@ impl<C: Catalog> Planner<'_, C> {
         }
         let place = |column: usize| names.iter().position(|name| table.column(name) == Some(column));
         let column = |at: usize, pins: bool| self.column(table, text, &rows, (at, place(at)), pins);
-        let (mut keys, mut columns) = (Vec::new(), BTreeMap::new());
+        let mut keys = Vec::new();
+        let mut columns = BTreeMap::new();
         // If every row gets a new number, the rows can be found by it.
         let numbered = table.auto_increment.filter(|at| place(*at).is_none());
         let is_plain = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
@@ -254,7 +256,8 @@ impl<C: Catalog> Planner<'_, C> {
         (column, place): (usize, Option<usize>),
         pins: bool,
     ) -> Result<Column, String> {
-        let (write, name) = (text.write, &table.columns[column].name);
+        let write = text.write;
+        let name = &table.columns[column].name;
         let default = match table.defaults.get(column) {
             Some(Some(ColumnDefault::Literal(sql) | ColumnDefault::Expression(sql))) => sql.as_str(),
             Some(None) | None => "NULL",

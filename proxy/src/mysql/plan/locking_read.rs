@@ -23,9 +23,9 @@ pub struct ReadPlan {
     pub locking: Locking,
     /// The indexes of the values that belong to its LIMIT.
     pub counts: Range<usize>,
-    /// Its tables that cannot be protected, and whose rows are thus never locked globally.
+    /// The read's tables that cannot be protected, and whose rows are thus never locked globally.
     pub keyless: BTreeSet<String>,
-    /// Its tables, and how to wait for its rows. `None` if there are `keyless` ones.
+    /// The read's tables, and how to wait for its rows. `None` if there are `keyless` ones.
     pub reservation: Option<Reservation>,
     /// The query that locks its rows and reads their keys.
     pub key_query: Option<Fragments>,
@@ -35,16 +35,16 @@ pub struct ReadPlan {
 
 /// The columns with which a locking read identifies its own row. Each text goes before its FROM.
 pub struct AddedColumns {
-    /// Those for the row's key.
+    /// The columns for the row's key.
     pub key: String,
-    /// Those for its whole image, if a write could use that as its before image.
+    /// The columns for the row's whole image, if a write could use that as its before image.
     pub image: Option<String>,
 }
 
 /// Why a locking read has no plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoReadPlan {
-    /// It reads one table, which the catalog does not have. That is a temporary table, or an error.
+    /// The read reads one table, which the catalog does not have. That is a temporary table, or an error.
     NoTable,
     /// The rows that it locks cannot be determined.
     Unclear,

@@ -47,11 +47,11 @@ pub struct RunPlan {
 /// How the rows of a write are found.
 #[derive(Debug)]
 pub enum Method {
-    /// They are the rows of the image query, or those at the inserted keys.
+    /// The written rows are those of the image query, or those at the inserted keys.
     Direct,
-    /// They are among the rows that its condition matches in these tables, and their children.
+    /// The written rows are among those that the condition matches in these tables, and their children.
     Matching(Arc<[Target]>),
-    /// They are among the rows that have the values which the INSERT gives, and their children.
+    /// The written rows are among those that have the values which the INSERT gives, and their children.
     Given(Box<GivenValues>),
 }
 
@@ -59,7 +59,7 @@ pub enum Method {
 #[derive(Debug)]
 pub struct Target {
     pub entry: Arc<Entry>,
-    /// Its place in the join, if there is one.
+    /// The table's place in the join, if there is one.
     pub source: Option<Source>,
     pub effect: RowEffect,
 }
@@ -97,7 +97,7 @@ impl RunPlan {
                 .is_some_and(|table| !table.assigns_unique(assigned) && !table.assigns_references(assigned))
     }
 
-    /// Whether it is an INSERT that leaves a key to AUTO_INCREMENT.
+    /// Whether the write is an INSERT that leaves a key to AUTO_INCREMENT.
     pub fn generates_keys(&self) -> bool {
         let numbered = self.table().and_then(|table| table.auto_increment);
         match &self.method {

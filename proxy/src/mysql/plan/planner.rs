@@ -21,9 +21,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// The kind of transaction that a statement runs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// Its writes are captured as row images, for a branch.
+    /// The statement's writes are captured as row images, for a branch.
     Global,
-    /// Of its writes only the keys are needed, for the lock check.
+    /// Only the keys of the statement's writes are needed, for the lock check.
     Local,
 }
 
@@ -40,7 +40,7 @@ pub enum NoPlan {
     NonTransactional(String, String),
     /// The catalog has no such table.
     NoTable(TableName),
-    /// It is a local INSERT into a table that [`Table::takes_any_row`], so no global lock can concern it.
+    /// The write is a local INSERT into a table that [`Table::takes_any_row`], so no global lock can concern it.
     NeedsNoCheck,
     /// The INSERT has more rows than this limit.
     TooManyRows(usize),
@@ -145,7 +145,7 @@ impl<'a, C: Catalog> Planner<'a, C> {
                 triggers: entry.triggers.clone(),
                 cascades: entry.cascades.clone(),
                 parents: entry.parents.clone(),
-                quiet: None,
+                suppressible_foreign_keys: None,
                 related_by_check: entry.related_by_check.clone(),
                 confirmed: Default::default(),
                 shape: Default::default(),

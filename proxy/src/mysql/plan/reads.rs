@@ -18,9 +18,9 @@ pub enum Prediction {
     Locked,
     /// The result was current, but a new row or the clock may change it before the write runs.
     Current,
-    /// It was current, but may depend on RAND().
+    /// The result was current, but may depend on RAND().
     Random,
-    /// It may come from an old snapshot.
+    /// The result may come from an old snapshot.
     Stale,
 }
 

@@ -55,7 +55,7 @@ pub struct QueryNames {
 
 /// A statement's conditions, with holes for its values.
 struct ConditionPlan {
-    /// Its texts have numbered markers.
+    /// The condition's texts have numbered markers.
     chosen: Chosen,
     /// The texts of its restrictions, in the order of [`Restriction::texts_mut`].
     clauses: Vec<Fragments>,

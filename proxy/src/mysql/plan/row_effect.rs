@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 /// What may happen to a row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct RowEffect {
-    /// It may be deleted.
+    /// The row may be deleted.
     pub deletes: bool,
     /// These columns may change. Their names are in lower case.
     pub columns: BTreeSet<String>,

@@ -56,9 +56,9 @@ struct LexedText {
 enum LexerMode {
     /// The text has the same tokens in every mode.
     Any,
-    /// Its tokens depend on the mode, and it was read in this one.
+    /// The statement's tokens depend on the mode, and it was read in this one.
     Known(SqlMode),
-    /// Its tokens depend on the mode, which was not known.
+    /// The statement's tokens depend on the mode, which was not known.
     Guessed,
 }
 
@@ -200,7 +200,7 @@ impl Sql {
         carried
     }
 
-    /// Whether it was read under settings that give it the same plan as these.
+    /// Whether the statement was read under settings that give it the same plan as these.
     pub fn is_under(&self, settings: &Settings) -> bool {
         self.plan.context() == Some(settings.plan_context())
     }
@@ -225,7 +225,7 @@ impl Sql {
         control_with_values(control, self.text(), self.plan.mode(), self.values().unwrap_or_default())
     }
 
-    /// Its statements, if it has several and the server definitely splits it at the same places.
+    /// The statements of the text, if it has several and the server definitely splits it at the same places.
     pub fn parts(&self) -> Option<Parts> {
         let mut parts = self.plan.parts()?;
         for range in &mut parts.ranges {

@@ -160,12 +160,12 @@ impl Plan {
         mentions(self.text(), word)
     }
 
-    /// Whether it starts like a read, which writes only through what it calls.
+    /// Whether the statement starts like a read, which writes only through what it calls.
     pub fn is_read(&self) -> bool {
         self.words.is_read
     }
 
-    /// Whether it starts with INSERT, UPDATE, DELETE or REPLACE.
+    /// Whether the statement starts with INSERT, UPDATE, DELETE or REPLACE.
     pub fn is_write(&self) -> bool {
         self.words.is_write
     }
@@ -174,32 +174,32 @@ impl Plan {
         self.words.may_be_multi_statement
     }
 
-    /// Whether it may have a locking clause.
+    /// Whether the statement may have a locking clause.
     pub fn may_lock(&self) -> bool {
         self.words.may_lock
     }
 
-    /// Whether it may call a function.
+    /// Whether the statement may call a function.
     pub fn may_call(&self) -> bool {
         self.words.may_call
     }
 
-    /// Whether it may use ROW_COUNT() or FOUND_ROWS().
+    /// Whether the statement may use ROW_COUNT() or FOUND_ROWS().
     pub fn may_read_counts(&self) -> bool {
         self.words.may_read_counts
     }
 
-    /// Whether it may ask for nothing but the warnings or counts of the statement before it.
+    /// Whether the statement may ask for nothing but the warnings or counts of the statement before it.
     pub fn may_ask_diagnostics(&self) -> bool {
         self.words.may_ask_diagnostics
     }
 
-    /// Whether it may call a function whose result or effect a rollback does not take back.
+    /// Whether the statement may call a function whose result or effect a rollback does not take back.
     pub fn may_be_stateful(&self) -> bool {
         self.words.may_be_stateful
     }
 
-    /// Whether it may have LIMIT or SKIP LOCKED.
+    /// Whether the statement may have LIMIT or SKIP LOCKED.
     pub fn may_claim(&self) -> bool {
         self.words.may_claim
     }
@@ -208,17 +208,17 @@ impl Plan {
         self.words.may_read_table
     }
 
-    /// Whether it may set `@atone_isolation`.
+    /// Whether the statement may set `@atone_isolation`.
     pub fn may_name_isolation(&self) -> bool {
         self.names_atone() && self.says(b"atone_isolation")
     }
 
-    /// Its text for the parts of the link that follow SET, BEGIN, SAVEPOINT and the like. Empty if it is none of those.
+    /// The statement's text for the parts of the link that follow SET, BEGIN, SAVEPOINT and the like. Empty if it is none of those.
     pub fn session_text(&self) -> &[u8] {
         if self.words.may_concern_session { self.text() } else { b"" }
     }
 
-    /// What it may do to the session's settings.
+    /// What the statement may do to the session's settings.
     pub fn effect(&self) -> Effect {
         self.words.effect
     }
@@ -229,7 +229,7 @@ impl Plan {
         self.words.inspection[usize::from(is_open)]
     }
 
-    /// Whether it preserves FOUND_ROWS() when it succeeds.
+    /// Whether the statement preserves FOUND_ROWS() when it succeeds.
     pub fn keeps_found_rows(&self, is_mariadb: bool) -> bool {
         self.words.keeps_found[usize::from(is_mariadb)]
     }
@@ -241,12 +241,12 @@ impl Plan {
         self.lazy.facts.get_or_init(|| Facts::of(self.text(), self.mode))
     }
 
-    /// What it means for the binding of its local transaction.
+    /// What the statement means for the binding of its local transaction.
     pub fn role(&self) -> Role {
         *self.lazy.role.get_or_init(|| classify::role_of(self.text(), self.mode))
     }
 
-    /// What it wants of the proxy itself. `None` if `atone` occurs nowhere outside its comments.
+    /// What the statement wants of the proxy itself. `None` if `atone` occurs nowhere outside its comments.
     pub fn mentions(&self) -> Option<&Mentions> {
         let find = || {
             let names_atone =
@@ -265,19 +265,19 @@ impl Plan {
         self.lazy.names.get_or_init(|| names_in(self.text(), self.mode)).as_ref()
     }
 
-    /// Those of its names that may be tables, views or routines.
+    /// The statement's names that may be tables, views or routines.
     pub fn objects(&self) -> Option<&Names> {
         self.lazy.objects.get_or_init(|| objects_in(self.text(), self.mode)).as_ref()
     }
 
-    /// Its keywords and names in lower case, and its user variables.
+    /// The statement's keywords and names in lower case, and its user variables.
     pub fn vocabulary(&self) -> Option<&BTreeSet<String>> {
         let collect =
             || Some(self.names()?.all.iter().cloned().chain(variables_in(self.text(), self.mode)).collect());
         self.lazy.vocabulary.get_or_init(collect).as_ref()
     }
 
-    /// Whether it is one read that certainly calls no stored function by name.
+    /// Whether the statement is one read that certainly calls no stored function by name.
     pub fn is_plain_read(&self) -> bool {
         self.facts().kind == Kind::Read && self.calls_only_built_ins()
     }
@@ -303,7 +303,7 @@ impl Plan {
         self.lazy.tables_read.get_or_init(find).as_deref()
     }
 
-    /// Its text as operators see it.
+    /// The statement's text as operators see it.
     pub fn shown(&self) -> &str {
         self.lazy.shown.get_or_init(|| shown_statement(self.text(), stream(self.text(), self.mode)))
     }
@@ -314,7 +314,7 @@ impl Plan {
         self.lazy.write.get_or_init(analyze).as_ref().map_err(Clone::clone)
     }
 
-    /// Whether it is a write that reads other rows, so that its capture depends on the isolation level.
+    /// Whether the statement is a write that reads other rows, so that its capture depends on the isolation level.
     pub fn needs_isolation_level(&self) -> bool {
         self.write().is_ok_and(|write| write.has_query || write.join.is_some())
     }
@@ -332,7 +332,7 @@ impl Plan {
         self.lazy.locks.get_or_init(|| Box::new(locks(self.body(), self.mode)))
     }
 
-    /// Whether it definitely locks nothing, although [`Self::may_lock`] holds.
+    /// Whether the statement definitely locks nothing, although [`Self::may_lock`] holds.
     pub fn is_surely_free(&self) -> bool {
         *self.lazy.is_surely_free.get_or_init(|| classify::surely_free(self.text()))
     }
@@ -341,7 +341,7 @@ impl Plan {
         *self.lazy.has_skip_locked.get_or_init(|| classify::has_skip_locked(self.text(), self.mode))
     }
 
-    /// Whether it definitely reads no table.
+    /// Whether the statement definitely reads no table.
     pub fn reads_nothing(&self) -> bool {
         *self.lazy.reads_nothing.get_or_init(|| classify::reads_nothing(self.text()))
     }
@@ -365,7 +365,7 @@ impl Plan {
         })
     }
 
-    /// Whether it may read or write one of Hibernate's sequence tables.
+    /// Whether the statement may read or write one of Hibernate's sequence tables.
     pub fn may_use_sequence_table(&self) -> bool {
         *self.lazy.may_use_sequence_table.get_or_init(|| self.says(b"next_val"))
     }
@@ -378,7 +378,7 @@ impl Plan {
         })
     }
 
-    /// What it reads and saves of these tables, one for each use in its `conditions`.
+    /// What the statement reads and saves of these tables, one for each use in its `conditions`.
     pub fn table_uses(
         &self,
         values: &Values,
@@ -401,18 +401,18 @@ impl Plan {
         classify::parts(self.text(), self.mode)
     }
 
-    /// Whether it is one statement, which means the same to every version of the server.
+    /// Whether the text is one statement, which means the same to every version of the server.
     pub fn is_one_statement(&self) -> bool {
         let is_one = || split(self.text(), self.mode).is_ok_and(|parts| parts.len() == 1);
         self.template().is_some() || is_one() && is_unconditional(self.text(), self.mode)
     }
 
-    /// Whether it is one statement, followed at most by comments and then a semicolon.
+    /// Whether the text is one statement, followed at most by comments and then a semicolon.
     pub fn ends_plainly(&self) -> bool {
         classify::ends_plainly(self.text(), self.mode)
     }
 
-    /// Whether it defines a routine, whose body may contain semicolons.
+    /// Whether the text defines a routine, whose body may contain semicolons.
     pub fn defines_routine(&self) -> bool {
         classify::defines_routine(self.text(), self.mode)
     }
@@ -422,7 +422,7 @@ impl Plan {
         classify::has_more_statements(self.text(), self.mode)
     }
 
-    /// Whether it is a multi-statement of plain reads.
+    /// Whether the text is a multi-statement of plain reads.
     pub fn only_reads(&self) -> bool {
         self.may_be_multi_statement() && classify::only_reads(self.text(), self.mode)
     }
@@ -432,7 +432,7 @@ impl Plan {
         classify::is_quiet(self.text(), self.mode, has_writes, tables_locked)
     }
 
-    /// Whether it evaluates the queries and calls in it. DDL does so only to fill a table.
+    /// Whether the text evaluates the queries and calls in it. DDL does so only to fill a table.
     pub fn computes(&self) -> bool {
         classify::computes(self.text(), self.mode)
     }
@@ -451,7 +451,7 @@ impl Plan {
         sole_target(&[b"INSERT ", &text[into[1].end..]].concat(), self.mode)
     }
 
-    /// Whether it may be or contain the SQL command PREPARE.
+    /// Whether the text may be or contain the SQL command PREPARE.
     pub fn may_prepare(&self) -> bool {
         !classify::prepares_nothing(self.session_text(), self.mode)
     }

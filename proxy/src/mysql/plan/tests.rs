@@ -127,7 +127,7 @@ fn random_entry(schema: &str, name: &str, random: &mut StdRng) -> Entry {
         table: Ok(table),
         non_transactional: false,
         triggers: Vec::new(),
-        quiet: None,
+        suppressible_foreign_keys: None,
         cascades: Vec::new(),
         parents: Vec::new(),
         related_by_check: Vec::new(),
@@ -150,7 +150,8 @@ fn random_settings(random: &mut StdRng) -> Settings {
     ]);
     let charset = one_of(&["utf8mb4", "utf8mb4", "latin1"]);
     let select_limit = one_of(&["18446744073709551615", "18446744073709551615", "5"]);
-    let (increment, schema) = (one_of(&["1", "2"]), one_of(&["shop", "tenant"]));
+    let increment = one_of(&["1", "2"]);
+    let schema = one_of(&["shop", "tenant"]);
     let row = [modes, charset, charset, increment, "67108864", select_limit, "app@%", schema];
     let mut row = row.map(|value| Some(value.into())).to_vec();
     row.extend([None, Some(charset.into()), Some(b"1".into())]);

@@ -303,7 +303,8 @@ impl<C: Catalog> Planner<'_, C> {
                 Unsupported::new("a multi-table write that assigns variables in its condition").into()
             );
         }
-        let (mut targets, mut placed) = (Vec::new(), vec![false; write.assigned.len()]);
+        let mut targets = Vec::new();
+        let mut placed = vec![false; write.assigned.len()];
         for source in &join.sources {
             let named = |name: &String| name.to_lowercase() == source.alias.to_lowercase();
             let own = |at: &usize| write.qualifiers[*at].as_ref().is_none_or(named);

@@ -35,7 +35,7 @@ pub struct Expected<'a> {
     pub settings: &'a Settings,
     pub is_counter_update: bool,
     pub is_nowait: bool,
-    /// It is a locking read.
+    /// The statement is a locking read.
     pub is_select: bool,
 }
 
@@ -45,7 +45,7 @@ pub struct Given {
     pub locks: Locks,
     /// The rows that its new values reference.
     pub parents: Vec<LockKey>,
-    /// Its condition gives a unique key.
+    /// The statement's condition gives a unique key.
     pub names_rows: bool,
 }
 

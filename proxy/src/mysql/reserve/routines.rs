@@ -25,8 +25,9 @@ pub async fn reserve_for_routines(
     let (Reach::Tables(tables), true) = (reach, may_reserve(link, tx)) else {
         return Ok(Some(Vec::new()));
     };
-    let (begun, mut chosen, mut images) =
-        (Instant::now(), Chosen::default(), ImageReads::new(link, settings));
+    let begun = Instant::now();
+    let mut chosen = Chosen::default();
+    let mut images = ImageReads::new(link, settings);
     for (schema, name) in tables.written.iter().filter_map(|table| table.split_once('.')) {
         for search in searches.iter().filter(|search| search.uses(name)) {
             let Ok(Some(entry)) = link.mysql.table(schema, name).await else { continue };
@@ -46,7 +47,9 @@ pub async fn reserve_for_routines(
     if !locks.is_empty() {
         tx.reservations.request_again(&locks);
         match (KeyWait { kind: Wait::Hidden, ..KeyWait::new(None, begun) }).run(link, tx, locks).await {
-            Ok(_) => { let Ok(()) = check.restart(&resource.undecided, &mut images).await; }
+            Ok(_) => {
+                let Ok(()) = check.restart(&resource.undecided, &mut images).await;
+            }
             Err(WaitError::End(end)) => return Err(end),
             Err(error) => return fail_wait(link, tx, error).await.map(|()| None),
         }

@@ -46,7 +46,7 @@ struct Waiting<'a> {
     expected: &'a Expected<'a>,
     /// The rows that its new values reference.
     parents: Vec<LockKey>,
-    /// Its condition gives a unique key.
+    /// The statement's condition gives a unique key.
     names_rows: bool,
     begun: Instant,
     has_waited: bool,

@@ -25,14 +25,14 @@ use std::time::{Duration, Instant};
 const TIMEOUTS: &str =
     "SELECT CAST(@atone_lock_wait_ms AS BINARY), CAST(@@innodb_lock_wait_timeout * 1000 AS BINARY)";
 const MARIADB_TIMEOUT: &str = "CAST(CEIL(@@max_statement_time * 1000) AS BINARY)";
-/// It applies only to a SELECT.
+/// The timeout applies only to a SELECT.
 const MYSQL_TIMEOUT: &str = "CAST(@@max_execution_time AS BINARY)";
 
 /// Why a statement does not run.
 pub enum WaitError {
     /// The leader has refused its keys.
     Refused(Box<Refusal>),
-    /// It was cancelled, its timeout has passed, or there is no leader. Its transaction goes on.
+    /// The statement was cancelled, its timeout has passed, or there is no leader. Its transaction goes on.
     Stopped(ClientError),
     End(End),
 }

@@ -29,7 +29,9 @@ impl Session {
                 self.tx.relay(&mut self.link, command).await.map(drop)
             }
             Ok(result) => {
-                let (value, column, binary) = (result.as_deref(), control.column_name(), !command.is_query());
+                let value = result.as_deref();
+                let column = control.column_name();
+                let binary = !command.is_query();
                 send_control_result(
                     &mut self.link,
                     &mut self.control_results,

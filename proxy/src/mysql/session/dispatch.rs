@@ -165,7 +165,8 @@ impl Session {
 
     /// COM_RESET_CONNECTION and COM_CHANGE_USER.
     async fn reset(&mut self, command: &Command) -> Result<(), End> {
-        let (link, tx) = (&mut self.link, &mut self.tx);
+        let link = &mut self.link;
+        let tx = &mut self.tx;
         let was_reset = match command.code() {
             command::CHANGE_USER => change_user(link, &tx.binding, &mut self.authenticated, command).await?,
             _ => reset_connection(link, tx, command).await?,

@@ -4,7 +4,7 @@ use crate::mysql::{link::Stop, plan::Parts};
 
 pub enum Halt {
     Stop(Stop),
-    /// It is a multi-statement, and each of its statements must take the steps by itself.
+    /// The text is a multi-statement, and each of its statements must take the steps by itself.
     Split(Parts),
 }
 

@@ -87,8 +87,8 @@ impl Session {
 
     /// Serves the client until a side disconnects, an operator kills it, or until `stop` between local transactions.
     pub async fn run(mut self, stop: CancellationToken) {
-        let (activity, primary) =
-            (self.tx.binding.activity().clone(), self.link.resource.backend.primary_info().primary);
+        let activity = self.tx.binding.activity().clone();
+        let primary = self.link.resource.backend.primary_info().primary;
         let serve = async {
             loop {
                 if let Err(end) = self.next(&stop).await {

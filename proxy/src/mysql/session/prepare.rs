@@ -143,7 +143,8 @@ async fn prepare_shared(
         }
     };
     let mut reply = link.statements.add_handle(id, comments).ok_or(End::Done)?;
-    let (lasting, now) = (IN_TRANS | AUTOCOMMIT, link.state.lasting_status());
+    let lasting = IN_TRANS | AUTOCOMMIT;
+    let now = link.state.lasting_status();
     edit_statuses_of(Expect::Prepared, &mut reply, link.server.capabilities(), |then| {
         then & !lasting | now & lasting
     });

@@ -24,7 +24,8 @@ pub async fn required(link: &mut Link) -> Result<Required, End> {
     if !link.resource.rules.may_require_xid() {
         return Ok(Required::Nothing);
     }
-    let (settings, rules) = (link.settings().await?, &link.resource.rules);
+    let settings = link.settings().await?;
+    let rules = &link.resource.rules;
     let names = [settings.account.rsplit_once('@').map_or("", |(user, _)| user), &settings.account];
     let tables =
         Vec::from_iter(names.iter().flat_map(|name| rules.tables_required_of(name)).map(str::to_owned));
@@ -55,7 +56,8 @@ pub async fn missing_xid(link: &mut Link, statement: &Statement) -> Result<Optio
 
 /// The table of a write that changes no other by a trigger, cascade or function.
 pub async fn sole_table(link: &mut Link, sql: &Sql) -> Result<Option<String>, End> {
-    let (settings, mysql) = (link.settings().await?, link.mysql.clone());
+    let settings = link.settings().await?;
+    let mysql = link.mysql.clone();
     let sql = link.sql_under(sql, &settings);
     let target = sql.plan.sole_target().filter(|_| sql.is_readable());
     let Some(target) = target else { return Ok(None) };

@@ -35,11 +35,11 @@ pub struct Tags {
 
 /// How a large command is handled.
 pub enum LargeCommand {
-    /// It has nothing to do with a global transaction.
+    /// The command has nothing to do with a global transaction.
     Untagged,
-    /// It is buffered and inspected.
+    /// The command is buffered and inspected.
     Inspected,
-    /// It was consumed, and the client has an error.
+    /// The command was consumed, and the client has an error.
     Refused,
 }
 

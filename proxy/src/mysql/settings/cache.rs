@@ -71,7 +71,8 @@ impl ChangeLog {
 
 /// Appends to a statement history. `None` if it is unknown or too long.
 pub fn joined(history: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> {
-    let (mut history, more) = (history?, more?);
+    let mut history = history?;
+    let more = more?;
     history.extend(more);
     history.push(0);
     (history.len() <= MAX_LENGTH).then_some(history)
@@ -85,8 +86,9 @@ mod tests {
 
     #[test]
     fn the_same_statement_predicts_the_same_settings() {
-        let (settings_cache, plain, ansi) =
-            (SettingsCache::default(), Arc::new(sample("")), Arc::new(sample("ANSI_QUOTES")));
+        let settings_cache = SettingsCache::default();
+        let plain = Arc::new(sample(""));
+        let ansi = Arc::new(sample("ANSI_QUOTES"));
         let behind = |since: ChangeLog, history: Option<&str>| {
             let mut since = since;
             since.record(history.map(str::as_bytes));

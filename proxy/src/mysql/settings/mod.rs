@@ -19,7 +19,7 @@ pub const WAIT: &str = "@atone_lock_wait_ms";
 /// The variable for the session's isolation from global transactions.
 pub const SETTING: &str = "@atone_isolation";
 
-/// Their values at the last query.
+/// The settings' values at the last query.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// The lexer mode.
@@ -76,7 +76,9 @@ impl Settings {
     pub fn fingerprint(&self) -> Vec<u8> {
         let numbers = (self.auto_increment_increment, self.max_allowed_packet);
         let schema = self.schema.as_deref().unwrap_or_default();
-        let (modes, charset, connection) = (&self.sql_mode, &self.charset, &self.connection);
+        let modes = &self.sql_mode;
+        let charset = &self.charset;
+        let connection = &self.connection;
         let rest = format!("{}|{}|{}|{}|{schema}", numbers.0, numbers.1, self.select_limit, self.account);
         format!("{modes}|{charset}|{connection}|{}|{rest}", self.results).into_bytes()
     }
@@ -113,7 +115,8 @@ impl Settings {
         let known = |at: usize| text(at).ok_or_else(malformed);
         let modes = known(0)?.to_ascii_uppercase();
         let has = |mode: &str| modes.split(',').any(|m| m == mode);
-        let (charset, connection) = (known(1)?, known(2)?);
+        let charset = known(1)?;
+        let connection = known(2)?;
         let results = text(9).unwrap_or_default();
         let mut unreadable = unreadable(&modes, [&charset, &connection], &results);
         let lock_wait = lock_wait::read(WAIT, text(8).as_deref());

@@ -26,7 +26,7 @@ use std::{collections::BTreeSet, time::Instant};
 
 /// Whether the server will let a statement read its rows.
 pub enum Access {
-    /// It is not known to refuse.
+    /// The server is not known to refuse.
     Assumed,
     /// The account lacks a privilege, so no wait may depend on those rows.
     Denied,

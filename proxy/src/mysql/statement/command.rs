@@ -23,7 +23,7 @@ pub enum Body {
 pub struct Statement {
     pub command: Command,
     pub body: Body,
-    /// Its text is empty if the proxy does not have it.
+    /// The statement's text is empty if the proxy does not have it.
     pub sql: Sql,
 }
 

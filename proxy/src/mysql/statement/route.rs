@@ -46,18 +46,18 @@ pub struct RouteState<'a> {
     pub unreadable: Option<&'a str>,
     /// The statement was prepared under settings that may have changed since.
     pub stale: bool,
-    /// Its parameters cannot be decoded.
+    /// The statement's parameters cannot be decoded.
     pub lacks_params: bool,
-    /// It writes only a table in `exclude_tables`.
+    /// The statement writes only a table in `exclude_tables`.
     pub is_excluded: bool,
 }
 
 /// How a statement is run. An [`Effect`] is what it may do to the settings of a session in a global transaction.
 #[derive(Debug)]
 pub enum Route {
-    /// It touches no protected row.
+    /// The statement touches no protected row.
     Relay(Effect),
-    /// It is relayed unless it calls a function that writes or locks.
+    /// The statement is relayed unless it calls a function that writes or locks.
     Read(Effect),
     LockingRead,
     Write,
@@ -69,25 +69,25 @@ pub enum Route {
     Refuse(ClientError),
 
     // Only in a global transaction:
-    /// It commits the open local transaction, through phase one.
+    /// The statement commits the open local transaction, through phase one.
     Commit(Effect),
-    /// It runs in an XA branch, without capture.
+    /// The statement runs in an XA branch, without capture.
     Uncaptured,
     /// MariaDB's COM_STMT_BULK_EXECUTE.
     Bulk,
-    /// It ends an aborted transaction, and then takes this route.
+    /// The statement ends an aborted transaction, and then takes this route.
     EndsAborted(Box<Self>),
-    /// It is refused, with the server's own error if its syntax is wrong.
+    /// The statement is refused, with the server's own error if its syntax is wrong.
     Unknown(Unsupported),
 
     // Only outside one:
-    /// It may commit the open transaction, which is checked first.
+    /// The statement may commit the open transaction, which is checked first.
     CheckAndCommit(Commits),
-    /// It may write in ways that the proxy does not analyse.
+    /// The statement may write in ways that the proxy does not analyse.
     Unparsed,
-    /// It executes a statement that was too large to keep, and so may write any table.
+    /// The statement executes a statement that was too large to keep, and so may write any table.
     Oversized,
-    /// It may write and commit, so it runs behind a fence.
+    /// The statement may write and commit, so it runs behind a fence.
     Fenced,
     Ddl(Taken),
     /// No query can run after XA END, so keys are read before it.
@@ -321,10 +321,8 @@ mod tests {
     fn each_statement_has_one_route_in_a_global_transaction() {
         let at = idle(Scope::Global);
         let [auto, xa] = [Mode::Auto, Mode::Xa].map(|mode| RouteState { mode, ..at });
-        let (stale, manual) = (
-            RouteState { multi_statements: false, stale: true, ..at },
-            RouteState { autocommit: false, ..at },
-        );
+        let stale = RouteState { multi_statements: false, stale: true, ..at };
+        let manual = RouteState { autocommit: false, ..at };
         for (sql, state, expected) in [
             ("UPDATE t SET a = 1 /*atone_xid='X'*/", at, "Write"),
             ("UPDATE t SET a = 1", auto, "Write"),

@@ -15,7 +15,7 @@ pub struct WriteInput {
     pub sql: Sql,
     /// The session's settings. Outside a global transaction they may be predicted ones, which the server confirms with the write.
     pub settings: Arc<Settings>,
-    /// Its values, or the reason why the write cannot be analysed.
+    /// The statement's values, or the reason why the write cannot be analysed.
     pub values: Result<Values, Unsupported>,
 }
 

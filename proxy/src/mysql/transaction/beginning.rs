@@ -16,7 +16,7 @@ pub struct Beginning {
     pub level: Option<&'static str>,
     pub savepoints: Vec<String>,
     pub has_read: bool,
-    /// It has written or locked, which a new beginning would lose.
+    /// The transaction has written or locked, which a new beginning would lose.
     pub pinned: bool,
 }
 

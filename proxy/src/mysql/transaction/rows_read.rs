@@ -62,7 +62,8 @@ impl RowsRead {
                 Ok(_) | Err(_) => return Ok(None),
             }
         }
-        let (mut rows, mut images) = (ReadSet::of(uses), ImageReads::new(link, settings));
+        let mut rows = ReadSet::of(uses);
+        let mut images = ImageReads::new(link, settings);
         for table in rows.filtered() {
             for text in table.by.texts_mut() {
                 *text = Fragments::of(std::mem::take(text), settings.mode).fill(values.literals());
@@ -112,14 +113,14 @@ pub fn is_being_undone(error: &CallError) -> bool {
 pub struct Reading {
     pub xid: Option<Xid>,
     pub rows: RowsRead,
-    /// It locks rows.
+    /// The read locks rows.
     pub locks: bool,
     pub nowait: bool,
-    /// It calls functions, which may write.
+    /// The read calls functions, which may write.
     pub calls: bool,
-    /// It is a write, whose own rows do not count.
+    /// The statement is a write, whose own rows do not count.
     pub writes: bool,
-    /// It may be repeated.
+    /// The read may be repeated.
     pub repeats: bool,
 }
 

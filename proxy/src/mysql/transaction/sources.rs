@@ -17,7 +17,8 @@ use atone_protocol::CallError;
 pub async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Result<Result<(), CallError>, End> {
     let xid = tx.xid();
     let Some(Sources::Unchecked(rows, _)) = tx.sources.take() else { return Ok(Ok(())) };
-    let (mut since, mut waited) = (link.resource.undecided.mark(), Ok(()));
+    let mut since = link.resource.undecided.mark();
+    let mut waited = Ok(());
     // A check that reports an earlier undo has not waited for anybody.
     for _ in 0..2 {
         match rows.await_writers(link, (xid, since), false, link.lock_wait()).await? {

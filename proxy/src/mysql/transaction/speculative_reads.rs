@@ -21,7 +21,7 @@ pub struct SpeculativeReads {
     pub isolation: Isolation,
     /// The open local transaction has run a statement that may have written.
     pub may_have_written: bool,
-    /// Its first plain read, which has probably taken its snapshot.
+    /// The transaction's first plain read, which has probably taken its snapshot.
     pub first_read: Option<Arc<Plan>>,
     /// The running write reads other rows. It is logged once it has run.
     pub running_write: Option<(StartedRead, LoggedStatement)>,
@@ -30,7 +30,7 @@ pub struct SpeculativeReads {
 
 /// The variables that an examination needs. A query for them after a statement would replace its warnings, so they are read before.
 pub struct SessionVariables {
-    /// They are valid as long as these settings are.
+    /// The variables are valid as long as these settings are.
     pub settings: Arc<Settings>,
     /// The session's default isolation level, as the server spells it.
     pub level: String,
@@ -43,7 +43,7 @@ pub struct LoggedStatement {
     pub params: Vec<Param>,
     /// The session's settings at that time, if they were known.
     pub settings: Option<Arc<Settings>>,
-    /// It is set by the first examination.
+    /// The first examination sets this.
     pub prepared: OnceLock<PreparedStatement>,
 }
 

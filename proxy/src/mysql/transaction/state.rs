@@ -24,7 +24,7 @@ pub struct Transaction {
     pub branch: Option<Branch>,
     /// Outside one: what it has written.
     pub writes: WriteSet,
-    /// What it has done before it became an XA transaction.
+    /// What the transaction has done before it became an XA transaction.
     pub beginning: Beginning,
     pub reservations: Reservations,
     pub used: UsedTables,
@@ -44,7 +44,8 @@ pub struct Transaction {
 impl Transaction {
     /// `id` is that of the server connection.
     pub fn new(resource: &Arc<Resource>, id: u64) -> Self {
-        let (binding, reservations) = (Binding::new(resource.clone(), id), resource.reservations(id));
+        let binding = Binding::new(resource.clone(), id);
+        let reservations = resource.reservations(id);
         let (writes, beginning, used) = Default::default();
         Self {
             binding,

@@ -36,7 +36,7 @@ impl UsedTables {
         self.any = true;
     }
 
-    /// Whether it certainly has a metadata lock on this table.
+    /// Whether the transaction certainly has a metadata lock on this table.
     pub fn has_written(&self, table: &str) -> bool {
         self.written.iter().any(|entry| entry.name == table)
     }

@@ -27,7 +27,7 @@ pub enum WriteEntry {
     Unknown(Reach, Trace),
     /// Exactly these keys.
     Keys(Locks),
-    /// Its routines or triggers have searched for rows, and may have missed hidden ones.
+    /// The statement's routines or triggers have searched for rows, and may have missed hidden ones.
     Searched(Box<MissCheck>, ImageReads),
 }
 
@@ -113,12 +113,12 @@ impl WriteSet {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Trace {
     Changes,
-    /// It may store the value that a row has, or read FOR UPDATE.
+    /// The statement may store the value that a row has, or read FOR UPDATE.
     ExclusiveLocks,
-    /// It may skip a duplicate, or read FOR SHARE.
+    /// The statement may skip a duplicate, or read FOR SHARE.
     #[default]
     AnyLocks,
-    /// It may have skipped a duplicate in an index on an expression, and the value is not known. The server locks only that index's
+    /// The statement may have skipped a duplicate in an index on an expression, and the value is not known. The server locks only that index's
     /// entry, which no query is sure to reach. So each undecided value of such an index counts as touched.
     AnyComputedValue,
 }

@@ -71,7 +71,8 @@ fn read_argument(
         Argument::Param(at) => (*at, false),
         Argument::ByteaParam(at) => (*at, true),
     };
-    let (oid, takes_bytes) = (parameter_type(control, types, at), control.function.takes_bytes(position));
+    let oid = parameter_type(control, types, at);
+    let takes_bytes = control.function.takes_bytes(position);
     let value = bind.text(at, oid).map_err(|_| {
         ClientError::misuse(format!("cannot read the binary parameter ${}; pass it as text", at + 1))
     })?;
@@ -121,7 +122,8 @@ pub async fn run_control(
     control: &Control,
     execution: &Execution,
 ) -> Result<(), Stop> {
-    let (statement, function) = (&execution.statement, control.function);
+    let statement = &execution.statement;
+    let function = control.function;
     let is_local = match execution.is_simple() {
         true => needs_no_server(link, txn, control),
         false => link.portals.take_delivery(&execution.bind.portal) == Delivery::Answered,

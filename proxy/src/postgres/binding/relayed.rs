@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// What the relay does with a message.
 pub enum Relaying {
     Intercept,
-    /// It is relayed. Its transaction has this tag from now on.
+    /// The message is relayed. Its transaction has this tag from now on.
     Pass(Option<Tag>),
 }
 

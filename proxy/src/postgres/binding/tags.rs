@@ -33,7 +33,8 @@ pub async fn join_by_tag(
     about: &Subject,
     isolated: bool,
 ) -> Result<bool, Stop> {
-    let (tag, body) = (message.tag, message.body());
+    let tag = message.tag;
+    let body = message.body();
     if let Some(why) = link.block.abort_reason().filter(|_| fails_in_failed_block(about)) {
         return Err(why.clone().into());
     }

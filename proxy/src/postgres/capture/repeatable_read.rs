@@ -45,9 +45,9 @@ pub struct RepeatableRead<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// It has SKIP LOCKED.
+    /// The read has SKIP LOCKED.
     Skipping,
-    /// It polls a queue that was empty a moment ago.
+    /// The read polls a queue that was empty a moment ago.
     Polling,
 }
 

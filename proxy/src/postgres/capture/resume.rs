@@ -15,7 +15,8 @@ pub async fn resume(link: &mut Link, txn: &mut Transaction, execution: &Executio
     // The previous Execute may exhaust the portal.
     send(link, txn).await?;
     link.proceed()?;
-    let (name, limit) = (&execution.bind.portal, execution.limit);
+    let name = &execution.bind.portal;
+    let limit = execution.limit;
     if let Some(OwnPortal { name, entries }) = link.portals.own(name) {
         let capture = ReplyAction::Capture {
             write: txn.writes.running.len(),

@@ -33,7 +33,7 @@ pub struct Rewritten<'a> {
     limit: usize,
     /// The number of tables of a locking read, or 0 for a write.
     reads: usize,
-    /// Its predicted table in a global transaction.
+    /// The statement's predicted table in a global transaction.
     predicted: Option<Arc<Entry>>,
     /// The tables whose row counters must reveal what it writes besides the rows that it returns. `None`: it writes nothing else.
     counted: Option<CountedTables>,
@@ -44,11 +44,11 @@ pub struct Rewritten<'a> {
 enum Lifetime {
     /// Until the next statement of a simple Query.
     Query,
-    /// It is closed after this execution.
+    /// The statement is closed after this execution.
     Execution,
     /// As long as the client's named statement.
     Named,
-    /// It serves all statements with the same text, while its table has this version.
+    /// The statement serves all statements with the same text, while its table has this version.
     Reused(Version),
 }
 

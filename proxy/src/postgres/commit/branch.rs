@@ -63,7 +63,7 @@ struct LocalCommit<'a> {
     write_log: &'a WriteLog,
     /// The Execute message of the client's COMMIT. `None`: a Sync commits.
     commit: Option<&'a [u8]>,
-    /// That COMMIT has AND CHAIN.
+    /// The client's COMMIT has AND CHAIN.
     chains: bool,
     /// The isolation level of the next transaction in the chain, once this one is about to be prepared.
     prepared_at: Option<String>,
@@ -78,9 +78,12 @@ pub async fn commit_branch(
 ) -> Result<Committed, End> {
     txn.binding.set_paused(true);
     txn.binding.prepared.forget();
-    let (resource, primary) = (link.resource.clone(), link.server.identity.clone());
-    let (session, lock_wait) = (link.server.id, link.lock_wait());
-    let (marks, write_log) = (std::mem::take(&mut txn.writes.marks), &*txn.binding.write_log);
+    let resource = link.resource.clone();
+    let primary = link.server.identity.clone();
+    let session = link.server.id;
+    let lock_wait = link.lock_wait();
+    let marks = std::mem::take(&mut txn.writes.marks);
+    let write_log = &*txn.binding.write_log;
     let chains = std::mem::take(&mut txn.writes.commit_chains);
     let mut local = LocalCommit { link, marks, write_log, commit, chains, prepared_at: None };
     let mut phase_one = PhaseOne {
@@ -98,7 +101,8 @@ pub async fn commit_branch(
         write_log,
     };
     let outcome = boxed(|| phase_one.commit_branch(branch)).await;
-    let (prepared_at, mut reply) = (local.prepared_at, Vec::new());
+    let prepared_at = local.prepared_at;
+    let mut reply = Vec::new();
     txn.binding.open_branch.after_phase_one(&outcome, &mut link.client);
     txn.binding.set_paused(false);
     match outcome {
@@ -108,7 +112,8 @@ pub async fn commit_branch(
         Ok(CommitOutcome::CommittedWithoutReply) => {}
         Err(error) => {
             txn.binding.retry.note(&error);
-            let (lost, by_database) = (error.ends_session(), matches!(error, CommitError::Database(_)));
+            let lost = error.ends_session();
+            let by_database = matches!(error, CommitError::Database(_));
             // The COMMIT's Parse and Bind get their replies before the error.
             let mut queued = link.pipeline.split();
             if !lost {
@@ -126,10 +131,11 @@ impl Local for LocalCommit<'_> {
     /// lock keys.
     fn keys_are_known(&self, branch: &Branch) -> bool {
         let plain = |entry: &Arc<Entry>| {
-            !entry.postgres.fires && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique())
+            !entry.postgres.has_triggers && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique())
         };
-        let all_captured =
-            branch.postgres.uncaptured.is_empty() && branch.postgres.moved.is_empty() && !branch.relinked;
+        let all_captured = branch.postgres.uncaptured.is_empty()
+            && branch.postgres.moved.is_empty()
+            && !branch.may_change_references;
         // A refusal after Register would doom the global transaction.
         let may_be_refused =
             |entry: &Arc<Entry>| entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated);
@@ -183,7 +189,8 @@ impl Local for LocalCommit<'_> {
 
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         // The Parse and Bind of the client's COMMIT wait behind the undo record.
-        let (queued, link) = (self.link.pipeline.split(), &mut *self.link);
+        let queued = self.link.pipeline.split();
+        let link = &mut *self.link;
         if undo.parts.is_empty() {
             link.queue_prepared(concat!("SELECT ", durable!()), Vec::new(), ReplyAction::Drop);
         }

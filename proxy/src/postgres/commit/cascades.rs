@@ -46,11 +46,9 @@ impl Child {
         entry.table.as_ref().ok().filter(|table| !table.is_keyless())?;
         let mut own = BTreeMap::new();
         if let Some(at) = branch.tables.iter().position(|other| other.name == entry.name) {
-            branch
-                .tables
-                .iter()
-                .all(|other| other.name != entry.name || other.table == entry.table)
-                .then_some(())?;
+            if branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table) {
+                return None;
+            }
             let state = |key: &[u8]| (key.into(), after.get(&(at, key.into())).cloned());
             own = branch.existence(&entry.name).into_keys().map(state).collect();
         }

@@ -51,7 +51,8 @@ pub async fn finish(
     mut pipeline: Pipeline,
     commit: Option<&[u8]>,
 ) -> io::Result<CommitAttempt> {
-    let (in_block, syncs_early) = (link.block.is_internal(), commit.is_some() && link.may_sync_early());
+    let in_block = link.block.is_internal();
+    let syncs_early = commit.is_some() && link.may_sync_early();
     match commit {
         Some(frame) => pipeline.pass_with(frame, Expected::Execute, commit_action(link)),
         None => {
@@ -114,7 +115,8 @@ fn attempt(link: &mut Link, ran: RunResult, done: bool, reply: Vec<u8>) -> Commi
 /// After a Query in a pipeline, PostgreSQL 18 answers a Sync as if it had committed, but the next message may fail and roll
 /// everything back. So the proxy sends a harmless message. Returns what has become of the commit if that fails.
 pub async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAttempt>> {
-    let (mut probe, name) = (Pipeline::default(), own_name());
+    let mut probe = Pipeline::default();
+    let name = own_name();
     probe.parse(&name, b"", &[], ReplyAction::Drop);
     probe.close(b'S', &name);
     probe.sync();

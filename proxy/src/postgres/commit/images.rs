@@ -68,7 +68,7 @@ fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
 
 /// A row as one statement returned it.
 struct Left<'a> {
-    /// Its index in [`Branch::changes`].
+    /// The row's index in [`Branch::changes`].
     place: usize,
     table: usize,
     row: &'a Captured,
@@ -150,7 +150,7 @@ fn table_with_changed_key(branch: &Branch, fetched: &Before) -> Option<String> {
     for left in left(branch) {
         let entry = &branch.tables[left.table];
         let is_unexplained = branch.postgres.unexplained.contains_key(&entry.name);
-        if !is_unexplained && !entry.postgres.fires {
+        if !is_unexplained && !entry.postgres.has_triggers {
             continue;
         }
         let key = &left.row.key.bytes;

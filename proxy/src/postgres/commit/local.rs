@@ -73,11 +73,13 @@ pub async fn commit_checked(
 async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Result<(), CommitError> {
     branch.find_counter_rows();
     if branch.postgres.takes_tables {
-        check_tables(link, txn, &branch.postgres.named).await?;
+        check_tables(link, txn, &branch.postgres.altered_tables).await?;
     }
     let tables =
         Tables { written: branch.postgres.uncaptured.clone(), referred: branch.postgres.referred.clone() };
-    let (tables, wait, mut after) = (LockRequest::tables(tables), link.lock_wait(), None);
+    let tables = LockRequest::tables(tables);
+    let wait = link.lock_wait();
+    let mut after = None;
     if let Err(error) = txn.lock_check(link).await_free(tables.clone(), Duration::ZERO).await {
         if !error.is_refusal() {
             return Err(error.into());
@@ -119,7 +121,8 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
 /// Waits until no global transaction holds a row of the tables that DDL has affected, or a row that a new foreign key may reference.
 async fn check_tables(link: &mut Link, txn: &Transaction, named: &[String]) -> Result<(), CommitError> {
     let rows = query_one(link, TAKEN, &[&named.join("\n")], &[]).await?;
-    let (resource, wait) = (link.resource.clone(), link.lock_wait());
+    let resource = link.resource.clone();
+    let wait = link.lock_wait();
     // These are the old names: the service account does not see uncommitted DDL.
     let names = async |kind: &str| {
         let of_kind = rows.iter().filter(|row| text_at(row, 1) == Some(kind));

@@ -37,7 +37,7 @@ impl Visibility {
     }
 }
 
-/// Their OIDs, as an array literal.
+/// The tables' OIDs, as an array literal.
 pub fn oids(entries: &[Arc<Entry>]) -> String {
     format!(
         "{{{}}}",

@@ -35,7 +35,7 @@ pub async fn check_restorable(
             }
         }
         for (row, parent) in find_orphans(backend, (branch, entry), &rows).await? {
-            if entry.quiet.is_none() {
+            if entry.suppressible_foreign_keys.is_none() {
                 let row = &row.key.shown;
                 return refused(format!(
                     "the old row {row} references no row of {parent}; correct it, or {GRANT}"
@@ -43,7 +43,7 @@ pub async fn check_restorable(
             }
             orphans.insert((at, row.key.bytes.clone()));
         }
-        if entry.quiet.is_none()
+        if entry.suppressible_foreign_keys.is_none()
             && swaps_unique_values(entry, &rows)
             && branch.postgres.uncaptured.contains(&entry.name)
         {
@@ -61,7 +61,8 @@ type Images<'b> = (&'b Captured, Option<&'b Captured>);
 
 /// The rows of one table that existed before the branch, and that its undo will write.
 fn restored<'b>(branch: &'b Branch, after: &'b AfterImages, table: usize) -> Vec<Images<'b>> {
-    let (mut seen, mut rows) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut rows = Vec::new();
     for change in branch.changes.iter().filter(|change| change.table() == table) {
         let (before, key) = match change {
             Change::Updated(_, row) | Change::Deleted(_, row) => (row, &row.key),
@@ -147,7 +148,8 @@ fn swaps_unique_values(entry: &Entry, rows: &[Images<'_>]) -> bool {
     };
     let holders: BTreeMap<_, usize> = rows.iter().enumerate().flat_map(held).collect();
     // A row can be restored once the holders of its old values are.
-    let (mut waits, mut blocks) = (vec![0; rows.len()], vec![Vec::new(); rows.len()]);
+    let mut waits = vec![0; rows.len()];
+    let mut blocks = vec![Vec::new(); rows.len()];
     for (at, (before, _)) in rows.iter().enumerate() {
         for holder in
             values(before).iter().filter_map(|value| holders.get(value)).filter(|holder| **holder != at)

@@ -28,7 +28,7 @@ use atone_undo_log::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Those of these tables that have over 64 kB.
+/// Selects those of the given tables that have over 64 kB.
 const LARGE: &str = "SELECT t FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.oid[]) t WHERE pg_catalog.pg_relation_size(t) > 65536";
 /// A table with more changes than this is scanned at once.
 const MAX_GUESSED_VERSIONS: u64 = 2_000;

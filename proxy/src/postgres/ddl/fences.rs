@@ -54,7 +54,8 @@ impl Fences {
         about: &Subject,
         begins_batch: bool,
     ) -> Result<(), Stop> {
-        let (tag, body) = (message.tag, message.body());
+        let tag = message.tag;
+        let body = message.body();
         if matches!(tag, b'E' | b'S' | b'Q') {
             self.path = None;
         }
@@ -162,7 +163,7 @@ impl Fences {
                     is_computed: false,
                 };
                 let is_taken = self.turns.take(link, wanted, link.lock_wait()).await.map_err(failure)?;
-                is_taken.then_some(()).ok_or(ClientError::cancelled().into())
+                if is_taken { Ok(()) } else { Err(ClientError::cancelled().into()) }
             }
             (_, reach) => {
                 let site = resource.fence_site(reach.clone(), link.server.id);

@@ -22,9 +22,9 @@ struct Found {
     /// As written.
     relations: Vec<String>,
     is_additive: bool,
-    /// They may lock neighbours of their tables.
+    /// The statements may lock neighbours of their tables.
     reaches_further: bool,
-    /// They may lock any table.
+    /// The statements may lock any table.
     is_computed: bool,
 }
 
@@ -80,7 +80,8 @@ pub async fn queue_ddl(
         return Ok(());
     }
     let found = Found::within(link, statements).await;
-    let (mut oids, place) = (Vec::new(), Place::before_message(link));
+    let mut oids = Vec::new();
+    let place = Place::before_message(link);
     for name in &found.relations {
         oids.extend(resolve_name(link, txn, place, name).await?);
     }

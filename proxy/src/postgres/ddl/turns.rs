@@ -24,11 +24,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Additive,
-    /// It runs CONCURRENTLY.
+    /// The DDL runs CONCURRENTLY.
     Online,
-    /// It takes locks that keep writers away.
+    /// The DDL takes locks that keep writers away.
     LocksTables,
-    /// It changes a type, schema or index, perhaps without locking the tables.
+    /// The DDL changes a type, schema or index, perhaps without locking the tables.
     ChangesParts,
 }
 
@@ -38,9 +38,9 @@ pub struct Wanted {
     pub kind: Kind,
     /// No other statement shares its transaction.
     pub is_alone: bool,
-    /// It may lock the neighbours of its tables.
+    /// The DDL may lock the neighbours of its tables.
     pub reaches_further: bool,
-    /// It may lock any table.
+    /// The DDL may lock any table.
     pub is_computed: bool,
 }
 
@@ -60,7 +60,8 @@ impl Turns {
 
     /// Waits for a turn. False if the client has cancelled the statement.
     pub async fn take(&mut self, link: &Link, wanted: Wanted, wait: Duration) -> Result<bool, CallError> {
-        let (resource, session) = (&link.resource, &link.server.cancellable);
+        let resource = &link.resource;
+        let session = &link.server.cancellable;
         let mut cancelled = std::pin::pin!(session.cancelled());
         tokio::select! {
             () = self.close_database(link, &wanted, wait) => {}

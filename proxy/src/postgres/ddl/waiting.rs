@@ -31,7 +31,8 @@ pub async fn await_ddl(
     about: &Subject,
 ) -> Result<(), Stop> {
     link.resource.ddl.refresh();
-    let (tag, body) = (message.tag, message.body());
+    let tag = message.tag;
+    let body = message.body();
     if link.resource.ddl.closed.is_empty()
         || !matches!(tag, b'Q' | b'P' | b'B')
         || !link.can_run()
@@ -64,7 +65,8 @@ async fn await_tables(
     xid: Xid,
     mentioned: Vec<Mentioned>,
 ) -> Result<(), Stop> {
-    let (mut tables, place) = (Vec::new(), Place::before_message(link));
+    let mut tables = Vec::new();
+    let place = Place::before_message(link);
     for one in mentioned {
         let is_meant = one.is_qualified
             || match resolve_name(link, txn, place, &quote(one.parts().1)).await? {

@@ -151,8 +151,8 @@ pub async fn run_rollback(
 /// Whether an open branch has written nothing after all. Its rollback must then not fail a commit that waits for it.
 async fn has_only_read(link: &mut Link, txn: &mut Transaction) -> Result<bool, End> {
     const UNWRITTEN: &str = "SELECT 1 WHERE pg_catalog.txid_current_if_assigned() IS NULL";
-    let (open, has_rows) =
-        (&txn.binding.open_branch, txn.writes.branch.as_ref().is_some_and(Branch::has_writes));
+    let open = &txn.binding.open_branch;
+    let has_rows = txn.writes.branch.as_ref().is_some_and(Branch::has_writes);
     if !open.has_written || has_rows || !link.can_run() {
         return Ok(false);
     }

@@ -18,7 +18,8 @@ pub async fn run_command(
     command: Command<'_>,
     execution: &Execution,
 ) -> Result<(), Stop> {
-    let (statement, frame) = (&execution.statement, execution.frame());
+    let statement = &execution.statement;
+    let frame = execution.frame();
     link.open(execution);
     admit_statement(link, statement)?;
     match command {

@@ -23,9 +23,9 @@ const NOTHING: &str = "SELECT WHERE false";
 #[derive(PartialEq)]
 pub enum Step {
     Run,
-    /// It is a PREPARE TRANSACTION that ends the internal block. Run it, then call [`finish_prepare`].
+    /// The statement is a PREPARE TRANSACTION that ends the internal block. Run it, then call [`finish_prepare`].
     Prepare,
-    /// It has been handled.
+    /// The statement has been handled.
     Done,
 }
 
@@ -123,7 +123,8 @@ async fn roll_back_without_block(link: &mut Link, txn: &mut Transaction) -> Resu
 async fn commit_without_block(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
     // This hides the result of the real COMMIT from the client.
     link.block.begun_internally();
-    let (name, mut frame) = (link.pipeline.bind_own("COMMIT", &[]), BytesMut::new());
+    let name = link.pipeline.bind_own("COMMIT", &[]);
+    let mut frame = BytesMut::new();
     frontend::execute(&name, 0, &mut frame)?;
     run_commit(link, txn, &frame, false).await?;
     link.proceed()?;
@@ -154,7 +155,7 @@ async fn out_of_block(link: &mut Link, txn: &mut Transaction, text: &str) -> Res
         .await?)
 }
 
-/// Whether it may behave differently inside a block.
+/// Whether the statement may behave differently inside a block.
 fn needs_block(statement: &Statement) -> bool {
     matches!(
         statement.class(),

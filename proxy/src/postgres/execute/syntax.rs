@@ -18,7 +18,8 @@ const AFTER_PARSING: &str = "exec_parse_message";
 
 /// Whether the server can parse the statements of a query. If not, the client has been sent the server's error.
 pub async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool, End> {
-    let (name, mut first_error) = (own_name(), None);
+    let name = own_name();
+    let mut first_error = None;
     // In a failed block every Parse fails, so only the kind of error tells.
     if !link.block.has_failed() {
         queue_syntax_check(link, &name, query);

@@ -43,7 +43,7 @@ pub async fn run_watched(
     execution: &Execution,
 ) -> Result<(), Stop> {
     let statement = &execution.statement;
-    if !matches!(watch, Watch::Nothing) {
+    if !matches!(watch, Watch::Untracked) {
         admit_statement(link, statement)?;
         note_session_effects(link, txn, statement, matches!(watch, Watch::LockingRead));
     }
@@ -53,7 +53,7 @@ pub async fn run_watched(
             begin_counting(link, txn);
         }
         Watch::LockingRead if statement.calls() => rely_on_counts(link, txn, false),
-        Watch::Nothing | Watch::Read | Watch::LockingRead => {}
+        Watch::Untracked | Watch::Read | Watch::LockingRead => {}
         Watch::ByText => txn.show_statement(statement),
         Watch::Counted(how) => prepare_counted(link, txn, how, statement).await?,
         // A SAVEPOINT whose name the proxy cannot parse.
@@ -149,8 +149,8 @@ async fn prepare_unparsed(link: &mut Link, txn: &mut Transaction, statement: &St
     if takes_tables || definition.adds_reference {
         let branch = txn.writes.open_branch();
         branch.postgres.takes_tables |= takes_tables;
-        branch.postgres.named.extend(definition.altered_table().map(str::to_owned));
-        branch.postgres.links |= definition.adds_reference;
+        branch.postgres.altered_tables.extend(definition.altered_table().map(str::to_owned));
+        branch.postgres.created_foreign_keys |= definition.adds_reference;
     }
     txn.targets.note_ddl(statement);
     txn.targets.forget(statement);

@@ -113,7 +113,9 @@ pub fn refusal(
     what: &str,
     key: Option<&str>,
 ) -> Vec<u8> {
-    let (client, user, database) = (origin.address, startup.user(), startup.database());
+    let client = origin.address;
+    let user = startup.user();
+    let database = startup.database();
     let advice = key.map(|key| format!("; {key} can exempt it")).unwrap_or_default();
     tracing::warn!(resource = endpoint.resource.backend.name(), %client, user, "refused a client: {what}{advice}");
     let message =

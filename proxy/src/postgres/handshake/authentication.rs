@@ -76,7 +76,8 @@ async fn finish(
     mut database: Packets,
 ) -> io::Result<Option<Connected>> {
     let Applicant { mut client, startup, .. } = applicant;
-    let (mut parameters, mut key) = (BTreeMap::new(), Vec::new());
+    let mut parameters = BTreeMap::new();
+    let mut key = Vec::new();
     loop {
         let message = next(&mut database, &mut client).await?;
         match message.tag {
@@ -182,7 +183,8 @@ impl Handshake<'_> {
         request: &Message,
         kind: i32,
     ) -> Result<(), Failure> {
-        let (route, client) = (self.endpoint.route, &self.applicant.client);
+        let route = self.endpoint.route;
+        let client = &self.applicant.client;
         let mut frame = request.frame.to_vec();
         if kind == CLEARTEXT_PASSWORD && exposes_password(route, self.origin, client, database) {
             return Err(Failure::Refused(ClientError::cleartext_password().fatal_response()));

@@ -12,7 +12,7 @@ use std::{io, time::Duration};
 const QUERY: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), pg_catalog.current_setting('atone.lock_wait', true), \
     pg_catalog.current_setting('default_transaction_isolation')";
 
-/// Their initial values.
+/// The settings' initial values.
 #[derive(Default)]
 pub struct InitialSettings {
     /// `atone.isolation`, if it is set. An invalid value counts as `read_committed`, so that the first read reports it.

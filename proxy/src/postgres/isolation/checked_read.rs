@@ -33,14 +33,14 @@ pub struct CheckedRead {
     kind: ReadCheckKind,
     /// The undo mark from before its snapshot.
     since: Option<UndoMark>,
-    /// It can be bound again.
+    /// The read can be bound again.
     may_repeat: bool,
 }
 
 /// A read whose rows may have been undone.
 struct Undone {
     mark: UndoMark,
-    /// It may be repeated in the same transaction.
+    /// The read may be repeated in the same transaction.
     repeats: bool,
 }
 

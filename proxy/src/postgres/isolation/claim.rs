@@ -97,8 +97,8 @@ impl Claim {
         // A second run needs the statement that the portal was bound to.
         let is_current = execution.is_simple() || link.statements.is_current(&execution.bind, statement);
         let repeats = is_current && !matches!(statement.class(), Class::Locking(_));
-        let (rewind, mut tables) =
-            (txn.rewind(link, statement, SAVEPOINT).ok().filter(|_| repeats), Vec::new());
+        let rewind = txn.rewind(link, statement, SAVEPOINT).ok().filter(|_| repeats);
+        let mut tables = Vec::new();
         for name in claimed_tables(link, statement) {
             tables.extend(Box::pin(table_named(link, txn, &name)).await?);
         }
@@ -280,7 +280,8 @@ async fn checkpoint(
 
 /// The key values of the rows that these branches have locked in a table. `None` if the lock keys do not preserve them.
 fn locked_keys(entry: &Entry, branches: &[UndecidedBranch]) -> Option<Vec<Vec<Datum>>> {
-    let (table, layout) = (entry.table.as_ref().ok()?, entry.postgres.layout.as_ref()?);
+    let table = entry.table.as_ref().ok()?;
+    let layout = entry.postgres.layout.as_ref()?;
     let keys = branches.iter().flat_map(|branch| &branch.keys);
     let rows = keys.filter(|key| key.table() == entry.name && key.index() == table.key.name);
     rows.map(|key| layout.key_values(table, key.value())).collect()

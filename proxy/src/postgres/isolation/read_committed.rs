@@ -137,7 +137,8 @@ pub fn has_snapshot_per_statement(level: &str) -> bool {
 
 /// The older of two marks. Marks from different coordinator runs cannot be compared.
 fn older(one: Option<UndoMark>, other: Option<UndoMark>) -> Option<UndoMark> {
-    let (one, other) = (one?, other?);
+    let one = one?;
+    let other = other?;
     (one.run == other.run).then_some(if one.count < other.count { one } else { other })
 }
 

@@ -35,7 +35,9 @@ impl RowsRead<'_> {
         txn: &mut Transaction,
     ) -> Result<Option<UndoMark>, Stop> {
         let Self { rows, execution, place, since, holds_rows } = *self;
-        let (resource, xid, wait) = (link.resource.clone(), txn.binding.xid(), link.lock_wait());
+        let resource = link.resource.clone();
+        let xid = txn.binding.xid();
+        let wait = link.lock_wait();
         let writers = match execution {
             Some(execution) => {
                 rows.writers(

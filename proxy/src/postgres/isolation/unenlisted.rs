@@ -21,7 +21,7 @@ use atone_undo_log::postgres::Hidden;
 /// What the relay does with a message that may write, or begin or end a block.
 pub enum Passage {
     Intercept,
-    /// It runs nothing by itself, or only begins or ends a block.
+    /// The message runs nothing by itself, or only begins or ends a block.
     Pass,
     Write(Unchecked),
 }

@@ -22,9 +22,9 @@ enum Implicit {
 enum NextSync {
     #[default]
     Later,
-    /// It directly follows the current statement.
+    /// The Sync directly follows the current statement.
     Follows,
-    /// It has been dealt with together with that statement, and leaves this status.
+    /// The Sync has been dealt with together with that statement, and leaves this status.
     Answered(u8),
 }
 
@@ -216,7 +216,8 @@ mod tests {
             (18, "eqce", Implicit::Executes, false, true),
             (18, "eqcS", Implicit::Nothing, false, false),
         ] {
-            let (mut batch, block) = (Batch::new(major), Block::new(IDLE));
+            let mut batch = Batch::new(major);
+            let block = Block::new(IDLE);
             for tag in messages.bytes() {
                 batch.message_received(tag.to_ascii_uppercase());
                 match tag {

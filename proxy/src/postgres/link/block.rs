@@ -25,7 +25,7 @@ enum Kind {
 /// Where the latest statement stands in its block. Only before the first can the block begin anew unnoticed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Position {
-    /// It has begun the block, or set its characteristics.
+    /// The statement has begun the block, or set its characteristics.
     Opening,
     First,
     Other,

@@ -98,9 +98,11 @@ impl Cancellable {
 
     /// A handle that cancels the session's running statement.
     pub fn interrupt(&self) -> Interrupt {
-        let (all, key) = (self.all.clone(), self.key.clone());
+        let all = self.all.clone();
+        let key = self.key.clone();
         Box::new(move || {
-            let (all, key) = (all.clone(), key.clone());
+            let all = all.clone();
+            let key = key.clone();
             Box::pin(async move { all.request(&key).await.map_err(|error| error.to_string()) })
         })
     }

@@ -126,7 +126,8 @@ impl Pipeline {
 
     /// Takes the queued messages, to send them with others.
     pub fn split(&mut self) -> Self {
-        let (out, awaited) = (std::mem::take(&mut self.out), std::mem::take(&mut self.awaited));
+        let out = std::mem::take(&mut self.out);
+        let awaited = std::mem::take(&mut self.awaited);
         Self { out, awaited, ..Self::default() }
     }
 
@@ -300,7 +301,8 @@ impl Pipeline {
         };
         // The rows of a locking read are never forwarded before their check.
         let hold = if self.max_captured.is_some() && !captures(1) { HOLD } else { usize::MAX };
-        let (mut holds, mut copying) = (captures(0), false);
+        let mut holds = captures(0);
+        let mut copying = false;
         let mut replies = Replies::new(reply, self.max_captured);
         while !self.awaited.is_empty() {
             let arrived = if copying {
@@ -319,7 +321,8 @@ impl Pipeline {
                     ..self.awaited.iter().position(|(expected, _)| expected.awaits_ready()).unwrap_or(0),
                 );
             }
-            let (expected, action) = (self.awaited[0].0, replies.gated(self.awaited[0].1));
+            let expected = self.awaited[0].0;
+            let action = replies.gated(self.awaited[0].1);
             let mut is_urgent = false;
             match (message.tag, expected) {
                 (b'N', _) => {

@@ -38,7 +38,7 @@ struct Portal {
     delivery: Delivery,
     /// The undo mark from before the Bind, which takes the snapshot.
     since: Option<UndoMark>,
-    /// It has been executed as a checked read.
+    /// The portal has been executed as a checked read.
     is_read: bool,
     /// Set once it has run with capture: the messages that the client has not fetched yet.
     unfetched: Option<VecDeque<Vec<u8>>>,

@@ -5,7 +5,7 @@
 /// What remains to be done about the error.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Skipping {
-    /// It has kept a COMMIT from running. Unlike a skipped statement, that must still end the transaction.
+    /// The error has kept a COMMIT from running. Unlike a skipped statement, that must still end the transaction.
     refuses_commit: bool,
     /// The proxy has made the server's transaction fail, and has sent no Sync since.
     poisoned: bool,

@@ -13,7 +13,7 @@ const MAX_MESSAGES: usize = 6;
 pub struct Replay {
     /// `None`: they cannot be repeated.
     seen: Option<Vec<Message>>,
-    /// Their statement can run again.
+    /// The messages' statement can run again.
     repeatable: bool,
     /// Messages to handle before the client's next.
     queued: VecDeque<Message>,

@@ -12,11 +12,11 @@ pub struct Held {
     pub frames: Vec<u8>,
     /// The offset of its CommandComplete.
     pub complete: Option<usize>,
-    /// It exceeded the buffer limit, and was discarded.
+    /// The reply exceeded the buffer limit, and was discarded.
     pub overflow: bool,
     /// The results of the proxy's queries before and after the read.
     pub query_results: Vec<Rows>,
-    /// It was not buffered, because the session does not use `read_committed`.
+    /// The reply was not buffered, because the session does not use `read_committed`.
     pub passed: bool,
 }
 
@@ -134,7 +134,7 @@ pub enum Ending {
 /// The end of one Execute.
 #[derive(Debug)]
 pub struct Completion {
-    /// Its offset in the reply, or 0 if the client has it already.
+    /// The completion's offset in the reply, or 0 if the client has it already.
     pub offset: usize,
     /// The row count in its command tag.
     pub rows: Option<u64>,

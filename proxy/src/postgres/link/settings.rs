@@ -21,9 +21,9 @@ pub struct SessionSettings {
     recoded: bool,
     /// Whether the session may enter global transactions, or why not.
     pub fit: Result<(), String>,
-    /// Its local writes are checked for global locks.
+    /// The session's local writes are checked for global locks.
     pub checks_writes: bool,
-    /// They are refused instead.
+    /// The session's local writes are refused.
     pub requires_xid: bool,
     /// Or only to write these tables, as the configuration lists them.
     pub required_tables: Vec<String>,
@@ -56,7 +56,8 @@ impl Derived {
 impl SessionSettings {
     /// `checks_writes`: the database or the account is configured to check local writes.
     pub fn new(fit: Result<(), String>, checks_writes: bool, parameters: BTreeMap<String, String>) -> Self {
-        let (account, checks_writes) = (String::new(), checks_writes && fit.is_ok());
+        let account = String::new();
+        let checks_writes = checks_writes && fit.is_ok();
         Self {
             account,
             derived: Derived::of(&parameters),

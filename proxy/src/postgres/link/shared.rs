@@ -48,7 +48,7 @@ struct Newcomer {
     handle: Box<[u8]>,
     id: Id,
     identity: Identity,
-    /// Its text has a string, which may be `'now'`. An older statement would keep the older value.
+    /// The handle's text has a string, which may be `'now'`. An older statement would keep the older value.
     needs_own_statement: bool,
 }
 
@@ -57,7 +57,7 @@ pub(super) struct Handles {
     handles: BTreeMap<Box<[u8]>, (Id, Comments)>,
     statements: BTreeMap<Id, Shared>,
     by_identity: BTreeMap<Identity, Id>,
-    /// Those whose description has been requested, in order.
+    /// The handles whose description has been requested, in order.
     undescribed: VecDeque<Newcomer>,
     described: Vec<Newcomer>,
     next_id: Id,

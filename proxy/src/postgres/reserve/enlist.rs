@@ -24,7 +24,7 @@ pub async fn enlist_targets(resource: &Resource, targets: &Targets, statement: &
             let oid = targets.guess(&statement.tables()[0]).flatten();
             let entry = entry_of(resource, oid).await.ok().flatten();
             let Some(entry) = entry.filter(|entry| {
-                entry.postgres.fires || write.verb == Verb::Delete && !entry.cascades.is_empty()
+                entry.postgres.has_triggers || write.verb == Verb::Delete && !entry.cascades.is_empty()
             }) else {
                 return;
             };

@@ -30,7 +30,7 @@ const RESOLVE: &str = "SELECT c.oid FROM pg_catalog.pg_class c WHERE c.oid = pg_
 pub struct ExpectedKeys<'a> {
     pub execution: &'a Execution,
     pub rows: &'a ExpectedRows,
-    /// Its plan, for those of its tables that can have global locks.
+    /// The statement's plan, for those of its tables that can have global locks.
     pub tables: TablePlan<'a>,
 }
 
@@ -39,7 +39,7 @@ pub struct ExpectedKeys<'a> {
 pub enum Named {
     /// A read would add no key.
     All,
-    /// It gives another unique key. The rows' own keys must be read, but no row can be hidden.
+    /// The statement gives another unique key. The rows' own keys must be read, but no row can be hidden.
     UniqueKey,
     Nothing,
 }
@@ -150,7 +150,7 @@ impl<'a> ExpectedKeys<'a> {
         Ok((!records.is_empty()).then_some(locks))
     }
 
-    /// Its only table, if the statement may change other tables through that table's foreign keys.
+    /// The statement's only table, if the statement may change other tables through that table's foreign keys.
     pub fn cascading(&self, xid: Option<Xid>) -> Option<Cascading<'_>> {
         let Class::Write(write) = self.execution.statement.class() else { return None };
         let table = self.tables.only_entry()?;
@@ -197,7 +197,8 @@ impl<'a> ExpectedKeys<'a> {
         txn: &mut Transaction,
         query: &Filled,
     ) -> Result<Vec<Vec<u8>>, Stop> {
-        let (place, params) = (Place::before_statement(link), self.execution.params(&query.params));
+        let place = Place::before_statement(link);
+        let params = self.execution.params(&query.params);
         let rows = side_query(link, txn, place, &query.sql, &params, MAX_KEYS).await?;
         Ok(rows.iter().filter_map(|row| decode_hex(text_at(row, 0)?)).collect())
     }

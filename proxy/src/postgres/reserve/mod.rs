@@ -53,7 +53,7 @@ pub use waiting::{await_keys, timeouts};
 /// What the wait has learned for the later stages.
 #[derive(Default)]
 pub struct Reserved {
-    /// It is a read with a limit, and no row matched just now.
+    /// The statement is a read with a limit, and no row matched just now.
     pub polls: bool,
     /// The table that it writes, if that has triggers.
     triggers: Option<Arc<Entry>>,
@@ -90,7 +90,8 @@ pub async fn reserve(
     txn: &mut Transaction,
     execution: &Execution,
 ) -> Result<Reserved, Stop> {
-    let (statement, mut reserved) = (&execution.statement, Reserved::default());
+    let statement = &execution.statement;
+    let mut reserved = Reserved::default();
     let waits = link.can_run()
         && txn.captures(link)
         && link.resource.backend.mode() != Mode::Xa
@@ -146,7 +147,7 @@ async fn find_and_wait(
     given.extend(&further);
     let entry = expected.tables.only_entry();
     let adds = entry.is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
-    let triggers = entry.filter(|entry| entry.postgres.fires && !rows.is_read()).cloned();
+    let triggers = entry.filter(|entry| entry.postgres.has_triggers && !rows.is_read()).cloned();
     let mode = LockMode::of(rows.intent, adds);
     let is_nowait = rows.is_nowait();
     let mut waiting = Waiting {
@@ -204,7 +205,8 @@ impl Evaluator for Waiting<'_> {
     }
 
     async fn choose(&mut self, table: &Restricted, rows: &[Row]) -> Result<Option<Vec<usize>>, Stop> {
-        let (place, execution) = (Place::before_statement(self.link), self.expected.execution);
+        let place = Place::before_statement(self.link);
+        let execution = self.expected.execution;
         if place == Place::Implicit {
             return Ok(None);
         }
@@ -240,7 +242,8 @@ impl Waiter for Waiting<'_> {
     }
 
     async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, Stop> {
-        let (xid, place) = (self.txn.binding.xid(), Place::before_statement(self.link));
+        let xid = self.txn.binding.xid();
+        let place = Place::before_statement(self.link);
         let limit = |timeout| kind.limit(timeout);
         await_keys(self.link, self.txn, xid, locks, (self.begun, limit), place).await
     }

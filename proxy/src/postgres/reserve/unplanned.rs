@@ -66,7 +66,9 @@ impl<'s> Unplanned<'s> {
         txn: &mut Transaction,
         execution: &Execution,
     ) -> Result<MissCheck, Stop> {
-        let (begun, xid, mut chosen) = (Instant::now(), txn.binding.xid(), Chosen::default());
+        let begun = Instant::now();
+        let xid = txn.binding.xid();
+        let mut chosen = Chosen::default();
         for target in Vec::from_iter(self.targets()) {
             if let Some(entry) = table_named(link, txn, target.text()).await? {
                 chosen.add(entry, |table| target.restriction(table));

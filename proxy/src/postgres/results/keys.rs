@@ -30,7 +30,8 @@ pub async fn record_keys(
     Returned { rows, overflow, requested, .. }: &Returned,
 ) -> Result<(), ClientError> {
     let Write { verb, assigned, .. } = write;
-    let (verb, gone) = (*verb, *verb == Verb::Delete);
+    let verb = *verb;
+    let gone = verb == Verb::Delete;
     for (oid, rows) in overflow {
         writes.counters.captured(*oid, *rows, write);
         if let Some(entry) = shared_table(link, writes, *oid).await? {
@@ -83,7 +84,7 @@ pub async fn record_keys(
     let is_key = |column: &String| table.key.parts.iter().any(|p| table.columns[p.column].name == *column);
     let always = table.auto_increment.map(|c| &table.columns[c].name);
     let may_move = assigned.iter().any(|a| is_key(a) || Some(a) == always)
-        || (entry.postgres.fires || table.is_keyless())
+        || (entry.postgres.has_triggers || table.is_keyless())
             && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
     let returns_old = rows.iter().all(|row| row.old.is_some());
     let many = writes.check_row_limit(&link.resource, keys.len()).is_err();
@@ -100,7 +101,7 @@ pub async fn record_keys(
         branch.postgres.written.insert(target, entry.name.clone());
         let at = branch.table(&entry);
         branch.left(at, keys, verb == Verb::Delete, verb == Verb::Insert, assigned);
-        if std::mem::take(&mut branch.relinked) {
+        if std::mem::take(&mut branch.may_change_references) {
             // The rows' previous references are unknown.
             whole_table(writes, target, &entry, gone);
         }
@@ -150,7 +151,7 @@ async fn shared_table(
         return Err(ClientError::undo_table());
     }
     if let (Some(branch), None) = (&mut writes.branch, &entry) {
-        branch.postgres.takes_tables |= branch.postgres.links;
+        branch.postgres.takes_tables |= branch.postgres.created_foreign_keys;
     }
     let is_listed =
         |table: &str| link.settings.required_tables.iter().any(|listed| WriteRules::names(listed, table));

@@ -38,7 +38,8 @@ pub async fn check_locked_rows(
         return Err(ClientError::too_large(&format!("the read would lock over {limit} rows (max_rows)")));
     }
     let resource = link.resource.clone();
-    let (mut tables, mut taken) = (BTreeSet::new(), Vec::new());
+    let mut tables = BTreeSet::new();
+    let mut taken = Vec::new();
     let mut target = BTreeSet::new();
     target.extend(rows.iter().map(|row| row.target));
     for oid in target.iter().chain(overflow.keys()) {

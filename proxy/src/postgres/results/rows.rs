@@ -18,7 +18,9 @@ pub async fn record_rows(
 ) -> Result<(), ClientError> {
     let Write { verb, assigned, .. } = write;
     let Some(target) = rows.first().map(|r| r.target) else { return Ok(()) };
-    let (verb, resource, backend) = (*verb, &link.resource, backend_of(&link.resource));
+    let verb = *verb;
+    let resource = &link.resource;
+    let backend = backend_of(&link.resource);
     let sample = rows.iter().find(|row| row.found == target).unwrap_or(&rows[0]);
     let entry = backend.entry_fitting(target, &sample.row).await.map_err(|e| ClientError::backend(&e))?;
     let Some(entry) = entry else {
@@ -50,7 +52,7 @@ pub async fn record_rows(
     }
     let returns_old = rows.iter().all(|row| row.old.is_some());
     let moves = assigned.iter().any(|a| key(&a) || Some(a) == always)
-        || upsert && entry.postgres.fires
+        || upsert && entry.postgres.has_triggers
         || table.is_keyless() && (upsert || verb == Verb::Update);
     let own = rows.iter().filter(|row| row.found == row.target || layout.partitioned);
     let folds =
@@ -58,7 +60,8 @@ pub async fn record_rows(
     let folds = folds.map_err(|e| ClientError::backend(&e))?;
     let mut uncaptured = moves && !returns_old;
     let mut moved = false;
-    let (mut captured, mut children) = (Vec::with_capacity(rows.len()), BTreeSet::new());
+    let mut captured = Vec::with_capacity(rows.len());
+    let mut children = BTreeSet::new();
     for row in rows {
         txn.writes.counters.captured(row.found, 1, write);
         if row.found != row.target && !layout.partitioned {

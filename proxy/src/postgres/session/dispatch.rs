@@ -23,7 +23,8 @@ use atone_undo_log::postgres::{Class, Counted};
 
 impl Session {
     pub(super) async fn on_execute(&mut self, message: &Message) -> Result<(), End> {
-        let (link, mut reader) = (&mut self.link, Reader(message.body()));
+        let link = &mut self.link;
+        let mut reader = Reader(message.body());
         let (portal, limit) = reader.text().zip(reader.int()).ok_or_else(|| link.violated(MALFORMED))?;
         match link.portals.execution(portal, usize::try_from(limit).unwrap_or(0), &message.frame) {
             Some(execution) => self.run_statement(&execution).await,

@@ -114,7 +114,8 @@ impl Session {
 
     /// Handles a message within the binding that its tag calls for.
     async fn handle(&mut self, message: &Message) -> Result<(), End> {
-        let (tag, body) = (message.tag, message.body());
+        let tag = message.tag;
+        let body = message.body();
         if !self.link.batch.has_begun() && !self.link.replay.batch_begun(self.link.block.is_explicit()) {
             self.txn.binding.retry = Retry::new(true);
         }
@@ -182,7 +183,8 @@ impl Session {
     }
 
     async fn on_message(&mut self, message: &Message, about: &Subject) -> Result<(), End> {
-        let (tag, body) = (message.tag, message.body());
+        let tag = message.tag;
+        let body = message.body();
         if self.link.pipeline.size() > QUEUE_LIMIT {
             self.confirm_prediction().await?;
         }

@@ -66,8 +66,8 @@ impl Session {
             snapshot_mark: None,
         };
         txn.binding.activity().set_account(account.as_bytes());
-        let (fit, requires_xid) =
-            (fit(resource.backend.database(), &startup), resource.rules.requires_xid(&account));
+        let fit = fit(resource.backend.database(), &startup);
+        let requires_xid = resource.rules.requires_xid(&account);
         let required = Vec::from_iter(resource.rules.tables_required_of(&account).map(str::to_owned));
         let mut settings = SessionSettings::new(
             fit,

@@ -106,7 +106,8 @@ impl Session {
             }
             .into());
         }
-        let (statements, is_multi) = (&query.statements, query.statements.len() > 1);
+        let statements = &query.statements;
+        let is_multi = query.statements.len() > 1;
         resolve_query_side_effects(link, txn, statements);
         let is_isolated =
             self.reads.is_enabled() && statements.iter().any(|one| self.situation(one).isolates(one));
@@ -153,7 +154,8 @@ impl Session {
 
     /// Whether relaying these local statements could write or commit something unchecked.
     fn needs_lock_check(&self, statements: &[Arc<Statement>]) -> bool {
-        let (link, written) = (&self.link, self.txn.writes.may_have_written());
+        let link = &self.link;
+        let written = self.txn.writes.may_have_written();
         if written && !link.block.is_explicit() {
             // A Query commits the implicit transaction of its pipeline, except for a read that continues it.
             return !(matches!(statements, [one] if *one.class() == Class::Read)
@@ -177,7 +179,8 @@ impl Session {
     }
 
     async fn run_statements(&mut self, statements: &[Arc<Statement>]) -> Result<(), Stop> {
-        let (link, mut blocks) = (&mut self.link, MultiStatement::default());
+        let link = &mut self.link;
+        let mut blocks = MultiStatement::default();
         link.batch.query_received(&link.block, statements.len());
         // A simple Query destroys the unnamed statement.
         link.statements.remove(b"");

@@ -59,8 +59,8 @@ impl Session {
                 relay.client_sent(tag, length, false);
                 continue;
             }
-            let (has_sql, is_followed) =
-                (matches!(tag, b'Q' | b'P' | b'B'), link.settings.checks_writes || txn.binding.is_local());
+            let has_sql = matches!(tag, b'Q' | b'P' | b'B');
+            let is_followed = link.settings.checks_writes || txn.binding.is_local();
             if tag == b'F'
                 || is_followed && tag == b'Q' && link.batch.survives_query()
                 || has_sql && length > SCAN_LIMIT

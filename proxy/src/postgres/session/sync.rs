@@ -78,7 +78,8 @@ impl Session {
     /// Commits an implicit transaction that has written.
     async fn commit_at_sync(&mut self, branch: Branch) -> Result<(), End> {
         let Self { link, txn, .. } = self;
-        let (complete, results) = (link.reply.complete, link.reply.take());
+        let complete = link.reply.complete;
+        let results = link.reply.take();
         let committed = commit_writes(link, txn, branch, None).await?;
         let may_retry = matches!(committed, Committed::No(FailedCommit { lost: false, .. }))
             && !link.recovery.has_deferred();

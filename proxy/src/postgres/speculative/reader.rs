@@ -27,7 +27,7 @@ pub struct SessionReader<'a> {
     link: &'a mut Link,
     txn: &'a mut Transaction,
     place: Place,
-    /// It may have sent a query.
+    /// The examination may have sent a query.
     pub has_queried: bool,
 }
 

@@ -22,7 +22,8 @@ pub fn skip_comments(text: &[u8]) -> &[u8] {
             let end = rest.iter().position(|b| matches!(b, b'\n' | b'\r')).unwrap_or(rest.len());
             rest = rest[end..].trim_ascii_start();
         } else if rest.starts_with(b"/*") {
-            let (mut at, mut depth) = (0, 0_usize);
+            let mut at = 0;
+            let mut depth = 0_usize;
             while at == 0 || depth > 0 {
                 let Some(two) = rest.get(at..at + 2) else { return b"" };
                 match two {
@@ -38,7 +39,7 @@ pub fn skip_comments(text: &[u8]) -> &[u8] {
     }
 }
 
-/// Whether it begins or ends a block. In a pipeline the server reports that only at the Sync.
+/// Whether the statement begins or ends a block. In a pipeline the server reports that only at the Sync.
 pub fn moves_block(text: &[u8]) -> bool {
     starts_with(text, "BEGIN START COMMIT END ROLLBACK ABORT")
 }

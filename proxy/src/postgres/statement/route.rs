@@ -18,12 +18,12 @@ const UNCLEAR: &str = "FOR UPDATE or FOR SHARE on anything but plain tables in t
 /// What the proxy does about the session's writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Scope {
-    /// They belong to a global transaction.
+    /// The writes belong to a global transaction.
     #[default]
     Global,
-    /// They are checked for global locks before they commit.
+    /// The writes are checked for global locks before they commit.
     Local,
-    /// They are neither captured nor checked.
+    /// The writes are neither captured nor checked.
     Unchecked,
 }
 
@@ -33,7 +33,7 @@ pub struct Situation {
     pub scope: Scope,
     /// The client has a block open.
     pub in_block: bool,
-    /// That block has failed.
+    /// The session's transaction block has failed.
     pub failed: bool,
     /// The local transaction may have written.
     pub written: bool,
@@ -43,7 +43,7 @@ pub struct Situation {
     pub fenced: bool,
     /// The statement is a FETCH or EXECUTE of a read that locks rows.
     pub source_locks: bool,
-    /// Its portal has run with capture before, and the client asks for more rows.
+    /// The statement's portal has run with capture before, and the client asks for more rows.
     pub resumed: bool,
 }
 
@@ -52,9 +52,9 @@ pub struct Situation {
 pub enum Route<'a> {
     /// The proxy executes it.
     Control(&'a Control),
-    /// It returns the rows that it writes, if its table allows that.
+    /// The statement returns the rows that it writes, if its table allows that.
     Write,
-    /// It returns the rows that it locks. A local one runs unchanged if its tables do not allow that.
+    /// The statement returns the rows that it locks. A local one runs unchanged if its tables do not allow that.
     LockingRead(Unchanged<'a>),
     /// The next rows of one of those two.
     Resume,
@@ -67,7 +67,7 @@ pub enum Route<'a> {
 #[derive(Debug, Clone, Copy)]
 pub struct Unchanged<'a> {
     pub watch: Watch<'a>,
-    /// Its reply is buffered until this check has passed.
+    /// The statement's reply is buffered until this check has passed.
     pub check: Option<ReadCheckKind>,
 }
 
@@ -81,17 +81,17 @@ impl Unchanged<'_> {
 /// How the proxy learns what such a statement writes.
 #[derive(Debug, Clone, Copy)]
 pub enum Watch<'a> {
-    /// It does not.
-    Nothing,
+    /// The statement's writes are not tracked.
+    Untracked,
     /// In a global transaction the counters prove that it writes nothing.
     Read,
-    /// It is a local read whose locked rows cannot be identified. It is counted if it calls functions.
+    /// The statement is a local read whose locked rows cannot be identified. It is counted if it calls functions.
     LockingRead,
-    /// It belongs to an XA branch, and changes or locks only rows of the tables that it names.
+    /// The statement belongs to an XA branch, and changes or locks only rows of the tables that it names.
     ByText,
     /// Only the counters reveal its writes.
     Counted(&'a Counted),
-    /// It is a local statement that is not analysed, such as DDL.
+    /// The statement is a local statement that is not analysed, such as DDL.
     Unparsed,
 }
 
@@ -110,7 +110,7 @@ pub enum Command<'a> {
     Setting,
     ResetAll,
     DiscardAll,
-    /// It makes or removes an object that ends with the session. If that turns out to be wrong, it is refused for this reason.
+    /// The statement makes or removes an object that ends with the session. If that turns out to be wrong, it is refused for this reason.
     OnSessionObject(SessionObject, &'a Unsupported),
     Begin,
     /// COMMIT, or a local PREPARE TRANSACTION.
@@ -143,7 +143,7 @@ pub fn route(statement: &Statement, now: Situation) -> Route<'_> {
             Class::Unsupported(what @ Unsupported::Control(_)) if now.check_of(statement).is_none() => {
                 Route::Refuse(what.clone())
             }
-            _ => Route::Unchanged(unchanged(Watch::Nothing)),
+            _ => Route::Unchanged(unchanged(Watch::Untracked)),
         },
         Class::Empty | Class::Read => Route::Unchanged(unchanged(Watch::Read)),
         // Only UTF-8 can be rewritten.
@@ -224,11 +224,11 @@ mod tests {
             ("SELECT v FROM t", global, "Read"),
             ("SELECT v FROM t", Situation { isolated: true, ..global }, "Read Writers"),
             ("SELECT v FROM t", Situation { isolated: true, failed: true, ..global }, "Read"),
-            ("SELECT v FROM t", Situation { isolated: true, ..unchecked }, "Nothing Writers"),
+            ("SELECT v FROM t", Situation { isolated: true, ..unchecked }, "Untracked Writers"),
             ("FETCH c", Situation { source_locks: true, ..local }, "Read Holders"),
             ("UPDATE t SET v = 1", global, "Write"),
             ("UPDATE t SET v = 1", local, "Write"),
-            ("UPDATE t SET v = 1", unchecked, "Nothing"),
+            ("UPDATE t SET v = 1", unchecked, "Untracked"),
             ("UPDATE t SET v = 1", Situation { resumed: true, ..global }, "Resume"),
             ("SELECT v FROM t FOR UPDATE", global, "LockingRead"),
             ("DECLARE c CURSOR FOR SELECT v FROM t FOR UPDATE", global, "Refuse"),

@@ -20,7 +20,7 @@ pub enum Subject {
 
 /// The statement of a Parse.
 pub struct Parsed {
-    /// Its name, which is empty for the unnamed statement.
+    /// The statement's name, which is empty for the unnamed statement.
     pub name: Vec<u8>,
     pub statement: Arc<Statement>,
     /// The settings under which it was read.

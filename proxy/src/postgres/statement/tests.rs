@@ -45,7 +45,7 @@ const SHAPES: [&str; 22] = [
     "CALL tidy(#)",
 ];
 
-/// They include strings that look like SQL, and those whose end depends on `standard_conforming_strings`.
+/// The values include strings that look like SQL, and those whose end depends on `standard_conforming_strings`.
 const VALUES: [&str; 22] = [
     "0",
     "1",
@@ -167,7 +167,7 @@ fn random_entry(random: &mut StdRng) -> Entry {
         table: Ok(table),
         non_transactional: false,
         triggers: Vec::new(),
-        quiet: None,
+        suppressible_foreign_keys: None,
         cascades: Vec::new(),
         parents: Vec::new(),
         related_by_check: Vec::new(),

@@ -55,7 +55,7 @@ impl Syntax {
 
 /// A prepared statement, or one statement of a simple Query.
 pub struct Statement {
-    /// Its text. If the original is not UTF-8, this is good only for the analysis.
+    /// The statement's text. If the original is not UTF-8, this is good only for the analysis.
     pub text: Arc<str>,
     /// The original bytes, if they are not UTF-8.
     raw: Option<Vec<u8>>,
@@ -127,17 +127,17 @@ impl Statement {
         self.raw.as_deref().unwrap_or(self.text.as_bytes())
     }
 
-    /// Whether it is UTF-8, so that it can be rewritten.
+    /// Whether the statement is UTF-8, so that it can be rewritten.
     pub fn is_utf8(&self) -> bool {
         self.raw.is_none()
     }
 
-    /// Its values for the markers in its plan.
+    /// The statement's values for the markers in its plan.
     pub fn values(&self) -> Values<'_> {
         Values { text: &self.text, lexed: &self.lexed }
     }
 
-    /// Its text without the comments before and after it.
+    /// The statement's text without the comments before and after it.
     pub fn body(&self) -> &str {
         &self.text[self.lexed.body.clone()]
     }
@@ -147,7 +147,7 @@ impl Statement {
         mentions(self.text[..self.lexed.body.start].as_bytes(), b"/*+")
     }
 
-    /// Whether it may have a string literal. The server evaluates some, such as `'now'`, when it parses the statement.
+    /// Whether the statement may have a string literal. The server evaluates some, such as `'now'`, when it parses the statement.
     pub fn may_have_string(&self) -> bool {
         let body = self.body();
         let is_dollar_quote = |after: &str| !after.starts_with(|c: char| c.is_ascii_digit());
@@ -195,7 +195,7 @@ impl Statement {
         }
     }
 
-    /// Its text for operators: without comments, and with `?` for each literal.
+    /// The statement's text for operators: without comments, and with `?` for each literal.
     pub fn redacted(&self) -> String {
         let mut rest = self.plan.redacted();
         let mut text = String::with_capacity(rest.len());
@@ -240,12 +240,12 @@ impl Statement {
         self.plan.traits.may_write || self.plan.class == Class::Empty && !self.lexed.comments.is_empty()
     }
 
-    /// Whether it may change what the session's names mean.
+    /// Whether the statement may change what the session's names mean.
     pub fn changes_names(&self) -> bool {
         self.plan.session.changes_names(self.text.as_bytes())
     }
 
-    /// Whether it returns table rows and, by its text, only reads.
+    /// Whether the statement returns table rows and, by its text, only reads.
     pub fn gives_rows(&self) -> bool {
         match self.class() {
             Class::Read if self.starts_with(&["WITH"]) => true,
@@ -256,17 +256,17 @@ impl Statement {
         }
     }
 
-    /// Whether it is a COMMIT or ROLLBACK of the whole transaction.
+    /// Whether the statement is a COMMIT or ROLLBACK of the whole transaction.
     pub fn ends_transaction(&self) -> bool {
         matches!(self.plan.class, Class::Commit { .. } | Class::Rollback { .. })
     }
 
-    /// Whether it is PREPARE TRANSACTION, the only PREPARE that is classified as unsupported.
+    /// Whether the statement is PREPARE TRANSACTION, the only PREPARE that is classified as unsupported.
     pub fn prepares_transaction(&self) -> bool {
         matches!(self.plan.class, Class::Unsupported(_)) && self.starts_with(&["PREPARE"])
     }
 
-    /// Whether it begins or ends a block, or needs one.
+    /// Whether the statement begins or ends a block, or needs one.
     pub fn controls_block(&self) -> bool {
         matches!(
             self.plan.class,
@@ -289,12 +289,12 @@ impl Statement {
         }
     }
 
-    /// Whether it uses a view or function that writes or locks rows.
+    /// Whether the statement uses a view or function that writes or locks rows.
     pub fn has_hidden_effects(&self) -> bool {
         self.hides_write.load(Relaxed) || self.locks_in_routine()
     }
 
-    /// Whether it uses a view or function that locks rows.
+    /// Whether the statement uses a view or function that locks rows.
     pub fn locks_in_routine(&self) -> bool {
         self.hides_lock.load(Relaxed)
     }
@@ -321,7 +321,7 @@ impl Statement {
         writes && (self.locks_in_routine() || self.plan.traits.locks_beside_write)
     }
 
-    /// Its class, including the hidden side effects.
+    /// The statement's class, including the hidden side effects.
     pub fn class(&self) -> &Class {
         static LOCKS: Class = Class::Locking(None);
         static WRITES: Class = Class::Counted(Counted::Plain);

@@ -157,7 +157,7 @@ struct Captured {
 /// The tables whose counts are read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CountedTables {
-    /// Those with these OIDs.
+    /// The tables with these OIDs.
     Some(BTreeSet<u32>),
     All,
 }

@@ -23,7 +23,7 @@ pub enum LargeObjectCall {
     Creates,
     /// `lo_open` for writing, of the object with this OID.
     OpensForWriting(u32),
-    /// It writes or truncates an open one.
+    /// The call writes or truncates an open large object.
     Writes,
     Deletes,
 }

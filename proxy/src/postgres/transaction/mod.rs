@@ -169,7 +169,8 @@ impl Transaction {
         tables: Vec<String>,
         wait: Duration,
     ) -> Result<(), CheckError> {
-        let (reach, since) = (Reach::only(tables.into_iter().collect()), link.resource.undecided.mark());
+        let reach = Reach::only(tables.into_iter().collect());
+        let since = link.resource.undecided.mark();
         self.lock_check(link).await_holders(&reach, Writers::ANY, since, wait).await
     }
 
@@ -288,7 +289,8 @@ impl Transaction {
 
     /// Keeps the reservations of the rows that the local transaction has locked, and no others.
     fn keep_locked(&mut self, link: &Link) {
-        let (xid, reservations) = (self.binding.xid(), &mut self.reservations);
+        let xid = self.binding.xid();
+        let reservations = &mut self.reservations;
         if !link.block.is_open() {
             reservations.leave_tables();
         }

@@ -41,7 +41,7 @@ struct Running {
 }
 
 enum BoundValues {
-    /// It came in a simple Query.
+    /// The statement came in a simple Query.
     None,
     /// The place of its Bind message in [`SpeculativeReads::binds`].
     Relayed(Range<usize>),
@@ -51,9 +51,9 @@ enum BoundValues {
 /// How a batch has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum BatchEnd {
-    /// Its transaction goes on.
+    /// The batch's transaction goes on.
     InTransaction,
-    /// Its transaction has ended with it.
+    /// The batch's transaction has ended with it.
     Idle,
 }
 

@@ -50,7 +50,7 @@ pub enum ConfirmedBy {
 /// A queued statement that is checked for missed rows once it has run.
 pub struct PendingCheck {
     pub execution: Execution,
-    /// Its position among the client's statements in the pipeline.
+    /// The statement's position among the client's statements in the pipeline.
     pub position: usize,
     pub rows: MissedRows,
 }
@@ -60,13 +60,13 @@ pub enum MissedRows {
     SkippedInserts {
         /// The undo mark from before it ran.
         mark: Option<UndoMark>,
-        /// Its rows, if a query computes them and that query has just run without an error.
+        /// The statement's rows, if a query computes them and that query has just run without an error.
         selected: Option<Arc<ProposedRows>>,
     },
     Prepared,
     IndirectReads,
     Hidden(MissCheck),
-    /// It has returned no row, and so has not confirmed the predicted table with this OID.
+    /// The statement has returned no row, and so has not confirmed the predicted table with this OID.
     Unconfirmed(u32),
 }
 
@@ -142,10 +142,8 @@ impl WriteSet {
 
     /// Fails if `more` rows would exceed `max_rows`.
     pub fn check_row_limit(&self, resource: &Resource, more: usize) -> Result<(), ClientError> {
-        let (rows, limit) = (
-            self.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.postgres.counted)),
-            resource.max_rows,
-        );
+        let rows = self.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.postgres.counted));
+        let limit = resource.max_rows;
         if rows.saturating_add(more) <= limit {
             return Ok(());
         }
@@ -156,7 +154,8 @@ impl WriteSet {
 
     /// The keys that the branch has locked since the last call, and whether those before them are still reserved.
     pub fn newly_locked(&mut self) -> Option<(Locks, bool)> {
-        let (known, branch) = (self.reserved.take(), self.branch.as_ref()?);
+        let known = self.reserved.take();
+        let branch = self.branch.as_ref()?;
         let covered = known.filter(|(id, _)| *id == branch.id).map(|(_, changes)| changes);
         self.reserved = Some((branch.id, branch.changes.len()));
         Some((Locks::since(branch, covered.unwrap_or(0)), covered.is_some()))

@@ -25,9 +25,9 @@ pub(in crate::leader) type Position = u64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Waiting,
-    /// It waits only for global locks and granted reservations, and then precedes earlier ones.
+    /// The reservation waits only for global locks and granted reservations, and then precedes earlier ones.
     First,
-    /// It waits only for global locks.
+    /// The reservation waits only for global locks.
     Overtaking,
     Granted,
 }
@@ -39,7 +39,7 @@ pub(in crate::leader) struct Reservation {
     pub xid: Option<Xid>,
     pub connection: Connection,
     pub wants: Vec<LockRequest>,
-    /// Those of them that only the database will lock, to check foreign keys.
+    /// The keys that only the database will lock, to check foreign keys.
     parents: BTreeSet<Lock>,
     /// DDL waits for the prepared branches of the transactions up to this one. Later ones have waited for it, or use other tables.
     pub newest_before: Option<Xid>,
@@ -302,7 +302,8 @@ impl Reservations {
     }
 
     fn blockers_of(&self, position: Position, want: &LockRequest, held: Held<'_>) -> Vec<Blocker<'_>> {
-        let (own, queue) = (&self.all[&position], &self.by_lock[&want.lock]);
+        let own = &self.all[&position];
+        let queue = &self.by_lock[&want.lock];
         let blocker = |(xid, status)| match own.parents.contains(&want.lock) {
             true => (own.stage != Stage::Overtaking && status != TxStatus::Blocked)
                 .then_some(Blocker::Passable(xid, status)),

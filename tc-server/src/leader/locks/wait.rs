@@ -128,7 +128,7 @@ pub enum WaitKind {
 /// A session that waits, or the one that it waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Actor {
-    /// Its global transaction, if it has one and that is known.
+    /// The session's global transaction, if it has one and that is known.
     pub xid: Option<Xid>,
     /// The database's id of its connection, if known.
     pub connection: Option<u64>,

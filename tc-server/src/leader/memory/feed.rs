@@ -31,7 +31,7 @@ struct Announced {
 /// How events reach a proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
-    /// They are queued for a stream, and may be late.
+    /// The events are queued for a stream, and may be late.
     Queued,
     /// The proxy is in this process, and has applied each event when its sink returns. It needs no acknowledgements.
     Direct,

@@ -42,7 +42,7 @@ pub(in crate::leader) struct Job {
     /// Why it was postponed, for `atone tx show`.
     pub why: String,
     backoff: Duration,
-    /// Its position in its database's queue.
+    /// The job's position in its database's queue.
     place: Option<u64>,
 }
 
@@ -150,7 +150,9 @@ impl Jobs {
         for (branch, (kind, target)) in wanted {
             // Random, so that no later leader reuses it: a late report must not match another task.
             let id = TaskId(self.rng.random());
-            let (phase, backoff, why) = (Phase::Queued, BACKOFF, String::new());
+            let phase = Phase::Queued;
+            let backoff = BACKOFF;
+            let why = String::new();
             let job = Job {
                 id,
                 created: Instant::now(),
@@ -283,7 +285,8 @@ mod tests {
 
     #[test]
     fn an_xa_branch_is_rolled_back_first_and_never_by_an_older_proxy() {
-        let (now, mut state) = (1_800_000_000_000, State::default());
+        let now = 1_800_000_000_000;
+        let mut state = State::default();
         let (xid, resource, [xa, at]) = (Xid::new(now, 1), || "db".to_owned(), [1, 2].map(BranchId::new));
         for entry in [
             Entry::Begin { xid, name: String::new(), timeout_ms: 1000 },

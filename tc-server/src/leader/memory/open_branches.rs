@@ -24,14 +24,14 @@ pub(in crate::leader) struct Open {
     reporter: u64,
     /// A commit has been requested since it opened, or may have been at an earlier leader.
     pub awaited: bool,
-    /// Its branch is registered, so the database can tell its outcome.
+    /// The branch is registered, so the database can tell its outcome.
     pub registered: bool,
     pub since: Instant,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Link {
-    /// It was a reporter when this leader started, and has not sent its list.
+    /// The proxy was a reporter when this leader started, and has not sent its list.
     Unheard(Instant),
     /// `logged`: it was made a reporter during this stream. That also proves that no later leader has its list.
     Connected {

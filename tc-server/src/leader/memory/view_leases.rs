@@ -26,7 +26,7 @@ pub(in crate::leader) struct ViewLeases {
 struct Lease {
     /// `None`: it has ended, and that is being logged. It cannot be renewed meanwhile.
     expires: Option<Instant>,
-    /// Its stream and that stream's resources. `None` if an earlier leader has granted it.
+    /// The lease's stream and that stream's resources. `None` if an earlier leader has granted it.
     holder: Option<(SessionId, BTreeSet<String>)>,
 }
 

@@ -76,7 +76,8 @@ impl Leader {
         want: LockRequest,
         position: Option<Place>,
     ) -> ShownWait<'_> {
-        let (waiter, since) = (Actor { xid, connection: connection.map(|one| one.number) }, self.now());
+        let waiter = Actor { xid, connection: connection.map(|one| one.number) };
+        let since = self.now();
         ShownWait(self, self.activity().begin_wait(CurrentWait { kind, waiter, want, position, since }))
     }
 
@@ -167,7 +168,8 @@ impl Leader {
 
     /// Takes samples, and logs origins and problems, forever.
     pub async fn observe(&self) {
-        let (mut deliveries, mut problems) = (BTreeSet::new(), BTreeSet::new());
+        let mut deliveries = BTreeSet::new();
+        let mut problems = BTreeSet::new();
         loop {
             self.log_delivery_problems(&mut deliveries);
             self.log_problems(&mut problems);

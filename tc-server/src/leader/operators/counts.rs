@@ -25,9 +25,9 @@ pub struct ProxyInfo {
     pub name: String,
     pub resources: BTreeSet<String>,
     pub tenant: String,
-    /// Its protocol version.
+    /// The proxy's protocol version.
     pub protocol: u32,
-    /// Its outstanding phase-two tasks.
+    /// The proxy's outstanding phase-two tasks.
     pub tasks: usize,
 }
 

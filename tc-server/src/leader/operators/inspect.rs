@@ -33,7 +33,8 @@ impl Leader {
         target: TaskTarget,
         (rows, all): (u32, bool),
     ) -> Result<Inspection, InspectError> {
-        let (resource, undo_key) = (&target.resource, self.node.read(|state| state.undo_key((xid, branch))));
+        let resource = &target.resource;
+        let undo_key = self.node.read(|state| state.undo_key((xid, branch)));
         let (reply, answer) = oneshot::channel();
         let id = TaskId(rand::random());
         self.assign_inspection(

@@ -87,7 +87,8 @@ impl Leader {
                 self.delay_reason(xid, id).unwrap_or_else(|| "its proxy has not reported yet".to_owned()),
             )
         };
-        let (jobs, now) = (Vec::from_iter(jobs.into_iter().map(explain)), self.now());
+        let jobs = Vec::from_iter(jobs.into_iter().map(explain));
+        let now = self.now();
         self.read_origins(|state, origins| {
             let in_commit = committing.into_iter().filter_map(|(xid, id)| {
                 let branch = state.transaction(xid)?.branch(id)?;
@@ -108,10 +109,12 @@ impl Leader {
                 else {
                     continue;
                 };
-                let (status, resource) = (tx.status().as_str(), &branch.resource);
+                let status = tx.status().as_str();
+                let resource = &branch.resource;
                 let message =
                     format!("{xid} ({status}) has waited {} s on '{resource}': {why}", age.as_secs());
-                let (resource, named) = (Some(resource.clone()), Some(xid.to_string()));
+                let resource = Some(resource.clone());
+                let named = Some(xid.to_string());
                 found.entry(xid).or_insert(Problem {
                     kind: "stalled".to_owned(),
                     resource,

@@ -31,7 +31,8 @@ fn query<T, R: Fn(u64, &Session) -> Option<ToProxy>>(
     request: R,
     name: fn(&mut T, &str),
 ) -> impl Future<Output = FromProxies<T>> + use<T, R> {
-    let (number, mut replies) = (requests.begin(), Vec::new());
+    let number = requests.begin();
+    let mut replies = Vec::new();
     for (id, proxy) in proxies {
         let Some(request) = request(number, proxy) else { continue };
         let replied =

@@ -28,9 +28,9 @@ pub(in crate::leader) struct View {
     pub server: String,
     unusable: bool,
     knows_rounds: bool,
-    /// It was probed recently at the hello, or has been reported since the last succession.
+    /// The server was probed recently at the hello, or has been reported since the last succession.
     fresh: bool,
-    /// It was probed during the current round.
+    /// The server was probed during the current round.
     answered: bool,
     /// The address led to the primary before, or an operator chose this server.
     follows_primary: bool,
@@ -62,7 +62,9 @@ pub(in crate::leader) struct Succession {
 impl Succession {
     /// `round` must be random, so that a probe for another leader does not count.
     pub fn new(resource: &Resource, primary: Primary, round: u64) -> Self {
-        let (name, lineage, logged) = (resource.name.clone(), resource.lineage, primary.clone());
+        let name = resource.name.clone();
+        let lineage = resource.lineage;
+        let logged = primary.clone();
         Self {
             name,
             lineage,
@@ -79,7 +81,8 @@ impl Succession {
 
     pub fn connect(&mut self, id: SessionId, resource: Resource, knows_rounds: bool) {
         let Resource { primary, address, evidence, .. } = resource;
-        let (history, fresh) = (&evidence.history, !primary.is_empty());
+        let history = &evidence.history;
+        let fresh = !primary.is_empty();
         let server = if fresh { primary } else { history.last().cloned().unwrap_or_default() };
         let mut since_primary = history.iter().rev().take_while(|seen| **seen != self.primary.server);
         let follows_copy = since_primary.any(|seen| self.primary.copies.contains(seen));
@@ -108,7 +111,8 @@ impl Succession {
     /// Handles a probe's result. It may be from a frozen proxy, and predate what others have reported.
     pub fn report(&mut self, id: SessionId, Resource { primary: server, evidence, .. }: Resource) {
         let Some(view) = self.views.get_mut(&id).filter(|_| !server.is_empty()) else { return };
-        let (was_primary, is_primary) = (view.server == self.primary.server, server == self.primary.server);
+        let was_primary = view.server == self.primary.server;
+        let is_primary = server == self.primary.server;
         let in_round = |start: Instant| match view.knows_rounds {
             true => evidence.round == self.round,
             false => start.elapsed() >= UNNUMBERED_AFTER,
@@ -309,8 +313,9 @@ impl Succession {
 
     /// Why a server is not used, with advice for the operator.
     pub fn refusal(&self, View { server, address, unusable, .. }: &View) -> String {
-        let (name, primary, addresses) =
-            (&self.name, &self.primary.server, self.primary.addresses.join(", "));
+        let name = &self.name;
+        let primary = &self.primary.server;
+        let addresses = self.primary.addresses.join(", ");
         if *unusable {
             return format!("the server at {address} ({server}) is read-only or fails its proxy's checks");
         }

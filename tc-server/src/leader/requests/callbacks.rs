@@ -147,7 +147,8 @@ impl Leader {
             state.active().chain(state.unfinished()).map(|(xid, _)| xid).collect()
         };
         let mut changed: BTreeSet<Xid> = self.node.read(open);
-        let (mut running, mut steps) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut running = BTreeSet::new();
+        let mut steps = FuturesUnordered::new();
         loop {
             changed.append(&mut self.memory().calling);
             for xid in std::mem::take(&mut changed) {
@@ -209,7 +210,8 @@ impl Leader {
 
     /// Returns the entry that records the outcome, or `None` once the call is no longer due.
     async fn call_until_done(&self, xid: Xid, branch: BranchId, operation: Operation) -> Option<Entry> {
-        let (mut attempts, mut is_retry) = (0_u32, false);
+        let mut attempts = 0_u32;
+        let mut is_retry = false;
         let (tenant, name, _) = self.due_call(xid, branch, operation)?;
         let failing = self.failing_calls.track((xid, Step::Call(branch, operation)));
         loop {
@@ -240,8 +242,9 @@ impl Leader {
                     Entry::Done { xid, branches: vec![branch] }
                 });
             };
-            let (why, declined, exhausted) =
-                (&failure.why, failure.kind == FailureKind::Declined, policy.gives_up(&failure, attempts));
+            let why = &failure.why;
+            let declined = failure.kind == FailureKind::Declined;
+            let exhausted = policy.gives_up(&failure, attempts);
             let forward_only = self.node.read(|state| state.is_forward_only(xid));
             if acts && (declined || exhausted && !forward_only) {
                 let reason = truncate_reason(format!("step {} on {name} failed: {why}", branch.as_u64()));

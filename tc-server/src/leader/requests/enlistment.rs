@@ -64,7 +64,8 @@ impl Leader {
 
     async fn await_enlisted(&self, resource: &str, tables: &[String]) -> Result<(), String> {
         self.leases.announce();
-        let (mut changed, deadline) = (self.leases.changes(), Instant::now() + ENLIST_WAIT);
+        let mut changed = self.leases.changes();
+        let deadline = Instant::now() + ENLIST_WAIT;
         let pending = |state: &State| {
             let set = state.enlistments().get(resource);
             tables.iter().find(|name| !set.is_some_and(|set| set.is_ready(name)))
@@ -81,7 +82,8 @@ impl Leader {
     }
 
     async fn lease(&self, LeaseRequest { resource, holder, seen, busy }: LeaseRequest) -> Answer {
-        let (mut changed, waits) = (self.leases.changes(), busy.is_empty());
+        let mut changed = self.leases.changes();
+        let waits = busy.is_empty();
         let current = self.node.read(|state| {
             if !self.leases.renew((resource.clone(), holder), seen, busy) {
                 return Err("the lease has run out; take a new one");
@@ -129,7 +131,9 @@ impl Leader {
             if retires {
                 retired = Instant::now();
             }
-            let (mut entries, mut leased, now) = (Vec::new(), false, self.now());
+            let mut entries = Vec::new();
+            let mut leased = false;
+            let now = self.now();
             self.node.read(|state| {
                 // The ends that the last round proposed are logged by now.
                 self.leases.drop_ended(state);

@@ -90,7 +90,8 @@ fn has_invalidated(state: &State, xid: Xid, check: &CheckRead) -> bool {
 /// Refuses if the reader's own transaction is decided, because its own changes may have been undone.
 fn over(state: &State, check: &CheckRead) -> Option<Answer> {
     let own = state.transaction(check.xid?).filter(|own| own.decision.is_some())?;
-    let (status, reason) = (own.status(), own.reason().to_owned());
+    let status = own.status();
+    let reason = own.reason().to_owned();
     Some(Answer::Refused(Refusal::Finished { status, reason }))
 }
 
@@ -158,7 +159,8 @@ impl Leader {
             Ok(standing) => standing,
             Err(answer) => return *answer,
         };
-        let (connection, lock) = (Connection::new(&*check.resource, check.session), standing.lock.clone());
+        let connection = Connection::new(&*check.resource, check.session);
+        let lock = standing.lock.clone();
         let who = (check.xid, connection.as_ref());
         let _shown = self.show_wait(WaitKind::Read, who, LockRequest { lock, shared: true }, None);
         loop {

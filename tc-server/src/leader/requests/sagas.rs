@@ -24,11 +24,11 @@ const MAX_DEPTH: u32 = 16;
 
 /// A request to run a saga.
 pub struct Saga {
-    /// Its xid, unless its id is taken.
+    /// The saga's xid, unless its id is taken.
     pub xid: Xid,
     /// A label for operators.
     pub name: String,
-    /// It is rolled back after this time.
+    /// The saga is rolled back after this time.
     pub timeout_ms: u64,
     /// The owning tenant, or empty.
     pub tenant: String,
@@ -78,7 +78,8 @@ impl Leader {
 
     /// Waits until a transaction is committed, rolled back or blocked, or the time is up.
     pub async fn settled(self: &Arc<Self>, xid: Xid, wait: Duration) {
-        let (mut watch, deadline) = (Watch::new(self, xid), Instant::now() + wait);
+        let mut watch = Watch::new(self, xid);
+        let deadline = Instant::now() + wait;
         let running = |tx: &Transaction| {
             matches!(tx.status(), TxStatus::Active | TxStatus::RollingBack) && !tx.is_blocked()
         };

@@ -35,7 +35,7 @@ pub enum SeataCall {
     Check { xid: Option<Xid>, resource: String, keys: Vec<LockKey> },
 }
 
-/// It does not wait, because the client holds row locks that the deadlock detector cannot see.
+/// The check does not wait, because the client holds row locks that the deadlock detector cannot see.
 fn lock_check(xid: Option<Xid>, resource: String, keys: Vec<LockKey>) -> Check {
     let (shared, tables, referred) = Default::default();
     Check {
@@ -111,18 +111,21 @@ impl Leader {
             let commit = tx.decision == Some(Decision::Commit) && !branch.abandoned;
             let grace = tx.deadline_at.saturating_sub(tx.begun_at).max(UNKNOWN_XA_MS);
             let settled_at = if branch.abandoned { 0 } else { tx.deadline_at.saturating_add(grace) };
-            let (tenant, resource) = (tx.tenant.clone(), open.resource.clone());
+            let tenant = tx.tenant.clone();
+            let resource = open.resource.clone();
             Some((SeataTask { xid, id, tenant, resource, branch, commit }, settled_at))
         })
     }
 
     /// Retries phase two until the branch is done or blocked.
     pub(in crate::leader) async fn finish_seata_branch(&self, xid: Xid, branch: BranchId) -> Answer {
-        let (failing, mut attempts, mut pause) =
-            (self.failing_calls.track((xid, Step::Seata(branch))), 0_u32, FIRST_PAUSE);
+        let failing = self.failing_calls.track((xid, Step::Seata(branch)));
+        let mut attempts = 0_u32;
+        let mut pause = FIRST_PAUSE;
         let done = Entry::Done { xid, branches: vec![branch] };
         while let Some((task, settled_at)) = self.seata_task(xid, branch) {
-            let (commit, resource) = (task.commit, task.resource.clone());
+            let commit = task.commit;
+            let resource = task.resource.clone();
             let is_clean_up = commit && task.branch.mode == SeataMode::At;
             if is_clean_up {
                 tokio::time::sleep(Duration::from_millis(CLEAN_UP_MS - self.now() % CLEAN_UP_MS)).await;

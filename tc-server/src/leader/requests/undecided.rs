@@ -79,7 +79,8 @@ impl Leader {
         };
         let tables = tables.as_deref();
         self.with(|state, memory| {
-            let (mut listed, mut budget) = (Vec::new(), MAX_LISTED_KEYS);
+            let mut listed = Vec::new();
+            let mut budget = MAX_LISTED_KEYS;
             for (xid, tx, id, branch) in branches(state, request, tables) {
                 if changed.is_some_and(|wanted| !memory.changes.may_overlap(Some(xid), id, wanted)) {
                     continue;

@@ -192,11 +192,17 @@ pub fn is_stored_as_evaluated(table: &Table, column: usize) -> bool {
 }
 
 /// Reads rows in the order of the AUTO_INCREMENT column, from this number on. It skips other sessions' new rows.
-pub fn numbered_from(table: &Table, column: usize, index: Option<&str>, first: u128, most: usize) -> String {
+pub fn numbered_from(
+    table: &Table,
+    column: usize,
+    index: Option<&str>,
+    first: u128,
+    max_rows: usize,
+) -> String {
     let (list, from, name) =
         (select_list(table), by_index(table, index), identifier(&table.columns[column].name));
     format!(
-        "SELECT {list} FROM {from} WHERE {name} >= {first} ORDER BY {name} LIMIT {most} FOR UPDATE SKIP LOCKED"
+        "SELECT {list} FROM {from} WHERE {name} >= {first} ORDER BY {name} LIMIT {max_rows} FOR UPDATE SKIP LOCKED"
     )
 }
 

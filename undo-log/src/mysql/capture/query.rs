@@ -89,7 +89,7 @@ pub(super) fn splice_at(sql: &str, part: Range<usize>, places: &[usize], params:
 }
 
 /// The query that locks and reads the rows that an UPDATE or DELETE will change, in the statement's order.
-/// `params` are its parameters as literals, and `more` are extra expressions. `most` limits the rows, and
+/// `params` are its parameters as literals, and `more` are extra expressions. `max_rows` limits the rows, and
 /// requires a tail without LIMIT.
 pub fn image_of_write(
     table: &Table,
@@ -97,7 +97,7 @@ pub fn image_of_write(
     write: &Write,
     params: &[Literal],
     more: &[String],
-    most: Option<usize>,
+    max_rows: Option<usize>,
 ) -> String {
     let list = std::iter::once(select_list(table)).chain(more.iter().cloned()).collect::<Vec<_>>().join(", ");
     let with = with_clause(sql, write, params);
@@ -108,8 +108,8 @@ pub fn image_of_write(
     }
     // A newline, because the tail may end in a `-- comment`.
     query.push('\n');
-    if let Some(most) = most {
-        let _ = write!(query, "LIMIT {most} ");
+    if let Some(max_rows) = max_rows {
+        let _ = write!(query, "LIMIT {max_rows} ");
     } else if write.limit.is_none() {
         let _ = write!(query, "{ALL_ROWS} ");
     }
@@ -213,8 +213,8 @@ const INSERTS_PER_QUERY: usize = 64;
 /// How many of the first INSERTs, given by their keys, [`image_of_several`] can read. One or none: use [`image_of_inserts`].
 pub fn inserts_at_once<'k>(table: &Table, inserts: impl Iterator<Item = &'k [Vec<String>]>) -> usize {
     // If the key's index has all the columns, the server may scan and lock the whole table for several keys.
-    let most = if table.columns.len() == table.key.parts.len() { 1 } else { INSERTS_PER_QUERY };
-    let rows = inserts.take(most).scan(0, |rows, keys| {
+    let max_inserts = if table.columns.len() == table.key.parts.len() { 1 } else { INSERTS_PER_QUERY };
+    let rows = inserts.take(max_inserts).scan(0, |rows, keys| {
         *rows += keys.len();
         Some(*rows)
     });

@@ -14,15 +14,15 @@ use atone_undo_log::mysql::{
 /// The kind of a statement, from three points of view.
 #[derive(Debug, PartialEq)]
 pub struct Facts {
-    /// What it is to a global transaction.
+    /// What the statement is to a global transaction.
     pub class: Class,
-    /// What it is to a local one.
+    /// What the statement is to a local transaction.
     pub kind: Kind,
-    /// What it is to `read_committed`.
+    /// What the statement is to `read_committed`.
     pub returns: ReadKind,
-    /// It is no write, and has FOR UPDATE or FOR SHARE.
+    /// The statement is no write, and has FOR UPDATE or FOR SHARE.
     pub locks_rows: bool,
-    /// It only creates or drops temporary tables, which commits nothing.
+    /// The statement only creates or drops temporary tables, which commits nothing.
     pub defines_temporary_table: bool,
 }
 

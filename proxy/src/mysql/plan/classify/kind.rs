@@ -20,15 +20,15 @@ const UNPARSED: [&str; 19] = [
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kind {
-    /// It touches no row.
+    /// The statement touches no row.
     Inert,
     /// A read, which may call a function that writes.
     Read,
     /// An INSERT, UPDATE or DELETE whose keys may be captured.
     Write,
-    /// It may write in ways that the proxy does not analyse.
+    /// The statement may write in ways that the proxy does not analyse.
     Unparsed,
-    /// It truncates, drops or alters tables, and commits implicitly.
+    /// The statement truncates, drops or alters tables, and commits implicitly.
     Ddl(Taken),
     Commits(Commits),
     Rollback,
@@ -81,7 +81,8 @@ pub fn kind_of(text: &[u8], all: &[Token], class: &Class, mode: SqlMode) -> Kind
 fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
     let word = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(text)).to_ascii_uppercase());
     let trimmed = text.trim_ascii_end().len();
-    let (first, second) = (word(0).unwrap_or_default(), word(1).unwrap_or_default());
+    let first = word(0).unwrap_or_default();
+    let second = word(1).unwrap_or_default();
     match first.as_str() {
         "XA" => xa(text, all, &second),
         "LOCK" if second.starts_with("TABLE") => Kind::Commits(Commits::AndLock),

@@ -18,7 +18,7 @@ const COMPOUND: [&str; 9] = ["BEGIN", "IF", "CASE", "LOOP", "WHILE", "REPEAT", "
 /// The statements of one query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parts {
-    /// Their byte ranges.
+    /// The statements' byte ranges.
     pub ranges: Vec<Range<usize>>,
     /// A semicolon and a comment follow the last one. The server treats that as an empty statement.
     pub empty: bool,

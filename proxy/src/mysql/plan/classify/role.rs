@@ -14,9 +14,9 @@ use atone_undo_log::mysql::{
 /// What a statement means for the binding. A multi-statement has the greatest of its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// It touches no protected row.
+    /// The statement touches no protected row.
     Neutral,
-    /// It writes only a table in `exclude_tables`, and is relayed.
+    /// The statement writes only a table in `exclude_tables`, and is relayed.
     Excluded,
     /// A read or SET. It may lock, or call a function that writes.
     Read,

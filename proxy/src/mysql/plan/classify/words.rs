@@ -50,7 +50,7 @@ pub const DEFINER: usize = 9;
 pub enum Inspection {
     /// Not at all: it only reads.
     None,
-    /// For the functions that it calls.
+    /// The statement is inspected for the functions that it calls.
     Calls,
     /// Completely.
     Full,
@@ -63,15 +63,15 @@ const STATEFUL: [&[u8]; 6] = [b"NEXT", b"SETVAL", b"_LOCK", b"LAST_INSERT_ID", b
 /// without a template also inside a string or comment. Each errs on the side of more inspection.
 #[derive(Debug, PartialEq)]
 pub struct Words {
-    /// It starts like a read.
+    /// The statement starts like a read.
     pub(in crate::mysql::plan) is_read: bool,
-    /// It starts like a write.
+    /// The statement starts like a write.
     pub(in crate::mysql::plan) is_write: bool,
-    /// It has a semicolon before its end.
+    /// The statement has a semicolon before its end.
     pub(in crate::mysql::plan) may_be_multi_statement: bool,
     pub(in crate::mysql::plan) may_lock: bool,
     pub(in crate::mysql::plan) may_call: bool,
-    /// It is no single query, write, COMMIT or ROLLBACK, and so may change the state of the session.
+    /// The statement is no single query, write, COMMIT or ROLLBACK, and so may change the state of the session.
     pub(in crate::mysql::plan) may_concern_session: bool,
     pub(in crate::mysql::plan) may_read_counts: bool,
     pub(in crate::mysql::plan) may_ask_diagnostics: bool,
@@ -113,12 +113,12 @@ impl Words {
     }
 }
 
-/// Whether it starts like a read.
+/// Whether the statement starts like a read.
 pub fn is_read(text: &[u8]) -> bool {
     starts_with(text, &READS)
 }
 
-/// Whether it starts like a write.
+/// Whether the statement starts like a write.
 pub fn is_write(text: &[u8]) -> bool {
     starts_with(text, &["INSERT", "UPDATE", "DELETE", "REPLACE"])
 }
@@ -163,7 +163,7 @@ pub fn inspection(text: &[u8], open: bool) -> Inspection {
     }
 }
 
-/// Whether it defines a routine, whose body may contain semicolons.
+/// Whether the statement defines a routine, whose body may contain semicolons.
 pub fn defines_routine(text: &[u8], mode: SqlMode) -> bool {
     let first = split(text, mode).unwrap_or_default().first().cloned().unwrap_or_default();
     let text = &text[first];
@@ -180,7 +180,7 @@ pub fn has_more_statements(text: &[u8], mode: SqlMode) -> bool {
     !later.last().is_none_or(ends) || later.iter().any(|part| defines_routine(&text[part.clone()], mode))
 }
 
-/// Whether it is one statement, followed at most by comments and then a semicolon.
+/// Whether the text is one statement, followed at most by comments and then a semicolon.
 pub fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let [one] = parts.as_slice() else { return false };
@@ -204,7 +204,7 @@ pub fn may_lock(text: &[u8]) -> bool {
         || places(text, b"LOCK").any(|at| follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"]))
 }
 
-/// Whether it definitely locks nothing, although `may_lock` matched.
+/// Whether the statement definitely locks nothing, although `may_lock` matched.
 pub fn surely_free(text: &[u8]) -> bool {
     let plain = text.is_ascii() && same_in_any_mode(text);
     plain && locks(text, SqlMode::default()) == Locks::None

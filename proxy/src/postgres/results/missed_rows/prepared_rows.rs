@@ -65,7 +65,8 @@ pub async fn check(
         return refuse_after_any_write(link, xid).await;
     }
     txn.targets.note_written(name, oid);
-    let (inserted, updaters) = (column(1) == Some("t"), column(2));
+    let inserted = column(1) == Some("t");
+    let updaters = column(2);
     if !inserted && updaters.is_none() || found_all(link, Some(oid), statement, count).await? {
         return Ok(());
     }

@@ -114,7 +114,7 @@ async fn resolve(link: &mut Link, txn: &Transaction, name: &str) -> Result<(Opti
 #[derive(PartialEq)]
 enum TableState {
     Free,
-    /// It has holders, but nothing was undone.
+    /// The table has holders, but nothing was undone.
     Held,
     /// Rows may have been undone. With the current mark.
     Undone(UndoMark),
@@ -193,7 +193,8 @@ impl Check<'_> {
 
     /// The transactions with an undecided row in the table that another session cannot lock.
     async fn holders_of_locked_rows(&mut self) -> Writers {
-        let (resource, scope) = (&self.link.resource, Scope::Tables(vec![self.entry.name.clone()]));
+        let resource = &self.link.resource;
+        let scope = Scope::Tables(vec![self.entry.name.clone()]);
         let Ok(listed) = resource.undecided.list(self.txn.binding.xid(), scope, None, 1).await else {
             return Writers::ANY;
         };
@@ -212,7 +213,8 @@ impl Check<'_> {
 
     async fn by_table(&mut self, since: Option<UndoMark>) -> Result<(), Stop> {
         let writers = if self.insert.locks { self.holders_of_locked_rows().await } else { Writers::ANY };
-        let (wait, reach) = (self.link.lock_wait(), &self.reach);
+        let wait = self.link.lock_wait();
+        let reach = &self.reach;
         let mut locks = self.txn.lock_check(self.link);
         let undone = match self.insert.locks {
             true => locks.await_holders(reach, writers, since, wait).await.map(|()| None),

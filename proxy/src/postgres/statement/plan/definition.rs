@@ -11,11 +11,11 @@ use atone_undo_log::{
 /// What a statement does to the definitions of tables. For a query or a write, nothing is set.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Definition {
-    /// It is a CREATE, ALTER or DROP.
+    /// The statement is a CREATE, ALTER or DROP.
     pub may_define: bool,
-    /// It may truncate, drop or alter tables, after which an undo might not find its rows.
+    /// The statement may truncate, drop or alter tables, after which an undo might not find its rows.
     pub takes_tables: bool,
-    /// It creates something that references other tables.
+    /// The statement creates something that references other tables.
     pub adds_reference: bool,
     /// Set if it may concern only objects that end with the session.
     pub session_object: Option<SessionObject>,
@@ -36,7 +36,7 @@ pub struct TableDdl {
     pub altered: Option<String>,
     pub extension: Option<Extension>,
     pub reaches_further: bool,
-    /// It has CONCURRENTLY, and so lets others keep writing.
+    /// The statement has CONCURRENTLY, and so lets others keep writing.
     pub is_concurrent: bool,
 }
 
@@ -72,7 +72,7 @@ impl Definition {
     }
 }
 
-/// Whether it may truncate, drop or alter tables. CONCURRENTLY is excluded, since it commits internally.
+/// Whether the statement may truncate, drop or alter tables. CONCURRENTLY is excluded, since it commits internally.
 fn takes_tables(text: &str) -> bool {
     let sql = text.as_bytes();
     let Ok(tokens) = tokens(sql, true).or_else(|_| tokens(sql, false)) else { return false };

@@ -19,7 +19,7 @@ pub struct Effects {
     /// The snapshot. A weak reference keeps its address from being reused, but lets its content go.
     catalog: Weak<SideEffects>,
     pub reached: Reached,
-    /// It is a CALL that leaves the meaning of the session's names as it is.
+    /// The statement is a CALL that leaves the meaning of the session's names as it is.
     pub keeps_names: bool,
     /// [`Plan::searches`], by whether the statement's own searches are left out.
     searches: [OnceLock<BTreeSet<Search>>; 2],
@@ -33,7 +33,7 @@ impl Effects {
 }
 
 impl Plan {
-    /// Its side effects under this snapshot.
+    /// The statement's side effects under this snapshot.
     pub fn effects(&self, catalog: &Arc<SideEffects>) -> Arc<Effects> {
         let latest = || self.effects.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = latest().as_ref().filter(|known| known.catalog.as_ptr() == Arc::as_ptr(catalog))
@@ -57,7 +57,7 @@ impl Plan {
         effects
     }
 
-    /// Whether it is a SELECT whose user functions only compute values, so that it counts as a plain read.
+    /// Whether the statement is a SELECT whose user functions only compute values, so that it counts as a plain read.
     pub async fn only_computes(&self, backend: &Postgres) -> bool {
         if self.class != Class::Counted(Counted::Plain) || !self.starts_with(&["SELECT", "WITH"]) {
             return false;

@@ -69,7 +69,7 @@ pub enum Strings {
     Standard,
     /// `off`: a backslash escapes the next character.
     Escaped,
-    /// It may be either.
+    /// The setting may be either.
     Unknown,
 }
 
@@ -97,9 +97,9 @@ pub struct Plan {
     sql: Arc<str>,
     is_template: bool,
     strings: Strings,
-    /// Its first word. It is empty if something else comes first.
+    /// The statement's first word. It is empty if something else comes first.
     first_word: String,
-    /// Its class by its text alone. Views and functions may add to that.
+    /// The statement's class by its text alone. Views and functions may add to that.
     pub class: Class,
     /// The names of the table that it writes or of those that it locks, as written.
     pub tables: Vec<String>,
@@ -110,10 +110,10 @@ pub struct Plan {
     pub cursor: Option<Cursor>,
     /// `atone` occurs outside its comments.
     pub(super) names_atone: bool,
-    /// Its assignments that may be to `atone.xid`.
+    /// The statement's assignments that may be to `atone.xid`.
     pub(super) xid_settings: Vec<Setting>,
     on_demand: OnDemand,
-    /// Its side effects under the latest catalog snapshot.
+    /// The statement's side effects under the latest catalog snapshot.
     effects: Mutex<Option<Arc<Effects>>>,
     /// The snapshot has been reloaded for it, because it calls a function that might be new.
     has_reloaded_functions: std::sync::atomic::AtomicBool,
@@ -231,14 +231,14 @@ impl Plan {
             .get_or_init(|| self.conditions().map(Conditions::table_names).unwrap_or_default())
     }
 
-    /// What it reads and saves of these tables, one for each use in its conditions.
+    /// What the statement reads and saves of these tables, one for each use in its conditions.
     pub fn table_uses(&self, entries: Vec<Option<Arc<Entry>>>) -> Arc<TableUses> {
         let build =
             |conditions| self.on_demand.table_uses.get_or_build((), conditions, entries, self.set_list());
         self.conditions().map(build).unwrap_or_default()
     }
 
-    /// Whether it is a write that reads other rows than it writes.
+    /// Whether the statement is a write that reads other rows than it writes.
     pub fn has_sources(&self) -> bool {
         self.traits.may_have_sources
             && self.conditions().is_some_and(|all| all.uses().any(|one| one.is_only_read()))
@@ -262,7 +262,7 @@ impl Plan {
         self.on_demand.set_list.get_or_init(read).as_deref()
     }
 
-    /// Its inserts that may skip rows.
+    /// The statement's inserts that may skip rows.
     pub fn skipping_inserts(&self) -> &[SkippingInsert] {
         self.on_demand.skipping_inserts.get_or_init(|| {
             if !mentions(self.sql.as_bytes(), b"CONFLICT") {
@@ -284,7 +284,7 @@ impl Plan {
         })
     }
 
-    /// Its distinct names and keywords, separated by spaces. The catalog says which tables they lead to.
+    /// The statement's distinct names and keywords, separated by spaces. The catalog says which tables they lead to.
     pub fn words(&self) -> &str {
         self.on_demand.words.get_or_init(|| {
             let all = stream(self.sql.as_bytes(), self.standard_strings()).map_while(Result::ok);
@@ -294,7 +294,7 @@ impl Plan {
         })
     }
 
-    /// Its text without strings, comments and the name of the table that it writes.
+    /// The statement's text without strings, comments and the name of the table that it writes.
     pub fn code(&self) -> &str {
         self.on_demand.code.get_or_init(|| {
             let target = if let Class::Write(write) = &self.class { write.table.clone() } else { 0..0 };

@@ -23,22 +23,22 @@ pub const LOCK_WAIT: &str = "atone.lock_wait";
 /// What a statement changes in its session.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SessionChanges {
-    /// Its changes to `standard_conforming_strings`.
+    /// The statement's changes to `standard_conforming_strings`.
     pub strings: Assigned,
-    /// It mentions that setting in any way.
+    /// The statement mentions `standard_conforming_strings` in any way.
     pub mentions_strings: bool,
-    /// Its changes to `client_encoding`.
+    /// The statement's changes to `client_encoding`.
     pub encoding: Assigned,
     /// The new value in `SET atone.lock_wait`, or the error for an invalid `atone` setting. A later query confirms the value, since
     /// a rollback may revert it.
     pub lock_wait: Option<Result<Option<Duration>, String>>,
     /// By its kind, it may change what names mean or what the session may do.
     changes_names: bool,
-    /// It calls `set_config`. The first argument decides whether that changes what names mean.
+    /// The statement calls `set_config`. The first argument decides whether that changes what names mean.
     calls_set_config: bool,
-    /// It may drop prepared statements.
+    /// The statement may drop prepared statements.
     pub may_deallocate: bool,
-    /// It may drop all of them.
+    /// The statement may drop all prepared statements.
     pub may_deallocate_all: bool,
     pub prepares: Prepares,
     /// The prepared statements that its EXECUTE or DEALLOCATE names.
@@ -48,16 +48,16 @@ pub struct SessionChanges {
 /// What SQL's PREPARE does in a statement.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Prepares {
-    /// It may prepare statements under these names. `only_reads`: they are certainly reads.
+    /// The statement may prepare statements under these names. `only_reads`: they are certainly reads.
     Named { names: Vec<String>, only_reads: bool },
-    /// It may prepare a statement under any name.
+    /// The statement may prepare a statement under any name.
     Anything,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct NamedStatement {
     pub name: Vec<u8>,
-    /// It is executed, and not deallocated.
+    /// The named statement is executed, and not deallocated.
     pub is_executed: bool,
 }
 
@@ -192,7 +192,7 @@ fn assigned_lock_wait(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
     word(at + 2, "isolation").then(|| Isolation::parse(ISOLATION, value).err()).flatten().map(Err)
 }
 
-/// Whether it is a SET or RESET that cannot affect name resolution.
+/// Whether the statement is a SET or RESET that cannot affect name resolution.
 fn keeps_names(text: &[u8]) -> bool {
     let says = |word: &str| mentions(text, word.as_bytes());
     let one = !text.trim_ascii_end().strip_suffix(b";").unwrap_or(text).contains(&b';');
@@ -204,7 +204,7 @@ fn keeps_names(text: &[u8]) -> bool {
     one && starts_with(text, "SET RESET") && (own || !names.iter().any(|name| says(name)))
 }
 
-/// Whether it is an application's custom setting, such as `app.user`, which has no effect on the server.
+/// Whether the name is an application's custom setting, such as `app.user`, which has no effect on the server.
 fn is_own(name: &[u8]) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"._".contains(b);
     let is_setting_of_proxy = mentions_atone(name) && !name.eq_ignore_ascii_case(b"atone.xid");

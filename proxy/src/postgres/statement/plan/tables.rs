@@ -123,7 +123,7 @@ impl TablePlan<'_> {
         })
     }
 
-    /// Whether it is a write whose RETURNING shows every change that it makes to its table, and that can change no other.
+    /// Whether the statement is a write whose RETURNING shows every change that it makes to its table, and that can change no other.
     pub fn returns_all_changes(&self) -> bool {
         *self.parts.returns_all_changes.get_or_init(|| match (&self.plan.class, self.only_entry()) {
             (Class::Write(write), Some(entry)) => returns_all_changes(write, entry),

@@ -36,52 +36,52 @@ pub enum BlockRole {
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Traits {
-    /// It may write or lock rows. The relay forwards other statements without a check.
+    /// The statement may write or lock rows. The relay forwards other statements without a check.
     pub may_write: bool,
-    /// It may have a locking clause.
+    /// The statement may have a locking clause.
     pub may_lock: bool,
-    /// It begins or ends a block. In a pipeline the server reports that only at the Sync.
+    /// The statement begins or ends a block. In a pipeline the server reports that only at the Sync.
     pub moves_block: bool,
     pub block_role: BlockRole,
-    /// It is a ROLLBACK TO, whether or not the savepoint's name can be read.
+    /// The statement is a ROLLBACK TO, whether or not the savepoint's name can be read.
     pub rolls_back_to: bool,
-    /// It returns table rows, and has no write in its text.
+    /// The statement returns table rows, and has no write in its text.
     pub returns_table_rows: bool,
-    /// It reads tables without locking or writing rows, as a query or through a cursor.
+    /// The statement reads tables without locking or writing rows, as a query or through a cursor.
     pub is_plain_read: bool,
-    /// It is a write that may read other rows, in a subquery or a join.
+    /// The statement is a write that may read other rows, in a subquery or a join.
     pub may_have_sources: bool,
-    /// It may set the isolation level of the session or of a transaction.
+    /// The statement may set the isolation level of the session or of a transaction.
     pub may_set_level: bool,
-    /// It is a locking read that also returns rows of tables which it does not lock.
+    /// The statement is a locking read that also returns rows of tables which it does not lock.
     pub reads_unlocked_tables: bool,
-    /// It may select `*`, so that a new column changes its result.
+    /// The statement may select `*`, so that a new column changes its result.
     pub may_select_all: bool,
-    /// It may call functions that write.
+    /// The statement may call functions that write.
     pub calls: bool,
-    /// It has more than one opening parenthesis. The arguments of an EXECUTE take one, so another may be a call.
+    /// The statement has more than one opening parenthesis. The arguments of an EXECUTE take one, so another may be a call.
     pub has_second_parenthesis: bool,
-    /// It is of a kind that may write rows. If it is not a plain write, the server's row counters reveal them.
+    /// The statement is of a kind that may write rows. If it is not a plain write, the server's row counters reveal them.
     pub is_counted: bool,
-    /// It may update or delete rows. This matters for a statement whose tables are not known.
+    /// The statement may update or delete rows. This matters for a statement whose tables are not known.
     pub may_change_existing_rows: bool,
-    /// It has one of the words that begin a write.
+    /// The statement has one of the words that begin a write.
     pub names_write: bool,
-    /// It writes, and contains a read that locks rows of another table.
+    /// The statement writes, and contains a read that locks rows of another table.
     pub locks_beside_write: bool,
-    /// It asks for an error instead of a lock wait.
+    /// The statement asks for an error instead of a lock wait.
     pub is_nowait: bool,
-    /// It may take advisory locks, which a rollback does not always release.
+    /// The statement may take advisory locks, which a rollback does not always release.
     pub takes_advisory_locks: bool,
     /// False for an UPDATE or DELETE that neither has a condition on a column nor returns rows.
     pub may_need_read_access: bool,
-    /// It may take advisory locks that last until its transaction ends.
+    /// The statement may take advisory locks that last until its transaction ends.
     pub takes_transaction_locks: bool,
-    /// It may use `dblink`, whose effects a rollback does not undo.
+    /// The statement may use `dblink`, whose effects a rollback does not undo.
     pub reaches_other_server: bool,
-    /// It may advance a sequence or change a setting, so that a second run would show.
+    /// The statement may advance a sequence or change a setting, so that a second run would show.
     pub changes_session_state: bool,
-    /// It may insert into `atone.undo_log`.
+    /// The statement may insert into `atone.undo_log`.
     pub inserts_undo_row: bool,
     /// The column in the RETURNING clause of a write, if the clause has nothing else.
     pub returned_column: Option<String>,
@@ -245,7 +245,7 @@ fn fills_table(sql: &[u8]) -> bool {
     made.is_some_and(|at| all[at..].windows(2).any(runs) || bounds.clone().zip(bounds.skip(1)).any(calls))
 }
 
-/// Whether it contains `INTO atone.undo_log`.
+/// Whether the statement contains `INTO atone.undo_log`.
 fn inserts_undo_row(text: &[u8]) -> bool {
     const WORDS: [&[u8]; 4] = [b"INTO", b"atone", b".", b"undo_log"];
     let mut matched = 0;

@@ -82,7 +82,8 @@ struct Fixture {
 impl Fixture {
     fn ask(&mut self, x: u64, keys: &[(u8, bool)]) {
         let want = |(n, shared): &(u8, bool)| LockRequest { lock: lock(*n), shared: *shared };
-        let (xid, wants) = (xid(x), keys.iter().map(want).collect::<Vec<_>>());
+        let xid = xid(x);
+        let wants = keys.iter().map(want).collect::<Vec<_>>();
         let free = !self.waiters.must_queue(xid, &wants, &self.held)
             && wants.iter().all(|want| self.held.others(want, Some(xid)).is_empty());
         if free {
