@@ -1,8 +1,8 @@
 //! Installs Debian packages.
 
-use super::{find, is_root, lock, step};
-use crate::{Context, Failure, Result};
-use std::process::{Command, Stdio};
+use super::{find, is_root, lock, run, step};
+use crate::{Failure, Result};
+use std::process::Command;
 
 /// Installs packages. If the first attempt fails, it refreshes the package lists and tries once more.
 pub fn install(packages: &[&str]) -> Result<()> {
@@ -27,12 +27,5 @@ pub fn install(packages: &[&str]) -> Result<()> {
 }
 
 fn apt_get(args: &[&str]) -> Result<()> {
-    with_progress(Command::new("apt-get").arg("--quiet").args(args).env("DEBIAN_FRONTEND", "noninteractive"))
-}
-
-/// Runs apt-get with its output on our stderr.
-pub(super) fn with_progress(command: &mut Command) -> Result<()> {
-    let status =
-        command.stdin(Stdio::null()).stdout(std::io::stderr()).status().or_fail("cannot run apt-get")?;
-    status.success().then_some(()).or_fail(format!("apt-get failed ({status})"))
+    run(Command::new("apt-get").arg("--quiet").args(args).env("DEBIAN_FRONTEND", "noninteractive")).map(drop)
 }

@@ -1,7 +1,7 @@
 //! Unpacks Debian packages into the cache, with the libraries that they need. The system's own packages stay as they are,
 //! and root is not needed.
 
-use super::{apt::with_progress, find, once, remove_dir, run, step};
+use super::{find, once, remove_dir, run, step};
 use crate::{Context, Result};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -54,7 +54,7 @@ impl Unpacker<'_> {
             fs::write(self.apt.join("status"), "").or_fail(self.apt.display())?;
         }
         // An unrelated source may be broken. If a needed one is, the download fails.
-        let _ = with_progress(self.command("apt-get").arg("update"));
+        let _ = run(self.command("apt-get").arg("update"));
         Ok(())
     }
 
@@ -82,9 +82,9 @@ impl Unpacker<'_> {
     /// Unpacks some packages with their dependencies, and others alone.
     pub fn extract(&self, with_dependencies: &[&str], alone: &[&str]) -> Result<()> {
         let download = ["install", "--download-only", "--reinstall", "--no-install-recommends", "--yes"];
-        with_progress(self.command("apt-get").args(download).args(with_dependencies))?;
+        run(self.command("apt-get").args(download).args(with_dependencies))?;
         if !alone.is_empty() {
-            with_progress(self.command("apt-get").arg("download").args(alone))?;
+            run(self.command("apt-get").arg("download").args(alone))?;
         }
         let files = fs::read_dir(self.apt.join("archives")).or_fail(self.apt.display())?;
         for file in files.flatten().map(|file| file.path()) {
