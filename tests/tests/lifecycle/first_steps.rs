@@ -53,14 +53,10 @@ impl Terminal {
 }
 
 fn follow_the_readme(terminal: &Terminal) {
-    let [account, start, sql] = blocks("README.md", "A first rollback");
+    let [account, start, sale] = blocks("README.md", "A first rollback");
     terminal.run(&account);
     let mut proxy = terminal.start_proxy(&start, "first.log");
-    let line = manual::line("../README.md", "After its `ready` line");
-    let client = format!("{} -N", line.split('`').find(|part| part.starts_with("mysql ")).unwrap());
-    let (create, rest) = sql.split_once('\n').unwrap();
-    let xid = terminal.sql(&client, create);
-    assert_eq!(terminal.sql(&client, &rest.replace("XID", xid.trim())), "4\nrolled_back\n5\n");
+    assert_eq!(terminal.run(&sale), "4\n55\nrolled_back\n5\n100\n");
     assert!(proxy.stop_by("INT").unwrap().success());
 }
 

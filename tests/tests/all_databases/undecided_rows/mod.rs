@@ -10,6 +10,7 @@ mod dependencies;
 mod guards;
 mod jobs;
 mod leftovers;
+mod manual;
 mod missed_rows;
 mod queues;
 mod races;
@@ -37,6 +38,8 @@ macro_rules! tests {
             dependencies::a_dependency_is_shown_and_outlasts_a_restart,
             dependencies::commits_in_a_cycle_go_on_and_are_counted,
             dependencies::rollbacks_do_not_cascade_among_buyers,
+            manual::the_isolation_examples_work_as_written,
+            manual::the_schema_change_example_works_as_written,
             guards::a_guarded_check_waits_for_the_decision,
             missed_rows::no_row_is_missed_while_there_is_no_leader,
             missed_rows::no_row_is_missed_without_a_reservation,
