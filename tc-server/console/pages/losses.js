@@ -30,7 +30,7 @@ function branches(transaction, lost) {
 const LOSSES = [
   ["Loss", (loss) => lossLink(loss.loss)],
   ["Database", (loss) => loss.resource],
-  ["Complete until", (loss) => time(loss.since)],
+  ["Complete until", (loss) => (loss.since ? time(loss.since) : "before the first commit")],
   ["Noticed", (loss) => time(loss.noticed_at)],
   ["Lost", (loss) => `${loss.lost_count}${loss.incomplete ? " or more" : ""}`, "number"],
   ["Came back", (loss) => loss.returned_count, "number"],

@@ -4,6 +4,7 @@ use crate::common::*;
 use crate::stored_forms::{T0, golden, image, is_read};
 use atone_protocol::client::{DatabaseView, Reserving};
 use atone_protocol::feed::{Releases, Subscription};
+use atone_protocol::primaries::Progress;
 use atone_protocol::reservations::Reserve;
 use atone_protocol::{Client, Xid};
 use atone_tc_server::raft::Image;
@@ -48,6 +49,27 @@ async fn a_register_is_answered_only_when_every_leased_view_has_the_branch() {
     reader.kill();
     let xid = begin(&writer.client).await;
     assert_eq!(writer.client.register(register(xid, branch(), &[99], Duration::ZERO)).await, Ok(1));
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_lease_outlasts_the_news_of_a_databases_progress() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start(directory.path()).await;
+    let [writer, reader] = [(); 2].map(|()| Proxy::new(&running.grpc.to_string(), &["orders"], "p1"));
+    let mut kept = 0;
+    for time in 1..=10 {
+        let view = leased(&reader.client).await;
+        until("the other proxy knows the time", async || {
+            let report = Progress { resource: "orders".into(), server: "p1".into(), time, is_lost: false };
+            writer.client.report_progress(report);
+            (reader.client.known_progress("orders") == time).then_some(())
+        })
+        .await;
+        kept += u32::from(view.read_leased(|_| ()).is_some());
+    }
+    // On a busy machine, a lease may also run out by itself.
+    assert!(kept > 5, "the lease was kept {kept} times of 10");
     running.stop().await;
 }
 

@@ -133,7 +133,9 @@ pub(super) async fn writers_met<R: Reader>(
 
     let mut writers = BTreeSet::new();
     for part in parts {
-        writers.extend(writers_of_part(undecided, reader, read, part).await.map_err(Unexamined::Stop)?);
+        writers.extend(
+            Box::pin(writers_of_part(undecided, reader, read, part)).await.map_err(Unexamined::Stop)?,
+        );
     }
     Ok(writers)
 }

@@ -21,6 +21,7 @@ use crate::{
 use atone_protocol::{
     Xid,
     dependencies::{Decisions, NextStep},
+    view::Moment,
 };
 use atone_undo_log::condition::Conditions;
 use std::{collections::BTreeSet, time::Instant};
@@ -120,9 +121,23 @@ pub async fn await_children(
             ));
         }
     }
+    if writers.is_empty() {
+        return Ok(());
+    }
+    // The wait is rare, and its future is large.
+    Box::pin(await_child_writers(link, txn, execution, writers, since, may_have_set)).await
+}
+
+async fn await_child_writers(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    writers: BTreeSet<Xid>,
+    since: Moment,
+    may_have_set: bool,
+) -> Result<(), Stop> {
     let place = Place::before_statement(link);
-    if writers.is_empty()
-        || isolation(link, txn, place, may_have_set).await? == Isolation::ReadUncommitted
+    if isolation(link, txn, place, may_have_set).await? == Isolation::ReadUncommitted
         || !may_read_all(link, txn, execution, place).await?
     {
         return Ok(());

@@ -39,7 +39,7 @@ impl<'a> SessionReader<'a> {
     /// The isolation level of the open transaction, or else that of the next.
     pub async fn level(&mut self) -> Result<Option<String>, Stop> {
         self.has_queried = true;
-        let rows = side_query(self.link, self.txn, self.place, LEVEL, &[], 1).await?;
+        let rows = Box::pin(side_query(self.link, self.txn, self.place, LEVEL, &[], 1)).await?;
         Ok(rows.first().and_then(|row| text_at(row, 0)).map(str::to_owned))
     }
 }
@@ -75,7 +75,8 @@ impl Reader for SessionReader<'_> {
         images: &[Row],
     ) -> Result<Option<Vec<usize>>, Stop> {
         self.has_queried = true;
-        InSession { link: self.link, txn: self.txn, execution, place: self.place }.choose(table, images).await
+        let mut session = InSession { link: self.link, txn: self.txn, execution, place: self.place };
+        Box::pin(session.choose(table, images)).await
     }
 
     async fn snapshot_rule(&mut self) -> Result<SnapshotRule, Stop> {

@@ -183,7 +183,7 @@ pub async fn report_reads(link: &mut Link, txn: &mut Transaction) -> Result<(), 
         // The server must see the session as idle again.
         let mut pipeline = link.pipeline.beside();
         pipeline.sync();
-        link.run_own(&mut pipeline).await?;
+        Box::pin(link.run_own(&mut pipeline)).await?;
     }
     Ok(())
 }

@@ -100,6 +100,16 @@ impl Primaries {
         self.served().values().map(describe).collect()
     }
 
+    /// Whether a verdict repeats the last one, with a newer time in `atone.progress`. Those arrive all the time under traffic.
+    pub(super) fn only_advances_progress(&self, verdict: &Verdict) -> bool {
+        let all = self.served();
+        let last = all.get(&verdict.resource).and_then(|served| served.verdict.as_ref());
+        last.is_some_and(|last| {
+            last.progress < verdict.progress
+                && *verdict == Verdict { progress: verdict.progress, ..last.clone() }
+        })
+    }
+
     pub(super) fn judge(&self, verdict: Verdict) {
         if let Some(served) = self.served().get_mut(&verdict.resource) {
             if let Standing::Undecided(round) = verdict.standing {

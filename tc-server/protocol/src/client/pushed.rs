@@ -44,7 +44,9 @@ impl Queues {
                 None
             }
             ToProxy::Verdict(verdict) => {
-                shared.view.drop_lease();
+                if !shared.primaries.only_advances_progress(&verdict) {
+                    shared.view.drop_lease();
+                }
                 shared.primaries.judge(verdict);
                 None
             }
