@@ -27,7 +27,7 @@ struct Application<'a> {
 }
 
 impl Application<'_> {
-    /// Runs it directly, and then through Atone on the same tables.
+    /// Runs the application three times on the same tables: directly, through Atone without rollbacks, and with them.
     async fn check(&self, kind: Kind) {
         let _alone = load::run_alone();
         let database = Database::lease(kind).unwrap();
@@ -48,13 +48,15 @@ impl Application<'_> {
             self.route
         );
         let proxy = Proxy::start_with(Profile::Debug, None, &[&database], &more).unwrap();
-        let errors = self.play("atone", kind, [proxy.port(kind), server, gateway]);
+        let through_atone = [proxy.port(kind), server, gateway];
+        assert_eq!(self.play("commits", kind, through_atone), 0, "errors without rollbacks");
+        let errors = self.play("atone", kind, through_atone);
         wait::until("no lock is held", async || {
             let locks = proxy.coordinator_api().locks("").unwrap();
             if locks.is_empty() { Ok(()) } else { Err(locks) }
         })
         .await;
-        self.check_books(&mut direct, 2).await;
+        self.check_books(&mut direct, 3).await;
         let (_, metrics) = proxy.http().get_text("/metrics").unwrap();
         let counts_late =
             |line: &str| line.starts_with("atone_proxy_late_writes_total") && !line.ends_with(" 0");

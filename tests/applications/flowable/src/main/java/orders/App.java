@@ -48,8 +48,12 @@ public record App(ProcessEngine engine, Books books, Atone atone) {
     server.setExecutor(Executors.newFixedThreadPool(USERS));
     server.start();
 
-    int first = direct ? 0 : USERS;
-    var users = IntStream.range(first, first + USERS).mapToObj(n -> new User(args[4], n)).toList();
+    boolean hasRollbacks = args[0].equals("atone");
+    int first = USERS * List.of("direct", "commits", "atone").indexOf(args[0]);
+    var users =
+        IntStream.range(first, first + USERS)
+            .mapToObj(n -> new User(args[4], n, hasRollbacks))
+            .toList();
     users.forEach(Thread::start);
     for (var user : users) {
       user.join();

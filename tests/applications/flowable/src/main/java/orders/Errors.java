@@ -33,8 +33,14 @@ final class Errors extends AbstractCommandInterceptor {
   private static boolean followsFromRollback(Throwable error) {
     return error instanceof FlowableOptimisticLockingException
         || error instanceof FlowableObjectNotFoundException
+        || lacksExecution(error)
         || error instanceof SQLException sql && (isOver(sql) || lacksParent(sql))
         || error.getCause() != null && followsFromRollback(error.getCause());
+  }
+
+  /** Flowable creates no retry for a job whose execution is gone, and then uses that null. */
+  private static boolean lacksExecution(Throwable error) {
+    return error instanceof NullPointerException && error.toString().contains("newJobEntity");
   }
 
   private static boolean isOver(SQLException error) {

@@ -11,11 +11,13 @@ final class User extends Thread {
 
   private final String port;
   private final int number;
+  private final boolean hasRollbacks;
   private int requests;
 
-  User(String port, int number) {
+  User(String port, int number, boolean hasRollbacks) {
     this.port = port;
     this.number = number;
+    this.hasRollbacks = hasRollbacks;
     this.requests = number;
   }
 
@@ -35,7 +37,7 @@ final class User extends Thread {
   }
 
   private void post(String path) throws Exception {
-    boolean fails = requests++ % 10 == 0;
+    boolean fails = hasRollbacks && requests++ % 10 == 0;
     int status = send("POST", path, fails);
     if (status != (fails ? App.PLANNED_FAILURE : 200)) {
       throw new IllegalStateException(path + " returned " + status);
