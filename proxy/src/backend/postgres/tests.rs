@@ -125,7 +125,7 @@ async fn needs_server_tables_are_described_or_refused_with_the_reason() {
         ("n", Ok("n_pkey(id)")),
         ("unlogged", Err("unlogged")),
         ("seen", Err("a view")),
-        ("secret", Ok("secret_pkey(id)")),
+        ("secret", Err("BYPASSRLS")),
         ("ruled", Err("rules")),
         ("acl", Err("column a has type aclitem")),
         ("acls", Err("column a has type _aclitem")),
