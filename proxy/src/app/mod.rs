@@ -210,7 +210,9 @@ async fn reload(
 
 /// Binds a socket. The error names the configuration key.
 pub async fn bind(address: SocketAddr, key: &str) -> Result<TcpListener, String> {
-    TcpListener::bind(address).await.map_err(|e| format!("{key} {address}: {e}; choose another address"))
+    atone_protocol::socket::listen(address)
+        .await
+        .map_err(|e| format!("{key} {address}: {e}; choose another address"))
 }
 
 /// The bound address, with port 0 resolved.

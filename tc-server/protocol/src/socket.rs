@@ -1,7 +1,19 @@
 //! Socket options and the open-file limit, for both programs.
 
 use socket2::SockRef;
-use tokio::net::TcpStream;
+use std::{io, net::SocketAddr};
+use tokio::net::{TcpListener, TcpStream};
+
+/// The most connections that wait to be accepted. Linux lowers it to `net.core.somaxconn`.
+const BACKLOG: i32 = 4_096;
+
+/// Binds a listener with room for whole pools that connect at once. With tokio's default of 128, Linux can drop a connection that
+/// its client takes for established. A MySQL client then waits for the server's greeting forever.
+pub async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address).await?;
+    SockRef::from(&listener).listen(BACKLOG)?;
+    Ok(listener)
+}
 
 /// Sets `TCP_NODELAY` and `SO_KEEPALIVE`. As in database servers, keepalive ends the session of a vanished
 /// peer and so frees its row locks (on Linux after `net.ipv4.tcp_keepalive_time`). Errors are ignored: the
@@ -16,5 +28,22 @@ pub fn configure(socket: &TcpStream) {
 pub fn raise_open_file_limit() {
     if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
         tracing::warn!(%error, "cannot raise the open file limit");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn a_burst_of_connections_waits_to_be_accepted() {
+        let listener = listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let connect = |_| std::net::TcpStream::connect_timeout(&address, Duration::from_secs(10));
+        let clients: Vec<_> = (0..300).map(connect).collect::<Result<_, _>>().expect("the backlog has room");
+        for _ in &clients {
+            listener.accept().await.unwrap();
+        }
     }
 }
