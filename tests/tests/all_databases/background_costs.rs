@@ -51,7 +51,8 @@ fn count(lines: &[String], text: &str) -> usize {
 #[tokio::test]
 async fn undo_records_are_deleted_in_batches_with_one_write_of_the_progress() {
     const DELETE: &str = "DELETE FROM atone.undo_log WHERE status = 'NORMAL'";
-    const PROGRESS: &str = "INSERT INTO atone.progress";
+    // Both the first INSERT into `atone.progress` and the later UPDATEs have this.
+    const PROGRESS: &str = " time_ms = ";
     for kind in [Kind::Maria, Kind::Pg15] {
         let mut logged = LoggedShop::start(kind).await;
         let session = &mut pooled(&logged.shop).await;
@@ -68,7 +69,13 @@ async fn undo_records_are_deleted_in_batches_with_one_write_of_the_progress() {
         let log = logged.log();
         let batches = count(&log, DELETE);
         assert!((1..=max_batches).contains(&batches), "{kind:?}: {batches} batches, at most {max_batches}");
-        assert_eq!(count(&log, PROGRESS), batches, "{kind:?}");
+        // The first use of the database writes the progress too, and so do two seconds without a batch.
+        let max_others = 1 + begun.elapsed().as_secs() as usize / 2;
+        let writes = count(&log, PROGRESS);
+        assert!(
+            (batches..=batches + max_others).contains(&writes),
+            "{kind:?}: {writes} writes for {batches} batches"
+        );
 
         // A batch does not check again that the server is writable. A probe of the primary may fall into one, but not into all.
         let steps = log
