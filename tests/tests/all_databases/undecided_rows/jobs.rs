@@ -86,8 +86,8 @@ pub async fn sorted_upserts_wait_for_each_other(kind: Kind) {
     let (cluster, mut direct) =
         Cluster::start(kind, &["CREATE TABLE tally (id INT PRIMARY KEY, n INT)"]).await;
     let keys = |order: u32| (1..=8).map(|k| order * k * 7 % 40).collect::<BTreeSet<_>>();
-    let upsert = |order| {
-        let keys = keys(order).into_iter().map(|key| key.to_string());
+    let upsert = |keys: BTreeSet<u32>| {
+        let keys = keys.into_iter().map(|key| key.to_string());
         if kind.is_postgres() {
             let array = keys.collect::<Vec<_>>().join(", ");
             format!(
@@ -100,12 +100,24 @@ pub async fn sorted_upserts_wait_for_each_other(kind: Kind) {
             )
         }
     };
+
+    // Each proxy first learns that these keys are contended. The very first users of a key on two proxies may meet in the database,
+    // and the later one then gets a retryable error after a rollback.
+    let all_keys = upsert((0..40).collect());
+    for second_proxy in [true, false, true] {
+        let holder = cluster.holding(&all_keys).await;
+        let mut rival = cluster.client(Variant { global: true, second_proxy, ..Variant::default() }).await;
+        let (_, waited) = cluster.beside(holder, false, rival.transaction(&all_keys)).await.unwrap();
+        assert!(waited);
+        rival.decide(false).await.unwrap();
+    }
+
     let traffic = Traffic::default();
     let watch = async {
         traffic.await_decided(tier::pick(16, 100)).await;
         Ok(())
     };
-    traffic.run(&cluster, upsert, watch).await.unwrap();
+    traffic.run(&cluster, |order| upsert(keys(order)), watch).await.unwrap();
     let total: usize = traffic.kept.take().into_iter().map(|order| keys(order).len()).sum();
     assert_eq!(direct.must("SELECT SUM(n) FROM tally").await, [[total.to_string()]]);
 }

@@ -20,8 +20,6 @@ const FIRST_ORDER: u32 = 100_000;
 #[derive(Default)]
 pub struct Traffic {
     begun: Cell<u32>,
-    /// The number of sessions that have written their first order.
-    busy: Cell<u32>,
     stopped: Cell<bool>,
     decided: Cell<u32>,
     /// The numbers of the committed orders.
@@ -37,7 +35,6 @@ impl Traffic {
         job: impl Future<Output = Checked<T>>,
     ) -> Checked<T> {
         let job = async {
-            self.await_busy(SESSIONS).await;
             self.await_decided(1).await;
             let result = job.await;
             self.stopped.set(true);
@@ -58,11 +55,6 @@ impl Traffic {
         }
     }
 
-    async fn await_busy(&self, count: u32) {
-        wait::until("the sessions have begun", async || same("busy", self.busy.get().min(count), count))
-            .await;
-    }
-
     /// Returns the errors.
     async fn place_orders(
         &self,
@@ -73,18 +65,15 @@ impl Traffic {
         let mut client =
             cluster.client(Variant { second_proxy: session % 2 == 1, ..Variant::default() }).await;
         let mut errors = Vec::new();
-        // The sessions begin one after another. Two first users of a key on two proxies may meet in the database, and the later
-        // one then gets a retryable error after a rollback. A pause alone does not keep them apart on a busy machine.
-        self.await_busy(session).await;
-        tokio::time::sleep(PAUSE / SESSIONS).await;
+        tokio::time::sleep(PAUSE * session / SESSIONS).await;
         while !self.stopped.get() {
             let number = FIRST_ORDER + self.begun.replace(self.begun.get() + 1);
             client.begin_global().await;
             let written = client.transaction(&order(number)).await;
-            self.busy.set(self.busy.get().max(session + 1));
             tokio::time::sleep(PAUSE).await;
             let commits = written.is_ok() && !number.is_multiple_of(UNDONE_EVERY);
-            errors.extend(client.decide(commits).await.and(written).err());
+            let error = client.decide(commits).await.and(written).err();
+            errors.extend(error.map(|error| format!("order {number} of session {session}: {error}")));
             self.kept.borrow_mut().extend(commits.then_some(number));
             self.decided.set(self.decided.get() + 1);
         }
