@@ -1,7 +1,7 @@
 //! The compact form in which older finished transactions are retained.
 //!
 //! A [`Transaction`] has about twenty allocations. An archived one is a single encoded record, which is decoded only if
-//! somebody asks for it. Records are grouped by the second in which their transaction began, so that a copy of the state for a
+//! a request needs it. Records are grouped by the second in which their transaction began, so that a copy of the state for a
 //! snapshot shares all groups that do not change.
 
 use super::{Keys, Kind, Millis, SagaId, Transaction};

@@ -93,7 +93,8 @@ impl MySql {
         }
         let (mariadb, limits) = (settings.is_mariadb(), PoolLimits::new(account, settings.connection_limit));
         let pools = Pools::new(&connector.options(), limits, mariadb, &primary_info.primary);
-        let (catalog, grants) = (Catalog::new(mariadb, account.schemas.clone()), grants::Grants::default());
+        let catalog = Catalog::new(mariadb, account.schemas.clone());
+        let grants = grants::Grants::default();
         let primary = Primary::new(primary_info, pools);
         let (name, user) = (name.to_owned(), Reloadable::new(account.user.clone()));
         Ok(Self {

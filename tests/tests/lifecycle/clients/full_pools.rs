@@ -10,7 +10,8 @@ const POOL_SIZE: u16 = 10;
 
 /// Each order updates the item twice, so the holder needs a second connection while the others wait for its lock.
 async fn buyers_finish(package: &'static Package) {
-    let (_alone, kind) = (load::run_alone(), Kind::Pg18);
+    let _alone = load::run_alone();
+    let kind = Kind::Pg18;
     let mut stack = Stack::start(&[kind]).await;
     let proxy = stack.proxy_port(kind);
     let settings = format!(

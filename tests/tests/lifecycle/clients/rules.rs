@@ -276,7 +276,8 @@ impl Suite<'_> {
         let hook = |id| nest("after_commit", vec![nest("detached", vec![write(id)])]);
         assert_ok(&[self.run(&[block(0, vec![write(1), hook(2)])])]);
         assert_fails(self.run(&[block(0, vec![write(3), hook(4), throw()])]), "other");
-        let (undone, kept) = (self.run_joined(&[hook(5)]), self.run_joined(&[hook(6)]));
+        let undone = self.run_joined(&[hook(5)]);
+        let kept = self.run_joined(&[hook(6)]);
         assert_ok(&[undone.1, kept.1]);
         assert_eq!(self.stack.entries(self.service.kind).await, [1, 2].into());
         self.stack.api.rollback(&undone.0).unwrap();

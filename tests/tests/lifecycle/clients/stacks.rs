@@ -22,7 +22,8 @@ static PDO: Package = Package { command: || examples::php("php-pdo"), ..GO };
 
 /// For each way: a write that is undone, one that is kept, and concurrent requests that end in their own transactions.
 async fn covered(package: &'static Package, kind: Kind, ways: &[&str]) {
-    let (_alone, mut stack) = (load::run_alone(), Stack::start(&[kind]).await);
+    let _alone = load::run_alone();
+    let mut stack = Stack::start(&[kind]).await;
     let service = stack.serve(package, kind);
     for way in ways {
         // A third of the requests have no global transaction, a third commit, and a third roll back.
@@ -45,7 +46,8 @@ async fn covered(package: &'static Package, kind: Kind, ways: &[&str]) {
 
 /// The same for a hook, which only joins. The test begins and decides.
 async fn joins(package: &'static Package, kind: Kind) {
-    let (_alone, mut stack) = (load::run_alone(), Stack::start(&[kind]).await);
+    let _alone = load::run_alone();
+    let mut stack = Stack::start(&[kind]).await;
     let service = stack.serve(package, kind);
     let requests = Vec::from_iter((1..=REQUESTS).map(|id| {
         let xid = (id % 3 != 0).then(|| stack.api.begin("hook", 120_000).unwrap());
