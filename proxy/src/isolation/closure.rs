@@ -62,7 +62,8 @@ impl Closure {
     /// A closure for the session with this connection id.
     pub fn new<'t>(
         coordinator: &Client,
-        (resource, session): (&str, u64),
+        resource: &str,
+        session: u64,
         tables: impl IntoIterator<Item = &'t str>,
     ) -> Self {
         let request = Reserve {

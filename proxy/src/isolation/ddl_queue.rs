@@ -27,8 +27,8 @@ const HEAD_START: Duration = Duration::from_secs(1);
 /// The pause after a transaction without a reservation was found behind the fence.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// After a call whose DDL has changed no table, its routine does not queue for this long.
-const QUIET: Duration = Duration::from_secs(60);
-const QUIET_ROUTINES: usize = 1_000;
+const ROUTINE_QUEUE_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_QUEUED_ROUTINES: usize = 1_000;
 /// A statement without one of these words does not wait for a closed database, such as a COMMIT or a control function.
 const USING_TABLES: [&str; 7] = ["FROM", "INTO", "INSERT", "UPDATE", "REPLACE", "CALL", "EXECUTE"];
 
@@ -44,7 +44,7 @@ impl QueuedDdl {
     /// The tables' `children` are closed too, because a write to a child locks its parent's key.
     pub fn new(site: FenceSite, children: BTreeSet<String>) -> Self {
         let tables = tables_of(&site.reach).chain(children.iter().map(String::as_str));
-        let closure = Closure::new(&site.coordinator, (site.backend.name(), site.session), tables);
+        let closure = Closure::new(&site.coordinator, site.backend.name(), site.session, tables);
         Self { site, children, fence: None, closure }
     }
 
@@ -90,7 +90,8 @@ impl QueuedDdl {
     pub async fn fence(
         &mut self,
         wait: Duration,
-        (interrupt, victim): (Interrupt, Victim),
+        interrupt: Interrupt,
+        victim: Victim,
         cancelled: impl Future<Output = ()>,
     ) -> Result<bool, CallError> {
         let begun = Instant::now();
@@ -145,7 +146,7 @@ pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) 
     };
     let mut queued = QueuedDdl::new(site, BTreeSet::new());
     queued
-        .fence(wait.saturating_sub(begun.elapsed()), (interrupt, Victim::Statement), std::future::pending())
+        .fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Statement, std::future::pending())
         .await?;
     queued.fence.take().ok_or(refusal)
 }
@@ -163,7 +164,7 @@ pub struct DdlWatch {
     pub closed: Arc<ClosedTables>,
     backend: Arc<Backend>,
     /// PostgreSQL: when each routine with DDL last queued, by OID. It is cleared when DDL changes a table.
-    quiet: Cache<u32, Instant>,
+    routines_queued_at: Cache<u32, Instant>,
 }
 
 /// A closed table whose name occurs in a statement.
@@ -189,21 +190,22 @@ impl Mentioned {
 
 impl DdlWatch {
     pub fn new(closed: Arc<ClosedTables>, backend: Arc<Backend>) -> Self {
-        Self { closed, backend, quiet: Cache::new(QUIET_ROUTINES) }
+        Self { closed, backend, routines_queued_at: Cache::new(MAX_QUEUED_ROUTINES) }
     }
 
     /// Whether a call of this routine queues for its DDL. One that is called often and seldom runs it would stall its tables.
     pub fn routine_queues(&self, oid: u32) -> bool {
-        let is_quiet = self.quiet.get(&oid).is_some_and(|since| since.elapsed() < QUIET);
-        if !is_quiet {
-            self.quiet.insert(oid, Instant::now());
+        let has_queued_lately =
+            self.routines_queued_at.get(&oid).is_some_and(|since| since.elapsed() < ROUTINE_QUEUE_INTERVAL);
+        if !has_queued_lately {
+            self.routines_queued_at.insert(oid, Instant::now());
         }
-        !is_quiet
+        !has_queued_lately
     }
 
     /// A local transaction has run DDL on tables that others can see.
     pub fn tables_changed(&self) {
-        self.quiet.clear();
+        self.routines_queued_at.clear();
     }
 
     /// Clears the catalog cache if DDL has ended, on any proxy.

@@ -121,7 +121,8 @@ impl MissCheck {
         undecided: &UndecidedRows,
         xid: Option<Xid>,
         keys: Option<Vec<LockKey>>,
-        (chosen, harmless): (Chosen, BTreeSet<BranchId>),
+        chosen: Chosen,
+        harmless: BTreeSet<BranchId>,
     ) -> Self {
         Self { xid, since: undecided.mark(), rows: keys.map_or(Rows::Unknown, Rows::Read), chosen, harmless }
     }

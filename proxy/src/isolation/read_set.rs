@@ -68,7 +68,8 @@ impl ReadSet {
     pub async fn writers<E: Evaluator>(
         &self,
         undecided: &UndecidedRows,
-        (xid, since): (Option<Xid>, Option<UndoMark>),
+        xid: Option<Xid>,
+        since: Option<UndoMark>,
         evaluator: &mut E,
     ) -> Result<Writers, E::Stop> {
         let any = Ok(Writers::ANY);

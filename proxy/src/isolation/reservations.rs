@@ -216,7 +216,7 @@ impl Reservations {
     /// For a local write with too many keys to reserve, such as a backfill. It would meet undecided rows while it has their row locks,
     /// and fail if one is undone. So the tables' holders get time to finish, and new ones wait briefly for the statement.
     pub async fn close_tables(&mut self, tables: BTreeSet<&str>) {
-        let closure = Closure::new(&self.coordinator, (&self.resource, self.session), tables.iter().copied());
+        let closure = Closure::new(&self.coordinator, &self.resource, self.session, tables.iter().copied());
         if let Err(error) = closure.drain(tables, Users::All, OPTIONAL_WAIT).await {
             tracing::debug!(%error, "a large write runs while rows have global locks");
         }

@@ -250,6 +250,6 @@ impl RowWait<'_> {
             return Ok(None);
         }
         let keys = (has_all_keys || self.conditions.is_empty()).then(|| row_keys(&reserved));
-        Ok(Some(MissCheck::after_wait(self.undecided, self.xid, keys, (self.conditions, harmless))))
+        Ok(Some(MissCheck::after_wait(self.undecided, self.xid, keys, self.conditions, harmless)))
     }
 }

@@ -247,7 +247,7 @@ impl UndecidedRows {
     }
 
     /// Keeps the record of one of this proxy's own branches, so that no statement has to read it from the database.
-    pub fn remember(&self, (xid, branch): (Xid, BranchId), record: Arc<UndoRecord>) {
+    pub fn remember(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
         self.records.insert(branch, record);
 
         // Look at two older branches for each new one, so that the records of committed branches do not pile up.

@@ -223,7 +223,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         match self.prepare(&mut branch, key, &mut registered, &mut locks).await {
             Ok(record) => {
                 let record = Arc::new(record);
-                self.undecided.remember((self.xid, id), record.clone());
+                self.undecided.remember(self.xid, id, record.clone());
                 self.commit(id, key, &record).await
             }
             Err(CommitError::Call(error))

@@ -134,13 +134,14 @@ impl PreparedWait {
     pub async fn watch<T>(
         wait: Option<Arc<Self>>,
         backend: &Backend,
-        waiter: (u64, Xid),
+        connection: u64,
+        xid: Xid,
         limit: Duration,
     ) -> T {
         if let Some(wait) = wait {
             let began = Instant::now();
             tokio::time::sleep(POLL_INTERVAL).await;
-            Box::pin(wait.interrupt_when_blocked(backend, waiter, began, limit)).await;
+            Box::pin(wait.interrupt_when_blocked(backend, connection, xid, began, limit)).await;
         }
         std::future::pending().await
     }
@@ -148,7 +149,8 @@ impl PreparedWait {
     async fn interrupt_when_blocked(
         &self,
         backend: &Backend,
-        (connection, xid): (u64, Xid),
+        connection: u64,
+        xid: Xid,
         began: Instant,
         limit: Duration,
     ) {

@@ -62,8 +62,8 @@ pub(super) async fn rows(
         let why = format!("branch {id} is of the kind {}: it has no rows", branch.kind.as_str());
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
-    let limits = (u32::try_from(limit).unwrap_or(u32::MAX), all);
-    let inspection = leader.inspect_rows((xid, id), TaskTarget::of(&tx, &branch), limits).await;
+    let max_rows = u32::try_from(limit).unwrap_or(u32::MAX);
+    let inspection = leader.inspect_rows(xid, id, TaskTarget::of(&tx, &branch), max_rows, all).await;
     let inspection = inspection.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     Ok(Json(page(xid, id, branch, inspection)))
 }
@@ -98,10 +98,11 @@ pub(super) async fn resolve(
             format!("{} needs a \"reason\" (--reason), which is recorded with the transaction", how.as_str());
         return Err(ApiError::bad(why));
     }
-    let words = (event.who.clone(), event.why.clone());
+    let operator = event.who.clone();
+    let reason = event.why.clone();
     let act = async {
         branch(&leader, (xid, id)).await?;
-        match leader.resolve((xid, id), how, words, ROLLBACK_WAIT).await {
+        match leader.resolve(xid, id, how, operator, reason, ROLLBACK_WAIT).await {
             Ok(resolved) => ended(xid, id, how, &resolved),
             Err(Answer::Refused(Refusal::Invalid(why))) => {
                 let status = leader.node().read(|state| state.transaction(xid).map(Transaction::status));

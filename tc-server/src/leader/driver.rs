@@ -5,7 +5,7 @@ use super::{
     Leader,
     locks::wait::LockRequest,
     memory::{Memory, jobs::Phase},
-    proxies::SessionId,
+    proxies::{ProxyIdentity, SessionId},
 };
 use crate::metrics::RetryReason;
 use crate::state::{Decision, Effects, Entry, Lock, State};
@@ -96,12 +96,20 @@ impl Leader {
     /// Adds a proxy. Fails if it serves a different database under a name that is in use.
     pub fn connect(
         &self,
-        who: (String, Arc<str>, u32),
+        name: String,
+        tenant: Arc<str>,
+        version: u32,
         resources: Vec<Resource>,
         outbox: mpsc::Sender<ToProxy>,
     ) -> Result<SessionId, String> {
         let id = self.with(|state, memory| {
-            let connected = memory.proxies.connect(who, resources, outbox, (state.topology(), self.run));
+            let connected = memory.proxies.connect(
+                ProxyIdentity { name, tenant, version },
+                resources,
+                outbox,
+                state.topology(),
+                self.run,
+            );
             memory.feed.update_peers(&memory.proxies);
             connected
         })?;

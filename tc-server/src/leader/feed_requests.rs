@@ -28,7 +28,7 @@ impl Leader {
                 changes: &memory.changes,
                 reservations: &memory.waiters.reservations,
             };
-            memory.feed.subscribe((stream, subscription), feed, (sink, delivery), &sources);
+            memory.feed.subscribe(stream, subscription, feed, sink, delivery, &sources);
             memory.view_leases.supersede(subscription, Instant::now());
         });
         self.acknowledged.send_replace(());
@@ -47,12 +47,13 @@ impl Leader {
         &self,
         stream: SessionId,
         resource: &str,
-        branch: (Xid, BranchId),
+        xid: Xid,
+        branch: BranchId,
         session: u64,
     ) {
         let mut awaited = self.with(|state, memory| {
-            memory.feed.registered(state, &memory.changes, branch, session);
-            memory.view_leases.request_acknowledgements(&mut memory.feed, (stream, resource), Instant::now())
+            memory.feed.registered(state, &memory.changes, xid, branch, session);
+            memory.view_leases.request_acknowledgements(&mut memory.feed, stream, resource, Instant::now())
         });
         if awaited.is_empty() {
             return;
@@ -76,7 +77,7 @@ impl Leader {
             FeedRequest::ReturnLease => {
                 self.with(|_, memory| {
                     if let Some(subscriber) = memory.feed.subscriber(stream) {
-                        memory.view_leases.give_back((stream, subscriber.subscription), Instant::now());
+                        memory.view_leases.give_back(stream, subscriber.subscription, Instant::now());
                     }
                 });
                 self.acknowledged.send_replace(());

@@ -137,15 +137,24 @@ pub(super) struct Proxies {
     in_phase_one: BTreeMap<(Xid, BranchId), SessionId>,
 }
 
+/// Who has opened a stream.
+pub struct ProxyIdentity {
+    pub name: String,
+    pub tenant: Arc<str>,
+    /// The version of the contract that the proxy speaks.
+    pub version: u32,
+}
+
 impl Proxies {
     /// Adds a proxy. Fails, with advice for the operator, if a connected proxy serves a different database
     /// under the same name.
     pub fn connect(
         &mut self,
-        (name, tenant, version): (String, Arc<str>, u32),
+        ProxyIdentity { name, tenant, version }: ProxyIdentity,
         resources: Vec<Resource>,
         outbox: mpsc::Sender<ToProxy>,
-        (topology, run): (&Topology, u64),
+        topology: &Topology,
+        run: u64,
     ) -> Result<SessionId, String> {
         if let Some(why) = resources.iter().find_map(|resource| self.name_conflict(&name, &tenant, resource))
         {

@@ -304,9 +304,15 @@ impl Leader {
             }
             Err(refusal) => return Answer::Refused(*refusal),
         };
-        let who = (Some(xid), connection.as_ref());
-        let _shown = first
-            .map(|want| self.show_wait(WaitKind::Lock, who, want, Some(Place::LockQueue(ticket.place.id))));
+        let _shown = first.map(|want| {
+            self.show_wait(
+                WaitKind::Lock,
+                Some(xid),
+                connection.as_ref(),
+                want,
+                Some(Place::LockQueue(ticket.place.id)),
+            )
+        });
         loop {
             match tokio::time::timeout_at(deadline, ticket.place.wakeup.woken()).await {
                 Ok(Some(refusal)) => return Answer::Refused(refusal),
@@ -394,8 +400,13 @@ impl Leader {
                 },
                 Err(refusal) => return Answer::Refused(*refusal),
             };
-            let who = (check.xid, connection.as_ref());
-            let _shown = self.show_wait(WaitKind::Check, who, standing.waiting.want.clone(), None);
+            let _shown = self.show_wait(
+                WaitKind::Check,
+                check.xid,
+                connection.as_ref(),
+                standing.waiting.want.clone(),
+                None,
+            );
             // Otherwise the key is free or the time is up. Check once more.
             if let Ok(Some(refusal)) =
                 tokio::time::timeout_at(deadline, standing.waiting.wakeup.woken()).await

@@ -76,14 +76,14 @@ impl Leader {
         }
         let locking = branch_with_row_keys(&request);
         let branch = registration(&request);
-        if let Some((_, resource, _)) = &branch
+        if let Some(Registration { resource, .. }) = &branch
             && let Err(refusal) = self.require_primary(stream, resource).await
         {
             return refusal;
         }
         let written = match &request {
             Request::Check(check) => Some(&check.resource),
-            _ => branch.as_ref().map(|(_, resource, _)| resource),
+            _ => branch.as_ref().map(|branch| &branch.resource),
         };
         if let Some(resource) = written
             && let Err(refusal) = self.await_repairs(resource).await
@@ -97,12 +97,12 @@ impl Leader {
         if let Some((xid, branch)) = committing.filter(|_| !matches!(answer, Answer::Registered(_))) {
             self.report_unconfirmed(xid, branch);
         }
-        if let (Answer::Registered(_), Some((xid, resource, session))) = (&answer, branch) {
+        if let (Answer::Registered(_), Some(Registration { xid, resource, session })) = (&answer, branch) {
             if let Some(session) = session {
                 self.memory().open.set_registered(xid, &resource, session);
             }
             if let Some(id) = locking {
-                self.announce_branch(stream, &resource, (xid, id), session.unwrap_or(0)).await;
+                self.announce_branch(stream, &resource, xid, id, session.unwrap_or(0)).await;
             }
         }
         // After a commit, the proxy must not find the transaction's locks in its view.
@@ -111,16 +111,28 @@ impl Leader {
     }
 }
 
-/// The transaction and resource of a request that registers a branch, and the session if that is in phase one.
-fn registration(request: &Request) -> Option<(Xid, String, Option<u64>)> {
+/// A branch that a request registers.
+struct Registration {
+    xid: Xid,
+    resource: String,
+    /// The session that is in phase one, if any.
+    session: Option<u64>,
+}
+
+fn registration(request: &Request) -> Option<Registration> {
     if let Request::Register(register) = request {
         // Without an undo record, it only takes locks.
-        return Some((register.xid, register.resource.clone(), register.undo_key.map(|_| register.session)));
+        let session = register.undo_key.map(|_| register.session);
+        return Some(Registration { xid: register.xid, resource: register.resource.clone(), session });
     }
     let Request::Target(request) = request else { return None };
     match request {
-        TargetRequest::Xa { xid, resource, session, .. } => Some((*xid, resource.clone(), Some(*session))),
-        TargetRequest::Messages { xid, resource, .. } => Some((*xid, resource.clone(), None)),
+        TargetRequest::Xa { xid, resource, session, .. } => {
+            Some(Registration { xid: *xid, resource: resource.clone(), session: Some(*session) })
+        }
+        TargetRequest::Messages { xid, resource, .. } => {
+            Some(Registration { xid: *xid, resource: resource.clone(), session: None })
+        }
         TargetRequest::Tcc(_)
         | TargetRequest::XaWrites { .. }
         | TargetRequest::Policy(_)

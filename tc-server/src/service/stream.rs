@@ -66,7 +66,7 @@ pub(super) async fn accept(
     let (outbox, pushed) = mpsc::channel(OUTBOX);
     let names: Vec<_> = resources.iter().map(|resource| resource.name.as_str()).collect();
     let names = names.join(", ");
-    let id = match leader.connect((proxy.clone(), Arc::clone(&tenant), version), resources, outbox) {
+    let id = match leader.connect(proxy.clone(), Arc::clone(&tenant), version, resources, outbox) {
         Ok(id) => id,
         Err(why) => {
             tracing::error!(proxy, "proxy refused: {why}");

@@ -141,8 +141,8 @@ impl CoordinatorClient {
         tasks: &mpsc::Sender<ToProxy>,
     ) {
         let (outbox, mut pushed) = mpsc::channel(512);
-        let who = (format!("proxy-{}", self.proxy), "".into(), atone_protocol::VERSION);
-        let id = match leader.connect(who, resources, outbox) {
+        let name = format!("proxy-{}", self.proxy);
+        let id = match leader.connect(name, "".into(), atone_protocol::VERSION, resources, outbox) {
             Ok(id) => id,
             Err(why) => return self.env.violate(|| format!("proxy {} is refused: {why}", self.proxy)),
         };

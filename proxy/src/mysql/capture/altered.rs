@@ -39,7 +39,7 @@ pub async fn recapture(
             if branch.assumed_columns.contains(&at) || table.is_keyless() {
                 return Ok(None);
             }
-            incomplete.extend(add_columns(mysql, branch, at, (before, table)).await?);
+            incomplete.extend(add_columns(mysql, branch, at, before, table).await?);
         }
         current.push(new);
     }
@@ -60,7 +60,8 @@ async fn add_columns(
     mysql: &MySql,
     branch: &mut Branch,
     at: usize,
-    (before, table): (&Table, &Table),
+    before: &Table,
+    table: &Table,
 ) -> Result<Vec<Incomplete>, CommitError> {
     let places: Vec<Option<usize>> = table.columns.iter().map(|column| before.column(&column.name)).collect();
     let widen =

@@ -105,7 +105,7 @@ pub async fn capture_inserted(
             return Ok((ran, Err(error)));
         }
     }
-    let compared = compare_inserted(link, branch, job, &probes, (watch, hits), &ran).await;
+    let compared = compare_inserted(link, branch, job, &probes, watch, hits, &ran).await;
     Ok((ran, compared))
 }
 
@@ -149,7 +149,8 @@ async fn compare_inserted(
     branch: &mut Branch,
     job: Job<'_>,
     probes: &Probes<'_>,
-    (mut watch, mut hits): (Watch, Vec<Hit>),
+    mut watch: Watch,
+    mut hits: Vec<Hit>,
     ran: &Ran,
 ) -> Result<(), WriteError> {
     let write = &job.plan.write;

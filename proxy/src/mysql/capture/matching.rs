@@ -64,7 +64,7 @@ pub async fn capture_matching(
     }
     let mut ran = send_write(link, job, rewritten, false).await?;
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
-    let compared = compare_matching(link, branch, job, targets, (watch, matched), &ran.ok).await;
+    let compared = compare_matching(link, branch, job, targets, watch, matched, &ran.ok).await;
     Ok((ran, compared))
 }
 
@@ -133,7 +133,8 @@ async fn compare_matching(
     branch: &mut Branch,
     job: Job<'_>,
     targets: &[Target],
-    (mut watch, matched): (Watch, Matched),
+    mut watch: Watch,
+    matched: Matched,
     ok: &OkPacket,
 ) -> Result<(), WriteError> {
     let write = &job.plan.write;

@@ -18,7 +18,6 @@ use crate::{
     txn::{ClientError, ServerError},
     wire::mysql::reply::{Expect, OkPacket},
 };
-use bytes::Bytes;
 use std::io;
 
 /// The most bytes of returned rows that are buffered.
@@ -36,7 +35,7 @@ pub async fn run_returning(
     command: &Command,
     generated: bool,
     autocommit: bool,
-) -> Result<(OkPacket, Bytes, Option<ReturnedRows>), WriteError> {
+) -> Result<Ran, WriteError> {
     let behind = &[LAST_ID][..usize::from(generated && link.mysql.is_mariadb())];
     send_between(link, &[], false, command, behind).await?;
     link.client.hold_up_to(MAX_BUFFERED);
@@ -56,7 +55,8 @@ pub async fn run_returning(
     let last_insert_id = last_insert_id.ok_or_else(|| aborted("its generated keys are not known"))?;
     let last = end_packet(&end.payload, link.server.deprecates_eof()).ok_or(End::Done)?;
     let ok = OkPacket { affected: relayed.rows, last_insert_id, ..last };
-    Ok((ok, end.payload, Some(ReturnedRows { frames, end: end.sequence })))
+    let returned = Some(ReturnedRows { frames, end: end.sequence });
+    Ok(Ran { payload: end.payload, ok, returned, diagnostics: None })
 }
 
 /// Like [`run_returning`], for a text that replaces the client's.
@@ -65,7 +65,7 @@ pub async fn run_returning_instead(
     job: Job<'_>,
     sql: &str,
     generated: bool,
-) -> Result<(OkPacket, Bytes, Option<ReturnedRows>), WriteError> {
+) -> Result<Ran, WriteError> {
     let command = if job.statement.command.is_query() {
         Command::new(link.server.query_payload(sql))
     } else {

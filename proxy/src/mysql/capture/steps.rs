@@ -1,7 +1,7 @@
 //! The steps that all capture methods share: the first queries, the limits, and the write itself.
 
 use super::{
-    job::{Job, Ran, ReturnedRows},
+    job::{Job, Ran},
     returning::{run_returning, run_returning_instead},
     write_error::{WriteError, aborted, altered, refused, rows_of},
 };
@@ -22,7 +22,6 @@ use atone_undo_log::{
     },
     table::{Captured, Table},
 };
-use bytes::Bytes;
 
 /// Runs the first queries of a write. In the same round trip it checks that no temporary table shadows one of
 /// these tables and, with `begin`, begins the transaction.
@@ -54,18 +53,18 @@ pub async fn send_write(
     rewritten: Option<String>,
     generated: bool,
 ) -> Result<Ran, WriteError> {
-    let (ok, payload, returned) = match (rewritten, job.plan.write.returning) {
+    let ran = match (rewritten, job.plan.write.returning) {
         (None, false) => reply(link.server.run(&job.statement.command).await?)?,
         (Some(sql), false) => reply(link.server.query_one(&sql).await?)?,
         (None, true) => run_returning(link, &job.statement.command, generated, job.autocommit).await?,
         (Some(sql), true) => run_returning_instead(link, job, &sql, generated).await?,
     };
-    link.note_matched(job.plan.write.verb, &ok);
+    link.note_matched(job.plan.write.verb, &ran.ok);
     link.server.tracked.wrote();
-    if returned.is_some() {
+    if ran.returned.is_some() {
         link.server.tracked.read();
     }
-    Ok(Ran { payload, ok, returned, diagnostics: None })
+    Ok(ran)
 }
 
 /// Refuses to add this many rows and bytes to the branch, if they exceed a limit.
@@ -119,9 +118,9 @@ pub async fn refuse_inexact(
 }
 
 /// Reads a write's own result.
-fn reply(result: QueryResult) -> Result<(OkPacket, Bytes, Option<ReturnedRows>), WriteError> {
+fn reply(result: QueryResult) -> Result<Ran, WriteError> {
     match result {
-        QueryResult::Ok(ok, payload) => Ok((ok, payload, None)),
+        QueryResult::Ok(ok, payload) => Ok(Ran { payload, ok, returned: None, diagnostics: None }),
         QueryResult::Error(error) => Err(WriteError::Failed(error)),
         QueryResult::Rows(_) | QueryResult::TooMany => Err(aborted("the server returned rows for a write")),
     }

@@ -97,7 +97,9 @@ pub async fn commit_relayed(
     tx: &mut Transaction,
     branch: Option<Branch>,
     diagnostics: Diagnostics,
-    (relayed, held, end): (&Relayed, Option<Vec<u8>>, Packet),
+    relayed: &Relayed,
+    held: Option<Vec<u8>>,
+    end: Packet,
 ) -> Result<(), End> {
     link.state.transaction_ended();
     let committed = match branch.filter(|_| !relayed.failed()) {

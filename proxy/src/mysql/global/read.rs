@@ -11,8 +11,8 @@ use crate::{
     mysql::{
         capture::Attempt,
         isolation::{
-            LockFailure, Locked, LockedRows, NoRead, Read, Rerun, analyze_read, found_others, lock_and_wait,
-            reserve_read, send_locked_rows,
+            LockFailure, Locked, LockedRows, NoRead, OtherRows, Read, Rerun, SentRows, analyze_read,
+            found_others, lock_and_wait, reserve_read, send_locked_rows,
         },
         link::{Diagnostics, End, Link, NO_ROWS},
         plan::{Scope, no_plan_error},
@@ -154,9 +154,9 @@ async fn return_rows(
     }
     let given = send_locked_rows(link, read, &mut taken, autocommit).await;
     let held = if autocommit { link.client.release() } else { Vec::new() };
-    let (relayed, end, run) = given?;
+    let SentRows { relayed, end, run } = given?;
     if relayed.outcome.error.is_none()
-        && found_others(link, read, &relayed, &taken, run).await?.unwrap_or(true)
+        && !matches!(found_others(link, read, &relayed, &taken, run).await?, OtherRows::None)
     {
         let failure = ClientError::rows_changed(&read.first(), taken.count, relayed.rows);
         if !autocommit {
@@ -181,5 +181,5 @@ async fn return_rows(
     let warned = !has_ok || OkPacket::read(&end.payload).is_none_or(|ok| ok.warnings > 0);
     let diagnostics = Diagnostics::keep(&mut link.server, NO_ROWS, warned).await?;
     let branch = tx.branch.take().filter(|branch| !branch.changes.is_empty());
-    commit_relayed(link, tx, branch, diagnostics, (&relayed, Some(held), end)).await
+    commit_relayed(link, tx, branch, diagnostics, &relayed, Some(held), end).await
 }

@@ -87,7 +87,7 @@ pub async fn run_uncaptured(link: &mut Link, tx: &mut Transaction, statement: &S
     let ok = OkPacket::read(&end.payload).filter(|_| end.payload.first() == Some(&0));
     let (rows, warned) = ok.map_or((NO_ROWS, true), |ok| (ok.affected.cast_signed(), ok.warnings > 0));
     let diagnostics = Diagnostics::keep(&mut link.server, rows, warned).await?;
-    commit_relayed(link, tx, Some(branch), diagnostics, (&relayed, None, end)).await
+    commit_relayed(link, tx, Some(branch), diagnostics, &relayed, None, end).await
 }
 
 /// The table of a LOAD, or of a write that names only one.

@@ -17,7 +17,7 @@ use crate::{
             send_write_reply,
         },
         isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows, check_skipped_duplicates},
-        link::{COMMIT, End, Link},
+        link::{COMMIT, Check, End, Link},
         plan::{NoPlan, RunPlan, Scope, no_plan_error},
         statement::{Statement, WriteInput},
         transaction::{Transaction, check_sources},
@@ -166,10 +166,10 @@ async fn commit_autocommit_write(
         None => save_diagnostics(&mut link.server, &ran).await?,
     };
     let mut checked = check_sources(link, tx).await?;
-    if checked.is_ok() {
+    if let Check::Passed = checked {
         checked = speculative::before_commit(link, tx).await?;
     }
-    if let Err(failure) = checked {
+    if let Check::Failed(failure) = checked {
         tx.roll_back(link).await?;
         return link.fail(&failure).await.map(|()| Attempt::Answered);
     }

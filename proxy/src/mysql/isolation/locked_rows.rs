@@ -5,7 +5,7 @@ use super::{
     locking_reads::{LockedRows, Read},
     missed_rows::{AfterRun, check_missed_rows},
     rerun::{Rerun, Restart},
-    row_locks::{LockFailure, lock_rows, try_lock_rows, wanted},
+    row_locks::{LockFailure, LockOptions, lock_rows, try_lock_rows, wanted},
     skip_locked::skip_locked,
 };
 use crate::mysql::{reserve::fail_wait, speculative::await_children};
@@ -114,7 +114,7 @@ pub async fn lock_and_wait(
         rerun.set_up(if may_restart { Restart::of(link, tx.has_written()).await? } else { None });
     }
     if locking.skips {
-        let locked = Box::pin(skip_locked(link, read, (autocommit, max_rows), rerun)).await?;
+        let locked = Box::pin(skip_locked(link, read, LockOptions { autocommit, max_rows }, rerun)).await?;
         if let Locked::Rows(taken) = &locked {
             tx.reservations.keep(read.xid, wanted(read, taken).locks);
         }
@@ -129,7 +129,7 @@ pub async fn lock_and_wait(
         };
         taken
     } else {
-        lock_rows(link, read, (autocommit, max_rows), &[]).await?
+        lock_rows(link, read, LockOptions { autocommit, max_rows }, &[]).await?
     };
 
     // Check the rows for global locks.
@@ -155,16 +155,24 @@ pub async fn lock_and_wait(
     }
 }
 
-/// Whether the read returned other rows than were locked. At READ COMMITTED, rows may have appeared
-/// during the lock wait, so the keys are read again if the count is no proof. The inner `Err` may have
-/// ended the transaction.
+/// Whether a locking read has returned other rows than the proxy locked and checked.
+pub enum OtherRows {
+    None,
+    /// The read has returned others, or the proxy cannot rule that out.
+    Possible,
+    /// The query for the keys has failed, which may have ended the transaction.
+    QueryFailed(ServerError),
+}
+
+/// Compares the read's rows with those that were locked. At READ COMMITTED, rows may have appeared during the lock wait,
+/// so the keys are read again if the count is no proof.
 pub async fn found_others(
     link: &mut Link,
     read: &Read<'_>,
     relayed: &Relayed,
     taken: &LockedRows,
     run: ReadRun,
-) -> Result<Result<bool, ServerError>, End> {
+) -> Result<OtherRows, End> {
     // The replacement of a read opens no cursor, and clients then read its rows at once.
     let counted =
         read.plan.locking.plain && (run == ReadRun::OnItsRows || !read.statement.command.opens_cursor());
@@ -176,24 +184,36 @@ pub async fn found_others(
             .as_ref()
             .is_none_or(|nested| nested.tables == read.plan.locking.tables.len());
     if run == ReadRun::Unverified || counted && relayed.rows != taken.count {
-        return Ok(Ok(true));
+        return Ok(OtherRows::Possible);
     }
     // With too many rows the whole table was checked.
     if restricted || counted && !read.plan.locking.outer || taken.count == u64::MAX {
-        return Ok(Ok(false));
+        return Ok(OtherRows::None);
     }
     let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
-    let now = lock_rows(link, read, (false, None), &[]).await;
+    let now = lock_rows(link, read, LockOptions { autocommit: false, max_rows: None }, &[]).await;
     link.server.found.client_found(relayed.rows);
     Ok(match now {
         Ok(now) => {
             let new = |(entry, row): &(Arc<Entry>, Captured)| !known.contains(&(&entry.name, &row.key));
-            Ok(now.whole != taken.whole || now.rows.iter().any(new))
+            if now.whole != taken.whole || now.rows.iter().any(new) {
+                OtherRows::Possible
+            } else {
+                OtherRows::None
+            }
         }
-        Err(LockFailure::Server(error)) => Err(error),
+        Err(LockFailure::Server(error)) => OtherRows::QueryFailed(error),
         Err(LockFailure::End(end)) => return Err(end),
-        Err(LockFailure::Refused(_) | LockFailure::Unreadable(_)) => Ok(true),
+        Err(LockFailure::Refused(_) | LockFailure::Unreadable(_)) => OtherRows::Possible,
     })
+}
+
+/// The reply to a locking read, whose rows the client has got.
+pub struct SentRows {
+    pub relayed: Relayed,
+    /// The last packet, which is still to be sent.
+    pub end: Packet,
+    pub run: ReadRun,
 }
 
 /// Sends the reply of a read that has run already. Any other read runs now, restricted to the locked rows if it might find others.
@@ -202,11 +222,11 @@ pub async fn send_locked_rows(
     read: &Read<'_>,
     taken: &mut LockedRows,
     autocommit: bool,
-) -> Result<(Relayed, Packet, ReadRun), End> {
+) -> Result<SentRows, End> {
     link.server.found.replaced_by_client();
     if let Some(HeldReply { frames, relayed, end }) = taken.reply.take() {
         link.client.write(&frames).await?;
-        return Ok((relayed, end, ReadRun::OnItsRows));
+        return Ok(SentRows { relayed, end, run: ReadRun::OnItsRows });
     }
     let mut command = read.statement.command.clone();
     let mut run = ReadRun::AsItCame;
@@ -221,5 +241,5 @@ pub async fn send_locked_rows(
         run = if restricted.is_some() { ReadRun::OnItsRows } else { ReadRun::Unverified };
         command = restricted.unwrap_or(command);
     }
-    link.relay_but_end(&command, autocommit).await.map(|(relayed, end)| (relayed, end, run))
+    link.relay_but_end(&command, autocommit).await.map(|(relayed, end)| SentRows { relayed, end, run })
 }

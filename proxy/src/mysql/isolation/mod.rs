@@ -14,7 +14,9 @@ mod skip_locked;
 mod skipping;
 
 pub use behavior::{Behavior, trace_of_update};
-pub use locked_rows::{Locked, found_others, lock_and_wait, reserve_read, send_locked_rows};
+pub use locked_rows::{
+    Locked, OtherRows, SentRows, found_others, lock_and_wait, reserve_read, send_locked_rows,
+};
 pub use locking_reads::{LockedRows, NoRead, Read, analyze_read, only_locks};
 pub use lookups::{Lookup, Lookups, RowKey};
 pub use missed_rows::{AfterRun, check_duplicate, check_missed_rows, check_skipped_duplicates};

@@ -42,12 +42,20 @@ pub fn wanted(read: &Read<'_>, taken: &LockedRows) -> LockRequest {
     wanted
 }
 
-/// Locks the rows except those in `passed`, and reads their keys. In autocommit it begins a transaction first. It fails
-/// above `max_rows`, which is set if each row needs its own global lock.
+/// How [`lock_rows`] takes its locks.
+#[derive(Clone, Copy)]
+pub struct LockOptions {
+    /// The session is in autocommit, so a transaction must begin first.
+    pub autocommit: bool,
+    /// The read fails above this many rows. It is set if each row needs its own global lock.
+    pub max_rows: Option<usize>,
+}
+
+/// Locks the rows except those in `passed`, and reads their keys.
 pub async fn lock_rows(
     link: &mut Link,
     read: &Read<'_>,
-    (autocommit, max_rows): (bool, Option<usize>),
+    LockOptions { autocommit, max_rows }: LockOptions,
     passed: &[(Arc<Entry>, Captured)],
 ) -> Result<LockedRows, LockFailure> {
     link.server.found.will_be_replaced();

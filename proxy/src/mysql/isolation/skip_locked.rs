@@ -11,7 +11,7 @@ use super::{
     locked_rows::Locked,
     locking_reads::{LockedRows, Read},
     rerun::{HeldRows, Rerun, Skips},
-    row_locks::{LockFailure, lock_rows, wanted},
+    row_locks::{LockFailure, LockOptions, lock_rows, wanted},
     skipping::Skipped,
 };
 use crate::{
@@ -34,15 +34,15 @@ struct HeldLocks {
     failure: ClientError,
 }
 
-/// One run: locks the read's rows that have neither a row lock nor a global lock. `bounds` are those of [`lock_rows`].
+/// One run: locks the read's rows that have neither a row lock nor a global lock.
 pub async fn skip_locked(
     link: &mut Link,
     read: &Read<'_>,
-    bounds: (bool, Option<usize>),
+    options: LockOptions,
     rerun: &mut Rerun,
 ) -> Result<Locked, LockFailure> {
     let mut held = rerun.held_rows.take().unwrap_or_default();
-    let locked = lock_free_rows(link, read, bounds, rerun, &mut held).await;
+    let locked = lock_free_rows(link, read, options, rerun, &mut held).await;
     if matches!(locked, Ok(Locked::RunAgain)) {
         rerun.held_rows = Some(held);
     } else if let Some(hold) = held.hold {
@@ -54,12 +54,11 @@ pub async fn skip_locked(
 async fn lock_free_rows(
     link: &mut Link,
     read: &Read<'_>,
-    (autocommit, max_rows): (bool, Option<usize>),
+    options: LockOptions,
     rerun: &mut Rerun,
     HeldRows { hold, attempts }: &mut HeldRows,
 ) -> Result<Locked, LockFailure> {
-    let (mut taken, met) =
-        Hold::during(hold, lock_and_check(link, read, (autocommit, max_rows), &[])).await?;
+    let (mut taken, met) = Hold::during(hold, lock_and_check(link, read, options, &[])).await?;
     let Some(mut met) = met else { return Ok(Locked::Rows(taken)) };
 
     // If the row locks can be given back, the service account holds these rows, and the next run passes them.
@@ -85,11 +84,15 @@ async fn lock_free_rows(
             return Err(LockFailure::Refused(met.failure.because(&why)));
         }
         hold_undecided(link, read, hold).await;
-        (taken, met) =
-            match Hold::during(hold, lock_and_check(link, read, (false, max_rows), &passed)).await? {
-                (taken, Some(met)) => (taken, met),
-                (taken, None) => return Ok(Locked::Rows(taken)),
-            };
+        (taken, met) = match Hold::during(
+            hold,
+            lock_and_check(link, read, LockOptions { autocommit: false, ..options }, &passed),
+        )
+        .await?
+        {
+            (taken, Some(met)) => (taken, met),
+            (taken, None) => return Ok(Locked::Rows(taken)),
+        };
     }
 }
 
@@ -97,10 +100,10 @@ async fn lock_free_rows(
 async fn lock_and_check(
     link: &mut Link,
     read: &Read<'_>,
-    bounds: (bool, Option<usize>),
+    options: LockOptions,
     passed: &[(Arc<Entry>, Captured)],
 ) -> Result<(LockedRows, Option<HeldLocks>), LockFailure> {
-    let taken = lock_rows(link, read, bounds, passed).await?;
+    let taken = lock_rows(link, read, options, passed).await?;
     let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
     let held = link.lock_check(read.xid).held_rows(wanted(read, &taken), keys, HELD_ROWS_PER_ATTEMPT).await;
     let failure = |error: &CheckError| ClientError::lock_check(read.xid, error);

@@ -30,19 +30,28 @@ pub const BEGIN: &str = "START TRANSACTION";
 /// Commits an autocommit statement's transaction, whatever `completion_type` says.
 pub const COMMIT: &str = "COMMIT AND NO CHAIN NO RELEASE";
 
-/// Runs a command in a transaction and relays its reply except for the last packet. The flag is true if
-/// it autocommitted anyway. With `reads_settings`, the settings are queried in the same round trip.
+/// The reply to an autocommit command that the proxy has wrapped in a transaction.
+pub struct RunInTransaction {
+    pub relayed: Relayed,
+    /// The last packet, which the client has not got yet.
+    pub end: Packet,
+    /// The proxy's BEGIN was killed, so the command has committed by itself.
+    pub has_autocommitted: bool,
+}
+
+/// Runs a command in a transaction and relays its reply except for the last packet. With `reads_settings`, the settings are
+/// queried in the same round trip.
 pub async fn run_in_transaction(
     link: &mut Link,
     command: &Command,
     reads_settings: bool,
-) -> Result<(Relayed, Packet, bool), End> {
+) -> Result<RunInTransaction, End> {
     let begun = send_between(link, &BEGINS, reads_settings, command, &[]).await?;
     relay_in_transaction(link, &begun).await
 }
 
 /// Like [`run_in_transaction`], for a large command whose first frame has not been read yet.
-pub async fn run_large_in_transaction(link: &mut Link, first: usize) -> Result<(Relayed, Packet, bool), End> {
+pub async fn run_large_in_transaction(link: &mut Link, first: usize) -> Result<RunInTransaction, End> {
     link.server.restore_multi_statements(LARGE).await?;
     link.server.packets.write(&link.server.frames_of(&BEGINS)).await?;
     pass_frames(&mut link.client, &mut link.server, first).await?;
@@ -50,19 +59,16 @@ pub async fn run_large_in_transaction(link: &mut Link, first: usize) -> Result<(
     relay_in_transaction(link, &begun).await
 }
 
-async fn relay_in_transaction(
-    link: &mut Link,
-    begun: &[QueryResult],
-) -> Result<(Relayed, Packet, bool), End> {
+async fn relay_in_transaction(link: &mut Link, begun: &[QueryResult]) -> Result<RunInTransaction, End> {
     let begun = begun.iter().any(|result| matches!(result, QueryResult::Ok(..)));
     let (relayed, end) = reply_but_end(&mut link.client, &mut link.server, Expect::Results, true).await?;
     // A killed BEGIN may still have opened a transaction.
     let last = end_packet(&end.payload, link.server.deprecates_eof());
-    let passed = !begun && last.is_some_and(|last| last.status & IN_TRANS == 0);
-    if passed {
+    let has_autocommitted = !begun && last.is_some_and(|last| last.status & IN_TRANS == 0);
+    if has_autocommitted {
         log_unchecked_commit(&link.resource);
     }
-    Ok((relayed, end, passed))
+    Ok(RunInTransaction { relayed, end, has_autocommitted })
 }
 
 /// Logs that a write autocommitted before its lock check.

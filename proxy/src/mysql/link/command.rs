@@ -1,7 +1,7 @@
 //! A client's command, as it arrived and as it is sent on.
 
 use crate::{
-    txn::control::ControlError,
+    txn::{ClientError, control::ControlError},
     wire::mysql::{command, packet},
 };
 use bytes::Bytes;
@@ -35,6 +35,14 @@ impl From<End> for Stop {
     fn from(end: End) -> Self {
         Self::End(end)
     }
+}
+
+/// The outcome of a check that leaves the session open. The function that returns it says what to roll back after a failure.
+#[must_use]
+pub enum Check {
+    Passed,
+    /// The client gets this error.
+    Failed(ClientError),
 }
 
 /// A complete command.

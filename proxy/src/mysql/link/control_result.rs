@@ -51,15 +51,17 @@ pub async fn send_control_result(
     control_results: &mut ControlResults,
     value: Option<&str>,
     column: &str,
-    (binary, has_joined): (bool, bool),
+    binary: bool,
+    has_joined: bool,
 ) -> Result<(), End> {
     let query = || {
         let value = value.map_or("NULL".to_owned(), |value| format!("'{value}'"));
         one_row(&format!("SELECT {value} AS {}", identifier(column)))
     };
     // With state tracking or a failed statement before it, the reply may tell the client something new.
-    let is_plain =
-        link.server.tracked.is_quiet() && !link.state.is_tracked() && link.state.unverified_error().is_none();
+    let is_plain = link.server.tracked.leaves_replies_unchanged()
+        && !link.state.is_tracked()
+        && link.state.unverified_error().is_none();
     let settings = link.settings.current().cloned().filter(|known| is_plain && known.unreadable.is_none());
     if settings.is_none() && !binary && !has_joined {
         return link.relay(&Command::new(link.server.query_payload(&query()))).await.map(drop);

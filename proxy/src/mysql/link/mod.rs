@@ -45,10 +45,10 @@ mod xa;
 
 pub use added_columns::{ExtendedRead, HeldReply, read_with_added_columns};
 pub use autocommit::{
-    BEGIN, COMMIT, combined, ended_outside, log_unchecked_commit, run_in_transaction,
+    BEGIN, COMMIT, RunInTransaction, combined, ended_outside, log_unchecked_commit, run_in_transaction,
     run_large_in_transaction,
 };
-pub use command::{Command, End, STATEMENT_LIMIT, Stop};
+pub use command::{Check, Command, End, STATEMENT_LIMIT, Stop};
 pub use connection::Link;
 pub use control_result::{ControlResults, send_control_result};
 pub use diagnostics::{Diagnostics, DiagnosticsReplies, NO_ROWS, PendingDiagnostics};

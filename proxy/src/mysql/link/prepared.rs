@@ -80,11 +80,13 @@ impl Statements {
     /// Records a prepared statement, with the settings epochs that decide its meaning.
     pub fn prepared(
         &mut self,
-        (id, params): (u32, u16),
+        id: u32,
+        params: u16,
         sql: Sql,
-        meaning: (Option<Control>, Carried, Epochs),
+        control: Option<Control>,
+        carried: Carried,
+        reading: Epochs,
     ) {
-        let (control, carried, reading) = meaning;
         let prepared = Prepared {
             sql,
             extended: None,
@@ -393,7 +395,7 @@ mod tests {
     fn long_data_lasts_for_one_execution_and_close_frees_it() {
         let mut statements = Statements::default();
         let sql = crate::mysql::plan::Plans::new(Default::default()).read("SELECT ?".into(), None);
-        statements.prepared((7, 1), sql, Default::default());
+        statements.prepared(7, 1, sql, None, Carried::default(), Epochs::default());
         let execute = command(command::STMT_EXECUTE, 7, b"");
         let data = command(command::STMT_SEND_LONG_DATA, 7, b"\0\0abc");
         statements.note(&data);

@@ -52,7 +52,7 @@ pub async fn relay_reply(
 ) -> Result<Relayed, End> {
     let code = command.code();
     let Some(expect) = expect(code) else { return reply_to_unknown(client, server).await };
-    if TRACKED_COMMANDS.contains(&code) && !server.tracked.is_quiet() {
+    if TRACKED_COMMANDS.contains(&code) && !server.tracked.leaves_replies_unchanged() {
         let (relayed, end) = reply_but_end(client, server, expect, false).await?;
         if end.payload.first() == Some(&0xfe) {
             server.tracked.read();

@@ -72,7 +72,7 @@ impl StateTracker {
     }
 
     /// Whether replies can be relayed unchanged.
-    pub(super) fn is_quiet(&self) -> bool {
+    pub(super) fn leaves_replies_unchanged(&self) -> bool {
         self.ours == 0 && !self.must_report && self.real == self.reported
     }
 
@@ -131,10 +131,10 @@ mod tests {
         tracked.wrote();
         assert_eq!(reported(&mut tracked, OK), Some(*b"I___W___"));
         assert_eq!(reported(&mut tracked, OK), None);
-        assert!(!tracked.is_quiet());
+        assert!(!tracked.leaves_replies_unchanged());
         tracked.read();
         assert_eq!(reported(&mut tracked, OK), Some(*b"I___W_S_"));
-        assert!(tracked.is_quiet());
+        assert!(tracked.leaves_replies_unchanged());
         observe_reply(&mut tracked, &NO_TRANSACTION);
         assert_eq!(reported(&mut tracked, &saying(&NO_TRANSACTION)), Some(NO_TRANSACTION));
     }
@@ -146,7 +146,7 @@ mod tests {
         observe_reply(&mut tracked, b"T___W_S_");
         observe_reply(&mut tracked, &NO_TRANSACTION);
         assert_eq!(reported(&mut tracked, &saying(b"T___W_S_")), None);
-        assert!(tracked.is_quiet());
+        assert!(tracked.leaves_replies_unchanged());
     }
 
     #[test]

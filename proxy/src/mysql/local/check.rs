@@ -13,7 +13,7 @@ use crate::{
     },
     mysql::{
         isolation::Rerun,
-        link::{Command, End, Link, PendingDiagnostics, QueryResult, ServerConnection},
+        link::{Check, Command, End, Link, PendingDiagnostics, QueryResult, ServerConnection},
         transaction::{Trace, Transaction, WriteEntry, described},
     },
     txn::ClientError,
@@ -32,22 +32,25 @@ const UNREADABLE_KEYS: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
 const UNDO_WAIT: Duration = Duration::from_secs(2);
 const UNDO_POLL: Duration = Duration::from_millis(10);
 
-/// Waits until the written rows have no global lock. After the inner `Err`, the local transaction must be
+/// Waits until the written rows have no global lock. If the check fails, the local transaction must be
 /// rolled back.
-pub async fn check_writes(link: &mut Link, entries: &[WriteEntry]) -> Result<Result<(), ClientError>, End> {
+pub async fn check_writes(link: &mut Link, entries: &[WriteEntry]) -> Result<Check, End> {
     let checked = check(link, entries, &mut PendingDiagnostics::none(), link.lock_wait()).await;
-    checked.map_or_else(|failure| failure.for_client().map(Err), |()| Ok(Ok(())))
+    match checked {
+        Ok(()) => Ok(Check::Passed),
+        Err(failure) => failure.for_client().map(Check::Failed),
+    }
 }
 
-/// Checks the writes so far, before a statement that may commit. After the inner `Err`, they have been
+/// Checks the writes so far, before a statement that may commit. If the check fails, they have been
 /// rolled back.
-pub async fn check_so_far(link: &mut Link, tx: &mut Transaction) -> Result<Result<(), ClientError>, End> {
-    let Err(failure) = check_writes(link, tx.writes.entries()).await? else {
+pub async fn check_so_far(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
+    let Check::Failed(failure) = check_writes(link, tx.writes.entries()).await? else {
         tx.writes.clear();
-        return Ok(Ok(()));
+        return Ok(Check::Passed);
     };
     tx.abandon_writes(link).await?;
-    Ok(Err(failure.for_whole_transaction()))
+    Ok(Check::Failed(failure.for_whole_transaction()))
 }
 
 /// The outcome of one statement's lock check.

@@ -11,7 +11,7 @@ use crate::{
         error::TOO_LARGE,
         isolation::Rerun,
         link::{
-            COMMIT, End, Link, NO_ROWS, PendingDiagnostics, QueryResult, combined, ended_outside,
+            COMMIT, Check, End, Link, NO_ROWS, PendingDiagnostics, QueryResult, combined, ended_outside,
             store_settings,
         },
         plan::Commits,
@@ -48,7 +48,7 @@ pub async fn run_committing(
     }
     let mut succeeded = false;
     match (check_writes(link, tx.writes.entries()).await?, &how) {
-        (Ok(()), _) => {
+        (Check::Passed, _) => {
             succeeded = tx.relay(link, command).await?;
             // After these, an open transaction is a new one.
             let chains = succeeded && matches!(how, Commits::AndChain | Commits::AndUnlock);
@@ -56,14 +56,14 @@ pub async fn run_committing(
                 tx.writes.clear();
             }
         }
-        (Err(failure), Commits::Xa(name)) => {
+        (Check::Failed(failure), Commits::Xa(name)) => {
             tx.writes.clear();
             if let QueryResult::Ok(ok, _) = link.server.query_one(&format!("XA ROLLBACK {name}")).await? {
                 link.state.server_replied(ok.status);
             }
             link.fail(&failure.for_whole_transaction()).await?;
         }
-        (Err(failure), _) => fail_all(link, tx, failure).await?,
+        (Check::Failed(failure), _) => fail_all(link, tx, failure).await?,
     }
     match how {
         Commits::AndLock => link.state.lock_tables_ran(succeeded),
@@ -88,10 +88,10 @@ pub async fn check_and_commit(
     mut left: PendingDiagnostics,
     rerun: &mut Rerun,
 ) -> Result<Checked, End> {
-    if let Err(failure) = speculative::before_commit(link, tx).await? {
+    if let Check::Failed(failure) = speculative::before_commit(link, tx).await? {
         return link.roll_back().await.map(|()| Checked::Failed(failure.payload()));
     }
-    if let Err(failure) = check_sources(link, tx).await? {
+    if let Check::Failed(failure) = check_sources(link, tx).await? {
         return link.roll_back().await.map(|()| Checked::Failed(failure.payload()));
     }
     match check_statement(link, tx, entries, &mut left, rerun).await? {

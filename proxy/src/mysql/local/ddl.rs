@@ -14,7 +14,7 @@ use crate::{
     },
     mysql::{
         error::ACCESS_DENIED,
-        link::{Command, End, Link, QueryResult, ServerConnection},
+        link::{Check, Command, End, Link, QueryResult, ServerConnection},
         plan::Plan,
         transaction::Transaction,
     },
@@ -63,10 +63,16 @@ impl Affected {
     /// and waits for the table. So the parents are closed for as long as that one would wait.
     async fn close_parents(&self, link: &Link) -> Option<Closure> {
         let parents = Vec::from_iter(self.parents.difference(&self.tables).map(String::as_str));
-        let site = (link.resource.backend.name(), link.server.id());
+        if parents.is_empty() {
+            return None;
+        }
         let wait = link.lock_wait();
-        let closure =
-            (!parents.is_empty()).then(|| Closure::new(&link.resource.coordinator, site, parents.clone()))?;
+        let closure = Closure::new(
+            &link.resource.coordinator,
+            link.resource.backend.name(),
+            link.server.id(),
+            parents.clone(),
+        );
         closure.reopen_in(wait);
         if let Err(error) = closure.drain(parents, Users::Open, wait.min(OPTIONAL_WAIT)).await {
             tracing::debug!(%error, "DDL runs while local transactions are open on its parents");
@@ -87,7 +93,7 @@ pub async fn run_ddl(
     taken: Taken,
 ) -> Result<(), End> {
     // DDL commits the open transaction.
-    if let Err(failure) = check_so_far(link, tx).await? {
+    if let Check::Failed(failure) = check_so_far(link, tx).await? {
         return link.fail(&failure).await;
     }
     let (is_additive, names) = match taken {
@@ -130,7 +136,7 @@ pub async fn run_ddl(
         };
     }
     match queued
-        .fence(wait.saturating_sub(begun.elapsed()), (interrupt, Victim::Transaction), link.client.gone())
+        .fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Transaction, link.client.gone())
         .await
     {
         Ok(true) => {

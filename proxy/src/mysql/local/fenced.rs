@@ -6,7 +6,7 @@ use crate::{
     backend::Reach,
     isolation::{ddl_queue, fence::Fence},
     mysql::{
-        link::{End, Link, ServerConnection},
+        link::{Check, End, Link, ServerConnection, Stop},
         plan::Sql,
         reach::reach_of,
         sql_prepare::{executed_sql, invalidate_prepared, stays_within},
@@ -39,9 +39,10 @@ pub async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
 pub async fn run_fenced(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
     let command = &statement.command;
     let reach = reach_of(link, statement).await?;
-    let fence = match check_and_fence(link, tx, reach.clone()).await? {
+    let fence = match check_and_fence(link, tx, reach.clone()).await {
         Ok(fence) => fence,
-        Err(failure) => return link.fail(&failure).await,
+        Err(Stop::Refused(failure)) => return link.fail(&failure).await,
+        Err(Stop::End(end)) => return Err(end),
     };
     invalidate_prepared(link, statement.plan(), &reach);
     // It needs no BEGIN and no later check: anything left uncommitted keeps its row locks, so nobody can
@@ -62,16 +63,16 @@ pub async fn check_and_fence(
     link: &mut Link,
     tx: &mut Transaction,
     reach: Reach,
-) -> Result<Result<Option<Fence>, ClientError>, End> {
-    if let Err(failure) = check_so_far(link, tx).await? {
-        return Ok(Err(failure));
+) -> Result<Option<Fence>, Stop> {
+    if let Check::Failed(failure) = check_so_far(link, tx).await? {
+        return Err(failure.into());
     }
     match raise_fence(link, reach).await {
         Err(failure) if !link.state.autocommits() => {
             link.roll_back().await?;
-            Ok(Err(failure.for_whole_transaction()))
+            Err(failure.for_whole_transaction().into())
         }
-        fenced => Ok(fenced),
+        fenced => Ok(fenced?),
     }
 }
 

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     backend::Reach,
     mysql::{
-        link::{End, Link, STATEMENT_LIMIT, await_whole, run_large_in_transaction},
+        link::{End, Link, RunInTransaction, STATEMENT_LIMIT, Stop, await_whole, run_large_in_transaction},
         transaction::{Transaction, WriteEntry},
     },
     wire::mysql::{
@@ -58,7 +58,7 @@ pub async fn classify_large(link: &mut Link, length: usize) -> Result<Large, End
 
 /// Runs an unanalysed query behind a fence around the whole database.
 pub async fn fence_large(link: &mut Link, tx: &mut Transaction, length: usize) -> Result<(), End> {
-    match check_and_fence(link, tx, Reach::Everything).await? {
+    match check_and_fence(link, tx, Reach::Everything).await {
         Ok(fence) => {
             link.state.tables_unlocked();
             let relayed = relay_large(link, length).await;
@@ -66,7 +66,8 @@ pub async fn fence_large(link: &mut Link, tx: &mut Transaction, length: usize) -
             // It may have failed and left a transaction open.
             tx.forget_if_ended(link, 0).await
         }
-        Err(failure) => link.refuse_large(&failure).await,
+        Err(Stop::Refused(failure)) => link.refuse_large(&failure).await,
+        Err(Stop::End(end)) => Err(end),
     }
 }
 
@@ -79,8 +80,8 @@ pub async fn run_large_checked(link: &mut Link, tx: &mut Transaction, length: us
         return relay_large(link, length).await;
     }
     link.uninspected_command_sent();
-    let (relayed, end, passed) = run_large_in_transaction(link, length).await?;
-    let written = (!passed).then_some(WriteEntry::anything(Reach::Everything));
+    let RunInTransaction { relayed, end, has_autocommitted } = run_large_in_transaction(link, length).await?;
+    let written = (!has_autocommitted).then_some(WriteEntry::anything(Reach::Everything));
     let failed = relayed.failed();
     finish_relayed(link, tx, written.as_slice(), Vec::new(), &end, failed).await
 }

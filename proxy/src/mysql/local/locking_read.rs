@@ -10,8 +10,8 @@ use crate::{
     mysql::{
         capture::Attempt,
         isolation::{
-            LockFailure, Locked, LockedRows, NoRead, Read, Rerun, analyze_read, found_others, lock_and_wait,
-            reserve_read, send_locked_rows,
+            LockFailure, Locked, LockedRows, NoRead, OtherRows, Read, Rerun, SentRows, analyze_read,
+            found_others, lock_and_wait, reserve_read, send_locked_rows,
         },
         link::{End, Link, report_failure},
         reach::{SideEffect, side_effect},
@@ -101,18 +101,21 @@ async fn return_rows(
     mut taken: LockedRows,
     autocommit: bool,
 ) -> Result<(), End> {
-    let (relayed, end, run) = send_locked_rows(link, read, &mut taken, autocommit).await?;
+    let SentRows { relayed, end, run } = send_locked_rows(link, read, &mut taken, autocommit).await?;
     let failed = relayed.failed();
     let warned = has_warnings(&end.payload, link.server.deprecates_eof());
-    let others = match failed {
-        true => Ok(false),
+    let others = if failed {
+        OtherRows::None
+    } else if warned && !read.plan.locking.plain {
         // Another key query would clear the read's warnings.
-        false if warned && !read.plan.locking.plain => Ok(true),
-        false => found_others(link, read, &relayed, &taken, run).await?,
+        OtherRows::Possible
+    } else {
+        found_others(link, read, &relayed, &taken, run).await?
     };
     let others = match others {
-        Ok(others) => others,
-        Err(error) => {
+        OtherRows::None => false,
+        OtherRows::Possible => true,
+        OtherRows::QueryFailed(error) => {
             // The rows were already sent, so the error ends the result set.
             link.client.send(&error.payload, end.sequence).await?;
             if autocommit {

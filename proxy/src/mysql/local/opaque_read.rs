@@ -11,11 +11,11 @@ use crate::{
     mysql::{
         capture::Attempt,
         isolation::Rerun,
-        link::{BEGIN, Command, End, Link, QueryResult, Relayed},
+        link::{BEGIN, Check, Command, End, HeldReply, Link, QueryResult, Relayed},
         reach::reach_of,
         settings::SETTING,
         statement::Statement,
-        transaction::{Reading, RowsRead, Transaction, WriteEntry, check_read, is_being_undone},
+        transaction::{ReadVerdict, Reading, RowsRead, Transaction, WriteEntry, check_read, is_being_undone},
     },
     net::Packet,
     txn::ClientError,
@@ -55,7 +55,10 @@ async fn read_and_await_holders(
     command: &Command,
 ) -> Result<(), End> {
     let since = link.resource.undecided.mark();
-    let Some((relayed, held, end)) = relay_buffered(link, tx, command, false).await? else { return Ok(()) };
+    let Some(HeldReply { relayed, frames: held, end }) = relay_buffered(link, tx, command, false).await?
+    else {
+        return Ok(());
+    };
     if !relayed.failed() {
         let reach = reading.rows.reach();
         let wait = reading.lock_wait(link);
@@ -83,26 +86,32 @@ pub async fn checked_autocommit_read(
     if let QueryResult::Error(error) = link.server.query_one(BEGIN).await? {
         return link.send_reply(&error.payload).await.map(answered);
     }
-    let Some((relayed, held, end)) = relay_buffered(link, tx, command, true).await? else {
+    let Some(HeldReply { relayed, frames: held, end }) = relay_buffered(link, tx, command, true).await?
+    else {
         return Ok(Attempt::Answered);
     };
     let failed = relayed.failed();
-    let mut checked =
-        if failed && reading.locks { Ok(None) } else { check_read(link, reading, since, true).await? };
-    if let Ok(None) = checked {
+    let mut checked = if failed && reading.locks {
+        ReadVerdict::Stands
+    } else {
+        check_read(link, reading, since, true).await?
+    };
+    if let ReadVerdict::Stands = checked {
         let calls = link.resource.checks_writes && reading.calls;
         let written = calls.then(|| WriteEntry::anything(reading.rows.reach().clone()));
         return finish_relayed(link, tx, written.as_slice(), held, &end, failed).await.map(answered);
     }
 
     link.roll_back().await?;
-    if checked.as_ref().is_err_and(is_being_undone) {
+    if matches!(&checked, ReadVerdict::Failed(error) if is_being_undone(error)) {
         checked = check_read(link, reading, since, false).await?;
     }
     let failure = match checked {
-        Ok(_) if reading.repeats && rerun.spend() => return Ok(Attempt::Repeat),
-        Ok(_) => ClientError::undone(SETTING, true),
-        Err(error) => reading.failure(&error),
+        ReadVerdict::Stands | ReadVerdict::Undone(_) if reading.repeats && rerun.spend() => {
+            return Ok(Attempt::Repeat);
+        }
+        ReadVerdict::Stands | ReadVerdict::Undone(_) => ClientError::undone(SETTING, true),
+        ReadVerdict::Failed(error) => reading.failure(&error),
     };
     stop_checked(link, tx, failure, true).await.map(answered)
 }
@@ -113,15 +122,16 @@ async fn relay_buffered(
     tx: &mut Transaction,
     command: &Command,
     ours: bool,
-) -> Result<Option<(Relayed, Vec<u8>, Packet)>, End> {
+) -> Result<Option<HeldReply>, End> {
     link.client.hold_up_to(BUFFER_LIMIT);
     let run = link.relay_but_end(command, ours).await;
-    let (held, (relayed, end)) = (link.client.release_whole(), run?);
+    let held = link.client.release_whole();
+    let (relayed, end) = run?;
     link.note_counts(command, relayed.failed());
     if held.is_none() {
         stop_checked(link, tx, ClientError::result_too_large(Some(SETTING)), false).await?;
     }
-    Ok(held.map(|held| (relayed, held, end)))
+    Ok(held.map(|frames| HeldReply { frames, relayed, end }))
 }
 
 /// Fails a statement whose buffered reply is dropped. Unless it was an `autocommit` one, its transaction is rolled back.
@@ -150,7 +160,7 @@ pub async fn end_read(
     if let Some(status) = relayed.outcome.status {
         link.state.server_replied(status);
     }
-    if let Err(failure) = check_writes(link, more).await? {
+    if let Check::Failed(failure) = check_writes(link, more).await? {
         link.roll_back().await?;
         tx.writes.clear();
         return Ok(link.client.send(&failure.for_whole_transaction().payload(), end.sequence).await?);

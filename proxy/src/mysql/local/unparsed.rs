@@ -17,7 +17,9 @@ use crate::{
         capture::Attempt,
         error::DEADLOCK,
         isolation::{Behavior, Rerun, Skipped},
-        link::{Command, End, Link, NO_ROWS, PendingDiagnostics, run_in_transaction},
+        link::{
+            Check, Command, End, Link, NO_ROWS, PendingDiagnostics, RunInTransaction, run_in_transaction,
+        },
         plan::Sql,
         reach::{SideEffect, reach_by, reach_of, reach_unless, side_effect},
         reserve::reserve_for_routines,
@@ -124,7 +126,7 @@ async fn run_reaching(
     }
     // It may commit the earlier writes with a statement that the proxy does not see.
     if (plan.may_be_multi_statement() || executes && unclear)
-        && let Err(failure) = check_so_far(link, tx).await?
+        && let Check::Failed(failure) = check_so_far(link, tx).await?
     {
         return link.fail(&failure).await.map(answered);
     }
@@ -143,7 +145,7 @@ async fn run_reaching(
     behavior.set_up(rerun, link, command, !tx.writes.is_clear()).await?;
     let mut run = Run { statement, reach, predicted, behavior, is_checked_at_once, searched: Vec::new() };
     if let Some(settings) = settings.filter(|_| !run.behavior.searches.is_empty()) {
-        let reserved = reserve_for_routines(link, tx, (&run.behavior.searches, settings), &run.reach);
+        let reserved = reserve_for_routines(link, tx, &run.behavior.searches, settings, &run.reach);
         let Some(searched) = Box::pin(reserved).await? else { return Ok(Attempt::Answered) };
         run.searched = searched;
     }
@@ -165,11 +167,11 @@ async fn run_reaching(
         Box::pin(skipped.hold(link)).await
     };
 
-    let sent = (rewritten.as_ref().map_or(command, |query| &query.command), hold);
+    let sent = rewritten.as_ref().map_or(command, |query| &query.command);
     if link.state.autocommits() {
-        run.in_autocommit(link, tx, sent, rerun).await
+        run.in_autocommit(link, tx, sent, hold, rerun).await
     } else {
-        run.in_transaction(link, tx, sent, rerun).await
+        run.in_transaction(link, tx, sent, hold, rerun).await
     }
 }
 
@@ -222,7 +224,8 @@ impl Run<'_> {
         &self,
         link: &mut Link,
         tx: &mut Transaction,
-        (sent, hold): (&Command, Option<Hold>),
+        sent: &Command,
+        hold: Option<Hold>,
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
         let buffers =
@@ -268,7 +271,8 @@ impl Run<'_> {
         &self,
         link: &mut Link,
         tx: &mut Transaction,
-        (sent, hold): (&Command, Option<Hold>),
+        sent: &Command,
+        hold: Option<Hold>,
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
         let command = &self.statement.command;
@@ -285,7 +289,7 @@ impl Run<'_> {
         }
         let (run, _) = Hold::run_while_held(hold, run_in_transaction(link, sent, reads_settings)).await;
         let held = if buffers { link.client.release_whole() } else { Some(Vec::new()) };
-        let (relayed, end, passed) = run?;
+        let RunInTransaction { relayed, end, has_autocommitted } = run?;
         let Some(held) = held else {
             let failure = ClientError::result_too_large(Some(SETTING));
             return fail_all(link, tx, failure).await.map(|()| Attempt::Answered);
@@ -299,7 +303,7 @@ impl Run<'_> {
         }
         let failed = relayed.failed();
         link.note_counts(command, failed);
-        let written = if passed || failed && one && !more {
+        let written = if has_autocommitted || failed && one && !more {
             Vec::new()
         } else {
             self.entries(link, tx, &end.payload).await

@@ -162,7 +162,7 @@ impl<C: Catalog> Planner<'_, C> {
             return Err(refused(why));
         }
         let place = |column: usize| names.iter().position(|name| table.column(name) == Some(column));
-        let column = |at: usize, pins: bool| self.column(table, text, &rows, (at, place(at)), pins);
+        let column = |at: usize, pins: bool| self.column(table, text, &rows, at, place(at), pins);
         let mut keys = Vec::new();
         let mut columns = BTreeMap::new();
         // If every row gets a new number, the rows can be found by it.
@@ -253,7 +253,8 @@ impl<C: Catalog> Planner<'_, C> {
         table: &Table,
         text: &Text<'_>,
         rows: &[&Row],
-        (column, place): (usize, Option<usize>),
+        column: usize,
+        place: Option<usize>,
         pins: bool,
     ) -> Result<Column, String> {
         let write = text.write;

@@ -428,8 +428,8 @@ impl Plan {
     }
 
     /// Whether no part of a multi-statement writes or ends a transaction, except through what it calls.
-    pub fn is_quiet(&self, has_writes: bool, tables_locked: bool) -> bool {
-        classify::is_quiet(self.text(), self.mode, has_writes, tables_locked)
+    pub fn needs_no_split(&self, has_writes: bool, tables_locked: bool) -> bool {
+        classify::needs_no_split(self.text(), self.mode, has_writes, tables_locked)
     }
 
     /// Whether the text evaluates the queries and calls in it. DDL does so only to fill a table.

@@ -19,7 +19,8 @@ use std::{collections::BTreeSet, time::Instant};
 pub async fn reserve_for_routines(
     link: &mut Link,
     tx: &mut Transaction,
-    (searches, settings): (&BTreeSet<Search>, &Settings),
+    searches: &BTreeSet<Search>,
+    settings: &Settings,
     reach: &Reach,
 ) -> Result<Option<Vec<WriteEntry>>, End> {
     let (Reach::Tables(tables), true) = (reach, may_reserve(link, tx)) else {

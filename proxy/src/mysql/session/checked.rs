@@ -9,11 +9,11 @@ use crate::{
     mysql::{
         capture::Attempt,
         isolation::{Rerun, Restart},
-        link::{End, Link},
+        link::{Check, End, Link},
         local::stop_checked,
         settings::SETTING,
         statement::{Route, Statement},
-        transaction::{Reading, Sources, Transaction, check_read, check_sources, renew_sources},
+        transaction::{ReadVerdict, Reading, Sources, Transaction, check_read, check_sources, renew_sources},
     },
     txn::ClientError,
     wire::mysql::packet,
@@ -62,7 +62,7 @@ impl Session {
         // A write first waits for the writers of the rows that it reads.
         if reading.writes {
             self.tx.sources = Some(Sources::Unchecked(Box::new(reading.rows.clone()), None));
-            if let Err(error) = renew_sources(&mut self.link, &mut self.tx).await? {
+            if let ReadVerdict::Failed(error) = renew_sources(&mut self.link, &mut self.tx).await? {
                 return self.fail_checked(reading.failure(&error), autocommit).await;
             }
         }
@@ -82,18 +82,18 @@ impl Session {
 
         // Check what it has read.
         let verdict = match held.get(packet::HEADER) {
-            Some(0xff) => Ok(()),
+            Some(0xff) => Check::Passed,
             // A write that autocommits has had its sources checked by its commit.
-            _ if reading.writes && autocommit => Ok(()),
+            _ if reading.writes && autocommit => Check::Passed,
             _ if reading.writes => check_sources(link, tx).await?,
             // In a transaction a read cannot be repeated, because the snapshot is fixed.
             _ => match check_read(link, reading, since, !autocommit).await? {
-                Ok(None) => Ok(()),
-                Ok(Some(_)) => {
+                ReadVerdict::Stands => Check::Passed,
+                ReadVerdict::Undone(_) => {
                     tx.sources = (!reading.calls).then_some(Sources::Undone);
-                    Err(ClientError::undone(SETTING, autocommit))
+                    Check::Failed(ClientError::undone(SETTING, autocommit))
                 }
-                Err(error) => Err(reading.failure(&error)),
+                ReadVerdict::Failed(error) => Check::Failed(reading.failure(&error)),
             },
         };
         let restart = restart.as_ref().filter(|_| link.server.xa().is_none());
@@ -101,8 +101,8 @@ impl Session {
         let repeats = was_undone && (autocommit || restart.is_some()) && reading.repeats && rerun.spend();
         if !repeats {
             return match verdict {
-                Ok(()) => Ok(link.client.write(&held).await.map(|()| Attempt::Answered)?),
-                Err(failure) => self.fail_checked(failure, autocommit).await,
+                Check::Passed => Ok(link.client.write(&held).await.map(|()| Attempt::Answered)?),
+                Check::Failed(failure) => self.fail_checked(failure, autocommit).await,
             };
         }
 

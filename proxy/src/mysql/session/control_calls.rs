@@ -37,7 +37,8 @@ impl Session {
                     &mut self.control_results,
                     value,
                     column,
-                    (binary, control.function == Function::JoinLocal),
+                    binary,
+                    control.function == Function::JoinLocal,
                 )
                 .await
             }

@@ -116,7 +116,7 @@ impl Session {
                     .server
                     .interrupts
                     .gate_opened((gate, self.tx.binding.write_log.clone()), wait.clone());
-                let watch = PreparedWait::watch(wait, &resource.backend, (id, xid), self.link.lock_wait());
+                let watch = PreparedWait::watch(wait, &resource.backend, id, xid, self.link.lock_wait());
                 // `select!` would move this large future.
                 let run = std::pin::pin!(async {
                     let attempt = self.follow(route, statement, rerun).await?;

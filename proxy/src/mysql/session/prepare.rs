@@ -56,7 +56,7 @@ pub async fn prepare(
     let untagged = sql.text().slice(sql.body());
     match comments.filter(|_| sql.plan.is_one_statement() && !may_carry_xid(&untagged)) {
         Some(comments) => prepare_shared(link, tx, untagged, &sql.plan, comments).await,
-        None => relay(link, tx, instead.as_ref().unwrap_or(command), (sql, control, carried)).await.map(drop),
+        None => relay(link, tx, instead.as_ref().unwrap_or(command), sql, control, carried).await.map(drop),
     }
 }
 
@@ -101,18 +101,20 @@ async fn relay(
     link: &mut Link,
     tx: &mut Transaction,
     command: &Command,
-    (sql, control, carried): (Sql, Option<Control>, Carried),
+    sql: Sql,
+    control: Option<Control>,
+    carried: Carried,
 ) -> Result<Option<u32>, End> {
     let relayed = link.relay(command).await?;
     if let Some(code) = relayed.outcome.error {
         tx.check_after_error(link, code).await?;
     }
-    let Some(prepared @ (id, _)) = relayed.outcome.prepared else { return Ok(None) };
+    let Some((id, params)) = relayed.outcome.prepared else { return Ok(None) };
     // After a billion statements the server's ids reach the handles.
     if link.statements.is_handle(id) {
         return Err(End::Done);
     }
-    link.statements.prepared(prepared, sql, (control, carried, link.settings.epochs()));
+    link.statements.prepared(id, params, sql, control, carried, link.settings.epochs());
     Ok(Some(id))
 }
 
@@ -135,7 +137,7 @@ async fn prepare_shared(
         None => {
             link.client.hold();
             let sql = link.read_sql(text.clone());
-            let prepared = relay(link, tx, &preparing(&text), (sql, None, Carried::default())).await;
+            let prepared = relay(link, tx, &preparing(&text), sql, None, Carried::default()).await;
             let reply = link.client.release();
             let Some(id) = prepared? else { return Ok(link.client.write(&reply).await?) };
             link.statements.share(id, &text, reply, comments, source);

@@ -8,7 +8,7 @@ use crate::{
     config::Isolation,
     mysql::{
         isolation::only_locks,
-        link::{End, Link, QueryResult},
+        link::{End, Link, QueryResult, Stop},
         plan::{Plan, ReadKind},
         reach::{calls_writers, reach_of},
         settings::{SETTING, Settings},
@@ -116,10 +116,12 @@ pub async fn plan_check(
             return Ok(None);
         }
     }
-    let wants = wanted_isolation(link, reads).await?;
-    if let Ok(Isolation::ReadUncommitted | Isolation::ReadSpeculative) = wants {
-        return Ok(None);
-    }
+    let invalid_setting = match wanted_isolation(link, reads).await {
+        Ok(Isolation::ReadUncommitted | Isolation::ReadSpeculative) => return Ok(None),
+        Ok(Isolation::ReadCommitted) => None,
+        Err(Stop::Refused(failure)) => Some(failure),
+        Err(Stop::End(end)) => return Err(end.into()),
+    };
 
     // Find out what the statement returns, under the session's real settings.
     let uncheckable = |what: &str| Err(ClientError::uncheckable(SETTING, what).into());
@@ -129,7 +131,7 @@ pub async fn plan_check(
     let settings = link.settings().await?;
     let sql = link.sql_under(&statement.sql, &settings);
     let plan = &*sql.plan;
-    if let Err(failure) = wants {
+    if let Some(failure) = invalid_setting {
         // With an invalid value the client must still be able to SET it again and to end its transaction.
         let reads = plan.facts().returns != ReadKind::Other && !plan.starts_with(&["SET"]);
         return if reads { Err(failure.into()) } else { Ok(None) };
@@ -191,16 +193,17 @@ pub async fn plan_check(
 }
 
 /// The session's isolation. It is queried again whenever the settings may have changed.
-async fn wanted_isolation(link: &mut Link, reads: &mut Reads) -> Result<Result<Isolation, ClientError>, End> {
+async fn wanted_isolation(link: &mut Link, reads: &mut Reads) -> Result<Isolation, Stop> {
     let settings = link.settings().await?;
     if let Some((of, known)) = &reads.known
         && Arc::ptr_eq(of, &settings)
     {
-        return Ok(known.clone());
+        return Ok(known.clone()?);
     }
     let level = if link.mysql.is_mariadb() { "@@tx_isolation" } else { "@@transaction_isolation" };
-    let result = link.server.query_one(&format!("SELECT {SETTING}, {level} LIMIT 1")).await?;
-    let QueryResult::Rows(_) = result else { return Err(End::Done) };
+    let result =
+        link.server.query_one(&format!("SELECT {SETTING}, {level} LIMIT 1")).await.map_err(End::from)?;
+    let QueryResult::Rows(_) = result else { return Err(End::Done.into()) };
     let set = Isolation::parse(SETTING, result.text(0).as_deref());
     let wants = match set.map(|set| set.unwrap_or(link.resource.rules.isolation)) {
         Err(why) => Err(ClientError::invalid_value(&why)),
@@ -213,5 +216,5 @@ async fn wanted_isolation(link: &mut Link, reads: &mut Reads) -> Result<Result<I
         Ok(wants) => Ok(wants),
     };
     reads.known = Some((settings, wants.clone()));
-    Ok(wants)
+    Ok(wants?)
 }

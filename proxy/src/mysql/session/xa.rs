@@ -6,7 +6,7 @@
 use super::halt::Halt;
 use crate::mysql::{
     global::{own_results, start_xa},
-    link::{End, Link, Stop},
+    link::{Check, End, Link, Stop},
     local::check_so_far,
     plan::{Commits, Facts, Kind, Plan},
     statement::{Body, Statement, is_never_captured},
@@ -103,7 +103,9 @@ async fn commit_xa(link: &mut Link, tx: &mut Transaction) -> Result<(), Stop> {
     if link.server.xa().is_none() {
         return Ok(());
     }
-    check_so_far(link, tx).await??;
+    if let Check::Failed(failure) = check_so_far(link, tx).await? {
+        return Err(failure.into());
+    }
     let end = link.server.xa().map(|xa| xa.end(false, false)).unwrap_or_default();
     let results = link
         .server

@@ -8,7 +8,7 @@ use crate::{
     config::Isolation,
     isolation::speculative::{CommitCheck, Coverage, Failure, StartedRead, Unexamined},
     mysql::{
-        link::{End, Link},
+        link::{Check, End, Link},
         plan::{Kind, Plan, Role},
         reserve::{WaitError, fail_wait},
         statement::Statement,
@@ -79,7 +79,7 @@ pub async fn before_statement(
         && matches!(plan.facts().kind, Kind::Commits(_) | Kind::Ddl(_) | Kind::Unparsed | Kind::XaEnd)
         && (tx.reads.may_have_written || tx.recorded() > 0)
         && link.state.aborted().is_none()
-        && let Err(failure) = Box::pin(check(link, tx, CommitCheck::Final, true)).await?
+        && let Check::Failed(failure) = Box::pin(check(link, tx, CommitCheck::Final, true)).await?
     {
         // A COMMIT that fails ends its transaction.
         let has_ended = matches!(role, Role::Commit | Role::Begin);
@@ -149,7 +149,9 @@ async fn prepare_for_undecided_rows(
 ) -> Result<Coverage, WaitError> {
     if tx.reads.log.is_full() {
         // Without a leader the reads stay in the log, and the commit tries again.
-        let _ = examine(link, &mut tx.reads, true).await?;
+        if let Err(Unexamined::Stop(end)) = examine(link, &mut tx.reads, true).await {
+            return Err(end.into());
+        }
     }
     let is_autocommit = link.state.autocommits();
     if !SessionReader::before_statement(link, &mut tx.reads).is_serializable().await? || is_autocommit {
@@ -247,7 +249,7 @@ async fn prepare_write(
         let mut reader = SessionReader { link, variables, first_read: None, may_query: true };
         log.note_save(&resource.undecided, &mut reader, &update, tx.binding.xid()).await?;
     }
-    if let Err(failure) = check(link, tx, CommitCheck::Early, true).await? {
+    if let Check::Failed(failure) = check(link, tx, CommitCheck::Early, true).await? {
         let is_autocommit = link.state.autocommits();
         return fail(link, tx, failure, is_autocommit).await.map(ControlFlow::Break);
     }
@@ -261,42 +263,44 @@ async fn prepare_write(
     Ok(ControlFlow::Continue(()))
 }
 
-/// Checks an autocommit write that has run. After the inner `Err`, it must be rolled back.
-pub async fn before_commit(link: &mut Link, tx: &mut Transaction) -> Result<Result<(), ClientError>, End> {
+/// Checks an autocommit write that has run. If the check fails, it must be rolled back.
+pub async fn before_commit(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
     log_running_write(link, tx);
     if !tx.reads.log.concerns_commit() {
-        return Ok(Ok(()));
+        return Ok(Check::Passed);
     }
     Box::pin(check(link, tx, CommitCheck::Final, false)).await
 }
 
+/// Finds the undecided transactions whose changes the logged reads may have seen.
 async fn examine(
     link: &mut Link,
     reads: &mut SpeculativeReads,
     may_query: bool,
-) -> Result<Result<(), Failure>, End> {
+) -> Result<(), Unexamined<End>> {
     let resource = link.resource.clone();
     let SpeculativeReads { log, variables, first_read, .. } = reads;
     let mut reader = SessionReader { link, variables, first_read: first_read.as_deref(), may_query };
-    match log.examine(&resource.undecided, &mut reader).await {
-        Ok(()) => Ok(Ok(())),
-        Err(Unexamined::NoLeader(error)) => Ok(Err(Failure::Unchecked(error.into()))),
-        Err(Unexamined::Stop(end)) => Err(end),
-    }
+    log.examine(&resource.undecided, &mut reader).await
 }
 
+/// Examines the logged reads, and then checks the transactions that they depend on.
 async fn check(
     link: &mut Link,
     tx: &mut Transaction,
     when: CommitCheck,
     may_query: bool,
-) -> Result<Result<(), ClientError>, End> {
+) -> Result<Check, End> {
     let xid = tx.xid();
-    let mut checked = examine(link, &mut tx.reads, may_query).await?;
-    if checked.is_ok() {
-        checked = tx.reads.log.check(&mut link.lock_check(xid), when).await;
-    }
-    Ok(checked.map_err(|failure| ClientError::dependency(xid, &failure)))
+    let checked = match examine(link, &mut tx.reads, may_query).await {
+        Ok(()) => tx.reads.log.check(&mut link.lock_check(xid), when).await,
+        Err(Unexamined::NoLeader(error)) => Err(Failure::Unchecked(error.into())),
+        Err(Unexamined::Stop(end)) => return Err(end),
+    };
+    Ok(match checked {
+        Ok(()) => Check::Passed,
+        Err(failure) => Check::Failed(ClientError::dependency(xid, &failure)),
+    })
 }
 
 /// Rolls the local transaction back, and sends the error. Unless the client takes it as `ended`, its later statements in a global

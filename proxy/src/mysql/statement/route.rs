@@ -144,7 +144,7 @@ pub fn route(statement: &Statement, state: RouteState<'_>) -> Route {
                     in_local(statement, state, false)
                 }
                 Inspection::Full if state.unreadable.is_some() => Route::Unparsed,
-                Inspection::Full if plan.is_quiet(state.has_writes, state.tables_locked) => {
+                Inspection::Full if plan.needs_no_split(state.has_writes, state.tables_locked) => {
                     Route::BySideEffect(Box::new([RELAY, in_local(statement, state, true)]))
                 }
                 Inspection::Full => in_local(statement, state, true),

@@ -12,7 +12,7 @@ mod used_tables;
 mod write_set;
 
 pub use beginning::Beginning;
-pub use rows_read::{Reading, RowsRead, Sources, check_read, is_being_undone};
+pub use rows_read::{ReadVerdict, Reading, RowsRead, Sources, check_read, is_being_undone};
 pub use sources::{check_sources, renew_sources};
 pub use speculative_reads::{LoggedStatement, PreparedStatement, SessionVariables, SpeculativeReads};
 pub use state::Transaction;

@@ -79,28 +79,41 @@ impl RowsRead {
         self.rows.reach()
     }
 
-    /// Waits until the writers of these rows are decided. `Some`: one was undone after the mark `since`, and the next read
-    /// needs this mark. With `holds_rows` it does not wait for an undo.
+    /// Waits until the writers of these rows are decided, and reports whether one was undone after the mark `since`.
+    /// A session that `holds_rows` does not wait for an undo, which may need its row locks.
     pub async fn await_writers(
         &self,
         link: &mut Link,
-        (xid, since): (Option<Xid>, Option<UndoMark>),
+        xid: Option<Xid>,
+        since: Option<UndoMark>,
         holds_rows: bool,
         wait: Duration,
-    ) -> Result<Result<Option<UndoMark>, CallError>, End> {
+    ) -> Result<ReadVerdict, End> {
         let Ok(writers) = match self.images.clone() {
             Some(mut images) => {
-                Box::pin(self.rows.writers(&link.resource.undecided, (xid, since), &mut images)).await
+                Box::pin(self.rows.writers(&link.resource.undecided, xid, since, &mut images)).await
             }
             None => Ok(Writers::ANY),
         };
         let check = ReadCheck { reach: self.reach(), since, holds_rows, writers };
         match link.lock_check(xid).read(check, wait).await {
-            Ok(undone) => Ok(Ok(undone)),
-            Err(CheckError::Call(error) | CheckError::Unskippable(error)) => Ok(Err(*error)),
+            Ok(None) => Ok(ReadVerdict::Stands),
+            Ok(Some(mark)) => Ok(ReadVerdict::Undone(mark)),
+            Err(CheckError::Call(error) | CheckError::Unskippable(error)) => Ok(ReadVerdict::Failed(*error)),
             Err(CheckError::ClientGone) => Err(End::Done),
         }
     }
+}
+
+/// The outcome of the wait for the writers of the rows that a statement has read.
+#[must_use]
+pub enum ReadVerdict {
+    /// No writer was undone, so the result may be sent.
+    Stands,
+    /// A writer was undone. The check of the statement's next run needs this mark.
+    Undone(UndoMark),
+    /// The wait has failed, for example with a timeout.
+    Failed(CallError),
 }
 
 /// Whether the conflict is with a transaction that is rolling back.
@@ -144,15 +157,15 @@ impl Reading {
     }
 }
 
-/// `Ok(None)`: the result may be sent. `Ok(Some)`: its rows may have been undone.
+/// Waits for the writers of the rows that this read has returned.
 pub async fn check_read(
     link: &mut Link,
     reading: &Reading,
     since: Option<UndoMark>,
     holds_rows: bool,
-) -> Result<Result<Option<UndoMark>, CallError>, End> {
+) -> Result<ReadVerdict, End> {
     let wait = reading.lock_wait(link);
-    reading.rows.await_writers(link, (reading.xid, since), holds_rows, wait).await
+    reading.rows.await_writers(link, reading.xid, since, holds_rows, wait).await
 }
 
 /// What the running write reads. If it autocommits, that is checked before its commit.

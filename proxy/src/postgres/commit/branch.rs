@@ -73,7 +73,8 @@ struct LocalCommit<'a> {
 pub async fn commit_branch(
     link: &mut Link,
     txn: &mut Transaction,
-    (xid, branch): (Xid, Branch),
+    xid: Xid,
+    branch: Branch,
     commit: Option<&[u8]>,
 ) -> Result<Committed, End> {
     txn.binding.set_paused(true);

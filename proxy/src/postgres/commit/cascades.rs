@@ -96,15 +96,25 @@ fn first_level(branch: &Branch, after: &AfterImages) -> Level {
     level
 }
 
-/// The parents for which a foreign key acted: those that are gone, and those whose referenced values changed.
-fn acted<'c>(table: &Table, reference: &Reference, changed: &'c [Changed]) -> [Vec<&'c Captured>; 2] {
+/// The parent rows for which a foreign key has cascaded, as they were before.
+struct ChangedParents<'c> {
+    gone: Vec<&'c Captured>,
+    /// The parents whose referenced values have changed.
+    updated: Vec<&'c Captured>,
+}
+
+/// Selects the rows whose change makes this foreign key cascade.
+fn changed_parents<'c>(table: &Table, reference: &Reference, changed: &'c [Changed]) -> ChangedParents<'c> {
     let columns: Vec<usize> = reference.columns.iter().filter_map(|(_, own)| table.column(own)).collect();
     let differs = |was: &Captured, now: &Captured| columns.iter().any(|at| was.row.0[*at] != now.row.0[*at]);
     let gone = changed.iter().filter(|(_, now)| now.is_none());
     let updated = changed
         .iter()
         .filter(|(was, now)| reference.on_update && now.as_ref().is_some_and(|now| differs(was, now)));
-    [gone.map(|(was, _)| was).collect(), updated.map(|(was, _)| was).collect()]
+    ChangedParents {
+        gone: gone.map(|(was, _)| was).collect(),
+        updated: updated.map(|(was, _)| was).collect(),
+    }
 }
 
 /// Adds the cascaded rows to the branch. Returns false, and adds nothing, unless they explain all counted changes.
@@ -114,14 +124,15 @@ pub async fn follow_cascades(
     branch: &mut Branch,
     after: &mut AfterImages,
 ) -> Result<bool, CommitError> {
-    let (mut children, mut order) = (BTreeMap::<String, Child>::new(), Vec::new());
+    let mut children = BTreeMap::<String, Child>::new();
+    let mut order = Vec::new();
     let mut level = first_level(branch, after);
     while !level.is_empty() {
         for (parent, changed) in std::mem::take(&mut level).into_values() {
             let Ok(table) = &parent.table else { continue };
             for reference in &parent.cascades {
-                let parents = acted(table, reference, &changed);
-                if parents.iter().all(Vec::is_empty) {
+                let parents = changed_parents(table, reference, &changed);
+                if parents.gone.is_empty() && parents.updated.is_empty() {
                     continue;
                 }
                 let entry = backend.entry(reference.oid).await.map_err(CommitError::Backend)?;
@@ -141,7 +152,7 @@ pub async fn follow_cascades(
                         place.insert(child)
                     }
                 };
-                let found = follow(link, backend, (&parent, parents), reference, child).await?;
+                let found = follow(link, backend, &parent, parents, reference, child).await?;
                 if !found.is_empty() && !entry.cascades.is_empty() {
                     level
                         .entry(entry.name.clone())
@@ -165,7 +176,8 @@ pub async fn follow_cascades(
 async fn follow(
     link: &mut Link,
     backend: &Postgres,
-    (parent, [gone, updated]): (&Entry, [Vec<&Captured>; 2]),
+    parent: &Entry,
+    ChangedParents { gone, updated }: ChangedParents<'_>,
     reference: &Reference,
     child: &mut Child,
 ) -> Result<Vec<Changed>, CommitError> {

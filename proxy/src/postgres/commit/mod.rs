@@ -43,7 +43,7 @@ pub async fn commit_writes(
     let _suspended = link.server.cancellable.suspend().await;
     txn.writes.add_evidence_to(&mut branch);
     let committed = match txn.binding.xid() {
-        Some(xid) => commit_branch(link, txn, (xid, branch), commit).await?,
+        Some(xid) => commit_branch(link, txn, xid, branch, commit).await?,
         None => commit_checked(link, txn, branch, commit).await?,
     };
     txn.reservations.release();

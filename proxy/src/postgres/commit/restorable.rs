@@ -34,7 +34,7 @@ pub async fn check_restorable(
                 ));
             }
         }
-        for (row, parent) in find_orphans(backend, (branch, entry), &rows).await? {
+        for (row, parent) in find_orphans(backend, branch, entry, &rows).await? {
             if entry.suppressible_foreign_keys.is_none() {
                 let row = &row.key.shown;
                 return refused(format!(
@@ -84,7 +84,8 @@ fn restored<'b>(branch: &'b Branch, after: &'b AfterImages, table: usize) -> Vec
 /// The rows whose foreign key the undo will write although it references nothing, each with the parent table.
 async fn find_orphans<'b>(
     backend: &Postgres,
-    (branch, entry): (&Branch, &Entry),
+    branch: &Branch,
+    entry: &Entry,
     rows: &[Images<'b>],
 ) -> Result<Vec<(&'b Captured, String)>, CommitError> {
     let (Ok(table), mut orphans) = (&entry.table, Vec::new()) else { return Ok(Vec::new()) };

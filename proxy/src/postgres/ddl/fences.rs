@@ -78,7 +78,7 @@ impl Fences {
             };
             self.raised_after = link.block.ends();
             let text = backend_of(&link.resource).call_of(oid).await?;
-            return Box::pin(self.raise_one(link, txn, (Need::Call, &text), (true, begins_batch))).await;
+            return Box::pin(self.raise_one(link, txn, Need::Call, &text, true, begins_batch)).await;
         }
         let needs = fences_needed(link, statements);
         if !needs.is_empty() || statements.iter().any(|statement| may_have_ddl(link, statement)) {
@@ -94,7 +94,7 @@ impl Fences {
                 Vec::from_iter(statements.iter().map(|one| one.plan.definition.fenced_names.as_str()))
                     .join("; ");
             for need in needs {
-                Box::pin(self.raise_one(link, txn, (need, &names), (tag != b'P', begins_batch))).await?;
+                Box::pin(self.raise_one(link, txn, need, &names, tag != b'P', begins_batch)).await?;
             }
         }
         // The fence of a procedure that commits covers its DDL.
@@ -110,8 +110,10 @@ impl Fences {
         &mut self,
         link: &mut Link,
         txn: &mut Transaction,
-        (need, text): (Need, &str),
-        (runs, begins_batch): (bool, bool),
+        need: Need,
+        text: &str,
+        runs: bool,
+        begins_batch: bool,
     ) -> Result<(), Stop> {
         let resource = link.resource.clone();
         let backend = backend_of(&resource);

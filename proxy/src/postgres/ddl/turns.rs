@@ -86,7 +86,7 @@ impl Turns {
                 () = &mut cancelled => return Ok(false),
             }
         }
-        let stop = (session.interrupt(), Victim::Transaction);
+        let interrupt = session.interrupt();
         let taken = match kind {
             Kind::Additive if is_alone => tokio::select! {
                 () = queued.await_open_transactions(wait) => Ok(true),
@@ -97,8 +97,12 @@ impl Turns {
                 () = cancelled => Ok(false),
             },
             // The database is drained as far as it will be.
-            Kind::Additive => queued.fence(Duration::ZERO, stop, cancelled).await.or(Ok(true)),
-            Kind::LocksTables | Kind::ChangesParts => queued.fence(wait, stop, cancelled).await,
+            Kind::Additive => {
+                queued.fence(Duration::ZERO, interrupt, Victim::Transaction, cancelled).await.or(Ok(true))
+            }
+            Kind::LocksTables | Kind::ChangesParts => {
+                queued.fence(wait, interrupt, Victim::Transaction, cancelled).await
+            }
         };
         if queued.fenced().is_none() {
             queued.run_online();
@@ -117,7 +121,7 @@ impl Turns {
         if !is_due || !wanted.is_computed && !is_enlisted(resource, &wanted.family).await {
             return;
         }
-        let closure = Closure::new(&resource.coordinator, (resource.backend.name(), link.server.id), [FENCE]);
+        let closure = Closure::new(&resource.coordinator, resource.backend.name(), link.server.id, [FENCE]);
         let closure = self.database.insert(closure);
         let limit = wait.min(if wanted.is_computed { BRIEF_CLOSURE } else { OPTIONAL_WAIT });
         let begun = Instant::now();

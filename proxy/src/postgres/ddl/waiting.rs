@@ -92,7 +92,7 @@ async fn await_tables(
     // The server would make it wait for the table's lock without a limit, unless the session has set one.
     let default = link.resource.lock_wait;
     let limit = |timeout| if timeout < default { timeout } else { MAX_WAIT };
-    await_keys(link, txn, Some(xid), keys.clone(), (Instant::now(), limit), place).await?;
+    await_keys(link, txn, Some(xid), keys.clone(), Instant::now(), limit, place).await?;
     txn.reservations.enter_tables(xid, keys);
     Ok(())
 }

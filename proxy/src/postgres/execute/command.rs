@@ -27,7 +27,7 @@ pub async fn run_command(
         Command::ResetAll => reset_all(link, txn, statement, frame).await,
         Command::DiscardAll => discard_all(link, txn, statement, frame).await,
         Command::OnSessionObject(object, refusal) => {
-            Box::pin(run_on_session_object(link, txn, (object, refusal), execution)).await
+            Box::pin(run_on_session_object(link, txn, object, refusal, execution)).await
         }
         Command::Begin => begin_block(link, frame),
         Command::Commit { chain } => run_commit(link, txn, frame, chain).await,

@@ -18,7 +18,8 @@ const IS_NOT_PERMANENT: &str = "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_catalo
 pub async fn run_on_session_object(
     link: &mut Link,
     txn: &mut Transaction,
-    (object, refusal): (SessionObject, &Unsupported),
+    object: SessionObject,
+    refusal: &Unsupported,
     execution: &Execution,
 ) -> Result<(), Stop> {
     let statement = &execution.statement;

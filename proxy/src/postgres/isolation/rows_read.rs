@@ -40,12 +40,8 @@ impl RowsRead<'_> {
         let wait = link.lock_wait();
         let writers = match execution {
             Some(execution) => {
-                rows.writers(
-                    &resource.undecided,
-                    (xid, since),
-                    &mut InSession { link, txn, execution, place },
-                )
-                .await?
+                rows.writers(&resource.undecided, xid, since, &mut InSession { link, txn, execution, place })
+                    .await?
             }
             None => Writers::ANY,
         };

@@ -32,7 +32,8 @@ pub fn passage_of(
     txn: &Transaction,
     reads: &Reads,
     about: &Subject,
-    (tag, body): (u8, &[u8]),
+    tag: u8,
+    body: &[u8],
     rest: &[u8],
 ) -> Passage {
     let [statement] = about.statements() else { return Passage::Intercept };

@@ -245,7 +245,7 @@ impl Waiter for Waiting<'_> {
         let xid = self.txn.binding.xid();
         let place = Place::before_statement(self.link);
         let limit = |timeout| kind.limit(timeout);
-        await_keys(self.link, self.txn, xid, locks, (self.begun, limit), place).await
+        await_keys(self.link, self.txn, xid, locks, self.begun, limit, place).await
     }
 
     /// If the transaction keeps its snapshot, it cannot see a row that an undo has brought back.

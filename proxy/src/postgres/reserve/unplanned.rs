@@ -93,7 +93,7 @@ impl<'s> Unplanned<'s> {
         if !locks.is_empty() {
             let InSession { link, txn, .. } = &mut trial.session;
             txn.reservations.request_again(&locks);
-            await_keys(link, txn, xid, locks, (begun, |timeout| Wait::Hidden.limit(timeout)), place).await?;
+            await_keys(link, txn, xid, locks, begun, |timeout| Wait::Hidden.limit(timeout), place).await?;
             check.restart(&resource.undecided, &mut trial).await?;
             let InSession { link, txn, .. } = &mut trial.session;
             if txn.is_at_start(link) {

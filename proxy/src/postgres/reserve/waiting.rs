@@ -34,7 +34,8 @@ pub async fn await_keys(
     txn: &mut Transaction,
     xid: Option<Xid>,
     locks: Locks,
-    (begun, limit): (Instant, impl FnOnce(Duration) -> Duration),
+    begun: Instant,
+    limit: impl FnOnce(Duration) -> Duration,
     place: Place,
 ) -> Result<bool, Stop> {
     let cancelled = link.server.cancellable.cancelled();

@@ -78,7 +78,7 @@ impl Session {
             link.flush_reply().await?;
         }
         let open = link.block.is_explicit() || txn.writes.branch.is_some();
-        let quiet = !open && link.pipeline.is_empty() && !link.skips();
+        let is_idle = !open && link.pipeline.is_empty() && !link.skips();
         if link.pipeline.is_empty() && !link.batch.awaits_sync() {
             txn.binding.show(Phase::idle(open));
         }
@@ -105,7 +105,7 @@ impl Session {
                 link.client.write(&frame).await?;
                 Ok(None)
             }
-            () = txn.binding.may_close(stop), if quiet => Err(End::Stopping),
+            () = txn.binding.may_close(stop), if is_idle => Err(End::Stopping),
             () = txn.binding.rolled_back(), if open && link.block.abort_reason().is_none() => {
                 abort_for_global_rollback(link, txn).await.map(|()| None)
             }
@@ -168,7 +168,7 @@ impl Session {
         let wait = PreparedWait::new(&resource.backend, &gate);
         self.link.pipeline.open_gate((gate, self.txn.binding.write_log.clone()), wait.clone());
         let watch =
-            PreparedWait::watch(wait, &resource.backend, (self.link.server.id, xid), self.link.lock_wait());
+            PreparedWait::watch(wait, &resource.backend, self.link.server.id, xid, self.link.lock_wait());
         tokio::select! {
             biased;
             done = async {

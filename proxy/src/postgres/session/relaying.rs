@@ -78,7 +78,14 @@ impl Session {
             let about = link.subject_of(tag, body, link.syntax_in_pipeline(), known);
             let is_for_proxy = (has_sql || names_statement) && concerns_handle(link, &about, body)
                 || has_sql
-                    && !admit_to_relay(link, txn, relay, reads, &about, (tag, body), &arrived[length..]);
+                    && !admit_to_relay(
+                        link,
+                        txn,
+                        relay,
+                        reads,
+                        &about,
+                        Arrival { tag, body, rest: &arrived[length..] },
+                    );
             if is_for_proxy {
                 link.left_by_relay = Some(about);
                 return Ok(true);
@@ -89,7 +96,7 @@ impl Session {
                 } else if link.block.parse_received() {
                     txn.snapshot_begins(&link.resource);
                 }
-                note_relayed_reads(link, txn, &about, (tag, body), relay.pending.readies());
+                note_relayed_reads(link, txn, &about, tag, body, relay.pending.readies());
             } else if tag == b'C' {
                 // No remembered statement has a name over the limit.
                 link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));
@@ -195,7 +202,7 @@ impl Session {
             follow_relayed(&mut link.block, &mut link.statements, txn, message.tag, about);
             txn.note_snapshot(link, about.block_role());
             if !self.reads.is_enabled() {
-                note_relayed_reads(link, txn, about, (message.tag, message.body()), 0);
+                note_relayed_reads(link, txn, about, message.tag, message.body(), 0);
             }
         }
         link.server.packets.write(&message.frame).await?;
@@ -222,15 +229,23 @@ impl Session {
     }
 }
 
-/// Whether a Query, Parse or Bind may be relayed. If so, its tag and its unchecked write are recorded. `rest` has arrived after it.
+/// A client's message in the read buffer.
+struct Arrival<'b> {
+    /// The message's type, such as `Q`.
+    tag: u8,
+    body: &'b [u8],
+    /// The bytes that have arrived after the message.
+    rest: &'b [u8],
+}
+
+/// Whether a Query, Parse or Bind may be relayed. If so, its tag and its unchecked write are recorded.
 fn admit_to_relay(
     link: &Link,
     txn: &mut Transaction,
     relay: &Relay,
     reads: &Reads,
     about: &Subject,
-    (tag, body): (u8, &[u8]),
-    rest: &[u8],
+    Arrival { tag, body, rest }: Arrival<'_>,
 ) -> bool {
     if about.statements().iter().any(|statement| needs_interception(link, txn, statement))
         && logs_reads(link, txn)
@@ -239,7 +254,7 @@ fn admit_to_relay(
     }
     let passage = match link.settings.checks_writes {
         true if link.statements.may_write(about, body) => {
-            passage_of(link, txn, reads, about, (tag, body), rest)
+            passage_of(link, txn, reads, about, tag, body, rest)
         }
         true if may_have_side_effects(link, txn, about, body) => Passage::Intercept,
         // A tagged write later in the pipeline must know whether a block is open.
@@ -288,7 +303,8 @@ fn note_relayed_reads(
     link: &Link,
     txn: &mut Transaction,
     about: &Subject,
-    (tag, body): (u8, &[u8]),
+    tag: u8,
+    body: &[u8],
     batches_ahead: usize,
 ) {
     if tag == b'P' {

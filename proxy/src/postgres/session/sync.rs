@@ -178,15 +178,8 @@ impl Session {
         };
         txn.reservations.release();
         link.pipeline.synchronized();
-        match Box::pin(await_keys(
-            link,
-            txn,
-            txn.binding.xid(),
-            locks,
-            (begun, |timeout| timeout),
-            Place::Idle,
-        ))
-        .await
+        match Box::pin(await_keys(link, txn, txn.binding.xid(), locks, begun, |timeout| timeout, Place::Idle))
+            .await
         {
             Ok(_) => link.replay.repeat(messages),
             Err(Stop::Skipped | Stop::Refused(_) | Stop::Server(_)) => return Ok(false),

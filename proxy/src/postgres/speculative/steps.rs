@@ -100,7 +100,9 @@ async fn prepare_read(
     let place = Place::before_statement(link);
     if txn.reads.log.is_full() {
         // Without a leader the reads stay in the log, and the commit tries again.
-        let _ = examine(link, txn, place).await?;
+        if let Err(Unexamined::Stop(stop)) = examine(link, txn, place).await {
+            return Err(stop);
+        }
     }
     if !txn.reads.may_be_serializable() {
         return Ok(Coverage::RestrictedTables);
@@ -188,23 +190,24 @@ pub async fn report_reads(link: &mut Link, txn: &mut Transaction) -> Result<(), 
     Ok(())
 }
 
-async fn examine(link: &mut Link, txn: &mut Transaction, place: Place) -> Result<Result<(), Failure>, Stop> {
+/// Finds the undecided transactions whose changes the logged reads may have seen.
+async fn examine(link: &mut Link, txn: &mut Transaction, place: Place) -> Result<(), Unexamined<Stop>> {
     let resource = link.resource.clone();
     let mut log = std::mem::take(&mut txn.reads.log);
     let examined = log.examine(&resource.undecided, &mut SessionReader::new(link, txn, place)).await;
     txn.reads.log = log;
-    match examined {
-        Ok(()) => Ok(Ok(())),
-        Err(Unexamined::NoLeader(error)) => Ok(Err(Failure::Unchecked(error.into()))),
-        Err(Unexamined::Stop(stop)) => Err(stop),
-    }
+    examined
 }
 
+/// Examines the logged reads, and then checks the transactions that they depend on.
 async fn check(link: &mut Link, txn: &mut Transaction, place: Place, when: CommitCheck) -> Result<(), Stop> {
-    let mut checked = examine(link, txn, place).await?;
-    if checked.is_ok() {
-        let mut locks = txn.lock_check(link);
-        checked = txn.reads.log.check(&mut locks, when).await;
-    }
+    let checked = match examine(link, txn, place).await {
+        Ok(()) => {
+            let mut locks = txn.lock_check(link);
+            txn.reads.log.check(&mut locks, when).await
+        }
+        Err(Unexamined::NoLeader(error)) => Err(Failure::Unchecked(error.into())),
+        Err(Unexamined::Stop(stop)) => return Err(stop),
+    };
     checked.map_err(|failure| ClientError::dependency(txn.binding.xid(), &failure).into())
 }

@@ -106,7 +106,8 @@ impl Subscriber {
     fn send_branch(
         &mut self,
         Announced { resource, session, .. }: &Announced,
-        (xid, tx): (Xid, &Transaction),
+        xid: Xid,
+        tx: &Transaction,
         id: BranchId,
         changes: Option<&Vec<TableColumns>>,
     ) {
@@ -192,9 +193,11 @@ impl Feed {
     /// Starts the feed with the id `feed` for a connected proxy, with a snapshot.
     pub fn subscribe(
         &mut self,
-        (stream, subscription): (SessionId, Subscription),
+        stream: SessionId,
+        subscription: Subscription,
         feed: u64,
-        (sink, delivery): (Sink, Delivery),
+        sink: Sink,
+        delivery: Delivery,
         sources: &Sources<'_>,
     ) {
         let Sources { state, proxies, changes, reservations } = *sources;
@@ -229,7 +232,7 @@ impl Feed {
         }
         for ((xid, id), announced) in &self.announced {
             if let Some(tx) = state.transaction(*xid).filter(|_| new.serves(&announced.resource)) {
-                new.send_branch(announced, (*xid, tx), *id, changes.of(*xid, *id));
+                new.send_branch(announced, *xid, tx, *id, changes.of(*xid, *id));
             }
         }
         for (id, reservation) in reservations.iter() {
@@ -286,28 +289,28 @@ impl Feed {
         let Some(tx) = tx else { return };
         for (id, branch) in &tx.branches {
             if has_row_keys(branch) && !self.announced.contains_key(&(xid, *id)) {
-                self.announce(changes, (xid, tx), *id, 0);
+                self.announce(changes, xid, tx, *id, 0);
             }
         }
     }
 
     /// Like [`Self::sync`] for one branch that has just been registered. A transaction may have thousands.
-    pub fn registered(&mut self, state: &State, changes: &Changes, (xid, id): (Xid, BranchId), session: u64) {
+    pub fn registered(&mut self, state: &State, changes: &Changes, xid: Xid, id: BranchId, session: u64) {
         if let Some(tx) = state.transaction(xid)
             && tx.branch(id).is_some_and(has_row_keys)
             && !self.announced.contains_key(&(xid, id))
         {
-            self.announce(changes, (xid, tx), id, session);
+            self.announce(changes, xid, tx, id, session);
         }
     }
 
-    fn announce(&mut self, changes: &Changes, (xid, tx): (Xid, &Transaction), id: BranchId, session: u64) {
+    fn announce(&mut self, changes: &Changes, xid: Xid, tx: &Transaction, id: BranchId, session: u64) {
         let Some(branch) = tx.branch(id) else { return };
         let announced = Announced { resource: branch.resource.as_str().into(), status: tx.status(), session };
         for subscriber in
             self.subscribers.values_mut().filter(|subscriber| subscriber.serves(&announced.resource))
         {
-            subscriber.send_branch(&announced, (xid, tx), id, changes.of(xid, id));
+            subscriber.send_branch(&announced, xid, tx, id, changes.of(xid, id));
         }
         self.announced.insert((xid, id), announced);
     }

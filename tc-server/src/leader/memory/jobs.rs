@@ -306,10 +306,11 @@ mod tests {
             let served = Resource { name: resource(), ..Resource::default() };
             let id = proxies
                 .connect(
-                    (String::new(), "".into(), version),
+                    crate::leader::proxies::ProxyIdentity { name: String::new(), tenant: "".into(), version },
                     vec![served],
                     outbox.clone(),
-                    (state.topology(), 0),
+                    state.topology(),
+                    0,
                 )
                 .unwrap();
             assert_eq!(

@@ -84,7 +84,7 @@ impl ViewLeases {
     }
 
     /// A proxy has given its lease back for good.
-    pub fn give_back(&mut self, (stream, subscription): (SessionId, Subscription), now: Instant) {
+    pub fn give_back(&mut self, stream: SessionId, subscription: Subscription, now: Instant) {
         self.returned.insert(stream);
         self.supersede(Subscription { stream: subscription.stream.saturating_add(1), ..subscription }, now);
     }
@@ -99,7 +99,8 @@ impl ViewLeases {
     pub fn request_acknowledgements(
         &self,
         feed: &mut Feed,
-        (own, resource): (SessionId, &str),
+        own: SessionId,
+        resource: &str,
         now: Instant,
     ) -> Vec<Awaited> {
         let mut awaited = Vec::new();

@@ -72,7 +72,8 @@ impl Leader {
     pub(in crate::leader) fn show_wait(
         &self,
         kind: WaitKind,
-        (xid, connection): (Option<Xid>, Option<&Connection>),
+        xid: Option<Xid>,
+        connection: Option<&Connection>,
         want: LockRequest,
         position: Option<Place>,
     ) -> ShownWait<'_> {

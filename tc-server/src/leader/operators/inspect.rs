@@ -29,9 +29,11 @@ impl Leader {
     /// Reads the rows of a branch through a proxy that serves its database.
     pub async fn inspect_rows(
         &self,
-        (xid, branch): (Xid, BranchId),
+        xid: Xid,
+        branch: BranchId,
         target: TaskTarget,
-        (rows, all): (u32, bool),
+        rows: u32,
+        all: bool,
     ) -> Result<Inspection, InspectError> {
         let resource = &target.resource;
         let undo_key = self.node.read(|state| state.undo_key((xid, branch)));

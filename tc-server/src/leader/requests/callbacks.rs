@@ -30,6 +30,13 @@ pub(in crate::leader) fn invalid(why: String) -> Answer {
     Answer::Refused(Refusal::Invalid(why))
 }
 
+/// A TCC or saga call, and where it goes.
+struct DueCall {
+    tenant: String,
+    target: String,
+    call: Call,
+}
+
 impl Leader {
     fn target(&self, tenant: &str, name: &str) -> Result<Arc<Target>, String> {
         self.inbox.targets().find(tenant, name)
@@ -88,7 +95,7 @@ impl Leader {
                 let entry =
                     Entry::AddBranch { xid, branch, resource: resource.clone(), lineage, kind: Kind::Xa };
                 let answer = self.propose_in(FIRST_UPGRADE, entry).await;
-                self.publish_xa_writes((xid, branch), &resource, session, writes).await;
+                self.publish_xa_writes(xid, branch, &resource, session, writes).await;
                 return answer;
             }
             TargetRequest::XaWrites { xid, resource, session } => {
@@ -188,8 +195,8 @@ impl Leader {
         }
     }
 
-    /// The tenant and target of a call, and the call itself, if it is due.
-    fn due_call(&self, xid: Xid, branch: BranchId, operation: Operation) -> Option<(String, String, Call)> {
+    /// A branch's call for this operation, if it is due.
+    fn due_call(&self, xid: Xid, branch: BranchId, operation: Operation) -> Option<DueCall> {
         self.read_origins(|state, origins| {
             let tx =
                 state.transaction(xid).filter(|tx| tx.steps().contains(&Step::Call(branch, operation)))?;
@@ -204,7 +211,7 @@ impl Leader {
             let payload = Some(payload.into());
             let call =
                 Call { path, token: operation.token(xid, branch), key: String::new(), payload, headers };
-            Some((tx.tenant.clone(), target, call))
+            Some(DueCall { tenant: tx.tenant.clone(), target, call })
         })
     }
 
@@ -212,7 +219,7 @@ impl Leader {
     async fn call_until_done(&self, xid: Xid, branch: BranchId, operation: Operation) -> Option<Entry> {
         let mut attempts = 0_u32;
         let mut is_retry = false;
-        let (tenant, name, _) = self.due_call(xid, branch, operation)?;
+        let DueCall { tenant, target: name, .. } = self.due_call(xid, branch, operation)?;
         let failing = self.failing_calls.track((xid, Step::Call(branch, operation)));
         loop {
             let capacity = self.target(&tenant, &name).map(|target| Arc::clone(&target.capacity));
@@ -221,7 +228,7 @@ impl Leader {
                 Err(_) => None,
             };
             // During the wait, the saga may have timed out and the target may have been changed or removed.
-            let (.., call) = self.due_call(xid, branch, operation)?;
+            let DueCall { call, .. } = self.due_call(xid, branch, operation)?;
             let (result, policy) = match self.target(&tenant, &name) {
                 Ok(target) => (self.call(&target, call).await, target.policy),
                 Err(why) => (Err(why.into()), Policy::default()),

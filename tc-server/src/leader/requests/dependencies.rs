@@ -183,7 +183,7 @@ impl Leader {
         let _entered = Entered { leader: self, wait, id };
         let kind = if wait.before == NextStep::Commit { WaitKind::Commit } else { WaitKind::Read };
         let xid = if let Party::Global(xid) = wait.who { Some(xid) } else { None };
-        let _shown = shown_key.map(|key| self.show_wait(kind, (xid, wait.connection.as_ref()), key, None));
+        let _shown = shown_key.map(|key| self.show_wait(kind, xid, wait.connection.as_ref(), key, None));
 
         // Look again whenever a writer has changed, or the wait has given way to one.
         let mut undo_deadline = None;

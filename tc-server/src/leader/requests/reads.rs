@@ -161,8 +161,13 @@ impl Leader {
         };
         let connection = Connection::new(&*check.resource, check.session);
         let lock = standing.lock.clone();
-        let who = (check.xid, connection.as_ref());
-        let _shown = self.show_wait(WaitKind::Read, who, LockRequest { lock, shared: true }, None);
+        let _shown = self.show_wait(
+            WaitKind::Read,
+            check.xid,
+            connection.as_ref(),
+            LockRequest { lock, shared: true },
+            None,
+        );
         loop {
             let woken = tokio::time::timeout_at(deadline, standing.wakeup.woken()).await;
             if let Ok(Some(refusal)) = woken {

@@ -254,7 +254,7 @@ impl Leader {
             return answer.unwrap_or(Answer::Reserved { waited: false });
         };
         let kind = if xid.is_some() { WaitKind::Lock } else { WaitKind::Check };
-        let _shown = self.show_wait(kind, (xid, Some(&connection)), want, Some(Place::Reservation(position)));
+        let _shown = self.show_wait(kind, xid, Some(&connection), want, Some(Place::Reservation(position)));
         if let Some(xid) = xid {
             self.memory().waiters.graph.waits(connection.clone(), xid);
         }

@@ -30,9 +30,11 @@ impl Leader {
     /// is the refusal.
     pub async fn resolve(
         self: &Arc<Self>,
-        (xid, branch): (Xid, BranchId),
+        xid: Xid,
+        branch: BranchId,
         how: Resolution,
-        (by, reason): (String, String),
+        by: String,
+        reason: String,
         wait: Duration,
     ) -> Result<Resolved, Answer> {
         let mut watch = Watch::new(self, xid);

@@ -8,7 +8,8 @@ impl Leader {
     /// Keeps the description of a branch that has just been registered. Returns when no other session relies on an answer without it.
     pub(super) async fn publish_xa_writes(
         &self,
-        (xid, branch): (Xid, BranchId),
+        xid: Xid,
+        branch: BranchId,
         resource: &str,
         session: u64,
         writes: Vec<u8>,

@@ -104,10 +104,18 @@ impl Scenario {
                         .map(|(of, _)| of)
                         .collect()
                 });
-                for of in blocked {
-                    let by = ("operator".to_owned(), String::new());
+                for (xid, branch) in blocked {
                     // The next round tries again.
-                    let _ = leader.resolve(of, Resolution::Retry, by, Duration::ZERO).await;
+                    let _ = leader
+                        .resolve(
+                            xid,
+                            branch,
+                            Resolution::Retry,
+                            "operator".to_owned(),
+                            String::new(),
+                            Duration::ZERO,
+                        )
+                        .await;
                 }
             })
             .await;

@@ -5,9 +5,9 @@ mod facts;
 mod kind;
 mod parts;
 mod prepare;
-mod quiet;
 mod read_kind;
 mod role;
+mod unsplit;
 mod words;
 
 pub use control::Mentions;
@@ -15,9 +15,9 @@ pub use facts::Facts;
 pub use kind::{Commits, Kind, Savepoint};
 pub use parts::{Parts, parts};
 pub use prepare::{executes, prepares, prepares_nothing};
-pub use quiet::{is_quiet, only_reads};
 pub use read_kind::{ReadKind, reads_more, reads_nothing};
 pub use role::{Role, role_of};
+pub use unsplit::{needs_no_split, only_reads};
 pub use words::{
     Inspection, Words, computes, defines_routine, ends_plainly, has_more_statements, has_skip_locked,
     surely_free,

@@ -21,7 +21,7 @@ const READS: [&str; 11] =
     ["SELECT", "SHOW", "DESC", "DESCRIBE", "HELP", "KILL", "VALUES", "TABLE", "DO", "PREPARE", "DEALLOCATE"];
 
 /// First words of statements that matter only if the transaction has written.
-const QUIET: [&str; 15] = [
+const RELEVANT_AFTER_WRITES: [&str; 15] = [
     "COMMIT",
     "ROLLBACK",
     "START",
@@ -156,7 +156,10 @@ pub fn inspection(text: &[u8], open: bool) -> Inspection {
     };
     let words = skip_comments(text).split(u8::is_ascii_whitespace).filter(|w| !w.is_empty());
     let may_alter = creates && (words.take(DEFINER).any(alters) || mentions(text, b"REFERENCES"));
-    if (starts_with(text, &QUIET) || begins || text.trim_ascii().is_empty()) && !open && !may_alter {
+    if (starts_with(text, &RELEVANT_AFTER_WRITES) || begins || text.trim_ascii().is_empty())
+        && !open
+        && !may_alter
+    {
         Inspection::None
     } else {
         Inspection::Full

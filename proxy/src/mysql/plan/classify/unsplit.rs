@@ -14,10 +14,10 @@ use std::ops::Range;
 
 /// Whether no part of a multi-statement writes or ends a transaction, except through what it calls. `has_writes`: the local
 /// transaction has writes or savepoints.
-pub fn is_quiet(text: &[u8], mode: SqlMode, has_writes: bool, tables_locked: bool) -> bool {
+pub fn needs_no_split(text: &[u8], mode: SqlMode, has_writes: bool, tables_locked: bool) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let Some((_, before)) = parts.split_last() else { return false };
-    let quiet = |part: &Range<usize>| {
+    let is_harmless = |part: &Range<usize>| {
         let part = &text[part.clone()];
         !may_lock(part)
             && (matches!(Facts::of(part, mode).kind, Kind::Inert | Kind::Read)
@@ -26,7 +26,7 @@ pub fn is_quiet(text: &[u8], mode: SqlMode, has_writes: bool, tables_locked: boo
     // A SET may change how the rest is lexed. A piece of a version comment means something else on its own.
     before.iter().all(|part| effect(&text[part.clone()]) == Effect::None)
         && is_unconditional(text, mode)
-        && parts.iter().all(quiet)
+        && parts.iter().all(is_harmless)
 }
 
 /// Whether this is a multi-statement of plain reads.
