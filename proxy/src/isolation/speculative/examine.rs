@@ -13,7 +13,7 @@ use crate::isolation::{
     undecided::{Images, UndecidedRows},
 };
 use atone_protocol::{
-    Xid,
+    CallError, Xid,
     client::ReadEnd,
     planted::{Bug, planted},
     view::{Database, Moment, SeenBranch},
@@ -121,6 +121,9 @@ pub(super) async fn writers_met<R: Reader>(
     }
 
     let uses = reader.uses(&read.statement).await.map_err(Unexamined::Stop)?;
+    if uses.is_opaque {
+        return Box::pin(writers_of_named_tables(undecided, read)).await.map_err(Unexamined::NoLeader);
+    }
     let parts = Vec::from_iter(
         uses.read.iter().filter(|part| read.coverage == Coverage::AllTables || part.is_restricted()),
     );
@@ -138,6 +141,20 @@ pub(super) async fn writers_met<R: Reader>(
         );
     }
     Ok(writers)
+}
+
+/// All writers that a read may have seen in the tables that it names, whatever their rows.
+async fn writers_of_named_tables<S: ReadStatement>(
+    undecided: &UndecidedRows,
+    read: &Read<S>,
+) -> Result<BTreeSet<Option<Xid>>, CallError> {
+    let names = read.statement.table_names();
+    if names.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let window = read.window(SnapshotRule::Unknown);
+    let writers = undecided.look(|| None, |view| view.writers_seen_by_name(window, read.xid, names)).await?;
+    Ok(writers.unwrap_or_default())
 }
 
 async fn writers_of_part<R: Reader>(

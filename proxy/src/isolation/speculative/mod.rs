@@ -26,4 +26,4 @@ pub use examine::undecided_writers;
 pub use guards::{AdvisoryLock, child_writers};
 pub use log::{CommitCheck, Failure, ReadLog, StartedRead};
 pub use reader::{Coverage, ReadStatement, Reader, SnapshotRule, Unexamined};
-pub use table_uses::{TableUses, UsesCache};
+pub use table_uses::{TableUses, UsesCache, possible_table_names};

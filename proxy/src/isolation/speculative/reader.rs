@@ -28,7 +28,7 @@ pub trait Reader: Send {
     /// What ends the running statement or the session.
     type Stop;
 
-    /// The tables of a statement. It has none if the proxy does not understand its conditions.
+    /// The tables of a statement. They are [opaque](TableUses::opaque) if the proxy cannot read its conditions.
     fn uses(
         &mut self,
         statement: &Self::Statement,

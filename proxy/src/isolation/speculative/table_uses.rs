@@ -5,6 +5,7 @@ use atone_undo_log::{
     condition::{Conditions, Restriction, TableUse},
     counter::SetItem,
 };
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// For each use of a table in a statement, its catalog entry. `None` for a view, a common table expression or a temporary table.
@@ -26,6 +27,8 @@ pub struct TableUses {
     pub read: Vec<TablePart>,
     /// For an UPDATE: its rows, and the columns that it sets to a literal or parameter.
     pub saved: Option<TablePart>,
+    /// The proxy cannot read the statement's conditions. The statement then counts as reading all rows of the tables that it names.
+    pub is_opaque: bool,
 }
 
 impl TablePart {
@@ -41,7 +44,24 @@ impl TablePart {
     }
 }
 
+/// The possible table names of a statement whose conditions the proxy cannot read: its words and quoted names, in lower case.
+/// A statement without WHERE or ON has none, because a read of a whole table makes no dependency.
+pub fn possible_table_names(text: &[u8]) -> Vec<String> {
+    let text = String::from_utf8_lossy(text).to_lowercase();
+    let ends_word = |c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_' && c != '$';
+    let names = BTreeSet::from_iter(text.split(ends_word).chain(text.split(['`', '"'])));
+    if !names.contains("where") && !names.contains("on") {
+        return Vec::new();
+    }
+    names.into_iter().map(str::to_owned).collect()
+}
+
 impl TableUses {
+    /// The uses of a statement whose conditions the proxy cannot read.
+    pub fn opaque() -> Arc<Self> {
+        Arc::new(Self { is_opaque: true, ..Self::default() })
+    }
+
     fn new(conditions: &Conditions, entries: &Entries, set_list: Option<&[SetItem]>) -> Self {
         let mut uses = Self::default();
         for (place, entry) in conditions.uses().zip(entries) {

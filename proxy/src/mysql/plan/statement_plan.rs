@@ -19,7 +19,7 @@ use crate::{
 };
 use crate::{
     backend::Entry,
-    isolation::speculative::{TableUses, UsesCache},
+    isolation::speculative::{TableUses, UsesCache, possible_table_names},
 };
 use atone_undo_log::{
     Unsupported, carrier,
@@ -370,11 +370,23 @@ impl Plan {
         *self.lazy.may_use_sequence_table.get_or_init(|| self.says(b"next_val"))
     }
 
+    /// Whether the text has double-byte characters outside its values. Their bytes may look like other UTF-8 characters.
+    pub fn has_garbled_names(&self) -> bool {
+        self.mode.double_byte.is_some() && !self.body().is_ascii()
+    }
+
     /// The names of the tables that it reads, updates or deletes from, in lower case and without their schemas.
     pub fn table_names(&self) -> &[String] {
         self.lazy.table_names.get_or_init(|| {
             let conditions = self.sql().ok().and_then(|sql| conditions(sql, self.mode, &[]));
-            conditions.map(|conditions| conditions.table_names()).unwrap_or_default()
+            let mut names = match conditions {
+                Some(conditions) => conditions.table_names(),
+                None => possible_table_names(self.text()),
+            };
+            if self.has_garbled_names() && !names.is_empty() {
+                names.push(char::REPLACEMENT_CHARACTER.into());
+            }
+            names
         })
     }
 

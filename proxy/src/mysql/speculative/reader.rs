@@ -116,19 +116,22 @@ impl Reader for SessionReader<'_> {
         let Some(settings) =
             self.settings_of(statement).await?.filter(|settings| settings.unreadable.is_none())
         else {
-            return Ok(Arc::default());
+            return Ok(TableUses::opaque());
         };
         let sql = self.link.frontend.plans.in_utf8(&statement.sql, &settings);
+        if sql.plan.has_garbled_names() {
+            return Ok(TableUses::opaque());
+        }
         if statement.prepared.get().is_none() {
             let Ok(values) = Values::of(&sql, statement.params.clone(), 0..0, &settings) else {
-                return Ok(Arc::default());
+                return Ok(TableUses::opaque());
             };
             statement.prepared.get_or_init(|| PreparedStatement { settings: settings.clone(), values });
         }
         let Some(PreparedStatement { values, .. }) = statement.prepared.get() else {
-            return Ok(Arc::default());
+            return Ok(TableUses::opaque());
         };
-        let Some(conditions) = sql.plan.conditions(values) else { return Ok(Arc::default()) };
+        let Some(conditions) = sql.plan.conditions(values) else { return Ok(TableUses::opaque()) };
 
         let mut entries = Vec::new();
         for place in conditions.uses() {
@@ -141,6 +144,8 @@ impl Reader for SessionReader<'_> {
                     let why = format!("cannot check a read of {name} for undecided rows: {error}");
                     return Err(End::Broken(io::Error::other(why)));
                 }
+                // For example, the table has names that the session's character set garbles.
+                Err(NoPlan::Table(..)) => return Ok(TableUses::opaque()),
                 // The name may belong to a common table expression or a temporary table.
                 Err(_) => None,
             };

@@ -50,11 +50,10 @@ impl Reader for SessionReader<'_> {
 
     async fn uses(&mut self, execution: &Execution) -> Result<Arc<TableUses>, Stop> {
         let plan = &execution.statement.plan;
-        let places = plan
-            .conditions()
-            .filter(|_| execution.statement.is_utf8())
-            .into_iter()
-            .flat_map(Conditions::uses);
+        if !execution.statement.is_utf8() {
+            return Ok(TableUses::opaque());
+        }
+        let places = plan.conditions().into_iter().flat_map(Conditions::uses);
         let names = Vec::from_iter(places.map(|place| place.text()));
         let mut entries = Vec::new();
         for name in names {

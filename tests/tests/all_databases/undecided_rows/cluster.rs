@@ -38,6 +38,11 @@ impl Cluster {
         (Self { kind, proxies: [proxy(), proxy()], coordinator, database }, direct)
     }
 
+    /// The first proxy's port.
+    pub fn port(&self) -> u16 {
+        self.proxies[0].port(self.kind)
+    }
+
     pub async fn client(&self, variant: Variant) -> Client {
         let port = self.proxies[usize::from(variant.second_proxy)].port(self.database.kind());
         let mut client = Client::open(self.kind, port).await;

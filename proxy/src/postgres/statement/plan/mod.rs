@@ -24,7 +24,7 @@ mod traits;
 use super::first_word::first_word;
 use crate::{
     backend::Entry,
-    isolation::speculative::{TableUses, UsesCache},
+    isolation::speculative::{TableUses, UsesCache, possible_table_names},
 };
 use crate::{
     plan_cache::{PlanCache, PlanMetrics},
@@ -226,16 +226,17 @@ impl Plan {
 
     /// The names of the tables that it reads, updates or deletes from, in lower case and without their schemas.
     pub fn table_names(&self) -> &[String] {
-        self.on_demand
-            .table_names
-            .get_or_init(|| self.conditions().map(Conditions::table_names).unwrap_or_default())
+        self.on_demand.table_names.get_or_init(|| match self.conditions() {
+            Some(conditions) => conditions.table_names(),
+            None => possible_table_names(self.sql.as_bytes()),
+        })
     }
 
     /// What the statement reads and saves of these tables, one for each use in its conditions.
     pub fn table_uses(&self, entries: Vec<Option<Arc<Entry>>>) -> Arc<TableUses> {
         let build =
             |conditions| self.on_demand.table_uses.get_or_build((), conditions, entries, self.set_list());
-        self.conditions().map(build).unwrap_or_default()
+        self.conditions().map_or_else(TableUses::opaque, build)
     }
 
     /// Whether the statement is a write that reads other rows than it writes.

@@ -58,6 +58,17 @@ impl Branch {
     }
 }
 
+/// Whether a name comes from text that is not UTF-8. It can then stand for any name that is not ASCII.
+fn is_garbled(name: &str) -> bool {
+    !name.is_ascii() && name.contains(char::REPLACEMENT_CHARACTER)
+}
+
+/// Whether one of a statement's `names`, which are in lower case and have no schema, may mean this table.
+fn may_name(names: &[String], table: &str) -> bool {
+    let table = plain_name(table).to_lowercase();
+    names.iter().any(|name| *name == table || !table.is_ascii() && is_garbled(name))
+}
+
 impl Database {
     /// Whether a transaction other than `xid` has a branch.
     pub fn has_other_branches(&self, xid: Option<Xid>) -> bool {
@@ -79,9 +90,10 @@ impl Database {
             return false;
         }
         let names = names();
-        let is_named = |table: &str| names.contains(&plain_name(table).to_lowercase());
+        let is_named = |table: &str| may_name(names, table);
         let mut tables = names.iter().filter_map(|name| self.table_names.get(name)).flatten();
         has_gap && !names.is_empty()
+            || names.iter().any(|name| is_garbled(name))
             || tables.any(|table| self.has_holders(table, xid))
             || undone.any(|branch| Some(branch.xid) != xid && branch.written_tables().any(is_named))
             || !self.undone.has_all_after(since, is_named)
@@ -111,9 +123,33 @@ impl Database {
                 registered_at: branch.registered_at,
                 ended_at: branch.ended_at,
             });
-        let spans_gap = self.gaps.iter().any(|gap| window.since < *gap && *gap <= window.until);
         let has_all = self.undone.has_all_after(window.since, |forgotten| forgotten == table);
-        Seen { branches: branches.collect(), is_incomplete: spans_gap || !has_all }
+        Seen { branches: branches.collect(), is_incomplete: self.has_gap_in(window) || !has_all }
+    }
+
+    /// The transactions other than `xid` that have written any table of these `names`, and that a snapshot from this window may
+    /// include. `None` stands for an undone one that the view does not know.
+    pub fn writers_seen_by_name(
+        &self,
+        window: Window,
+        xid: Option<Xid>,
+        names: &[String],
+    ) -> BTreeSet<Option<Xid>> {
+        let is_named = |table: &str| may_name(names, table);
+        let seen = self.branches.values().chain(self.undone.ended_after(window.since)).filter(|branch| {
+            Some(branch.xid) != xid
+                && branch.registered_at <= window.until
+                && branch.written_tables().any(is_named)
+        });
+        let mut writers = BTreeSet::from_iter(seen.map(|branch| Some(branch.xid)));
+        if self.has_gap_in(window) || !self.undone.has_all_after(window.since, is_named) {
+            writers.insert(None);
+        }
+        writers
+    }
+
+    fn has_gap_in(&self, window: Window) -> bool {
+        self.gaps.iter().any(|gap| window.since < *gap && *gap <= window.until)
     }
 
     /// Whether this transaction has an undecided branch here, or has had one that is undone. Otherwise it has committed.
