@@ -146,6 +146,7 @@ impl Enlistment {
             let mut written = Instant::now();
             while written.elapsed() < IDLE {
                 if !self.state().busy().is_empty() {
+                    // After a timeout, the tables that are still busy are reported as such below.
                     let _ = tokio::time::timeout(DRAIN_WAIT, self.await_drained()).await;
                 }
                 let (seen, busy) = {

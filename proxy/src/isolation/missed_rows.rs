@@ -79,7 +79,7 @@ pub struct Suspects {
     locks: Locks,
     /// For [`Rows::Unknown`]: the branches that hold those keys.
     hiders: BTreeSet<BranchId>,
-    /// Those, and the branches whose records were not there.
+    /// The `hiders`, and the branches whose records were not there.
     all: Vec<BranchId>,
 }
 

@@ -27,7 +27,7 @@ pub struct ReadSet {
 #[derive(Clone)]
 pub enum Writers {
     Nobody,
-    /// Such a change was undone. The read must be repeated with this mark.
+    /// A change of those rows was undone. The read must be repeated with this mark.
     Undone(UndoMark),
     /// These undecided transactions. If the list is empty, any that holds rows of the tables.
     Undecided(Vec<Xid>),

@@ -44,7 +44,7 @@ impl Frontend {
     }
 }
 
-/// These reads share their pool with the catalog queries.
+/// How many reads the service account runs for sessions at once. They share their pool with the catalog queries.
 const CONCURRENT_READS: usize = 4;
 
 const REMEMBERED_RIGHTS: usize = 2000;

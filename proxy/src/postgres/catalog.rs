@@ -30,6 +30,7 @@ pub async fn may_defer(resource: &Resource) -> bool {
 /// Whether undo records from before this extension of a table still apply after it.
 pub async fn is_additive(resource: &Resource, altered: Option<&str>, extension: Option<&Extension>) -> bool {
     let (Some(table), Some(extension)) = (altered, extension) else { return false };
+    // If the catalog fails, the DDL counts as not additive, and so waits for the global locks.
     !extension.changes_columns
         || backend_of(resource).may_extend(table, &extension.redefined).await.unwrap_or(false)
 }

@@ -7,7 +7,7 @@ use crate::{
 };
 use atone_undo_log::Unsupported;
 
-/// These are released and must not change.
+/// The SQLSTATE for each kind of error. The codes are released and must not change.
 fn sqlstate(kind: ErrorKind) -> &'static str {
     match kind {
         ErrorKind::Unsupported => "0A000",

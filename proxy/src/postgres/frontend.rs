@@ -40,6 +40,7 @@ impl Frontend {
         let ticket = match self.route.admission.arrive(origin.address) {
             Ok(ticket) => ticket,
             Err(full) => {
+                // The connection closes anyway, whether or not the client gets the error.
                 let _ = client.write_all(&self.overloaded(origin, full)).await;
                 return None;
             }

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 /// How often an idle local transaction asks the coordinator whether its global transaction is still active.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The same, at shutdown.
+/// How often an idle session asks for the status of its global transaction while the proxy shuts down.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Which global transaction a session is in, if any.

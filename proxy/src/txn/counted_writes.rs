@@ -30,7 +30,7 @@ pub struct LargeObjectWrites {
     pub counted_pages: u64,
     /// The objects that FunctionCall messages have opened for writing.
     pub opened_for_writing: BTreeSet<u32>,
-    /// Such a message has written an open object.
+    /// A FunctionCall message has written an open object.
     pub has_written_open_object: bool,
     /// The transaction has deleted an object, or SQL has overwritten a page.
     pub has_other_change: bool,

@@ -83,6 +83,7 @@ impl OpenBranch {
                 let _ = gate.send(Err(encode(&error)));
                 return coordinator.complete_branch(key);
             }
+            // The send fails only if the session has ended. The branch then counts as lost.
             let _ = gate.send(Ok(()));
             let (end, gate) = ended.await.unwrap_or((BranchEnd::Lost, None));
             close(&coordinator, key, end, gate).await;
@@ -152,6 +153,7 @@ async fn close(coordinator: &Client, key: open_branches::OpenKey, end: BranchEnd
     let mut closing = pin!(coordinator.close_branch(key, end));
     let Some(gate) = gate else { return closing.await };
     let late = tokio::time::timeout(CLOSE_WAIT, &mut closing).await.is_err();
+    // The send fails only if the session has ended, and has no reply to release.
     let _ = gate.send(Ok(()));
     if late {
         closing.await;

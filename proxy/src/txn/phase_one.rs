@@ -290,6 +290,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         registered: &mut bool,
         late: &mut Locks,
     ) -> Result<UndoRecord, CommitError> {
+        // Find the lock keys. If only the after images give them, those are read first.
         let early = self.local.keys_are_known(branch);
         let read = if early { None } else { Some(self.local.images(branch).await?) };
         let locks = Locks::of(branch, read.as_ref());
@@ -299,6 +300,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         for table in locks.tables() {
             self.backend.record_enlisted(table, self.primary).await.map_err(CommitError::Backend)?;
         }
+
+        // Register the branch. Meanwhile read the after images, and check that the tables' definitions have not changed.
         failpoint::reach("proxy.before_register").await;
         *registered = true;
         let request = self.request(branch.id, key, locks);
@@ -343,6 +346,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         };
         answer.map_err(|e| refused(e, registered))?;
         failpoint::reach("proxy.after_register").await;
+
+        // Build the undo record. If a table was altered, its images must first be read again.
         let after = match same.map_err(CommitError::Backend)? {
             None => after?,
             Some(table) if after.is_err() => return Err(CommitError::Changed(table)),

@@ -30,6 +30,8 @@ pub fn record(
     };
     let rows = HashMap::with_capacity_and_hasher(changes.len(), RandomState::default());
     let mut builder = Builder { branch, after, record, rows, tables: BTreeMap::new() };
+
+    // Give each changed row one place in the record, and each change the before image that undoes it.
     for change in changes {
         if branch.description(change.table()).is_some_and(Table::is_keyless) {
             builder.copies(&change, &mut surplus)?;
@@ -66,6 +68,8 @@ pub fn record(
         }
     }
     builder.describe_counters(counters)?;
+
+    // A row must have an after image exactly if its last change has left it in the table.
     let fits =
         builder.rows.values().all(|(at, stays)| builder.record.rows[*at as usize].after.is_some() == *stays);
     if fits {

@@ -50,6 +50,7 @@ impl Leader {
             }
             let idle = Instant::now() + IDLE;
             let due = self.memory().jobs.next_due().unwrap_or(idle).min(idle);
+            // Sleep until there is new work, or a task is due.
             let _ = tokio::time::timeout_at(due, self.inbox.wake.notified()).await;
         }
     }
@@ -210,12 +211,16 @@ fn handle_outcome(
     let (xid, branch) = key;
     let Some(job) = memory.jobs.table.get(&key) else { return };
     let resource = job.target.resource.clone();
+
+    // Only the current primary's result counts.
     let tried = matches!(outcome, TaskOutcome::Retry(_));
     if !tried && !memory.proxies.is_primary(&resource, primary) {
         tracing::warn!(%xid, %branch, resource, primary, "task {:?} ran on a former primary; retrying", job.kind);
         memory.jobs.postpone(key, "the task ran on a former primary".to_owned(), Instant::now());
         return;
     }
+
+    // Turn the outcome into a log entry, or postpone the task.
     let entry = match (job.kind, outcome) {
         (
             TaskKind::RollBack

@@ -120,6 +120,7 @@ impl Leader {
             });
             self.round_ended.send_replace(());
             if entries.is_empty() || self.proposer.propose_all(entries).await.is_err() {
+                // Sleep until a proxy reports. Entries that could not be logged are proposed again afterwards.
                 let _ = timeout(DECIDE_INTERVAL, self.primary_reported.notified()).await;
             }
         }

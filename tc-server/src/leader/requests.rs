@@ -282,6 +282,7 @@ impl Leader {
         entry: &Entry,
         deadline: Instant,
     ) -> Answer {
+        // Join the queue, unless the transaction can no longer commit.
         let joined = self.with(|state, memory| {
             // Decided in the meantime: nothing would wake this request.
             if let Some(tx) = state.transaction(xid).filter(|tx| tx.decision.is_some()) {
@@ -313,6 +314,8 @@ impl Leader {
                 Some(Place::LockQueue(ticket.place.id)),
             )
         });
+
+        // Propose the registration each time that it is this request's turn, until the deadline.
         loop {
             match tokio::time::timeout_at(deadline, ticket.place.wakeup.woken()).await {
                 Ok(Some(refusal)) => return Answer::Refused(refusal),
@@ -347,9 +350,12 @@ impl Leader {
         let tables = check.everything || !check.tables.is_empty() || !check.referred.is_empty();
         let more = tables || count > 1;
         loop {
+            // Confirm the leadership, so that the state has every lock that was granted.
             if let Err(why) = self.node.linearize().await {
                 return Answer::Unavailable(why);
             }
+
+            // Look for a conflicting lock. If there is one, join its waiters and check for a deadlock.
             let joined = self.with(|state, memory| {
                 #[cfg(feature = "planted-bugs")]
                 if stale::was_free(state, &check) {
@@ -389,6 +395,8 @@ impl Leader {
                 }
                 Ok(Some(waiting))
             });
+
+            // Wait for that lock, visibly to operators.
             let standing = match joined {
                 Ok(None) => return Answer::Done,
                 Ok(Some(waiting)) => WaitGuard {

@@ -36,6 +36,8 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
         // This write may change rows that were inserted earlier.
         images::read_inserts(&mut link.server, branch, Some(table)).await?;
     }
+
+    // Two shorter paths: a locking read has taken the row's image already, or the write names its row by key.
     if let Some(ran) = capture_locked_row(link, branch, table, job).await? {
         return Ok(ran);
     }
@@ -44,6 +46,8 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
     {
         return Ok(ran);
     }
+
+    // Read the before images, or for an INSERT resolve its keys.
     let queries = Vec::from_iter(plan.key_queries().into_iter().chain(plan.image.clone()));
     let mut results = first_queries(link, &[&plan.entry], job.autocommit, &queries).await?;
     let mut captured = Vec::new();
@@ -56,6 +60,8 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
         Some(result) => (captured, computed) = before_images(plan, description, rows_of(result)?)?,
     }
     branch.mysql.locked = (plan.image.is_some() && image_error.is_none()).then(Instant::now);
+
+    // Refuse what could not be undone, while nothing has changed yet.
     let written = |column: usize| {
         write.verb == Verb::Delete
             || write.assigned.iter().any(|name| description.column(name) == Some(column))
@@ -65,6 +71,8 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
     refuse_too_large(&link.resource, branch, captured.len() + plan.inserted.len(), bytes)?;
     let moving = plan_move(&mut link.server, description, plan, &captured, &computed).await?;
     let occupied = keys_are_taken(&mut link.server, description, plan, &keys).await?;
+
+    // Run the write. If its condition may choose other rows this time, restrict it to the captured ones.
     let unstable = !write.stable && plan.image.is_some() && image_error.is_none();
     let rewritten =
         unstable.then(|| capture::on_captured_rows(description, job.sql(), write, &plan.params, &captured));
@@ -76,6 +84,8 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
     if moving.is_some() || !plan.key_expressions.is_empty() || auto_increment::mixes(&keys) {
         ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     }
+
+    // Add its rows to the branch.
     branch.may_change_references |=
         write.verb == Verb::Update && description.assigns_references(&write.assigned);
     match (write.verb, moving) {

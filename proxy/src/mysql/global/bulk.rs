@@ -29,6 +29,8 @@ pub async fn run_bulk(link: &mut Link, tx: &mut Transaction, statement: &Stateme
         link.statements.note_types(&command.payload, false);
         return run_uncaptured(link, tx, statement).await;
     }
+
+    // Split the execution into its rows, and refuse the forms that cannot be captured.
     let rows = link.statements.bulk_rows(&command.payload);
     // If it is refused, the server has not seen its parameter types.
     link.statements.executed(&command.payload, false);
@@ -53,6 +55,8 @@ pub async fn run_bulk(link: &mut Link, tx: &mut Transaction, statement: &Stateme
         let what = format!("the bulk execution has over {} rows (max_rows)", link.resource.max_rows);
         return link.fail(&ClientError::too_large(&what)).await;
     }
+
+    // Plan every row before any of them runs.
     let mut planned = Vec::with_capacity(rows.len());
     for payload in rows {
         let row = Statement::derived(Command::new(payload), sql.clone());
@@ -66,6 +70,8 @@ pub async fn run_bulk(link: &mut Link, tx: &mut Transaction, statement: &Stateme
             Err(no) => return refuse_unplanned(link, tx, statement, no).await,
         }
     }
+
+    // Run them as one statement, which takes effect wholly or not at all.
     let autocommit = link.state.autocommits();
     let opened_before = tx.branch.is_some();
     let mut branch = tx.take_branch();

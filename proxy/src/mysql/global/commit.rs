@@ -137,6 +137,8 @@ pub async fn commit_branch(
     binding.set_paused(true);
     binding.prepared.forget();
     link.server.close_gate().await?;
+
+    // Gather what phase one needs from the session.
     let settings = link.settings().await?;
     let max_allowed_packet = settings.max_allowed_packet;
     let primary = link.server.identity().cloned().unwrap_or_default();
@@ -166,6 +168,8 @@ pub async fn commit_branch(
         lock_wait,
         session,
     };
+
+    // Register the branch, store its undo record and commit. Then turn the outcome into the client's reply.
     let settled = boxed(|| phase_one.commit_branch(branch)).await;
     binding.open_branch.after_phase_one(&settled, &mut link.client);
     binding.set_paused(false);

@@ -87,6 +87,7 @@ async fn concerns_other_rows(
     for place in conditions.uses() {
         let mut path = place.path();
         let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
+        // A table that cannot be looked up counts as one with written rows, so the read fails.
         let Ok(entry) = link.frontend.planner(settings, Scope::Global).entry(&name).await else {
             return Ok(false);
         };

@@ -96,6 +96,7 @@ impl AuthExchange<'_> {
                     self.database.send(&[command::QUIT], 0).await?;
                     return self.fail(&error).await;
                 }
+                // The account is unknown, so no password hash is assumed for it.
                 Err(_) => logins.clear(),
             }
         }

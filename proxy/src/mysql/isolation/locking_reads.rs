@@ -31,7 +31,7 @@ pub struct Read<'a> {
     pub values: Values,
     /// Where the client's text has its FROM, if the read runs once, with added columns.
     pub added_at: Option<usize>,
-    /// Those columns are the whole image of its row, which is likely to be written next.
+    /// The columns that the proxy adds to the read are the whole image of its row, which is likely to be written next.
     pub takes_image: bool,
 }
 

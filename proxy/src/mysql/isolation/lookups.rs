@@ -103,6 +103,7 @@ impl Lookups {
     ) -> Option<()> {
         let mut with_image = BTreeSet::new();
         for row in History::all(record).filter(|_| !branch.has_more_keys)? {
+            // If the catalog fails, the caller treats the whole branch as touched.
             let entry = mysql.table(&row.shape.schema, &row.shape.name).await.ok()??;
             let table = entry.table.as_ref().ok()?;
             if is_written(&entry.name) {

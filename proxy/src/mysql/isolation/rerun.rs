@@ -124,9 +124,9 @@ enum Progress {
     New,
     /// A stage has announced the statement.
     Begun,
-    /// It is decided how a run is taken back.
+    /// The way to take a run back has been chosen.
     SetUp,
-    /// That was decided again, from all that the statement may do to its session.
+    /// The way to take a run back was chosen again, from all that the statement may do to its session.
     Tailored,
 }
 
@@ -134,7 +134,7 @@ enum Progress {
 #[derive(Default)]
 pub(super) struct HeldRows {
     pub hold: Option<Hold>,
-    /// These runs are bounded by their progress, since each passes further rows.
+    /// The runs of a SKIP LOCKED read. Their progress bounds them, since each passes further rows.
     pub attempts: SkipAttempts,
 }
 

@@ -55,6 +55,7 @@ impl Skipped {
         if self.tables.is_empty() {
             return None;
         }
+        // Without a hold the statement skips nothing, and its lock check finds the undecided rows.
         let mut hold = Hold::begin(&link.resource.backend).await.ok()?;
         self.add_to(&mut hold).await.then_some(hold)
     }

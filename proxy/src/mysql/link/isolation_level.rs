@@ -24,7 +24,7 @@ pub struct LevelTracker {
     lowered: bool,
     /// The last such SET has given it the level SERIALIZABLE.
     is_serializable: bool,
-    /// That transaction was seen open, so its end restores the default.
+    /// The transaction with the other level was seen open, so its end restores the default.
     begun: bool,
 }
 

@@ -188,6 +188,7 @@ async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -
     let Some(schema) = name.schema.clone().or(link.settings().await?.schema.clone()) else {
         return Ok(false);
     };
+    // If the catalog fails, the DDL counts as not additive, and so waits for the global locks.
     let Ok(Some(entry)) = link.mysql.read_table(&schema, &name.name).await else { return Ok(false) };
     Ok(entry.table.as_ref().is_ok_and(|table| {
         !table.is_keyless()

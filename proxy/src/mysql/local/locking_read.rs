@@ -54,6 +54,8 @@ pub async fn lock_in_local(
     if link.state.tables_locked() || link.state.is_tracked() {
         return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
     }
+
+    // Find the keys that it locks. A read whose keys are unclear is checked by table.
     let settings = link.settings().await?;
     if *link.frontend.plans.in_utf8(&statement.sql, &settings).plan.locks() == Locks::None {
         return tx.relay(link, command).await.map(|_| Attempt::Answered);

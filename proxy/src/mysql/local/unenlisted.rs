@@ -21,6 +21,7 @@ pub async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unche
     }
     let schema = target.schema.as_ref().or(settings.schema.as_ref())?;
     let mysql = &link.mysql;
+    // If the catalog fails, the write is not admitted, and takes the checked path.
     let entry = mysql.table(schema, &target.name).await.ok()??;
     if entry.protectable().is_err() || !entry.is_plain_table() {
         return None;

@@ -58,6 +58,7 @@ pub async fn write_in_local(
             matches!(reach, Reach::Tables(tables) if tables.written.iter().all(|name| *name == table))
         }
         Err(NoPlan::NeedsNoCheck) => true,
+        // A write without a plan is still checked, by table.
         Ok(_) | Err(_) => false,
     };
     if needs_no_check {
@@ -145,6 +146,8 @@ async fn finish_local(
     if !job.is_repeatable() {
         rerun.stop();
     }
+
+    // Check that no undecided change has hidden a row from the write.
     match check_missed_rows(link, tx, ok.affected, link.lock_wait(), rerun).await? {
         AfterRun::Stands => {}
         AfterRun::RunAgain => return Ok(Attempt::Repeat),
@@ -155,12 +158,16 @@ async fn finish_local(
             return fail_check(link, tx, &error, job.autocommit).await;
         }
     }
+
+    // A write in a transaction that cannot run again is checked at the commit.
     if !job.autocommit && !rerun.is_possible() {
         link.state.server_replied(ok.status);
         link.diagnostics.statement_left(diagnostics);
         tx.writes.add(entries);
         return link.send_reply(&payload).await.map(|()| Attempt::Answered);
     }
+
+    // Any other write is checked now, while a conflict can still be solved by running it again.
     let mut pending = match diagnostics {
         Some(diagnostics) => PendingDiagnostics::Known(diagnostics),
         None => PendingDiagnostics::of(ok.affected.cast_signed(), ok.warnings > 0),

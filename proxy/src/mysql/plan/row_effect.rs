@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 pub struct RowEffect {
     /// The row may be deleted.
     pub deletes: bool,
-    /// These columns may change. Their names are in lower case.
+    /// The columns that may change, in lower case.
     pub columns: BTreeSet<String>,
 }
 

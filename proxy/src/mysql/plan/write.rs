@@ -282,6 +282,7 @@ impl<C: Catalog> Planner<'_, C> {
     async fn targets(&self, text: &Text<'_>) -> Result<Vec<Target>, NoPlan> {
         let Text { sql, write, .. } = *text;
         let deletes = write.verb == Verb::Delete || write.conflict == Conflict::Replace;
+        // A write without a join has one target.
         let Some(join) = &write.join else {
             let entry = self.written_entry(&write.table).await?;
             protectable(&entry)?;
@@ -303,6 +304,8 @@ impl<C: Catalog> Planner<'_, C> {
                 Unsupported::new("a multi-table write that assigns variables in its condition").into()
             );
         }
+
+        // In a join, a table is a target if the statement deletes from it or assigns one of its columns.
         let mut targets = Vec::new();
         let mut placed = vec![false; write.assigned.len()];
         for source in &join.sources {
@@ -337,6 +340,8 @@ impl<C: Catalog> Planner<'_, C> {
             }
             targets.push(Target { entry, source: Some(source.clone()), effect });
         }
+
+        // Refuse a column or deleted table that belongs to no base table, such as that of a derived table.
         let is_known =
             |name: &String| join.sources.iter().any(|s| s.alias.to_lowercase() == name.to_lowercase());
         let column = write.assigned.iter().zip(placed).find(|(_, placed)| !placed).map(|(column, _)| column);

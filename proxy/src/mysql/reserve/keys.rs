@@ -143,6 +143,7 @@ impl<'a> Expected<'a> {
         let mysql = link.mysql.clone();
         let mysql = &mysql;
         let child_of =
+            // A child table that cannot be looked up gets no reservation. The check at the commit still finds its global locks.
             |key: Reference| async move { mysql.table(&key.child.0, &key.child.1).await.ok().flatten() };
         for cascade in write.contended(&resource.undecided, child_of).await {
             let Some(matching) = cascading.matching.fill(self.values.literals()) else { break };

@@ -23,9 +23,10 @@ pub async fn reserve_for_routines(
     settings: &Settings,
     reach: &Reach,
 ) -> Result<Option<Vec<WriteEntry>>, End> {
-    let (Reach::Tables(tables), true) = (reach, may_reserve(link, tx)) else {
+    let Reach::Tables(tables) = reach else { return Ok(Some(Vec::new())) };
+    if !may_reserve(link, tx) {
         return Ok(Some(Vec::new()));
-    };
+    }
     let begun = Instant::now();
     let mut chosen = Chosen::default();
     let mut images = ImageReads::new(link, settings);

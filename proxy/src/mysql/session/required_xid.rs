@@ -62,6 +62,7 @@ pub async fn sole_table(link: &mut Link, sql: &Sql) -> Result<Option<String>, En
     let target = sql.plan.sole_target().filter(|_| sql.is_readable());
     let Some(target) = target else { return Ok(None) };
     let Some(schema) = target.schema.as_ref().or(settings.schema.as_ref()) else { return Ok(None) };
+    // If the catalog fails, the write counts as one that may change other tables too.
     let Ok(Some(entry)) = mysql.table(schema, &target.name).await else { return Ok(None) };
     let is_sole = entry.triggers.is_empty()
         && entry.cascades.is_empty()

@@ -24,6 +24,8 @@ pub async fn decide(
     let scope = tx.scope();
     let is_excluded = role == Role::Excluded;
     let command = &statement.command;
+
+    // Read the statement under the session's settings, as far as its scope needs them.
     let mut settings = None;
     let mut stale = false;
     let mut lacks_params = false;
@@ -48,6 +50,8 @@ pub async fn decide(
             }
         }
     }
+
+    // Choose the route from the statement and the session's state.
     let plan = statement.plan();
     let is_unreadable = |now: &&Arc<Settings>| {
         now.mode.double_byte.is_some() && !link.sql_under(&statement.sql, now).is_readable()
@@ -70,6 +74,7 @@ pub async fn decide(
     };
     let route = route(statement, state);
 
+    // Record what an accepted statement of a global transaction does to the session.
     if scope == Scope::Global && settings.is_some() && !matches!(route, Route::Refuse(_)) {
         note_prepared(link, &statement.sql).await?;
         if let Route::Relay(effect) | Route::Read(effect) | Route::Commit(effect) = route {

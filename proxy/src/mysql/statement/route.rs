@@ -19,7 +19,7 @@ use atone_undo_log::{
     mysql::analyze::{Class, Taken},
 };
 
-/// Such a statement may no longer mean what the proxy would read in its text.
+/// The refusal of a statement that was prepared under other settings. It may no longer mean what the proxy would read in its text.
 pub const PREPARED_BEFORE: &str =
     "a statement prepared before the session's schema or sql_mode may have changed (prepare it again)";
 
@@ -104,6 +104,7 @@ pub fn route(statement: &Statement, state: RouteState<'_>) -> Route {
     let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
     match (state.scope, code, &statement.body) {
         _ if state.is_excluded => RELAY,
+        // In a global transaction, a command is understood or refused.
         (Scope::Global, command::QUERY, Body::Missing | Body::Oversized) => {
             refuse("a query with unreadable attributes")
         }
@@ -121,6 +122,7 @@ pub fn route(statement: &Statement, state: RouteState<'_>) -> Route {
         (Scope::Global, ..) if code == command::INIT_DB || command::harmless(code) => RELAY,
         (Scope::Global, ..) => refuse(&format!("command 0x{code:02x}")),
 
+        // Outside one, a command is relayed unless it addresses the proxy, or may write or lock rows.
         (Scope::Local, _, Body::Control(control)) if executes => Route::Control(control.clone()),
         (Scope::Local, _, Body::Text) if statement.is_for_proxy() => match statement.mentions() {
             Some(Mentions { invalid_value: Some(why), .. }) => Route::Refuse(ClientError::invalid_value(why)),
@@ -167,6 +169,8 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
     let class = &plan.facts().class;
     let locks_rows = plan.facts().locks_rows;
     let mentions = statement.mentions();
+
+    // An aborted transaction, a misuse of Atone's names and a multi-statement come before the statement's class.
     if let Some(why) = state.aborted {
         return when_aborted(class, why, |control| call(statement, control));
     } else if let Some(why) = mentions.and_then(|mentions| mentions.invalid_value.as_ref()) {

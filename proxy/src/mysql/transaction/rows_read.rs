@@ -59,6 +59,7 @@ impl RowsRead {
             match link.frontend.planner(settings, Scope::Global).entry(&name).await {
                 Ok(entry) if !entry.is_view() => uses.push((place, entry)),
                 Err(NoPlan::NoTable(_)) if place.may_be_common_table() => {}
+                // The caller then checks all rows of the tables that the statement can reach.
                 Ok(_) | Err(_) => return Ok(None),
             }
         }

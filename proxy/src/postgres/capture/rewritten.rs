@@ -78,6 +78,7 @@ impl<'a> Rewritten<'a> {
         if !txn.binding.is_bound() {
             let mut entries = Vec::with_capacity(statement.tables().len());
             for name in statement.tables() {
+                // Without an entry, the statement returns whole rows in place of their keys.
                 let entry = entry_of(&link.resource, txn.targets.number(name)).await.ok().flatten();
                 entries.push(entry.filter(|entry| entry.postgres.index_values.for_all()));
             }

@@ -24,7 +24,7 @@ use std::{
 /// A row that changed, and its state afterwards.
 type Changed = (Captured, Option<Captured>);
 
-/// Such rows by table name.
+/// The changed rows at one depth of a cascade, by table name.
 type Level = BTreeMap<String, (Arc<Entry>, Vec<Changed>)>;
 
 /// A table with uncaptured changes.
@@ -126,6 +126,8 @@ pub async fn follow_cascades(
 ) -> Result<bool, CommitError> {
     let mut children = BTreeMap::<String, Child>::new();
     let mut order = Vec::new();
+
+    // Follow the foreign keys one level at a time. The changed children of one level are the parents of the next.
     let mut level = first_level(branch, after);
     while !level.is_empty() {
         for (parent, changed) in std::mem::take(&mut level).into_values() {
@@ -163,6 +165,8 @@ pub async fn follow_cascades(
             }
         }
     }
+
+    // The rows that were found must add up to the changes that the server has counted.
     let explained =
         |(name, counted)| children.get(name).is_some_and(|child| child.explains(u64::clone(counted)));
     if !branch.postgres.unexplained.iter().all(explained) {

@@ -68,6 +68,8 @@ pub async fn search_tables(
     if branch.postgres.uncaptured.is_empty() {
         return Ok(());
     }
+
+    // List the tables with uncaptured changes, and check that the session can read them.
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     let mut open = written(backend, branch).await?;
@@ -94,8 +96,11 @@ pub async fn search_tables(
             range = FAR;
         }
     }
+
+    // Scan the tables whose rows no guess has found.
     found.extend(search.scan(&Vec::from_iter(open.into_values().flatten()), needs_images).await?);
 
+    // Add the rows to the branch, within its limits.
     for Found { entry, made, before, taken } in found {
         let table = table_of(&entry)?;
         let at = branch.table(&entry);

@@ -123,6 +123,7 @@ impl Fences {
             Need::Turn => Follow::Parts,
         };
         let procedure = need == Need::Fence(Follow::Writes);
+        // A procedure that cannot be looked up counts as one that commits, and gets the fence.
         if procedure && (link.block.is_explicit() || !backend.commits(text).await.unwrap_or(true)) {
             return Ok(());
         }

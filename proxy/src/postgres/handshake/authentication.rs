@@ -129,6 +129,7 @@ struct Handshake<'a> {
 
 impl Handshake<'_> {
     async fn log_in(mut self) -> Result<Packets, Failure> {
+        // Connect, and check what the server would demand of a client at this address.
         let route = self.endpoint.route;
         let mut database = connect(&route.server).await.map_err(|error| self.unreachable(&error))?;
         let mut needs_credentials =
@@ -137,6 +138,8 @@ impl Handshake<'_> {
                 Access::WithCredentials => true,
                 Access::Refused(response) => return Err(Failure::Refused(response)),
             };
+
+        // Send the startup packet, and relay the exchange until the server accepts or refuses the client.
         database.write(&self.applicant.packet).await?;
         let mut may_retry =
             route.server.mode == SslMode::Prefer && database.is_tls() && !self.applicant.client.is_tls();

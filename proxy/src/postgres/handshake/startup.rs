@@ -116,6 +116,7 @@ pub async fn refuse_unserved(client: TcpStream, cause: &str) {
             let _ = client.write(&ClientError::unreachable(cause).fatal_response()).await;
             break;
         }
+        // If the client has gone, the next read fails too.
         let _ = client.write(b"N").await;
     }
     client.close().await;

@@ -120,6 +120,7 @@ impl Claim {
                 break;
             }
             tokio::time::sleep(UNDO_POLL).await;
+            // Without the list nothing is held, and the claim's lock check finds the undecided rows.
             branches = resource.undecided.list_to_skip(xid, scope(), MAX_HELD_ROWS as u32).await.ok()?;
         }
         branches.retain(|branch| !branch.keys.is_empty() && !undoing.contains(&branch.id));
@@ -135,6 +136,7 @@ impl Claim {
             keys.truncate(MAX_HELD_ROWS);
             if !keys.is_empty() {
                 if hold.is_none() {
+                    // Without a hold the claim skips nothing, and its lock check finds the undecided rows.
                     hold = Hold::begin(&resource.backend).await.ok();
                 }
                 hold.as_mut()?.share(entry, &keys).await;

@@ -94,6 +94,7 @@ impl Touched {
                 [] if place.may_be_common_table() => {}
                 [oid] => match entry_of(&link.resource, oid).await {
                     Ok(Some(entry)) => uses.push((place, entry)),
+                    // If the catalog fails, the statement counts as having read whole tables.
                     Ok(None) | Err(_) => return whole(),
                 },
                 _ => return whole(),

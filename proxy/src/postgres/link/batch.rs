@@ -173,7 +173,7 @@ impl Batch {
         self.current.sync = status.map_or(unanswered, NextSync::Answered);
     }
 
-    /// That Sync has arrived. Returns its status if it has been answered.
+    /// Records that the client's Sync has arrived. Returns its status if it has been answered.
     pub fn sync_received(&mut self) -> Option<u8> {
         let NextSync::Answered(status) = self.current.sync else { return None };
         self.current.sync = NextSync::Follows;

@@ -159,7 +159,7 @@ impl Link {
         if is_current { self.settings.reported_syntax() } else { self.syntax_in_pipeline() }
     }
 
-    /// The same while earlier messages may still change the settings.
+    /// The syntax in which to read a statement while earlier messages may still change the settings.
     pub fn syntax_in_pipeline(&self) -> Syntax {
         let strings =
             if self.statements.has_standard_strings() { Strings::Standard } else { Strings::Unknown };

@@ -135,7 +135,7 @@ impl Portals {
         }
     }
 
-    /// Those messages. `None`: the portal has not run with capture.
+    /// The messages that are left for a portal's next Execute. `None`: the portal has not run with capture.
     pub fn unfetched(&mut self, name: &[u8]) -> Option<&mut VecDeque<Vec<u8>>> {
         self.portals.get_mut(name)?.unfetched.as_mut()
     }
@@ -166,7 +166,7 @@ impl Portals {
         self.portals.get_mut(name).map(|portal| (portal.since, !std::mem::replace(&mut portal.is_read, true)))
     }
 
-    /// That read is repeated with a snapshot from after this mark.
+    /// Records that a portal's checked read is repeated, with a snapshot from after this mark.
     pub fn reread(&mut self, name: &[u8], since: UndoMark) {
         if let Some(portal) = self.portals.get_mut(name) {
             portal.since = Some(since);

@@ -49,7 +49,7 @@ impl<'a> Replies<'a> {
         self.reply
     }
 
-    /// That part has been sent early.
+    /// Records that the client's part of the replies has been sent early.
     pub fn flushed(&mut self) {
         self.reply.clear();
         (self.ran.last_complete, self.ran.flushed) = (None, true);
@@ -210,6 +210,8 @@ impl<'a> Replies<'a> {
         } else if passes && message.tag != b'I' {
             self.reply.append(&mut self.withheld);
         }
+
+        // Record the row count of a client's statement, and whether it has ended the transaction.
         if !action.is_ours() {
             self.ran.completions.push(Completion { offset: self.reply.len(), rows: rows_of(tag) });
             if is_complete && action != ReplyAction::Commits {
@@ -220,6 +222,8 @@ impl<'a> Replies<'a> {
                 };
             }
         }
+
+        // Pass the message to the client, hold it back, or keep the rows of the proxy's own query.
         match action {
             ReplyAction::Capture { write, limit, .. } => {
                 self.ran.writes.push((

@@ -35,7 +35,7 @@ pub struct Statements {
     by_sql: BTreeMap<String, bool>,
     /// The PREPARE statements of those reads.
     reads_by_sql: BTreeMap<String, Arc<Statement>>,
-    /// Those names that may be locking reads.
+    /// The names prepared with SQL's PREPARE that may be locking reads.
     lockers: BTreeSet<String>,
     /// For each Parse and Close that awaits its reply, what it has replaced.
     unanswered: VecDeque<Before>,

@@ -22,6 +22,7 @@ pub async fn enlist_targets(resource: &Resource, targets: &Targets, statement: &
         _ if statement.calls() => statement.plan.words().to_owned(),
         Class::Write(write) => {
             let oid = targets.guess(&statement.tables()[0]).flatten();
+            // If the catalog fails, the branch's registration enlists the remaining tables.
             let entry = entry_of(resource, oid).await.ok().flatten();
             let Some(entry) = entry.filter(|entry| {
                 entry.postgres.has_triggers || write.verb == Verb::Delete && !entry.cascades.is_empty()

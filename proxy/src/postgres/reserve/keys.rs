@@ -168,6 +168,7 @@ impl<'a> ExpectedKeys<'a> {
         let mut locks = Locks::default();
         let resource = link.resource.clone();
         let resource = &resource;
+        // A child table that cannot be looked up gets no reservation. The check at the commit still finds its global locks.
         let child_of = |key: Reference| async move { entry_of(resource, Some(key.oid)).await.ok().flatten() };
         for cascade in write.contended(&resource.undecided, child_of).await {
             let matching =

@@ -61,7 +61,7 @@ pub struct Reserved {
     pub selected: Option<Arc<ProposedRows>>,
     /// The check for rows that the statement itself misses.
     own_rows: Option<MissCheck>,
-    /// The same for its writes that have no reservations, such as those of routines and triggers.
+    /// The check for rows that writes without reservations miss, such as those of routines and triggers.
     unplanned_rows: Option<Box<MissCheck>>,
 }
 

@@ -50,6 +50,7 @@ pub async fn predicted_table(link: &Link, txn: &Transaction, statement: &Stateme
     if !is_candidate || link.effects_of(statement).reached.global.writes {
         return None;
     }
+    // Without a prediction, the statement takes the general path, which reads the counters.
     let entry = entry_of(&link.resource, txn.targets.written.get(name).copied()).await.ok()??;
     is_as_predicted(link, statement, &entry).then_some(entry)
 }
@@ -139,7 +140,7 @@ impl Sighting {
         Ok(Self { table, analysed: analysed.filter(|_| table == predicted) })
     }
 
-    /// The same for a row of the statement itself. `None` if it has no stamp.
+    /// Reads the stamp in a row of the statement itself, which stands in for the probe. `None` if the row has none.
     pub fn by_stamp(link: &mut Link, row: &CapturedRow) -> Result<Option<Self>, ClientError> {
         let Some(stamp) = &row.stamp else { return Ok(None) };
         link.settings.lock_wait_read(Some(&stamp.lock_wait))?;

@@ -126,6 +126,7 @@ impl Session {
     async fn end_killed(mut self) {
         if self.txn.binding.activity().phase() != Phase::Active {
             let farewell = ClientError::killed().fatal_response();
+            // The connection closes anyway, whether or not the client gets the error.
             let _ = tokio::time::timeout(FAREWELL_TIMEOUT, self.link.client.write(&farewell)).await;
         } else if let Err(error) = self.link.server.cancellable.interrupt()().await {
             tracing::warn!(error, "cannot cancel the statement of a killed session");

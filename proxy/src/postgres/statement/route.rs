@@ -100,7 +100,7 @@ pub enum Watch<'a> {
 pub enum ReadCheckKind {
     /// The writers of its rows, if the session turns out to use `read_committed`.
     Writers,
-    /// The same, and under any setting the lock holders of the tables in which it has locked rows.
+    /// The writers of its rows as for [`Self::Writers`], and under any setting the lock holders of the tables in which it has locked rows.
     Holders,
 }
 

@@ -69,7 +69,7 @@ pub struct Statement {
     control: Option<Box<Class>>,
     /// A view or function makes it write. This depends on the catalog and on the session, and is set before each execution.
     hides_write: AtomicBool,
-    /// The same for row locks.
+    /// A view or function makes the statement lock rows. This too is set before each execution.
     hides_lock: AtomicBool,
 }
 

@@ -47,9 +47,9 @@ pub const MARK: &str = concat!(
 pub struct Marks {
     /// The tables of captured inserts, which may precede the baseline.
     inserted: BTreeSet<u32>,
-    /// The same for updates.
+    /// The tables of captured updates.
     updated: BTreeSet<u32>,
-    /// The same for deletes.
+    /// The tables of captured deletes.
     deleted: BTreeSet<u32>,
     /// The names of the assigned columns, in any table.
     assigned: BTreeSet<String>,
@@ -107,7 +107,7 @@ fn lock_class(xid: Xid) -> [u8; 4] {
     std::array::from_fn(|at| hash[at])
 }
 
-/// That hash, as a parameter of the queries that read the marks.
+/// The hash of an xid, as a parameter of the queries that read the marks.
 pub fn mark_class(xid: Xid) -> Param {
     Param::binary(0, Some(lock_class(xid).into()))
 }

@@ -71,7 +71,7 @@ pub struct Targets {
     known: Cache<String, (Target, Instant)>,
     /// The table that each name meant when the session last wrote or locked it in a global transaction.
     pub written: Cache<String, u32>,
-    /// That may be true only until the transaction ends.
+    /// The names in `written` may hold only until the transaction ends.
     written_expires: bool,
     pub versions: Versions,
     /// The session has set `atone.lock_wait` at some time.

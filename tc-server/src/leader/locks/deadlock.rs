@@ -27,7 +27,7 @@ const MAX_BLOCKERS: usize = 64;
 pub(in crate::leader) struct Graph {
     /// Statements that wait for row locks in their databases.
     stuck: BTreeMap<Connection, RowWait>,
-    /// The same, by global transaction.
+    /// The connections in `stuck`, by global transaction.
     row_waits_by_xid: BTreeMap<Xid, BTreeSet<Connection>>,
     /// The connections they wait for, with the number of waiters.
     awaited: BTreeMap<Connection, usize>,

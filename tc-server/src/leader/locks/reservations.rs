@@ -304,6 +304,8 @@ impl Reservations {
     fn blockers_of(&self, position: Position, want: &LockRequest, held: Held<'_>) -> Vec<Blocker<'_>> {
         let own = &self.all[&position];
         let queue = &self.by_lock[&want.lock];
+
+        // First the holders of the global lock.
         let blocker = |(xid, status)| match own.parents.contains(&want.lock) {
             true => (own.stage != Stage::Overtaking && status != TxStatus::Blocked)
                 .then_some(Blocker::Passable(xid, status)),
@@ -316,6 +318,8 @@ impl Reservations {
         if own.stage == Stage::Overtaking {
             return found;
         }
+
+        // Then the reservations that have been granted, unless this one may pass them.
         let conflicting = |(other, shared): (&Position, &bool)| {
             let other = &self.all[other];
             (own.xid != other.xid && !own.has_same_owner(other) && !(want.shared && *shared))
@@ -331,6 +335,8 @@ impl Reservations {
         {
             return found;
         }
+
+        // Then the reservations that are ahead in the queue.
         for (other, shared) in queue.waiting.range(..position).rev().filter_map(conflicting) {
             found.push(Blocker::Waiting(other));
             // That one waits for the rest itself.
@@ -338,6 +344,8 @@ impl Reservations {
                 break;
             }
         }
+
+        // Last, the reservations behind it that have priority and could be granted now.
         if found.is_empty() {
             let is_next = |(other, _): &(&Position, &bool)| {
                 self.all[other].stage == Stage::First && self.blockers(**other, held).next().is_none()

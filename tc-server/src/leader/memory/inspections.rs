@@ -49,6 +49,7 @@ impl Inspections {
             }
             outcome => outcome,
         };
+        // The send fails only if the caller has stopped waiting.
         let _ = inspection.reply.send(outcome);
         None
     }

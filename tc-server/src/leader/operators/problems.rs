@@ -71,6 +71,7 @@ impl Leader {
 
     /// One problem for each transaction, oldest first.
     fn stalled(&self) -> Vec<Problem> {
+        // Collect the old tasks of phase two, and the branches that are still in their local commit.
         let (jobs, committing): (Vec<_>, Vec<_>) = {
             let memory = self.memory();
             // Nobody waits for the deletion of an undo record.
@@ -103,6 +104,8 @@ impl Leader {
                 );
                 (age >= STALLED_AFTER).then_some((xid, id, age, why))
             });
+
+            // Describe the first cause for each transaction.
             let mut found = BTreeMap::new();
             for (xid, id, age, why) in in_commit.chain(jobs) {
                 let Some((tx, branch)) = state.transaction(xid).and_then(|tx| Some((tx, tx.branch(id)?)))

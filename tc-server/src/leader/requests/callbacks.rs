@@ -222,9 +222,11 @@ impl Leader {
         let DueCall { tenant, target: name, .. } = self.due_call(xid, branch, operation)?;
         let failing = self.failing_calls.track((xid, Step::Call(branch, operation)));
         loop {
+            // Wait for a free slot at the target, and call it.
             let capacity = self.target(&tenant, &name).map(|target| Arc::clone(&target.capacity));
             let slot = match &capacity {
                 Ok(capacity) => Some(capacity.for_callback(is_retry).await),
+                // A missing target fails the call below.
                 Err(_) => None,
             };
             // During the wait, the saga may have timed out and the target may have been changed or removed.
@@ -234,6 +236,8 @@ impl Leader {
                 Err(why) => (Err(why.into()), Policy::default()),
             };
             drop(slot);
+
+            // Record the attempt. A call that has succeeded ends the step.
             let error = result.as_ref().err();
             if error.is_none_or(Failure::is_attempt) {
                 attempts = attempts.saturating_add(1);
@@ -249,6 +253,8 @@ impl Leader {
                     Entry::Done { xid, branches: vec![branch] }
                 });
             };
+
+            // A saga action that fails for good ends the saga. Any other call without attempts left blocks its branch.
             let why = &failure.why;
             let declined = failure.kind == FailureKind::Declined;
             let exhausted = policy.gives_up(&failure, attempts);
@@ -269,6 +275,8 @@ impl Leader {
                 tracing::warn!(%xid, %branch, "a branch is blocked and needs an operator: {reason}");
                 return Some(Entry::Blocked { xid, branch, reason });
             }
+
+            // Otherwise pause, and try again.
             failing.record(&name, &failure, attempts);
             is_retry = true;
             let jitter = self.memory().jobs.jitter();

@@ -192,6 +192,7 @@ impl Leader {
                 }
                 Known::InPhaseOne => {
                     asking = None;
+                    // Whether the branch reports or the time is up, the next pass reads its state again.
                     let _ = tokio::time::timeout_at(guard_at, watch.changed()).await;
                     continue;
                 }

@@ -105,6 +105,7 @@ impl Leader {
             }
             Ok(Some(version)) => {
                 if waits && version == seen {
+                    // Without a change, the lease is renewed as it is.
                     let _ = timeout(RENEWAL_WAIT, changed.changed()).await;
                 }
                 // A deposed leader must not renew a lease that its successor is about to end.
@@ -153,6 +154,7 @@ impl Leader {
                 }
                 self.leases.logged();
             }
+            // Sleep until a sweep is requested or due.
             let _ =
                 timeout(if leased { SWEEP_INTERVAL } else { RETIRE_INTERVAL }, self.leases.sweep_requested())
                     .await;

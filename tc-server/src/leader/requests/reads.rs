@@ -34,7 +34,7 @@ struct WaitGuard {
     wakeup: Arc<Wakeup>,
     /// The transactions that were undecided when the check arrived.
     behind: BTreeSet<Xid>,
-    /// The same, plus the reader's own transaction.
+    /// The transactions in `behind`, plus the reader's own.
     watched: BTreeSet<Xid>,
     /// A key of the first of them.
     lock: Lock,

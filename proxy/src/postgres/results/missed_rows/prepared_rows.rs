@@ -53,11 +53,14 @@ pub async fn check(
     let (Class::Write(_), [name]) = (statement.class(), statement.tables()) else {
         return refuse_after_any_write(link, xid).await;
     };
+
+    // A write that has found all the rows that it names has missed none.
     let known = txn.targets.written.get(name).copied();
     if found_all(link, known, statement, count).await? {
         return Ok(());
     }
 
+    // Read the marks that prepared branches of this global transaction have left for the table.
     let rows = queries::run(link, READ_MARKS, &[Param::text(name), mark_class(xid)]).await?;
     let column = |at| text_at(rows.first()?, at);
     let Some(oid) = column(0).and_then(|oid| oid.parse().ok()) else { return Ok(()) };
@@ -70,6 +73,8 @@ pub async fn check(
     if !inserted && updaters.is_none() || found_all(link, Some(oid), statement, count).await? {
         return Ok(());
     }
+
+    // If they have only updated rows, the write stands unless its condition may match one of those.
     let unchanged: Vec<&str> = rows.iter().filter_map(|row| text_at(row, 3)).collect();
     if let Some(branches) = updaters.filter(|_| !inserted)
         && let Some(Filled { sql: condition, params: used }) =

@@ -195,6 +195,7 @@ impl Check<'_> {
     async fn holders_of_locked_rows(&mut self) -> Writers {
         let resource = &self.link.resource;
         let scope = Scope::Tables(vec![self.entry.name.clone()]);
+        // After any failure here, the check waits for every writer of the table.
         let Ok(listed) = resource.undecided.list(self.txn.binding.xid(), scope, None, 1).await else {
             return Writers::ANY;
         };

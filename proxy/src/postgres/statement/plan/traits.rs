@@ -98,6 +98,7 @@ impl Traits {
         let is_write = matches!(class, Class::Write(_));
         let is_unparsed = matches!(class, Class::Counted(_) | Class::Unsupported(_));
 
+        // What the statement may do: write, begin a block, or call functions.
         let may_call =
             text.contains(&b'(') && matches!(class, Class::Counted(Counted::Plain) | Class::Unsupported(_));
         let may_write = if starts_with(text, READS) {
@@ -127,6 +128,7 @@ impl Traits {
             _ => None,
         };
 
+        // What the statement reads.
         let returns_table_rows = !is_write && returns_table_rows(text);
         let is_query = matches!(class, Class::Read | Class::Counted(Counted::Plain));
         let is_plain_read = is_query && (returns_table_rows || starts_with(text, "DECLARE")) && says("FROM");
