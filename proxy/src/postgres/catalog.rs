@@ -22,6 +22,18 @@ pub async fn entry_of(resource: &Resource, oid: Option<u32>) -> Result<Option<Ar
     backend_of(resource).entry(oid).await.map_err(|error| ClientError::backend(&error))
 }
 
+/// Like [`entry_of`], but a table that DDL has locked has no entry. A statement on it must wait in the server rather than fail.
+pub async fn entry_unless_locked(
+    resource: &Resource,
+    oid: Option<u32>,
+) -> Result<Option<Arc<Entry>>, ClientError> {
+    let Some(oid) = oid else { return Ok(None) };
+    match backend_of(resource).entry(oid).await {
+        Err(error) if error.is_lock_wait() => Ok(None),
+        entry => entry.map_err(|error| ClientError::backend(&error)),
+    }
+}
+
 /// Whether the database has deferrable triggers.
 pub async fn may_defer(resource: &Resource) -> bool {
     backend_of(resource).defers().await.unwrap_or(true)

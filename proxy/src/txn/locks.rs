@@ -111,7 +111,7 @@ impl Locks {
                 let expected = old.as_ref().and_then(Option::as_ref);
                 rows(*table, &[row], *linked && expected.is_none());
                 expected.into_iter().for_each(|old| rows(*table, &[old], false));
-                if let (Some(old), true) = (expected, *linked) {
+                if *linked && let Some(old) = expected {
                     self.changed(name(*table), Some(old), Some(row));
                 }
             }

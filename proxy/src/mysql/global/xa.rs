@@ -50,7 +50,7 @@ pub async fn start_xa(link: &mut Link, tx: &mut Transaction, has_local_writes: b
     link.transaction_start.forget();
     let results = link.server.query_pipelined(&statements).await.map_err(End::Broken)?;
     let started = own_results(link, tx, results).await;
-    if let (Err(Stop::Refused(failure)), false) = (&started, autocommit) {
+    if !autocommit && let Err(Stop::Refused(failure)) = &started {
         link.state.transaction_aborted(failure.clone());
     }
     started

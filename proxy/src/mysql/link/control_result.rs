@@ -80,10 +80,11 @@ pub async fn send_control_result(
         None => render(link, control_results, &query(), shape, settings).await?,
     };
     // The flags have the same place in an EOF packet and in the OK packet that replaces it.
-    if let (true, Some([0xfe, _, _, flags, ..])) = (has_joined, packets.last_mut().map(Vec::as_mut_slice)) {
+    if has_joined && let Some([0xfe, _, _, flags, ..]) = packets.last_mut().map(Vec::as_mut_slice) {
         *flags |= crate::wire::mysql::capability::IN_TRANS as u8;
     }
-    if let (true, [.., row, end]) = (binary, &mut packets[..])
+    if binary
+        && let [.., row, end] = &mut packets[..]
         && end.first() != Some(&ERROR)
     {
         // Header, NULL bitmap with two unused bits, value.
@@ -114,7 +115,10 @@ async fn render(
     link.state.server_replied(end.status);
     let is_bare =
         end.warnings == 0 && end.status & STATE_CHANGED == 0 && link.state.lasting_status() == shape.status;
-    if let (Some(settings), true) = (settings, is_bare && control_results.0.len() < SHAPES) {
+    if is_bare
+        && control_results.0.len() < SHAPES
+        && let Some(settings) = settings
+    {
         control_results.0.push(Rendered { shape, settings, packets: packets.clone() });
     }
     Ok(packets)

@@ -171,7 +171,10 @@ async fn known_keys(
             WriteEntry::Rows { entry, rows, linked, again } => {
                 // A row that is read again shows its current references itself.
                 rows.iter().for_each(|row| wanted.row(&entry.name, row, *linked && !*again));
-                let (true, Some(table)) = (*again, described(entry)) else { continue };
+                if !*again {
+                    continue;
+                }
+                let Some(table) = described(entry) else { continue };
                 let before: &[Captured] = if *linked { rows } else { &[] };
                 (entry, capture::image_of_rows(table, &capture::keys_of(table, rows)), (0, *linked, before))
             }

@@ -10,6 +10,7 @@ use crate::{
         settings::Settings,
         transaction::{Transaction, WriteEntry},
     },
+    txn::ClientError,
 };
 use atone_undo_log::{condition::Search, mysql::capture::conditions};
 use std::{collections::BTreeSet, time::Instant};
@@ -32,7 +33,14 @@ pub async fn reserve_for_routines(
     let mut images = ImageReads::new(link, settings);
     for (schema, name) in tables.written.iter().filter_map(|table| table.split_once('.')) {
         for search in searches.iter().filter(|search| search.uses(name)) {
-            let Ok(Some(entry)) = link.mysql.table(schema, name).await else { continue };
+            let entry = match link.mysql.table(schema, name).await {
+                Ok(Some(entry)) => entry,
+                Ok(None) => continue,
+                // DDL has locked the table. The statement must wait for it in the server rather than fail.
+                Err(error) if error.is_lock_wait() => continue,
+                // No later check would notice a row that this search misses.
+                Err(error) => return link.fail(&ClientError::backend(&error)).await.map(|()| None),
+            };
             let Ok(table) = &entry.table else { continue };
             let mut by = search.restriction(table, |sql| conditions(sql, settings.mode, &[]));
             if by.filter.is_some()

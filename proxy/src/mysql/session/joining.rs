@@ -103,7 +103,10 @@ impl Session {
             // Without autocommit, a pool may take this connection back without a COMMIT or ROLLBACK.
             self.tx.binding.forget_tag();
             self.may_have_written &= role != Role::Other;
-        } else if let (true, Ok(Some(xid)), None) = (ends, &self.tags.xid, self.tx.binding.joined()) {
+        } else if ends
+            && self.tx.binding.joined().is_none()
+            && let Ok(Some(xid)) = &self.tags.xid
+        {
             self.tx.binding.record_tag(*xid);
         }
     }

@@ -219,7 +219,10 @@ async fn current(
     entry: &Arc<Entry>,
     wanted: &[Captured],
 ) -> Result<BTreeMap<Datum, Captured>, CommitError> {
-    let (Ok(table), Some(layout), false) = (&entry.table, &entry.postgres.layout, wanted.is_empty()) else {
+    if wanted.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
         return Ok(BTreeMap::new());
     };
     let query = |rows: &[Captured]| {

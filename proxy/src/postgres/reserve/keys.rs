@@ -1,7 +1,7 @@
 //! Finds the keys that a statement is expected to lock: in its text and parameters, or by a read without locks.
 
 use crate::postgres::{
-    catalog::{backend_of, entry_of},
+    catalog::{backend_of, entry_of, entry_unless_locked},
     link::{ADDED_COLUMNS, Link, Stop},
     results::keys_of,
     round_trip::{Place, side_query},
@@ -44,7 +44,8 @@ pub enum Named {
     Nothing,
 }
 
-/// The entry of the table that a name means in the session.
+/// The entry of the table that a name means in the session. This fails if the catalog cannot be read, because a statement
+/// without its tables would not be checked for undecided rows.
 pub async fn table_named(
     link: &mut Link,
     txn: &mut Transaction,
@@ -54,14 +55,14 @@ pub async fn table_named(
     if guessed == Some(None) || !may_be_plain(link, name) {
         return Ok(None);
     }
-    let entry = entry_of(&link.resource, guessed.flatten()).await.ok().flatten();
+    let entry = entry_unless_locked(&link.resource, guessed.flatten()).await?;
     let place = Place::before_statement(link);
     if entry.is_some() || place == Place::Implicit || txn.targets.has_ddl() {
         return Ok(entry);
     }
     let oid = Box::pin(resolve_name(link, txn, place, name)).await?;
     txn.targets.guessed(name, oid);
-    Ok(entry_of(&link.resource, oid).await.ok().flatten())
+    Ok(entry_unless_locked(&link.resource, oid).await?)
 }
 
 impl<'a> ExpectedKeys<'a> {

@@ -49,7 +49,8 @@ pub async fn check_locked_rows(
         // A row can be skipped only by its key.
         let by_table =
             overflow.contains_key(oid) || locking.skips && entry.table.as_ref().is_ok_and(|t| t.is_keyless());
-        let (Ok(_), Some(layout), false) = (&entry.table, &entry.postgres.layout, by_table) else {
+        let has_row_keys = entry.table.is_ok() && !by_table;
+        let Some(layout) = entry.postgres.layout.as_ref().filter(|_| has_row_keys) else {
             tables.insert(entry.name.clone());
             continue;
         };

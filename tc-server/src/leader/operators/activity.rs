@@ -133,7 +133,9 @@ impl Leader {
                 let held = wants.iter().map(|want| (want, holders(want)));
                 let mut held: Vec<(_, BTreeSet<Xid>)> =
                     held.filter(|(_, by): &(_, BTreeSet<_>)| !by.is_empty()).take(MAX_KEYS_SHOWN).collect();
-                if let (true, Some(queued)) = (held.is_empty(), queued) {
+                if held.is_empty()
+                    && let Some(queued) = queued
+                {
                     held.push((want, memory.waiters.queued_behind(queued.xid, state)));
                 }
                 all.extend(held.into_iter().filter(|(_, by)| !by.is_empty()).map(|(want, by)| {
