@@ -10,7 +10,7 @@ use crate::{
         reserve::table_named,
         round_trip::{InSession, Place, side_query},
         statement::{Execution, equated_value},
-        transaction::Transaction,
+        transaction::{Transaction, may_be_plain},
     },
     wire::postgres::text_at,
 };
@@ -50,11 +50,11 @@ impl Reader for SessionReader<'_> {
 
     async fn uses(&mut self, execution: &Execution) -> Result<Arc<TableUses>, Stop> {
         let plan = &execution.statement.plan;
-        if !execution.statement.is_utf8() {
-            return Ok(TableUses::opaque());
-        }
         let places = plan.conditions().into_iter().flat_map(Conditions::uses);
         let names = Vec::from_iter(places.map(|place| place.text()));
+        if !execution.statement.is_utf8() || !names.iter().all(|name| may_be_plain(self.link, name)) {
+            return Ok(TableUses::opaque());
+        }
         let mut entries = Vec::new();
         for name in names {
             self.has_queried |= self.txn.targets.guess(name).is_none();

@@ -36,7 +36,7 @@ fn reads(kind: Kind) -> [(&'static str, &'static str, &'static [u8]); 4] {
 async fn first_error(cluster: &Cluster, statements: &[&[u8]]) -> Option<String> {
     if cluster.kind.is_postgres() {
         let parameters = [("search_path", "shop")];
-        let mut raw = Raw::connect(cluster.port(), APP, "postgres", &parameters).await.unwrap();
+        let mut raw = Raw::connect(cluster.port(), APP, "shop", &parameters).await.unwrap();
         for text in statements {
             raw.send(&message::message(b'Q', &[text, &b"\0"[..]].concat())).await.unwrap();
             if let Some(error) = raw.until(b'Z').await.unwrap().iter().find(|reply| reply.kind == b'E') {
