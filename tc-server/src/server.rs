@@ -65,7 +65,7 @@ pub enum StartError {
 
 /// A running coordinator.
 pub struct Running {
-    /// The gRPC address.
+    /// The gRPC address. An embedded coordinator does not listen on it.
     pub grpc: SocketAddr,
     /// The HTTP address.
     pub http: SocketAddr,
@@ -82,6 +82,13 @@ pub struct Running {
 pub async fn start(config: Config) -> Result<Running, StartError> {
     config.check_members().map_err(StartError::Members)?;
     let (grpc_listener, grpc) = listen("listen", &config.listen).await?;
+    // An embedded coordinator has no peers, and its proxy calls it directly. An open port would let any local process act as a proxy.
+    let grpc_listener = if config.embedded {
+        drop(grpc_listener);
+        None
+    } else {
+        Some(grpc_listener)
+    };
     let (http_listener, http) = listen(&format!("{}http", config.prefix()), &config.http).await?;
     let seata_listener = match &config.seata {
         Some(section) => {
@@ -123,10 +130,15 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
             tracing::error!("the HTTP server has stopped: {error}");
         }
     });
-    let acceptor = Acceptor::new(grpc_listener, Audience::Peers, security.of_peers(&config));
-    // An embedded coordinator has no peers, and any local process can connect to it, so it offers no peer service.
-    let peers = (!config.embedded).then(|| PeerService::new(Arc::clone(&cluster), api, Arc::clone(&seata)));
-    serve_grpc(&cluster, peers, acceptor, &spawner);
+    if let Some(listener) = grpc_listener {
+        let acceptor = Acceptor::new(listener, Audience::Peers, security.of_peers(&config));
+        serve_grpc(
+            &cluster,
+            PeerService::new(Arc::clone(&cluster), api, Arc::clone(&seata)),
+            acceptor,
+            &spawner,
+        );
+    }
     if let Err(error) = begin(&cluster, &spawner).await {
         drain.drain(spawner).await;
         cluster.stop().await;
@@ -152,15 +164,13 @@ fn addresses(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Addresses {
     Addresses { grpc, advertised: config.advertise.is_some(), http }
 }
 
-fn serve_grpc(cluster: &Arc<Cluster>, peers: Option<PeerService>, acceptor: Acceptor, spawner: &Spawner) {
+fn serve_grpc(cluster: &Arc<Cluster>, peers: PeerService, acceptor: Acceptor, spawner: &Spawner) {
     let proxies = CoordinatorServer::new(Service::new(Arc::clone(cluster), spawner.clone()))
         .max_decoding_message_size(MAX_FRAME)
         .max_encoding_message_size(MAX_FRAME);
-    let peers = peers.map(|peers| {
-        PeersServer::new(peers)
-            .max_decoding_message_size(MAX_PEER_MESSAGE)
-            .max_encoding_message_size(MAX_PEER_MESSAGE)
-    });
+    let peers = PeersServer::new(peers)
+        .max_decoding_message_size(MAX_PEER_MESSAGE)
+        .max_encoding_message_size(MAX_PEER_MESSAGE);
     let server = tonic::transport::Server::builder()
         // Large windows, so that a branch with many keys does not need a round trip per 64 kB.
         .initial_stream_window_size(4 << 20)
@@ -168,7 +178,7 @@ fn serve_grpc(cluster: &Arc<Cluster>, peers: Option<PeerService>, acceptor: Acce
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(InterceptedService::new(proxies, only_proxies))
-        .add_optional_service(peers.map(|peers| InterceptedService::new(peers, only_nodes)));
+        .add_service(InterceptedService::new(peers, only_nodes));
     let serve = server.serve_with_incoming_shutdown(acceptor.connections(), spawner.stopped());
     spawner.spawn_finishing("grpc", async move {
         if let Err(error) = serve.await {

@@ -121,7 +121,7 @@ impl Coordinators {
         }
         // A dry run must not report a primary.
         resources.iter_mut().for_each(|resource| resource.primary.clear());
-        if let Some(log) = accepts(&self.options(tenant, resources)).await? {
+        if let Some(log) = accepts(&self.options(tenant, resources), self.embedded.as_ref()).await? {
             try_join_all(backends.values().map(|backend| backend.check_coordinators(&log))).await?;
         }
         Ok(())

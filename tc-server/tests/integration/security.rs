@@ -108,13 +108,14 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_embedded_coordinator_authenticates_only_http() {
+async fn an_embedded_coordinator_is_reached_only_by_http_with_a_token() {
     let place = Place::new();
     let tokens = place.path("tokens");
     std::fs::write(&tokens, "").unwrap();
     let inside = Config { embedded: true, tokens_file: Some(tokens), ..config(&place.path("data")) };
     let running = atone_tc_server::start(Config { tls: Some(place.files("tc1")), ..inside }).await.unwrap();
-    begin(&Proxy::with(&running.grpc.to_string(), None).client).await;
+    let connected = std::net::TcpStream::connect(running.grpc);
+    assert_eq!(connected.unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
     let url = format!("https://{}", running.http);
     let authority = place.path("authority.pem").display().to_string();
     let message = refused(&atone(&["--server", &url, "--authority", &authority, "tx", "list"]));

@@ -1,6 +1,7 @@
 //! One-off connections that check whether a coordinator would accept a proxy.
 
 use super::connection::{endpoint, hello};
+use super::embedded::{Embedded, Hello};
 use super::{ClientOptions, LogPosition};
 use crate::tls::{self, Tls};
 use crate::wire::coordinator_client::CoordinatorClient;
@@ -36,7 +37,21 @@ pub async fn probe(address: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Result
 
 /// Checks whether the leader would accept a proxy with these databases, and returns its log position. Returns
 /// `Ok(None)` if no leader answers.
-pub async fn accepts(options: &ClientOptions) -> Result<Option<LogPosition>, String> {
+pub async fn accepts(
+    options: &ClientOptions,
+    embedded: Option<&Embedded>,
+) -> Result<Option<LogPosition>, String> {
+    if let Some(coordinator) = embedded {
+        let hello = Hello {
+            version: crate::VERSION,
+            proxy: options.proxy.clone(),
+            resources: options.resources.clone(),
+            tenant: options.tenant.clone(),
+        };
+        let stream = coordinator(hello).await.map_err(|status| status.message().to_owned())?;
+        return Ok(Some(stream.log));
+    }
+
     let mut rest = options.coordinators.clone();
     let mut requested = BTreeSet::new();
     while let Some(address) = rest.pop() {
