@@ -139,6 +139,17 @@ pub async fn carried_by(link: &mut Link, sql: &mut Sql) -> Result<Carried, End> 
 pub async fn inspect_large(link: &mut Link, binding: &Binding, tags: &Tags) -> Result<LargeCommand, End> {
     let code = link.client.arrived()[HEADER];
     let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
+    if code == command::STMT_SEND_LONG_DATA {
+        // The value of a parameter is kept if its statement will run in a global transaction. This command has no reply, so a
+        // value that is too large is refused only at the execution.
+        link.client.fill_to(HEADER + 1 + size_of::<u32>()).await?;
+        let is_tagged = !link.statements.carried(&link.client.arrived()[HEADER..]).tags.is_empty();
+        if (is_tagged || binding.joined().is_some())
+            && await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT
+        {
+            return Ok(LargeCommand::Inspected);
+        }
+    }
     if !executes && !matches!(code, command::QUERY | command::STMT_PREPARE) {
         return Ok(LargeCommand::Untagged);
     }

@@ -52,8 +52,11 @@ pub fn relaying(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject, 
     if xid.is_none() && joined.is_none() {
         return Relaying::Pass(None);
     }
-    let hides_nothing =
-        |statement: &Arc<Statement>| link.effects_of(statement).reached.local == Hidden::default();
+    // `SELECT … INTO` starts like a read and changes no existing row, but a global transaction must refuse it.
+    let hides_nothing = |statement: &Arc<Statement>| {
+        !matches!(statement.class(), Class::Unsupported(_))
+            && link.effects_of(statement).reached.local == Hidden::default()
+    };
     let reads = !link.statements.may_write(about, body)
         && !about.moves_block()
         && link.statements.all_of(about, body).iter().all(hides_nothing);

@@ -8,7 +8,7 @@ use super::{
 use crate::wire::mysql::scan::may_be_multi_statement;
 use atone_undo_log::mysql::{
     analyze::{Class, split},
-    sql::SqlMode,
+    sql::{SqlMode, is_unconditional},
 };
 
 /// What a statement means for the binding. A multi-statement has the greatest of its parts.
@@ -35,6 +35,10 @@ pub fn role_of(text: &[u8], mode: SqlMode) -> Role {
     if may_be_multi_statement(text) {
         let Ok(parts) = split(text, mode) else { return Role::Write };
         if parts.len() > 1 && !defines_routine(text, mode) {
+            // The server may skip a version comment together with its semicolons, and so find other statements.
+            if !is_unconditional(text, mode) {
+                return Role::Write;
+            }
             let strongest = parts.into_iter().map(|part| role_of(&text[part], mode)).max();
             return strongest
                 .filter(|strongest| *strongest <= Role::Read || *strongest == Role::Write)
@@ -77,6 +81,7 @@ mod tests {
             ("SELECT ';'", Role::Read),
             ("SET @a = 1; SELECT 1", Role::Read),
             ("SELECT 1; DELETE FROM t", Role::Write),
+            ("/*!99999 SELECT 1; SELECT */ DELETE FROM t", Role::Write),
             ("COMMIT; BEGIN", Role::Other),
             ("/*atone_xid='x'*/ COMMIT; /* end */", Role::Commit),
             ("CALL p()", Role::Write),
