@@ -16,6 +16,8 @@ const FILE_START: &str = r#"# The configuration of atone-proxy. docs/configurati
 data_dir = "atone-data"
 # Health and metrics.
 # http = "127.0.0.1:7092"
+# The embedded coordinator's console and API.
+# coordinator_http = "127.0.0.1:7091"
 # Only the account that began a global transaction, or an operator, may commit it.
 commit_by = "creator"
 # The hashes of the tokens that the embedded coordinator's API and console accept.
@@ -39,7 +41,9 @@ const SECTION_KEYS: [(&str, &str); 6] = [
     ),
 ];
 
-const SECTION_END: &str = r#"# Tables that are never locked or undone. `atone check` suggests some.
+const SECTION_END: &str = r#"# "at", "xa" or "auto": see docs/choosing-a-mode.md.
+# mode = "at"
+# Tables that are never locked or undone. `atone check` suggests some.
 # exclude_tables = ["sessions"]
 "#;
 

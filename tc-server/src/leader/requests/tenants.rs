@@ -61,8 +61,8 @@ impl Leader {
         {
             let seconds = idle.as_secs();
             *blocked = format!(
-                "idle for {seconds} s; it may have waited for a connection that the waiters hold: set \
-                 max_concurrency in the gateway or the client package, and decide through an address without a \
+                "idle for {seconds} s; its application may be slow or gone: see atone tx show. If the waiters hold its whole \
+                 pool, set max_concurrency in the gateway or the client package, and decide through an address without a \
                  pooler"
             )
             .into();
