@@ -6,6 +6,7 @@ use crate::api::Api;
 use crate::servers::binaries::Profile;
 use crate::servers::database::SERVICE;
 use crate::servers::{Coordinator, Database, Durability, Kind, Proxy};
+use crate::tagging::TaggingConn;
 use crate::tier::{self, Tier};
 use crate::{Result, load, schema_owners, sql, wait};
 use mysql_async::Conn;
@@ -154,6 +155,11 @@ impl Schema<'_> {
         // The proxy discards them after it has relayed the reply.
         app.ping().await?;
         Ok(app.disconnect().await?)
+    }
+
+    /// Like [`Self::app`], for a connection that tags its statements.
+    pub async fn tagging(&self, kind: Kind) -> TaggingConn {
+        TaggingConn::new(self.app(kind).await)
     }
 
     /// The application's connection through the proxy.

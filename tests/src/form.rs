@@ -25,7 +25,8 @@ impl Form {
     pub fn statement(self, sql: &str, xid: &str) -> String {
         let control = ["BEGIN", "START", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE"]
             .iter()
-            .any(|word| sql.starts_with(word));
+            .any(|word| sql.starts_with(word))
+            && !sql.contains("; ");
         if self == Self::Tags && !control { tagged(sql, xid) } else { sql.to_owned() }
     }
 

@@ -33,6 +33,7 @@ pub mod schema_owners;
 pub mod servers;
 pub mod session;
 pub mod sql;
+pub mod tagging;
 pub mod tier;
 pub mod wait;
 

@@ -1,6 +1,8 @@
 //! A raw PostgreSQL client. It authenticates, sends exactly what it is given, and returns every message unchanged.
+//! After [`Raw::begin_global`], it adds a tag to each statement.
 
 use super::message::{self, Message};
+use crate::form::Form;
 use crate::{Context, Failure, Result, wait};
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
@@ -20,6 +22,8 @@ pub struct Raw {
     key: Vec<u8>,
     /// Output that is buffered until the next receive. `None`: output is sent at once.
     gathered: Option<Vec<u8>>,
+    /// The tag of its statements.
+    xid: Option<String>,
     /// The messages from AuthenticationOk to the first ReadyForQuery.
     pub greeting: Vec<Message>,
 }
@@ -47,7 +51,8 @@ impl Raw {
         stream.set_nodelay(true).or_fail("a socket")?;
         let (reader, writer) = stream.into_split();
         let reader = BufReader::new(reader);
-        let mut raw = Self { port, reader, writer, key: Vec::new(), gathered: None, greeting: Vec::new() };
+        let mut raw =
+            Self { port, reader, writer, key: Vec::new(), gathered: None, xid: None, greeting: Vec::new() };
         let mut startup = protocol.to_be_bytes().to_vec();
         startup.extend(message::texts(&["user", user.0, "database", database]));
         parameters.iter().for_each(|(name, value)| startup.extend(message::texts(&[name, value])));
@@ -98,8 +103,53 @@ impl Raw {
         Self { gathered: Some(Vec::new()), ..self }
     }
 
-    /// Sends bytes.
+    /// Creates a global transaction without binding the session, and returns its xid.
+    pub async fn begin_global(&mut self) -> Result<String> {
+        self.xid = None;
+        let xid = self.value(&Form::Tags.begin("", 600_000)).await?;
+        self.xid = Some(xid.clone());
+        Ok(xid)
+    }
+
+    /// Commits the transaction of [`Self::begin_global`], and returns its status.
+    pub async fn commit_global(&mut self) -> Result<String> {
+        let xid = self.xid.take().or_fail("no global transaction has begun")?;
+        self.value(&Form::Tags.decide(true, &xid)).await
+    }
+
+    /// Rolls the transaction of [`Self::begin_global`] back, and returns its final status.
+    pub async fn roll_back_global(&mut self) -> Result<String> {
+        let xid = self.xid.take().or_fail("no global transaction has begun")?;
+        let deadline = wait::Deadline::new();
+        loop {
+            let status = self.value(&Form::Tags.decide(false, &xid)).await?;
+            if status != "rolling_back" || deadline.is_over() {
+                return Ok(status);
+            }
+        }
+    }
+
+    fn tagged(&self, sql: &str) -> String {
+        match &self.xid {
+            Some(xid) => Form::Tags.statement(sql, xid),
+            None => sql.to_owned(),
+        }
+    }
+
+    /// Sends a simple Query, without waiting for its response.
+    pub async fn send_query(&mut self, sql: &str) -> Result<()> {
+        self.write(&message::message(b'Q', &message::texts(&[&self.tagged(sql)]))).await
+    }
+
+    /// Sends bytes. They get no tag, so this fails after [`Self::begin_global`].
     pub async fn send(&mut self, bytes: &[u8]) -> Result<()> {
+        if self.xid.is_some() {
+            return Err(Failure::new("raw bytes would run outside the global transaction"));
+        }
+        self.write(bytes).await
+    }
+
+    async fn write(&mut self, bytes: &[u8]) -> Result<()> {
         if let Some(gathered) = &mut self.gathered {
             gathered.extend(bytes);
             return Ok(());
@@ -149,7 +199,7 @@ impl Raw {
 
     /// Sends a simple Query and returns the whole response.
     pub async fn query(&mut self, sql: &str) -> Result<Vec<Message>> {
-        self.send(&message::message(b'Q', &message::texts(&[sql]))).await?;
+        self.send_query(sql).await?;
         self.until(b'Z').await
     }
 
@@ -157,12 +207,14 @@ impl Raw {
     /// format.
     pub async fn prepared(&mut self, sql: &str, format: i16) -> Result<Vec<Message>> {
         let sync = message::message(b'S', b"");
-        let prepare = [message::parse("", sql, &[]), message::name(b'D', b'S', ""), sync.clone()].concat();
-        self.send(&prepare).await?;
+        let prepare =
+            [message::parse("", &self.tagged(sql), &[]), message::name(b'D', b'S', ""), sync.clone()]
+                .concat();
+        self.write(&prepare).await?;
         let mut answers = self.until(b'Z').await?;
         if !answers.iter().any(|answer| answer.kind == b'E') {
             let run = [message::bind("", "", &[], &[format]), message::execute("", 0), sync].concat();
-            self.send(&run).await?;
+            self.write(&run).await?;
             answers.extend(self.until(b'Z').await?);
         }
         Ok(answers)

@@ -49,6 +49,7 @@ fn count(lines: &[String], text: &str) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn undo_records_are_deleted_in_batches_with_one_write_of_the_progress() {
     const DELETE: &str = "DELETE FROM atone.undo_log WHERE status = 'NORMAL'";
     // Both the first INSERT into `atone.progress` and the later UPDATEs have this.
@@ -98,6 +99,7 @@ async fn add_one(shop: &Shop) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn queued_sessions_cause_queries_only_if_a_cycle_is_possible() {
     const WAITERS: usize = 4;
     /// A proxy that watches its database queries it at least three times in this period.

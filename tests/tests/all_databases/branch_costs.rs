@@ -37,6 +37,7 @@ async fn round_trips(counter: &RoundTripCounter, connection: usize, session: &mu
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_order_takes_few_round_trips() {
     // The driver for PostgreSQL also closes its three statements.
     for (kind, own, service) in
@@ -74,6 +75,7 @@ async fn tagged_write(session: &mut Session, sql: &str) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn postgres_plans_a_tagged_write_once_and_reuses_its_statement() {
     for kind in Kind::postgres_versions() {
         let shop = Shop::start(kind).await;
@@ -90,6 +92,7 @@ async fn postgres_plans_a_tagged_write_once_and_reuses_its_statement() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_select_after_a_write_does_not_scan_pg_class() {
     let shop = Shop::start(Kind::Pg15).await;
     let (session, write) = (&mut pooled(&shop).await, "UPDATE t SET v = 0 WHERE id = 1");
@@ -103,6 +106,7 @@ async fn a_select_after_a_write_does_not_scan_pg_class() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn under_auto_a_trigger_causes_no_scan_of_a_large_table() {
     let mut shop = Shop::on(
         Database::start_custom(Kind::Pg15, Durability::Lazy, &["max_prepared_transactions=8"]).unwrap(),

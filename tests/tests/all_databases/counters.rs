@@ -61,6 +61,7 @@ fn is_locked<T>(result: Result<T, ServerError>) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn counter_updates_share_their_lock_and_are_undone_in_any_order() {
     for kind in kinds() {
         let shop = start(kind).await;
@@ -93,6 +94,7 @@ async fn counter_updates_share_their_lock_and_are_undone_in_any_order() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn other_writes_and_locking_reads_conflict_with_counter_updates() {
     for kind in kinds() {
         let shop = start(kind).await;
@@ -131,6 +133,7 @@ async fn other_writes_and_locking_reads_conflict_with_counter_updates() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_row_with_other_changes_is_locked_exclusively_and_restored() {
     for kind in kinds() {
         let shop = start(kind).await;
@@ -153,6 +156,7 @@ async fn a_row_with_other_changes_is_locked_exclusively_and_restored() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn concurrent_buyers_get_no_errors_while_a_restock_takes_its_turn() {
     for kind in kinds() {
         let (shop, rounds) = (start(kind).await, tier::pick(3, 30));
@@ -180,6 +184,7 @@ async fn concurrent_buyers_get_no_errors_while_a_restock_takes_its_turn() {
 
 /// If `n` could fall beside an undecided decrease of `held`, the undo would break the constraint.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_column_that_a_check_relates_to_another_is_no_counter() {
     for kind in kinds() {
         let mut shop = Shop::start(kind).await;
@@ -220,6 +225,7 @@ async fn a_column_that_a_check_relates_to_another_is_no_counter() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn atone_check_rejects_what_cannot_be_a_counter() {
     for kind in kinds() {
         let mut shop = start(kind).await;
@@ -250,6 +256,7 @@ async fn atone_check_rejects_what_cannot_be_a_counter() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_later_statement_that_changes_no_compared_column_keeps_the_shared_lock() {
     for kind in kinds() {
         let shop = start(kind).await;
@@ -288,6 +295,7 @@ async fn a_later_statement_that_changes_no_compared_column_keeps_the_shared_lock
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_optimistic_lock_notices_the_undo_of_a_counter_update() {
     for kind in kinds() {
         let mut shop = Shop::start(kind).await;
@@ -331,6 +339,7 @@ async fn an_optimistic_lock_notices_the_undo_of_a_counter_update() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn declarations_may_change_while_updates_are_undecided() {
     for kind in kinds() {
         let mut shop = start(kind).await;
@@ -351,6 +360,7 @@ async fn declarations_may_change_while_updates_are_undecided() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_first_declaration_may_come_between_two_branches_of_a_transaction() {
     for kind in kinds() {
         let mut shop = start(kind).await;
@@ -366,6 +376,7 @@ async fn a_first_declaration_may_come_between_two_branches_of_a_transaction() {
 
 /// Once prepared, it would keep the row locked, and the other update could not be undone.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_xa_branch_does_not_share_a_counter() {
     for kind in kinds() {
         let mut shop = start(kind).await;
@@ -388,6 +399,7 @@ async fn an_xa_branch_does_not_share_a_counter() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_counter_that_is_null_counts_from_zero() {
     for kind in kinds() {
         let shop = start(kind).await;
@@ -435,6 +447,7 @@ fn seeded_order(rng: &mut StdRng, table: &str) -> (String, Option<&'static str>)
 
 /// The orders commute, so both tables must end equal. No statement may fail.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_declaration_adds_no_error_and_changes_no_result() {
     for kind in kinds() {
         let mut shop = Shop::start(kind).await;

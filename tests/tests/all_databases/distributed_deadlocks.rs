@@ -281,6 +281,7 @@ const ONE_EACH: [usize; 4] = [0, 0, 1, 1];
 const CROSSED: [usize; 4] = [0, 1, 0, 1];
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn the_younger_transaction_is_the_victim_of_a_cross_database_deadlock() {
     let _exclusive = EXCLUSIVE.lock().await;
     let fixture = Fixture::shared().await;
@@ -303,6 +304,7 @@ async fn the_younger_transaction_is_the_victim_of_a_cross_database_deadlock() {
 /// The cycle includes a session outside any global transaction. It waits for the older transaction's row and
 /// holds a row that the younger one needs.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_cycle_through_a_local_transaction_is_detected() {
     let _exclusive = EXCLUSIVE.lock().await;
     let fixture = Fixture::shared().await;
@@ -340,6 +342,7 @@ async fn a_cycle_through_a_local_transaction_is_detected() {
 /// A client cancels the statement that is being chosen as victim. It gets either error, and no later
 /// statement is interrupted.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_concurrent_cancel_interrupts_no_later_statement() {
     let _exclusive = EXCLUSIVE.lock().await;
     let fixture = Fixture::shared().await;
@@ -375,6 +378,7 @@ async fn a_concurrent_cancel_interrupts_no_later_statement() {
 /// The lock is released while the statement is being chosen as victim. It succeeds or fails, and no later
 /// statement is interrupted.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_victim_whose_lock_is_released_succeeds_or_fails_cleanly() {
     let _exclusive = EXCLUSIVE.lock().await;
     let fixture = Fixture::shared().await;

@@ -6,6 +6,7 @@ use atone_tests::session::Session;
 use atone_tests::wait;
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_mysql() {
     on(Kind::MySql).await;
 }
@@ -17,6 +18,7 @@ async fn on_mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_postgres() {
     for kind in Kind::postgres_versions() {
         on(kind).await;
@@ -142,6 +144,7 @@ async fn a_running_write_delays_the_first_lock(shop: &Shop, local: &mut Counted<
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_table_that_a_join_or_trigger_reaches_is_enlisted_before_its_rows_are_locked() {
     for kind in atone_tests::tier::sample(&[Kind::MySql], &Kind::MYSQL_FAMILY)
         .into_iter()

@@ -314,6 +314,7 @@ async fn on(kind: Kind) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn mysql() {
     on(Kind::MySql).await;
 }
@@ -325,6 +326,7 @@ async fn mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn postgres_15() {
     on(Kind::Pg15).await;
 }

@@ -264,6 +264,7 @@ impl Place {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn postgres() {
     for kind in Kind::postgres_versions() {
         let (place, holder) = Place::new(kind).await;
@@ -274,12 +275,14 @@ async fn postgres() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn mariadb() {
     let (place, holder) = Place::new(Kind::Maria).await;
     place.views_that_lock(holder).await;
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn mysql() {
     let (place, mut holder) = Place::new(Kind::MySql).await;
     // This server drops the locking clause from views.

@@ -205,6 +205,7 @@ async fn run(session: &mut Session, script: &str, prepared: bool) -> Result<(), 
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn mysql_and_mariadb() {
     for (kind, own) in [(Kind::Maria, MARIADB), (Kind::MySql, &[])] {
         let place = Place::new(kind);
@@ -214,6 +215,7 @@ async fn mysql_and_mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn postgres() {
     for kind in Kind::postgres_versions() {
         let place = Place::new(kind);

@@ -12,6 +12,7 @@ fn trace(xid: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_write_with_the_trace_of_a_committed_transaction_is_a_local_write() {
     for kind in atone_tests::tier::sample(&[Kind::Maria], &Kind::MYSQL_FAMILY)
         .into_iter()
@@ -63,6 +64,7 @@ async fn a_write_with_the_trace_of_a_committed_transaction_is_a_local_write() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_tag_joins_after_a_semicolon_and_after_a_locking_read() {
     for kind in Kind::postgres_versions() {
         let mut shop = Shop::start(kind).await;
@@ -93,6 +95,7 @@ async fn a_tag_joins_after_a_semicolon_and_after_a_locking_read() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_job_learns_that_its_request_was_rolled_back() {
     for kind in atone_tests::tier::sample(&[Kind::MySql], &Kind::MYSQL_FAMILY)
         .into_iter()

@@ -83,6 +83,7 @@ async fn value(shop: &Shop, sql: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_waiter_outlasts_a_second_write_and_the_undo_of_its_holder() {
     const CONDITIONS: [&str; 5] = [
         "code = 'a'",
@@ -146,6 +147,7 @@ async fn a_waiter_outlasts_a_second_write_and_the_undo_of_its_holder() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_statement_sees_the_rows_as_the_undo_has_left_them() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
@@ -173,6 +175,7 @@ async fn a_statement_sees_the_rows_as_the_undo_has_left_them() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_autocommit_write_without_a_reservation_runs_again() {
     for kind in kinds() {
         let mut shop = Shop::start(kind).await;
@@ -198,6 +201,7 @@ async fn an_autocommit_write_without_a_reservation_runs_again() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn the_sessions_own_timeouts_end_the_wait() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
@@ -238,6 +242,7 @@ async fn the_sessions_own_timeouts_end_the_wait() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_cycle_of_open_transactions_is_the_databases_own_deadlock() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
@@ -255,6 +260,7 @@ async fn a_cycle_of_open_transactions_is_the_databases_own_deadlock() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_waiter_that_holds_a_gap_which_the_undo_needs_is_the_victim() {
     for kind in atone_tests::tier::sample(&[Kind::Maria], &Kind::MYSQL_FAMILY) {
         let shop = Shop::start(kind).await;
@@ -274,6 +280,7 @@ async fn a_waiter_that_holds_a_gap_which_the_undo_needs_is_the_victim() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_account_without_rights_neither_waits_nor_keeps_others_waiting() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
@@ -306,6 +313,7 @@ async fn an_account_without_rights_neither_waits_nor_keeps_others_waiting() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_job_claim_gets_the_free_job_when_another_is_rolled_back() {
     const CLAIM: &str = "UPDATE t SET s = 'taken' WHERE id = (SELECT id FROM t WHERE s IS NULL ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id";
     for kind in Kind::postgres_versions() {
@@ -322,6 +330,7 @@ async fn a_job_claim_gets_the_free_job_when_another_is_rolled_back() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn writers_of_one_row_queue_in_atone_across_proxies() {
     let _alone = tier::pick(false, true).then(atone_tests::load::run_alone);
     for kind in kinds() {
@@ -363,6 +372,7 @@ async fn writers_of_one_row_queue_in_atone_across_proxies() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_statement_with_a_limit_waits_for_no_other_table_or_row() {
     for kind in Kind::MYSQL_FAMILY {
         let shop = Shop::start(kind).await;
@@ -387,6 +397,7 @@ async fn a_statement_with_a_limit_waits_for_no_other_table_or_row() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_new_child_does_not_hold_up_the_undo_of_its_parent() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
@@ -419,6 +430,7 @@ async fn a_new_child_does_not_hold_up_the_undo_of_its_parent() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_cascade_does_not_wait_for_a_later_lock_on_another_row() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;

@@ -73,6 +73,7 @@ async fn migrations_succeed_under_global_writers() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn the_cut_over_of_gh_ost_succeeds_under_global_writers() {
     let shop = Shop::start(Kind::Maria).await;
     let (mut locker, mut renamer, mut admin) = (pooled(&shop).await, pooled(&shop).await, shop.admin().await);
@@ -137,6 +138,7 @@ async fn await_blocked(shop: &Shop, word: &str) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_undo_survives_additive_changes() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
@@ -173,6 +175,7 @@ async fn an_undo_survives_additive_changes() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_write_that_waited_for_a_new_column_is_undone_with_it() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
@@ -192,6 +195,7 @@ async fn a_write_that_waited_for_a_new_column_is_undone_with_it() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn restore_writes_the_columns_that_still_exist() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
@@ -208,6 +212,7 @@ async fn restore_writes_the_columns_that_still_exist() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn the_default_of_a_new_column_runs_as_the_owner() {
     let shop = Shop::start(Kind::Pg15).await;
     let ((mut app, _), mut owner) = (shop.global().await, shop.direct().await);
@@ -217,6 +222,7 @@ async fn the_default_of_a_new_column_runs_as_the_owner() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_parent_is_dropped_with_its_child() {
     let shop = Shop::start(Kind::MySql).await;
     let child =
@@ -226,6 +232,7 @@ async fn a_parent_is_dropped_with_its_child() {
 
 /// Before PostgreSQL 18, the service account reads the table at the commit.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_branch_commits_while_direct_ddl_waits_for_it() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;

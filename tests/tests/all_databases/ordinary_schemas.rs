@@ -53,6 +53,7 @@ fn check(shop: &Shop) -> String {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_temporary_table_can_be_used_and_is_not_undone() {
     const WORK: &str = "CREATE TEMPORARY TABLE chosen (id INT); INSERT INTO chosen SELECT id FROM t WHERE v = 20; \
         UPDATE t SET v = 0 WHERE id IN (SELECT id FROM chosen)";

@@ -5,6 +5,7 @@ use atone_tests::api::atone;
 use atone_tests::servers::Kind;
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_mysql() {
     let shop = Shop::start(Kind::MySql).await;
     an_error_names_the_holder_but_cannot_decide_it(&shop).await;
@@ -12,6 +13,7 @@ async fn on_mysql() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_postgres() {
     let shop = Shop::start(Kind::Pg15).await;
     an_error_names_the_holder_but_cannot_decide_it(&shop).await;

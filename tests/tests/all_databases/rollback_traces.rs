@@ -29,6 +29,7 @@ fn check(shop: &Shop) -> (i32, String) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_undo_advances_a_declared_version_column() {
     const SAVE: &str = "UPDATE page SET body = body + 1, lock_version = lock_version + 1 WHERE id = 1";
     const ROW: &str = "SELECT body, lock_version FROM page";
@@ -63,6 +64,7 @@ async fn an_undo_advances_a_declared_version_column() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_block_of_hibernates_ids_stays_taken() {
     const TAKE: &str = "BEGIN; SELECT next_val AS id_val FROM Sale_SEQ FOR UPDATE; \
         UPDATE Sale_SEQ SET next_val = next_val + 50; COMMIT";
@@ -86,6 +88,7 @@ async fn a_block_of_hibernates_ids_stays_taken() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn the_configuration_chooses_the_default_isolation() {
     for kind in kinds() {
         let mut shop = Shop::start(kind).await;
@@ -113,6 +116,7 @@ async fn the_configuration_chooses_the_default_isolation() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_notification_arrives_after_the_decision_of_its_sender() {
     let kind = Kind::Pg15;
     let shop = Shop::start(kind).await;

@@ -79,16 +79,19 @@ async fn changes_are_noticed(kind: Kind) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn changes_are_noticed_on_mysql() {
     changes_are_noticed(Kind::MySql).await;
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn changes_are_noticed_on_mariadb() {
     changes_are_noticed(Kind::Maria).await;
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn changes_are_noticed_on_postgres() {
     for kind in [Kind::Pg15, Kind::Pg18] {
         changes_are_noticed(kind).await;
@@ -99,6 +102,7 @@ const TRANSACTION: [&str; 3] =
     ["SELECT atone_begin()", "UPDATE t SET v = v + 1 WHERE id = 1", "SELECT atone_commit()"];
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_mysql_branch_sends_no_catalog_query_and_no_control_statement() {
     for kind in Kind::MYSQL_FAMILY {
         let shop = Shop::start(kind).await;
@@ -126,6 +130,7 @@ async fn a_mysql_branch_sends_no_catalog_query_and_no_control_statement() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_tagged_read_and_insert_send_no_catalog_query() {
     let shop = Shop::start(Kind::MySql).await;
     let (mut first, mut app, mut admin) = (shop.app().await, shop.app().await, shop.admin().await);
@@ -153,6 +158,7 @@ async fn a_tagged_read_and_insert_send_no_catalog_query() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_temporary_table_from_a_function_is_noticed() {
     let shop = Shop::start(Kind::MySql).await;
     let function = "CREATE FUNCTION shop.shadow() RETURNS INT DETERMINISTIC \
@@ -171,6 +177,7 @@ async fn a_temporary_table_from_a_function_is_noticed() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_plain_postgres_write_reads_no_counters_and_checks_deferred_keys_first() {
     let shop = Shop::start(Kind::Pg15).await;
     let mut app = shop.app().await;

@@ -63,6 +63,7 @@ async fn decide(session: &mut Session, decision: &str, xid: &str) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_mysql() {
     let shop = Shop::start(Kind::MySql).await;
     run(&mut shop.direct().await, TABLES).await;
@@ -90,6 +91,7 @@ async fn on_mysql() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_postgres() {
     let options = ["log_statement=all", "log_line_prefix=%u %p "];
     let shop = Shop::on(Database::start_with_options(Kind::Pg18, &options).unwrap()).await;
@@ -149,6 +151,7 @@ async fn run_prepared(session: &mut Raw, statement: &str, xid: &str) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_postgres_a_warm_prepared_branch_makes_no_catalog_query() {
     for kind in Kind::postgres_versions() {
         let options = ["log_statement=all", "log_line_prefix=%u %p "];
@@ -189,6 +192,7 @@ async fn on_postgres_a_warm_prepared_branch_makes_no_catalog_query() {
 
 /// The image that a locking read has taken is used only while it is current.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_locked_row_is_restored_whatever_came_between() {
     for kind in Kind::mysql_servers() {
         let shop = Shop::start(kind).await;

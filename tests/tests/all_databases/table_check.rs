@@ -57,6 +57,7 @@ const CHILD: &str = "CREATE TABLE child (id INT PRIMARY KEY, t_id INT, FOREIGN K
 const NO_KEY: &str = "CREATE TABLE no_key (a INT)";
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_mysql() {
     // The undo of an INSERT is a DELETE, and the other way round, so one trigger refuses both.
     let [on_delete, on_update] = ["DELETE", "UPDATE"].map(|event| {
@@ -67,6 +68,7 @@ async fn on_mysql() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_postgres() {
     let unlogged = "ALTER TABLE child SET UNLOGGED";
     check(Kind::Pg15, &[CHILD, unlogged, NO_KEY, "CREATE UNLOGGED TABLE log (a INT)"]).await;

@@ -153,16 +153,19 @@ async fn hears(session: &mut Session, script: &[(&str, &str)]) -> Result<(), Str
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn mysql() {
     on(Kind::MySql, vec![of_mysql()]).await;
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn mariadb() {
     on(Kind::Maria, Vec::new()).await;
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn postgres() {
     for kind in Kind::postgres_versions() {
         on(kind, of_postgres()).await;

@@ -136,13 +136,13 @@ async fn an_explicit_local_rollback_is_no_branch() {
     let schema = schema("local_rollback", TABLES).await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
-        let xid = sql::begin(&mut conn).await.unwrap();
+        let mut conn = schema.tagging(kind).await;
+        let xid = conn.begin_global().await.unwrap();
         conn.query_drop("START TRANSACTION").await.unwrap();
         conn.query_drop("UPDATE item SET n = 0").await.unwrap();
         conn.query_drop("ROLLBACK").await.unwrap();
         assert_eq!(schema.dump(kind).await, before);
-        assert_eq!(sql::commit(&mut conn).await.unwrap(), "committed");
+        assert_eq!(conn.commit_global().await.unwrap(), "committed");
         assert_eq!(schema.dump(kind).await, before);
         let (code, body) = schema.fixture.api().transaction(&xid).unwrap();
         assert!(code == 404 || body["branches"].as_array().is_none_or(|all| all.is_empty()), "{code} {body}");
@@ -154,8 +154,8 @@ async fn autocommit_off_makes_one_branch_until_commit() {
     let schema = schema("autocommit_off", TABLES).await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
-        let xid = sql::begin(&mut conn).await.unwrap();
+        let mut conn = schema.tagging(kind).await;
+        let xid = conn.begin_global().await.unwrap();
         conn.query_drop("SET autocommit = 0").await.unwrap();
         conn.query_drop("UPDATE item SET n = 7 WHERE id = 1").await.unwrap();
         conn.query_drop("UPDATE item SET n = 7 WHERE id = 2").await.unwrap();
@@ -164,7 +164,7 @@ async fn autocommit_off_makes_one_branch_until_commit() {
         let (_, body) = schema.fixture.api().transaction(&xid).unwrap();
         assert_eq!(body["branches"].as_array().unwrap().len(), 1, "{body}");
         assert_eq!(numbers(&schema, kind).await, [7, 7, 30]);
-        assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
+        assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump(kind).await, before);
         schema.wait_until_idle(&xid).await;
     }

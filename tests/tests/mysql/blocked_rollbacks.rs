@@ -16,8 +16,8 @@ INSERT INTO t VALUES (4, 40, 'four', '', NULL, 400);
 
 /// A transaction whose only branch is blocked: its xid and the branch.
 async fn blocked(schema: &Schema<'_>, kind: Kind, writes: &[&str], behind: &[&str]) -> (String, String) {
-    let mut app = schema.app(kind).await;
-    let xid = sql::begin(&mut app).await.unwrap();
+    let mut app = schema.tagging(kind).await;
+    let xid = app.begin_global().await.unwrap();
     app.query_drop("BEGIN").await.unwrap();
     for write in writes {
         app.query_drop(*write).await.unwrap();
@@ -27,7 +27,7 @@ async fn blocked(schema: &Schema<'_>, kind: Kind, writes: &[&str], behind: &[&st
     for behind in behind {
         outsider.query_drop(*behind).await.unwrap();
     }
-    assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}: {writes:?}, {behind:?}");
+    assert_eq!(app.roll_back_global().await.unwrap(), "blocked", "{kind:?}: {writes:?}, {behind:?}");
     (xid.clone(), branch(schema, &xid, kind))
 }
 
@@ -204,10 +204,10 @@ async fn keep_leaves_all_rows_of_the_branch() {
             let (_, body) = schema.fixture.api().transaction(&xid).unwrap();
             assert!(body.to_string().contains("keep-current by anna: counted by hand"), "{body}");
             // Its locks are released.
-            let mut app = schema.app(kind).await;
-            sql::begin(&mut app).await.unwrap();
+            let mut app = schema.tagging(kind).await;
+            app.begin_global().await.unwrap();
             app.query_drop("UPDATE t SET v = v + 1").await.unwrap();
-            assert_eq!(sql::commit(&mut app).await.unwrap(), "committed");
+            assert_eq!(app.commit_global().await.unwrap(), "committed");
         }
     }
 }

@@ -19,14 +19,14 @@ INSERT INTO numbered VALUES (5, 1);
 /// the given kind are allowed.
 async fn undone(schema: &Schema<'_>, kind: Kind, statements: &[&str], allowed: &[u16]) {
     let before = schema.dump(kind).await;
-    let mut app = schema.app(kind).await;
-    sql::begin(&mut app).await.unwrap();
+    let mut app = schema.tagging(kind).await;
+    app.begin_global().await.unwrap();
     for statement in statements {
         let code = sql::errno(&app.query_drop(*statement).await);
         assert!(code == 0 || allowed.contains(&code), "{kind:?} {statement}: {code}");
     }
     app.query_drop("ROLLBACK").await.unwrap();
-    let status = sql::rollback(&mut app).await.unwrap();
+    let status = app.roll_back_global().await.unwrap();
     assert_eq!(status, "rolled_back", "{kind:?} {statements:?}");
     assert_eq!(schema.dump(kind).await, before, "{kind:?} {statements:?}");
 }
@@ -35,20 +35,20 @@ async fn undone(schema: &Schema<'_>, kind: Kind, statements: &[&str], allowed: &
 async fn setting_autocommit_again_commits_nothing() {
     let schema = schema("autocommit_on", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let mut app = schema.app(kind).await;
-        sql::begin(&mut app).await.unwrap();
+        let mut app = schema.tagging(kind).await;
+        app.begin_global().await.unwrap();
         for statement in ["BEGIN", "UPDATE t SET v = 11 WHERE id = 1", "SET autocommit = 1", "ROLLBACK"] {
             app.query_drop(statement).await.unwrap();
         }
-        assert_eq!(sql::commit(&mut app).await.unwrap(), "committed");
+        assert_eq!(app.commit_global().await.unwrap(), "committed");
         let v: Option<i32> = app.query_first("SELECT v FROM t WHERE id = 1").await.unwrap();
         assert_eq!(v, Some(10), "{kind:?}");
         // Turning autocommit on commits only if it was off.
         app.query_drop("SET autocommit = 0").await.unwrap();
-        sql::begin(&mut app).await.unwrap();
+        app.begin_global().await.unwrap();
         app.query_drop("UPDATE t SET v = 12 WHERE id = 1").await.unwrap();
         app.query_drop("SET autocommit = 1").await.unwrap();
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");
+        assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back");
         let v: Option<i32> = app.query_first("SELECT v FROM t WHERE id = 1").await.unwrap();
         assert_eq!(v, Some(10), "{kind:?}");
     }
@@ -105,8 +105,8 @@ INSERT INTO i (id, v) VALUES (1, 1);
 async fn a_trailing_comment_adds_no_result() {
     let schema = schema("second_answer", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let mut app = schema.app(kind).await;
-        sql::begin(&mut app).await.unwrap();
+        let mut app = schema.tagging(kind).await;
+        app.begin_global().await.unwrap();
         for write in [
             "UPDATE t SET v = 2 WHERE id = 1; -- done",
             "UPDATE t SET v = 3 WHERE id = 1;;",
@@ -117,7 +117,7 @@ async fn a_trailing_comment_adds_no_result() {
             let answer: Option<i32> = app.query_first("SELECT 22").await.unwrap();
             assert_eq!(answer, Some(22), "{kind:?} after {write}");
         }
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");
+        assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back");
     }
 }
 
@@ -142,13 +142,13 @@ CREATE VIEW ww AS SELECT * FROM w;
             "SET @x = f()",
         ];
         for read in reads {
-            let mut app = schema.app(kind).await;
-            sql::begin(&mut app).await.unwrap();
-            let (code, message) = sql::error_of(&mut app, read).await;
+            let mut app = schema.tagging(kind).await;
+            app.begin_global().await.unwrap();
+            let (code, message) = app.error_of(read).await;
             assert_eq!(code, 1235, "{kind:?} {read}: {message}");
-            sql::rollback(&mut app).await.unwrap();
+            app.roll_back_global().await.unwrap();
         }
-        let mut app = schema.app(kind).await;
+        let mut app = schema.tagging(kind).await;
         let v: Option<i32> = app.query_first("SELECT v FROM t").await.unwrap();
         assert_eq!(v, Some(10), "{kind:?}");
     }
@@ -164,20 +164,21 @@ CREATE TABLE child (id INT PRIMARY KEY, p INT, FOREIGN KEY (p) REFERENCES parent
     )
     .await;
     for kind in Kind::mysql_servers() {
-        let (mut app, mut other) = (schema.app(kind).await, schema.direct(kind).await);
-        let xid = sql::begin(&mut app).await.unwrap();
+        let mut app = schema.tagging(kind).await;
+        let mut other = schema.direct(kind).await;
+        let xid = app.begin_global().await.unwrap();
         for statement in
             ["BEGIN", "INSERT INTO parent VALUES (1)", "INSERT INTO child VALUES (10, 1)", "COMMIT"]
         {
             app.query_drop(statement).await.unwrap();
         }
         other.query_drop("INSERT INTO child VALUES (11, 1)").await.unwrap();
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}");
+        assert_eq!(app.roll_back_global().await.unwrap(), "blocked", "{kind:?}");
         let children: Vec<i32> = other.query("SELECT id FROM child ORDER BY id").await.unwrap();
         assert_eq!(children, [10, 11], "{kind:?}");
         // An operator removes it, and the rollback continues.
         other.query_drop("DELETE FROM child WHERE id = 11").await.unwrap();
-        let status = sql::one(&mut app, &format!("SELECT atone_rollback('{xid}')")).await.unwrap();
+        let status = app.one(&format!("SELECT atone_rollback('{xid}')")).await.unwrap();
         assert_eq!(status.as_deref(), Some("rolled_back"), "{kind:?}");
     }
 }
@@ -211,8 +212,9 @@ async fn names_values_and_savepoints_are_compared_as_the_server_does() {
 async fn a_session_is_never_bound_as_a_side_effect() {
     let schema = schema("by_the_way", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let (mut app, mut other) = (schema.app(kind).await, schema.app(kind).await);
-        let xid = sql::begin(&mut other).await.unwrap();
+        let mut app = schema.app(kind).await;
+        let mut other = schema.tagging(kind).await;
+        let xid = other.begin_global().await.unwrap();
         for statement in [
             format!("SET @atone_xid='{xid}'; UPDATE t SET v = 2"),
             format!("SELECT @atone_xid := '{xid}'"),
@@ -223,7 +225,7 @@ async fn a_session_is_never_bound_as_a_side_effect() {
         }
         let v: Option<i32> = app.query_first("SELECT MAX(v) FROM t").await.unwrap();
         assert_eq!(v, Some(10), "{kind:?}");
-        sql::rollback(&mut other).await.unwrap();
+        other.roll_back_global().await.unwrap();
     }
 }
 
@@ -284,8 +286,8 @@ CREATE TABLE log (id INT AUTO_INCREMENT PRIMARY KEY, v INT);
     for kind in Kind::mysql_servers() {
         let mut other = schema.service(kind).await.unwrap();
         other.query_drop(format!("USE {}", schema.name)).await.unwrap();
-        let mut app = schema.app(kind).await;
-        let xid = sql::begin(&mut app).await.unwrap();
+        let mut app = schema.tagging(kind).await;
+        let xid = app.begin_global().await.unwrap();
         // This caches the catalog entry, which is then stale once the trigger exists.
         app.query_drop("UPDATE t SET v = 11").await.unwrap();
         other
@@ -294,14 +296,14 @@ CREATE TABLE log (id INT AUTO_INCREMENT PRIMARY KEY, v INT);
             )
             .await
             .unwrap();
-        let (code, message) = sql::error_of(&mut app, "UPDATE t SET v = 12").await;
+        let (code, message) = app.error_of("UPDATE t SET v = 12").await;
         assert!([1213, 1235].contains(&code), "{kind:?}: {code} {message}");
         let logged: Option<i64> = other.query_first("SELECT COUNT(*) FROM log").await.unwrap();
         assert_eq!(logged, Some(0), "{kind:?}");
         // Undoing the first write would fire the trigger, so the rollback blocks.
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}");
+        assert_eq!(app.roll_back_global().await.unwrap(), "blocked", "{kind:?}");
         other.query_drop("DROP TRIGGER late").await.unwrap();
-        let status = sql::one(&mut app, &format!("SELECT atone_rollback('{xid}')")).await.unwrap();
+        let status = app.one(&format!("SELECT atone_rollback('{xid}')")).await.unwrap();
         assert_eq!(status.as_deref(), Some("rolled_back"), "{kind:?}");
     }
 }
@@ -380,12 +382,12 @@ INSERT INTO t VALUES (1, 10);
 CREATE FUNCTION maketemp() RETURNS INT DETERMINISTIC BEGIN CREATE TEMPORARY TABLE t (id INT PRIMARY KEY, v INT); RETURN 1; END;
 ").await;
     for kind in Kind::mysql_servers() {
-        let mut app = schema.app(kind).await;
+        let mut app = schema.tagging(kind).await;
         app.query_drop("SELECT maketemp()").await.unwrap();
-        sql::begin(&mut app).await.unwrap();
-        let (code, message) = sql::error_of(&mut app, "INSERT INTO t VALUES (7, 7)").await;
+        app.begin_global().await.unwrap();
+        let (code, message) = app.error_of("INSERT INTO t VALUES (7, 7)").await;
         assert_eq!(code, 1235, "{kind:?}: {message}");
-        sql::rollback(&mut app).await.unwrap();
+        app.roll_back_global().await.unwrap();
     }
 }
 

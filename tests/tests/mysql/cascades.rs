@@ -1,8 +1,7 @@
 //! Foreign keys with CASCADE and SET NULL, and rows whose parent is missing.
 
-use crate::case::{check, error_of, impatient_schema, inside, retry};
+use crate::case::{check, impatient_schema, inside, retry};
 use atone_tests::servers::Kind;
-use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 
 const TABLES: &str = "CREATE TABLE author (id INT PRIMARY KEY, name VARCHAR(9) UNIQUE);
@@ -75,10 +74,10 @@ async fn children_are_locked_and_others_are_not() {
             ("DELETE FROM author WHERE id = 2", 1205),
             ("DELETE FROM page WHERE book = 6", 0),
         ] {
-            assert_eq!(error_of(&mut other, statement).await.0, code, "{kind:?}: {statement}");
+            assert_eq!(other.first_error(statement).await.0, code, "{kind:?}: {statement}");
         }
         for conn in [&mut other, &mut holder] {
-            assert_eq!(sql::rollback(conn).await.unwrap(), "rolled_back", "{kind:?}");
+            assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         }
     }
 }
@@ -109,9 +108,9 @@ async fn the_undo_makes_no_new_orphan() {
     for kind in Kind::mysql_servers() {
         let (before, mut direct) = (schema.dump(kind).await, schema.direct(kind).await);
         let mut app = inside(&schema, kind, "DELETE FROM child WHERE id IN (1, 4)").await;
-        let xid = sql::one(&mut app, "SELECT atone_xid()").await.unwrap().unwrap();
+        let xid = app.xid().unwrap();
         direct.query_drop("DELETE FROM parent WHERE id = 2").await.unwrap();
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}");
+        assert_eq!(app.roll_back_global().await.unwrap(), "blocked", "{kind:?}");
         direct.query_drop("INSERT INTO parent VALUES (2)").await.unwrap();
         retry(&schema, &xid);
         assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back", "{kind:?}");

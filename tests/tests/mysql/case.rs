@@ -6,6 +6,7 @@
 use atone_tests::fixture::{Fixture, Schema};
 use atone_tests::form::Form;
 use atone_tests::servers::Kind;
+use atone_tests::tagging::TaggingConn;
 use atone_tests::{sql, tier};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
@@ -190,11 +191,10 @@ pub async fn error_of(conn: &mut Conn, script: &str) -> (u16, String) {
 }
 
 /// A session that has run these statements in an undecided global transaction.
-pub async fn inside(schema: &Schema<'_>, kind: Kind, script: &str) -> Conn {
-    let mut conn = schema.app(kind).await;
-    // On a busy machine a test can outlast the default timeout.
-    sql::one(&mut conn, "SELECT atone_begin('', 600000)").await.unwrap();
-    assert_eq!(error_of(&mut conn, script).await, Default::default(), "{kind:?}: {script}");
+pub async fn inside(schema: &Schema<'_>, kind: Kind, script: &str) -> TaggingConn {
+    let mut conn = schema.tagging(kind).await;
+    conn.begin_global().await.unwrap();
+    assert_eq!(conn.first_error(script).await, Default::default(), "{kind:?}: {script}");
     conn
 }
 
@@ -209,4 +209,10 @@ pub fn retry(schema: &Schema<'_>, xid: &str) {
             .unwrap();
         assert_eq!(code, 200, "{body}");
     }
+}
+
+/// The [`outcome`] of a statement with the connection's tag.
+pub async fn tagged_outcome(conn: &mut TaggingConn, statement: &str, mode: Mode) -> Outcome {
+    let statement = conn.tagged(statement);
+    outcome(conn.driver(), &statement, mode).await
 }

@@ -88,7 +88,7 @@ async fn skip_locked_passes_an_undecided_job() {
         let mut worker = schema.app(kind).await;
         worker.query_drop("BEGIN").await.unwrap();
         assert_eq!(worker.exec_first("CALL claim()", ()).await.unwrap(), Some(2), "{kind:?}");
-        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         worker.query_drop("COMMIT").await.unwrap();
     }
 }
@@ -102,7 +102,7 @@ async fn it_does_so_in_a_global_transaction_too() {
             for (before, after) in FIRST {
                 let script = format!("{before} | {claim} | {after}");
                 let mut worker = inside(&schema, kind, &script).await;
-                assert_eq!(sql::commit(&mut worker).await.unwrap(), "committed");
+                assert_eq!(worker.commit_global().await.unwrap(), "committed");
                 assert_has_job_2(&schema, kind, &script).await;
             }
         }
@@ -138,7 +138,7 @@ async fn a_claim_that_meets_a_new_job_runs_again() {
             );
             worker.query_drop(after).await.unwrap();
             assert_has_job_2(&schema, kind, before).await;
-            assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+            assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         }
     }
 }
@@ -151,7 +151,7 @@ async fn an_update_with_limit_takes_the_next_job_after_an_undo() {
         let schema = fixture.schema("claims_limit", TABLES).await;
         for (is_global, (before, after)) in FIRST.into_iter().flat_map(|form| [(false, form), (true, form)]) {
             let (mut holder, mut worker) = (inside(&schema, kind, ENQUEUE).await, schema.app(kind).await);
-            let xid = sql::one(&mut holder, "SELECT atone_xid()").await.unwrap().unwrap();
+            let xid = holder.xid().unwrap();
             worker.query_drop("SET @atone_lock_wait_ms = 60000").await.unwrap();
             if is_global {
                 sql::begin(&mut worker).await.unwrap();
@@ -159,7 +159,7 @@ async fn an_update_with_limit_takes_the_next_job_after_an_undo() {
             let script = format!("{before} | {BY_LIMIT}");
             let claim = tokio::spawn(async move { (error_of(&mut worker, &script).await, worker) });
             fixture.api().await_waiters(&xid, 1).await;
-            assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+            assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
             let (error, mut worker) = claim.await.unwrap();
             assert_eq!(error, Default::default(), "{kind:?}: {before}, global: {is_global}");
             worker.query_drop(after).await.unwrap();

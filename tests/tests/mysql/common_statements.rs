@@ -1,6 +1,6 @@
 //! Statements that drivers, frameworks and administrators commonly run in global transactions.
 
-use crate::case::{error_of, inside, schema};
+use crate::case::{inside, schema};
 use crate::local_writes::TABLES;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
@@ -27,7 +27,7 @@ async fn parameters_keep_their_server_side_meaning() {
                     .unwrap_or_else(|e| panic!("{kind:?}: {collation}: {write}: {e}"));
                 assert_eq!(app.affected_rows(), 1, "{kind:?}: {collation}: {write}");
             }
-            assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{kind:?}");
+            assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
             assert_eq!(schema.dump(kind).await, before, "{kind:?}: {collation}");
         }
     }
@@ -83,22 +83,20 @@ async fn insert_returning_returns_its_rows() {
         }
     }
     app.query_drop("INSERT INTO n (v) VALUES (1), (2) RETURNING id").await.unwrap();
-    assert_eq!(sql::one(&mut app, "SELECT ROW_COUNT()").await.unwrap().unwrap(), "-1");
-    let (code, why) = error_of(
-        &mut app,
-        "INSERT INTO n (v) VALUES (1) RETURNING (SELECT v FROM t WHERE id = 1 FOR UPDATE)",
-    )
-    .await;
+    assert_eq!(app.one("SELECT ROW_COUNT()").await.unwrap().unwrap(), "-1");
+    let (code, why) = app
+        .first_error("INSERT INTO n (v) VALUES (1) RETURNING (SELECT v FROM t WHERE id = 1 FOR UPDATE)")
+        .await;
     assert!(code != 0 && why.contains("subquery"), "{code}: {why}");
     app.query_drop("BEGIN").await.unwrap();
     let id: u64 = app.query_first("INSERT INTO n (v) VALUES (5) RETURNING id").await.unwrap().unwrap();
     let left: (i64, u64) = app.query_first("SELECT ROW_COUNT(), LAST_INSERT_ID()").await.unwrap().unwrap();
     assert_eq!(left, (-1, id));
-    let (code, _) = error_of(&mut app, &format!("INSERT INTO n VALUES ({id}, 5) RETURNING id")).await;
+    let (code, _) = app.first_error(&format!("INSERT INTO n VALUES ({id}, 5) RETURNING id")).await;
     assert_eq!(code, 1062);
     app.query_drop("COMMIT").await.unwrap();
     assert_ne!(schema.dump(kind).await, before);
-    assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");
+    assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back");
     assert_eq!(schema.dump(kind).await, before);
 }
 
@@ -119,7 +117,7 @@ async fn a_default_key_may_be_zero() {
                 // Set LAST_INSERT_ID() to a non-zero value.
                 app.query_drop("INSERT INTO n (v) VALUES (1)").await.unwrap();
                 app.query_drop(insert).await.unwrap_or_else(|e| panic!("{kind:?}: {insert}: {e}"));
-                assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{kind:?}: {insert}");
+                assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}: {insert}");
                 assert_eq!(schema.dump(kind).await, before, "{kind:?}: {insert}");
             }
         }
@@ -133,13 +131,17 @@ async fn text_in_another_character_set_than_the_connections_is_refused() {
     for kind in Kind::mysql_servers() {
         let schema = schema("ordinary_converted", TABLES).await;
         let mut app = inside(&schema, kind, set).await;
-        let text = app.query_drop(b"UPDATE u SET v = 1 WHERE name = '\xe9'".to_vec()).await;
+        let tag = app.tagged("");
+        let text = app
+            .driver()
+            .query_drop([b"UPDATE u SET v = 1 WHERE name = '\xe9'", tag.as_bytes()].concat())
+            .await;
         assert!(text.unwrap_err().to_string().contains("in a global transaction"), "{kind:?}");
         let write = "UPDATE u SET v = 1 WHERE name = ?";
         let prepared = app.exec_drop(write, (b"\xe9".to_vec(),)).await;
         assert!(prepared.unwrap_err().to_string().contains("character_set_client"), "{kind:?}");
         app.exec_drop(write, ("one",)).await.unwrap();
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         // Outside a global transaction it runs, with a table-level lock check.
         app.exec_drop(write, (b"\xe9".to_vec(),)).await.unwrap();
     }

@@ -1,6 +1,6 @@
 //! Two global transactions that write the same row.
 
-use crate::case::{both, error_of, impatient_schema, inside};
+use crate::case::{both, impatient_schema, inside};
 use atone_tests::fixture::Fixture;
 use atone_tests::servers::Kind;
 use atone_tests::{sql, wait};
@@ -14,18 +14,19 @@ INSERT INTO t VALUES (1, 0), (2, 0);
 async fn the_second_waits_fails_and_succeeds_once_the_first_has_committed() {
     let schema = impatient_schema("conflict", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
-        let holder = sql::begin(&mut first).await.unwrap();
+        let mut first = schema.tagging(kind).await;
+        let mut second = schema.tagging(kind).await;
+        let holder = first.begin_global().await.unwrap();
         first.query_drop("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
         let locks = schema.fixture.api().locks(&format!("xid={holder}")).unwrap();
         assert!(locks.iter().any(|lock| lock["resource"] == kind.resource()), "{locks:?}");
-        sql::begin(&mut second).await.unwrap();
-        let (code, message) = sql::error_of(&mut second, "UPDATE t SET v = 2 WHERE id = 1").await;
-        assert!([1205, 1213].contains(&code), "{kind:?}: {code} {message}");
+        second.begin_global().await.unwrap();
+        let (code, message) = second.error_of("UPDATE t SET v = 2 WHERE id = 1").await;
+        assert_eq!(code, 1205, "{kind:?}: {code} {message}");
         second.query_drop("UPDATE t SET v = 5 WHERE id = 2").await.unwrap();
-        assert_eq!(sql::commit(&mut first).await.unwrap(), "committed");
+        assert_eq!(first.commit_global().await.unwrap(), "committed");
         second.query_drop("UPDATE t SET v = v + 2 WHERE id = 1").await.unwrap();
-        assert_eq!(sql::commit(&mut second).await.unwrap(), "committed");
+        assert_eq!(second.commit_global().await.unwrap(), "committed");
         let values: Vec<i32> = schema.direct(kind).await.query("SELECT v FROM t ORDER BY id").await.unwrap();
         assert_eq!(values, [3, 5], "{kind:?}");
     }
@@ -35,15 +36,16 @@ async fn the_second_waits_fails_and_succeeds_once_the_first_has_committed() {
 async fn the_row_is_free_after_a_rollback_too() {
     let schema = impatient_schema("conflict_rollback", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
-        sql::begin(&mut first).await.unwrap();
+        let mut first = schema.tagging(kind).await;
+        let mut second = schema.tagging(kind).await;
+        first.begin_global().await.unwrap();
         first.query_drop("DELETE FROM t WHERE id = 1").await.unwrap();
-        sql::begin(&mut second).await.unwrap();
-        let (code, message) = sql::error_of(&mut second, "INSERT INTO t VALUES (1, 9)").await;
-        assert!([1205, 1213].contains(&code), "{kind:?}: {code} {message}");
-        assert_eq!(sql::rollback(&mut first).await.unwrap(), "rolled_back");
+        second.begin_global().await.unwrap();
+        let (code, message) = second.error_of("INSERT INTO t VALUES (1, 9)").await;
+        assert_eq!(code, 1205, "{kind:?}: {code} {message}");
+        assert_eq!(first.roll_back_global().await.unwrap(), "rolled_back");
         second.query_drop("UPDATE t SET v = v + 2 WHERE id = 1").await.unwrap();
-        assert_eq!(sql::commit(&mut second).await.unwrap(), "committed");
+        assert_eq!(second.commit_global().await.unwrap(), "committed");
         let values: Vec<i32> = schema.direct(kind).await.query("SELECT v FROM t ORDER BY id").await.unwrap();
         assert_eq!(values, [2, 0], "{kind:?}");
     }
@@ -53,8 +55,9 @@ async fn the_row_is_free_after_a_rollback_too() {
 async fn a_wait_that_ends_in_time_succeeds() {
     let schema = impatient_schema("conflict_wait", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
-        let holder = sql::begin(&mut first).await.unwrap();
+        let mut first = schema.tagging(kind).await;
+        let mut second = schema.app(kind).await;
+        let holder = first.begin_global().await.unwrap();
         first.query_drop("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
         sql::begin(&mut second).await.unwrap();
         let waiting = tokio::spawn(async move {
@@ -70,7 +73,7 @@ async fn a_wait_that_ends_in_time_succeeds() {
             }
             tokio::time::sleep(wait::POLL_INTERVAL).await;
         }
-        assert_eq!(sql::commit(&mut first).await.unwrap(), "committed");
+        assert_eq!(first.commit_global().await.unwrap(), "committed");
         let (mut second, result) = waiting.await.unwrap();
         result.unwrap();
         assert_eq!(sql::commit(&mut second).await.unwrap(), "committed");
@@ -110,35 +113,34 @@ INSERT INTO `odd ``name` VALUES (1, 0);
         for kind in Kind::mysql_servers() {
             let mut holder = inside(&schema, kind, first).await;
             for global in [true, false] {
-                let mut other = schema.app(kind).await;
+                let mut other = schema.tagging(kind).await;
                 if global {
-                    sql::begin(&mut other).await.unwrap();
+                    other.begin_global().await.unwrap();
                 }
-                let (code, why) = error_of(&mut other, second).await;
-                assert!([1205, 1213].contains(&code), "{kind:?}: {first}; {second}, {global}: {code} {why}");
+                let (code, why) = other.first_error(second).await;
+                assert_eq!(code, 1205, "{kind:?}: {first}; {second}, {global}: {code} {why}");
             }
-            assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back");
+            assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back");
         }
     }
 }
 
 #[tokio::test]
-async fn a_conflict_rolls_the_local_transaction_back() {
+async fn a_lock_wait_timeout_fails_only_its_statement() {
     let schema = impatient_schema("conflict_local", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
-        sql::begin(&mut first).await.unwrap();
+        let mut first = schema.tagging(kind).await;
+        let mut second = schema.tagging(kind).await;
+        first.begin_global().await.unwrap();
         first.query_drop("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
-        sql::begin(&mut second).await.unwrap();
+        second.begin_global().await.unwrap();
         second.query_drop("BEGIN").await.unwrap();
         second.query_drop("UPDATE t SET v = 7 WHERE id = 2").await.unwrap();
         let update = second.query_drop("UPDATE t SET v = 2 WHERE id = 1").await;
         let commit = second.query_drop("COMMIT").await;
-        // The conflict appears at the statement or at COMMIT, when the locks are acquired.
-        let codes = [sql::errno(&update), sql::errno(&commit)];
-        assert!(codes.iter().any(|code| [1205, 1213].contains(code)), "{kind:?}: {update:?} {commit:?}");
-        sql::rollback(&mut second).await.unwrap();
-        sql::rollback(&mut first).await.unwrap();
+        assert_eq!([sql::errno(&update), sql::errno(&commit)], [1205, 0], "{kind:?}: {update:?} {commit:?}");
+        second.roll_back_global().await.unwrap();
+        first.roll_back_global().await.unwrap();
         let values: Vec<i32> = schema.direct(kind).await.query("SELECT v FROM t ORDER BY id").await.unwrap();
         assert_eq!(values, [0, 0], "{kind:?}");
     }
@@ -164,15 +166,16 @@ async fn keys_that_the_database_calls_equal_are_one_key() {
         INSERT INTO s VALUES ('Straße', 0);\n";
     let schema = impatient_schema("conflict_collation", tables).await;
     for kind in Kind::mysql_servers() {
-        let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
-        sql::begin(&mut first).await.unwrap();
+        let mut first = schema.tagging(kind).await;
+        let mut second = schema.tagging(kind).await;
+        first.begin_global().await.unwrap();
         first.query_drop("DELETE FROM s WHERE k = 'STRASE'").await.unwrap();
         assert_eq!(first.affected_rows(), 1);
-        sql::begin(&mut second).await.unwrap();
-        let (code, message) = sql::error_of(&mut second, "INSERT INTO s VALUES ('STRASE', 1)").await;
-        assert!([1205, 1213].contains(&code), "{kind:?}: {code} {message}");
-        assert_eq!(sql::rollback(&mut first).await.unwrap(), "rolled_back");
-        sql::rollback(&mut second).await.unwrap();
+        second.begin_global().await.unwrap();
+        let (code, message) = second.error_of("INSERT INTO s VALUES ('STRASE', 1)").await;
+        assert_eq!(code, 1205, "{kind:?}: {code} {message}");
+        assert_eq!(first.roll_back_global().await.unwrap(), "rolled_back");
+        second.roll_back_global().await.unwrap();
     }
 }
 
@@ -183,14 +186,15 @@ async fn a_unique_value_that_was_deleted_is_still_taken() {
     let schema = impatient_schema("conflict_unique", tables).await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
-        sql::begin(&mut first).await.unwrap();
+        let mut first = schema.tagging(kind).await;
+        let mut second = schema.tagging(kind).await;
+        first.begin_global().await.unwrap();
         first.query_drop("DELETE FROM u WHERE id = 1").await.unwrap();
-        sql::begin(&mut second).await.unwrap();
-        let (code, message) = sql::error_of(&mut second, "INSERT INTO u VALUES (2, 'DUP')").await;
-        assert!([1205, 1213].contains(&code), "{kind:?}: {code} {message}");
-        assert_eq!(sql::rollback(&mut first).await.unwrap(), "rolled_back");
-        sql::rollback(&mut second).await.unwrap();
+        second.begin_global().await.unwrap();
+        let (code, message) = second.error_of("INSERT INTO u VALUES (2, 'DUP')").await;
+        assert_eq!(code, 1205, "{kind:?}: {code} {message}");
+        assert_eq!(first.roll_back_global().await.unwrap(), "rolled_back");
+        second.roll_back_global().await.unwrap();
         assert_eq!(schema.dump(kind).await, before);
     }
 }
@@ -201,11 +205,12 @@ async fn a_disconnected_client_leaves_the_queue() {
     let schema = fixture.schema("conflict_gone", TABLES).await;
     let api = schema.fixture.api();
     for kind in Kind::mysql_servers() {
-        let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
-        let holder = sql::begin(&mut first).await.unwrap();
+        let mut first = schema.tagging(kind).await;
+        let mut second = schema.tagging(kind).await;
+        let holder = first.begin_global().await.unwrap();
         first.query_drop("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
         second.query_drop("SET @atone_lock_wait_ms = 3000").await.unwrap();
-        let gone = sql::begin(&mut second).await.unwrap();
+        let gone = second.begin_global().await.unwrap();
         let waiting = tokio::spawn(async move { second.query_drop("UPDATE t SET v = 2 WHERE id = 1").await });
         wait::until("it waits", async || {
             let locks = api.locks(&format!("xid={holder}")).unwrap();
@@ -219,8 +224,8 @@ async fn a_disconnected_client_leaves_the_queue() {
             if transaction["branches"][0]["status"] == "failed" { Ok(()) } else { Err(transaction) }
         })
         .await;
-        assert_eq!(sql::commit(&mut first).await.unwrap(), "committed");
-        let reported = sql::error_of(&mut first, "UPDATE t SET v = v + 1 WHERE id = 1").await;
+        assert_eq!(first.commit_global().await.unwrap(), "committed");
+        let reported = first.error_of("UPDATE t SET v = v + 1 WHERE id = 1").await;
         assert_eq!(reported.0, 0, "{kind:?}: {reported:?}");
         let values: Vec<i32> = schema.direct(kind).await.query("SELECT v FROM t ORDER BY id").await.unwrap();
         assert_eq!(values, [2, 0], "{kind:?}");

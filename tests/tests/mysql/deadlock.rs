@@ -27,8 +27,9 @@ async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
     let fixture = Fixture::without_reservations();
     for (kind, global) in Kind::mysql_servers().into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
         let schema = fixture.schema("deadlock_mixed", TABLES).await;
-        let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
-        let first = sql::begin(&mut one).await.unwrap();
+        let mut one = schema.tagging(kind).await;
+        let mut two = schema.app(kind).await;
+        let first = one.begin_global().await.unwrap();
         one.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         let second = if global { sql::begin(&mut two).await.unwrap() } else { "connection ".to_owned() };
         for statement in [
@@ -52,7 +53,7 @@ async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
         assert_eq!(code, 1213, "{kind:?}, global {global}: {message}");
         let cycle = message.contains(&format!("deadlock: {second:.14}"));
         assert!(cycle && message.contains(&format!(" waits for {first:.14}")), "{kind:?}: {message}");
-        assert_eq!(sql::commit(&mut one).await.unwrap(), "committed");
+        assert_eq!(one.commit_global().await.unwrap(), "committed");
         if global {
             assert_eq!(sql::rollback(&mut two).await.unwrap(), "rolled_back");
         }
@@ -101,8 +102,9 @@ async fn a_locking_read_can_be_the_deadlock_victim() {
 async fn a_session_can_set_its_lock_wait() {
     let schema = schema("lock_wait", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
-        let first = sql::begin(&mut one).await.unwrap();
+        let mut one = schema.tagging(kind).await;
+        let mut two = schema.app(kind).await;
+        let first = one.begin_global().await.unwrap();
         one.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         sql::begin(&mut two).await.unwrap();
         // With a zero wait, the request never appears in the queue.
@@ -124,7 +126,7 @@ async fn a_session_can_set_its_lock_wait() {
             two
         });
         waited_for(&schema, &first).await;
-        assert_eq!(sql::commit(&mut one).await.unwrap(), "committed");
+        assert_eq!(one.commit_global().await.unwrap(), "committed");
         let mut two = waiting.await.unwrap();
         assert_eq!(sql::rollback(&mut two).await.unwrap(), "rolled_back");
         let values: Vec<i32> = schema.direct(kind).await.query("SELECT v FROM t ORDER BY id").await.unwrap();

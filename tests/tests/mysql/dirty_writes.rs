@@ -4,7 +4,7 @@
 use crate::case::schema;
 use atone_tests::api::atone;
 use atone_tests::servers::Kind;
-use atone_tests::{sql, wait};
+use atone_tests::wait;
 use mysql_async::prelude::Queryable;
 
 const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT);
@@ -17,12 +17,12 @@ async fn a_dirty_row_blocks_until_it_is_fixed() {
     let api = schema.fixture.api();
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
-        let xid = sql::begin(&mut conn).await.unwrap();
+        let mut conn = schema.tagging(kind).await;
+        let xid = conn.begin_global().await.unwrap();
         conn.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         let mut outsider = schema.direct(kind).await;
         outsider.query_drop("UPDATE t SET v = 99 WHERE id = 1").await.unwrap();
-        assert_eq!(sql::rollback(&mut conn).await.unwrap(), "blocked", "{kind:?}");
+        assert_eq!(conn.roll_back_global().await.unwrap(), "blocked", "{kind:?}");
 
         let (_, body) = api.transaction(&xid).unwrap();
         assert_eq!(body["status"], "blocked", "{body}");
@@ -55,8 +55,8 @@ async fn an_already_restored_row_is_not_dirty() {
     let schema = schema("dirty_undone", TABLES).await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
-        let xid = sql::begin(&mut conn).await.unwrap();
+        let mut conn = schema.tagging(kind).await;
+        let xid = conn.begin_global().await.unwrap();
         conn.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         conn.query_drop("INSERT INTO t VALUES (3, 30)").await.unwrap();
         conn.query_drop("DELETE FROM t WHERE id = 2").await.unwrap();
@@ -64,7 +64,7 @@ async fn an_already_restored_row_is_not_dirty() {
         outsider.query_drop("UPDATE t SET v = 10 WHERE id = 1").await.unwrap();
         outsider.query_drop("DELETE FROM t WHERE id = 3").await.unwrap();
         outsider.query_drop("INSERT INTO t VALUES (2, 20)").await.unwrap();
-        assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(schema.dump(kind).await, before);
         schema.wait_until_idle(&xid).await;
     }
@@ -89,12 +89,12 @@ async fn deleted_and_reinserted_rows_are_dirty() {
             ),
         ] {
             let before = schema.dump(kind).await;
-            let mut conn = schema.app(kind).await;
-            let xid = sql::begin(&mut conn).await.unwrap();
+            let mut conn = schema.tagging(kind).await;
+            let xid = conn.begin_global().await.unwrap();
             conn.query_drop(write).await.unwrap();
             let mut outsider = schema.direct(kind).await;
             outsider.query_drop(behind).await.unwrap();
-            assert_eq!(sql::rollback(&mut conn).await.unwrap(), "blocked", "{kind:?}: {write}, {behind}");
+            assert_eq!(conn.roll_back_global().await.unwrap(), "blocked", "{kind:?}: {write}, {behind}");
             outsider.query_drop(fix).await.unwrap();
             wait::until("the rollback completes after the fix", async || {
                 let (_, body) = api.rollback(&xid).map_err(|error| error.to_string())?;
@@ -121,8 +121,8 @@ async fn a_table_that_changed_in_between() {
         ] {
             schema.prepare(kind, TABLES).await.unwrap();
             let before = schema.dump(kind).await;
-            let mut app = schema.app(kind).await;
-            let xid = sql::begin(&mut app).await.unwrap();
+            let mut app = schema.tagging(kind).await;
+            let xid = app.begin_global().await.unwrap();
             app.query_drop("BEGIN").await.unwrap();
             app.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
             app.query_drop("DELETE FROM t WHERE id = 2").await.unwrap();
@@ -130,7 +130,7 @@ async fn a_table_that_changed_in_between() {
             let mut outsider = schema.direct(kind).await;
             outsider.query_drop(change).await.unwrap();
             let strange = schema.dump(kind).await;
-            assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}: {change}");
+            assert_eq!(app.roll_back_global().await.unwrap(), "blocked", "{kind:?}: {change}");
             let (_, body) = api.transaction(&xid).unwrap();
             let branch = &body["branches"][0];
             assert!(branch["reason"].as_str().unwrap().contains(word), "{kind:?}: {change}: {body}");
@@ -185,11 +185,11 @@ INSERT INTO t VALUES (1, 'new', 'a,b', 0), (2, 'it''s \\\\ paid', 'b', 0);
             for write in ["DELETE FROM t", "UPDATE t SET v = 1"] {
                 schema.prepare(kind, LABELLED).await.unwrap();
                 let before = schema.dump(kind).await;
-                let mut app = schema.app(kind).await;
-                let xid = sql::begin(&mut app).await.unwrap();
+                let mut app = schema.tagging(kind).await;
+                let xid = app.begin_global().await.unwrap();
                 app.query_drop(write).await.unwrap();
                 schema.direct(kind).await.query_drop(change).await.unwrap();
-                let status = sql::rollback(&mut app).await.unwrap();
+                let status = app.roll_back_global().await.unwrap();
                 assert_eq!(
                     status,
                     if blocks { "blocked" } else { "rolled_back" },
@@ -239,15 +239,15 @@ INSERT INTO t VALUES ('One', 1);
         ] {
             schema.prepare(kind, KEYED).await.unwrap();
             let before = schema.dump(kind).await;
-            let mut app = schema.app(kind).await;
-            let xid = sql::begin(&mut app).await.unwrap();
+            let mut app = schema.tagging(kind).await;
+            let xid = app.begin_global().await.unwrap();
             app.query_drop(write).await.unwrap();
             let mut outsider = schema.direct(kind).await;
             let change = |collation: &str| {
                 format!("ALTER TABLE t MODIFY id VARCHAR(20) CHARACTER SET utf8mb4 COLLATE {collation}")
             };
             outsider.query_drop(change("utf8mb4_bin")).await.unwrap();
-            assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}: {write}");
+            assert_eq!(app.roll_back_global().await.unwrap(), "blocked", "{kind:?}: {write}");
             let (_, body) = api.transaction(&xid).unwrap();
             let branch = &body["branches"][0];
             assert!(branch["reason"].as_str().unwrap().contains("compare"), "{kind:?}: {write}: {body}");

@@ -3,7 +3,6 @@
 use crate::case::{check, error_of, impatient_schema, inside};
 use atone_tests::mysql::{Raw, raw::Capabilities, script::play};
 use atone_tests::servers::{Kind, database::APP};
-use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 
 const TABLES: &str = "CREATE TABLE author (id INT PRIMARY KEY, name VARCHAR(9));
@@ -63,7 +62,7 @@ async fn they_lock_the_rows_that_they_return() {
                     );
                 }
             }
-            assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+            assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         }
     }
 }

@@ -180,7 +180,7 @@ async fn upserts_of_different_new_keys_do_not_block_each_other() {
         };
         for mut conn in [inside(&schema, kind, &upsert(10)).await, inside(&schema, kind, &upsert(11)).await] {
             conn.query_drop("COMMIT").await.unwrap();
-            assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back", "{kind:?}");
+            assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         }
     }
 }
@@ -196,10 +196,10 @@ async fn an_upsert_waits_for_the_row_that_it_leaves_unchanged() {
             "INSERT INTO link (a, b) VALUES (5, 5) ON DUPLICATE KEY UPDATE id = id",
         ] {
             let mut second = inside(&schema, kind, "SET @atone_lock_wait_ms = 0").await;
-            assert_eq!(error_of(&mut second, upsert).await.0, 1205, "{kind:?}: {upsert}");
-            sql::rollback(&mut second).await.unwrap();
+            assert_eq!(second.first_error(upsert).await.0, 1205, "{kind:?}: {upsert}");
+            second.roll_back_global().await.unwrap();
         }
-        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
     }
 }
 

@@ -1,12 +1,11 @@
 //! Two hundred global transactions update one row at once, and a tenth roll back. Each of the others adds
 //! exactly one.
 
-use crate::case::{error_of, schema};
+use crate::case::schema;
 use atone_tests::fixture::Schema;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
 use futures_util::future::join_all;
-use mysql_async::prelude::Queryable;
 
 const CLIENTS: usize = 200;
 
@@ -15,23 +14,23 @@ const AGAIN: [u16; 3] = [0, 1205, 1213];
 
 /// Adds one, retrying as needed. One in ten rolls back first and queues again.
 async fn add(schema: &Schema<'_>, kind: Kind, client: usize) {
-    let mut app = schema.app(kind).await;
+    let mut app = schema.tagging(kind).await;
     let mut gives_up = client % 10 == 9;
     loop {
-        sql::begin(&mut app).await.unwrap();
+        app.begin_global().await.unwrap();
         let write = match client % 2 {
             0 => "UPDATE hot SET v = v + 1 WHERE id = 1",
             _ => "BEGIN | UPDATE hot SET v = v + 1 WHERE id = 1 | COMMIT",
         };
-        let (code, message) = error_of(&mut app, write).await;
+        let (code, message) = app.first_error(write).await;
         assert!(AGAIN.contains(&code), "{kind:?}: {code} {message}");
         if code == 0 && !gives_up {
-            assert_eq!(sql::commit(&mut app).await.unwrap(), "committed", "{kind:?}");
+            assert_eq!(app.commit_global().await.unwrap(), "committed", "{kind:?}");
             return;
         }
         gives_up &= code != 0;
         app.query_drop("ROLLBACK").await.unwrap();
-        sql::rollback(&mut app).await.unwrap();
+        app.roll_back_global().await.unwrap();
     }
 }
 

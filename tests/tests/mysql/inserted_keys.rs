@@ -223,7 +223,7 @@ CREATE TABLE mp (id INT AUTO_INCREMENT, user VARCHAR(9), PRIMARY KEY (id, user))
     let schema = impatient_schema("unaskable", tables).await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut app = schema.app(kind).await;
+        let mut app = schema.tagging(kind).await;
         for (statement, named) in [
             ("INSERT INTO t (v, id) VALUES (5, v + 1)", "cannot be evaluated in advance"),
             ("INSERT INTO t VALUES (@a := 5, 1)", "id cannot be known in advance"),
@@ -236,14 +236,14 @@ CREATE TABLE mp (id INT AUTO_INCREMENT, user VARCHAR(9), PRIMARY KEY (id, user))
             ("INSERT INTO x (v) SELECT v FROM t", "k cannot be known in advance"),
             ("INSERT INTO mp VALUES (NULL, 'a'), (5, 'b')", "give all or none"),
         ] {
-            sql::begin(&mut app).await.unwrap();
-            let (code, message) = sql::error_of(&mut app, statement).await;
+            app.begin_global().await.unwrap();
+            let (code, message) = app.error_of(statement).await;
             assert_eq!(code, 1235, "{kind:?} {statement}: {message}");
             assert!(
                 message.starts_with("atone: ") && message.contains(named),
                 "{kind:?} {statement}: {message}"
             );
-            assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");
+            assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back");
             assert_eq!(schema.dump(kind).await, before, "{kind:?} {statement}");
         }
     }

@@ -1,8 +1,7 @@
 //! Tables without a key: the whole row is the key, and equal rows are counted.
 
-use crate::case::{check, error_of, impatient_schema, inside, retry};
+use crate::case::{check, impatient_schema, inside, retry};
 use atone_tests::servers::Kind;
-use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 
 const TABLES: &str = "CREATE TABLE post (id INT PRIMARY KEY);
@@ -56,7 +55,7 @@ async fn a_row_is_locked_by_its_values() {
         let script = "UPDATE post_seq SET last_post = 51 | INSERT INTO post_tag VALUES (3, 'c')";
         let mut holder = inside(&schema, kind, script).await;
         let mut global = inside(&schema, kind, "SET @atone_lock_wait_ms = 0").await;
-        let mut local = schema.app(kind).await;
+        let mut local = schema.tagging(kind).await;
         local.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
         for statement in [
             "SELECT last_post FROM post_seq FOR UPDATE",
@@ -64,13 +63,13 @@ async fn a_row_is_locked_by_its_values() {
             "DELETE FROM post_tag WHERE post = 3",
         ] {
             for conn in [&mut global, &mut local] {
-                assert_eq!(error_of(conn, statement).await.0, 1205, "{kind:?}: {statement}");
+                assert_eq!(conn.first_error(statement).await.0, 1205, "{kind:?}: {statement}");
             }
         }
         let others = "INSERT INTO post_tag VALUES (3, 'd') | DELETE FROM post_tag WHERE post = 1";
-        assert_eq!(error_of(&mut global, others).await, Default::default(), "{kind:?}");
+        assert_eq!(global.first_error(others).await, Default::default(), "{kind:?}");
         for conn in [&mut holder, &mut global] {
-            assert_eq!(sql::rollback(conn).await.unwrap(), "rolled_back", "{kind:?}");
+            assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         }
     }
 }
@@ -81,9 +80,9 @@ async fn a_row_that_was_changed_behind_the_proxy_blocks_the_undo() {
     for kind in Kind::mysql_servers() {
         let (before, mut direct) = (schema.dump(kind).await, schema.direct(kind).await);
         let mut app = inside(&schema, kind, "UPDATE post_seq SET last_post = 51").await;
-        let xid = sql::one(&mut app, "SELECT atone_xid()").await.unwrap().unwrap();
+        let xid = app.xid().unwrap();
         direct.query_drop("UPDATE post_seq SET last_post = 101").await.unwrap();
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}");
+        assert_eq!(app.roll_back_global().await.unwrap(), "blocked", "{kind:?}");
         direct.query_drop("UPDATE post_seq SET last_post = 51").await.unwrap();
         retry(&schema, &xid);
         assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back", "{kind:?}");

@@ -1,7 +1,7 @@
 //! UPDATE of key columns: rows that move to other keys, and back.
 
 use crate::case::{Mode, check, check_modes, impatient_schema};
-use atone_tests::{servers::Kind, sql};
+use atone_tests::servers::Kind;
 use mysql_async::prelude::Queryable;
 
 const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT, u INT UNIQUE,
@@ -180,20 +180,21 @@ INSERT INTO k VALUES (1, 1);
 async fn both_keys_are_locked() {
     let schema = impatient_schema("key_locks", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let (mut app, mut other) = (schema.app(kind).await, schema.app(kind).await);
-        let xid = sql::begin(&mut app).await.unwrap();
+        let mut app = schema.tagging(kind).await;
+        let mut other = schema.tagging(kind).await;
+        let xid = app.begin_global().await.unwrap();
         app.query_drop("UPDATE t SET id = 50 WHERE id = 1").await.unwrap();
         let body = schema.fixture.api().get(&format!("/v1/locks?xid={xid}")).unwrap().1.to_string();
         for key in ["\"1\"", "\"50\""] {
             assert!(body.contains(key), "{kind:?}: {body}");
         }
-        sql::begin(&mut other).await.unwrap();
+        other.begin_global().await.unwrap();
         for taken in ["INSERT INTO t (id) VALUES (1)", "UPDATE t SET v = 1 WHERE id = 50"] {
-            let code = sql::error_of(&mut other, taken).await.0;
+            let code = other.error_of(taken).await.0;
             assert_eq!(code, 1205, "{kind:?} {taken}");
         }
-        sql::rollback(&mut other).await.unwrap();
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");
+        other.roll_back_global().await.unwrap();
+        assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back");
     }
 }
 
@@ -230,13 +231,13 @@ async fn a_dirty_write_to_either_key_blocks_the_rollback() {
             ),
         ] {
             let mut direct = schema.direct(kind).await;
-            let mut app = schema.app(kind).await;
-            let xid = sql::begin(&mut app).await.unwrap();
+            let mut app = schema.tagging(kind).await;
+            let xid = app.begin_global().await.unwrap();
             app.query_drop("UPDATE t SET id = 50 WHERE id = 1").await.unwrap();
             direct.query_drop(outsider).await.unwrap();
-            assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?} {outsider}");
+            assert_eq!(app.roll_back_global().await.unwrap(), "blocked", "{kind:?} {outsider}");
             direct.query_drop(fix).await.unwrap();
-            let status = sql::one(&mut app, &format!("SELECT atone_rollback('{xid}')")).await.unwrap();
+            let status = app.one(&format!("SELECT atone_rollback('{xid}')")).await.unwrap();
             assert_eq!(status.as_deref(), Some("rolled_back"), "{kind:?} {outsider}");
             assert_eq!(schema.dump(kind).await, before, "{kind:?} {outsider}");
         }
@@ -264,7 +265,7 @@ INSERT INTO y VALUES (0, 1), (1999, 1);
     .await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut app = schema.app(kind).await;
+        let mut app = schema.tagging(kind).await;
         for (statement, named) in [
             ("UPDATE t SET id = RAND() * 100000 + 10", "key column id from RAND"),
             ("UPDATE t SET v = 100, id = v + id", "id from v, which"),
@@ -281,24 +282,24 @@ INSERT INTO y VALUES (0, 1), (1999, 1);
             ("UPDATE y SET y = '0' WHERE y = 1999", "shop_key_refused.y"),
             ("UPDATE p SET k = 'abce'", "assigns k, whose key is a prefix"),
         ] {
-            let xid = sql::begin(&mut app).await.unwrap();
-            let (code, message) = sql::error_of(&mut app, statement).await;
+            let xid = app.begin_global().await.unwrap();
+            let (code, message) = app.error_of(statement).await;
             assert_eq!(code, 1235, "{kind:?} {statement}: {message}");
             assert!(message.contains(named), "{kind:?} {statement}: {message}");
-            assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{xid}");
+            assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back", "{xid}");
             assert_eq!(schema.dump(kind).await, before, "{kind:?} {statement}");
             // A local transaction must not commit any part of it either.
-            sql::begin(&mut app).await.unwrap();
+            app.begin_global().await.unwrap();
             app.query_drop("BEGIN").await.unwrap();
-            assert_eq!(sql::error_of(&mut app, statement).await.0, 1235, "{kind:?} {statement}");
+            assert_eq!(app.error_of(statement).await.0, 1235, "{kind:?} {statement}");
             let _ = app.query_drop("COMMIT").await;
-            assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{kind:?} {statement}");
+            assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back", "{kind:?} {statement}");
             assert_eq!(schema.dump(kind).await, before, "{kind:?} {statement}");
         }
         // Assigning a key to itself triggers no cascade.
-        sql::begin(&mut app).await.unwrap();
+        app.begin_global().await.unwrap();
         app.query_drop("UPDATE parent SET id = id, v = 5").await.unwrap();
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");
+        assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump(kind).await, before, "{kind:?}");
     }
 }

@@ -108,8 +108,8 @@ async fn a_statement_killed_while_waiting_does_not_run() {
     for kind in Kind::mysql_servers() {
         let schema = impatient_schema("tables_vain", TABLES).await;
         let before = schema.dump(kind).await;
-        let mut holder = schema.app(kind).await;
-        sql::begin(&mut holder).await.unwrap();
+        let mut holder = schema.tagging(kind).await;
+        holder.begin_global().await.unwrap();
         for statement in ["BEGIN", HELD] {
             holder.query_drop(statement).await.unwrap();
         }
@@ -127,7 +127,7 @@ async fn a_statement_killed_while_waiting_does_not_run() {
         let reported = waiting.await.unwrap();
         assert_eq!(reported.0, 1317, "{kind:?}: {reported:?}");
         holder.query_drop("COMMIT").await.unwrap();
-        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(schema.dump(kind).await, before, "{kind:?}");
     }
 }
@@ -138,9 +138,9 @@ async fn a_local_transaction_under_way_is_waited_for_as_well() {
     for kind in Kind::mysql_servers() {
         for (text, end) in [("TRUNCATE t", "committed"), ("ALTER TABLE t DROP COLUMN w", "rolled_back")] {
             let schema = impatient_schema("tables_drain", TABLES).await;
-            let mut holder = schema.app(kind).await;
-            let before = sql::one(&mut holder, "SELECT SUM(v) FROM t").await.unwrap();
-            let xid = sql::begin(&mut holder).await.unwrap();
+            let mut holder = schema.tagging(kind).await;
+            let before = holder.one("SELECT SUM(v) FROM t").await.unwrap();
+            let xid = holder.begin_global().await.unwrap();
             for statement in ["BEGIN", HELD] {
                 holder.query_drop(statement).await.unwrap();
             }
@@ -154,13 +154,13 @@ async fn a_local_transaction_under_way_is_waited_for_as_well() {
             .await;
             holder.query_drop("COMMIT").await.unwrap();
             match end {
-                "committed" => assert_eq!(sql::commit(&mut holder).await.unwrap(), end),
-                _ => assert_eq!(sql::rollback(&mut holder).await.unwrap(), end),
+                "committed" => assert_eq!(holder.commit_global().await.unwrap(), end),
+                _ => assert_eq!(holder.roll_back_global().await.unwrap(), end),
             }
             schema.wait_until_idle(&xid).await;
             let reported = waiting.await.unwrap();
             assert_eq!(reported.0, 0, "{kind:?}: {text}: {reported:?}");
-            let left = sql::one(&mut holder, "SELECT SUM(v) FROM t").await.unwrap();
+            let left = holder.one("SELECT SUM(v) FROM t").await.unwrap();
             assert_eq!(left, before.filter(|_| end == "rolled_back"), "{kind:?}: {text}");
         }
     }
@@ -176,11 +176,11 @@ async fn a_trigger_of_a_recreated_test_schema_is_known_at_once() {
         // A write through a view loads the dependencies of all tables.
         schema.app(kind).await.query_drop("UPDATE tv SET v = 2").await.unwrap();
         schema.prepare(kind, &format!("{tables}{trigger}")).await.unwrap();
-        let mut holder = schema.app(kind).await;
-        sql::begin(&mut holder).await.unwrap();
+        let mut holder = schema.tagging(kind).await;
+        holder.begin_global().await.unwrap();
         holder.query_drop("UPDATE t SET v = 5 WHERE id = 1").await.unwrap();
         let (code, message) = sql::error_of(&mut schema.app(kind).await, "UPDATE other SET v = 2").await;
         assert_eq!(code, 1205, "{kind:?}: {message}");
-        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
     }
 }

@@ -125,11 +125,11 @@ async fn a_join_with_a_limit_holds_the_rows_that_it_gives() {
         assert_eq!(error_of(&mut other, "UPDATE k SET v = 1 WHERE id = 2").await, Default::default());
         let cut =
             "SELECT k.id, p.id FROM k INNER JOIN p ON k.p_id = p.id ORDER BY k.id DESC LIMIT 1 FOR UPDATE";
-        let last = sql::one(&mut reader, cut).await.unwrap().unwrap();
+        let last = reader.one(cut).await.unwrap().unwrap();
         assert_ne!(last, "1", "{kind:?}");
         let write = format!("UPDATE k SET v = 2 WHERE id = {last}");
         assert_eq!(error_of(&mut other, &write).await.0, 1205, "{kind:?}");
-        assert_eq!(sql::rollback(&mut reader).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(reader.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
     }
 }
 

@@ -55,14 +55,15 @@ async fn a_deadlock_on_a_read_ends_the_local_transaction() {
 async fn an_idle_local_transaction_does_not_hold_up_the_rollback() {
     let schema = impatient_schema("idle_local", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let (mut app, mut other) = (schema.app(kind).await, schema.app(kind).await);
-        let xid = sql::begin(&mut app).await.unwrap();
+        let mut app = schema.tagging(kind).await;
+        let mut other = schema.app(kind).await;
+        let xid = app.begin_global().await.unwrap();
         app.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         app.query_drop("BEGIN").await.unwrap();
         app.query_drop("UPDATE t SET v = 12 WHERE id = 1").await.unwrap();
         let status = sql::one(&mut other, &format!("SELECT atone_rollback('{xid}')")).await.unwrap();
         assert_eq!(status.as_deref(), Some("rolled_back"), "{kind:?}");
-        let (code, message) = sql::error_of(&mut app, "COMMIT").await;
+        let (code, message) = app.error_of("COMMIT").await;
         assert!(code == 1792 && message.contains("rolling_back"), "{code} {message}");
         let v: Option<i32> = other.query_first("SELECT v FROM t WHERE id = 1").await.unwrap();
         assert_eq!(v, Some(10), "{kind:?}");
@@ -75,17 +76,18 @@ async fn an_idle_local_transaction_ends_with_its_global_one() {
     let fixture = Fixture::without_reservations();
     let schema = fixture.schema("idle_other", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let (mut app, mut idle) = (schema.app(kind).await, schema.app(kind).await);
-        let xid = sql::begin(&mut app).await.unwrap();
+        let mut app = schema.tagging(kind).await;
+        let mut idle = schema.app(kind).await;
+        let xid = app.begin_global().await.unwrap();
         app.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         sql::one(&mut idle, "SELECT atone_begin('idle', 1000)").await.unwrap();
         idle.query_drop("BEGIN").await.unwrap();
         idle.query_drop("UPDATE t SET v = 12 WHERE id = 1").await.unwrap();
-        sql::rollback(&mut app).await.unwrap();
+        app.roll_back_global().await.unwrap();
         assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back", "{kind:?}");
         let (code, message) = sql::error_of(&mut idle, "COMMIT").await;
         assert!(code == 1792 && message.contains("rolling_back"), "{code} {message}");
-        assert_eq!(sql::one(&mut app, "SELECT v FROM t WHERE id = 1").await.unwrap().as_deref(), Some("10"));
+        assert_eq!(app.one("SELECT v FROM t WHERE id = 1").await.unwrap().as_deref(), Some("10"));
     }
 }
 

@@ -379,7 +379,7 @@ const ROUNDS: i64 = 6;
 
 /// Adds one to the row, retrying as needed. Returns the global transactions used and their outcomes.
 async fn add(schema: &Schema<'_>, kind: Kind, client: i64) -> (i64, Vec<(String, &'static str)>) {
-    let mut app = schema.app(kind).await;
+    let mut app = schema.tagging(kind).await;
     let (mut added, mut ended) = (0, Vec::new());
     for round in 0..ROUNDS {
         let (global, gives_up) = (client % 2 == 0, (client + round) % 10 == 0);
@@ -390,7 +390,7 @@ async fn add(schema: &Schema<'_>, kind: Kind, client: i64) -> (i64, Vec<(String,
                     1 => "BEGIN | UPDATE t SET v = v + 1 WHERE id = 1 | COMMIT",
                     _ => "CALL bump(1)",
                 };
-                let (code, message) = error_of(&mut app, write).await;
+                let (code, message) = app.first_error(write).await;
                 if code == 0 {
                     added += 1;
                     break;
@@ -399,16 +399,16 @@ async fn add(schema: &Schema<'_>, kind: Kind, client: i64) -> (i64, Vec<(String,
                 app.query_drop("ROLLBACK").await.unwrap();
                 continue;
             }
-            let xid = sql::begin(&mut app).await.unwrap();
-            let (code, message) = error_of(&mut app, "UPDATE t SET v = v + 1 WHERE id = 1").await;
+            let xid = app.begin_global().await.unwrap();
+            let (code, message) = app.first_error("UPDATE t SET v = v + 1 WHERE id = 1").await;
             if code == 0 && !gives_up {
-                assert_eq!(sql::commit(&mut app).await.unwrap(), "committed", "{kind:?}");
+                assert_eq!(app.commit_global().await.unwrap(), "committed", "{kind:?}");
                 ended.push((xid, "committed"));
                 added += 1;
                 break;
             }
             assert!([0, 1205, 1213].contains(&code), "{kind:?}: {code} {message}");
-            let reported = sql::rollback(&mut app).await.unwrap();
+            let reported = app.roll_back_global().await.unwrap();
             assert!(["rolled_back", "rolling_back"].contains(&reported.as_str()), "{kind:?}: {reported}");
             ended.push((xid, "rolled_back"));
             if code == 0 {

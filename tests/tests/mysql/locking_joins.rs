@@ -1,7 +1,7 @@
 //! Locking reads that may find different rows when repeated: joins with LIMIT or SKIP LOCKED, and conditions
 //! on the time. They must return what the server returns when it holds the row locks itself.
 
-use crate::case::{Mode, error_of, impatient_schema, inside, outcome};
+use crate::case::{Mode, error_of, impatient_schema, inside, outcome, tagged_outcome};
 use atone_tests::servers::Kind;
 use atone_tests::sql;
 
@@ -65,7 +65,7 @@ async fn joins_lock_and_wait_for_only_the_returned_rows() {
                 let right = outcome(&mut direct, &read, mode).await;
                 assert_eq!(outcome(&mut outside, &read, mode).await, right, "{kind:?}: {read}");
                 let mut reader = inside(&schema, kind, "SELECT 1").await;
-                assert_eq!(outcome(&mut reader, &read, mode).await, right, "{kind:?}: inside: {read}");
+                assert_eq!(tagged_outcome(&mut reader, &read, mode).await, right, "{kind:?}: inside: {read}");
                 for id in 1..=6 {
                     let (code, _) =
                         error_of(&mut outside, &format!("UPDATE jobs SET v = v WHERE id = {id}")).await;
@@ -75,7 +75,7 @@ async fn joins_lock_and_wait_for_only_the_returned_rows() {
                         "{kind:?}: {read}: job {id}"
                     );
                 }
-                assert_eq!(sql::commit(&mut reader).await.unwrap(), "committed");
+                assert_eq!(reader.commit_global().await.unwrap(), "committed");
             }
             let other = (1..=6).rev().find(|id| !given.contains(id));
             let met = if read.ends_with("SKIP LOCKED") { 0 } else { 1205 };
@@ -88,7 +88,7 @@ async fn joins_lock_and_wait_for_only_the_returned_rows() {
                     code,
                     "{kind:?}: {read}: job {held} is held"
                 );
-                assert_eq!(sql::commit(&mut holder).await.unwrap(), "committed");
+                assert_eq!(holder.commit_global().await.unwrap(), "committed");
             }
         }
     }
@@ -103,7 +103,7 @@ async fn a_condition_on_the_time_or_a_subquery_holds_what_it_has_found() {
             "SELECT id FROM jobs WHERE id > (SELECT COUNT(*) + 1 FROM queues) FOR UPDATE",
         ] {
             let (mut reader, mut outside) = (inside(&schema, kind, "SELECT 1").await, schema.app(kind).await);
-            assert_eq!(sql::one(&mut reader, read).await.unwrap().as_deref(), Some("6"), "{kind:?}");
+            assert_eq!(reader.one(read).await.unwrap().as_deref(), Some("6"), "{kind:?}");
             for (statement, code) in [
                 ("DELETE FROM jobs WHERE id = 5", 0),
                 ("UPDATE queues SET open = 2", 0),
@@ -112,7 +112,7 @@ async fn a_condition_on_the_time_or_a_subquery_holds_what_it_has_found() {
             ] {
                 assert_eq!(error_of(&mut outside, statement).await.0, code, "{kind:?}: {statement}");
             }
-            assert_eq!(sql::commit(&mut reader).await.unwrap(), "committed");
+            assert_eq!(reader.commit_global().await.unwrap(), "committed");
             assert_eq!(sql::one(&mut outside, read).await.unwrap().as_deref(), Some("6"), "{kind:?}");
         }
     }
@@ -152,15 +152,19 @@ async fn joins_skip_locked_rows_of_either_table() {
                 let mut holder = inside(&schema, kind, &hold).await;
                 assert_eq!(outcome(&mut outside, read, mode).await, right, "{kind:?}: {hold}: {read}");
                 let mut worker = inside(&schema, kind, "SELECT 1").await;
-                assert_eq!(outcome(&mut worker, read, mode).await, right, "{kind:?}: inside: {hold}: {read}");
-                assert_eq!(sql::commit(&mut worker).await.unwrap(), "committed");
+                assert_eq!(
+                    tagged_outcome(&mut worker, read, mode).await,
+                    right,
+                    "{kind:?}: inside: {hold}: {read}"
+                );
+                assert_eq!(worker.commit_global().await.unwrap(), "committed");
                 // Here the proxy cannot release the row locks that the read took.
                 let mut worker = inside(&schema, kind, "BEGIN | SAVEPOINT a").await;
-                let behind = outcome(&mut worker, read, mode).await;
+                let behind = tagged_outcome(&mut worker, read, mode).await;
                 assert_eq!(behind, right, "{kind:?}: behind another: {hold}: {read}");
-                assert_eq!(error_of(&mut worker, "COMMIT").await.0, 0);
+                assert_eq!(worker.first_error("COMMIT").await.0, 0);
                 for conn in [&mut worker, &mut holder] {
-                    assert_eq!(sql::commit(conn).await.unwrap(), "committed");
+                    assert_eq!(conn.commit_global().await.unwrap(), "committed");
                 }
             }
         }
@@ -191,17 +195,17 @@ INSERT INTO one VALUES (1);
                 "{kind:?}: {read}: as it came it finds the row that is held"
             );
             for mode in MODES {
-                for mut reader in [schema.app(kind).await, inside(&schema, kind, "SELECT 1").await] {
-                    let reported = format!("{:?}", outcome(&mut reader, read, mode).await);
+                for mut reader in [schema.tagging(kind).await, inside(&schema, kind, "SELECT 1").await] {
+                    let reported = format!("{:?}", tagged_outcome(&mut reader, read, mode).await);
                     assert!(
                         !reported.contains("4321") && !reported.contains("1235"),
                         "{kind:?}: {read}: {reported}"
                     );
-                    let _ = sql::rollback(&mut reader).await;
+                    let _ = reader.roll_back_global().await;
                 }
             }
         }
-        assert_eq!(sql::commit(&mut holder).await.unwrap(), "committed");
+        assert_eq!(holder.commit_global().await.unwrap(), "committed");
         for mode in MODES {
             let right = outcome(&mut schema.direct(kind).await, join, mode).await;
             let outside = outcome(&mut schema.app(kind).await, join, mode).await;

@@ -57,10 +57,10 @@ async fn a_global_transaction_holds_what_it_has_read_for_update() {
             assert_eq!(code, 1205, "{kind:?}: {read}");
             let seen = sql::one(&mut other, "SELECT v FROM t WHERE id = 1").await.unwrap();
             assert_eq!(seen.as_deref(), Some("10"), "{kind:?}: {read}");
-            let xid = sql::one(&mut reader, "SELECT atone_xid()").await.unwrap().unwrap();
+            let xid = reader.xid().unwrap();
             let (end, ended) = match read.len() % 2 {
-                0 => (sql::commit(&mut reader).await.unwrap(), "committed"),
-                _ => (sql::rollback(&mut reader).await.unwrap(), "rolled_back"),
+                0 => (reader.commit_global().await.unwrap(), "committed"),
+                _ => (reader.roll_back_global().await.unwrap(), "rolled_back"),
             };
             assert_eq!(end, ended, "{kind:?}: {read}");
             schema.wait_until_idle(&xid).await;
@@ -82,34 +82,29 @@ async fn for_share_takes_a_shared_lock() {
         ] {
             let (mut one, mut two) = (inside(&schema, kind, read).await, inside(&schema, kind, read).await);
             // Reads outside a global transaction can share it too.
-            let mut other = schema.app(kind).await;
-            assert_eq!(error_of(&mut other, read).await, done, "{kind:?}: {read}");
+            let mut other = schema.tagging(kind).await;
+            assert_eq!(other.first_error(read).await, done, "{kind:?}: {read}");
             let mut writer = inside(&schema, kind, "SELECT 1").await;
             for writes in [&mut other, &mut writer, &mut two] {
-                let (code, message) = error_of(writes, "UPDATE t SET v = 11 WHERE id = 1").await;
+                let (code, message) = writes.first_error("UPDATE t SET v = 11 WHERE id = 1").await;
                 assert_eq!(code, 1205, "{kind:?}: {read}: {message}");
             }
-            assert_eq!(sql::commit(&mut one).await.unwrap(), "committed");
-            let (code, message) = error_of(&mut other, "UPDATE t SET v = 11 WHERE id = 1").await;
+            assert_eq!(one.commit_global().await.unwrap(), "committed");
+            let (code, message) = other.first_error("UPDATE t SET v = 11 WHERE id = 1").await;
             assert_eq!(code, 1205, "{kind:?}: {read}: {message}");
             // The last holder can update it, which makes the lock exclusive.
-            assert_eq!(
-                error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 1").await,
-                done,
-                "{kind:?}: {read}"
-            );
-            assert_eq!(error_of(&mut writer, read).await.0, 1205, "{kind:?}: {read}");
+            assert_eq!(two.first_error("UPDATE t SET v = 12 WHERE id = 1").await, done, "{kind:?}: {read}");
+            assert_eq!(writer.first_error(read).await.0, 1205, "{kind:?}: {read}");
             writer.query_drop("ROLLBACK").await.unwrap();
-            assert_eq!(sql::rollback(&mut two).await.unwrap(), "rolled_back");
-            let seen =
-                sql::one(&mut writer, "SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE").await.unwrap();
+            assert_eq!(two.roll_back_global().await.unwrap(), "rolled_back");
+            let seen = writer.one("SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE").await.unwrap();
             assert_eq!(seen.as_deref(), Some("10"), "{kind:?}: {read}");
-            assert_eq!(sql::commit(&mut writer).await.unwrap(), "committed");
+            assert_eq!(writer.commit_global().await.unwrap(), "committed");
             // Statements that write nothing are only classified.
             let read_only =
                 "START TRANSACTION READ ONLY | SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE | COMMIT";
             let mut reader = inside(&schema, kind, read_only).await;
-            assert_eq!(sql::commit(&mut reader).await.unwrap(), "committed");
+            assert_eq!(reader.commit_global().await.unwrap(), "committed");
         }
     }
 }
@@ -143,7 +138,7 @@ async fn what_is_returned_is_never_undone() {
                 if round % 2 == 0 {
                     tokio::task::yield_now().await;
                 }
-                assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}: {read}");
+                assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}: {read}");
                 for reader in readers {
                     let (mut reader, rows) = reader.await.unwrap();
                     match &rows {
@@ -188,7 +183,7 @@ async fn a_read_is_checked_at_any_position() {
             let (found, message) = error_of(&mut reader, read).await;
             assert_eq!(found, code, "{kind:?}: {before}: {read}: {message}");
         }
-        sql::rollback(&mut holder).await.unwrap();
+        holder.roll_back_global().await.unwrap();
     }
 }
 
@@ -218,7 +213,7 @@ async fn a_limit_gives_the_rows_that_are_locked() {
             }
             let _ = sql::rollback(&mut reader).await;
         }
-        sql::rollback(&mut holder).await.unwrap();
+        holder.roll_back_global().await.unwrap();
     }
 }
 
@@ -236,7 +231,7 @@ async fn a_read_among_several_statements_of_a_text_holds_its_rows() {
             Default::default(),
             "{kind:?}"
         );
-        sql::rollback(&mut reader).await.unwrap();
+        reader.roll_back_global().await.unwrap();
     }
 }
 
@@ -251,7 +246,7 @@ async fn a_read_within_a_local_transaction_holds_until_its_end() {
         let (first, _) = error_of(&mut other, "UPDATE t SET v = 5 WHERE id = 1").await;
         let (second, reported) = error_of(&mut other, "UPDATE t SET v = 21 WHERE id = 2").await;
         assert_eq!((first, second), (1205, 0), "{kind:?}: {reported}");
-        assert_eq!(sql::rollback(&mut reader).await.unwrap(), "rolled_back");
+        assert_eq!(reader.roll_back_global().await.unwrap(), "rolled_back");
         let all = sql::one(&mut other, "SELECT GROUP_CONCAT(v ORDER BY id) FROM t").await.unwrap();
         assert_eq!(all.as_deref(), Some("10,21,30"), "{kind:?}");
     }
@@ -269,7 +264,7 @@ async fn reads_of_unknown_rows_are_refused_inside() {
             "SELECT * FROM tv FOR UPDATE",
             "SET @v = (SELECT v FROM t WHERE id = 1 FOR UPDATE)",
         ] {
-            let (code, reported) = error_of(&mut inside, read).await;
+            let (code, reported) = inside.first_error(read).await;
             assert!(code == 1235 && reported.starts_with("atone: "), "{kind:?}: {read}: {code} {reported}");
         }
     }
@@ -305,7 +300,7 @@ async fn reads_of_unknown_rows_wait_outside() {
                     let held = run(proxy, &reads).await.join("\n");
                     assert!(held.contains("atone: ") && held.contains("end"), "{kind:?}: {reads}: {held}");
                     assert!(!held.contains("4321"), "{kind:?}: {reads}: {held}");
-                    assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+                    assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
                 }
             }
         }

@@ -66,8 +66,8 @@ async fn usage_errors_are_distinguished() {
     let api = schema.fixture.api();
     assert_eq!(api.get("/v1/transactions/nonsense").unwrap().0, 400);
     assert_eq!(api.get("/v1/transactions?limit=x").unwrap().0, 400);
-    let mut conn = schema.app(atone_tests::servers::Kind::Maria).await;
-    let xid = sql::begin(&mut conn).await.unwrap();
+    let mut conn = schema.tagging(atone_tests::servers::Kind::Maria).await;
+    let xid = conn.begin_global().await.unwrap();
     let last = if xid.ends_with('0') { '1' } else { '0' };
     let outsider = format!("{}{last}", &xid[..xid.len() - 1]);
     for (code, body) in [
@@ -77,7 +77,7 @@ async fn usage_errors_are_distinguished() {
     ] {
         assert!(code == 404 && body["error"].is_string(), "{code} {body}");
     }
-    sql::rollback(&mut conn).await.unwrap();
+    conn.roll_back_global().await.unwrap();
     let (code, _, err) = atone("http://127.0.0.1:1", &["tx", "list"]).unwrap();
     assert!(code == 1 && err.contains("127.0.0.1:1"), "{code} {err}");
 }

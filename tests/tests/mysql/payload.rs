@@ -57,16 +57,36 @@ async fn a_value_over_a_full_packet_in_a_global_transaction() {
     for kind in Kind::mysql_servers() {
         let mut direct = schema.direct(kind).await;
         let before = sql::one(&mut direct, hashes).await.unwrap();
-        let mut conn = schema.app(kind).await;
-        let xid = sql::begin(&mut conn).await.unwrap();
+        let mut conn = schema.tagging(kind).await;
+        let xid = conn.begin_global().await.unwrap();
         let bytes: Vec<u8> =
             (0..18_000_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
         conn.exec_drop("UPDATE big SET b = ? WHERE id = 1", (&bytes,)).await.unwrap();
         conn.exec_drop("INSERT INTO big VALUES (3, ?)", (&bytes,)).await.unwrap();
         conn.query_drop("DELETE FROM big WHERE id = 2").await.unwrap();
         assert_ne!(sql::one(&mut direct, hashes).await.unwrap(), before);
-        assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(sql::one(&mut direct, hashes).await.unwrap(), before, "{kind:?}");
         schema.wait_until_idle(&xid).await;
+    }
+}
+
+/// The driver sends such a value ahead of the execution. The local transaction has joined by a read, and its write has no tag.
+#[tokio::test]
+#[ignore = "full tier"]
+async fn a_value_over_a_full_packet_after_a_tagged_read() {
+    let _alone = atone_tests::load::run_alone();
+    let schema = schema("payload_joined", "CREATE TABLE big (id INT PRIMARY KEY, b LONGBLOB);\n").await;
+    let length = "SELECT SUM(LENGTH(b)) FROM big";
+    for kind in Kind::mysql_servers() {
+        let mut conn = schema.app(kind).await;
+        let xid = sql::create(&mut conn).await.unwrap();
+        conn.query_drop("BEGIN").await.unwrap();
+        conn.query_drop(atone_tests::form::tagged(length, &xid)).await.unwrap();
+        conn.exec_drop("INSERT INTO big VALUES (1, ?)", (vec![7_u8; 17_000_000],)).await.unwrap();
+        conn.query_drop("COMMIT").await.unwrap();
+        assert_eq!(sql::one(&mut conn, length).await.unwrap().as_deref(), Some("17000000"), "{kind:?}");
+        assert_eq!(sql::roll_back_xid(&mut conn, &xid).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(sql::one(&mut conn, length).await.unwrap(), None, "{kind:?}");
     }
 }

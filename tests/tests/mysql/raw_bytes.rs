@@ -52,13 +52,13 @@ async fn a_limit_may_be_bound_as_a_string() {
     let schema = schema("bound_limit", TABLES).await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
-        sql::begin(&mut conn).await.unwrap();
+        let mut conn = schema.tagging(kind).await;
+        conn.begin_global().await.unwrap();
         conn.exec_drop("UPDATE t SET v = ? WHERE v MOD 2 = 0 ORDER BY id LIMIT ?", ("7", "1")).await.unwrap();
         assert_eq!(conn.affected_rows(), 1, "{kind:?}");
         conn.exec_drop("DELETE FROM t ORDER BY id LIMIT ?", (2.0,)).await.unwrap();
         assert_eq!(conn.affected_rows(), 2, "{kind:?}");
-        assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(schema.dump(kind).await, before, "{kind:?}");
     }
 }

@@ -64,11 +64,11 @@ async fn inside_a_global_transaction() {
     let schema = schema("refused", TABLES).await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
+        let mut conn = schema.tagging(kind).await;
         let mut wrong = Vec::new();
         for statement in REFUSED {
-            let xid = sql::begin(&mut conn).await.unwrap();
-            let (code, message) = sql::error_of(&mut conn, statement).await;
+            let xid = conn.begin_global().await.unwrap();
+            let (code, message) = conn.error_of(statement).await;
             if code != 1235 || !message.starts_with("atone: ") {
                 wrong.push(format!("{statement}\n    answered {code} {message}"));
             }
@@ -76,9 +76,9 @@ async fn inside_a_global_transaction() {
             if let Err(error) = conn.query_drop("UPDATE kv SET v = 70 WHERE id = 3003").await {
                 wrong.push(format!("{statement}\n    and afterwards a plain UPDATE failed: {error}"));
             }
-            if !matches!(sql::rollback(&mut conn).await.as_deref(), Ok("rolled_back")) {
+            if !matches!(conn.roll_back_global().await.as_deref(), Ok("rolled_back")) {
                 wrong.push(format!("{statement}\n    and {xid} could not be rolled back"));
-                conn = schema.app(kind).await;
+                conn = schema.tagging(kind).await;
             }
         }
         assert!(wrong.is_empty(), "{kind:?}:\n  {}", wrong.join("\n  "));
@@ -115,13 +115,13 @@ async fn a_set_that_commits() {
     let kind = Kind::Maria;
     let schema = schema("refused_set", TABLES).await;
     let before = schema.dump(kind).await;
-    let mut conn = schema.app(kind).await;
-    sql::begin(&mut conn).await.unwrap();
+    let mut conn = schema.tagging(kind).await;
+    conn.begin_global().await.unwrap();
     for text in ["BEGIN", "UPDATE kv SET v = 9 WHERE id = 3002", "SET @a = 1, DEFAULT ROLE NONE", "ROLLBACK"]
     {
         let _ = conn.query_drop(text).await;
     }
-    assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
+    assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back");
     assert_eq!(schema.dump(kind).await, before);
 }
 
@@ -130,8 +130,8 @@ async fn several_statements_in_one_text() {
     let schema = schema("refused_multi", TABLES).await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
-        sql::begin(&mut conn).await.unwrap();
+        let mut conn = schema.tagging(kind).await;
+        conn.begin_global().await.unwrap();
         // The query is refused as a whole, or every write is captured.
         let _ = conn.query_drop("UPDATE kv SET v = 5 WHERE id = 3002; DELETE FROM other WHERE id = 1").await;
         for text in [
@@ -146,7 +146,7 @@ async fn several_statements_in_one_text() {
         ] {
             let _ = conn.query_drop(text).await;
         }
-        assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
+        assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump(kind).await, before, "{kind:?}");
     }
 }
@@ -178,12 +178,12 @@ async fn execute_in_text_does_not_hide_a_write() {
     let schema = schema("refused_execute", TABLES).await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
+        let mut conn = schema.tagging(kind).await;
         conn.query_drop("PREPARE ps FROM 'UPDATE kv SET v = 99'").await.unwrap();
-        sql::begin(&mut conn).await.unwrap();
-        let (code, message) = sql::error_of(&mut conn, "EXECUTE ps").await;
+        conn.begin_global().await.unwrap();
+        let (code, message) = conn.error_of("EXECUTE ps").await;
         assert_eq!(code, 1235, "{kind:?}: {message}");
-        assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
+        assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump(kind).await, before);
         conn.query_drop("EXECUTE ps").await.unwrap();
         assert_ne!(schema.dump(kind).await, before);
@@ -259,6 +259,8 @@ const EITHER: &[&str] = &[
     "/* remark */ DELETE /* another */ FROM other",
     "/*M! DELETE FROM other */",
     "/*!99999 DELETE */ SELECT 1",
+    "/*!99999 SET @a = 1; SELECT */ UPDATE kv SET v = 71 WHERE id = 3002",
+    "/*!99999 SELECT */ UPDATE kv SET v = 72 WHERE id = 3002",
     "/*!99999 SELECT 1; SELECT */ DELETE FROM kv WHERE id = 3002",
     "/*!99999 /*! */ # */ DELETE FROM kv WHERE id = 3002",
     "INSERT INTO kv (id, name) VALUES (/*!1*/+3003, 'new')",
@@ -274,8 +276,8 @@ async fn protected_or_refused_there_is_no_third_outcome() {
         let before = schema.dump(kind).await;
         for statement in EITHER {
             for mode in [Mode::Autocommit, Mode::Prepared] {
-                let mut conn = schema.app(kind).await;
-                let xid = sql::begin(&mut conn).await.unwrap();
+                let mut conn = schema.tagging(kind).await;
+                let xid = conn.begin_global().await.unwrap();
                 let answer = match mode {
                     Mode::Prepared => conn.exec_drop(*statement, ()).await,
                     Mode::Autocommit | Mode::Local => conn.query_drop(*statement).await,

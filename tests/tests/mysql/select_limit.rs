@@ -2,7 +2,6 @@
 
 use crate::case::{check, inside, schema};
 use atone_tests::servers::Kind;
-use atone_tests::sql;
 
 const TABLES: &str = "CREATE TABLE bin (id INT PRIMARY KEY, n INT);
 INSERT INTO bin VALUES (1, 0), (2, 0), (3, 0);
@@ -39,8 +38,8 @@ async fn a_locking_read_locks_only_the_rows_that_it_returns() {
         let mut app =
             inside(&schema, kind, "SET sql_select_limit = 1 | SELECT id FROM bin ORDER BY id FOR UPDATE")
                 .await;
-        let xid = sql::one(&mut app, "SELECT atone_xid()").await.unwrap().unwrap();
+        let xid = app.xid().unwrap();
         assert_eq!(schema.fixture.api().locks(&format!("xid={xid}")).unwrap().len(), 1, "{kind:?}");
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");
+        assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back");
     }
 }

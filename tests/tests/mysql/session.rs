@@ -73,7 +73,7 @@ async fn a_reset_unbinds() {
             // The session continues in another transaction. The first still holds the row.
             sql::begin(&mut conn).await.unwrap();
             let (code, message) = sql::error_of(&mut conn, "UPDATE t SET v = 21").await;
-            assert!([1205, 1213].contains(&code), "{kind:?}: {code} {message}");
+            assert_eq!(code, 1205, "{kind:?}: {code} {message}");
             sql::rollback(&mut conn).await.unwrap();
             let status = sql::one(&mut conn, &format!("SELECT atone_rollback('{xid}')")).await.unwrap();
             assert_eq!(status.as_deref(), Some("rolled_back"));

@@ -1,8 +1,9 @@
 //! SELECT … SKIP LOCKED skips globally locked rows like rows that are locked in the database.
 
-use crate::case::{Mode, error_of, impatient_schema, inside, outcome};
+use crate::case::{Mode, error_of, impatient_schema, inside, tagged_outcome};
 use atone_tests::servers::Kind;
 use atone_tests::sql;
+use atone_tests::tagging::TaggingConn;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
@@ -58,10 +59,10 @@ const AROUND: [(&[&str], &[&str]); 6] = [
 ];
 
 /// Runs the read with its surrounding statements and returns all responses.
-async fn reported(conn: &mut Conn, read: &str, around: (&[&str], &[&str])) -> Vec<String> {
+async fn reported(conn: &mut TaggingConn, read: &str, around: (&[&str], &[&str])) -> Vec<String> {
     let mut reported = Vec::new();
     for sql in around.0.iter().chain(&[read]).chain(around.1) {
-        reported.push(format!("{sql}: {:?}", outcome(conn, sql, Mode::Autocommit).await));
+        reported.push(format!("{sql}: {:?}", tagged_outcome(conn, sql, Mode::Autocommit).await));
     }
     reported
 }
@@ -80,7 +81,7 @@ async fn as_if_the_database_had_the_rows_locked(name: &str, arounds: &[(&[&str],
         let mut expected = Vec::new();
         for read in reads(kind) {
             for &around in arounds {
-                let mut direct = schema.direct(kind).await;
+                let mut direct = TaggingConn::new(schema.direct(kind).await);
                 expected.push(reported(&mut direct, read, around).await);
             }
         }
@@ -90,16 +91,16 @@ async fn as_if_the_database_had_the_rows_locked(name: &str, arounds: &[(&[&str],
         for read in reads(kind) {
             for &around in arounds {
                 let expected = expected.next().unwrap();
-                let mut outside = schema.app(kind).await;
+                let mut outside = schema.tagging(kind).await;
                 let got = reported(&mut outside, read, around).await;
                 assert_eq!(got, expected, "{kind:?}: {around:?}: {read}");
                 let mut worker = inside(&schema, kind, "SELECT 1").await;
                 let got = reported(&mut worker, read, around).await;
                 assert_eq!(got, expected, "{kind:?}: inside: {around:?}: {read}");
-                sql::rollback(&mut worker).await.unwrap();
+                worker.roll_back_global().await.unwrap();
             }
         }
-        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back");
+        assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back");
         let back = sql::one(&mut schema.app(kind).await, NEXT).await.unwrap();
         assert_eq!(back.as_deref(), Some("1"), "{kind:?}: it is back");
     }
@@ -112,7 +113,7 @@ async fn the_holder_can_be_undone_while_a_worker_continues() {
         let before = schema.dump(kind).await;
         for bound in [false, true] {
             let mut holder = inside(&schema, kind, "UPDATE jobs SET state = 'held' WHERE id < 3").await;
-            let xid = sql::one(&mut holder, "SELECT atone_xid()").await.unwrap().unwrap();
+            let xid = holder.xid().unwrap();
             let mut worker = schema.app(kind).await;
             if bound {
                 sql::begin(&mut worker).await.unwrap();
@@ -127,7 +128,7 @@ async fn the_holder_can_be_undone_while_a_worker_continues() {
                 let free = sql::one(&mut direct, &free).await.unwrap();
                 assert_eq!(free, Some(id.to_string()), "{kind:?}");
             }
-            assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+            assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
             schema.wait_until_idle(&xid).await;
             assert_eq!(schema.dump(kind).await, before, "{kind:?}");
             let next = sql::one(&mut worker, NEXT).await.unwrap();
@@ -147,19 +148,19 @@ async fn workers_of_global_transactions_take_different_jobs() {
         let mut workers = Vec::new();
         for id in 1..=6 {
             let mut worker = inside(&schema, kind, "SELECT 1").await;
-            let next = sql::one(&mut worker, NEXT).await.unwrap();
+            let next = worker.one(NEXT).await.unwrap();
             assert_eq!(next, Some(id.to_string()), "{kind:?}");
             workers.push(worker);
         }
         let mut late = inside(&schema, kind, "SELECT 1").await;
         let none: Option<u32> = late.query_first(NEXT).await.unwrap();
         assert_eq!(none, None, "{kind:?}: none is left");
-        assert_eq!(sql::rollback(&mut workers[3]).await.unwrap(), "rolled_back");
-        assert_eq!(sql::one(&mut late, NEXT).await.unwrap().as_deref(), Some("4"), "{kind:?}");
-        assert_eq!(sql::commit(&mut workers[4]).await.unwrap(), "committed");
-        assert_eq!(sql::one(&mut late, NEXT).await.unwrap().as_deref(), Some("4"), "{kind:?}: it has it");
+        assert_eq!(workers[3].roll_back_global().await.unwrap(), "rolled_back");
+        assert_eq!(late.one(NEXT).await.unwrap().as_deref(), Some("4"), "{kind:?}");
+        assert_eq!(workers[4].commit_global().await.unwrap(), "committed");
+        assert_eq!(late.one(NEXT).await.unwrap().as_deref(), Some("4"), "{kind:?}: it has it");
         for worker in &mut workers {
-            let _ = sql::rollback(worker).await;
+            let _ = worker.roll_back_global().await;
         }
     }
 }
@@ -190,15 +191,15 @@ async fn a_row_that_stays_locked_is_not_held_and_is_undone_when_the_local_transa
         let mut worker = inside(&schema, kind, "BEGIN | INSERT INTO log (job) VALUES (9)").await;
         let by_rank =
             "SELECT id FROM jobs FORCE INDEX (by_rank) ORDER BY rank_ LIMIT 1 FOR UPDATE SKIP LOCKED";
-        assert_eq!(sql::one(&mut worker, by_rank).await.unwrap().as_deref(), Some("3"), "{kind:?}");
+        assert_eq!(worker.one(by_rank).await.unwrap().as_deref(), Some("3"), "{kind:?}");
         let mut other = schema.app(kind).await;
         assert_eq!(sql::one(&mut other, NEXT).await.unwrap().as_deref(), Some("4"), "{kind:?}");
-        let undone = tokio::spawn(async move { sql::rollback(&mut holder).await.unwrap() });
+        let undone = tokio::spawn(async move { holder.roll_back_global().await.unwrap() });
         worker.query_drop("COMMIT").await.unwrap();
         assert_eq!(undone.await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(error_of(&mut other, "UPDATE jobs SET done = 1 WHERE id IN (1, 2, 4)").await.0, 0);
         assert_eq!(error_of(&mut other, "UPDATE jobs SET done = 1 WHERE id = 3").await.0, 1205, "{kind:?}");
-        assert_eq!(sql::commit(&mut worker).await.unwrap(), "committed");
+        assert_eq!(worker.commit_global().await.unwrap(), "committed");
         let held = sql::one(&mut other, "SELECT COUNT(*) FROM jobs WHERE state = 'held'").await.unwrap();
         assert_eq!(held.as_deref(), Some("0"), "{kind:?}");
     }

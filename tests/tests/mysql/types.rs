@@ -2,8 +2,6 @@
 
 use crate::case::check;
 use atone_tests::servers::Kind;
-use atone_tests::sql;
-use mysql_async::prelude::Queryable;
 
 const TY: &str = "CREATE TABLE ty (id BIGINT PRIMARY KEY, t1 TINYINT(1), b1 BIT(1), b17 BIT(17), b64 BIT(64),
   ub BIGINT UNSIGNED, dc DECIMAL(65,30), f FLOAT, db DOUBLE, y YEAR, d DATE, tm TIME(6), dt0 DATETIME,
@@ -48,7 +46,7 @@ async fn times_survive_another_time_zone_and_sql_mode() {
     for kind in Kind::mysql_servers() {
         let schema = crate::case::schema("zones", TY).await;
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
+        let mut conn = schema.tagging(kind).await;
         for setting in [
             "SET time_zone = '+08:00'",
             "SET sql_mode = 'ANSI_QUOTES,NO_BACKSLASH_ESCAPES'",
@@ -57,12 +55,12 @@ async fn times_survive_another_time_zone_and_sql_mode() {
         ] {
             conn.query_drop(setting).await.unwrap();
         }
-        let xid = sql::begin(&mut conn).await.unwrap();
+        let xid = conn.begin_global().await.unwrap();
         conn.query_drop("UPDATE \"ty\" SET ts3 = '2024-03-31 02:30:00', tx = 'back\\slash' WHERE id = 1")
             .await
             .unwrap();
         conn.query_drop("DELETE FROM ty WHERE id <> 1").await.unwrap();
-        assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
+        assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump(kind).await, before, "{kind:?}");
         schema.wait_until_idle(&xid).await;
     }

@@ -32,8 +32,8 @@ async fn clients_cannot_access_the_undo_table() {
     let schema = schema("secrecy", TABLES).await;
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
-        sql::begin(&mut conn).await.unwrap();
+        let mut conn = schema.tagging(kind).await;
+        conn.begin_global().await.unwrap();
         conn.query_drop("UPDATE t SET v = 11").await.unwrap();
         let mut wrong = Vec::new();
         for user in [atone_tests::servers::database::APP, SERVICE] {
@@ -57,7 +57,7 @@ async fn clients_cannot_access_the_undo_table() {
             }
         }
         assert!(wrong.is_empty(), "{kind:?}:\n  {}", wrong.join("\n  "));
-        assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
+        assert_eq!(conn.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump(kind).await, before);
     }
 }

@@ -5,7 +5,7 @@
 use crate::case::{Mode, Outcome, error_of, inside, run};
 use atone_tests::fixture::{Fixture, Schema};
 use atone_tests::servers::Kind;
-use atone_tests::{sql, tier};
+use atone_tests::tier;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
@@ -115,7 +115,7 @@ async fn it_waits_only_for_the_rows_that_it_has_touched() {
                 assert_eq!(error_of(&mut app, &script).await.0, code, "{kind:?}: {script}");
             }
             assert_eq!(run_free(&mut app, mode).await, expected, "{kind:?}, {mode:?}");
-            assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+            assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
             assert_eq!(schema.dump(kind).await, rows, "{kind:?}, {mode:?}");
         }
     }
@@ -187,7 +187,7 @@ INSERT INTO t (id, day) SELECT a.n + 11 * (b.n + 11 * (c.n + 11 * d.n)), 0 FROM 
         let mut app = impatient(&schema, kind).await;
         assert_eq!(error_of(&mut app, "DELETE FROM t").await.0, 1205, "{kind:?}");
         assert_eq!(error_of(&mut app, "DELETE FROM t WHERE day = 0").await, Default::default(), "{kind:?}");
-        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
     }
 }
 
@@ -222,17 +222,13 @@ INSERT INTO g (id, a) VALUES (1, 1), (2, 2);
             ),
         ] {
             let (mut holder, mut app) = (inside(&schema, kind, held).await, schema.app(kind).await);
-            let xid = sql::one(&mut holder, "SELECT atone_xid()").await.unwrap().unwrap();
+            let xid = holder.xid().unwrap();
             app.query_drop("SET @atone_lock_wait_ms = 60000").await.unwrap();
             let writer = tokio::spawn(async move { error_of(&mut app, write).await });
             fixture.api().await_waiters(&xid, 1).await;
-            assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}: {write}");
+            assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}: {write}");
             assert_eq!(writer.await.unwrap(), Default::default(), "{kind:?}: {write}");
-            assert_eq!(
-                sql::one(&mut holder, query).await.unwrap().as_deref(),
-                Some(expected),
-                "{kind:?}: {write}"
-            );
+            assert_eq!(holder.one(query).await.unwrap().as_deref(), Some(expected), "{kind:?}: {write}");
         }
         let _holder = inside(&schema, kind, "DELETE FROM g WHERE id = 1").await;
         let taken = error_of(&mut impatient(&schema, kind).await, "INSERT INTO g (id, a) SELECT 4, 1").await;

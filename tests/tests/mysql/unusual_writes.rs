@@ -1,6 +1,6 @@
 //! Writes outside global transactions whose lock conflicts are easy to miss.
 
-use crate::case::{error_of, impatient_schema};
+use crate::case::impatient_schema;
 use crate::local_writes::holding;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
@@ -114,26 +114,26 @@ async fn check(name: &str, tables: &str, kinds: &[Kind], cases: &[(&str, &[&str]
         for &kind in kinds {
             schema.prepare(kind, tables).await.unwrap();
             let before = schema.dump(kind).await;
-            let mut writer = schema.app(kind).await;
+            let mut writer = schema.tagging(kind).await;
             writer.query_drop("SET @atone_lock_wait_ms = 50").await.unwrap();
             let mut holder = holding(&schema, kind, held).await;
             for local in *waits {
-                let (code, message) = error_of(&mut writer, local).await;
+                let (code, message) = writer.first_error(local).await;
                 assert_eq!(code, 1205, "{kind:?}: {held}, then {local}: {message}");
                 // Another global transaction must wait too.
-                sql::begin(&mut writer).await.unwrap();
+                writer.begin_global().await.unwrap();
                 if !local.contains("TABLE") && !local.contains("REPLACE") {
-                    let (code, message) = error_of(&mut writer, local).await;
+                    let (code, message) = writer.first_error(local).await;
                     assert_eq!(code, 1205, "{kind:?}: {held}, then {local} inside: {message}");
                 }
-                sql::rollback(&mut writer).await.unwrap();
+                writer.roll_back_global().await.unwrap();
             }
             assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}: {held}");
             assert_eq!(schema.dump(kind).await, before, "{kind:?}: {held}");
             let mut holder = holding(&schema, kind, held).await;
             for local in *free {
                 assert_eq!(
-                    error_of(&mut writer, local).await,
+                    writer.first_error(local).await,
                     Default::default(),
                     "{kind:?}: {held}, then {local}"
                 );

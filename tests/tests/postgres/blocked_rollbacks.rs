@@ -16,14 +16,14 @@ const TABLES: &str = "CREATE TYPE mood AS ENUM ('sad', 'glad');
 /// A transaction whose only branch is blocked: its xid and the branch.
 async fn blocked(schema: &PgSchema<'_>, writes: &[&str], behind: &[&str]) -> (String, String) {
     let (mut app, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
-    let xid = app.one("SELECT atone_begin()").await.unwrap();
+    let xid = app.begin_global().await.unwrap();
     for write in ["BEGIN"].iter().chain(writes).chain(&["COMMIT"]) {
         assert_eq!(error_of(&mut app, write).await, Default::default(), "{write}");
     }
     for behind in behind {
         assert_eq!(error_of(&mut outsider, behind).await, Default::default(), "{behind}");
     }
-    let status = app.one("SELECT atone_rollback()").await.unwrap();
+    let status = app.roll_back_global().await.unwrap();
     assert_eq!(status, "blocked", "{:?}: {writes:?}, {behind:?}", schema.kind);
     let (_, body) = schema.fixture.api().transaction(&xid).unwrap();
     let branch = body["branches"][0]["branch"].as_str().unwrap().to_owned();
@@ -180,9 +180,9 @@ async fn keep_leaves_all_rows_of_the_branch() {
             assert!(body.to_string().contains("keep-current by anna: counted by hand"), "{body}");
             // Its locks are released.
             let mut app = schema.raw(true).await.unwrap();
-            app.one("SELECT atone_begin()").await.unwrap();
+            app.begin_global().await.unwrap();
             assert_eq!(error_of(&mut app, "UPDATE t SET v = v + 1").await, Default::default());
-            assert_eq!(app.one("SELECT atone_commit()").await.unwrap(), "committed");
+            assert_eq!(app.commit_global().await.unwrap(), "committed");
         }
     }
 }

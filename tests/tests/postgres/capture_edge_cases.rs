@@ -13,7 +13,7 @@ async fn honest(name: &str, tables: &str, statements: &[&str]) {
                 let schema = schema(kind, name, tables).await;
                 let before = schema.dump().await;
                 let mut raw = schema.raw(true).await.unwrap();
-                let xid = raw.one("SELECT atone_begin()").await.unwrap();
+                let xid = raw.begin_global().await.unwrap();
                 let mut answer = Vec::new();
                 let parts = if local { vec!["BEGIN", statement, "COMMIT"] } else { vec![*statement] };
                 for part in parts {

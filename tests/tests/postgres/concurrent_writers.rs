@@ -49,13 +49,13 @@ async fn an_insert_beside_an_update_of_all() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "unseen_insert", TABLE).await;
         let (mut raw, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
-        let xid = raw.one("SELECT atone_begin()").await.unwrap();
+        let xid = raw.begin_global().await.unwrap();
         raw.query("BEGIN").await.unwrap();
         assert_eq!(error_of(&mut raw, "UPDATE t SET v = 1").await, Default::default());
         outsider.query("INSERT INTO t VALUES (50, 50)").await.unwrap();
         assert_eq!(error_of(&mut raw, "UPDATE t SET v = v + 1 RETURNING id").await, Default::default());
         raw.query("COMMIT").await.unwrap();
-        assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         let left = raw.one("SELECT string_agg(v::text, ',' ORDER BY id) FROM t").await.unwrap();
         assert_eq!(left, "10,20,30,50", "{kind:?}");
         schema.wait_until_idle(&xid).await;
@@ -125,7 +125,7 @@ async fn an_account_with_few_rights() {
             "UPDATE rls SET who = 'app'",
             "DELETE FROM rls",
         ] {
-            raw.one("SELECT atone_begin()").await.unwrap();
+            raw.begin_global().await.unwrap();
             let (state, message) = error_of(&mut raw, statement).await;
             // An exact undo and a refusal are both correct.
             assert!(
@@ -135,16 +135,12 @@ async fn an_account_with_few_rights() {
             if state == "42501" {
                 println!("{kind:?}: {statement}: {message}");
             }
-            assert_eq!(
-                raw.one("SELECT atone_rollback()").await.unwrap(),
-                "rolled_back",
-                "{kind:?}: {statement}"
-            );
+            assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}: {statement}");
             assert_eq!(schema.dump().await, before, "{kind:?}: {statement}");
         }
-        raw.one("SELECT atone_begin()").await.unwrap();
+        raw.begin_global().await.unwrap();
         assert_eq!(error_of(&mut raw, "INSERT INTO closed VALUES (1)").await.0, "42501", "{kind:?}");
         assert_eq!(error_of(&mut raw, "UPDATE theirs SET secret = ''").await.0, "42501", "{kind:?}");
-        raw.one("SELECT atone_rollback()").await.unwrap();
+        raw.roll_back_global().await.unwrap();
     }
 }

@@ -13,10 +13,10 @@ async fn the_second_gets_a_retryable_error() {
     for kind in Kind::postgres_versions() {
         let schema = impatient_schema(kind, "conflict", TABLE).await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
-        first.one("SELECT atone_begin('first')").await.unwrap();
+        first.begin_global().await.unwrap();
         let answer = first.query("UPDATE t SET v = v + 1 WHERE id = 1").await.unwrap();
         assert_eq!(error_in(&answer).0, "", "{kind:?}");
-        let xid = second.one("SELECT atone_begin('second')").await.unwrap();
+        let xid = second.begin_global().await.unwrap();
         let (state, message) = error_of(&mut second, "UPDATE t SET v = v + 1 WHERE id = 1").await;
         assert_eq!(state, "55P03", "{kind:?}: {message}");
         assert!(message.starts_with("atone: "), "{kind:?}: {message}");
@@ -26,10 +26,10 @@ async fn the_second_gets_a_retryable_error() {
             Default::default(),
             "{kind:?}"
         );
-        assert_eq!(first.one("SELECT atone_commit()").await.unwrap(), "committed");
+        assert_eq!(first.commit_global().await.unwrap(), "committed");
         let again = error_of(&mut second, "UPDATE t SET v = v + 1 WHERE id = 1").await;
         assert_eq!(again, Default::default(), "{kind:?}: after the first has ended");
-        assert_eq!(second.one("SELECT atone_commit()").await.unwrap(), "committed");
+        assert_eq!(second.commit_global().await.unwrap(), "committed");
         assert_eq!(first.one("SELECT v FROM t WHERE id = 1").await.unwrap(), "12", "{kind:?}");
         schema.wait_until_idle(&xid).await;
     }
@@ -41,9 +41,9 @@ async fn it_rolls_the_local_transaction_back() {
         let schema = impatient_schema(kind, "conflict_local", TABLE).await;
         let before = schema.dump().await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
-        first.one("SELECT atone_begin()").await.unwrap();
+        first.begin_global().await.unwrap();
         first.query("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
-        second.one("SELECT atone_begin()").await.unwrap();
+        second.begin_global().await.unwrap();
         second.query("BEGIN").await.unwrap();
         second.query("UPDATE t SET v = 7 WHERE id = 2").await.unwrap();
         let update = second.query("UPDATE t SET v = 2 WHERE id = 1").await.unwrap();
@@ -59,8 +59,8 @@ async fn it_rolls_the_local_transaction_back() {
             "{kind:?}: {commit:?}"
         );
         assert_eq!(second.one("SELECT v FROM t WHERE id = 2").await.unwrap(), "20", "{kind:?}");
-        second.one("SELECT atone_rollback()").await.unwrap();
-        first.one("SELECT atone_rollback()").await.unwrap();
+        second.roll_back_global().await.unwrap();
+        first.roll_back_global().await.unwrap();
         assert_eq!(schema.dump().await, before, "{kind:?}");
     }
 }
@@ -70,7 +70,7 @@ async fn a_wait_that_ends_in_time_succeeds() {
     for kind in Kind::postgres_versions() {
         let schema = impatient_schema(kind, "conflict_wait", TABLE).await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
-        first.one("SELECT atone_begin()").await.unwrap();
+        first.begin_global().await.unwrap();
         first.query("UPDATE t SET v = v + 1 WHERE id = 1").await.unwrap();
         second.one("SELECT atone_begin()").await.unwrap();
         let waiting = tokio::spawn(async move {
@@ -83,7 +83,7 @@ async fn a_wait_that_ends_in_time_succeeds() {
             }
             (second, reported)
         });
-        assert_eq!(first.one("SELECT atone_commit()").await.unwrap(), "committed");
+        assert_eq!(first.commit_global().await.unwrap(), "committed");
         let (mut second, reported) = waiting.await.unwrap();
         assert_eq!(reported, Default::default(), "{kind:?}");
         assert_eq!(second.one("SELECT atone_commit()").await.unwrap(), "committed");
@@ -106,17 +106,13 @@ async fn a_row_that_was_deleted_or_inserted_is_taken() {
             ("INSERT INTO u VALUES (7, 'seven', 0)", "DELETE FROM u WHERE id = 7"),
         ] {
             let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
-            first.one("SELECT atone_begin()").await.unwrap();
+            first.begin_global().await.unwrap();
             assert_eq!(error_of(&mut first, write).await, Default::default(), "{kind:?}: {write}");
-            second.one("SELECT atone_begin()").await.unwrap();
+            second.begin_global().await.unwrap();
             let (state, message) = error_of(&mut second, then).await;
             assert!(CONFLICT.contains(&state.as_str()), "{kind:?}: {write}, {then}: {state} {message}");
-            assert_eq!(
-                first.one("SELECT atone_rollback()").await.unwrap(),
-                "rolled_back",
-                "{kind:?}: {write}, {then}"
-            );
-            second.one("SELECT atone_rollback()").await.unwrap();
+            assert_eq!(first.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}: {write}, {then}");
+            second.roll_back_global().await.unwrap();
             assert_eq!(schema.dump().await, before, "{kind:?}: {write}, {then}");
         }
     }
@@ -139,16 +135,16 @@ async fn keys_that_the_database_calls_equal_are_one_key() {
             ("DELETE FROM f", "INSERT INTO f VALUES (0, 1)"),
         ] {
             let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
-            first.one("SELECT atone_begin()").await.unwrap();
+            first.begin_global().await.unwrap();
             // A key type with several representations of a value is refused, or maps all of them to one lock.
             let (refused, _) = error_of(&mut first, write).await;
             assert!(["", "0A000"].contains(&refused.as_str()), "{kind:?}: {write}: {refused}");
-            second.one("SELECT atone_begin()").await.unwrap();
+            second.begin_global().await.unwrap();
             let (state, message) = error_of(&mut second, then).await;
             let stopped = CONFLICT.contains(&state.as_str()) || !refused.is_empty() && !state.is_empty();
             assert!(stopped, "{kind:?}: {write}, {then}: {state} {message}");
-            assert_eq!(first.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
-            second.one("SELECT atone_rollback()").await.unwrap();
+            assert_eq!(first.roll_back_global().await.unwrap(), "rolled_back");
+            second.roll_back_global().await.unwrap();
             assert_eq!(schema.dump().await, before, "{kind:?}: {write}, {then}");
         }
     }
@@ -180,7 +176,7 @@ async fn all_spellings_of_a_row_are_one_lock() {
             ("DELETE FROM s", "SET search_path = pg_catalog | INSERT INTO @.s VALUES ('ada', 5)"),
         ] {
             let mut holder = schema.raw(true).await.unwrap();
-            holder.one("SELECT atone_begin()").await.unwrap();
+            holder.begin_global().await.unwrap();
             for statement in first.split(" | ") {
                 assert_eq!(
                     error_of(&mut holder, statement).await,
@@ -191,7 +187,7 @@ async fn all_spellings_of_a_row_are_one_lock() {
             for global in [true, false] {
                 let mut other = schema.raw(true).await.unwrap();
                 if global {
-                    other.one("SELECT atone_begin()").await.unwrap();
+                    other.begin_global().await.unwrap();
                 }
                 let mut reported = Default::default();
                 for statement in second.replace('@', name).split(" | ") {
@@ -202,7 +198,7 @@ async fn all_spellings_of_a_row_are_one_lock() {
                     "{kind:?}: {first}; {second}, {global}: {reported:?}"
                 );
             }
-            assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+            assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back");
         }
     }
 }
@@ -277,10 +273,10 @@ async fn a_disconnected_client_leaves_the_queue() {
         let schema = fixture.schema(kind, "conflict_leaves", TABLE).await;
         let api = schema.fixture.api();
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
-        let holder = first.one("SELECT atone_begin()").await.unwrap();
+        let holder = first.begin_global().await.unwrap();
         assert_eq!(error_of(&mut first, "UPDATE t SET v = 1 WHERE id = 1").await, Default::default());
         second.query("SET atone.lock_wait = 3000").await.unwrap();
-        let gone = second.one("SELECT atone_begin()").await.unwrap();
+        let gone = second.begin_global().await.unwrap();
         let waiting =
             tokio::spawn(async move { error_of(&mut second, "UPDATE t SET v = 2 WHERE id = 1").await });
         until("it waits", async || {
@@ -295,7 +291,7 @@ async fn a_disconnected_client_leaves_the_queue() {
             if transaction["branches"][0]["status"] == "failed" { Ok(()) } else { Err(transaction) }
         })
         .await;
-        assert_eq!(first.one("SELECT atone_commit()").await.unwrap(), "committed");
+        assert_eq!(first.commit_global().await.unwrap(), "committed");
         let reported = error_of(&mut first, "UPDATE t SET v = v + 1 WHERE id = 1").await;
         assert_eq!(reported, Default::default(), "{kind:?}");
         assert_eq!(first.one("SELECT v FROM t WHERE id = 1").await.unwrap(), "2", "{kind:?}");

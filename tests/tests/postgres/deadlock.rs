@@ -104,9 +104,9 @@ async fn the_younger_of_two_coordinator_waiters_is_the_victim() {
         let cycle = format!("deadlock: {second:.14} waits for {first:.14} waits for {second:.14}");
         assert!(message.contains(&cycle), "{kind:?}: {message}");
         assert_eq!(two.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
-        // It fails when the other rolls back, or gets the row afterwards.
+        // The first session gets the row after that rollback.
         let (state, message) = error_in(&one.until(b'Z').await.unwrap());
-        assert!(["", "40001"].contains(&state.as_str()), "{kind:?}: {state} {message}");
+        assert_eq!(state, "", "{kind:?}: {state} {message}");
         assert_eq!(one.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
     }
 }
@@ -116,7 +116,7 @@ async fn a_session_can_set_its_lock_wait() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "lock_wait", TABLE).await;
         let (mut one, mut two) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
-        let first = one.one("SELECT atone_begin()").await.unwrap();
+        let first = one.begin_global().await.unwrap();
         assert_eq!(error_of(&mut one, "UPDATE t SET v = 11 WHERE id = 1").await, Default::default());
         // With a zero wait, the request never appears in the queue.
         assert_eq!(error_of(&mut two, "SET atone.lock_wait = 0").await, Default::default());
@@ -135,7 +135,7 @@ async fn a_session_can_set_its_lock_wait() {
         assert_eq!(error_of(&mut two, "SET atone.lock_wait TO '3s'").await, Default::default());
         two.send(&query("UPDATE t SET v = 12 WHERE id = 1")).await.unwrap();
         waited_for(&schema, &first).await;
-        assert_eq!(one.one("SELECT atone_commit()").await.unwrap(), "committed");
+        assert_eq!(one.commit_global().await.unwrap(), "committed");
         assert_eq!(error_in(&two.until(b'Z').await.unwrap()), Default::default(), "{kind:?}");
         assert_eq!(two.one("SELECT v FROM t WHERE id = 1").await.unwrap(), "12", "{kind:?}");
     }

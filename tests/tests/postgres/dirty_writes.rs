@@ -31,15 +31,11 @@ async fn a_dirty_row_blocks_until_it_is_fixed() {
             let api = schema.fixture.api();
             let before = schema.dump().await;
             let (mut app, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
-            let xid = app.one("SELECT atone_begin()").await.unwrap();
+            let xid = app.begin_global().await.unwrap();
             assert_eq!(error_of(&mut app, write).await, Default::default(), "{kind:?}: {write}");
             outsider.query(behind).await.unwrap();
             let strange = schema.dump().await;
-            assert_eq!(
-                app.one("SELECT atone_rollback()").await.unwrap(),
-                "blocked",
-                "{kind:?}: {write}, {behind}"
-            );
+            assert_eq!(app.roll_back_global().await.unwrap(), "blocked", "{kind:?}: {write}, {behind}");
             assert_eq!(schema.dump().await, strange, "{kind:?}: the stranger's change stays");
 
             let (_, body) = api.transaction(&xid).unwrap();
@@ -79,14 +75,14 @@ async fn an_already_restored_row_is_not_dirty() {
         let schema = schema(kind, "dirty_undone", TABLE).await;
         let before = schema.dump().await;
         let (mut app, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
-        let xid = app.one("SELECT atone_begin()").await.unwrap();
+        let xid = app.begin_global().await.unwrap();
         app.query("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         app.query("INSERT INTO t VALUES (4, 40)").await.unwrap();
         app.query("DELETE FROM t WHERE id = 2").await.unwrap();
         outsider.query("UPDATE t SET v = 10 WHERE id = 1").await.unwrap();
         outsider.query("DELETE FROM t WHERE id = 4").await.unwrap();
         outsider.query("INSERT INTO t VALUES (2, 20)").await.unwrap();
-        assert_eq!(app.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(schema.dump().await, before, "{kind:?}");
         schema.wait_until_idle(&xid).await;
     }
@@ -107,7 +103,7 @@ async fn a_table_that_changed_in_between() {
             let schema = schema(kind, "dirty_shape", TABLE).await;
             let before = schema.dump().await;
             let (mut app, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
-            let xid = app.one("SELECT atone_begin()").await.unwrap();
+            let xid = app.begin_global().await.unwrap();
             for write in ["BEGIN", "UPDATE t SET v = 11 WHERE id = 1", "DELETE FROM t WHERE id = 3", "COMMIT"]
             {
                 assert_eq!(
@@ -117,7 +113,7 @@ async fn a_table_that_changed_in_between() {
                 );
             }
             assert_eq!(error_of(&mut outsider, change).await, Default::default(), "{kind:?}: {change}");
-            let status = app.one("SELECT atone_rollback()").await.unwrap();
+            let status = app.roll_back_global().await.unwrap();
             assert!(["rolled_back", "blocked"].contains(&status.as_str()), "{kind:?}: {change}: {status}");
             let branch = schema.fixture.api().transaction(&xid).unwrap().1["branches"][0].clone();
             let exact = ["RENAME", "TYPE"].iter().any(|word| change.contains(word));

@@ -218,7 +218,7 @@ async fn other_keys_of_extensions_are_refused() {
         let schema = impatient_schema(kind, "ext_refused", tables).await;
         for (table, value) in [("of_domain", "'a'"), ("of_texts", "'a'"), ("of_arrays", "'{a}'")] {
             let mut raw = schema.raw(true).await.unwrap();
-            raw.one("SELECT atone_begin()").await.unwrap();
+            raw.begin_global().await.unwrap();
             let (state, message) = error_of(&mut raw, &format!("INSERT INTO {table} VALUES ({value})")).await;
             assert_eq!(state, "0A000", "{kind:?}: {table}: {message}");
             assert!(message.contains("no key that identifies rows exactly"), "{kind:?}: {table}: {message}");

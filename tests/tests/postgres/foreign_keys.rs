@@ -12,29 +12,25 @@ async fn a_referenced_parent_row_is_locked() {
             let schema = impatient_schema(kind, "references", TABLES).await;
             let mut holder = schema.raw(true).await.unwrap();
             let (mut local, mut global) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
-            holder.one("SELECT atone_begin()").await.unwrap();
+            holder.begin_global().await.unwrap();
             assert_eq!(error_of(&mut holder, held).await, Default::default(), "{kind:?}: {held}");
             for other in *waits {
                 let (state, message) = error_of(&mut local, other).await;
                 assert_eq!(state, "55P03", "{kind:?}: {held}, then {other} outside: {message}");
-                global.one("SELECT atone_begin()").await.unwrap();
+                global.begin_global().await.unwrap();
                 let (state, message) = error_of(&mut global, other).await;
                 assert_eq!(state, "55P03", "{kind:?}: {held}, then {other}: {message}");
-                global.one("SELECT atone_rollback()").await.unwrap();
+                global.roll_back_global().await.unwrap();
             }
             for other in *free {
-                global.one("SELECT atone_begin()").await.unwrap();
+                global.begin_global().await.unwrap();
                 let reported = error_of(&mut global, other).await;
                 assert_eq!(reported, Default::default(), "{kind:?}: {held}, then {other}");
-                assert_eq!(global.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+                assert_eq!(global.roll_back_global().await.unwrap(), "rolled_back");
                 let reported = error_of(&mut local, other).await;
                 assert_eq!(reported, Default::default(), "{kind:?}: {held}, then {other} outside");
             }
-            assert_eq!(
-                holder.one("SELECT atone_rollback()").await.unwrap(),
-                "rolled_back",
-                "{kind:?}: {held}"
-            );
+            assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}: {held}");
         }
     }
 }
@@ -119,7 +115,7 @@ async fn an_undecided_row_cannot_be_referenced() {
             [("INSERT INTO p VALUES (9)", 9, "55P03"), ("UPDATE p SET note = 1 WHERE id = 2", 2, "")]
         {
             let mut holder = schema.raw(true).await.unwrap();
-            holder.one("SELECT atone_begin()").await.unwrap();
+            holder.begin_global().await.unwrap();
             assert_eq!(error_of(&mut holder, held).await, Default::default(), "{kind:?}: {held}");
             for write in writes(parent) {
                 let (reported, message) = error_of(&mut writer, &write).await;
@@ -127,7 +123,7 @@ async fn an_undecided_row_cannot_be_referenced() {
                 error_of(&mut writer, "ROLLBACK").await;
                 assert_eq!(error_of(&mut writer, "DELETE FROM g WHERE id > 4").await, Default::default());
             }
-            assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
+            assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         }
     }
 }

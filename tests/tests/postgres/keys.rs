@@ -120,8 +120,8 @@ async fn equal_values_are_one_lock() {
         for (at, (of, values, equal, other)) in MADE.into_iter().enumerate() {
             let schema = impatient_schema(kind, &format!("lock_{at}"), &tables(of, values)).await;
             let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
-            first.one("SELECT atone_begin()").await.unwrap();
-            second.one("SELECT atone_begin()").await.unwrap();
+            first.begin_global().await.unwrap();
+            second.begin_global().await.unwrap();
             for gone in [
                 format!("DELETE FROM k WHERE k = {equal}::{of}"),
                 "UPDATE u SET k = NULL WHERE id = 1".into(),
@@ -134,8 +134,8 @@ async fn equal_values_are_one_lock() {
                 let free = taken.replace('@', other).replace('9', "99");
                 assert_eq!(error_of(&mut second, &free).await, Default::default(), "{kind:?}: {of}: {free}");
             }
-            assert_eq!(second.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}: {of}");
-            assert_eq!(first.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}: {of}");
+            assert_eq!(second.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}: {of}");
+            assert_eq!(first.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}: {of}");
         }
     }
 }

@@ -4,7 +4,6 @@
 use crate::case::{TABLE, error_of, impatient_schema};
 use atone_tests::postgres::{PgSchema, Raw};
 use atone_tests::servers::Kind;
-use atone_tests::wait;
 
 /// Tables with every kind of indirection between a statement and a table.
 fn tables() -> String {
@@ -136,22 +135,16 @@ async fn it_waits_for_the_end_of_a_global_transaction() {
         {
             assert_eq!(error_of(&mut app, change).await, Default::default(), "{kind:?}: {change}");
         }
+        assert_eq!(error_of(&mut app, "SET atone.lock_wait = '60s'").await, Default::default());
         let altered =
             tokio::spawn(async move { error_of(&mut app, "ALTER TABLE t ADD extra int UNIQUE").await });
-        let api = schema.fixture.api();
-        wait::until("it waits at the coordinator", async || {
-            let locks = api.locks(&format!("xid={xid}")).map_err(|error| error.to_string())?;
-            let waits = locks.iter().any(|lock| lock["waiting"] != 0) || altered.is_finished();
-            if waits { Ok(()) } else { Err(format!("{locks:?}")) }
-        })
-        .await;
+        schema.fixture.api().await_waiters(&xid, 1).await;
         assert_eq!(holder.one("SELECT atone_commit()").await.unwrap(), "committed", "{kind:?}");
         let (state, _) = altered.await.unwrap();
-        // It may have timed out on a slow machine.
-        assert!(["", "55P03"].contains(&state.as_str()), "{kind:?}: {state}");
+        assert_eq!(state, "", "{kind:?}");
         let columns = "SELECT count(*) FROM information_schema.columns WHERE table_schema = 'shop_local_tables_waits' AND table_name = 't'";
         let now = schema.raw(false).await.unwrap().one(columns).await.unwrap();
-        assert_eq!(now, if state.is_empty() { "4" } else { "3" }, "{kind:?}");
+        assert_eq!(now, "4", "{kind:?}");
     }
 }
 

@@ -13,7 +13,7 @@ async fn the_commit_of_a_failed_one_is_a_rollback() {
         let before = schema.dump().await;
         for prepared in [false, true] {
             let mut raw = schema.raw(true).await.unwrap();
-            let xid = raw.one("SELECT atone_begin()").await.unwrap();
+            let xid = raw.begin_global().await.unwrap();
             raw.query("BEGIN").await.unwrap();
             raw.query("INSERT INTO t VALUES (7, 7)").await.unwrap();
             assert_eq!(error_of(&mut raw, "INSERT INTO t VALUES (1, 1)").await.0, "23505");
@@ -22,7 +22,7 @@ async fn the_commit_of_a_failed_one_is_a_rollback() {
             assert!(answer.iter().any(|message| message.body == b"ROLLBACK\0"), "{kind:?}: {answer:?}");
             let (_, body) = schema.fixture.api().transaction(&xid).unwrap();
             assert_eq!(body["branches"].as_array().map(Vec::len), Some(0), "{kind:?}: {body}");
-            assert_eq!(raw.one("SELECT atone_commit()").await.unwrap(), "committed", "{kind:?}");
+            assert_eq!(raw.commit_global().await.unwrap(), "committed", "{kind:?}");
             assert_eq!(schema.dump().await, before, "{kind:?}");
             schema.wait_until_idle(&xid).await;
         }
@@ -126,7 +126,7 @@ async fn several_local_transactions_are_undone_together() {
         let schema = impatient_schema(kind, "local_several", TABLE).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
-        let xid = raw.one("SELECT atone_begin()").await.unwrap();
+        let xid = raw.begin_global().await.unwrap();
         for statement in [
             "UPDATE t SET v = v + 1",
             "BEGIN",
@@ -153,7 +153,7 @@ async fn several_local_transactions_are_undone_together() {
         );
         let (_, body) = schema.fixture.api().transaction(&xid).unwrap();
         assert_eq!(body["branches"].as_array().map(Vec::len), Some(4), "{kind:?}: {body}");
-        assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+        assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump().await, before, "{kind:?}");
         schema.wait_until_idle(&xid).await;
     }
@@ -183,12 +183,12 @@ async fn an_idle_one_ends_with_its_global_transaction() {
         let schema = fixture.schema(kind, "local_idle_other", TABLE).await;
         let before = schema.dump().await;
         let (mut raw, mut idle) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
-        let xid = raw.one("SELECT atone_begin()").await.unwrap();
+        let xid = raw.begin_global().await.unwrap();
         raw.query("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
         idle.one("SELECT atone_begin('idle', 1000)").await.unwrap();
         idle.query("BEGIN").await.unwrap();
         idle.query("UPDATE t SET v = 2 WHERE id = 1").await.unwrap();
-        raw.one("SELECT atone_rollback()").await.unwrap();
+        raw.roll_back_global().await.unwrap();
         assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back", "{kind:?}");
         assert_eq!(schema.dump().await, before, "{kind:?}");
         let (_, message) = error_of(&mut idle, "UPDATE t SET v = 3 WHERE id = 1").await;
@@ -230,7 +230,7 @@ async fn serializable_failures_are_the_servers_own() {
         let schema = impatient_schema(kind, "local_ssi", TABLE).await;
         let before = schema.dump().await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
-        let xid = first.one("SELECT atone_begin()").await.unwrap();
+        let xid = first.begin_global().await.unwrap();
         first.query("BEGIN ISOLATION LEVEL REPEATABLE READ").await.unwrap();
         first.query("SELECT * FROM t").await.unwrap();
         second.query("UPDATE t SET v = 99 WHERE id = 2").await.unwrap();
@@ -238,7 +238,7 @@ async fn serializable_failures_are_the_servers_own() {
         assert_eq!(state, "40001", "{kind:?}: {message}");
         first.query("ROLLBACK").await.unwrap();
         second.query("UPDATE t SET v = 20 WHERE id = 2").await.unwrap();
-        assert_eq!(first.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+        assert_eq!(first.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump().await, before, "{kind:?}");
         schema.wait_until_idle(&xid).await;
     }

@@ -81,7 +81,7 @@ async fn the_proxys_own_schema_is_out_of_bounds() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "own_schema", "CREATE TABLE q (id int PRIMARY KEY)").await;
         let mut raw = schema.raw(true).await.unwrap();
-        raw.one("SELECT atone_begin()").await.unwrap();
+        raw.begin_global().await.unwrap();
         raw.query("INSERT INTO q VALUES (1)").await.unwrap();
         for statement in [
             "DELETE FROM atone.undo_log",
@@ -91,6 +91,6 @@ async fn the_proxys_own_schema_is_out_of_bounds() {
             let (state, message) = error_of(&mut raw, statement).await;
             assert!(["42501", "0A000"].contains(&state.as_str()), "{kind:?}: {statement}: {state} {message}");
         }
-        assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+        assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back");
     }
 }

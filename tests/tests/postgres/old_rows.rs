@@ -14,7 +14,7 @@ async fn a_row_that_violates_a_constraint_is_not_written() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "old_rows_check", tables).await;
         let (mut app, before) = (schema.raw(true).await.unwrap(), schema.dump().await);
-        app.one("SELECT atone_begin()").await.unwrap();
+        app.begin_global().await.unwrap();
         for write in [
             "UPDATE t SET v = 1 WHERE id = 1",
             "DELETE FROM t WHERE id = 1",
@@ -32,7 +32,7 @@ async fn a_row_that_violates_a_constraint_is_not_written() {
         {
             assert_eq!(error_of(&mut app, write).await, Default::default(), "{write}");
         }
-        assert_eq!(app.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+        assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump().await, before);
     }
 }

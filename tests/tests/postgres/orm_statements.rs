@@ -37,14 +37,14 @@ async fn a_row_without_a_key_is_locked() {
     .await;
     let (mut holder, mut other) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
     let before = schema.dump().await;
-    holder.one("SELECT atone_begin()").await.unwrap();
+    holder.begin_global().await.unwrap();
     holder.query("INSERT INTO k VALUES (3, '{3}')").await.unwrap();
     other.query("SET atone.lock_wait = 0").await.unwrap();
     for write in ["DELETE FROM k WHERE a = 3", "UPDATE k SET a = 4 WHERE a = 3"] {
         assert_eq!(error_of(&mut other, write).await.0, "55P03", "{write}");
     }
     assert_eq!(error_of(&mut other, "UPDATE k SET a = a WHERE a = 2").await, Default::default());
-    assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+    assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back");
     assert_eq!(schema.dump().await, before);
 }
 
@@ -79,11 +79,11 @@ async fn a_cascade_reads_only_its_children() {
     let mut app = schema.raw(true).await.unwrap();
     // The counts carry over into a chained transaction.
     let scanned = "SELECT pg_stat_get_xact_tuples_returned('b'::regclass)";
-    app.one("SELECT atone_begin()").await.unwrap();
+    app.begin_global().await.unwrap();
     app.query("BEGIN; DELETE FROM a WHERE id = 7; COMMIT AND CHAIN").await.unwrap();
     assert_eq!(app.one(scanned).await.unwrap(), "0");
     app.query("COMMIT").await.unwrap();
-    assert_eq!(app.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+    assert_eq!(app.roll_back_global().await.unwrap(), "rolled_back");
     assert_eq!(app.one("SELECT count(*) FROM b").await.unwrap(), "2000");
 }
 
@@ -111,7 +111,7 @@ async fn locking_reads_of_a_derived_table() {
         let mut direct = schema.raw(false).await.unwrap();
         other.query("SET atone.lock_wait = 0").await.unwrap();
         for read in reads {
-            app.one("SELECT atone_begin()").await.unwrap();
+            app.begin_global().await.unwrap();
             assert_eq!(
                 app.prepared(read, 1).await.unwrap(),
                 direct.prepared(read, 1).await.unwrap(),
@@ -124,7 +124,7 @@ async fn locking_reads_of_a_derived_table() {
                 Default::default(),
                 "{read}"
             );
-            app.one("SELECT atone_commit()").await.unwrap();
+            app.commit_global().await.unwrap();
         }
     }
 }

@@ -7,14 +7,20 @@ use atone_tests::servers::Kind;
 /// Asserts that each statement is refused in both protocols, in autocommit and in a local transaction, and
 /// that the table is unchanged.
 async fn refused(name: &str, tables: &str, statements: &[&str]) {
+    refused_after(name, tables, "", statements).await;
+}
+
+/// Like [`refused`], after a `migration` through the proxy. Objects that are created directly are unknown to it for up to a second.
+async fn refused_after(name: &str, tables: &str, migration: &str, statements: &[&str]) {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, name, tables).await;
+        schema.app().await.batch_execute(migration).await.unwrap();
         let before = schema.dump().await;
         let mut failed = Vec::new();
         for statement in statements {
             for (local, prepared) in [(false, false), (false, true), (true, false), (true, true)] {
                 let mut raw = schema.raw(true).await.unwrap();
-                let xid = raw.one("SELECT atone_begin()").await.unwrap();
+                let xid = raw.begin_global().await.unwrap();
                 if local {
                     raw.query("BEGIN").await.unwrap();
                 }
@@ -30,7 +36,7 @@ async fn refused(name: &str, tables: &str, statements: &[&str]) {
                 if state != "0A000" || !message.starts_with("atone: ") {
                     failed.push(format!("{statement} (local {local}, prepared {prepared}): {answer:?}"));
                 }
-                let status = raw.one("SELECT atone_rollback()").await.unwrap();
+                let status = raw.roll_back_global().await.unwrap();
                 if schema.dump().await != before || status != "rolled_back" {
                     failed.push(format!(
                         "{statement} (local {local}, prepared {prepared}) left something: {status}"
@@ -49,6 +55,7 @@ async fn definitions_and_other_verbs() {
         "CREATE TABLE made (id int)",
         "CREATE TABLE made AS SELECT 1",
         "SELECT 1 AS x INTO made",
+        "SELECT id, v INTO UNLOGGED copied FROM t WHERE id = 1",
         "ALTER TABLE t ADD x int",
         "DROP TABLE c",
         "CREATE INDEX ON t (v)",
@@ -137,21 +144,21 @@ async fn keys_whose_equal_values_differ() {
 
 #[tokio::test]
 async fn hidden_functions_that_write_name_what_they_wrote() {
-    let tables = format!(
-        "{TABLE}; CREATE FUNCTION sly() RETURNS int LANGUAGE plpgsql VOLATILE AS $$BEGIN UPDATE c SET t_id = NULL; RETURN 1; END$$;
+    let migration =
+        "CREATE FUNCTION sly() RETURNS int LANGUAGE plpgsql VOLATILE AS $$BEGIN UPDATE c SET t_id = NULL; RETURN 1; END$$;
          CREATE FUNCTION sly_one(int) RETURNS int LANGUAGE sql AS 'SELECT sly()';
          CREATE OPERATOR ### (FUNCTION = sly_one, RIGHTARG = int);
          CREATE FUNCTION count(text) RETURNS int LANGUAGE sql AS 'SELECT sly()';
-         CREATE VIEW sly_view AS SELECT sly() AS x"
-    );
+         CREATE VIEW sly_view AS SELECT sly() AS x";
     let statements = ["SELECT * FROM sly_view", "SELECT ### 1", "SELECT count('x'::text)"];
-    refused("refused_functions", &tables, &statements).await;
+    refused_after("refused_functions", TABLE, migration, &statements).await;
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "functions_named", &tables).await;
+        let schema = schema(kind, "functions_named", TABLE).await;
+        schema.app().await.batch_execute(migration).await.unwrap();
         let before = schema.dump().await;
         for local in [false, true] {
             let mut raw = schema.raw(true).await.unwrap();
-            raw.one("SELECT atone_begin()").await.unwrap();
+            raw.begin_global().await.unwrap();
             if local {
                 raw.query("BEGIN").await.unwrap();
             }
@@ -164,7 +171,7 @@ async fn hidden_functions_that_write_name_what_they_wrote() {
             // Match whole words, because the message contains other letters c.
             let named = message.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == '.'));
             assert!(named.into_iter().any(|word| word.ends_with(".c") || word == "c"), "{kind:?}: {message}");
-            raw.one("SELECT atone_rollback()").await.unwrap();
+            raw.roll_back_global().await.unwrap();
             assert_eq!(schema.dump().await, before, "{kind:?}");
         }
     }
@@ -178,11 +185,11 @@ async fn a_copy_behind_a_refusal() {
             schema(kind, "refused_copy", &format!("{TABLE}; CREATE UNLOGGED TABLE light (a int)")).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
-        raw.one("SELECT atone_begin()").await.unwrap();
+        raw.begin_global().await.unwrap();
         let answer = raw.query("INSERT INTO light VALUES (1); COPY t FROM STDIN").await.unwrap();
         assert_eq!(error_in(&answer).0, "0A000", "{kind:?}: {answer:?}");
         assert!(!answer.iter().any(|message| message.kind == b'G'), "{kind:?}: {answer:?}");
-        assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(schema.dump().await, before, "{kind:?}");
     }
 }
@@ -193,7 +200,7 @@ async fn a_refusal_leaves_the_session_usable() {
         let schema = schema(kind, "refused_well", TABLE).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
-        let xid = raw.one("SELECT atone_begin()").await.unwrap();
+        let xid = raw.begin_global().await.unwrap();
         raw.query("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
         assert_eq!(error_of(&mut raw, "TRUNCATE c").await.0, "0A000");
         let answer = raw.query("UPDATE t SET v = 2 WHERE id = 2").await.unwrap();
@@ -211,7 +218,7 @@ async fn a_refusal_leaves_the_session_usable() {
         let answer = raw.query("COMMIT").await.unwrap();
         assert_eq!(answer[0].body, b"ROLLBACK\0", "{kind:?}: {answer:?}");
         assert_eq!(raw.one("SELECT v FROM t WHERE id = 3").await.unwrap(), "30", "{kind:?}");
-        assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+        assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump().await, before, "{kind:?}");
         schema.wait_until_idle(&xid).await;
     }
@@ -222,7 +229,7 @@ async fn harmless_things_pass() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "harmless", TABLE).await;
         let mut raw = schema.raw(true).await.unwrap();
-        let xid = raw.one("SELECT atone_begin()").await.unwrap();
+        let xid = raw.begin_global().await.unwrap();
         for statement in [
             "LISTEN chan",
             "UNLISTEN *",
@@ -253,7 +260,7 @@ async fn harmless_things_pass() {
                 "{kind:?}: {statement}: {state} {message}"
             );
         }
-        assert_eq!(raw.one("SELECT atone_commit()").await.unwrap(), "committed");
+        assert_eq!(raw.commit_global().await.unwrap(), "committed");
         schema.wait_until_idle(&xid).await;
     }
 }
@@ -270,13 +277,13 @@ async fn what_stands_before_prepare_transaction_is_undone_with_it() {
             "LOCK TABLE t IN SHARE MODE; UPDATE t SET v = 5; PREPARE TRANSACTION 'x'; UPDATE t SET v = 6",
         ] {
             let mut raw = schema.raw(true).await.unwrap();
-            let xid = raw.one("SELECT atone_begin()").await.unwrap();
+            let xid = raw.begin_global().await.unwrap();
             let (state, message) = error_of(&mut raw, text).await;
             assert!(
                 state == "0A000" && message.contains("PREPARE TRANSACTION"),
                 "{kind:?}: {text}: {message}"
             );
-            assert_eq!(raw.one("SELECT atone_commit()").await.unwrap(), "committed", "{kind:?}: {text}");
+            assert_eq!(raw.commit_global().await.unwrap(), "committed", "{kind:?}: {text}");
             assert_eq!(schema.dump().await, before, "{kind:?}: {text}");
             schema.wait_until_idle(&xid).await;
         }
@@ -302,7 +309,7 @@ async fn an_encoding_that_changes_before_a_write() {
         let schema = schema(kind, "recoded", TABLE).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
-        raw.one("SELECT atone_begin()").await.unwrap();
+        raw.begin_global().await.unwrap();
         for text in [
             "SET client_encoding = 'LATIN1'; UPDATE t SET v = 1 WHERE id = 3",
             "SELECT set_config('client_encoding', 'LATIN1', false); UPDATE t SET v = 1 WHERE id = 3",
@@ -313,7 +320,7 @@ async fn an_encoding_that_changes_before_a_write() {
                 "{kind:?}: {text}: {state} {reported}"
             );
         }
-        assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(schema.dump().await, before, "{kind:?}");
     }
 }
@@ -337,9 +344,9 @@ async fn more_than_an_undo_record_may_hold() {
         INSERT INTO docs SELECT n, repeat('x', 1 << 20) FROM generate_series(1, 300) n";
     let schema = schema(kind, "too_large", tables).await;
     let mut raw = schema.raw(true).await.unwrap();
-    raw.one("SELECT atone_begin()").await.unwrap();
+    raw.begin_global().await.unwrap();
     let (state, message) = error_of(&mut raw, "UPDATE docs SET body = ''").await;
     assert_eq!(state, "54000", "{message}");
-    assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+    assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back");
     assert_eq!(raw.one("SELECT count(*) FROM docs WHERE body <> ''").await.unwrap(), "300");
 }

@@ -56,7 +56,7 @@ async fn rows_rolled_back_are_not_locked() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "savepoint_locks", TABLE).await;
         let mut raw = schema.raw(true).await.unwrap();
-        let xid = raw.one("SELECT atone_begin()").await.unwrap();
+        let xid = raw.begin_global().await.unwrap();
         for statement in [
             "BEGIN",
             "UPDATE t SET v = 1 WHERE id = 2",
@@ -70,7 +70,7 @@ async fn rows_rolled_back_are_not_locked() {
         }
         let locks = schema.fixture.api().locks(&format!("xid={xid}")).unwrap();
         assert_eq!(locks.len(), 1, "{kind:?}: {locks:?}");
-        assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+        assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back");
         schema.wait_until_idle(&xid).await;
     }
 }
@@ -80,12 +80,12 @@ async fn all_rolled_back_leaves_no_branch() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "savepoint_none", TABLE).await;
         let mut raw = schema.raw(true).await.unwrap();
-        let xid = raw.one("SELECT atone_begin()").await.unwrap();
+        let xid = raw.begin_global().await.unwrap();
         for statement in ["BEGIN", "SAVEPOINT a", "UPDATE t SET v = 2", "ROLLBACK TO a", "COMMIT"] {
             assert_eq!(error_of(&mut raw, statement).await, Default::default(), "{kind:?}: {statement}");
         }
         assert!(schema.fixture.api().locks(&format!("xid={xid}")).unwrap().is_empty(), "{kind:?}");
-        assert_eq!(raw.one("SELECT atone_commit()").await.unwrap(), "committed");
+        assert_eq!(raw.commit_global().await.unwrap(), "committed");
         assert_eq!(schema.wait_until_idle(&xid).await, "committed");
     }
 }

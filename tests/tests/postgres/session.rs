@@ -134,10 +134,7 @@ async fn a_transaction_that_another_session_ended() {
             let mut answer = raw.query("UPDATE t SET v = 77 WHERE id = 2").await.unwrap();
             answer.extend(raw.query("COMMIT").await.unwrap());
             let (state, message) = error_in(&answer);
-            assert!(
-                ["25006", "40001"].contains(&state.as_str()),
-                "{kind:?}, {end}, local {local}: {state} {message}"
-            );
+            assert_eq!(state, "25006", "{kind:?}, {end}, local {local}: {state} {message}");
             assert_eq!(
                 error_of(&mut raw, "UPDATE t SET v = 77 WHERE id = 2").await.0,
                 "25006",

@@ -123,10 +123,10 @@ async fn references_to_rows_restored_quietly_or_not() {
             let schema = schema(kind, "quietly", tables).await;
             let before = schema.dump().await;
             let (mut raw, mut other) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
-            let xid = raw.one("SELECT atone_begin()").await.unwrap();
+            let xid = raw.begin_global().await.unwrap();
             assert_eq!(error_of(&mut raw, write).await, Default::default(), "{kind:?}: {write}");
             assert_eq!(error_of(&mut other, outsider).await, Default::default(), "{kind:?}: {outsider}");
-            assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "blocked", "{kind:?}: {write}");
+            assert_eq!(raw.roll_back_global().await.unwrap(), "blocked", "{kind:?}: {write}");
             let shown = schema.fixture.api().transaction(&xid).unwrap().1.to_string();
             assert!(shown.contains(why), "{kind:?}: {write}: {shown}");
             assert_eq!(error_of(&mut other, fix).await, Default::default(), "{kind:?}: {fix}");

@@ -108,11 +108,11 @@ async fn types_without_a_binary_form() {
             for statement in ["UPDATE % SET v = 2", "DELETE FROM %", "INSERT INTO % VALUES (3)"] {
                 let statement = statement.replace('%', table);
                 let mut raw = schema.raw(true).await.unwrap();
-                raw.one("SELECT atone_begin()").await.unwrap();
+                raw.begin_global().await.unwrap();
                 let (state, message) = error_of(&mut raw, &statement).await;
                 assert_eq!(state, "0A000", "{kind:?}: {statement}: {message}");
                 assert!(message.starts_with("atone: "), "{kind:?}: {statement}: {message}");
-                let status = raw.one("SELECT atone_rollback()").await.unwrap();
+                let status = raw.roll_back_global().await.unwrap();
                 assert_eq!(status, "rolled_back", "{kind:?}: {statement}");
                 assert_eq!(schema.dump().await, before, "{kind:?}: {statement}");
             }
@@ -142,7 +142,7 @@ async fn settings_do_not_change_what_is_recorded() {
             ] {
                 raw.query(setting).await.unwrap();
             }
-            let xid = raw.one("SELECT atone_begin()").await.unwrap();
+            let xid = raw.begin_global().await.unwrap();
             let table = ["pt", "su", "more"]
                 .into_iter()
                 .find(|name| tables.contains(&format!("TABLE {name} ")))
@@ -150,7 +150,7 @@ async fn settings_do_not_change_what_is_recorded() {
             let answer = raw.query(&format!("DELETE FROM {table}")).await.unwrap();
             assert!(answer.iter().any(|message| message.kind == b'C'), "{kind:?}, {table}: {answer:?}");
             assert_ne!(schema.dump().await, before);
-            assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}, {table}");
+            assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}, {table}");
             assert_eq!(schema.dump().await, before, "{kind:?}, {table}");
             schema.wait_until_idle(&xid).await;
         }

@@ -253,7 +253,7 @@ async fn changes_that_cancel_out() {
         ] {
             for end in ["committed", "rolled_back"] {
                 let mut raw = schema.raw(true).await.unwrap();
-                let xid = raw.one("SELECT atone_begin()").await.unwrap();
+                let xid = raw.begin_global().await.unwrap();
                 raw.query("BEGIN").await.unwrap();
                 for text in texts.iter().chain(&["COMMIT"]) {
                     assert_eq!(error_of(&mut raw, text).await, Default::default(), "{kind:?}: {text}");
@@ -277,7 +277,7 @@ async fn keys_assigned_at_any_isolation_level() {
         let schema = schema(kind, "isolated_keys", tables).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
-        let xid = raw.one("SELECT atone_begin()").await.unwrap();
+        let xid = raw.begin_global().await.unwrap();
         raw.query("BEGIN ISOLATION LEVEL REPEATABLE READ").await.unwrap();
         for statement in [
             "INSERT INTO pair VALUES (50, 'z', 50)",
@@ -299,7 +299,7 @@ async fn keys_assigned_at_any_isolation_level() {
             assert_eq!(state, "", "{message}");
             assert_ne!(schema.dump().await, before);
         }
-        assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+        assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back");
         assert_eq!(schema.dump().await, before, "{kind:?}");
         schema.wait_until_idle(&xid).await;
     }
@@ -365,7 +365,7 @@ async fn another_encoding_of_the_client() {
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET client_encoding = LATIN1").await.unwrap();
-        let xid = raw.one("SELECT atone_begin()").await.unwrap();
+        let xid = raw.begin_global().await.unwrap();
         for write in [
             "MERGE INTO named USING (VALUES (chr(228)), (chr(252))) n (name) ON named.name = n.name
              WHEN MATCHED THEN UPDATE SET s = chr(223) || chr(223) WHEN NOT MATCHED THEN INSERT VALUES (n.name, chr(223))",
@@ -380,7 +380,7 @@ async fn another_encoding_of_the_client() {
             "{kind:?}: the client's encoding is as it was"
         );
         assert_ne!(schema.dump().await, before, "{kind:?}");
-        assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(raw.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(schema.dump().await, before, "{kind:?}");
         schema.wait_until_idle(&xid).await;
     }

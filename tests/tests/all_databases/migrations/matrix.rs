@@ -342,11 +342,13 @@ async fn check(kind: Kind) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_mariadb() {
     check(Kind::Maria).await;
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_postgresql_15() {
     check(Kind::Pg15).await;
 }

@@ -34,6 +34,7 @@ async fn behind(shop: &Shop, xid: &str, ddl: &str, meanwhile: impl Future<Output
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn ddl_that_only_looks_additive_waits_for_a_rollback() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
@@ -80,6 +81,7 @@ async fn ddl_that_only_looks_additive_waits_for_a_rollback() {
 
 /// In the database's queue, it would hold up the service account's read of the parent.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn additive_ddl_waits_for_an_open_transaction_but_not_for_its_decision() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
@@ -99,6 +101,7 @@ async fn additive_ddl_waits_for_an_open_transaction_but_not_for_its_decision() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn additive_ddl_does_not_get_between_two_xa_branches() {
     for kind in kinds() {
         let mut shop = Shop::start(kind).await;
@@ -116,6 +119,7 @@ async fn additive_ddl_does_not_get_between_two_xa_branches() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn ddl_that_was_rolled_back_to_a_savepoint_holds_nobody_up() {
     let shop = Shop::start(Kind::Pg15).await;
     let (migrator, app) = (&mut pooled(&shop).await, &mut shop.app().await);
@@ -125,6 +129,7 @@ async fn ddl_that_was_rolled_back_to_a_savepoint_holds_nobody_up() {
 
 /// The holder outlasts the wait of the first statement, and then needs that statement's table.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_migration_is_not_the_victim_of_a_deadlock() {
     let shop = Shop::start(Kind::Pg15).await;
     let (migrator, app) = (&mut pooled(&shop).await, &mut pooled(&shop).await);
@@ -144,6 +149,7 @@ async fn a_migration_is_not_the_victim_of_a_deadlock() {
 
 /// An ORM reads, calls another service, and then writes. PostgreSQL itself lets it go on ahead of waiting DDL.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_transaction_that_has_only_read_can_write_while_ddl_waits() {
     let shop = Shop::start(Kind::Pg15).await;
     let (migrator, app) = (&mut pooled(&shop).await, &mut pooled(&shop).await);
@@ -161,6 +167,7 @@ async fn a_transaction_that_has_only_read_can_write_while_ddl_waits() {
 
 /// Each order writes two tables, in two local transactions and in the opposite order of the migrations.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn postgres_migrations_of_several_statements_pass_steady_orders() {
     for kind in kinds().into_iter().filter(|kind| kind.is_postgres()) {
         let shop = Shop::start(kind).await;
@@ -208,6 +215,7 @@ async fn postgres_migrations_of_several_statements_pass_steady_orders() {
 
 /// It has more rows than it could reserve, and cannot run again in its transaction.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_backfill_passes_steady_orders() {
     // The writers wait only 5 s for a backfill. Beside other tests, it can take longer.
     let _alone = atone_tests::load::run_alone();
@@ -249,6 +257,7 @@ async fn beside_waiting_ddl(shop: &Shop, ddl: &str, write: impl Future<Output = 
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_table_stays_closed_while_additive_ddl_waits_for_its_lock() {
     for kind in Kind::mysql_servers() {
         let shop = Shop::start(kind).await;
@@ -262,6 +271,7 @@ async fn a_table_stays_closed_while_additive_ddl_waits_for_its_lock() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_older_transaction_on_other_tables_waits_for_ddl() {
     for kind in Kind::mysql_servers() {
         let shop = Shop::start(kind).await;
@@ -276,6 +286,7 @@ async fn an_older_transaction_on_other_tables_waits_for_ddl() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_write_waits_for_ddl_that_queues_before_its_reservation() {
     for kind in Kind::mysql_servers() {
         let mut shop = Shop::start(kind).await;
@@ -295,6 +306,7 @@ async fn a_write_waits_for_ddl_that_queues_before_its_reservation() {
 
 /// In MySQL the DDL would hold the parent's lock and wait for the child's, and the INSERT needs the parent's.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn ddl_on_a_parent_waits_for_an_open_transaction_on_its_child() {
     for kind in Kind::mysql_servers() {
         let shop = Shop::start(kind).await;

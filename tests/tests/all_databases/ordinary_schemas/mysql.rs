@@ -32,6 +32,7 @@ const SAKILA: [&str; 14] = [
 ];
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn sakilas_triggers_run_a_workload_with_rollbacks() {
     for kind in KINDS {
         let mut shop = Shop::start(kind).await;
@@ -81,6 +82,7 @@ async fn sakilas_triggers_run_a_workload_with_rollbacks() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_column_that_a_trigger_sets_never_blocks_the_undo() {
     for kind in KINDS {
         let shop = Shop::start(kind).await;
@@ -93,6 +95,7 @@ async fn a_column_that_a_trigger_sets_never_blocks_the_undo() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_trigger_is_refused_if_the_write_or_its_undo_could_not_be_protected() {
     const INSERT: &str = "INSERT INTO t (id) VALUES (3)";
     const UPDATE: &str = "UPDATE t SET v = 0";
@@ -129,6 +132,7 @@ async fn a_trigger_is_refused_if_the_write_or_its_undo_could_not_be_protected() 
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_stored_function_passes_unless_it_may_write() {
     for kind in KINDS {
         let shop = Shop::start(kind).await;
@@ -149,6 +153,7 @@ async fn a_stored_function_passes_unless_it_may_write() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_upsert_finds_its_conflicts_in_prefix_and_generated_indexes() {
     const ROWS: &str = "SELECT id, name, v FROM item ORDER BY id";
     for kind in KINDS {
@@ -172,6 +177,7 @@ async fn an_upsert_finds_its_conflicts_in_prefix_and_generated_indexes() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_insert_into_a_table_without_an_index_reads_no_row() {
     const TABLE: &str = "CREATE TABLE journal (n INT, price DECIMAL(6, 2), code CHAR(4), note TEXT, kind ENUM('a', 'b') DEFAULT 'b', \
         day DATE, at DATETIME(3) DEFAULT CURRENT_TIMESTAMP(3), stamp TIMESTAMP DEFAULT CURRENT_TIMESTAMP)";

@@ -29,6 +29,7 @@ fn as_firm(firm: u32, statements: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_schema_with_policies_on_every_table_runs_a_workload_with_rollbacks() {
     const ROWS: &str =
         "SELECT * FROM shop.project p FULL JOIN shop.task t ON t.project = p.id ORDER BY p.id, t.id";
@@ -57,6 +58,7 @@ async fn a_schema_with_policies_on_every_table_runs_a_workload_with_rollbacks() 
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_lock_error_does_not_show_a_row_that_a_policy_hides() {
     for kind in postgres_kinds() {
         let shop = Shop::start(kind).await;
@@ -72,6 +74,7 @@ async fn a_lock_error_does_not_show_a_row_that_a_policy_hides() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_audited_update_reads_as_many_rows_in_a_long_history_as_in_a_short_one() {
     const READ: &str =
         "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'history'";
@@ -108,6 +111,7 @@ async fn an_audited_update_reads_as_many_rows_in_a_long_history_as_in_a_short_on
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_change_that_no_guess_finds_is_found_by_a_scan_and_check_warns() {
     for kind in postgres_kinds() {
         let shop = Shop::start(kind).await;
@@ -129,6 +133,7 @@ async fn a_change_that_no_guess_finds_is_found_by_a_scan_and_check_warns() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_new_large_object_is_undone_and_an_old_one_is_not_changed() {
     const OBJECTS: &str = "SELECT oid, lo_get(oid) FROM pg_largeobject_metadata ORDER BY oid";
     for kind in postgres_kinds() {
@@ -159,6 +164,7 @@ async fn a_new_large_object_is_undone_and_an_old_one_is_not_changed() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_cursor_with_hold_passes_if_it_only_reads() {
     for kind in postgres_kinds() {
         let shop = Shop::start(kind).await;

@@ -9,6 +9,7 @@ use crate::shop::{Shop, kinds, pooled, run};
 use atone_tests::servers::Kind;
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_swallowed_error_prevents_the_commit() {
     for kind in kinds() {
         failed_writes::check(&mut Shop::start(kind).await).await;
@@ -16,6 +17,7 @@ async fn a_swallowed_error_prevents_the_commit() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn tags_cost_no_prepared_statements() {
     for kind in kinds() {
         shared_statements::check(&Shop::start(kind).await).await;
@@ -23,6 +25,7 @@ async fn tags_cost_no_prepared_statements() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn untagged_writes_are_shown_and_can_be_refused() {
     for kind in kinds() {
         coverage::check(&mut Shop::start(kind).await).await;
@@ -30,6 +33,7 @@ async fn untagged_writes_are_shown_and_can_be_refused() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn coverage_has_one_line_for_each_statement_that_may_have_lost_its_tag() {
     for kind in kinds() {
         coverage::check_lines(&Shop::start(kind).await).await;
@@ -37,6 +41,7 @@ async fn coverage_has_one_line_for_each_statement_that_may_have_lost_its_tag() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_commit_waits_for_a_registered_branch() {
     for kind in kinds() {
         let mut shop = Shop::start(kind).await;
@@ -60,6 +65,7 @@ async fn a_commit_waits_for_a_registered_branch() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_local_transaction_may_notify_or_only_read() {
     for kind in Kind::postgres_versions() {
         let shop = Shop::start(kind).await;

@@ -15,12 +15,12 @@ use atone_tests::session::Session;
 const MODES: [&str; 2] = ["", "local_writes = \"pass\""];
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_mysql() {
     on(Kind::MySql).await;
 }
 
 #[tokio::test]
-#[ignore = "full tier"]
 async fn on_mariadb() {
     on(Kind::Maria).await;
 }

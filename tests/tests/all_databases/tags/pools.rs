@@ -84,11 +84,13 @@ async fn on(kind: Kind) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_mysql() {
     on(Kind::MySql).await;
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn on_postgres() {
     on(Kind::Pg15).await;
 }

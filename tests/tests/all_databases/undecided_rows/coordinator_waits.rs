@@ -151,11 +151,13 @@ async fn uncontended_work_waits_at_most_five_times(kind: Kind) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended tier"]
 async fn on_mariadb() {
     uncontended_work_waits_at_most_five_times(Kind::Maria).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended tier"]
 async fn on_postgresql() {
     uncontended_work_waits_at_most_five_times(Kind::Pg15).await;
 }

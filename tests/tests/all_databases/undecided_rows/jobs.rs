@@ -158,6 +158,7 @@ pub async fn deliveries_stay_in_turn(kind: Kind) {
 
 /// Workers poll an empty queue without SKIP LOCKED, late in their transactions. Every job that arrives is rolled back.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn polling_an_empty_queue_gives_no_error_on_postgres() {
     let tables = ["CREATE TABLE new_order (d INT, o INT, PRIMARY KEY (d, o))"];
     let (cluster, _) = Cluster::start(Kind::Pg15, &tables).await;

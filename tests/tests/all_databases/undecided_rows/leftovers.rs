@@ -33,6 +33,7 @@ async fn holds_up_nobody(cluster: &Cluster, scripts: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_fence_ends_with_its_transaction_although_the_next_has_begun() {
     let (cluster, _) = Cluster::start(Kind::Pg15, &TABLES).await;
     let scripts = [
@@ -44,6 +45,7 @@ async fn a_fence_ends_with_its_transaction_although_the_next_has_begun() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_reservation_ends_when_a_procedure_commits() {
     let procedure = "CREATE PROCEDURE next_batch() BEGIN COMMIT; START TRANSACTION; END";
     let (cluster, _) = Cluster::start(Kind::Maria, &[&TABLES[..], &[procedure]].concat()).await;
@@ -51,6 +53,7 @@ async fn a_reservation_ends_when_a_procedure_commits() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_function_that_only_computes_opens_no_branch_and_reads_no_other_rows() {
     let (cluster, mut direct) = Cluster::start(Kind::Pg15, &TABLES).await;
     direct.must("CREATE EXTENSION pg_trgm").await;
@@ -77,6 +80,7 @@ async fn a_function_that_only_computes_opens_no_branch_and_reads_no_other_rows()
 
 /// The transaction's snapshot comes after its wait, so the undo that has ended that wait cannot have spoiled it.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_read_after_a_wait_for_an_undo_succeeds_on_mariadb() {
     let (cluster, _) = Cluster::start(Kind::Maria, &TABLES).await;
     let mut reader = cluster.client(Variant::default()).await;
@@ -87,6 +91,7 @@ async fn a_read_after_a_wait_for_an_undo_succeeds_on_mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_write_behind_a_dropped_column_succeeds_on_mariadb() {
     const WAITING: &str =
         "SELECT COUNT(*) FROM information_schema.processlist WHERE state LIKE '%metadata lock'";

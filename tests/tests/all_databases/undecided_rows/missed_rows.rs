@@ -81,6 +81,7 @@ pub async fn no_row_is_missed_without_a_reservation(kind: Kind) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_kept_snapshot_does_not_miss_a_row_that_was_restored_after_it() {
     let (cluster, _) = Cluster::start(Kind::Pg15, &TABLES).await;
     for (payment, level) in
@@ -108,6 +109,7 @@ async fn a_kept_snapshot_does_not_miss_a_row_that_was_restored_after_it() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_trigger_does_not_miss_a_hidden_row() {
     let trigger = [
         "CREATE TABLE payment (id int PRIMARY KEY, purchase int)",
@@ -125,6 +127,7 @@ async fn a_trigger_does_not_miss_a_hidden_row() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn kill_query_and_a_statement_timeout_end_a_wait_without_any_effect() {
     const WRITE: &str = "UPDATE purchase SET nr = 99 WHERE id = 1";
     let (cluster, mut direct) = Cluster::start(Kind::Maria, &TABLES).await;
@@ -144,6 +147,7 @@ async fn kill_query_and_a_statement_timeout_end_a_wait_without_any_effect() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_local_transaction_waits_for_a_parent_before_its_foreign_key_locks_it() {
     let (cluster, _) = Cluster::start(Kind::Maria, &TABLES).await;
     let holder = cluster.holding(CANCEL).await;

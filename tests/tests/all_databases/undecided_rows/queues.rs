@@ -147,6 +147,7 @@ pub async fn a_claim_takes_a_free_job(kind: Kind) {
 
 /// The job's transaction rolls back between the claim's snapshot and its row lock. An undo at that moment would fail the claim.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_claim_at_repeatable_read_outlasts_an_undo_on_postgresql() {
     let claim = "SELECT id FROM job WHERE worker IS NULL AND NOT EXISTS (SELECT FROM heartbeat) \
         ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED";

@@ -26,6 +26,7 @@ async fn await_row_wait(shop: &Shop) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_read_with_a_limit_waits_for_the_row_that_an_undo_is_restoring() {
     let mut shop = Shop::start(Kind::Maria).await;
     let pauses = "proxy.after_read_keys=pause:500;proxy.phase_two_before_commit=pause:700;proxy.phase_two_after_commit=pause:300";
@@ -44,6 +45,7 @@ async fn a_read_with_a_limit_waits_for_the_row_that_an_undo_is_restoring() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_read_with_a_limit_overtakes_once_in_a_cycle() {
     let shop = Shop::start(Kind::Maria).await;
     let (mut older, mut reader, mut admin) = (pooled(&shop).await, pooled(&shop).await, shop.admin().await);
@@ -61,6 +63,7 @@ async fn a_read_with_a_limit_overtakes_once_in_a_cycle() {
 
 /// The insert waits for the gap locks of two sessions. One of them then serves a transaction that waits for the inserter.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_pooled_connection_does_not_inherit_the_waits_for_its_last_transaction() {
     let shop = Shop::start(Kind::MySql).await;
     let (mut inserter, mut reused, mut other) =
@@ -87,6 +90,7 @@ async fn a_pooled_connection_does_not_inherit_the_waits_for_its_last_transaction
 
 /// The same for a session outside any global transaction, whose next statement would be the victim of a false cycle.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_local_session_does_not_inherit_the_waits_for_its_last_transaction() {
     let shop = Shop::start(Kind::Maria).await;
     let (mut inserter, mut reused, mut other) =
@@ -113,6 +117,7 @@ async fn a_local_session_does_not_inherit_the_waits_for_its_last_transaction() {
 
 /// Waiting for that row in InnoDB, the read would get it at the local commit, and be in the way of its undo.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_read_queues_for_a_row_that_was_inserted_after_its_keys_were_read() {
     let mut shop = Shop::start(Kind::MySql).await;
     shop.proxy.restart_with("proxy.after_read_keys=pause:500").unwrap();

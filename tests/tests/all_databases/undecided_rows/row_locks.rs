@@ -83,6 +83,7 @@ async fn deadlock_through_a_new_row(mysql: Database) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_deadlock_through_a_new_row_is_found_on_mysql_9() {
     deadlock_through_a_new_row(Database::lease(Kind::MySql).unwrap()).await;
 }
@@ -116,6 +117,7 @@ pub async fn a_commit_locks_no_other_rows(kind: Kind) {
 
 /// The read reserves row 2 and waits for row 1 in the server. The holder then overtakes it on row 2, and is rolled back.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_first_locking_read_runs_again_after_an_undo_on_mariadb() {
     let tables = ["CREATE TABLE c (id INT PRIMARY KEY, n INT)", "INSERT INTO c VALUES (1, 0), (2, 1)"];
     let (cluster, mut direct) = Cluster::start(Kind::Maria, &tables).await;

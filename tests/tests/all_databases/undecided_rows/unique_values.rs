@@ -127,6 +127,7 @@ pub async fn a_duplicate_key_error_stands_only_if_the_existing_row_does(kind: Ki
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_skipped_insert_waits_only_for_the_row_that_it_has_met() {
     let (cluster, mut direct) = Cluster::start(Kind::Pg15, &tables(Kind::Pg15)).await;
     let mut failures = Failures::default();
@@ -171,6 +172,7 @@ async fn a_skipped_insert_waits_only_for_the_row_that_it_has_met() {
 /// Neither insert has reserved the value that it skips. The proxy cannot compute the first, and the table has no undecided rows
 /// when the second begins.
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn insert_ignore_does_not_skip_a_computed_value_that_is_undone() {
     let kind = Kind::MySql;
     let (cluster, mut direct) = Cluster::start(kind, &tables(kind)).await;

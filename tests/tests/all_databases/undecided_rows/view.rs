@@ -47,6 +47,7 @@ pub async fn statements_by_value_pass_a_large_batch(kind: Kind) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn a_claim_skips_all_undecided_jobs_at_once_on_mariadb() {
     let (cluster, mut direct) =
         Cluster::start(Kind::Maria, &[STOCK, "INSERT INTO stock VALUES (9000, 0, 50)"]).await;
