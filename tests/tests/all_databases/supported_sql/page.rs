@@ -22,7 +22,7 @@ ATONE_WRITE=1 cargo test --test all_databases supported_sql -- --include-ignored
 | **not captured** | A known limit: the statement runs, and a rollback does not undo it. |
 | – | The server itself rejects the statement. |
 
-Statements are sent as text, with autocommit unless the example has a BEGIN. `(before)` marks a statement that runs before the global transaction begins.
+Statements are sent as text with a tag, and in autocommit unless the example has a BEGIN. `(before)` marks a statement that runs before the global transaction begins.
 
 Each type is tested with edge values, which are listed in `tests/tests/all_databases/supported_sql/rows`. As a column, each value and NULL is updated,
 deleted and inserted. As the primary key, rows are updated, inserted and deleted. A single outcome applies to all three statements.

@@ -4,6 +4,7 @@
 
 use super::outcome::{Outcome, ServerError};
 use super::rows::{Row, Section};
+use atone_tests::form::Form;
 use std::time::Duration;
 
 /// A statement that takes longer is considered hung.
@@ -69,7 +70,7 @@ async fn story(server: &mut impl Server, row: &Row) -> Vec<Outcome> {
     if let Err(reported) = server.create_schema(&row.tables).await {
         return vec![Outcome::Absent(reported.text)];
     }
-    let undone = match once(server, row, "SELECT atone_rollback()", "rolled_back").await {
+    let undone = match once(server, row, false, "rolled_back").await {
         Ok(play) => play,
         Err(what) => return vec![Outcome::Wrong(what)],
     };
@@ -126,7 +127,7 @@ impl Play {
     }
 }
 
-async fn once(server: &mut impl Server, row: &Row, end: &str, wanted: &str) -> Result<Play, String> {
+async fn once(server: &mut impl Server, row: &Row, commits: bool, wanted: &str) -> Result<Play, String> {
     let before = server.dump().await;
     let mut session = server.session(row, Route::Proxy).await;
     for statement in &row.outside {
@@ -134,10 +135,11 @@ async fn once(server: &mut impl Server, row: &Row, end: &str, wanted: &str) -> R
         reported.map_err(|reported| format!("{statement}: {reported:?}"))?;
     }
     let reported = |reported: ServerError| format!("the transaction itself: {reported:?}");
-    server.run(&mut session, "SELECT atone_begin()").await.map_err(reported)?;
+    let xid = server.run(&mut session, "SELECT atone_create()").await.map_err(reported)?.unwrap_or_default();
     let mut answers = Vec::new();
     for statement in &row.inside {
-        let answer = server.run(&mut session, statement).await.map(drop);
+        // The tag comes first, because the data of a COPY follows its statement.
+        let answer = server.run(&mut session, &format!("/*atone_xid='{xid}'*/ {statement}")).await.map(drop);
         let failed = answer.is_err();
         answers.push(answer);
         if failed && !row.each {
@@ -147,7 +149,8 @@ async fn once(server: &mut impl Server, row: &Row, end: &str, wanted: &str) -> R
         }
     }
     let between = server.dump().await;
-    let status = server.run(&mut session, end).await.map_err(reported)?;
+    let end = Form::Tags.decide(commits, &xid);
+    let status = server.run(&mut session, &end).await.map_err(reported)?;
     if status.as_deref() != Some(wanted) {
         return Err(format!("{end} answered {status:?} after {answers:?}"));
     }
@@ -164,7 +167,7 @@ async fn passed(server: &mut impl Server, row: &Row, undone: &Play) -> Outcome {
     if let Err(reported) = server.create_schema(&row.tables).await {
         return Outcome::Wrong(format!("{reported:?}"));
     }
-    match once(server, row, "SELECT atone_commit()", "committed").await {
+    match once(server, row, true, "committed").await {
         Err(what) => Outcome::Wrong(what),
         Ok(play) if play.answers.iter().map(Result::is_ok).ne(undone.answers.iter().map(Result::is_ok)) => {
             Outcome::Wrong(format!(

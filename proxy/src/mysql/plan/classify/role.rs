@@ -5,7 +5,7 @@ use super::{
     kind::Kind,
     words::{defines_routine, has_more_statements, is_read, is_write},
 };
-use crate::wire::mysql::scan::may_be_multi_statement;
+use crate::wire::{mysql::scan::may_be_multi_statement, text::mentions};
 use atone_undo_log::mysql::{
     analyze::{Class, split},
     sql::{SqlMode, is_unconditional},
@@ -49,7 +49,10 @@ pub fn role_of(text: &[u8], mode: SqlMode) -> Role {
         }
     }
     if is_read(text) {
-        return Role::Read;
+        // A global transaction refuses a SELECT that writes a file.
+        let writes_file = (mentions(text, b"OUTFILE") || mentions(text, b"DUMPFILE"))
+            && matches!(Facts::of(text, mode).class, Class::Unsupported(_));
+        return if writes_file { Role::Other } else { Role::Read };
     }
     let facts = Facts::of(text, mode);
     match facts.class {
@@ -82,6 +85,8 @@ mod tests {
             ("SET @a = 1; SELECT 1", Role::Read),
             ("SELECT 1; DELETE FROM t", Role::Write),
             ("/*!99999 SELECT 1; SELECT */ DELETE FROM t", Role::Write),
+            ("SELECT a FROM t INTO DUMPFILE 'f'", Role::Other),
+            ("SELECT outfile_name FROM t", Role::Read),
             ("COMMIT; BEGIN", Role::Other),
             ("/*atone_xid='x'*/ COMMIT; /* end */", Role::Commit),
             ("CALL p()", Role::Write),

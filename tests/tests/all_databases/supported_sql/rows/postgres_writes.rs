@@ -136,7 +136,8 @@ pub fn sections() -> Vec<Section> {
                 row("a function that writes, in VALUES", "VALUES (bump())").on(FUNCTION),
                 row("a function that writes, in RETURNING", "UPDATE acc SET m = 5 RETURNING bump()").on(FUNCTION),
                 row("a function that writes, in a default", "INSERT INTO acc (u) VALUES ('a')").on(&format!("{FUNCTION};\nALTER TABLE acc ALTER m SET DEFAULT bump()")),
-                row("a function that writes, in a view", "SELECT * FROM seen").on(&format!("{FUNCTION};\nCREATE VIEW seen AS SELECT bump()")),
+                // The proxy learns of a view that was created directly only after a second.
+                row("a function that writes, in a view", "SELECT * FROM seen").on(&format!("{FUNCTION};\nCREATE VIEW seen AS SELECT bump()")).after(&["CREATE OR REPLACE VIEW seen AS SELECT bump()"]),
                 row("a function that writes, in COPY", "COPY (SELECT bump()) TO STDOUT").on(FUNCTION),
                 row("a function that writes, in EXPLAIN ANALYZE", "EXPLAIN ANALYZE SELECT bump()").on(FUNCTION),
                 rows("a function that writes, in a cursor", &["BEGIN", "DECLARE c CURSOR FOR SELECT bump()", "FETCH c", "COMMIT"]).on(FUNCTION),
