@@ -300,9 +300,9 @@ impl Cluster {
 
     /// Transfers leadership if possible, so that a shutdown does not cost an election timeout.
     pub async fn transfer_leadership(&self) {
-        let Some(node) = self.node().filter(|_| self.leader().is_some()) else { return };
-        if let Some(successor) = node.successor()
-            && let Err(error) = node.transfer_leadership(successor).await
+        let Some(leader) = self.leader() else { return };
+        if let Some(successor) = leader.node().successor()
+            && let Err(error) = leader.transfer_leadership(successor).await
         {
             tracing::info!("leadership transfer failed; the other nodes will elect a leader: {error}");
         }

@@ -112,6 +112,8 @@ pub struct Leader {
     memory: Mutex<Memory>,
     activity: Mutex<observations::Observations>,
     accepted: accepted::Accepted,
+    /// Locked for writing while the leadership is transferred.
+    handover: tokio::sync::RwLock<()>,
     failing_calls: failing_calls::FailingCalls,
     leases: leases::Leases,
     /// Signalled when a proxy has connected or reported a primary.
@@ -156,6 +158,7 @@ impl Leader {
             memory,
             activity: Mutex::default(),
             accepted: accepted::Accepted::default(),
+            handover: tokio::sync::RwLock::default(),
             failing_calls: failing_calls::FailingCalls::default(),
             leases: leases::Leases::default(),
             primary_reported: Notify::new(),

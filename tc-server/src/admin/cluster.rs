@@ -165,7 +165,7 @@ pub(super) async fn remove(
     // A leader cannot commit its own removal. It transfers leadership and redirects the request.
     if leader.node().identity().node == node {
         let successor = leader.node().successor().ok_or(ChangeError::Last(node))?;
-        let act = admin.run_detached(async move { Ok(leader.node().transfer_leadership(successor).await?) });
+        let act = admin.run_detached(async move { Ok(leader.transfer_leadership(successor).await?) });
         audited(&admin.audit, event, act, |()| format!("redirected to the new leader, node {successor}"))
             .await?;
         let next = admin.cluster.leader_http().await.map_err(|_| ApiError::starting())?;
@@ -188,7 +188,7 @@ pub(super) async fn transfer(
     };
     let event =
         event("cluster transfer-leader", String::new(), (&by, &format!("to node {node}")), &principal)?;
-    let act = admin.run_detached(async move { Ok(leader.node().transfer_leadership(node).await?) });
+    let act = admin.run_detached(async move { Ok(leader.transfer_leadership(node).await?) });
     audited(&admin.audit, event, act, |()| "leads".to_owned()).await?;
     Ok(Json(api::Leader { leader: node }))
 }

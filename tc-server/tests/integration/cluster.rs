@@ -10,6 +10,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 use tempfile::TempDir;
 
 /// The nodes by index. Each keeps its address across restarts.
@@ -432,4 +433,27 @@ async fn get_from(http: &str, path: &str) -> Value {
     let agent = ureq::Agent::config_builder().max_redirects(0).build().new_agent();
     let request = agent.get(format!("http://{http}{path}")).header("Atone-Forward", "true");
     tokio::task::spawn_blocking(|| request.call().unwrap().body_mut().read_json().unwrap()).await.unwrap()
+}
+
+/// A pool may send `atone_create` through one proxy, and the first write through another.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_xid_is_known_to_every_proxy_through_a_transfer_of_leadership() {
+    let nodes = Nodes::begin(3);
+    let proxies = [(); 2].map(|()| Proxy::among(&nodes.grpc, &["orders"], "p1", None));
+    let servers = nodes.http();
+    let transfers = tokio::task::spawn_blocking(move || {
+        for _ in 0..8 {
+            std::thread::sleep(Duration::from_millis(200));
+            printed(&atone(&servers, &["cluster", "transfer-leader"]));
+        }
+    });
+    let begin_and_look_up = async |creator: &Proxy, other: &Proxy| {
+        while !transfers.is_finished() {
+            let xid = xid();
+            creator.client.begin_pipelined(xid, "", Duration::ZERO).await.unwrap();
+            assert!(other.client.status(xid).await.unwrap().is_some());
+        }
+    };
+    tokio::join!(begin_and_look_up(&proxies[0], &proxies[1]), begin_and_look_up(&proxies[1], &proxies[0]));
+    transfers.await.unwrap();
 }

@@ -9,12 +9,15 @@ use crate::leader::{
     Leader,
     accepted::{MAX_SKEW_MS, Owner},
 };
+use crate::raft::ChangeError;
 use crate::state::{DEFAULT_TIMEOUT_MS, Entry, MAX_TIMEOUT_MS};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::{Refusal, Xid};
 use std::time::Duration;
 
 const MAX_NAME: usize = 256;
+/// How long a transfer of the leadership waits for the accepted begins to be logged.
+const FLUSH_WAIT: Duration = Duration::from_secs(1);
 
 fn entry(xid: Xid, name: &str, timeout: Duration, owner: Owner) -> Result<Entry, String> {
     let timeout_ms = match u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) {
@@ -63,7 +66,8 @@ impl Leader {
         let entry = entry(*xid, name, *timeout, owner.clone()).ok().filter(|_| usual)?;
         let logged = self.node.read(|state| {
             let mut accepted = self.accepted.unlogged(state);
-            if state.status(*xid).is_some() || accepted.contains_key(xid) {
+            if self.handover.try_read().is_err() || state.status(*xid).is_some() || accepted.contains_key(xid)
+            {
                 return None;
             }
             let logged = self.proposer.propose_later(entry)?;
@@ -71,6 +75,15 @@ impl Leader {
             Some(logged)
         })?;
         Some(async { logged.await.map_or_else(unavailable, plain) })
+    }
+
+    /// Hands the leadership to the node `to`. Meanwhile every begin is logged before its answer, so the successor knows each xid
+    /// that an application has got.
+    pub async fn transfer_leadership(&self, to: u64) -> Result<(), ChangeError> {
+        let _handover = self.handover.write().await;
+        // Without a quorum the begins stay unlogged, and the proxies send them to the next leader.
+        let _ = tokio::time::timeout(FLUSH_WAIT, self.flush_begins()).await;
+        self.node.transfer_leadership(to).await
     }
 
     /// Waits until the accepted begins are in the state.
