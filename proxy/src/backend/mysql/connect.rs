@@ -5,9 +5,11 @@ use crate::{
     config::{Account, ServerTls, SslMode},
     net::server_tls,
 };
+use futures_util::FutureExt;
 use mysql_async::{ClientIdentity, Conn, DriverError, Error, IoError, OptsBuilder, SslOpts};
 use std::{
     io,
+    panic::AssertUnwindSafe,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -142,6 +144,10 @@ pub(super) async fn connected(
     connecting: impl Future<Output = Result<Conn, Error>>,
     name: &str,
 ) -> Result<Conn, BackendError> {
+    // The driver drops a final zero byte of the server's random challenge, and then panics for a `parsec` account.
+    let connecting = AssertUnwindSafe(connecting).catch_unwind().map(|result| {
+        result.unwrap_or_else(|_| Err(io::Error::other("the driver has failed during authentication").into()))
+    });
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(conn)) => Ok(conn),
         Ok(Err(Error::Other(other))) if other.is::<ServerChanged>() => {
@@ -155,5 +161,15 @@ pub(super) async fn connected(
         }
         Ok(Err(source)) => Err(BackendError::database(name, source)),
         Err(_) => Err(BackendError::Timeout(name.to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_of_the_driver_fails_only_its_connection() {
+        assert!(connected(async { panic!("a short challenge") }, "orders").await.is_err());
     }
 }
