@@ -122,6 +122,30 @@ async fn pt_online_schema_change_succeeds_under_global_writers() {
     .await;
 }
 
+/// `pt-online-schema-change` creates its triggers one at a time. The undo of an INSERT would fire this one, but no UPDATE does.
+#[tokio::test]
+async fn writes_of_different_rows_pass_each_other_beside_one_mirror_trigger() {
+    let mut shop = Shop::start(Kind::Maria).await;
+    let mirror = "CREATE TABLE copy LIKE t; CREATE TRIGGER mirror AFTER DELETE ON t FOR EACH ROW DELETE FROM copy WHERE id = OLD.id";
+    run(&mut shop.direct().await, mirror).await;
+    shop.restart_with("mode = \"auto\"");
+    let mut app = shop.app().await;
+    let mut xids = Vec::new();
+    for write in [
+        "UPDATE t SET v = 0 WHERE id = 1",
+        "INSERT INTO t (id, v) VALUES (3, 5)",
+        "DELETE FROM t WHERE id = 2",
+    ] {
+        let xid = run(&mut app, "SELECT atone_create()").await;
+        run(&mut app, &atone_tests::form::tagged(write, &xid)).await;
+        xids.push(xid);
+    }
+    for xid in xids {
+        assert_eq!(run(&mut app, &format!("SELECT atone_commit('{xid}')")).await, "committed");
+    }
+    assert_eq!(shop.totals().await, "2 5");
+}
+
 /// Waits until a statement with this word waits for a table's lock.
 async fn await_blocked(shop: &Shop, word: &str) {
     let query = match shop.kind.is_postgres() {

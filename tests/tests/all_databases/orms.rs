@@ -87,9 +87,21 @@ impl Suite {
             status => Ok(status),
         });
         assert_eq!(status.await, "rolled_back", "{place}: {:?}", api.transaction(&xid));
-        assert_eq!(self.dump().await, before, "{place}: the rollback did not restore the dump");
+        // Hibernate's sequence table is excluded, so that it never hands out an id twice.
+        let restored = match (sequence_table(&before), sequence_table(&changed)) {
+            (Some(old), Some(new)) => before.replace(old, new),
+            _ => before,
+        };
+        assert_eq!(self.dump().await, restored, "{place}: the rollback did not restore the dump");
         failed
     }
+}
+
+/// The name and the only row of Hibernate's sequence table in a dump from MySQL.
+fn sequence_table(dump: &str) -> Option<&str> {
+    let rest = &dump[dump.find("Post_SEQ\n")?..];
+    let (end, _) = rest.match_indices('\n').nth(1)?;
+    Some(&rest[..=end])
 }
 
 async fn check(orm: &'static str, program: Program) {

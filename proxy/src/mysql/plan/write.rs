@@ -108,7 +108,10 @@ impl Planner<'_> {
             let may_move_rows =
                 write.verb == Verb::Update && (run.key_change.is_some() || protectable(entry)?.is_keyless());
             let overwrites = write.conflict != Conflict::Keep;
-            let mut firing = if overwrites || may_move_rows {
+            // With `mode = "auto"`, all writes to a table are XA branches if any must be. An XA write is checked by table, so it would
+            // wait for every AT write of that table, and fail when one is undone.
+            let may_prepare = self.scope == Scope::Global && resource.backend.mode().may_prepare();
+            let mut firing = if overwrites || may_move_rows || may_prepare {
                 Firing::of_any_write()
             } else {
                 Firing::of(write.verb, entry)
