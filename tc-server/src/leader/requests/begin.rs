@@ -77,8 +77,8 @@ impl Leader {
         Some(async { logged.await.map_or_else(unavailable, plain) })
     }
 
-    /// Hands the leadership to the node `to`. Meanwhile every begin is logged before its answer, so the successor knows each xid
-    /// that an application has got.
+    /// Hands the leadership to the node `to`. Meanwhile no begin is accepted before it is logged, because the successor would not
+    /// know its xid.
     pub async fn transfer_leadership(&self, to: u64) -> Result<(), ChangeError> {
         let _handover = self.handover.write().await;
         // Without a quorum the begins stay unlogged, and the proxies send them to the next leader.
