@@ -39,6 +39,7 @@ impl From<ChangeError> for ApiError {
             ChangeError::CatchingUp(_)
             | ChangeError::NoMajority(..)
             | ChangeError::TransferFailed(..)
+            | ChangeError::OtherNodeElected { .. }
             | ChangeError::Peer(PeerError::Unreachable { .. })
             | ChangeError::Raft(_) => StatusCode::SERVICE_UNAVAILABLE,
         };

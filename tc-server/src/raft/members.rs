@@ -81,6 +81,8 @@ pub enum ChangeError {
     Leads(u64),
     #[error("leadership transfer to node {0} timed out after {1} s; node {2} is still the leader")]
     TransferFailed(u64, u64, u64),
+    #[error("leadership transfer to node {to} failed, because node {winner} has won the election")]
+    OtherNodeElected { to: u64, winner: u64 },
     #[error("{0}")]
     Raft(String),
 }
@@ -329,26 +331,53 @@ impl Node {
         if to == self.identity.node {
             return Err(ChangeError::Leads(to));
         }
+        let term = self.metrics().borrow().current_term;
         self.describe(&successor.address).await?;
         let Ok(Ok(_quiet)) = tokio::time::timeout(TRANSFER_TIMEOUT, self.proposal_gate.acquire()).await
         else {
             return Err(ChangeError::Raft("timed out waiting for pending proposals; try again".to_owned()));
         };
         self.raft.runtime_config().heartbeat(false);
-        let deadline = Instant::now() + TRANSFER_TIMEOUT;
-        let mut taken = false;
-        while !taken && Instant::now() < deadline {
-            if self.member(to).is_some_and(|member| member.behind == Some(0)) {
-                // Some leases may not have expired yet, so this is repeated.
-                let _ = self.ask(&successor.address, to, PeerRequest::TimeoutNow).await;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-            taken = self.metrics().borrow().current_leader == Some(to);
-        }
+        let winner = tokio::select! {
+            biased;
+            winner = tokio::time::timeout(TRANSFER_TIMEOUT, self.leader_after(term)) => winner.ok().flatten(),
+            never = self.request_elections(&successor, term) => match never {},
+        };
         self.raft.runtime_config().heartbeat(true);
-        match taken {
-            true => Ok(()),
-            false => Err(ChangeError::TransferFailed(to, TRANSFER_TIMEOUT.as_secs(), self.identity.node)),
+        match winner {
+            Some(winner) if winner == to => Ok(()),
+            Some(winner) => Err(ChangeError::OtherNodeElected { to, winner }),
+            None => Err(ChangeError::TransferFailed(to, TRANSFER_TIMEOUT.as_secs(), self.identity.node)),
+        }
+    }
+
+    /// Waits until a later term has a leader, and returns that node. `None`: Raft has stopped.
+    ///
+    /// A transfer must end then, whichever node has won. The winner accepts begins before it logs them, and one more election
+    /// would lose those.
+    async fn leader_after(&self, term: u64) -> Option<u64> {
+        let mut metrics = self.metrics();
+        let elected = metrics.wait_for(|now| now.current_term > term && now.current_leader.is_some()).await;
+        elected.ok()?.current_leader
+    }
+
+    /// Once the successor has the whole log, asks it again and again to start an election. It loses as long as the voters' leases last.
+    async fn request_elections(&self, successor: &Member, term: u64) -> std::convert::Infallible {
+        while self.member(successor.node).is_none_or(|member| member.behind != Some(0)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let mut pause = POLL_INTERVAL;
+        loop {
+            // A request that fails is repeated like one whose election is lost.
+            let _ = self.ask(&successor.address, successor.node, PeerRequest::TimeoutNow).await;
+            tokio::time::sleep(pause).await;
+
+            // Even a lost election deposes this node, as soon as a linearizable read meets the candidate's term. So the requests
+            // go on, but more slowly, because each cancels an election that may only be waiting for a disk.
+            if !self.leads(term) {
+                tokio::time::sleep(pause).await;
+                pause *= 2;
+            }
         }
     }
 

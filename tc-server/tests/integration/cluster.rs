@@ -437,7 +437,6 @@ async fn get_from(http: &str, path: &str) -> Value {
 
 /// A pool may send `atone_create` through one proxy, and the first write through another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "known failure: under load, a new xid can still be unknown just after a transfer"]
 async fn a_new_xid_is_known_to_every_proxy_through_a_transfer_of_leadership() {
     let nodes = Nodes::begin(3);
     let proxies = [(); 2].map(|()| Proxy::among(&nodes.grpc, &["orders"], "p1", None));

@@ -66,8 +66,7 @@ impl Leader {
         let entry = entry(*xid, name, *timeout, owner.clone()).ok().filter(|_| usual)?;
         let logged = self.node.read(|state| {
             let mut accepted = self.accepted.unlogged(state);
-            if self.handover.try_read().is_err() || state.status(*xid).is_some() || accepted.contains_key(xid)
-            {
+            if self.is_handing_over() || state.status(*xid).is_some() || accepted.contains_key(xid) {
                 return None;
             }
             let logged = self.proposer.propose_later(entry)?;
@@ -75,6 +74,11 @@ impl Leader {
             Some(logged)
         })?;
         Some(async { logged.await.map_or_else(unavailable, plain) })
+    }
+
+    /// Whether a transfer of the leadership runs, or has just ended this leader's term.
+    fn is_handing_over(&self) -> bool {
+        self.handover.try_read().is_err() || !self.node.leads(self.proposer.term())
     }
 
     /// Hands the leadership to the node `to`. Meanwhile no begin is accepted before it is logged, because the successor would not
