@@ -69,9 +69,9 @@ impl Connector {
     /// A new connection outside any pool.
     pub async fn connect(&self) -> Result<Conn, BackendError> {
         if self.mode != SslMode::Prefer {
-            return connected(Conn::new(self.options()), &self.name).await;
+            return connected(|| Conn::new(self.options()), &self.name).await;
         }
-        let prefer = async {
+        let prefer = || async {
             // The server logs each abandoned handshake, so one without TLS is asked again only after a failure.
             if !self.uses_tls.load(Relaxed) {
                 match Conn::new(self.plain.clone()).await {
@@ -140,14 +140,21 @@ pub(super) async fn close_quietly(conn: Conn) {
 }
 
 /// Connects with a timeout.
-pub(super) async fn connected(
-    connecting: impl Future<Output = Result<Conn, Error>>,
+pub(super) async fn connected<F: Future<Output = Result<Conn, Error>>>(
+    connect: impl Fn() -> F,
     name: &str,
 ) -> Result<Conn, BackendError> {
-    // The driver drops a final zero byte of the server's random challenge, and then panics for a `parsec` account.
-    let connecting = AssertUnwindSafe(connecting).catch_unwind().map(|result| {
-        result.unwrap_or_else(|_| Err(io::Error::other("the driver has failed during authentication").into()))
-    });
+    // The driver drops a final zero byte of the server's random challenge, and then panics for a `parsec` account. That hits
+    // one login of 256, and the next attempt gets another challenge.
+    const ATTEMPTS: usize = 3;
+    let connecting = async {
+        for _ in 0..ATTEMPTS {
+            if let Ok(result) = AssertUnwindSafe(connect()).catch_unwind().await {
+                return result;
+            }
+        }
+        Err(io::Error::other("the driver has failed during authentication").into())
+    };
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(conn)) => Ok(conn),
         Ok(Err(Error::Other(other))) if other.is::<ServerChanged>() => {
@@ -170,6 +177,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_of_the_driver_fails_only_its_connection() {
-        assert!(connected(async { panic!("a short challenge") }, "orders").await.is_err());
+        assert!(connected(|| async { panic!("a short challenge") }, "orders").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_login_is_repeated_after_a_panic_of_the_driver() {
+        let has_panicked = AtomicBool::new(false);
+        let connect = || async {
+            assert!(has_panicked.swap(true, Relaxed), "a short challenge");
+            Err(io::Error::other("the second attempt").into())
+        };
+        let error = connected(connect, "orders").await.unwrap_err();
+        assert!(error.to_string().contains("the second attempt"), "{error}");
     }
 }

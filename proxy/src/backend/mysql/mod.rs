@@ -165,7 +165,7 @@ impl MySql {
     /// Like [`Self::query_connection`], but fails on a read-only server. The service account may be able to write there.
     pub(super) async fn write_connection(&self) -> Result<(Conn, Arc<str>), BackendError> {
         let (mut conn, primary) =
-            self.connect(|pools| connected(pools.queries.get_conn(), &self.name)).await?;
+            self.connect(|pools| connected(move || pools.queries.get_conn(), &self.name)).await?;
         // This replaces the usual ping.
         let checked = tokio::time::timeout(CONNECT_TIMEOUT, server::writable(&mut conn, &self.name)).await;
         checked.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())))?;
@@ -179,7 +179,7 @@ impl MySql {
 
     /// A connection that is checked to be alive. When a host disappears, its connections still look open.
     async fn get(&self, pool: Pool) -> Result<Conn, BackendError> {
-        let alive = async {
+        let alive = || async {
             let mut conn = pool.get_conn().await?;
             conn.ping().await?;
             Ok(conn)

@@ -41,7 +41,7 @@ impl MySql {
         if !reading {
             // It is not pinged, because its callers have timeouts.
             let (conn, primary) =
-                self.connect(|pools| connected(pools.transactions.get_conn(), &self.name)).await?;
+                self.connect(|pools| connected(move || pools.transactions.get_conn(), &self.name)).await?;
             return Ok((self.tx(conn), primary));
         }
         let (mut conn, primary) = self.connection().await?;

@@ -53,7 +53,7 @@ impl MySql {
         ];
         let read = async {
             let (mut conn, _) =
-                self.connect(|pools| connected(pools.queries.get_conn(), &self.name)).await.ok()?;
+                self.connect(|pools| connected(move || pools.queries.get_conn(), &self.name)).await.ok()?;
             of(batch(&mut conn, &statements).await.ok()?.pop())
         };
         let version = tokio::time::timeout(RENEWAL_TIMEOUT, read).await.ok()?;
@@ -65,7 +65,7 @@ impl MySql {
         let query = async {
             // The timeout below replaces the usual ping.
             let (mut conn, _) =
-                self.connect(|pools| connected(pools.queries.get_conn(), &self.name)).await.ok()?;
+                self.connect(|pools| connected(move || pools.queries.get_conn(), &self.name)).await.ok()?;
             read(&mut conn, self.mariadb).await
         };
         tokio::time::timeout(CONNECT_TIMEOUT, self.catalog.version.get(since, query)).await.ok()?
