@@ -6,7 +6,7 @@
 
 use super::{
     reader::{Coverage, Read, ReadStatement, Reader, SnapshotRule, StatementEvaluator, Unexamined},
-    table_uses::TablePart,
+    table_uses::{TablePart, TableUses},
 };
 use crate::isolation::{
     matching::Evaluator,
@@ -121,9 +121,9 @@ pub(super) async fn writers_met<R: Reader>(
     }
 
     let uses = reader.uses(&read.statement).await.map_err(Unexamined::Stop)?;
-    if uses.is_opaque {
+    let TableUses::Known(uses) = &*uses else {
         return Box::pin(writers_of_named_tables(undecided, read)).await.map_err(Unexamined::NoLeader);
-    }
+    };
     let parts = Vec::from_iter(
         uses.read.iter().filter(|part| read.coverage == Coverage::AllTables || part.is_restricted()),
     );

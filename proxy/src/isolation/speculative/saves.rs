@@ -5,11 +5,13 @@
 //!
 //! * The other transaction has changed a column that the UPDATE sets to a literal or parameter.
 //! * The session's latest read of that row was in autocommit, within the last minute, and has met that change.
+//!
+//! A read or an UPDATE whose condition the proxy cannot read counts as meeting every row of its tables.
 
 use super::{
     examine::{ChangedRow, are_met, changed_rows, with_records},
     reader::{Read, ReadStatement, Reader, SnapshotRule, StatementEvaluator},
-    table_uses::TablePart,
+    table_uses::TableUses,
 };
 use crate::isolation::undecided::UndecidedRows;
 use atone_protocol::{
@@ -17,7 +19,7 @@ use atone_protocol::{
     view::{SeenBranch, Window},
 };
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -26,14 +28,12 @@ use std::{
 const MEMORY: Duration = Duration::from_secs(60);
 /// The most reads that are remembered. Only those of tables with undecided rows count, and the later reads of those tables.
 const MAX_READS: usize = 256;
-/// The most writers that are remembered as having failed the session.
-const MAX_FAILED: usize = 16;
 
 /// The reads that a later UPDATE may depend on, and the later ones that may have replaced their values.
 pub(super) struct RecentReads<S> {
     oldest_first: VecDeque<(Instant, Arc<Read<S>>)>,
-    /// The writers whose rollback has failed one of the session's statements. Each fails it only once.
-    have_failed: VecDeque<Xid>,
+    /// The writers whose rollback has failed one of the session's statements, and when. Each fails it only once.
+    have_failed: BTreeMap<Xid, Instant>,
 }
 
 /// A writer that an UPDATE depends on, and the read by which it does.
@@ -44,7 +44,7 @@ pub(super) struct SavedRead<S> {
 
 impl<S> Default for RecentReads<S> {
     fn default() -> Self {
-        Self { oldest_first: VecDeque::new(), have_failed: VecDeque::new() }
+        Self { oldest_first: VecDeque::new(), have_failed: BTreeMap::new() }
     }
 }
 
@@ -52,10 +52,9 @@ fn share_a_table(one: &impl ReadStatement, other: &impl ReadStatement) -> bool {
     one.table_names().iter().any(|name| other.table_names().contains(name))
 }
 
-/// Whether an UPDATE depends on this branch, given that this is the latest read of the branch's row.
-fn has_loaded<S>(read: &Read<S>, part: &TablePart, seen: &SeenBranch) -> bool {
+/// Whether this is an autocommit read that can have seen this branch of another transaction.
+fn may_have_loaded<S>(read: &Read<S>, seen: &SeenBranch) -> bool {
     read.is_autocommit
-        && part.is_restricted()
         && read.xid != Some(seen.branch.xid)
         && seen.is_visible_in(read.window(SnapshotRule::PerStatement))
 }
@@ -85,8 +84,9 @@ impl<S: ReadStatement> RecentReads<S> {
 
     /// This writer's rollback has failed one of the session's statements.
     pub fn failed_by(&mut self, writer: Xid) {
-        self.have_failed.truncate(MAX_FAILED - 1);
-        self.have_failed.push_front(writer);
+        // The reads that can have seen an older writer's change are forgotten by now.
+        self.have_failed.retain(|_, at| at.elapsed() <= MEMORY);
+        self.have_failed.insert(writer, Instant::now());
     }
 
     /// The writers other than `xid` that this statement depends on, if it is an UPDATE.
@@ -114,6 +114,10 @@ impl<S: ReadStatement> RecentReads<S> {
             return Ok(Vec::new());
         }
         let uses = reader.uses(update).await?;
+        let TableUses::Known(uses) = &*uses else {
+            let writers = reads.into_iter().flat_map(|read| self.all_seen_by(undecided, read, update, xid));
+            return Ok(writers.collect());
+        };
         let Some(saved) = &uses.saved else { return Ok(Vec::new()) };
         let row = saved.rows.only_row(&StatementEvaluator { reader, statement: update });
         let seen =
@@ -123,7 +127,7 @@ impl<S: ReadStatement> RecentReads<S> {
             let was_loaded = |read: &&Arc<Read<S>>| {
                 read.is_autocommit && seen.is_visible_in(read.window(SnapshotRule::PerStatement))
             };
-            !self.have_failed.contains(&seen.branch.xid) && reads.iter().any(was_loaded)
+            !self.have_failed.contains_key(&seen.branch.xid) && reads.iter().any(was_loaded)
         });
         if branches.is_empty() {
             return Ok(Vec::new());
@@ -149,6 +153,15 @@ impl<S: ReadStatement> RecentReads<S> {
                 break;
             }
             let uses = reader.uses(&read.statement).await?;
+            let TableUses::Known(uses) = &*uses else {
+                // This read may have loaded any of the rows, but is not known to have replaced an earlier read.
+                let suspects = rows.iter().map(|row| row.suspect).chain(without_images.iter().copied());
+                let loaded = suspects.filter(|suspect| may_have_loaded(read, &suspect.seen));
+                found.extend(
+                    loaded.map(|suspect| SavedRead { writer: suspect.seen.branch.xid, read: read.clone() }),
+                );
+                continue;
+            };
             for part in uses.read.iter().filter(|part| part.rows.entry.name == saved.rows.entry.name) {
                 let mut evaluator = StatementEvaluator { reader: &mut *reader, statement: &read.statement };
                 let mut decided = Vec::new();
@@ -163,12 +176,36 @@ impl<S: ReadStatement> RecentReads<S> {
                     }
                     !is_decided
                 });
-                let loaded = decided.into_iter().filter(|suspect| has_loaded(read, part, &suspect.seen));
+                let loaded = decided
+                    .into_iter()
+                    .filter(|suspect| part.is_restricted() && may_have_loaded(read, &suspect.seen));
                 found.extend(
                     loaded.map(|suspect| SavedRead { writer: suspect.seen.branch.xid, read: read.clone() }),
                 );
             }
         }
         Ok(found)
+    }
+
+    /// The writers other than `xid` that an autocommit read can have seen in the tables of an UPDATE, whatever their rows.
+    fn all_seen_by(
+        &self,
+        undecided: &UndecidedRows,
+        read: &Arc<Read<S>>,
+        update: &S,
+        xid: Option<Xid>,
+    ) -> Vec<SavedRead<S>> {
+        if !read.is_autocommit {
+            return Vec::new();
+        }
+        let mut names = read.statement.table_names().to_vec();
+        names.retain(|name| update.table_names().contains(name));
+        let window = read.window(SnapshotRule::PerStatement);
+        let seen = undecided.view().peek(|view| view.writers_seen_by_name(window, read.xid, &names));
+        let writers = seen.unwrap_or_default().into_iter().flatten();
+        writers
+            .filter(|writer| Some(*writer) != xid && !self.have_failed.contains_key(writer))
+            .map(|writer| SavedRead { writer, read: read.clone() })
+            .collect()
     }
 }

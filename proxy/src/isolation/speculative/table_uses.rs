@@ -21,14 +21,20 @@ pub struct TablePart {
 }
 
 /// The tables of one statement.
+#[derive(Debug)]
+pub enum TableUses {
+    Known(Box<KnownUses>),
+    /// The proxy cannot read the statement's conditions. The statement then counts as using all rows of the tables that it names.
+    Opaque,
+}
+
+/// The tables of a statement whose conditions the proxy can read.
 #[derive(Debug, Default)]
-pub struct TableUses {
+pub struct KnownUses {
     /// What the statement reads besides the rows that it writes.
     pub read: Vec<TablePart>,
     /// For an UPDATE: its rows, and the columns that it sets to a literal or parameter.
     pub saved: Option<TablePart>,
-    /// The proxy cannot read the statement's conditions. The statement then counts as reading all rows of the tables that it names.
-    pub is_opaque: bool,
 }
 
 impl TablePart {
@@ -59,11 +65,11 @@ pub fn possible_table_names(text: &[u8]) -> Vec<String> {
 impl TableUses {
     /// The uses of a statement whose conditions the proxy cannot read.
     pub fn opaque() -> Arc<Self> {
-        Arc::new(Self { is_opaque: true, ..Self::default() })
+        Arc::new(Self::Opaque)
     }
 
     fn new(conditions: &Conditions, entries: &Entries, set_list: Option<&[SetItem]>) -> Self {
-        let mut uses = Self::default();
+        let mut uses = KnownUses::default();
         for (place, entry) in conditions.uses().zip(entries) {
             let Some(entry) = entry else { continue };
             let Ok(table) = &entry.table else { continue };
@@ -79,7 +85,7 @@ impl TableUses {
                 uses.read.extend(TablePart::of(place, entry, place.used_columns(table)));
             }
         }
-        uses
+        Self::Known(Box::new(uses))
     }
 }
 

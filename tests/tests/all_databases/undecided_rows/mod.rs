@@ -39,6 +39,7 @@ macro_rules! tests {
             dependencies::a_dependency_is_shown_and_outlasts_a_restart,
             dependencies::commits_in_a_cycle_go_on_and_are_counted,
             dependencies::rollbacks_do_not_cascade_among_buyers,
+            opaque_reads::a_save_depends_on_an_opaque_autocommit_read,
             opaque_reads::an_opaque_read_depends_on_the_writers_of_its_tables,
             manual::the_isolation_examples_work_as_written,
             manual::the_schema_change_example_works_as_written,

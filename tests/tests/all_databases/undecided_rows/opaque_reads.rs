@@ -75,3 +75,25 @@ pub async fn an_opaque_read_depends_on_the_writers_of_its_tables(kind: Kind) {
     }
     failures.assert_none();
 }
+
+/// An ORM loads a row in autocommit, and saves the value that it has read.
+pub async fn a_save_depends_on_an_opaque_autocommit_read(kind: Kind) {
+    let (cluster, _direct) = Cluster::start(kind, &TABLES).await;
+    let undone_read = if kind.is_postgres() { "40001" } else { "1213" };
+    let mut failures = Failures::default();
+    for (_, charset, read) in reads(kind).into_iter().filter(|(table, ..)| *table == "sale") {
+        let set_names = format!("SET NAMES '{charset}'");
+        let script = [set_names.as_bytes(), read, b"UPDATE sale SET paid = 1 WHERE id = 1"];
+        for (written, commits) in [("sale", false), ("sale", true), ("other", false)] {
+            let holder = cluster.holding(&format!("UPDATE {written} SET paid = paid + 1 WHERE id = 1")).await;
+            let saver = async { Ok(first_error(&cluster, &script).await) };
+            let ended = cluster.beside(holder, commits, saver).await.unwrap();
+
+            let waits = written == "sale";
+            let error = (waits && !commits).then(|| undone_read.to_owned());
+            let case = format!("{}; {written}; commits: {commits}", read.escape_ascii());
+            failures.record(case, same("the error, and whether it waited", ended, (error, waits)));
+        }
+    }
+    failures.assert_none();
+}
