@@ -14,6 +14,7 @@ mod coordinators;
 mod executor;
 mod fixture;
 mod generate;
+mod halves;
 mod lock_views;
 mod oracle;
 mod replay;
@@ -81,28 +82,37 @@ fn seeds(default_count: u64) -> std::ops::Range<u64> {
     first..first + number("ATONE_SCHEDULES").unwrap_or(default_count)
 }
 
-async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
-    let _programs = crate::programs(Profile::Debug).await;
+/// How one schedule has ended.
+struct Outcome {
+    seed: u64,
+    verdict: &'static str,
+    has_waited: bool,
+    has_failed: bool,
+}
+
+/// Runs the schedules of these seeds on new servers, and prints those that are not plainly equal.
+async fn check_seeds(
+    kind: Kind,
+    generate: fn(Kind, u64) -> Schedule,
+    seeds: std::ops::Range<u64>,
+) -> Vec<Outcome> {
     let release = std::env::var_os("ATONE_SCHEDULE_RELEASE").map(std::path::PathBuf::from);
     let profile =
         release.map_or(Profile::Debug, |folder| Profile::Previous(Box::leak(folder.into_boxed_path())));
     let nodes = if generate(kind, 1).fault.is_some() { 3 } else { 1 };
     let mut fixture = Fixture::start(kind, profile, nodes).await.expect("the servers start");
     let single = number("ATONE_SCHEDULE_SEED");
-    let seeds = seeds(tier::pick(if nodes == 1 { 36 } else { 12 }, 1000));
-    let count = seeds.end - seeds.start;
     let max_shrunk = number("ATONE_SCHEDULE_SHRINK").unwrap_or(MAX_SHRUNK);
-    let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
-    let (mut failed, mut waited) = (Vec::new(), 0);
+    let mut outcomes = Vec::new();
+    let mut failed = Vec::new();
     for seed in seeds {
         let schedule = generate(kind, seed);
         let (trace, verdict) = oracle::check(&mut fixture, &schedule).await;
         if single.is_some() {
             println!("{}\n{trace}", schedule.preamble());
         }
-        waited += u64::from(trace.events.iter().any(trace::Event::waited));
+        let has_waited = trace.events.iter().any(trace::Event::waited);
         let name = verdict.name();
-        *totals.entry(name).or_default() += 1;
         match verdict {
             Verdict::Equal | Verdict::EqualSerially | Verdict::Conflict => {}
             Verdict::Cycle
@@ -128,6 +138,27 @@ async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
                 println!("=== {kind:?}, {name}: ATONE_SCHEDULE_SEED={seed}\n{shrunk}");
             }
         }
+        outcomes.push(Outcome { seed, verdict: name, has_waited, has_failed: failed.contains(&seed) });
+    }
+    outcomes
+}
+
+async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
+    let _programs = crate::programs(Profile::Debug).await;
+    let outcomes = if generate(kind, 1).fault.is_some() {
+        let check = async |seeds| check_seeds(kind, generate, seeds).await;
+        halves::run(seeds(tier::pick(12, 1000)), check).into_iter().flatten().collect()
+    } else {
+        check_seeds(kind, generate, seeds(tier::pick(36, 1000))).await
+    };
+
+    let count = outcomes.len() as u64;
+    let waited = outcomes.iter().filter(|outcome| outcome.has_waited).count() as u64;
+    let failed =
+        Vec::from_iter(outcomes.iter().filter(|outcome| outcome.has_failed).map(|outcome| outcome.seed));
+    let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
+    for outcome in &outcomes {
+        *totals.entry(outcome.verdict).or_default() += 1;
     }
     println!("{kind:?}: {count} schedules, {waited} with a lock wait: {totals:?}");
     assert!(failed.is_empty(), "{kind:?}: {} of {count} schedules fail: seeds {failed:?}", failed.len());

@@ -89,13 +89,21 @@ impl Fixture {
 
 async fn run(kind: Kind) {
     let _programs = crate::programs(Profile::Debug).await;
-    let mut fixture = Fixture::start(kind, Profile::Debug).await.expect("the servers start");
     let seeds = super::seeds(tier::pick(40, 1000));
     let count = seeds.end - seeds.start;
+    let results = super::halves::run(seeds, async |seeds| {
+        let mut fixture = Fixture::start(kind, Profile::Debug).await.expect("the servers start");
+        let mut results = Vec::new();
+        for seed in seeds {
+            results.push(fixture.check(seed).await);
+        }
+        results
+    });
+
     let mut total = Counts::default();
     let mut failures = 0;
-    for seed in seeds {
-        match fixture.check(seed).await {
+    for result in results.into_iter().flatten() {
+        match result {
             Ok(counts) => {
                 total.failed_for_a_read += counts.failed_for_a_read;
                 total.counted_commits += counts.counted_commits;
