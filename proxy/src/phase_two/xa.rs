@@ -68,7 +68,10 @@ pub(super) async fn roll_back(
 ) -> Result<(TaskOutcome, Arc<str>), BackendError> {
     failpoint::reach("proxy.before_xa_finish").await;
     if planted(Bug::XaRollbackCommits) {
-        return commit(backend, xid, branch).await;
+        // No batch or sweep deletes the row of a transaction that has rolled back.
+        let done = commit(backend, xid, branch).await?;
+        super::forget::forget(backend, &[(xid, branch)]).await?;
+        return Ok(done);
     }
     backend.finish_prepared(xid, branch, false).await?;
     failpoint::reach("proxy.after_xa_finish").await;
