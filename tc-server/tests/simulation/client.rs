@@ -400,7 +400,13 @@ async fn carry_events(env: Arc<Env>, proxy: usize, stream: Arc<Stream>) {
         // The proxy may pause for longer than its lease lasts.
         if !env.faults_stopped() && env.with_percent(10) {
             let is_long = env.with_percent(10);
-            sleep(if is_long { env.ms(1_000..3_000) } else { env.ms(1..300) }).await;
+            let until = Instant::now() + if is_long { env.ms(1_000..3_000) } else { env.ms(1..300) };
+            if is_long && env.mix.views {
+                // The answers are held back too, because each would bring the earlier events with it.
+                let mut last_arrival = stream.last[0].lock().unwrap_or_else(PoisonError::into_inner);
+                *last_arrival = until.max(*last_arrival);
+            }
+            sleep_until(until).await;
         }
         if carry(Arc::clone(&env), proxy, Arc::clone(&stream), false).await {
             receive_events(&env, proxy, &stream, newest);

@@ -155,6 +155,9 @@ impl Scenario {
         clients.extend(
             (0..DATABASES).map(|database| tokio::spawn(Arc::clone(&self).run_local_writer(database))),
         );
+        if self.env.mix.views {
+            tokio::spawn(Arc::clone(&self).start_local_writes());
+        }
         tokio::spawn(Arc::clone(&self).run_operator());
         tokio::spawn(crate::copy::run(Arc::clone(&self), PROXIES));
         let workload = async {
@@ -228,6 +231,21 @@ impl Scenario {
             let (proxy, by, row) = (self.proxy(), self.env.random(0..1 << 40), self.newest_row());
             let writer = Arc::clone(&proxy);
             through(&proxy, async move { writer.write(by, database, row).await }).await;
+        }
+    }
+
+    /// Starts local writes without waiting for their end. When a proxy stops hearing from the leader, the other clients are soon
+    /// stuck in it. These writes still arrive after its lease has expired.
+    async fn start_local_writes(self: Arc<Self>) {
+        while !self.closed.load(Ordering::Relaxed) {
+            let proxy = self.proxy();
+            let by = self.env.random(0..1 << 40);
+            let database = self.env.random(0..DATABASES);
+            let row = self.any_row();
+            Arc::clone(&proxy).run(async move {
+                proxy.write(by, database, row).await;
+            });
+            sleep(self.env.ms(1..200)).await;
         }
     }
 
