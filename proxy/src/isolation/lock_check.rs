@@ -179,6 +179,9 @@ pub struct LockCheck<'a> {
 impl LockCheck<'_> {
     /// Waits up to `wait` until no other global transaction holds anything in `wanted`.
     pub async fn await_free(&mut self, wanted: LockRequest, wait: Duration) -> Result<(), CheckError> {
+        if wanted.locks.len() > CHECK_LIMIT {
+            return Box::pin(self.await_free_in_parts(wanted, wait)).await;
+        }
         if wanted.is_empty() {
             return Ok(());
         }
@@ -191,6 +194,23 @@ impl LockCheck<'_> {
         let tables = tables_of(&request);
         let check = self.undecided.unless_unenlisted(tables.as_deref(), self.coordinator.check(request));
         Box::pin(unless_gone(self.client, check)).await.map(drop)
+    }
+
+    /// Like [`Self::await_free`], for more keys than the coordinator accepts in one check. The session holds the row locks, so
+    /// the keys of an earlier part stay free.
+    async fn await_free_in_parts(
+        &mut self,
+        mut wanted: LockRequest,
+        wait: Duration,
+    ) -> Result<(), CheckError> {
+        let begun = Instant::now();
+        let parts = std::mem::take(&mut wanted.locks).into_parts(CHECK_LIMIT);
+        let of_keys =
+            Vec::from_iter(parts.into_iter().map(|locks| LockRequest { locks, ..LockRequest::default() }));
+        for part in of_keys.into_iter().chain([wanted]) {
+            self.await_free(part, wait.saturating_sub(begun.elapsed())).await?;
+        }
+        Ok(())
     }
 
     /// Waits until the current writers of a read's tables are decided. `Some`: rows were undone, so read again with this mark.

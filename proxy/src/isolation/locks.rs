@@ -56,6 +56,20 @@ impl Locks {
         [self.exclusive, self.shared].map(KeySet::into_vec)
     }
 
+    /// Splits the keys into parts of at most `size` keys.
+    pub fn into_parts(self, size: usize) -> Vec<Self> {
+        let chunks = |keys: KeySet| {
+            Vec::from_iter(keys.into_vec().chunks(size).map(|chunk| KeySet::from_iter(chunk.iter().cloned())))
+        };
+        let mut parts = Vec::new();
+        parts.extend(
+            chunks(self.exclusive).into_iter().map(|exclusive| Self { exclusive, ..Self::default() }),
+        );
+        parts.extend(chunks(self.shared).into_iter().map(|shared| Self { shared, ..Self::default() }));
+        parts.extend(chunks(self.counter).into_iter().map(|counter| Self { counter, ..Self::default() }));
+        parts
+    }
+
     /// Turns the locks of an UPDATE into those of a counter update.
     pub fn share_counters(&mut self) {
         self.counter.extend(std::mem::take(&mut self.exclusive));

@@ -241,6 +241,33 @@ async fn a_backfill_passes_steady_orders() {
     }
 }
 
+/// Its children and their parents are more keys than fit into one lock check. The table opens again before its commit.
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn a_large_backfill_waits_only_for_the_parents_that_may_disappear() {
+    let shop = Shop::start(Kind::Pg15).await;
+    let setup = "INSERT INTO t (id, v) SELECT generate_series(100, 60000), 0; \
+        CREATE TABLE child (id INT PRIMARY KEY REFERENCES t)";
+    let migrator = &mut pooled(&shop).await;
+    let app = &mut pooled(&shop).await;
+    run(migrator, setup).await;
+    app.enlist(&["t"]).await.unwrap();
+    let backfill = "BEGIN; INSERT INTO child SELECT id FROM t";
+
+    // These changes concern none of the children.
+    run(migrator, backfill).await;
+    let xid = run(app, "SELECT atone_create('order', 600000)").await;
+    tagged(app, &xid, "UPDATE t SET v = 11 WHERE id = 1; INSERT INTO t (id, v) VALUES (70000, 0)").await;
+    run(migrator, "COMMIT").await;
+
+    // The second backfill gives a child to the undecided parent.
+    run(&mut shop.direct().await, "TRUNCATE child").await;
+    run(migrator, "SET atone.lock_wait = '300ms'; SET atone.isolation = 'read_uncommitted'").await;
+    run(migrator, backfill).await;
+    assert_eq!(migrator.query("COMMIT").await.unwrap_err().0, "55P03");
+    assert_eq!(run(app, &format!("SELECT atone_rollback('{xid}')")).await, "rolled_back");
+}
+
 /// Runs DDL on `t` that has passed the lock queue and waits for a reader in the database. `write` starts meanwhile.
 async fn beside_waiting_ddl(shop: &Shop, ddl: &str, write: impl Future<Output = ()>) {
     let (migrator, reader) = (&mut pooled(shop).await, &mut shop.direct().await);
