@@ -42,8 +42,8 @@ const MAX_UNRESERVED_PERCENT: u64 = 1;
 const MIN_SAMPLE: u64 = 100;
 
 /// The schedules of `faults` that have a needless lock error or wait, each with its cause. Any other such schedule fails the test.
-/// Version 0.4.0 has all but the last three.
-const KNOWN_NEEDLESS: [(Kind, u64); 9] = [
+/// Version 0.4.0 is known to have the first six.
+const KNOWN_NEEDLESS: [(Kind, u64); 11] = [
     // `INSERT IGNORE` checks the whole row that it has met, and so its commit closes a cycle.
     (Kind::Maria, 349),
     // The query for a write's keys locks rows in another order than the write, and InnoDB finds a deadlock.
@@ -61,6 +61,11 @@ const KNOWN_NEEDLESS: [(Kind, u64); 9] = [
     (Kind::Pg15, 957),
     // `INSERT IGNORE` checks the values of an index on an expression, and so its commit closes a cycle.
     (Kind::MySql, 349),
+    // The next two are races that go wrong often enough to fail every repetition of some runs.
+    // A waiting write reaches the new leader before the holder's proxy does, and so takes its row lock too early.
+    (Kind::Pg15, 24),
+    // `ON CONFLICT DO NOTHING` checks its conflicting row in a partial index, while the next writer of that row moves the value.
+    (Kind::Pg15, 971),
 ];
 
 /// Both releases of PostgreSQL get the same schedules.
