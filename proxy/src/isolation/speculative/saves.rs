@@ -9,8 +9,8 @@
 //! A read or an UPDATE whose condition the proxy cannot read counts as meeting every row of its tables.
 
 use super::{
-    examine::{ChangedRow, are_met, changed_rows, with_records},
-    reader::{Read, ReadStatement, Reader, SnapshotRule, StatementEvaluator},
+    examine::{ChangedRow, are_met, changed_rows, with_records, writers_met},
+    reader::{Read, ReadStatement, Reader, SnapshotRule, StatementEvaluator, Unexamined},
     table_uses::TableUses,
 };
 use crate::isolation::undecided::UndecidedRows;
@@ -115,8 +115,7 @@ impl<S: ReadStatement> RecentReads<S> {
         }
         let uses = reader.uses(update).await?;
         let TableUses::Known(uses) = &*uses else {
-            let writers = reads.into_iter().flat_map(|read| self.all_seen_by(undecided, read, update, xid));
-            return Ok(writers.collect());
+            return Box::pin(self.saved_by_opaque(undecided, reader, &reads, update, xid)).await;
         };
         let Some(saved) = &uses.saved else { return Ok(Vec::new()) };
         let row = saved.rows.only_row(&StatementEvaluator { reader, statement: update });
@@ -183,6 +182,32 @@ impl<S: ReadStatement> RecentReads<S> {
                     loaded.map(|suspect| SavedRead { writer: suspect.seen.branch.xid, read: read.clone() }),
                 );
             }
+        }
+        Ok(found)
+    }
+
+    /// Like [`Self::saved_by`], for an UPDATE that may write any row. It depends on each writer whose row one of `reads` has met.
+    async fn saved_by_opaque<R: Reader<Statement = S>>(
+        &self,
+        undecided: &UndecidedRows,
+        reader: &mut R,
+        reads: &[&Arc<Read<S>>],
+        update: &S,
+        xid: Option<Xid>,
+    ) -> Result<Vec<SavedRead<S>>, R::Stop> {
+        let mut found = Vec::new();
+        for read in reads {
+            let mut seen = self.all_seen_by(undecided, read, update, xid);
+            if seen.is_empty() {
+                continue;
+            }
+            match writers_met(undecided, reader, read).await {
+                Ok(met) => seen.retain(|saved| met.contains(&Some(saved.writer))),
+                // The rows cannot be compared, so all the writers count.
+                Err(Unexamined::NoLeader(_)) => {}
+                Err(Unexamined::Stop(stop)) => return Err(stop),
+            }
+            found.append(&mut seen);
         }
         Ok(found)
     }

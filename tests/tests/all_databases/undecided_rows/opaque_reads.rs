@@ -12,7 +12,7 @@ const TABLES: [&str; 7] = [
     "CREATE TABLE 中文 (id INT PRIMARY KEY, paid INT)",
     "CREATE TABLE other (id INT PRIMARY KEY, paid INT)",
     "CREATE TABLE report (total INT)",
-    "INSERT INTO sale VALUES (1, 0, 0)",
+    "INSERT INTO sale VALUES (1, 0, 0), (2, 0, 0)",
     "INSERT INTO 中文 VALUES (1, 0)",
     "INSERT INTO other VALUES (1, 0)",
 ];
@@ -94,6 +94,18 @@ pub async fn a_save_depends_on_an_opaque_autocommit_read(kind: Kind) {
             let case = format!("{}; {written}; commits: {commits}", read.escape_ascii());
             failures.record(case, same("the error, and whether it waited", ended, (error, waits)));
         }
+    }
+
+    // Only the UPDATE is opaque, and the read is known to have met no undecided row.
+    let script: [&[u8]; 2] = [
+        b"SELECT paid FROM sale WHERE id = 2",
+        b"UPDATE /*!40001 LOW_PRIORITY */ sale SET paid = 1 WHERE id = 2",
+    ];
+    if !kind.is_postgres() {
+        let holder = cluster.holding("UPDATE sale SET paid = paid + 1 WHERE id = 1").await;
+        let saver = async { Ok(first_error(&cluster, &script).await) };
+        let (error, _) = cluster.beside(holder, false, saver).await.unwrap();
+        failures.record("another row", same("the error", error, None));
     }
     failures.assert_none();
 }
