@@ -177,6 +177,28 @@ async fn hidden_functions_that_write_name_what_they_wrote() {
     }
 }
 
+/// A pool may send the next statement on another connection, as soon as the DDL has been answered.
+#[tokio::test]
+async fn a_new_view_that_writes_is_known_to_other_sessions_at_once() {
+    let function =
+        "CREATE FUNCTION unlink_all() RETURNS int LANGUAGE sql AS 'UPDATE c SET t_id = NULL; SELECT 1'";
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "refused_new_view", &format!("{TABLE}; {function}")).await;
+        let migrator = schema.app().await;
+        let mut raw = schema.raw(true).await.unwrap();
+        for round in 0..3 {
+            raw.begin_global().await.unwrap();
+            migrator
+                .batch_execute(&format!("CREATE VIEW unlinking{round} AS SELECT unlink_all()"))
+                .await
+                .unwrap();
+            let (state, _) = error_of(&mut raw, &format!("SELECT * FROM unlinking{round}")).await;
+            assert_eq!(state, "0A000", "{kind:?}, round {round}");
+            raw.roll_back_global().await.unwrap();
+        }
+    }
+}
+
 /// A COPY after a refused write does not start, so the client sends no rows.
 #[tokio::test]
 async fn a_copy_behind_a_refusal() {

@@ -116,6 +116,7 @@ impl Session {
             Scope::Local => {
                 is_isolated
                     || self.needs_lock_check(statements)
+                    || statements.iter().any(|one| one.plan.definition.may_create_side_effects)
                     || statements.iter().any(|one| needs_interception(&self.link, &self.txn, one))
             }
             Scope::Unchecked

@@ -164,6 +164,8 @@ impl Session {
         if txn.reads.log.has_unreported() {
             Box::pin(report_reads(link, txn)).await?;
         }
+        // Once the client has this reply, another connection of its pool may use what its DDL has created.
+        txn.targets.refresh_catalog(&link.resource).await;
         build::ready(&mut link.reply.bytes, link.block.status());
         link.flush_reply().await
     }

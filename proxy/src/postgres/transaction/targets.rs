@@ -258,7 +258,7 @@ impl Targets {
         }
     }
 
-    /// Reloads the side effects after this session's DDL, so that its next statement sees them.
+    /// Reloads the side effects after this session's DDL, so that later statements need not wait for the next periodic load.
     pub async fn refresh_catalog(&mut self, resource: &Resource) {
         if std::mem::take(&mut self.stale_catalog) {
             Box::pin(resource.backend.refresh_side_effects()).await;

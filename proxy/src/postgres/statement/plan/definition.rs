@@ -13,6 +13,9 @@ use atone_undo_log::{
 pub struct Definition {
     /// The statement is a CREATE, ALTER or DROP.
     pub may_define: bool,
+    /// The statement may create an object through which a read can write or lock, such as a view. The proxy must know that object
+    /// before the client gets the reply, so the statement is not relayed.
+    pub may_create_side_effects: bool,
     /// The statement may truncate, drop or alter tables, after which an undo might not find its rows.
     pub takes_tables: bool,
     /// The statement creates something that references other tables.
@@ -40,6 +43,13 @@ pub struct TableDdl {
     pub is_concurrent: bool,
 }
 
+/// Whether the text has the keyword of a kind of object that runs code within a read.
+fn names_object_with_code(text: &[u8]) -> bool {
+    const KINDS: [&str; 4] = ["VIEW", "FUNCTION", "OPERATOR", "POLICY"];
+    let mut words = text.split(u8::is_ascii_whitespace);
+    words.any(|word| KINDS.iter().any(|kind| word.eq_ignore_ascii_case(kind.as_bytes())))
+}
+
 impl Definition {
     pub(super) fn of(sql: &str, class: &Class) -> Self {
         let text = sql.as_bytes();
@@ -56,6 +66,7 @@ impl Definition {
         let fences = fences_needed(text);
         Self {
             may_define: starts_with(text, "CREATE ALTER DROP"),
+            may_create_side_effects: starts_with(text, "CREATE") && names_object_with_code(text),
             takes_tables: takes_tables(sql),
             adds_reference: starts_with(text, "CREATE") && mentions(text, b"REFERENCES"),
             session_object: session_object(text),
