@@ -1,8 +1,8 @@
 //! The reservations of a session's local transaction: its places in the leader's queue for keys.
 //!
 //! A statement reserves the keys that it is expected to lock, and waits for them without their row locks. Afterwards
-//! the keys that it did lock take their place. Only a key that another session wants is awaited at the leader. Without a
-//! leader nothing is awaited, and the check after the statement decides.
+//! the keys that it did lock take their place. Only a key that another session may want is awaited at the leader. That
+//! wait outlasts an election. In a longer outage the statement runs, and the check after it decides.
 
 use super::{
     closure::{BRIEF_CLOSURE, Closure, OPTIONAL_WAIT, Users},
@@ -35,6 +35,7 @@ pub struct Reservations {
     coordinator: Client,
     view: DatabaseView,
     monitor: Arc<DeadlockMonitor>,
+    backend: Arc<Backend>,
     resource: Arc<str>,
     counters: DeclaredCounters,
     session: u64,
@@ -92,11 +93,17 @@ pub struct Queued {
 }
 
 impl Reservations {
-    pub fn new(coordinator: Client, monitor: Arc<DeadlockMonitor>, backend: &Backend, session: u64) -> Self {
+    pub fn new(
+        coordinator: Client,
+        monitor: Arc<DeadlockMonitor>,
+        backend: &Arc<Backend>,
+        session: u64,
+    ) -> Self {
         Self {
             view: coordinator.view(backend.name()),
             coordinator,
             monitor,
+            backend: Arc::clone(backend),
             resource: backend.name().into(),
             counters: backend.counters().clone(),
             session,
@@ -182,7 +189,10 @@ impl Reservations {
         self.expected.locks.extend(&parents);
         let request = Reserve { parents: parents.shared.into_vec(), ..self.request(xid, locks) };
         self.expected.tickets.push(request.ticket);
-        let reserving = if self.takes_first_rows {
+        let awaits_leader = self.view.may_lag_behind_peers() && Box::pin(self.needs_leader(&request)).await;
+        let reserving = if awaits_leader {
+            self.view.reserve_at_new_leader(request)
+        } else if self.takes_first_rows {
             self.view.reserve_first_rows(request)
         } else {
             self.view.reserve(request)
@@ -191,6 +201,16 @@ impl Reservations {
             Reserving::Contended(request) => Box::pin(self.queue(request)).await,
             Reserving::Held => Progress::Granted { waited: false },
         }
+    }
+
+    /// Whether the requesting transaction cannot commit without a leader. Other writes must not stall during an election.
+    async fn needs_leader(&self, request: &Reserve) -> bool {
+        if request.xid.is_some() {
+            return true;
+        }
+        // If the list cannot be read, any table may be in it.
+        let Ok(enlisted) = self.backend.enlisted_tables().await else { return true };
+        request.keys.iter().chain(&request.shared).any(|key| enlisted.contains(key.table()))
     }
 
     /// Takes a place in the leader's queue, and waits briefly.

@@ -28,6 +28,8 @@ pub struct View {
     /// Counts the times that leases were dropped. A grant counts only if none was dropped since its request.
     lease_epoch: u64,
     has_peers: bool,
+    /// The value of `has_peers` at the end of the last stream that had a complete snapshot.
+    had_peers: bool,
     clock: Moment,
     databases: BTreeMap<Arc<str>, Database>,
     /// Until the snapshot is complete: the databases as the last stream has left them. They give only marks and advice.
@@ -104,10 +106,17 @@ impl View {
 
     /// The stream has ended, and with it the lease. The view answers nothing until the next stream's snapshot is complete.
     pub fn end_stream(&mut self) {
-        let latest =
-            if matches!(self.stage, Stage::Synced(_)) { &mut self.databases } else { &mut self.previous };
+        let was_synced = matches!(self.stage, Stage::Synced(_));
+        let had_peers = if was_synced { self.has_peers } else { self.had_peers };
+        let latest = if was_synced { &mut self.databases } else { &mut self.previous };
         let previous = std::mem::take(latest);
-        *self = Self { lease_epoch: self.lease_epoch + 1, clock: self.clock, previous, ..Self::default() };
+        *self = Self {
+            lease_epoch: self.lease_epoch + 1,
+            clock: self.clock,
+            previous,
+            had_peers,
+            ..Self::default()
+        };
     }
 
     /// Gives up the lease, and any that has been requested so far.
@@ -146,6 +155,11 @@ impl View {
     /// Whether another proxy serves one of these databases.
     pub fn has_peers(&self) -> bool {
         self.has_peers
+    }
+
+    /// Whether another proxy served one of these databases when the previous stream ended.
+    pub fn had_peers(&self) -> bool {
+        self.had_peers
     }
 
     /// What the view has of one database, whether or not that is current. `None`: there is no complete snapshot.

@@ -61,6 +61,46 @@ async fn an_outage_stops_only_the_writes_that_need_the_coordinator() {
     assert_eq!(coordinator.api().rollback(&xid).unwrap().1["status"], "rolled_back");
 }
 
+/// With a second proxy, a write to an enlisted table waits for the next leader before it takes a row lock. Other writes go on.
+#[tokio::test]
+async fn with_two_proxies_only_writes_to_enlisted_tables_wait_for_an_election() {
+    for kind in KINDS {
+        let database = Database::lease(kind).unwrap();
+        let mut admin = create_shop(&database).await;
+        let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
+        let start = || Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        let _other = start();
+        let mut proxy = start();
+        let mut visitor = app(kind, proxy.port(kind)).await;
+        let mut writer = app(kind, proxy.port(kind)).await;
+        run(
+            &mut visitor,
+            "CREATE TABLE visits (id INT PRIMARY KEY); CREATE TABLE sales (id INT PRIMARY KEY)",
+        )
+        .await;
+        let xid = coordinator.api().begin("order", 600_000).unwrap();
+        run(&mut writer, &format!("INSERT INTO sales VALUES (1) /*atone_xid='{xid}'*/; BEGIN")).await;
+
+        coordinator.kill9();
+        until_logged(&mut proxy, "no coordinator connection").await;
+        let mut sale = Box::pin(writer.query("INSERT INTO sales VALUES (2)"));
+        let visits = async {
+            for id in 0..10 {
+                run(&mut visitor, &format!("INSERT INTO visits VALUES ({id})")).await;
+            }
+        };
+        tokio::select! {
+            early = &mut sale => panic!("{kind:?}: the sale has ended before the visits: {early:?}"),
+            () = visits => {}
+        }
+        coordinator.restart().unwrap();
+        sale.await.unwrap();
+        run(&mut writer, "COMMIT").await;
+        assert_eq!(coordinator.api().rollback(&xid).unwrap().1["status"], "rolled_back");
+        assert_eq!(run(&mut admin, "SELECT sum(id) FROM shop.sales").await, "2");
+    }
+}
+
 #[tokio::test]
 async fn a_shutdown_lets_bound_sessions_finish_and_deletes_their_undo_records() {
     for kind in KINDS {

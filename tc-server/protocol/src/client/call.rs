@@ -109,6 +109,11 @@ impl Client {
         }
     }
 
+    /// Whether there is no stream, and the last one has ended so recently that an election can explain it.
+    pub(super) fn has_just_lost_leader(&self) -> bool {
+        !self.connected() && self.shared.disconnected_at().elapsed() < OUTAGE
+    }
+
     async fn fail_in_outage(&self) -> Result<(), CallError> {
         let outage = self.shared.disconnected_at().elapsed();
         if outage < OUTAGE {

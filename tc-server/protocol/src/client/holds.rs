@@ -34,8 +34,8 @@ const MAX_HOT_REQUEST: usize = 100;
 /// What speaks for asking the leader, besides the reservations of this proxy.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rivalry {
-    /// The view shows that another transaction has one of the keys. That is worth the wait for a leader.
-    pub is_wanted_elsewhere: bool,
+    /// The view shows that another transaction has one of the keys, or an election may hide that. This is worth the wait for a leader.
+    pub may_be_wanted_elsewhere: bool,
     /// The leader should be asked while there is one. Without one, the work goes on.
     pub prefers_leader: bool,
     /// Other proxies serve the database.
@@ -161,7 +161,7 @@ impl Client {
     /// Notes a reservation. If it needs a place in the leader's queue, the request is returned, and the caller must send it.
     pub(super) fn note_hold(&self, request: Reserve, rivalry: Rivalry) -> Option<Reserve> {
         let mut holds = self.holds();
-        let has_rival = rivalry.is_wanted_elsewhere || holds.is_contended(&request);
+        let has_rival = rivalry.may_be_wanted_elsewhere || holds.is_contended(&request);
         if has_rival && rivalry.has_peers {
             holds.note_hot(&request);
         }

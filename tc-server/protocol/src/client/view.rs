@@ -306,6 +306,16 @@ pub enum Reserving {
     Contended(Reserve),
 }
 
+/// The sessions of other proxies that may want a request's keys, although the view does not show them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnseenRivals {
+    Unlikely,
+    /// The workers of a queue, which all choose the same first rows.
+    OtherWorkers,
+    /// The sessions of a proxy that has reached the new leader first.
+    AtNewLeader,
+}
+
 impl DatabaseView {
     /// A mark from before any statement that starts after this call. `None` before the first stream.
     pub fn mark(&self) -> Option<UndoMark> {
@@ -380,26 +390,38 @@ impl DatabaseView {
 
     /// Reserves keys before their row locks are taken. [`Client::release`] must follow.
     pub fn reserve(&self, request: Reserve) -> Reserving {
-        self.reserve_unless_shared(request, false)
+        self.reserve_despite(request, UnseenRivals::Unlikely)
     }
 
     /// Like [`Self::reserve`], for the first rows of a queue. All workers choose those at the same moment, before a hold of
     /// one could reach the other proxies. So they count as contended if there are other proxies.
     pub fn reserve_first_rows(&self, request: Reserve) -> Reserving {
-        self.reserve_unless_shared(request, true)
+        self.reserve_despite(request, UnseenRivals::OtherWorkers)
     }
 
-    fn reserve_unless_shared(&self, request: Reserve, is_wanted_by_peers: bool) -> Reserving {
+    /// Whether other proxies may be locking keys at a new leader that this proxy has not reached yet.
+    pub fn may_lag_behind_peers(&self) -> bool {
+        self.client.has_just_lost_leader() && self.client.shared.view.state().view.had_peers()
+    }
+
+    /// Like [`Self::reserve`], but the keys count as contended, so the session waits for the new leader. See
+    /// [`Self::may_lag_behind_peers`].
+    pub fn reserve_at_new_leader(&self, request: Reserve) -> Reserving {
+        self.reserve_despite(request, UnseenRivals::AtNewLeader)
+    }
+
+    fn reserve_despite(&self, request: Reserve, unseen: UnseenRivals) -> Reserving {
         let mut state = self.client.shared.view.state();
         let has_peers = state.view.has_peers();
         let has_snapshot = state.view.database(&self.resource).is_some();
-        let is_wanted_elsewhere =
-            state.view.last_known(&self.resource).is_some_and(|known| known.is_contended(&request));
+        let may_be_wanted_elsewhere = unseen == UnseenRivals::AtNewLeader
+            || state.view.last_known(&self.resource).is_some_and(|known| known.is_contended(&request));
         drop(state);
 
         // Without a snapshot, only the leader knows. While DDL waits or runs, it must see every user of the tables.
-        let prefers_leader = !has_snapshot || has_peers && is_wanted_by_peers || !self.closed.is_empty();
-        match self.client.note_hold(request, Rivalry { is_wanted_elsewhere, prefers_leader, has_peers }) {
+        let prefers_leader =
+            !has_snapshot || has_peers && unseen == UnseenRivals::OtherWorkers || !self.closed.is_empty();
+        match self.client.note_hold(request, Rivalry { may_be_wanted_elsewhere, prefers_leader, has_peers }) {
             Some(request) => Reserving::Contended(request),
             None => {
                 if has_peers {

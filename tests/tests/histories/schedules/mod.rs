@@ -227,6 +227,21 @@ async fn a_claim_skips_undecided_jobs_through_an_election() {
     }
 }
 
+/// One proxy reaches the new leader first, and locks a row there. A write through the other proxy waits for that row without its
+/// row lock, so the rollback does not fail it.
+#[tokio::test]
+async fn a_proxy_that_finds_the_new_leader_late_waits_for_its_locks() {
+    /// Chance decides which proxy is first. Each round has new proxies, because a lease makes the first wait for the second.
+    const ROUNDS: usize = 6;
+    let _programs = crate::programs(Profile::Debug).await;
+    for _ in 0..ROUNDS {
+        let mut fixture = Fixture::start(Kind::Maria, Profile::Debug, 3).await.expect("the servers start");
+        let (trace, verdict) = oracle::check(&mut fixture, &generate::faults(Kind::Maria, 689)).await;
+        assert!(trace.events.iter().any(trace::Event::waited), "this seed has no wait any more:\n{trace}");
+        assert!(matches!(verdict, Verdict::Equal), "{}:\n{trace}", verdict.name());
+    }
+}
+
 /// With this bug, statements do not wait for the rows that an undecided change hides. A replay must differ.
 #[tokio::test]
 #[ignore = "full tier"]
