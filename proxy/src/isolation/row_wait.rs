@@ -21,7 +21,7 @@ use super::{
     reservations::{MAX_KEYS, Reservations},
     undecided::UndecidedRows,
 };
-use atone_protocol::{CallError, TxStatus, Xid, failpoint, undecided::Scope};
+use atone_protocol::{CallError, TxStatus, UndoMark, Xid, failpoint, undecided::Scope};
 use atone_undo_log::table::Intent;
 use std::{collections::BTreeSet, time::Duration};
 
@@ -162,6 +162,14 @@ impl RowWait<'_> {
         Ok(meets.unwrap_or(self.intent != Intent::Delete))
     }
 
+    /// Whether the statement has a limit, and a row that it has chosen was undone before its reservation. An undone insert hides
+    /// nothing, but the next row takes its place within the limit, and that row is not reserved.
+    async fn has_lost_first_rows(&self, reserved: &Locks, since: Option<UndoMark>) -> bool {
+        self.conditions.has_limit()
+            && !reserved.is_empty()
+            && self.undecided.was_undone_before_grant(self.xid, &row_keys(reserved), since).await
+    }
+
     /// Waits until the statement's rows are reserved, and none is hidden. Returns what must be checked once it has run.
     pub async fn run<W: Waiter>(self, waiter: &mut W) -> Result<Option<MissCheck>, W::Stop> {
         let rounds = if self.conditions.has_limit() { MAX_ROUNDS_WITH_LIMIT } else { MAX_ROUNDS };
@@ -202,7 +210,10 @@ impl RowWait<'_> {
                 waiter.reservations().supersede(position, &reserved, &locks);
                 reserved = locks.clone();
             }
-            if !self.is_nowait && waiter.reserve(locks, Wait::Visible).await? {
+            let must_choose_again = !self.is_nowait
+                && (waiter.reserve(locks, Wait::Visible).await?
+                    || self.has_lost_first_rows(&reserved, since).await);
+            if must_choose_again {
                 waiter.before_next_round(&BTreeSet::new()).await?;
                 if round < rounds {
                     continue;

@@ -9,7 +9,7 @@ use crate::{
     phase_two::{Signer, SigningKey},
 };
 use atone_protocol::{
-    BranchId, CallError, Client, UndoMark, Xid,
+    BranchId, CallError, Client, LockKey, UndoMark, Xid,
     client::DatabaseView,
     undecided::{ListUndecided, Scope, Undecided, UndecidedBranch},
     view::Database,
@@ -153,6 +153,20 @@ impl UndecidedRows {
     pub async fn catch_up(&self) {
         // Without a leader the view stays behind, and the check after the statement fails.
         let _ = Box::pin(self.view.read_confirmed(|_| ())).await;
+    }
+
+    /// Whether a write of one of these keys, which `xid` has just reserved, seems to have been undone after the mark. That is only advice.
+    pub(super) async fn was_undone_before_grant(
+        &self,
+        xid: Option<Xid>,
+        keys: &[LockKey],
+        since: Option<UndoMark>,
+    ) -> bool {
+        // A writer that the view still shows has probably ended, and only the missing event says how.
+        if self.can_list() && self.view.peek(|view| view.has_writers(keys, xid)) == Some(true) {
+            self.catch_up().await;
+        }
+        self.view.peek(|view| view.has_undone(since, keys, &[])).unwrap_or(false)
     }
 
     /// Whether the database itself shows that none of these tables can have a global lock. `None` stands for all tables.

@@ -394,6 +394,11 @@ impl Database {
         self.locks.conflicting(key, mode).any(|(holder, _)| Some(holder) != xid)
     }
 
+    /// Whether a transaction other than `xid` holds one of these keys exclusively.
+    pub fn has_writers(&self, keys: &[LockKey], xid: Option<Xid>) -> bool {
+        keys.iter().any(|key| self.is_locked(key, Mode::Shared, xid))
+    }
+
     /// Whether a transaction other than `xid` has any key in this table.
     pub fn has_holders(&self, table: &str, xid: Option<Xid>) -> bool {
         self.holders_in(table, xid).next().is_some()

@@ -1,7 +1,7 @@
 //! A statement that waits for its rows keeps its turn, whatever happens between its steps. Each case is a later statement of
 //! its transaction, which cannot run again.
 
-use crate::shop::{Shop, pooled, run};
+use crate::shop::{Shop, kinds, pooled, run};
 use atone_tests::servers::Kind;
 use atone_tests::session::Session;
 use atone_tests::wait::until;
@@ -42,6 +42,38 @@ async fn a_read_with_a_limit_waits_for_the_row_that_an_undo_is_restoring() {
     };
     let (read, status) = tokio::join!(run(&mut reader, OLDEST), undo);
     assert_eq!((&*read, &*status), ("1", "rolled_back"));
+}
+
+/// The first job is gone when the read reserves it, so there is no wait that would make the read choose again.
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn a_read_with_a_limit_chooses_again_if_its_row_is_undone_before_the_reservation() {
+    for kind in kinds() {
+        let mut shop = Shop::start(kind).await;
+        shop.proxy.restart_with_hold_at("proxy.after_read_keys").unwrap();
+        // The read finds a committed row behind the jobs, and then nothing.
+        for (earlier_reads, expected) in ["1", ""].into_iter().enumerate() {
+            let mut producer = pooled(&shop).await;
+            let mut reader = pooled(&shop).await;
+            let first_job = begin(&mut producer, "INSERT INTO t (id) VALUES (-1)").await;
+            run(&mut producer, "COMMIT").await;
+            begin(&mut reader, "INSERT INTO t (id) VALUES (99)").await;
+            shop.proxy.hold();
+            let replace_job = async {
+                shop.proxy.await_held(earlier_reads + 1).await;
+                run(&mut producer, &format!("SELECT atone_rollback('{first_job}')")).await;
+                let second_job = begin(&mut producer, "INSERT INTO t (id) VALUES (0)").await;
+                run(&mut producer, "COMMIT").await;
+                shop.proxy.release();
+                shop.proxy.coordinator_api().await_waiters(&second_job, 1).await;
+                run(&mut producer, &format!("SELECT atone_rollback('{second_job}')")).await
+            };
+            let (read, status) = tokio::join!(run(&mut reader, OLDEST), replace_job);
+            assert_eq!((&*read, &*status), (expected, "rolled_back"), "{kind:?}");
+            run(&mut reader, "ROLLBACK").await;
+            run(&mut shop.direct().await, "DELETE FROM t").await;
+        }
+    }
 }
 
 #[tokio::test]
