@@ -13,6 +13,9 @@ use tokio::net::TcpStream;
 const HANDSHAKES: usize = 16;
 
 /// Sockets that send these bytes and then nothing.
+///
+/// The proxy serves its newest waiter first, but does not read the sockets of a burst in order. So this returns only when it has read
+/// them all, and the next client is really the newest.
 async fn stalled(port: u16, count: usize, bytes: &[u8]) -> Vec<TcpStream> {
     let mut sockets = Vec::new();
     for _ in 0..count {
@@ -20,7 +23,23 @@ async fn stalled(port: u16, count: usize, bytes: &[u8]) -> Vec<TcpStream> {
         socket.write_all(bytes).await.unwrap();
         sockets.push(socket);
     }
+    wait::until("the proxy has read all sockets", async || match unread_sockets(port) {
+        0 => Ok(()),
+        unread => Err(unread),
+    })
+    .await;
     sockets
+}
+
+/// The number of sockets on this local port with a receive queue: unread bytes, or for the listener, connections to accept.
+fn unread_sockets(port: u16) -> usize {
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let port = format!(":{port:04X}");
+    let is_unread = |line: &&str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, local, _, _, queues, ..] => local.ends_with(&port) && !queues.ends_with(":00000000"),
+        _ => panic!("unexpected line: {line}"),
+    };
+    table.lines().filter(is_unread).count()
 }
 
 #[tokio::test]
