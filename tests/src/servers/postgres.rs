@@ -49,7 +49,19 @@ pub(super) fn spawn(launch: &Launch) -> Result<Process> {
     }
     let mut process = Process::start("postgres", &mut command, &launch.dir.join("log"))?;
     process.until("ready", || requests_authentication(launch.port))?;
+    free_segment_at_exit(&launch.data())?;
     Ok(process)
+}
+
+/// Marks a running server's System V memory segment, so that Linux frees it with the server's last process. Otherwise each killed
+/// server leaves one behind, and at `kernel.shmmni` segments no PostgreSQL on the machine can start.
+fn free_segment_at_exit(data: &Path) -> Result<()> {
+    let path = data.join("postmaster.pid");
+    let text = fs::read_to_string(&path).or_fail(path.display())?;
+    // The seventh line has the segment's key and id.
+    let id = text.lines().nth(6).and_then(|line| line.split_whitespace().nth(1));
+    let id = id.ok_or_else(|| Failure::new(format!("{} names no memory segment", path.display())))?;
+    run(Command::new("ipcrm").args(["-m", id])).map(drop)
 }
 
 /// Creates a data directory with the tests' accounts, the database and a certificate.
@@ -130,4 +142,24 @@ pub(super) fn hand_over(path: &Path) -> Result<()> {
         return Ok(());
     }
     std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY)).or_fail(path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::servers::{Database, Kind};
+    use crate::wait;
+
+    #[tokio::test]
+    async fn a_killed_server_leaves_no_memory_segment() {
+        let mut server = Database::start(Kind::Pg15).unwrap();
+        let pid_file = std::fs::read_to_string(server.dir().join("data/postmaster.pid")).unwrap();
+        let id = pid_file.lines().nth(6).unwrap().split_whitespace().nth(1);
+        let exists = || {
+            let segments = std::fs::read_to_string("/proc/sysvipc/shm").unwrap();
+            segments.lines().any(|line| line.split_whitespace().nth(1) == id)
+        };
+        assert!(exists());
+        server.kill9();
+        wait::until("the segment is freed", async || if exists() { Err("it exists") } else { Ok(()) }).await;
+    }
 }
