@@ -155,14 +155,16 @@ impl UndecidedRows {
         let _ = Box::pin(self.view.read_confirmed(|_| ())).await;
     }
 
-    /// Whether a write of one of these keys, which `xid` has just reserved, seems to have been undone after the mark. That is only advice.
+    /// Whether a write of one of these keys, which `xid` has just reserved, seems to have been undone after the mark `since`.
+    /// A wrong `false` is safe: the check after the statement still finds any global lock on the rows that it took.
     pub(super) async fn was_undone_before_grant(
         &self,
         xid: Option<Xid>,
         keys: &[LockKey],
         since: Option<UndoMark>,
     ) -> bool {
-        // A writer that the view still shows has probably ended, and only the missing event says how.
+        // The leader's grant can arrive before the view learns that the previous writer has ended. Wait for that news, which
+        // tells a commit from an undo.
         if self.can_list() && self.view.peek(|view| view.has_writers(keys, xid)) == Some(true) {
             self.catch_up().await;
         }
