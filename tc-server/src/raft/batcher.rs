@@ -8,6 +8,7 @@ use super::node::leadership_lost;
 use crate::clock::Clock;
 use crate::metrics::NodeMetrics;
 use crate::state::{Command, Effects, Entry, Reply, SeataReport};
+use atone_protocol::failpoint;
 use openraft::Raft;
 use openraft::error::{ClientWriteError, RaftError};
 use std::sync::Arc;
@@ -166,6 +167,7 @@ impl Batcher {
             previous_size = batch.iter().filter(|proposal| proposal.due.is_none()).count();
             let proposal_gate = Arc::clone(&self.proposal_gate);
             let Ok(_permit) = proposal_gate.acquire().await else { return };
+            failpoint::reach("tc.before_log_write").await;
             self.write(batch).await;
         }
     }

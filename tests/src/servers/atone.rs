@@ -107,6 +107,30 @@ macro_rules! common {
                 self.0.restart(failpoints)
             }
 
+            /// Restarts it with a failpoint that holds tasks between [`Self::hold`] and [`Self::release`].
+            pub fn restart_with_hold_at(&mut self, failpoint: &str) -> Result<()> {
+                self.restart_with(&format!("{failpoint}=hold:{}", self.0.dir.join("hold").display()))
+            }
+
+            /// Holds the tasks that reach the failpoint from now on.
+            pub fn hold(&self) {
+                std::fs::write(self.0.dir.join("hold"), "").expect("a writable directory");
+            }
+
+            /// Waits until this many tasks have been held.
+            pub async fn await_held(&mut self, tasks: usize) {
+                crate::wait::until("the tasks are held", async || {
+                    let held = self.log().matches(": held").count();
+                    if held >= tasks { Ok(()) } else { Err(held) }
+                })
+                .await;
+            }
+
+            /// Lets the held tasks go on.
+            pub fn release(&self) {
+                std::fs::remove_file(self.0.dir.join("hold")).expect("tasks are held");
+            }
+
             /// Waits until it exits by itself, as it does at a failpoint.
             pub fn wait_for_end(&mut self) -> Result<std::process::ExitStatus> {
                 self.0.process()?.wait_for_end()
@@ -409,30 +433,6 @@ impl Proxy {
     pub fn reset_peak_memory(&mut self) -> Result<usize> {
         std::fs::write(format!("/proc/{}/clear_refs", self.pid()?), "5").or_fail("clear_refs")?;
         self.peak_memory()
-    }
-
-    /// Restarts it with a failpoint that holds tasks between [`Self::hold`] and [`Self::release`].
-    pub fn restart_with_hold_at(&mut self, failpoint: &str) -> Result<()> {
-        self.restart_with(&format!("{failpoint}=hold:{}", self.0.dir.join("hold").display()))
-    }
-
-    /// Holds the tasks that reach the failpoint from now on.
-    pub fn hold(&self) {
-        std::fs::write(self.0.dir.join("hold"), "").expect("a writable directory");
-    }
-
-    /// Waits until this many tasks have been held.
-    pub async fn await_held(&mut self, tasks: usize) {
-        crate::wait::until("the tasks are held", async || {
-            let held = self.log().matches(": held").count();
-            if held >= tasks { Ok(()) } else { Err(held) }
-        })
-        .await;
-    }
-
-    /// Lets the held tasks go on.
-    pub fn release(&self) {
-        std::fs::remove_file(self.0.dir.join("hold")).expect("tasks are held");
     }
 
     /// Its configuration file.

@@ -72,3 +72,41 @@ async fn a_transfer_is_whole_or_absent() {
         }
     }
 }
+
+/// A begin is answered before it is logged, so it is lost if the proxy and the coordinator both crash in between.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_whose_begin_was_lost_can_neither_write_nor_commit() {
+    let databases = Database::each(KINDS, Database::lease).unwrap();
+    let mut direct = [create_account(&databases[0]).await, create_account(&databases[1]).await];
+    let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
+    coordinator.restart_with_hold_at("tc.before_log_write").unwrap();
+    let mut proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &databases.each_ref()).unwrap();
+    let open = async |proxy: &Proxy, kind| Session::open(kind, proxy.port(kind), "shop").await.unwrap();
+    let begin = Form::Tags.begin("transfer", 600_000);
+
+    // Begin one transaction on each database while the log is held.
+    let mut sessions = [open(&proxy, KINDS[0]).await, open(&proxy, KINDS[1]).await];
+    wait::until("the proxy is connected", async || sessions[0].query(&begin).await).await;
+    coordinator.hold();
+    let mut xids = Vec::new();
+    for session in &mut sessions {
+        xids.push(session.query(&begin).await.unwrap().concat().concat());
+    }
+    proxy.kill9();
+    coordinator.restart().unwrap();
+    proxy.restart().unwrap();
+
+    // The application goes on with its xid, as it would on another connection of its pool.
+    for ((kind, xid), direct) in KINDS.into_iter().zip(&xids).zip(&mut direct) {
+        let mut session = open(&proxy, kind).await;
+        wait::until("the proxy is connected", async || session.query(&begin).await).await;
+        assert_eq!(coordinator.api().transaction(xid).unwrap().0, 404, "{kind:?}");
+        let update = tagged("UPDATE account SET balance = 7 WHERE id = 1", xid);
+        for statement in [update, Form::Tags.decide(true, xid)] {
+            let (code, message) = session.query(&statement).await.expect_err(&statement);
+            assert_eq!(code, if kind.is_postgres() { "25006" } else { "1792" }, "{statement}: {message}");
+        }
+        assert_eq!(direct.query("SELECT balance FROM account").await.unwrap().concat(), ["0"], "{kind:?}");
+    }
+    assert!(coordinator.api().locks("limit=10").unwrap().is_empty());
+}

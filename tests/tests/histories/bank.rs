@@ -106,7 +106,7 @@ impl Client {
         let reported = self.pair.end(self.random.random_range(0..2), commits).await.ok();
         let moves = std::mem::take(&mut self.moves);
         let transfer = Transfer { name: format!("global-{xid}"), moves, outcome: Outcome::Unknown };
-        (transfer, Some(ClientView { xid, reported }))
+        (transfer, Some(ClientView { xid, reported, may_be_unlogged: false }))
     }
 
     async fn between(&mut self, from: usize, to: usize) -> Result<(), Stopped> {

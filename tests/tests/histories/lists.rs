@@ -128,6 +128,7 @@ impl Client {
             Err(stopped) => return (None, Some(stopped)),
         };
         let mut stopped = None;
+        let mut has_committed_branch = false;
         for _ in 0..steps.random.random_range(2..=3) {
             let side = steps.random.random_range(0..2);
             stopped = match steps.random.random_bool(0.5) {
@@ -137,6 +138,7 @@ impl Client {
             if stopped.is_some() {
                 break;
             }
+            has_committed_branch = steps.ops.iter().any(|op| matches!(op, Op::Append(..)));
             let pause = steps.random.random_range(0..steps.shape.pause);
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
@@ -148,8 +150,9 @@ impl Client {
                 Err(why) => stopped = Some(why),
             }
         }
+        let may_be_unlogged = stopped == Some(Stopped::Lost) && !has_committed_branch;
         let transaction = self.transaction(format!("global-{xid}"), Outcome::Unknown);
-        (Some(Done { transaction, global: Some(ClientView { xid, reported }) }), stopped)
+        (Some(Done { transaction, global: Some(ClientView { xid, reported, may_be_unlogged }) }), stopped)
     }
 
     async fn local_block(&mut self, name: String) -> (Option<Done>, Option<Stopped>) {

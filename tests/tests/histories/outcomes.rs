@@ -9,17 +9,22 @@ use atone_tests::wait;
 pub struct ClientView {
     pub xid: String,
     pub reported: Option<String>,
+    /// A crash may have lost its begin, which is answered before it is logged (docs/protocol.md, "Begin"). That is
+    /// impossible once the client has seen a branch commit or an outcome, because both follow the begin in the log.
+    pub may_be_unlogged: bool,
 }
 
 /// Waits until it is committed, rolled back or blocked.
 pub async fn outcome(fixture: &Fixture, transaction: &ClientView) -> Outcome {
-    let ClientView { xid, reported } = transaction;
+    let ClientView { xid, reported, may_be_unlogged } = transaction;
     let api = fixture.api();
     let outcome = wait::until(&format!("{xid} has ended"), async || {
         let (code, body) = api.transaction(xid).map_err(|error| error.to_string())?;
         match (code, body["status"].as_str()) {
             (200, Some("committed")) => Ok(Outcome::Committed),
             (200, Some("rolled_back")) => Ok(Outcome::RolledBack),
+            // As for any rollback, the checker then requires that none of its writes remains.
+            (404, _) if *may_be_unlogged => Ok(Outcome::RolledBack),
             (200, Some("blocked")) => {
                 let reasons = body["branches"]
                     .as_array()
