@@ -9,8 +9,8 @@ use atone_tests::wait;
 pub struct ClientView {
     pub xid: String,
     pub reported: Option<String>,
-    /// A crash may have lost its begin, which is answered before it is logged (docs/protocol.md, "Begin"). That is
-    /// impossible once the client has seen a branch commit or an outcome, because both follow the begin in the log.
+    /// Whether a crash may have lost the transaction. The coordinator answers a begin before it logs it (docs/protocol.md,
+    /// "Begin"). False once the client has seen a branch commit or an outcome, because both follow the begin in the log.
     pub may_be_unlogged: bool,
 }
 
