@@ -80,6 +80,13 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
              exclude_sequence_tables = false turns that off"
         ));
     }
+    for table in &coverage.possible_sequence_tables {
+        lines.push(format!(
+            "note  database '{name}': {table} looks like a sequence table, and a rollback undoes its changes. If the application \
+             keeps blocks of its ids in memory, add it to exclude_tables. If it holds numbers without gaps, such as those of \
+             invoices, leave it"
+        ));
+    }
     for SuggestedColumn { table, column } in &coverage.suggested_version_columns {
         lines.push(format!(
             "note  database '{name}': if optimistic locks compare {table}.{column}, declare it as a [[database.version_column]]. \

@@ -44,8 +44,10 @@ pub struct Coverage {
     /// PostgreSQL: those scans.
     pub scans: Vec<Scan>,
     pub invalid_counters: Vec<InvalidCounter>,
-    /// MySQL: Hibernate's sequence tables, which are excluded without being listed.
+    /// Hibernate's sequence tables, which are excluded without being listed.
     pub sequence_tables: Vec<String>,
+    /// PostgreSQL: protected tables that have the form of those.
+    pub possible_sequence_tables: Vec<String>,
     /// The declared version columns that cannot be used.
     pub invalid_version_columns: Vec<InvalidCounter>,
     /// The columns that optimistic locks probably compare, and that are not declared.
@@ -131,8 +133,11 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
     let names = || catalog.by_name.keys();
     let is_unknown = |listed: &&str| !names().any(|name| WriteRules::names(listed, name));
     let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
-    let is_sequence_table =
-        |name: &str| rules.excludes_sequence_tables && catalog.by_name[name].is_sequence_table();
+    let is_listed = |name: &str| rules.excludes(name) && !rules.excludes_as_sequence_table(name);
+    let is_sequence_table = |name: &str| {
+        rules.excludes_as_sequence_table(name)
+            || rules.excludes_sequence_tables && catalog.by_name[name].is_sequence_table()
+    };
     let scans =
         Vec::from_iter(catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.scans(entry)));
     let scanned = BTreeSet::from_iter(scans.iter().map(|scan| scan.written_by.clone()));
@@ -142,8 +147,15 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
         scans,
         invalid_counters: catalog.invalid_counters(),
         sequence_tables: names()
-            .filter(|name| is_sequence_table(name) && !rules.excludes(name))
+            .filter(|name| is_sequence_table(name) && !is_listed(name))
             .map(|name| (*name).to_owned())
+            .collect(),
+        possible_sequence_tables: catalog
+            .by_name
+            .values()
+            .filter(|entry| account.dialect == Dialect::Postgres && entry.looks_like_sequence_table())
+            .filter(|entry| !rules.excludes(&entry.name) && Suggestion::of(&entry.name).is_none())
+            .map(|entry| entry.name.clone())
             .collect(),
         invalid_version_columns: catalog.invalid_version_columns(),
         suggested_version_columns: catalog
@@ -152,7 +164,7 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
             .flat_map(|entry| catalog.suggested_version_columns(entry))
             .collect(),
         gaps: catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.gaps(entry)).collect(),
-        excluded: names().filter(|name| rules.excludes(name)).map(|name| (*name).to_owned()).collect(),
+        excluded: names().filter(|name| is_listed(name)).map(|name| (*name).to_owned()).collect(),
         suggested_excluded: names()
             .filter(|name| !rules.excludes(name) && !is_sequence_table(name))
             .filter_map(|name| Suggestion::of(name))

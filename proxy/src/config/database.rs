@@ -59,7 +59,7 @@ pub struct Database {
     /// Tables that are never locked or undone.
     #[serde(default)]
     exclude_tables: Vec<String>,
-    /// MySQL: whether Hibernate's sequence tables are excluded without being listed. They are by default.
+    /// Whether Hibernate's sequence tables are excluded without being listed. They are by default.
     exclude_sequence_tables: Option<bool>,
     /// Whether a statement fails if it may miss a prepared XA branch of its own global transaction. It does by default.
     check_own_writes: Option<bool>,
@@ -377,6 +377,9 @@ impl Database {
             excluded: self.exclude_tables.clone(),
             checks_own_writes: self.check_own_writes != Some(false),
             excludes_sequence_tables: self.exclude_sequence_tables != Some(false),
+            // An invalid URL is reported when the configuration is checked.
+            is_postgres: Url::parse(&self.url, &environment)
+                .is_ok_and(|url| url.dialect == Dialect::Postgres),
             isolation: self.isolation,
             counters: self.counters.clone(),
             version_columns: self.version_columns.clone(),

@@ -18,6 +18,8 @@ pub struct WriteRules {
     pub(super) excluded: Vec<String>,
     /// `exclude_sequence_tables`.
     pub excludes_sequence_tables: bool,
+    /// Whether the database is PostgreSQL, where `exclude_sequence_tables` goes by a table's name.
+    pub(super) is_postgres: bool,
     /// `check_own_writes`.
     pub checks_own_writes: bool,
     /// The default isolation of plain reads.
@@ -122,6 +124,13 @@ impl WriteRules {
     pub fn excludes(&self, table: &str) -> bool {
         matches!(table, "atone.outbox" | "atone.barrier")
             || !table.starts_with("atone.") && self.excluded.iter().any(|listed| Self::names(listed, table))
+            || self.excludes_as_sequence_table(table)
+    }
+
+    /// PostgreSQL: whether `exclude_sequence_tables` covers `schema.table`. Hibernate has real sequences there, so another table of
+    /// the same form may well hold numbers that must have no gaps.
+    pub fn excludes_as_sequence_table(&self, table: &str) -> bool {
+        self.is_postgres && self.excludes_sequence_tables && Self::names("hibernate_sequences", table)
     }
 
     /// Whether a listed table means `schema.table`.

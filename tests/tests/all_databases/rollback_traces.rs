@@ -89,6 +89,38 @@ async fn a_block_of_hibernates_ids_stays_taken() {
 
 #[tokio::test]
 #[ignore = "extended tier"]
+async fn postgres_excludes_only_hibernates_own_table() {
+    const NEXT: &str = "SELECT h.next_val, i.next_val FROM hibernate_sequences h, invoice_numbers i";
+    let mut shop = Shop::start(Kind::Pg15).await;
+    let tables = ["hibernate_sequences", "invoice_numbers"];
+    for table in tables {
+        let create = format!(
+            "CREATE TABLE {table} (sequence_name TEXT PRIMARY KEY, next_val BIGINT); INSERT INTO {table} VALUES ('sale', 1)"
+        );
+        run(&mut shop.direct().await, &create).await;
+    }
+    for (setting, is_excluded) in [("", true), ("exclude_sequence_tables = false", false)] {
+        shop.restart_with(setting);
+        let (_, report) = check(&shop);
+        assert_eq!(
+            report.contains("hibernate_sequences hands out Hibernate's blocks"),
+            is_excluded,
+            "{report}"
+        );
+        assert!(report.contains("invoice_numbers looks like a sequence table"), "{report}");
+        let app = &mut pooled(&shop).await;
+        for table in tables {
+            let raise = format!("UPDATE {table} SET next_val = next_val + 50");
+            let take = format!("BEGIN; SELECT next_val FROM {table} FOR UPDATE; {raise}; COMMIT; {raise}");
+            let xid = undecided(app, &take).await;
+            roll_back(app, &xid).await;
+        }
+        assert_eq!(run(app, NEXT).await, "101 1", "{setting}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
 async fn the_configuration_chooses_the_default_isolation() {
     for kind in kinds() {
         let mut shop = Shop::start(kind).await;

@@ -182,19 +182,29 @@ impl Entry {
         }
     }
 
-    /// MySQL: whether it has the form of a table from which Hibernate takes blocks of ids. That is the one column `next_val`, as in
+    /// Whether it has the form of a table from which Hibernate takes blocks of ids. That is the one column `next_val`, as in
     /// `Sale_SEQ` and `hibernate_sequence`, or that and `sequence_name`, as in `hibernate_sequences`.
-    pub fn is_sequence_table(&self) -> bool {
+    pub fn looks_like_sequence_table(&self) -> bool {
         let Ok(table) = &self.table else { return false };
         let is_named = |column: &String| {
             ["next_val", "sequence_name"].iter().any(|name| column.eq_ignore_ascii_case(name))
         };
-        let has_number =
-            table.column("next_val").is_some_and(|at| table.columns[at].kind == ColumnKind::Number);
-        has_number
+        let is_number = |kind: &ColumnKind| {
+            if let ColumnKind::Postgres(name) = kind {
+                return matches!(
+                    name.strip_prefix("pg_catalog."),
+                    Some("int2" | "int4" | "int8" | "numeric")
+                );
+            }
+            *kind == ColumnKind::Number
+        };
+        table.column("next_val").is_some_and(|at| is_number(&table.columns[at].kind))
             && table.insert_order.iter().all(is_named)
-            && self.triggers.is_empty()
-            && self.postgres.layout.is_none()
+    }
+
+    /// MySQL: whether `exclude_sequence_tables` covers it.
+    pub fn is_sequence_table(&self) -> bool {
+        self.looks_like_sequence_table() && self.triggers.is_empty() && self.postgres.layout.is_none()
     }
 
     /// The tables that reference it, as lock keys name them.
