@@ -42,6 +42,7 @@ mod wire;
 mod write_counts;
 
 pub use app::{
-    check::run as check_tables, doctor::run as doctor, init::run as init, recovery::run as recover, run,
+    check::print_sql as print_trigger_sql, check::run as check_tables, doctor::run as doctor,
+    init::run as init, recovery::run as recover, run,
 };
 pub use config::{Config, Flags};

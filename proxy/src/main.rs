@@ -30,6 +30,9 @@ struct Arguments {
     /// Print that list as JSON.
     #[arg(long, requires = "check_tables")]
     json: bool,
+    /// In place of that list, print the statements that make refused MySQL triggers skip the undo. They are not run.
+    #[arg(long, requires = "check_tables", conflicts_with = "json")]
+    sql: bool,
     /// Write a configuration file for each --database, print the grants that their accounts lack, then exit.
     #[arg(long, value_name = "FILE", requires = "database",
         conflicts_with_all = ["check", "check_tables", "http", "coordinator_http", "data_dir"])]
@@ -78,6 +81,13 @@ async fn run() -> ExitCode {
         arguments.config.as_deref().map_or_else(|| arguments.flags.config(), atone_proxy::Config::load);
     if arguments.check {
         return if atone_proxy::doctor(config).await { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    }
+    if arguments.sql {
+        let Err(error) = Box::pin(atone_proxy::print_trigger_sql(config)).await else {
+            return ExitCode::SUCCESS;
+        };
+        eprintln!("atone-proxy: {error}");
+        return ExitCode::FAILURE;
     }
     if arguments.check_tables {
         return if atone_proxy::check_tables(config, arguments.json).await {

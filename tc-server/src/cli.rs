@@ -93,6 +93,9 @@ enum Work {
         /// The proxy's configuration file.
         #[arg(long, value_name = "FILE")]
         config: std::path::PathBuf,
+        /// In place of the list, print the statements that make refused MySQL triggers skip the undo. They are not run.
+        #[arg(long)]
+        sql: bool,
     },
     #[command(flatten)]
     Recovery(recovery::Recovery),
@@ -377,7 +380,7 @@ pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
         Work::Certs(command) => Ok(certs::run(command)?.into()),
         Work::Token(command) => Ok(token::run(command)?.into()),
         Work::Init { databases, schemas, config } => Err(doctor::init(databases, schemas, config).into()),
-        Work::Check { config } => Ok(doctor::check_tables(config, arguments.json)?.into()),
+        Work::Check { config, sql } => Ok(doctor::check_tables(config, arguments.json, *sql)?.into()),
         Work::Recovery(_) => Err(doctor::hand_over().into()),
         Work::Doctor { config } => Ok(doctor::run(config)?.into()),
         Work::Completions { shell } => {

@@ -1,7 +1,7 @@
 //! The undo record: a branch's changes, row by row, in a versioned stored format.
 //!
-//! Format: a version byte (1, 2 if keys changed, 3 if a column has labels, 5 or 6 with orphans, 7 with counters, 8 with large objects),
-//! a flag byte (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
+//! Format: a version byte (1, 2 if keys changed, 3 if a column has labels, 5 or 6 with orphans, 7 with counters, 8 with large objects,
+//! 9 with a time zone), a flag byte (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
 //! Decoding never panics.
 
 mod adapt;
@@ -38,6 +38,8 @@ pub struct UndoRecord {
     pub counters: Vec<CounterTable>,
     /// PostgreSQL: the OIDs of the large objects that the branch has created.
     pub large_objects: Vec<u32>,
+    /// MySQL: the writer's time zone, if the undo fires a trigger and the zone is not the server's default.
+    pub time_zone: Option<String>,
 }
 
 /// The description of a table on which an undo depends.
@@ -83,7 +85,7 @@ pub struct Change {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Written by a newer version of this program.
-    #[error("undo record of version {0}; this program reads versions 1 to 8 only")]
+    #[error("undo record of version {0}; this program reads versions 1 to 9 only")]
     Version(u8),
     /// Corrupted since it was written.
     #[error("undo record is damaged: {0}")]

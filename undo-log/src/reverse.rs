@@ -190,16 +190,19 @@ fn step<'r>(
     Ok(statement.map(|(sql, params)| Step { rows, sql, params, from, to }))
 }
 
-/// MySQL: for a step that inserts a row, the UPDATE that writes these columns once more if they hold other values by then.
+/// MySQL: the UPDATE that writes these columns of a restored row once more, unless the row equals `image`. `row` is its index in the record.
 pub fn rewrite_columns<'r>(
     table: &Table,
     record: &UndoRecord,
-    insert: &Step<'r>,
+    row: usize,
+    image: Cow<'r, Row>,
     columns: &BTreeSet<usize>,
 ) -> Option<Step<'r>> {
-    let row = insert.to.as_ref().filter(|_| !columns.is_empty())?;
-    let sql = mysql::reverse::rewrite(table, &record.rows[*insert.rows.last()?], row, columns)?;
-    Some(Step { sql, from: Some(row.clone()), ..insert.clone() })
+    if columns.is_empty() {
+        return None;
+    }
+    let sql = mysql::reverse::rewrite(table, &record.rows[row], &image, columns)?;
+    Some(Step { rows: vec![row], sql, params: Vec::new(), from: Some(image.clone()), to: Some(image) })
 }
 
 /// Splits an in-place update in two, with NULL in the changing unique columns in between. This resolves rows

@@ -1,10 +1,13 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
 
 use crate::{
-    backend::coverage::{self, Coverage, InvalidCounter, Scan, SuggestedColumn, Suggestion},
+    backend::coverage::{
+        self, ConditionalTrigger, Coverage, InvalidCounter, Scan, SuggestedColumn, Suggestion,
+    },
     config::{Config, Database},
 };
 use serde_json::json;
+use std::io::Write;
 
 /// Prints the report. Returns true if every table is fully protected.
 pub async fn run(config: Result<Config, String>, as_json: bool) -> bool {
@@ -53,6 +56,26 @@ pub async fn run(config: Result<Config, String>, as_json: bool) -> bool {
     passed
 }
 
+/// Prints the statements that make refused triggers skip the undo. It prints nothing unless it can read every database.
+pub async fn print_sql(config: Result<Config, String>) -> Result<(), String> {
+    let mut output = Vec::new();
+    for database in super::discovery::all_sections(&config?).await? {
+        let script =
+            coverage::trigger_script(&database.name, &database.account()?, &database.write_rules()).await;
+        let script = script.map_err(|error| error.to_string())?;
+        let advice = if script.is_empty() {
+            "no trigger to convert"
+        } else {
+            "run this with the mysql client, directly on its server"
+        };
+        output.extend(
+            format!("-- database {}: {advice}\n", database.name.replace(char::is_control, " ")).bytes(),
+        );
+        output.extend(script);
+    }
+    std::io::stdout().write_all(&output).map_err(|error| format!("cannot print the statements: {error}"))
+}
+
 async fn examine(database: &Database) -> Result<Coverage, String> {
     let examined = coverage::examine(&database.name, &database.account()?, &database.write_rules()).await;
     examined.map_err(|error| error.to_string())
@@ -73,6 +96,9 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     }
     for InvalidCounter { table, column, reason } in &coverage.invalid_version_columns {
         lines.push(format!("FAIL  database '{name}': {table}.{column} cannot be a version column: {reason}"));
+    }
+    for ConditionalTrigger { table, trigger, refuses } in &coverage.conditional_triggers {
+        lines.push(format!("note  database '{name}': the trigger {trigger} of {table} refuses {refuses}"));
     }
     for table in &coverage.sequence_tables {
         lines.push(format!(

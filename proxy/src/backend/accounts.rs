@@ -25,7 +25,11 @@ pub async fn examine_accounts(config: &Database, account: &Account) -> Vec<Findi
     let mut found: Vec<Finding> = account.warning.as_deref().map(note).into_iter().collect();
     let concerned = match account.dialect {
         Dialect::MySql => {
-            MySql::all_logins(name, account).await.map(|read| read.map(|all| Some(of_mysql(&all, account))))
+            let logins = MySql::all_logins(name, account).await;
+            if let Some(Ok(logins)) = &logins {
+                found.extend(could_skip_triggers(logins, &account.user).iter().map(|text| note(text)));
+            }
+            logins.map(|read| read.map(|all| Some(of_mysql(&all, account))))
         }
         Dialect::Postgres => Postgres::all_hba(name, account)
             .await
@@ -45,6 +49,28 @@ pub async fn examine_accounts(config: &Database, account: &Account) -> Vec<Findi
         }
     }
     found
+}
+
+/// A trigger knows the undo by `USER()`, which is the name that the client has given. These other accounts accept the same name.
+fn could_skip_triggers(logins: &[Login], service_user: &str) -> Vec<String> {
+    let named = |user: &str| {
+        let same = logins.iter().filter(|login| login.user == user).take(LISTED);
+        Vec::from_iter(same.map(|login| format!("'{}'@'{}'", login.user, login.host)))
+    };
+    let risk = "could bypass a trigger that skips the undo";
+    let anonymous = named("");
+    let namesakes = named(service_user);
+    let mut notes = Vec::new();
+    if !anonymous.is_empty() {
+        notes.push(format!("an anonymous account {risk}. Drop {}", anonymous.join(", ")));
+    }
+    if namesakes.len() > 1 {
+        notes.push(format!(
+            "each account with the service account's user name {risk}. Only proxies should use {}",
+            namesakes.join(", ")
+        ));
+    }
+    notes
 }
 
 fn of_mysql(logins: &[Login], account: &Account) -> Concerned {

@@ -1,7 +1,7 @@
 //! Finds the tables that global transactions cannot fully protect, from the catalog alone. It changes nothing.
 
-use super::Firing;
 use super::catalog::counters::version_column;
+use super::catalog::triggers::{Firing, TriggerContext, UsedFunctions};
 use super::{BackendError, Entry, MySql, Postgres, Reference, catalog::counters::CounterColumns};
 use crate::config::{Account, Dialect, WriteRules};
 use crate::config::{Counter, VersionColumn};
@@ -31,6 +31,8 @@ pub struct Coverage {
     /// How many tables were examined.
     pub tables: usize,
     pub gaps: Vec<Gap>,
+    /// MySQL: the triggers that refuse only some rows or forms of a write.
+    pub conditional_triggers: Vec<ConditionalTrigger>,
     /// The tables that `exclude_tables` covers.
     pub excluded: Vec<String>,
     /// Its entries that name no table.
@@ -66,6 +68,16 @@ pub struct Scan {
     pub bytes: u64,
     /// The table that has the trigger.
     pub written_by: String,
+}
+
+/// A trigger that accepts ordinary writes to its table, but not all.
+#[derive(Debug, Serialize)]
+pub struct ConditionalTrigger {
+    /// `schema.table`
+    pub table: String,
+    pub trigger: String,
+    /// The writes that are refused.
+    pub refuses: &'static str,
 }
 
 /// A column that should be declared.
@@ -124,12 +136,12 @@ impl Gap {
 
 /// Examines every table that the service account can see.
 pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Result<Coverage, BackendError> {
-    let entries = match account.dialect {
+    let (entries, functions) = match account.dialect {
         Dialect::MySql => Box::pin(MySql::all_tables(name, account)).await?,
-        Dialect::Postgres => Box::pin(Postgres::all_tables(name, account)).await?,
+        Dialect::Postgres => (Box::pin(Postgres::all_tables(name, account)).await?, UsedFunctions::new()),
     };
     let by_name: BTreeMap<&str, &Entry> = entries.iter().map(|entry| (entry.name.as_str(), entry)).collect();
-    let catalog = Catalog { by_name, dialect: account.dialect, rules };
+    let catalog = Catalog { by_name, functions, dialect: account.dialect, rules };
     let names = || catalog.by_name.keys();
     let is_unknown = |listed: &&str| !names().any(|name| WriteRules::names(listed, name));
     let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
@@ -163,6 +175,12 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
             .values()
             .flat_map(|entry| catalog.suggested_version_columns(entry))
             .collect(),
+        conditional_triggers: catalog
+            .by_name
+            .values()
+            .filter(needs_capture)
+            .flat_map(|entry| catalog.conditional_triggers(entry))
+            .collect(),
         gaps: catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.gaps(entry)).collect(),
         excluded: names().filter(|name| is_listed(name)).map(|name| (*name).to_owned()).collect(),
         suggested_excluded: names()
@@ -180,7 +198,32 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
     })
 }
 
+/// The script that makes refused triggers skip the undo. It is empty if there is none that it could convert.
+pub async fn trigger_script(
+    name: &str,
+    account: &Account,
+    rules: &WriteRules,
+) -> Result<Vec<u8>, BackendError> {
+    if account.dialect != Dialect::MySql {
+        return Ok(Vec::new());
+    }
+    let (entries, functions) = Box::pin(MySql::all_tables(name, account)).await?;
+    let by_name: BTreeMap<&str, &Entry> = entries.iter().map(|entry| (entry.name.as_str(), entry)).collect();
+    let context = TriggerContext { rules, tables: &by_name, functions: &functions };
+    let protected = by_name.values().filter(|entry| !rules.excludes(&entry.name));
+    let mut tables = Vec::from_iter(
+        protected
+            .filter_map(|entry| Some((entry.table.as_ref().ok()?, entry.convertible_triggers(&context)))),
+    );
+    tables.retain(|(_, triggers)| !triggers.is_empty());
+    if tables.is_empty() {
+        return Ok(Vec::new());
+    }
+    Box::pin(MySql::conversion_script(name, account, &tables)).await
+}
+
 struct Catalog<'a> {
+    functions: UsedFunctions,
     by_name: BTreeMap<&'a str, &'a Entry>,
     dialect: Dialect,
     rules: &'a WriteRules,
@@ -273,24 +316,39 @@ impl Catalog<'_> {
         for (statement, verb) in
             [("INSERT", Verb::Insert), ("UPDATE", Verb::Update), ("DELETE", Verb::Delete)]
         {
-            let by_cascade = || self.cascade(entry, verb == Verb::Delete).filter(|_| verb != Verb::Insert);
-            let Some(why) = self.triggers(entry, &Firing::of(verb, entry)).or_else(by_cascade) else {
-                continue;
-            };
-            let gap = Gap::new(&entry.name, &[statement], &why);
-            match gaps.last_mut().filter(|last| last.reason == gap.reason) {
-                Some(same) => same.statements.push(statement),
-                None => gaps.push(gap),
+            let mut refusals = self.triggers(entry, &Firing::of(verb, entry));
+            if refusals.is_empty() && verb != Verb::Insert {
+                refusals.extend(self.cascade(entry, verb == Verb::Delete));
+            }
+            for why in refusals {
+                let gap = Gap::new(&entry.name, &[statement], &why);
+                match gaps.iter_mut().find(|earlier| earlier.reason == gap.reason) {
+                    Some(same) => same.statements.push(statement),
+                    None => gaps.push(gap),
+                }
             }
         }
         gaps
     }
 
+    fn trigger_context(&self) -> TriggerContext<'_> {
+        TriggerContext { rules: self.rules, tables: &self.by_name, functions: &self.functions }
+    }
+
     /// MySQL: why the triggers that fire forbid a write.
-    fn triggers(&self, entry: &Entry, firing: &Firing) -> Option<String> {
-        entry.trigger_refusal(firing, self.rules, &|name| {
-            self.by_name.get(name).is_some_and(|table| table.is_plain_table())
-        })
+    fn triggers(&self, entry: &Entry, firing: &Firing) -> Vec<String> {
+        entry.trigger_refusals(firing, &self.trigger_context())
+    }
+
+    fn conditional_triggers(&self, entry: &Entry) -> Vec<ConditionalTrigger> {
+        let found = entry.conditional_triggers(&self.trigger_context()).into_iter();
+        found
+            .map(|(trigger, refuses)| ConditionalTrigger {
+                table: entry.name.clone(),
+                trigger: trigger.name.clone(),
+                refuses,
+            })
+            .collect()
     }
 
     /// Why no write to this table is accepted.
@@ -313,16 +371,16 @@ impl Catalog<'_> {
             for key in parent.cascades.iter().filter(acts) {
                 let name = format!("{}.{}", key.child.0, key.child.1);
                 let child = self.by_name.get(name.as_str()).copied();
+                let next = deletes && !key.sets_null;
                 let why = match (self.dialect, &parent.table) {
-                    (Dialect::MySql, Ok(table)) => key
-                        .unfollowable(table, child)
-                        .or_else(|| Some(key.unprotected(&self.triggers(child?, &Firing::of_cascade())?))),
+                    (Dialect::MySql, Ok(table)) => key.unfollowable(table, child).or_else(|| {
+                        Some(key.unprotected(self.triggers(child?, &Firing::of_cascade(next)).first()?))
+                    }),
                     _ => child.and_then(|child| self.refusal(child)).map(|why| key.unprotected(&why)),
                 };
                 if why.is_some() {
                     return why;
                 }
-                let next = deletes && !key.sets_null;
                 open.extend(child.filter(|_| seen.insert((name, next))).map(|child| (child, next)));
             }
         }

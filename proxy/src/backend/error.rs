@@ -7,11 +7,13 @@ use std::{error::Error, io};
 const MYSQL_UNAVAILABLE: [u16; 2] = [1040, 1053];
 /// Too many connections, a shutdown, a crash, and a start in progress.
 const POSTGRES_UNAVAILABLE: [&str; 4] = ["53300", "57P01", "57P02", "57P03"];
-/// Server errors that the data causes, so that a retry cannot help.
-const MYSQL_DATA_ERRORS: [u16; 18] = [
-    1022, 1048, 1054, 1062, 1146, 1216, 1217, 1264, 1305, 1364, 1366, 1406, 1451, 1452, 1526, 3643, 3819,
-    4025,
+/// Server errors that the data causes, directly or in a trigger, so that a retry cannot help.
+const MYSQL_DATA_ERRORS: [u16; 26] = [
+    1022, 1048, 1054, 1062, 1146, 1172, 1216, 1217, 1242, 1264, 1265, 1292, 1305, 1339, 1364, 1365, 1366,
+    1406, 1451, 1452, 1526, 1643, 1644, 3643, 3819, 4025,
 ];
+/// The SQLSTATE class of a SIGNAL, which may choose any error code.
+const MYSQL_SIGNAL_CLASS: &str = "45";
 /// The subset that a different order of steps may avoid: duplicate keys and foreign key violations.
 const MYSQL_ORDER_ERRORS: [u16; 6] = [1022, 1062, 1216, 1217, 1451, 1452];
 /// Unique, exclusion and foreign key violations, which a different order of steps may avoid.
@@ -86,7 +88,9 @@ impl BackendError {
     pub fn refusal(&self) -> Option<String> {
         match self {
             Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
-                MYSQL_DATA_ERRORS.contains(&error.code).then(|| format!("{} ({})", error.message, error.code))
+                let is_final =
+                    MYSQL_DATA_ERRORS.contains(&error.code) || error.state.starts_with(MYSQL_SIGNAL_CLASS);
+                is_final.then(|| format!("{} ({})", error.message, error.code))
             }
             Self::Database { source: Cause::Postgres(error), .. } => {
                 error.as_db_error().and_then(postgres_refusal)

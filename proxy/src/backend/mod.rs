@@ -36,12 +36,12 @@ pub use catalog::entry::{
     Entry, ForeignKeys, KeyedRows, MySqlEntry, Neighborhood, Parent, Reach, Reference, RowSecurity, Tables,
 };
 pub use catalog::schema_version::Version;
-pub use catalog::triggers::{Firing, Trigger};
+pub use catalog::triggers::{CONVERT, Firing, Trigger};
 pub use doctor::{databases_of_server, examine, missing_grants};
 pub use error::{BackendError, Cause};
 pub use finding::Finding;
 pub use hold::Hold;
-pub use mysql::{Login, MySql, Visibility};
+pub use mysql::{Login, MySql, OWN_TIME_ZONE, Visibility};
 pub use own_tables::{Stored, UNDO_LOG, Writability};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;

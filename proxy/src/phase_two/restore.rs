@@ -1,7 +1,7 @@
 //! The undo of one branch. One local transaction locks its rows, checks them for dirty writes, restores them,
 //! verifies the result and marks the record undone.
 
-use super::triggers;
+use super::triggers::{self, Difference};
 use super::{
     Signer, batched,
     copies::Copies,
@@ -186,6 +186,9 @@ impl Undo<'_> {
             Verdict::Damaged(why) => return Err(Stop::Blocked(why)),
         };
         triggers::check(&record, &entries, &steps, backend.rules())?;
+        if entries.iter().any(|entry| !entry.triggers.is_empty()) {
+            self.tx.announce_undo(record.time_zone.as_deref()).await?;
+        }
         let mut expected = Vec::new();
         for (at, entry) in entries.iter().enumerate().filter(|(at, _)| tables[*at].is_keyless()) {
             let copies = Copies::count(self.tx, &record, (at, entry)).await?;
@@ -262,24 +265,33 @@ impl Undo<'_> {
         Ok(())
     }
 
-    /// Reads the rows with keys again before the commit, to verify that they were restored exactly.
+    /// Verifies before the commit that the rows with keys were restored exactly. What a trigger has changed is corrected once.
     async fn check_restored(&mut self, record: &UndoRecord, entries: &[Arc<Entry>]) -> Result<(), Stop> {
+        let differences = self.differences(record, entries).await?;
+        if differences.is_empty() {
+            return Ok(());
+        }
+        for difference in &differences {
+            let correction = difference.correction().ok_or_else(|| Stop::Blocked(difference.reason()))?;
+            self.tx.take(difference.entry, &correction, false).await?;
+        }
+        match self.differences(record, entries).await?.first() {
+            Some(difference) => Err(Stop::Blocked(difference.reason())),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads the rows with keys again, and compares them with their before images.
+    async fn differences<'r>(
+        &mut self,
+        record: &'r UndoRecord,
+        entries: &'r [Arc<Entry>],
+    ) -> Result<Vec<Difference<'r>>, Stop> {
         let mut now = vec![None; record.rows.len()];
         for (at, entry) in entries.iter().enumerate().filter(|(at, _)| !record.tables[*at].key.is_empty()) {
             rows_of(self.tx, record, (at, entry), &mut now).await?.map_err(Stop::Blocked)?;
         }
-        for ((row_entry, now), first) in record.rows.iter().zip(&now).zip(record.first_images()) {
-            if !triggers::is_restored(&entries[row_entry.table as usize], now.as_ref(), first)
-                && !row_entry.key.is_empty()
-            {
-                let shape = &record.tables[row_entry.table as usize];
-                return Err(Stop::Blocked(format!(
-                    "{}.{} row {} does not match its before image after the undo",
-                    shape.schema, shape.name, row_entry.shown
-                )));
-            }
-        }
-        Ok(())
+        Ok(Difference::all(record, entries, &now))
     }
 }
 

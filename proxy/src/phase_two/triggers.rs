@@ -1,7 +1,10 @@
 //! What an undo does about the triggers of a MySQL table, which it cannot switch off.
+//!
+//! The write was checked against the triggers of its time, perhaps by an older release. So the undo relies on none of that. It fires
+//! every trigger whose changes it can see, corrects them by an UPDATE, and is blocked if a row then differs from its before image.
 
 use super::restore::Stop;
-use crate::backend::{Entry, Firing};
+use crate::backend::Entry;
 use crate::config::WriteRules;
 use atone_undo_log::{
     mysql::analyze::Verb,
@@ -9,9 +12,9 @@ use atone_undo_log::{
     reverse::{Step, rewrite_columns},
     table::Row,
 };
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-/// Blocks an undo that would fire a trigger which is not accepted. Such a trigger was created after the write.
+/// Blocks an undo whose steps would fire a trigger with effects beyond their own rows.
 pub(super) fn check(
     record: &UndoRecord,
     entries: &[Arc<Entry>],
@@ -23,14 +26,13 @@ pub(super) fn check(
         if entry.mysql.triggers.is_empty() {
             continue;
         }
-        let event = match (&step.from, &step.to) {
-            (None, _) => Verb::Insert,
-            (_, None) => Verb::Delete,
-            (Some(_), Some(_)) => Verb::Update,
+        let events: &[Verb] = match (&step.from, &step.to) {
+            (None, _) if entry.columns_set_in_undo(Verb::Insert).is_empty() => &[Verb::Insert],
+            (None, _) => &[Verb::Insert, Verb::Update],
+            (_, None) => &[Verb::Delete],
+            (Some(_), Some(_)) => &[Verb::Update],
         };
-        // It is checked like a client's write, because a SIGNAL would block the undo by itself.
-        let firing = Firing { by_write: vec![event], ..Firing::default() };
-        if let Some(why) = entry.trigger_refusal(&firing, rules, &|_| true) {
+        if let Some(why) = events.iter().find_map(|event| entry.unverifiable_trigger(*event, rules)) {
             return Err(Stop::Blocked(format!(
                 "table {} has triggers now, which the undo would fire: {why}",
                 entry.name
@@ -41,23 +43,76 @@ pub(super) fn check(
 }
 
 /// For a step that has inserted a row again: the UPDATE that gives it its old values where a trigger has set others.
+/// It cannot wait for the other steps, because the next row might get the same default in a unique column.
 pub(super) fn correction<'r>(entry: &Entry, record: &UndoRecord, step: &Step<'r>) -> Option<Step<'r>> {
     if step.from.is_some() || entry.mysql.triggers.is_empty() {
         return None;
     }
-    rewrite_columns(entry.table.as_ref().ok()?, record, step, &entry.columns_set_on(Verb::Insert))
+    let columns = entry.columns_set_in_undo(Verb::Insert);
+    rewrite_columns(entry.table.as_ref().ok()?, record, *step.rows.last()?, step.to.clone()?, &columns)
 }
 
-/// Whether a restored row matches its before image. The undo's own UPDATE may have made a trigger set other values.
-pub(super) fn is_restored(entry: &Entry, now: Option<&Row>, before: Option<&Row>) -> bool {
-    let (Some(now), Some(before)) = (now, before) else { return now == before };
-    if now == before {
-        return true;
+/// A row that is not as its before image after the undo's steps.
+pub(super) struct Difference<'r> {
+    record: &'r UndoRecord,
+    pub entry: &'r Entry,
+    /// The index of the row in the record.
+    row: usize,
+    before: Option<&'r Row>,
+    /// Empty if the row is missing, or should be.
+    columns: BTreeSet<usize>,
+}
+
+impl<'r> Difference<'r> {
+    /// Compares the rows that have keys, in all columns but those that triggers advance. `now` is in the record's order.
+    pub fn all(record: &'r UndoRecord, entries: &'r [Arc<Entry>], now: &[Option<Row>]) -> Vec<Self> {
+        let advanced = Vec::from_iter(entries.iter().map(|entry| entry.columns_advanced_by_triggers()));
+        let mut differences = Vec::new();
+        for (row, (now, before)) in now.iter().zip(record.first_images()).enumerate() {
+            if record.rows[row].key.is_empty() || now.as_ref() == before {
+                continue;
+            }
+            let table = record.rows[row].table as usize;
+            let mut columns = BTreeSet::new();
+            if let (Some(Row(now)), Some(Row(before))) = (now, before) {
+                columns.extend(
+                    (0..before.len()).filter(|at| now[*at] != before[*at] && !advanced[table].contains(at)),
+                );
+                if columns.is_empty() {
+                    continue;
+                }
+            }
+            differences.push(Self { record, entry: &entries[table], row, before, columns });
+        }
+        differences
     }
-    let set_by_triggers = entry.columns_set_on(Verb::Update);
-    now.0
-        .iter()
-        .zip(&before.0)
-        .enumerate()
-        .all(|(column, (now, before))| now == before || set_by_triggers.contains(&column))
+
+    fn may_be_from_trigger(&self) -> bool {
+        !self.entry.columns_set_in_undo(Verb::Update).is_disjoint(&self.columns)
+    }
+
+    /// The UPDATE that writes the differing columns once more, if a trigger may have set them.
+    pub fn correction(&self) -> Option<Step<'r>> {
+        if !self.may_be_from_trigger() {
+            return None;
+        }
+        let before = std::borrow::Cow::Borrowed(self.before?);
+        rewrite_columns(self.entry.table.as_ref().ok()?, self.record, self.row, before, &self.columns)
+    }
+
+    /// Why the rollback is blocked.
+    pub fn reason(&self) -> String {
+        let row = &self.record.rows[self.row];
+        let mut reason =
+            format!("{} row {} does not match its before image after the undo", self.entry.name, row.shown);
+        if self.may_be_from_trigger() {
+            let shape = &self.record.tables[row.table as usize];
+            let names = Vec::from_iter(self.columns.iter().map(|at| shape.columns[*at].name.as_str()));
+            reason += &format!(
+                ", because a trigger changes {}. Run the statements of atone check --sql directly on the database, and retry",
+                names.join(", ")
+            );
+        }
+        reason
+    }
 }

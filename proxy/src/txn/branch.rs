@@ -46,6 +46,8 @@ pub struct Branch {
     pub written_rows: super::WrittenRows,
     /// MySQL: the indexes of the tables with a write whose rows were found by assuming that the table has no other columns.
     pub assumed_columns: BTreeSet<usize>,
+    /// MySQL: the time zone for the undo record. The commit fills this in.
+    pub time_zone: Option<String>,
     pub mysql: MySqlBranch,
     pub postgres: PostgresBranch,
     /// The indexes of the changes that counter updates made.
@@ -171,6 +173,7 @@ impl Branch {
             xa: None,
             written_rows: Default::default(),
             assumed_columns: BTreeSet::new(),
+            time_zone: None,
             mysql: MySqlBranch::default(),
             postgres: PostgresBranch::default(),
             counter_changes: BTreeSet::new(),

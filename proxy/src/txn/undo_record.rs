@@ -26,6 +26,7 @@ pub fn record(
         rows: Vec::with_capacity(after.len()),
         changes: Vec::with_capacity(changes.len()),
         large_objects: std::mem::take(&mut branch.postgres.large_objects),
+        time_zone: branch.time_zone.take(),
         ..UndoRecord::default()
     };
     let rows = HashMap::with_capacity_and_hasher(changes.len(), RandomState::default());

@@ -61,7 +61,10 @@ pub const BLOCKED: &str = "atone-blocked";
 pub const CLOCK: &str = "atone-clock";
 
 /// The protocol version, which a proxy sends in its hello.
-pub const VERSION: u32 = 13;
+pub const VERSION: u32 = 14;
+
+/// The first protocol version whose proxies read undo record 9, and compare the columns that triggers set after an undo.
+pub const CHECKED_UNDO: u32 = 14;
 
 /// The first protocol version whose proxies subscribe to the [`feed`].
 pub const FEED: u32 = 13;

@@ -45,8 +45,15 @@ pub(super) fn run(file: &Path) -> Result<String, DoctorError> {
 }
 
 /// Runs the proxy's check of the tables.
-pub(super) fn check_tables(file: &Path, json: bool) -> Result<String, DoctorError> {
-    run_program("atone-proxy", if json { &["--check-tables", "--json"] } else { &["--check-tables"] }, file)
+pub(super) fn check_tables(file: &Path, json: bool, sql: bool) -> Result<String, DoctorError> {
+    let mut flags = vec!["--check-tables"];
+    if json {
+        flags.push("--json");
+    }
+    if sql {
+        flags.push("--sql");
+    }
+    run_program("atone-proxy", &flags, file)
 }
 
 /// Replaces this process with the proxy's program, which runs the same command line.

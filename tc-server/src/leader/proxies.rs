@@ -8,7 +8,7 @@ use atone_protocol::messages::ToProxy;
 use atone_protocol::primaries::Verdict;
 use atone_protocol::targets::Backlog;
 use atone_protocol::{
-    BranchId, Lineage, Resource, SIGNED_UNDO, TaskId, TaskKind, VERDICTS, WRITE_REPORTS, Xid,
+    BranchId, CHECKED_UNDO, Lineage, Resource, SIGNED_UNDO, TaskId, TaskKind, VERDICTS, WRITE_REPORTS, Xid,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -308,9 +308,16 @@ impl Proxies {
         if self.databases.get(&target.resource).is_some_and(|database| !database.is_settled()) {
             return None;
         }
-        self.sessions
+        let serving = self
+            .sessions
             .iter()
-            .filter(|(id, session)| session.serves(target) && self.is_at_primary(**id, &target.resource))
+            .filter(|(id, session)| session.serves(target) && self.is_at_primary(**id, &target.resource));
+        // During an upgrade, the older proxies cannot read every undo record.
+        let reads_record = matches!(kind, TaskKind::RollBack | TaskKind::Restore | TaskKind::Inspect { .. });
+        let needs_upgraded =
+            reads_record && serving.clone().any(|(_, session)| session.version >= CHECKED_UNDO);
+        serving
+            .filter(|(_, session)| !needs_upgraded || session.version >= CHECKED_UNDO)
             .filter(|(_, session)| session.outstanding.has_room_for(kind) && !session.outbox.is_closed())
             .min_by_key(|(id, session)| {
                 (Some(**id) == last, session.outstanding.len(), last.is_some_and(|last| **id < last))

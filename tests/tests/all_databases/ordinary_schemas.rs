@@ -1,6 +1,7 @@
 //! Triggers, row-level security and the stock features of ORMs work in AT branches.
 
 mod mysql;
+mod mysql_triggers;
 mod postgres;
 mod workload;
 

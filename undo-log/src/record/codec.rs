@@ -19,6 +19,8 @@ const ADOPTERS: u8 = 6;
 const COUNTERS: u8 = 7;
 /// Adds the large objects.
 const LARGE_OBJECTS: u8 = 8;
+/// Adds the writer's time zone.
+const TIME_ZONE: u8 = 9;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 const HEADER: usize = 1 + 1 + 4 + 4;
@@ -75,6 +77,9 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
     if version >= LARGE_OBJECTS {
         body.list(&record.large_objects, |w, oid| w.number(*oid));
     }
+    if let Some(zone) = &record.time_zone {
+        body.text(zone);
+    }
     let body = body.0;
     let stored_form = |flag: u8, stored: &[u8]| {
         let mut bytes = Vec::with_capacity(HEADER + stored.len());
@@ -109,6 +114,9 @@ fn with_compressed<T>(body: &[u8], read: impl FnOnce(&[u8]) -> T) -> T {
 
 /// The lowest version that can express the record.
 fn version(record: &UndoRecord) -> u8 {
+    if record.time_zone.is_some() {
+        return TIME_ZONE;
+    }
     if !record.large_objects.is_empty() {
         return LARGE_OBJECTS;
     }
@@ -134,7 +142,8 @@ fn version(record: &UndoRecord) -> u8 {
 pub(super) fn decode(bytes: &[u8]) -> Result<UndoRecord, DecodeError> {
     let damaged = DecodeError::Damaged;
     let version = *bytes.first().ok_or(damaged("it is empty"))?;
-    if !matches!(version, PLACES | MOVES | LABELS | ORPHANS | ADOPTERS | COUNTERS | LARGE_OBJECTS) {
+    if !matches!(version, PLACES | MOVES | LABELS | ORPHANS | ADOPTERS | COUNTERS | LARGE_OBJECTS | TIME_ZONE)
+    {
         return Err(DecodeError::Version(version));
     }
     let header = bytes.get(..HEADER).ok_or(damaged("it is truncated"))?;
@@ -247,7 +256,16 @@ impl<'a> Reader<'a> {
         let orphans = if version >= ORPHANS { self.list(Self::number)? } else { Vec::new() };
         let counters = if version >= COUNTERS { self.list(Self::counters)? } else { Vec::new() };
         let large_objects = if version >= LARGE_OBJECTS { self.list(Self::number)? } else { Vec::new() };
-        self.0.is_empty().then_some(UndoRecord { tables, rows, changes, orphans, counters, large_objects })
+        let time_zone = if version >= TIME_ZONE { Some(self.text()?) } else { None };
+        self.0.is_empty().then_some(UndoRecord {
+            tables,
+            rows,
+            changes,
+            orphans,
+            counters,
+            large_objects,
+            time_zone,
+        })
     }
 
     fn counters(&mut self) -> Option<CounterTable> {

@@ -53,6 +53,7 @@ fn record() -> impl Strategy<Value = UndoRecord> {
                 orphans: Vec::new(),
                 counters: Vec::new(),
                 large_objects: Vec::new(),
+                time_zone: None,
             })
         })
     })
@@ -106,6 +107,7 @@ fn golden() -> UndoRecord {
         orphans: Vec::new(),
         counters: Vec::new(),
         large_objects: Vec::new(),
+        time_zone: None,
     }
 }
 
@@ -219,6 +221,16 @@ const GOLDEN_V8: &str = "08009300000075935506010000000400000073686f7004000000697
 fn the_golden_sample_of_version_8_is_still_read() {
     let record = UndoRecord { large_objects: vec![16_500], ..golden() };
     assert_eq!(const_hex::encode(record.encode()), GOLDEN_V8);
+    assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
+}
+
+/// Stored in databases since version 9, for records with the writer's time zone.
+const GOLDEN_V9: &str = "090099000000c3af421c010000000400000073686f70040000006974656d020000000200000069640100000000040000006e6f74650507000000757466386d623401000000000000000100000000000000010000000100000037020000006b370100000037010200000001010000003701030000006e6577010000000000000001020000000101000000370000000000000000000000000000060000002b30383a3030";
+
+#[test]
+fn the_golden_sample_of_version_9_is_still_read() {
+    let record = UndoRecord { time_zone: Some("+08:00".into()), ..golden() };
+    assert_eq!(const_hex::encode(record.encode()), GOLDEN_V9);
     assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
 }
 

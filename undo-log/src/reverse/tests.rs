@@ -51,6 +51,7 @@ fn record(after: Vec<Option<Row>>, changes: Vec<(u32, Option<Row>, Option<u32>)>
         orphans: Vec::new(),
         counters: Vec::new(),
         large_objects: Vec::new(),
+        time_zone: None,
     }
 }
 
@@ -170,6 +171,7 @@ fn values_of_postgresql_are_parameters() {
             orphans: Vec::new(),
             counters: Vec::new(),
             large_objects: Vec::new(),
+            time_zone: None,
         };
         let Verdict::Undo(steps) = reverse(&record, &[postgres_table()], &[after]) else { panic!() };
         undone.extend(steps.into_iter().map(|s| (s.sql, s.params)));

@@ -251,6 +251,7 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
         orphans: Vec::new(),
         counters: Vec::new(),
         large_objects: Vec::new(),
+        time_zone: None,
     };
     let record = UndoRecord::decode(&record.encode()).expect("what was written");
     match reverse(&record, std::slice::from_ref(&table), &left) {

@@ -3,7 +3,6 @@
 use crate::backend::Entry;
 use crate::config::VersionColumn;
 use crate::config::{Counter, Direction, WriteRules};
-use atone_undo_log::mysql::analyze::Verb;
 use atone_undo_log::{
     counter::Assignment,
     mysql::sql::identifier,
@@ -66,10 +65,10 @@ impl DeclaredCounters {
             Vec::from_iter(declared.filter_map(|version| version_column(entry, &version.column).ok()));
         ignored.extend(row_versions.iter().cloned());
         versions.extend(row_versions.iter().cloned());
-        // The undo of a later branch fires a MySQL table's triggers, which may set these again.
+        // The undo of a later branch fires a MySQL table's triggers, which advance these.
         if let Ok(table) = &entry.table {
             ignored.extend(
-                entry.columns_set_on(Verb::Update).into_iter().map(|at| table.columns[at].name.clone()),
+                entry.columns_advanced_by_triggers().into_iter().map(|at| table.columns[at].name.clone()),
             );
         }
         DeclaredColumns {

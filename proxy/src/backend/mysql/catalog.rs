@@ -188,6 +188,10 @@ pub(super) async fn read(
         )
         .await?;
     let triggers = Definition::all_of(conn, named).await?;
+    let mut analyzed_triggers = Vec::new();
+    for trigger in &triggers {
+        analyzed_triggers.extend(trigger.analyze(conn, &schema).await?);
+    }
     let keys_across = of_table(conn, mariadb, named).await?;
     let cascades = cascades(&keys_across);
     let name = format!("{schema}.{table}");
@@ -227,7 +231,7 @@ pub(super) async fn read(
         mysql: MySqlEntry {
             created,
             generated: generated_columns(&columns, mariadb),
-            triggers: triggers.iter().flat_map(Definition::analyzed).collect(),
+            triggers: analyzed_triggers,
         },
         postgres: Default::default(),
     }))

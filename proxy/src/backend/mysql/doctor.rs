@@ -2,10 +2,10 @@
 
 use super::{
     BackendError, Connector, MySql, PoolLimits, ServerSettings, catalog, close_quietly, privileges, schema,
-    server,
+    server, triggers, writers,
 };
 use crate::{
-    backend::{Entry, finding::Finding},
+    backend::{Entry, catalog::triggers::UsedFunctions, finding::Finding},
     config::Account,
 };
 use mysql_async::prelude::Queryable;
@@ -16,20 +16,28 @@ const TABLES: &str = "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TA
     AND TABLE_SCHEMA NOT IN ('atone', 'mysql', 'sys', 'information_schema', 'performance_schema')";
 
 impl MySql {
-    /// Describes every table, without serving the database.
+    /// Describes every table and the functions of its triggers, without serving the database.
     pub(in crate::backend) async fn all_tables(
         name: &str,
         account: &Account,
-    ) -> Result<Vec<Entry>, BackendError> {
+    ) -> Result<(Vec<Entry>, UsedFunctions), BackendError> {
         let wrap = |source| BackendError::database(name, source);
         let mut conn = Connector::new(name, account).connect().await?;
         let (mariadb, mut entries) = (ServerSettings::read(&mut conn, name).await?.is_mariadb(), Vec::new());
         for (schema, table) in conn.query::<(String, String), _>(TABLES).await.map_err(wrap)? {
             entries.extend(catalog::read(&mut conn, mariadb, &schema, &table).await.map_err(wrap)?);
         }
+        let writers = writers::read(&mut conn, true).await.map_err(wrap)?;
         close_quietly(conn).await;
+        let mut functions = UsedFunctions::new();
+        for entry in &entries {
+            let Ok(table) = &entry.table else { continue };
+            for trigger in &entry.mysql.triggers {
+                triggers::note_function(&mut functions, &writers, table, trigger);
+            }
+        }
         entries.iter_mut().for_each(|entry| entry.limit_to(&account.schemas));
-        Ok(entries)
+        Ok((entries, functions))
     }
 
     pub(in crate::backend) async fn missing_grants(

@@ -20,6 +20,8 @@ mod reads;
 mod requirements;
 mod schema;
 mod server;
+mod time_zone;
+mod trigger_script;
 mod triggers;
 mod tx;
 mod undo_log;
@@ -54,6 +56,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+pub use time_zone::OWN_TIME_ZONE;
 pub(super) use tx::Tx;
 
 /// Timeout for reading the definitions of all routines, triggers and views.

@@ -1,35 +1,101 @@
-//! Reads the triggers of a table, and looks up the tables and functions that they use.
+//! Reads the triggers of a table, looks up what they use, and asks the server what they would do to a row.
 
-use super::MySql;
+use super::{MySql, time_zone, writers::Writers};
+use crate::backend::catalog::triggers::{
+    RowCheck, TriggerContext, TriggerSettings, UsedFunction, UsedFunctions,
+};
 use crate::backend::{BackendError, Entry, Firing, Trigger};
 use crate::config::WriteRules;
-use atone_undo_log::mysql::analyze::{CodeEffects, Verb};
+use atone_undo_log::{
+    mysql::{
+        analyze::{CodeEffects, Verb, trigger::TriggerSource},
+        capture::trigger_check::any_row_meets,
+        sql::identifier,
+    },
+    table::{Row, Table},
+};
 use mysql_async::{Conn, prelude::Queryable};
 
-/// The name, event and body of a trigger. The body is NULL if the service account may not read it.
-pub(super) struct Definition(String, String, Option<String>);
+/// The trigger has just been dropped, or the service account may not read it.
+const UNREADABLE: [u16; 3] = [1142, 1227, 1360];
+
+/// A trigger as `information_schema` lists it.
+pub(super) struct Definition {
+    name: String,
+    events: String,
+    /// A text that differs whenever the trigger's effect does.
+    fingerprint: String,
+    /// The user name of the connection, which a trigger that skips the undo must test for.
+    service_user: String,
+}
 
 impl Definition {
     pub async fn all_of(conn: &mut Conn, table: (&str, &str)) -> Result<Vec<Self>, mysql_async::Error> {
-        let query = "SELECT TRIGGER_NAME, EVENT_MANIPULATION, ACTION_STATEMENT FROM information_schema.TRIGGERS \
-            WHERE TRIGGER_SCHEMA = ? AND EVENT_OBJECT_TABLE = ? ORDER BY TRIGGER_NAME";
-        conn.exec_map(query, table, |(name, event, body)| Self(name, event, body)).await
+        let query = "SELECT TRIGGER_NAME, EVENT_MANIPULATION, ACTION_STATEMENT, SQL_MODE, USER() \
+            FROM information_schema.TRIGGERS WHERE TRIGGER_SCHEMA = ? AND EVENT_OBJECT_TABLE = ? ORDER BY TRIGGER_NAME";
+        let definition =
+            |(name, events, body, sql_mode, login): (String, String, Option<Vec<u8>>, String, String)| {
+                let service_user = login.rsplit_once('@').map_or(&*login, |(user, _)| user).to_owned();
+                let body = body.unwrap_or_default();
+                let fingerprint =
+                    format!("{name} {events} {sql_mode} {service_user} {}", body.escape_ascii());
+                Self { name, events, fingerprint, service_user }
+            };
+        conn.exec_map(query, table, definition).await
     }
 
-    /// A text that differs whenever the definition does.
     pub fn fingerprint(&self) -> String {
-        let Self(name, event, body) = self;
-        format!("{name} {event} {}", body.as_deref().unwrap_or_default())
+        self.fingerprint.clone()
     }
 
     /// One trigger for each of its events. MariaDB allows several.
-    pub fn analyzed(&self) -> Vec<Trigger> {
-        let Self(name, events, body) = self;
-        let effects = CodeEffects::of(body.as_deref().unwrap_or_default());
+    pub async fn analyze(&self, conn: &mut Conn, schema: &str) -> Result<Vec<Trigger>, mysql_async::Error> {
+        // Only SHOW CREATE has the original text. In `information_schema`, strings have lost their escapes.
+        let query = format!("SHOW CREATE TRIGGER {}.{}", identifier(schema), identifier(&self.name));
+        let shown: Option<mysql_async::Row> = match conn.query_first(query).await {
+            // The body is then empty, so the trigger's effects are unknown, and it refuses every write.
+            Err(mysql_async::Error::Server(error)) if UNREADABLE.contains(&error.code) => None,
+            shown => shown?,
+        };
+        let text = |column: &str| -> String {
+            shown.as_ref().and_then(|row| row.get_opt(column)?.ok()).unwrap_or_default()
+        };
+        let settings = TriggerSettings {
+            sql_mode: text("sql_mode"),
+            character_set_client: text("character_set_client"),
+            collation_connection: text("collation_connection"),
+        };
+        let mut source =
+            TriggerSource::read(&text("SQL Original Statement"), settings.mode(), &self.service_user);
+        if let Some(source) = &mut source
+            && settings.sql_mode.contains("ORACLE")
+        {
+            // MariaDB has another grammar of statements in this mode.
+            source.form = None;
+        }
+        let effects = CodeEffects::of(source.as_ref().map_or("", |source| &source.body));
+        let trigger = Trigger { name: self.name.clone(), event: Verb::Insert, effects, source, settings };
         let all = [("INSERT", Verb::Insert), ("UPDATE", Verb::Update), ("DELETE", Verb::Delete)];
-        let own = all.into_iter().filter(|(word, _)| events.contains(word));
-        own.map(|(_, event)| Trigger { name: name.clone(), event, effects: effects.clone() }).collect()
+        let own = all.into_iter().filter(|(word, _)| self.events.contains(word));
+        Ok(own.map(|(_, event)| Trigger { event, ..trigger.clone() }).collect())
     }
+}
+
+/// Adds the stored function that a trigger of this table uses, if there is one.
+pub(super) fn note_function(
+    functions: &mut UsedFunctions,
+    writers: &Writers,
+    table: &Table,
+    trigger: &Trigger,
+) {
+    let Ok(CodeEffects { names, .. }) = &trigger.effects else { return };
+    let schema = table.schema.to_lowercase();
+    let used = match (writers.writing(names, Some(&schema)), writers.mentioned(names, Some(&schema))) {
+        (Some(name), _) => UsedFunction { name, may_write: true },
+        (None, Some(name)) => UsedFunction { name: name.to_owned(), may_write: false },
+        (None, None) => return,
+    };
+    functions.insert((table.schema.clone(), trigger.name.clone()), used);
 }
 
 impl MySql {
@@ -41,23 +107,53 @@ impl MySql {
         rules: &WriteRules,
     ) -> Result<Option<String>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(None) };
-        let mut plain_tables = Vec::new();
+        let mut written = Vec::new();
+        let mut functions = UsedFunctions::new();
         for trigger in entry.fired(firing) {
             for (schema, name) in trigger.written(&table.schema) {
-                if self.table(schema, name).await?.is_some_and(|written| written.is_plain_table()) {
-                    plain_tables.push(format!("{schema}.{name}"));
-                }
+                written
+                    .extend(self.table(schema, name).await?.map(|entry| (format!("{schema}.{name}"), entry)));
             }
-            let Ok(CodeEffects { names, .. }) = &trigger.effects else { continue };
-            let schema = table.schema.to_lowercase();
-            let writers = self.writers(names, Some(&schema), false).await?;
-            if let Some(function) = writers.writing(names, Some(&schema)) {
-                return Ok(Some(format!(
-                    "its trigger {} uses {function}, which is or calls a stored function that may write rows. Set mode = \"xa\"",
-                    trigger.name
-                )));
+            if let Ok(CodeEffects { names, .. }) = &trigger.effects {
+                let writers = self.writers(names, Some(&table.schema.to_lowercase()), false).await?;
+                note_function(&mut functions, &writers, table, trigger);
             }
         }
-        Ok(entry.trigger_refusal(firing, rules, &|name| plain_tables.iter().any(|plain| plain == name)))
+        let tables = written.iter().map(|(name, entry)| (name.as_str(), &**entry)).collect();
+        let context = TriggerContext { rules, tables: &tables, functions: &functions };
+        Ok(entry.trigger_refusals(firing, &context).into_iter().next())
+    }
+
+    /// The first check that the committed version of one of these rows fails. `writer_zone` is as in the undo record.
+    ///
+    /// The caller has written the rows and has not committed, so their committed versions are its before images.
+    pub async fn failed_row_check<'c, 'e>(
+        &self,
+        table: &Table,
+        rows: &[&Row],
+        checks: &'c [RowCheck<'e>],
+        writer_zone: Option<&str>,
+    ) -> Result<Option<&'c RowCheck<'e>>, BackendError> {
+        let (mut conn, _) = self.connection().await?;
+        conn.reset_connection(true);
+        time_zone::adopt(&mut conn, writer_zone).await.map_err(|e| self.wrap(e))?;
+        for check in checks {
+            let settings = &check.trigger.settings;
+            let Some(queries) = any_row_meets(table, rows, &check.condition, settings.mode()) else {
+                return Ok(Some(check));
+            };
+            // DDL may be queued, and wait for the caller. So the query must not wait long for that DDL.
+            let set = format!(
+                "SET SESSION lock_wait_timeout = 1, sql_mode = '{}', collation_connection = '{}'",
+                settings.sql_mode, settings.collation_connection
+            );
+            for query in queries {
+                let results = super::batch::batch(&mut conn, &[set.clone(), query]).await;
+                if results.map_err(|e| self.wrap(e))?.iter().any(|rows| !rows.is_empty()) {
+                    return Ok(Some(check));
+                }
+            }
+        }
+        Ok(None)
     }
 }

@@ -11,6 +11,7 @@ use crate::backend::{BackendError, Entry, Reference, own_tables::UNDO_LOG, prima
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     mysql::{
+        analyze::trigger::UNDO_VARIABLE,
         capture::{self, Scope},
         sql::identifier,
     },
@@ -30,6 +31,8 @@ pub struct Tx {
     record: Option<Vec<u8>>,
     has_one_part: bool,
     checks_foreign_keys: bool,
+    /// The session has the variable and the time zone for triggers.
+    has_trigger_settings: bool,
     /// It neither writes nor locks.
     reading: bool,
     pub(super) conn: Conn,
@@ -60,6 +63,7 @@ impl MySql {
             record: None,
             has_one_part: false,
             checks_foreign_keys: true,
+            has_trigger_settings: false,
             reading: false,
             conn,
         }
@@ -207,6 +211,13 @@ impl Tx {
         Ok(shared)
     }
 
+    pub async fn announce_undo(&mut self, writer_zone: Option<&str>) -> Result<(), BackendError> {
+        self.has_trigger_settings = true;
+        self.conn.reset_connection(true);
+        self.conn.query_drop(format!("SET {UNDO_VARIABLE} = 1")).await.map_err(|e| self.wrap(e))?;
+        super::time_zone::adopt(&mut self.conn, writer_zone).await.map_err(|e| self.wrap(e))
+    }
+
     /// Runs a step. With `unchecked`, foreign keys are neither checked nor cascaded.
     pub async fn take(&mut self, step: &Step<'_>, unchecked: bool) -> Result<(), BackendError> {
         if unchecked {
@@ -298,7 +309,7 @@ impl Tx {
             committed => committed.map_err(|e| self.wrap(e))?,
         };
         // Nothing is left of the transaction, and a reset would drop the prepared statements.
-        self.conn.reset_connection(!self.checks_foreign_keys);
+        self.conn.reset_connection(!self.checks_foreign_keys || self.has_trigger_settings);
         Ok(())
     }
 

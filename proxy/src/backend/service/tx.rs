@@ -164,6 +164,15 @@ impl Tx {
         }
     }
 
+    /// Lets triggers see that an undo fires them, and gives them the writer's time zone. `None` is the server's default.
+    pub async fn announce_undo(&mut self, writer_zone: Option<&str>) -> Result<(), BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => tx.announce_undo(writer_zone).await,
+            // The undo switches triggers off.
+            Open::Postgres(_) => Ok(()),
+        }
+    }
+
     /// Defers deferrable constraints, so that the order of the undo's steps does not matter to them.
     pub async fn defer_constraints(&mut self) -> Result<(), BackendError> {
         match &mut self.side {

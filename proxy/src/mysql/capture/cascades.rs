@@ -76,8 +76,10 @@ pub async fn watch_with_children(
                 return Err(refused(&entry.name, &why));
             }
             let child = child.ok_or_else(altered)?;
-            if let Some(why) =
-                link.mysql.trigger_refusal(&child, &Firing::of_cascade(), &link.resource.rules).await?
+            if let Some(why) = link
+                .mysql
+                .trigger_refusal(&child, &Firing::of_cascade(passed_on.deletes), &link.resource.rules)
+                .await?
             {
                 return Err(refused(&entry.name, &key.unprotected(&why)));
             }

@@ -12,6 +12,7 @@ pub mod own_writes;
 mod phase_one;
 mod prepared_rows;
 mod read;
+mod triggers;
 mod uncaptured;
 mod write;
 mod xa;

@@ -1,5 +1,6 @@
 //! The MySQL steps of phase one: read the after images, then insert the undo record and commit or prepare.
 
+use super::triggers;
 use crate::{
     backend::{MySql, UNDO_LOG},
     mysql::{
@@ -34,6 +35,8 @@ impl Local for LocalTransaction<'_> {
     fn keys_are_known(&self, branch: &Branch) -> bool {
         branch.unread(None).next().is_none()
             && !branch.may_change_references
+            // Only a branch that is not registered yet can become an XA branch after a refusal.
+ && !triggers::has_row_checks(branch)
             && (0..branch.tables.len())
                 .all(|t| branch.description(t).is_some_and(|t| t.has_no_other_unique()))
     }
@@ -43,6 +46,9 @@ impl Local for LocalTransaction<'_> {
             Some(after) => after,
             None => read_after_images(self.server, branch, true).await?,
         };
+        if triggers::with_triggers(branch).next().is_some() {
+            Box::pin(triggers::prepare_undo(self.server, self.mysql, branch)).await?;
+        }
         let relinked = branch.relinked_rows(&after);
         let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
         let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;

@@ -6,6 +6,7 @@ use super::{
     commit::{check_empty, commit_branch},
     failure::{no_table, refuse_unknown, stop_write},
     prepared_rows::refuse_indirect_reads,
+    triggers,
     uncaptured::{run_uncaptured, runs_uncaptured},
 };
 use crate::mysql::speculative;
@@ -22,7 +23,7 @@ use crate::{
         statement::{Statement, WriteInput},
         transaction::{Transaction, check_sources},
     },
-    txn::{Branch, ClientError},
+    txn::{Branch, ClientError, CommitError},
 };
 
 /// Runs a write with capture, and replies. One that cannot be captured is refused, or runs in an XA branch.
@@ -100,6 +101,18 @@ pub async fn write_in_global(
             ran =
                 Err(WriteError::Aborted(if autocommit { failure } else { failure.for_whole_transaction() }));
         }
+    }
+
+    // An autocommit write is in no XA transaction, so phase one would be too late to prepare it. Phase one repeats this check, and
+    // reports its other errors.
+    if may_repeat
+        && ran.is_ok()
+        && link.resource.backend.mode().may_prepare()
+        && triggers::has_row_checks(&branch)
+        && let Err(CommitError::Unrestorable(table, why)) =
+            Box::pin(triggers::check_rows(&link.mysql, &branch)).await
+    {
+        ran = Err(WriteError::Refused(ClientError::table(&table, &why)));
     }
 
     // Reply, or run it without capture if it has turned out too large or otherwise unsuitable for that.

@@ -117,8 +117,15 @@ impl Planner<'_> {
                 Firing::of(write.verb, entry)
             };
             firing.relies_on_unique_values = overwrites || write.ignore;
+            let gives_keys = matches!(run.method, Method::Direct) && !run.generates_keys();
+            firing.may_omit_key = may_prepare || write.verb == Verb::Insert && !gives_keys;
             if self.scope == Scope::Local {
-                firing = Firing { by_undo: Vec::new(), relies_on_unique_values: true, ..firing };
+                firing = Firing {
+                    by_undo: Vec::new(),
+                    relies_on_unique_values: true,
+                    may_omit_key: true,
+                    ..firing
+                };
             }
             if let Some(why) = self.catalog.trigger_refusal(entry, &firing, &resource.rules).await? {
                 return Err(NoPlan::Table(entry.name.clone(), why));

@@ -281,7 +281,7 @@ mod tests {
     use super::*;
     use crate::leader::proxies::Proxies;
     use crate::state::{Entry, State};
-    use atone_protocol::{Resource, SIGNED_UNDO};
+    use atone_protocol::{CHECKED_UNDO, Resource, SIGNED_UNDO};
 
     #[test]
     fn an_xa_branch_is_rolled_back_first_and_never_by_an_older_proxy() {
@@ -320,5 +320,22 @@ mod tests {
         }
         state.apply(now, Entry::Done { xid, branches: vec![xa] });
         assert!(matches!(tasks(&state)[..], [(TaskKind::RollBack, _)]));
+    }
+
+    #[test]
+    fn an_undo_goes_to_an_upgraded_proxy_once_there_is_one() {
+        let target = TaskTarget { resource: "db".into(), lineage: None, tenant: "".into(), signed: true };
+        let state = State::default();
+        let mut proxies = Proxies::default();
+        let (outbox, _tasks) = tokio::sync::mpsc::channel(1);
+        for version in [CHECKED_UNDO - 1, CHECKED_UNDO] {
+            let identity =
+                crate::leader::proxies::ProxyIdentity { name: String::new(), tenant: "".into(), version };
+            let served = Resource { name: "db".into(), ..Resource::default() };
+            let id = proxies.connect(identity, vec![served], outbox.clone(), state.topology(), 0).unwrap();
+            for last in [None, Some(id)] {
+                assert_eq!(proxies.choose(&target, TaskKind::RollBack, last), Some(id));
+            }
+        }
     }
 }

@@ -44,7 +44,13 @@ async fn sakilas_triggers_run_a_workload_with_rollbacks() {
         assert!(check(&shop).contains(advice), "{}", check(&shop));
 
         shop.restart_with("exclude_tables = [\"film_text\"]");
-        assert!(!check(&shop).contains("trigger"), "{}", check(&shop));
+        let report = check(&shop);
+        let warnings = Vec::from_iter(report.lines().filter(|line| line.contains("trigger")));
+        let upserts = "the trigger rental_date of shop.rental refuses an upsert";
+        assert!(
+            matches!(warnings[..], [only] if only.starts_with("note") && only.contains(upserts)),
+            "{report}"
+        );
         let committed = workload::with_rollbacks(&shop, |n| {
             format!(
                 "INSERT INTO film (film_id, title, description) VALUES ({n}, 'new', ''); BEGIN; \
@@ -78,19 +84,6 @@ async fn sakilas_triggers_run_a_workload_with_rollbacks() {
             "SELECT * FROM film_text ORDER BY 1",
         )
         .await;
-    }
-}
-
-#[tokio::test]
-#[ignore = "extended tier"]
-async fn a_column_that_a_trigger_sets_never_blocks_the_undo() {
-    for kind in KINDS {
-        let shop = Shop::start(kind).await;
-        let trigger = "CREATE TRIGGER counts BEFORE UPDATE ON t FOR EACH ROW SET NEW.s = CONCAT(IFNULL(OLD.s, ''), 'x')";
-        define(&mut shop.admin().await, &["USE shop", trigger]).await;
-        let work = "INSERT INTO t (id, v) VALUES (3, 30); UPDATE t SET v = v + 1; UPDATE t SET v = v + 1 WHERE id = 1";
-        assert_undone(&shop, work, "SELECT id, v FROM t ORDER BY id").await;
-        assert_eq!(run(&mut shop.direct().await, "SELECT s FROM t ORDER BY id").await, "xxxx xx", "{kind:?}");
     }
 }
 

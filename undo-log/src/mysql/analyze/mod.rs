@@ -27,6 +27,7 @@ mod sole_target;
 mod stability;
 mod stored_code;
 mod syntax;
+pub mod trigger;
 mod upsert;
 mod write;
 

@@ -18,6 +18,7 @@ mod proposed;
 mod query;
 mod restricted;
 pub mod touched;
+pub mod trigger_check;
 mod whole_row;
 
 pub use expected::{ExpectedRows, GivenRow, images_of_query, matching_rows};

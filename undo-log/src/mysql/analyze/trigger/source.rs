@@ -1,0 +1,102 @@
+//! The CREATE TRIGGER statement of a trigger, and the condition by which a trigger skips the undo.
+
+use super::{TriggerForm, expression::Code, statements::form_of};
+use crate::mysql::sql::{SqlMode, hex, identifier, quoted, tokens};
+use crate::token::{Kind, Token};
+
+/// The user variable that is set during an undo.
+pub const UNDO_VARIABLE: &str = "@atone_undo";
+
+/// The session's user name, as bytes. A name may contain `@`, so it ends at the last one.
+const USER_NAME: &str = "CAST(LEFT(USER(), CHAR_LENGTH(USER()) - LOCATE('@', REVERSE(USER()))) AS BINARY)";
+
+/// The trigger that keeps the place of another while that is replaced.
+const PLACEHOLDER: &str = "atone_placeholder";
+
+/// The parts of a statement that SHOW CREATE TRIGGER has returned.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TriggerSource {
+    /// `CREATE DEFINER = … TRIGGER`.
+    create: String,
+    /// From BEFORE or AFTER to `FOR EACH ROW`.
+    event: String,
+    /// The condition that is false during an undo.
+    outside_undo: String,
+    /// The body.
+    pub body: String,
+    /// What the body does. `None` if its statements are not understood.
+    pub form: Option<TriggerForm>,
+}
+
+impl TriggerSource {
+    /// Reads a definition under the `sql_mode` of its creation. `service_user` is the user name under which undos run.
+    pub fn read(sql: &str, mode: SqlMode, service_user: &str) -> Option<Self> {
+        let all = tokens(sql.as_bytes(), mode).ok()?;
+        let code = Code { sql, tokens: &all };
+        let name = code.find(|at| code.is(at, "TRIGGER"))? + 1;
+        let event = code.find(|at| code.is(at, "BEFORE AFTER") && code.is(at + 1, "INSERT UPDATE DELETE"))?;
+        let event_end = code.find(|at| code.is(at, "EACH"))? + 2;
+        let event = code.before(event_end).skip(event);
+        let has_position = code.is(event_end, "FOLLOWS PRECEDES") && !code.is_punct(event_end + 1, b':');
+        let body = without_semicolon(code.skip(event_end + if has_position { 2 } else { 0 }));
+
+        // Any account can set the variable, so the condition also tests the user.
+        let user = quoted(service_user).unwrap_or_else(|| hex(service_user.as_bytes()));
+        let outside_undo = format!("{UNDO_VARIABLE} IS NULL OR {USER_NAME} <> {user}");
+        // MariaDB's `UPDATE OF column` fires only for some statements.
+        let is_conditional = event.has("OF");
+        let skipping = inside_if(body, &outside_undo).and_then(|inner| form_of(inner, is_conditional));
+        let form = match skipping {
+            Some(form) => Some(TriggerForm { skips_undo: true, ..form }),
+            None => form_of(body, is_conditional),
+        };
+        Some(Self {
+            create: code.before(name).text().to_owned(),
+            event: event.text().to_owned(),
+            outside_undo,
+            body: body.text().to_owned(),
+            form,
+        })
+    }
+
+    /// The statements that replace the trigger by one that skips the undo. They need a write lock on its table.
+    ///
+    /// The first creates a trigger that does nothing. It keeps the place in the order of firing. It also fails, before anything is
+    /// dropped, if the account may not create a trigger with this definer and body.
+    pub fn conversion(&self, name: &str) -> [String; 4] {
+        let Self { create, event, outside_undo, body, .. } = self;
+        let name = identifier(name);
+        [
+            format!("{create} {PLACEHOLDER} {event} FOLLOWS {name}\nIF FALSE THEN\n{body};\nEND IF"),
+            format!("DROP TRIGGER {name}"),
+            format!("{create} {name} {event} FOLLOWS {PLACEHOLDER}\nIF {outside_undo} THEN\n{body};\nEND IF"),
+            format!("DROP TRIGGER {PLACEHOLDER}"),
+        ]
+    }
+}
+
+fn without_semicolon(code: Code<'_>) -> Code<'_> {
+    let last = code.len().saturating_sub(1);
+    if code.is_punct(last, b';') { code.before(last) } else { code }
+}
+
+/// The tokens between `IF condition THEN` at the start of a body and `END IF` at its end. They are a list of statements only if
+/// that IF has no ELSE and ends there.
+fn inside_if<'a>(mut body: Code<'a>, condition: &str) -> Option<Code<'a>> {
+    if body.is(0, "BEGIN") && body.is(body.len() - 1, "END") {
+        body = without_semicolon(body.before(body.len() - 1).skip(1));
+    }
+    let head = format!("IF {condition} THEN");
+    let expected = tokens(head.as_bytes(), SqlMode::default()).ok()?;
+    let is_same = |(found, expected): (&Token, &Token)| {
+        let text = &body.sql[found.span()];
+        match expected.kind {
+            Kind::String => *text == head[expected.span()],
+            _ => text.eq_ignore_ascii_case(&head[expected.span()]),
+        }
+    };
+    let end = body.len().checked_sub(2).filter(|end| *end > expected.len())?;
+    let is_enclosed =
+        body.tokens.iter().zip(&expected).all(is_same) && body.is(end, "END") && body.is(end + 1, "IF");
+    is_enclosed.then(|| body.before(end).skip(expected.len()))
+}

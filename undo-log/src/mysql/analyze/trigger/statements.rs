@@ -1,0 +1,245 @@
+//! Walks the compound statements of a trigger's body, and collects its assignments and writes.
+//!
+//! The server has accepted the body, so the walk checks only as much syntax as it needs to find the end of each statement.
+
+use super::super::CodeEffects;
+use super::expression::Code;
+use super::{
+    AssignmentEffect, Inputs, InsertedValue, NewAssignment, TriggerForm, TriggerWrite, TriggerWriteKind,
+};
+use std::collections::BTreeSet;
+
+/// The most levels of nested statements.
+const MAX_DEPTH: usize = 100;
+
+/// The condition of one branch of an IF or CASE.
+#[derive(Clone, Copy)]
+struct Test<'a> {
+    /// The operand of a `CASE operand WHEN value`. It is empty otherwise.
+    operand: Code<'a>,
+    condition: Code<'a>,
+    /// The walk is inside this branch. Otherwise it is in a later one.
+    holds: bool,
+}
+
+impl Test<'_> {
+    fn sql(&self) -> String {
+        let truth = if self.holds { "IS TRUE" } else { "IS NOT TRUE" };
+        match self.operand.text() {
+            "" => format!("({}) {truth}", self.condition.text()),
+            operand => format!("(({operand}) = ({})) {truth}", self.condition.text()),
+        }
+    }
+}
+
+struct Walk<'a> {
+    rest: Code<'a>,
+    /// The tests that lead to the current statement.
+    tests: Vec<Test<'a>>,
+    variables: BTreeSet<String>,
+    /// The body has a loop, a handler or a LEAVE, so the tests do not say when a statement runs.
+    has_jumps: bool,
+    form: TriggerForm,
+}
+
+/// The form of a list of statements. `None` if the tokens are not exactly one such list.
+/// `is_conditional`: the list does not run for every row, for a reason that it does not show.
+pub(super) fn form_of(statements: Code<'_>, is_conditional: bool) -> Option<TriggerForm> {
+    let mut walk = Walk {
+        rest: statements,
+        tests: Vec::new(),
+        variables: BTreeSet::new(),
+        has_jumps: is_conditional,
+        form: TriggerForm::default(),
+    };
+    walk.list(0)?;
+    if walk.rest.len() > 0 {
+        return None;
+    }
+    if walk.has_jumps {
+        for assignment in &mut walk.form.assignments {
+            assignment.inputs = Inputs::Anything;
+            assignment.effect = AssignmentEffect::Transforms;
+        }
+    }
+    Some(walk.form)
+}
+
+impl<'a> Walk<'a> {
+    fn advance(&mut self, count: usize) -> Code<'a> {
+        let passed = self.rest.before(count);
+        self.rest = self.rest.skip(count);
+        passed
+    }
+
+    /// Passes the next token if it is one of these keywords.
+    fn accept(&mut self, words: &str) -> bool {
+        let is_next = self.rest.is(0, words);
+        self.advance(usize::from(is_next));
+        is_next
+    }
+
+    /// Passes and returns the expression before this keyword.
+    fn until(&mut self, word: &str) -> Option<Code<'a>> {
+        let end = self.rest.find(|at| self.rest.is(at, word))?;
+        Some(self.advance(end))
+    }
+
+    /// Passes and returns the rest of a statement, without its semicolon.
+    fn until_semicolon(&mut self) -> Code<'a> {
+        let end = (0..self.rest.len()).find(|at| self.rest.is_punct(*at, b';'));
+        self.advance(end.unwrap_or(self.rest.len()))
+    }
+
+    fn list(&mut self, depth: usize) -> Option<()> {
+        while self.rest.len() > 0 && !self.rest.is(0, "END ELSE ELSEIF WHEN UNTIL") {
+            self.statement(depth)?;
+            self.advance(1);
+        }
+        Some(())
+    }
+
+    /// Walks one statement, up to its semicolon.
+    fn statement(&mut self, depth: usize) -> Option<()> {
+        if depth == MAX_DEPTH {
+            return None;
+        }
+        let has_label = self.rest.is_punct(1, b':');
+        if has_label {
+            self.advance(2);
+        }
+        if self.accept("BEGIN") {
+            while self.accept("NOT ATOMIC") {}
+            self.list(depth + 1)?;
+        } else if self.rest.is(0, "IF") {
+            self.branches(self.rest.before(0), depth)?;
+        } else if self.accept("CASE") {
+            let operand = self.until("WHEN")?;
+            self.branches(operand, depth)?;
+        } else if self.rest.is(0, "LOOP REPEAT WHILE FOR") {
+            self.has_jumps = true;
+            if self.rest.is(0, "WHILE FOR") {
+                self.until("DO")?;
+            }
+            self.advance(1);
+            self.list(depth + 1)?;
+            // REPEAT has its condition here.
+            self.until("END")?;
+        } else if self.rest.is(0, "DECLARE") && self.rest.is(2, "HANDLER") {
+            self.has_jumps = true;
+            self.pass_handler_conditions();
+            return self.statement(depth + 1);
+        } else {
+            let statement = self.until_semicolon();
+            return self.simple(statement);
+        }
+        self.until_semicolon().is(0, "END").then_some(())
+    }
+
+    /// Passes `DECLARE EXIT HANDLER FOR NOT FOUND, SQLSTATE '23000'` and the like.
+    fn pass_handler_conditions(&mut self) {
+        self.advance(3);
+        while self.rest.is(0, "FOR") || self.rest.is_punct(0, b',') {
+            self.advance(1);
+            while self.accept("NOT SQLSTATE VALUE") {}
+            self.advance(1);
+        }
+    }
+
+    /// Walks the branches of an IF or CASE, up to its END.
+    fn branches(&mut self, operand: Code<'a>, depth: usize) -> Option<()> {
+        let outer_tests = self.tests.len();
+        while self.accept("IF ELSEIF WHEN") {
+            let condition = self.until("THEN")?;
+            self.advance(1);
+            self.tests.push(Test { operand, condition, holds: true });
+            self.list(depth + 1)?;
+            self.tests.last_mut()?.holds = false;
+        }
+        if self.accept("ELSE") {
+            self.list(depth + 1)?;
+        }
+        self.tests.truncate(outer_tests);
+        Some(())
+    }
+
+    /// Notes what a statement without inner statements does.
+    fn simple(&mut self, statement: Code<'a>) -> Option<()> {
+        if statement.is(0, "DECLARE") {
+            self.variables.extend(statement.skip(1).items().into_iter().filter_map(|item| item.name(0)));
+        } else if statement.is(0, "SET") && !statement.is(1, "STATEMENT") {
+            for item in statement.skip(1).items() {
+                if let Some(column) = item.column_of("new", 0) {
+                    let value = item.skip(if item.is_punct(3, b':') { 5 } else { 4 });
+                    self.assign(column, value);
+                }
+            }
+        } else {
+            self.has_jumps |= statement.is(0, "LEAVE ITERATE");
+            let effects = CodeEffects::of(statement.text()).ok()?;
+            let writes =
+                effects.written.into_iter().map(|table| TriggerWrite { table, kind: write_kind(statement) });
+            self.form.writes.extend(writes);
+        }
+        Some(())
+    }
+
+    fn assign(&mut self, column: String, value: Code<'a>) {
+        let expressions = || self.tests.iter().flat_map(|test| [test.operand, test.condition]).chain([value]);
+        let inputs = expressions().map(|code| code.inputs(&self.variables)).fold(Inputs::NewRow, Inputs::max);
+        let known_true = || self.tests.iter().filter(|test| test.holds && test.operand.len() == 0);
+        let effect = if self.tests.is_empty() && inputs == Inputs::Environment && value.is_current_time() {
+            AssignmentEffect::Stamps
+        } else if self.tests.is_empty() && value.is_increment_of(&column) {
+            AssignmentEffect::Increments
+        } else if value.keeps_given(&column) || known_true().any(|test| test.condition.tests_null(&column)) {
+            AssignmentEffect::FillsNull
+        } else if self.tests.len() == 1 && known_true().any(|test| test.condition.tests_empty(&column)) {
+            AssignmentEffect::FillsEmpty
+        } else if value.new_columns().any(|read| read == column) {
+            AssignmentEffect::Transforms
+        } else {
+            AssignmentEffect::Overwrites
+        };
+        let tests = Vec::from_iter(self.tests.iter().map(Test::sql));
+        let condition = if tests.is_empty() { "TRUE".to_owned() } else { tests.join(" AND ") };
+        let reads = expressions().flat_map(Code::new_columns).collect();
+        let value = value.text().to_owned();
+        self.form.assignments.push(NewAssignment { column, value, condition, inputs, reads, effect });
+    }
+}
+
+fn write_kind(write: Code<'_>) -> TriggerWriteKind {
+    if write.is(0, "DELETE") {
+        return TriggerWriteKind::Delete;
+    } else if !write.is(0, "INSERT") || write.has("UPDATE") {
+        return TriggerWriteKind::Update;
+    } else if write.before(3).has("IGNORE") {
+        return TriggerWriteKind::InsertIgnore;
+    }
+    let names = |items: &[Code<'_>]| items.iter().map(|item| item.name(0)).collect::<Option<Vec<_>>>();
+    let Some(source) = write.find(|at| write.is(at, "VALUES VALUE SET SELECT")) else {
+        return TriggerWriteKind::Insert { columns: None, values: Vec::new() };
+    };
+    if write.is(source, "SET") {
+        let items = write.skip(source + 1).items();
+        let values = items.iter().map(|item| inserted_value(item.skip(2))).collect();
+        return TriggerWriteKind::Insert { columns: names(&items), values };
+    }
+    let columns = (0..source).rev().find_map(|at| write.inside(at)).and_then(|list| names(&list.items()));
+    let row = if write.is(source, "SELECT") { None } else { write.inside(source + 1) };
+    TriggerWriteKind::Insert {
+        columns,
+        values: row.into_iter().flat_map(Code::items).map(inserted_value).collect(),
+    }
+}
+
+fn inserted_value(value: Code<'_>) -> InsertedValue {
+    if value.len() == 1 && (value.is(0, "NULL DEFAULT") || value.text() == "0") {
+        InsertedValue::Omitted
+    } else if value.has("UUID UUID_SHORT") {
+        InsertedValue::Uuid
+    } else {
+        InsertedValue::Given
+    }
+}
