@@ -32,7 +32,9 @@ pub struct LargeObjectWrites {
     pub opened_for_writing: BTreeSet<u32>,
     /// A FunctionCall message has written an open object.
     pub has_written_open_object: bool,
-    /// The transaction has deleted an object, or SQL has overwritten a page.
+    /// SQL has overwritten a page, which may belong to a new object.
+    pub has_overwritten_page: bool,
+    /// The transaction has deleted an object or a page, or has overwritten a page before it created any object.
     pub has_other_change: bool,
 }
 

@@ -113,7 +113,7 @@ impl NestedDdl {
 }
 
 /// The qualified name that starts at this token, and the index of its last token.
-fn name_at<'s>(text: &'s str, all: &[Token], mut at: usize) -> Option<(&'s str, usize)> {
+pub(super) fn name_at<'s>(text: &'s str, all: &[Token], mut at: usize) -> Option<(&'s str, usize)> {
     let start = all.get(at)?.start;
     while all.get(at + 1).is_some_and(|token| token.is_punct(text.as_bytes(), b'.')) {
         at += 2;

@@ -64,5 +64,5 @@ pub use prepare::{prepared_names, prepares_read};
 pub use proposed::{KeyQuery, ProposedRows, TableKeys, column_default};
 pub use side_effects::{Hidden, Object, Reached, Role, SideEffects, TriggerBody};
 pub use split::{Splitter, split};
-pub use temporary::{SessionObject, session_object};
+pub use temporary::{SessionObject, analyzed_tables, session_object};
 pub use triggers::{RowChange, row_changes_in, tables_written_by};

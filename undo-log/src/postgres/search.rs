@@ -38,6 +38,17 @@ pub fn is_own_row(newest: u64) -> String {
     )
 }
 
+/// A condition: the array of transaction ids in `$1` has the current transaction, or one of its subtransactions. It also holds for a
+/// released subtransaction of another open transaction, whose id has no lock. `newest` is as for [`is_own_row`].
+pub fn has_own_transaction(newest: u64) -> String {
+    format!(
+        "EXISTS (SELECT FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.xid[]) t (xmin) WHERE CASE WHEN t.xmin IN \
+         (SELECT transactionid FROM pg_catalog.pg_locks WHERE locktype = 'transactionid' AND granted \
+         AND pid IS DISTINCT FROM pg_catalog.pg_backend_pid()) THEN false ELSE {} END)",
+        is_own_row(newest)
+    )
+}
+
 /// Run in the local transaction: the rows that it created, among those that meet a condition on `t`.
 pub fn own_rows(table: &Table, condition: &str, newest: u64) -> String {
     format!(

@@ -1,6 +1,6 @@
 //! Recognizes the statements that make an object which ends with its session, and so needs no undo.
 
-use super::{Class, analyze::Tokens, lexer::tokens};
+use super::{Class, analyze::Tokens, ddl::name_at, lexer::tokens};
 
 /// An object that lasts no longer than its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,7 +11,7 @@ pub enum SessionObject {
     Table,
     /// It declares a cursor WITH HOLD for such a query. Django's `iterator()` sends that.
     HeldCursor,
-    /// It drops, empties or indexes tables, which must be temporary ones.
+    /// It drops, empties, indexes or analyzes tables, which must be temporary ones.
     NamedTables,
 }
 
@@ -23,6 +23,31 @@ pub fn session_object(sql: &[u8]) -> Option<SessionObject> {
         Tokens { sql, tokens: &all[..end] }.session_object()
     };
     read(true).filter(|found| !sql.contains(&b'\\') || read(false) == Some(*found))
+}
+
+/// The tables of an ANALYZE, as written. `None` for any other statement, and for one that names no table.
+pub fn analyzed_tables(text: &str) -> Option<Vec<&str>> {
+    let sql = text.as_bytes();
+    let all = tokens(sql, true).ok()?;
+    let words = Tokens { sql, tokens: &all };
+    if !words.is_any(0, &["ANALYZE", "ANALYSE"]) {
+        return None;
+    }
+    let mut tables = Vec::new();
+    let mut expects_table = true;
+    // Options and columns are in parentheses, which are never nested.
+    let mut in_list = false;
+    for at in 1..all.len() {
+        if in_list || words.is_punct(at, b'(') {
+            in_list = !words.is_punct(at, b')');
+        } else if !words.is_any(at, &["VERBOSE", "ONLY"]) {
+            if expects_table {
+                tables.push(name_at(text, &all, at)?.0);
+            }
+            expects_table = words.is_punct(at, b',');
+        }
+    }
+    (!tables.is_empty()).then_some(tables)
 }
 
 impl Tokens<'_> {
@@ -51,7 +76,7 @@ impl Tokens<'_> {
             let is_harmless = !self.has("INHERITS") && query.is_none_or(|at| self.only_reads_from(at + 1));
             return is_harmless.then_some(SessionObject::Table);
         }
-        let names_tables = self.is(0, "TRUNCATE")
+        let names_tables = self.is_any(0, &["TRUNCATE", "ANALYZE", "ANALYSE"])
             || self.is(0, "DROP") && self.is(1, "TABLE")
             || self.is(0, "CREATE") && self.is(1 + usize::from(self.is(1, "UNIQUE")), "INDEX");
         (names_tables && !self.has("CONCURRENTLY")).then_some(SessionObject::NamedTables)

@@ -48,6 +48,18 @@ impl Postgres {
         Ok(session.finish(number)?.map_or(0, i64::cast_unsigned))
     }
 
+    /// The ids of the open or aborted transactions that have deleted or updated rows of system catalogs, as an array literal. Each
+    /// source has the form `catalog t WHERE condition`.
+    pub async fn removers(&self, sources: &[String]) -> Result<String, BackendError> {
+        let queries = sources
+            .iter()
+            .map(|source| format!("SELECT DISTINCT t.xmax::text FROM {source} AND t.xmax <> 0"));
+        let sql = format!("SELECT ARRAY({})::text", Vec::from_iter(queries).join(" UNION "));
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.query(&sql, &[]).await?;
+        session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())
+    }
+
     /// The positions of the rows that meet a condition, and are or were locked, deleted or updated. None if there are too many.
     pub async fn held(
         &self,

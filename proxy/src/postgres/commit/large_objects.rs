@@ -6,7 +6,7 @@ use crate::{
     txn::{CommitError, LargeObjectWrites},
     wire::postgres::text_at,
 };
-use atone_undo_log::postgres::search::is_own_row;
+use atone_undo_log::postgres::search::{has_own_transaction, is_own_row};
 
 /// New objects usually have the greatest OIDs. Other sessions may have created this many since.
 const NEWEST: u64 = 100;
@@ -68,6 +68,16 @@ pub async fn created_large_objects(
     let may_have_written_other = writes.opened_for_writing.is_empty() || has_opened_other;
     if has_further_pages || writes.has_written_open_object && may_have_written_other {
         return changes_existing();
+    }
+
+    // A piece that starts within a page overwrites it. The service account sees only the pages of the objects that existed before.
+    if writes.has_overwritten_page {
+        let pages = ["pg_catalog.pg_largeobject t WHERE true".to_owned()];
+        let removers = backend_of(&resource).removers(&pages).await.map_err(CommitError::Backend)?;
+        let sql = format!("SELECT 1 WHERE NOT {}", has_own_transaction(newest));
+        if query_one(link, &sql, &[&removers], &[]).await?.is_empty() {
+            return changes_existing();
+        }
     }
     Ok(created)
 }

@@ -8,7 +8,10 @@ use crate::postgres::{
     transaction::Transaction,
 };
 use crate::txn::ClientError;
-use atone_undo_log::{Unsupported, postgres::SessionObject};
+use atone_undo_log::{
+    Unsupported,
+    postgres::{SessionObject, analyzed_tables},
+};
 
 /// Returns a row unless this name means a relation that is not temporary.
 const IS_NOT_PERMANENT: &str = "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_class \
@@ -41,6 +44,11 @@ pub async fn run_on_session_object(
         return Ok(());
     }
 
+    if statement.starts_with(&["ANALYZE", "ANALYSE"]) {
+        // Outside a block it would commit between its tables.
+        link.ensure_block();
+    }
+
     // The counters separate this statement's changes to the system catalogs from those of all others, which are refused.
     rely_on_counts(link, txn, false);
     check_counters(link, txn).await?;
@@ -59,15 +67,15 @@ async fn names_only_temporary_tables(
     txn: &mut Transaction,
     statement: &Statement,
 ) -> Result<bool, Stop> {
-    let Some(ddl) = statement.plan.definition.on_tables.as_ref().filter(|ddl| !ddl.relations.is_empty())
-    else {
-        return Ok(false);
+    let names = match &statement.plan.definition.on_tables {
+        Some(ddl) => ddl.relations.iter().map(String::as_str).collect(),
+        None => analyzed_tables(statement.body()).unwrap_or_default(),
     };
-    for name in &ddl.relations {
+    for name in &names {
         let place = Place::after_statement(link);
         if side_query(link, txn, place, IS_NOT_PERMANENT, &[Param::of_type_text(name)], 1).await?.is_empty() {
             return Ok(false);
         }
     }
-    Ok(true)
+    Ok(!names.is_empty())
 }

@@ -1,7 +1,7 @@
 //! Compares the server's row counters with the captured rows. A table with further changes is searched at commit, or makes the
 //! branch an XA branch.
 
-use super::{errors::UNCOUNTED, keys::record_uncaptured};
+use super::{errors::UNCOUNTED, keys::record_uncaptured, temporary_tables};
 use crate::postgres::{
     catalog::entry_of,
     link::Link,
@@ -41,23 +41,28 @@ fn without_counts(link: &Link, txn: &Transaction) -> Result<Counts, ClientError>
 }
 
 /// Handles each table with uncaptured changes. An error comes with the offset in the reply at which it belongs, which is that of the
-/// `last` CommandComplete if it concerns that statement.
+/// `last` CommandComplete if it concerns that statement. Returns the changes to system catalogs that temporary tables may explain.
 pub async fn compare_counts(
     link: &mut Link,
     txn: &mut Transaction,
     rows: &Rows,
     last: usize,
-) -> Result<(), (usize, ClientError)> {
+) -> Result<Vec<UncapturedChange>, (usize, ClientError)> {
     link.settings.lock_wait_returned(rows).map_err(|failure| (last, failure))?;
     let Some(counts) = Counters::read(rows) else {
         let counts = without_counts(link, txn).map_err(|failure| (usize::MAX, failure))?;
         txn.writes.counters.restart_at(counts);
-        return Ok(());
+        return Ok(Vec::new());
     };
     let all = txn.writes.counters.check(counts, Counters::has_written(rows));
+    let mut in_catalogs = Vec::new();
     for uncaptured in &all {
         // A local transaction may still join a global one, so its large objects are noted too.
         let noted = if !large_objects::note_counted(&mut txn.writes.large_objects, uncaptured, &all) {
+            if !txn.checks_local_writes(link) && temporary_tables::may_explain(uncaptured) {
+                in_catalogs.push(uncaptured.clone());
+                continue;
+            }
             note_uncaptured(link, txn, uncaptured).await
         } else if txn.writes.large_objects.has_other_change
             && txn.binding.is_bound()
@@ -72,7 +77,7 @@ pub async fn compare_counts(
             return Err((last, failure));
         }
     }
-    Ok(())
+    Ok(in_catalogs)
 }
 
 /// Marks a table with uncaptured changes, which is searched at commit.

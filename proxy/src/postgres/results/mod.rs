@@ -13,6 +13,7 @@ pub mod missed_rows;
 mod prediction;
 mod returned;
 mod rows;
+mod temporary_tables;
 
 use super::{
     link::{End, Held, Link, RunResult},
@@ -102,10 +103,15 @@ pub async fn record_results(
     // A COPY has completed in an earlier round trip. pg_restore takes an error after its CommandComplete for a mere warning.
     let earlier = link.reply.complete.filter(|_| link.batch.is_query() && !link.block.is_explicit());
     for rows in counts {
-        if let Err(rejection) =
-            compare_counts(link, txn, &rows, ran.last_complete.or(earlier).unwrap_or(usize::MAX)).await
-        {
-            return reject(link, txn, rejection).await;
+        let last = ran.last_complete.or(earlier).unwrap_or(usize::MAX);
+        let in_catalogs = match compare_counts(link, txn, &rows, last).await {
+            Ok(changes) if changes.is_empty() => continue,
+            Ok(changes) => changes,
+            Err(rejection) => return reject(link, txn, rejection).await,
+        };
+        if let Err(stop) = Box::pin(temporary_tables::prove(link, &in_catalogs)).await {
+            link.recovery.commit_refused();
+            return missed_rows::fail_check(link, txn, last, stop).await.map(|()| Outcome::default());
         }
     }
     if !to_check.is_empty() {

@@ -83,7 +83,15 @@ pub fn note_counted(
 ) -> bool {
     match change.oid {
         OBJECTS => writes.created += change.versions.created,
-        PAGES => writes.counted_pages += change.versions.created,
+        PAGES => {
+            let has_deleted = change.counted > change.versions.created;
+            let has_removed = change.versions.removed > 0;
+            let has_new_object = writes.created > 0 || all.iter().any(|other| other.oid == OBJECTS);
+            writes.counted_pages += change.counted.saturating_sub(change.versions.removed);
+            writes.has_overwritten_page |= has_removed;
+            writes.has_other_change |= has_deleted || has_removed && !has_new_object;
+            return true;
+        }
         // Each new object has an owner.
         OWNERS if all.iter().any(|other| other.oid == OBJECTS && other.counted == change.counted) => {}
         _ => return false,

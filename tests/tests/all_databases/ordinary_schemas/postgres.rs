@@ -142,6 +142,10 @@ async fn a_new_large_object_is_undone_and_an_old_one_is_not_changed() {
         let old = run(direct, "SELECT lo_from_bytea(0, 'old')").await;
         let before = run(direct, OBJECTS).await;
         assert_undone(&shop, "SELECT lo_from_bytea(0, 'new')", OBJECTS).await;
+        assert_undone(&shop, "SELECT lo_put(lo_from_bytea(0, 'new'), 3, 'er')", OBJECTS).await;
+        let piece = "SELECT lowrite(0, repeat('x', 3000)::bytea)";
+        let in_pieces = format!("BEGIN; SELECT lo_open(lo_create(0), 393216); {piece}; {piece}; COMMIT");
+        assert_undone(&shop, &in_pieces, OBJECTS).await;
         assert_undone(
             &shop,
             "UPDATE t SET s = lo_from_bytea(0, repeat('x', 9000)::bytea) WHERE id = 1",
@@ -156,6 +160,8 @@ async fn a_new_large_object_is_undone_and_an_old_one_is_not_changed() {
             format!("lo_put({old}, 0, 'new')"),
             format!("lo_put({old}, 9000, 'new')"),
             format!("lo_unlink({old})"),
+            format!("lo_put(lo_from_bytea(0, 'new'), 3, 'er'), lo_put({old}, 0, 'new')"),
+            format!("lo_put(lo_from_bytea(0, 'new'), 3, 'er'), lo_put({old}, 9000, 'new')"),
         ] {
             assert_refused(&shop, &format!("SELECT {change}"), "large object").await;
         }

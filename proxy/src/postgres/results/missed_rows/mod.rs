@@ -6,7 +6,7 @@ mod duplicates;
 mod hidden_rows;
 mod indirect_reads;
 mod prepared_rows;
-mod queries;
+pub(super) mod queries;
 mod skipped_inserts;
 
 use super::prediction::confirm_afterwards;
@@ -98,22 +98,29 @@ pub async fn check(
             }
             MissedRows::Prepared => prepared_rows::check(link, txn, &execution, completion.rows).await,
         };
-        match checked {
-            Ok(()) => continue,
-            Err(Stop::Skipped) => {}
-            Err(Stop::End(end)) => return Err(end),
-            Err(Stop::Refused(error)) => {
-                txn.fail_at(link, completion.offset, &link.error_response(&error)).await?
-            }
-            Err(Stop::Server(error)) if queries::syncs(link) => {
-                txn.fail_at(link, completion.offset, &error).await?
-            }
-            Err(Stop::Server(error)) => {
-                link.reply.bytes.truncate(completion.offset);
-                link.fail(&error);
-            }
+        if let Err(stop) = checked {
+            return fail_check(link, txn, completion.offset, stop).await;
         }
-        break;
     }
     Ok(())
+}
+
+/// Replaces the reply, from this offset on, with the error of a check that has run `queries`.
+pub(super) async fn fail_check(
+    link: &mut Link,
+    txn: &mut Transaction,
+    offset: usize,
+    stop: Stop,
+) -> Result<(), End> {
+    match stop {
+        Stop::Skipped => Ok(()),
+        Stop::End(end) => Err(end),
+        Stop::Refused(error) => txn.fail_at(link, offset, &link.error_response(&error)).await,
+        Stop::Server(error) if queries::syncs(link) => txn.fail_at(link, offset, &error).await,
+        Stop::Server(error) => {
+            link.reply.bytes.truncate(offset);
+            link.fail(&error);
+            Ok(())
+        }
+    }
 }
