@@ -3,6 +3,8 @@
 mod mysql;
 mod mysql_triggers;
 mod postgres;
+mod routines;
+mod temporary_tables;
 mod workload;
 
 use crate::shop::{Shop, kinds, pooled, run};

@@ -8,7 +8,6 @@ pub const TEXT: Refused = &[
     ("comments", &["Q /*! SELECT 1 */", "Q /*!99999 broken */ SELECT 2", "Q /*M! SELECT 3 */"]),
     ("errors of names", &["Q CALL nothing()", "Q DROP TABLE nothing"]),
     ("errors of constraints", &["Q INSERT INTO t VALUES (1)"]),
-    ("wrong arguments", &["Q CALL sums(1)"]),
     ("warnings", &["Q DROP TABLE IF EXISTS nothing", "Q GET DIAGNOSTICS @n = NUMBER"]),
     (
         "info strings",
@@ -16,16 +15,7 @@ pub const TEXT: Refused = &[
     ),
     ("last ids and counts", &["Q UPDATE t SET id = LAST_INSERT_ID(id + 100)"]),
     ("several statements", &["Q SELECT 'a;b'; SELECT \";\"; SELECT `id` FR"]),
-    (
-        "procedures",
-        &[
-            "Q CALL two()",
-            "Q CALL sums(3, @b, @s)",
-            "Q CALL fails()",
-            "Q CALL two(); SELECT 1; CALL sums(1, @b, @s)",
-            "Q CALL two(); CALL fails(); SELECT 2",
-        ],
-    ),
+    ("procedures", &["Q CALL fails()", "Q CALL two(); CALL fails(); SELECT 2"]),
     (
         "functions and triggers",
         &[
@@ -94,9 +84,7 @@ pub const BINARY: Refused = &[
     ("too few parameters", &["E a 1", "E a", "A a 3"]),
     ("a time that is cut short", &["E a 12:0be80702"]),
     ("without types at first", &["A a 1"]),
-    ("cursors and errors", &["O d"]),
-    ("procedures", &["E a", "E a", "E b", "E c 3"]),
-    ("procedures that give back", &["E a 3 | 4 | 'x", "E a 5 | 6 | NULL"]),
+    ("procedures", &["E b"]),
     ("statements prepared in text", &["Q EXECUTE p USING @a", "Q EXECUTE p", "Q EXECUTE p"]),
     (
         "a table that changes under a statement",
@@ -124,7 +112,7 @@ pub const TRANSACTIONS: Refused = &[
             "Q XA COMMIT 'nothing'",
         ],
     ),
-    ("procedures inside", &["Q CALL two()", "Q CALL fails()", "Q CALL fails()"]),
+    ("procedures inside", &["Q CALL fails()", "Q CALL fails()"]),
 ];
 
 /// For the sessions that test local writes.
@@ -143,7 +131,6 @@ pub const GUARDED: Refused = &[
             "Q UPDATE w SET s = 'seen' WHERE id = 1",
         ],
     ),
-    ("prepared", &["E x"]),
     (
         "several that write",
         &["Q CALL two(); UPDATE t SET v = 6 WHERE id = 1", "Q UPDATE t SET v = 8 WHERE id = 1;;SELECT 1"],

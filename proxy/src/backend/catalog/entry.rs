@@ -207,6 +207,12 @@ impl Entry {
         self.looks_like_sequence_table() && self.triggers.is_empty() && self.postgres.layout.is_none()
     }
 
+    /// MySQL: whether it is one of the application's tables that are never locked or undone.
+    pub fn is_excluded(&self, rules: &crate::config::WriteRules) -> bool {
+        rules.excludes(&self.name) && !self.name.starts_with("atone.")
+            || rules.excludes_sequence_tables && self.is_sequence_table() && self.cascades.is_empty()
+    }
+
     /// The tables that reference it, as lock keys name them.
     pub fn children(&self) -> impl Iterator<Item = String> {
         let children = self.suppressible_foreign_keys.iter().flat_map(|keys| &keys.children);

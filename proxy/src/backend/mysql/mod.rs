@@ -18,6 +18,7 @@ mod outbox;
 mod privileges;
 mod reads;
 mod requirements;
+mod routines;
 mod schema;
 mod server;
 mod time_zone;

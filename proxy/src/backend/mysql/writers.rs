@@ -5,15 +5,17 @@ use super::footprint::is_number;
 use atone_undo_log::mysql::analyze::CodeEffects;
 use atone_undo_log::mysql::{
     analyze::{Names, names_in},
-    sql::SqlMode,
+    sql::{SqlMode, identifier},
 };
-use mysql_async::{Conn, prelude::Queryable};
+use mysql_async::{Conn, Row, prelude::Queryable};
 use std::collections::BTreeSet;
 
 /// The names, in lower case, from all user schemas.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Writers {
     functions: BTreeSet<String>,
+    /// The same after their schemas, which keep their case.
+    qualified: BTreeSet<(String, String)>,
     /// With their schemas.
     views: Views,
     locking: Views,
@@ -23,7 +25,7 @@ pub struct Writers {
 
 type Views = BTreeSet<(String, String)>;
 
-const ROUTINES: &str = "SELECT LOWER(ROUTINE_NAME), IF(ROUTINE_TYPE = 'FUNCTION', ROUTINE_DEFINITION, NULL) \
+const ROUTINES: &str = "SELECT ROUTINE_SCHEMA, LOWER(ROUTINE_NAME), IF(ROUTINE_TYPE = 'FUNCTION', ROUTINE_DEFINITION, NULL) \
     FROM information_schema.ROUTINES \
     WHERE ROUTINE_TYPE <> 'PROCEDURE' AND ROUTINE_SCHEMA NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
 const VIEWS: &str = "SELECT LOWER(TABLE_SCHEMA), LOWER(TABLE_NAME), VIEW_DEFINITION FROM information_schema.VIEWS \
@@ -41,6 +43,21 @@ impl Writers {
             all: others(&names.all),
         };
         self.mentioned(&rest, schema).map(str::to_owned)
+    }
+
+    /// Like [`Self::writing`], for views and packages only.
+    pub fn writing_indirectly(&self, names: &Names, schema: Option<&str>) -> Option<String> {
+        self.writing(&Names { called: Vec::new(), ..names.clone() }, schema)
+    }
+
+    /// The schema and name of each stored function that these names may call. `schema` is the default, in lower case.
+    pub(super) fn functions_called(&self, names: &Names, schema: &str) -> Vec<(String, String)> {
+        let reaches = |of: String| of == schema || names.qualifiers.contains(&of);
+        let called = self
+            .qualified
+            .iter()
+            .filter(|(of, name)| names.called.contains(name) && reaches(of.to_lowercase()));
+        called.cloned().collect()
     }
 
     /// The first name in a statement that is or calls a stored function; `schema` is the session's default, in lower case.
@@ -123,14 +140,23 @@ pub(super) fn locks(names: &Names) -> bool {
 /// Loads the names. Reading views can be slow, so it is skipped unless there are functions or `may_lock` is
 /// set.
 pub(super) async fn read(conn: &mut Conn, may_lock: bool) -> Result<Writers, mysql_async::Error> {
-    let functions: Vec<(String, Option<String>)> = conn.query(ROUTINES).await?;
-    let mut writers =
-        Writers { functions: functions.iter().map(|(name, _)| name.clone()).collect(), ..Writers::default() };
+    let mut functions: Vec<(String, String, Option<String>)> = conn.query(ROUTINES).await?;
+    let mut writers = Writers {
+        functions: functions.iter().map(|(_, name, _)| name.clone()).collect(),
+        qualified: functions.iter().map(|(schema, name, _)| (schema.clone(), name.clone())).collect(),
+        ..Writers::default()
+    };
+    for (schema, name, body) in &mut functions {
+        if body.as_ref().is_some_and(|body| may_hide_code(body, &writers.functions)) {
+            *body = exact_definition(conn, schema, name).await?;
+        }
+    }
     let without_effects = |body: Option<String>| {
         let effects = CodeEffects::of(&body?).ok()?;
         (effects.written.is_empty() && !effects.has_state).then_some(effects.names)
     };
-    let mut objects = Vec::from_iter(functions.into_iter().map(|(name, body)| (name, without_effects(body))));
+    let mut objects =
+        Vec::from_iter(functions.into_iter().map(|(_, name, body)| (name, without_effects(body))));
     if may_lock || !writers.functions.is_empty() {
         let views: Vec<(String, String, Option<String>)> = conn.query(VIEWS).await?;
         let read = |text: Option<String>| {
@@ -146,6 +172,33 @@ pub(super) async fn read(conn: &mut Conn, may_lock: bool) -> Result<Writers, mys
     }
     writers.harmless = harmless(objects);
     Ok(writers)
+}
+
+/// Whether a body has a statement or call in what seems to be a string or comment. MySQL's `information_schema` shows `'it''s'` as
+/// `'it's'`, so the code between two such strings looks like one.
+fn may_hide_code(body: &str, functions: &BTreeSet<String>) -> bool {
+    const VERBS: [&str; 8] = ["select", "insert", "replace", "update", "delete", "call", "create", "drop"];
+    let is_code = |word: &&str| VERBS.contains(word) || functions.contains(*word);
+    let Some(names) = names_in(body.as_bytes(), SqlMode::default()) else { return true };
+    let lowercase = body.to_lowercase();
+    let words = lowercase.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '$');
+    body.contains(['\'', '"'])
+        && words.filter(is_code).count() > names.all.iter().map(String::as_str).filter(is_code).count()
+}
+
+/// A function as it was written, from its parameters on. `None` if the server does not show it, and it then counts as one that writes.
+async fn exact_definition(
+    conn: &mut Conn,
+    schema: &str,
+    name: &str,
+) -> Result<Option<String>, mysql_async::Error> {
+    let query = format!("SHOW CREATE FUNCTION {}.{}", identifier(schema), identifier(name));
+    let shown: Option<Row> = match conn.query_first(query).await {
+        Err(mysql_async::Error::Server(_)) => None,
+        shown => shown?,
+    };
+    let text = shown.and_then(|row| row.get_opt::<String, _>(2)?.ok());
+    Ok(text.and_then(|text| Some(text[text.find('(')?..].to_owned())))
 }
 
 /// The names of the functions and views that have no effects, and use none that has. An object with effects of its own has no names.

@@ -1,6 +1,6 @@
 //! Tells the client that its statement has failed or is refused, with the server's own error where there is one.
 
-use crate::mysql::plan::{Scope, no_plan_error};
+use crate::mysql::plan::{NoPlan, Scope, no_plan_error};
 use crate::{
     mysql::{
         capture::{Attempt, WriteError},
@@ -63,13 +63,79 @@ pub async fn no_table(
     if let QueryResult::Error(error) = shown {
         return link.send_reply(&error.payload).await;
     }
-    let is_temporary = shown.text(1).is_some_and(|definition| definition.starts_with("CREATE TEMPORARY"));
     let plan = statement.plan();
-    if !is_temporary || plan.may_lock() || !plan.write().is_ok_and(|write| write.join.is_none()) {
+    if !is_temporary(&shown) || plan.may_lock() || !plan.write().is_ok_and(|write| write.join.is_none()) {
         return link.fail(&ClientError::no_table(&table.to_string())).await;
     }
+    relay_temporary_write(link, tx, statement).await
+}
+
+fn is_temporary(shown: &QueryResult) -> bool {
+    shown.text(1).is_some_and(|definition| definition.starts_with("CREATE TEMPORARY"))
+}
+
+/// Whether a statement is a multi-table write that changes only temporary tables, and only reads the others.
+pub async fn is_temporary_join(link: &mut Link, statement: &Statement) -> Result<bool, End> {
+    let plan = statement.plan();
+    let Ok(write) = plan.write() else { return Ok(false) };
+    let Some(join) = &write.join else { return Ok(false) };
     let settings = link.settings().await?;
-    let allowed = link.frontend.planner(&settings, Scope::Global).refuse_writers(plan.names()).await;
+    // The server compares other names by its own collation.
+    let is_ascii = plan.names().is_some_and(|names| names.all.iter().all(|name| name.is_ascii()));
+    if plan.may_lock() || settings.unreadable.is_some() || !is_ascii {
+        return Ok(false);
+    }
+
+    // Most joins end here, without a query.
+    let mut has_unknown_table = false;
+    for source in &join.sources {
+        let entry = link.frontend.planner(&settings, Scope::Global).entry(&source.name).await;
+        has_unknown_table |= matches!(entry, Err(NoPlan::NoTable(_)));
+    }
+    if !has_unknown_table {
+        return Ok(false);
+    }
+
+    let mut has_target = false;
+    for source in &join.sources {
+        let Some(schema) = source.name.schema.as_ref().or(settings.schema.as_ref()) else { return Ok(false) };
+        // A cached entry could lack a new column. If the catalog fails, the caller refuses the write.
+        let Ok(entry) = link.mysql.read_table(schema, &source.name.name).await else { return Ok(false) };
+        let table = entry.as_ref().and_then(|entry| entry.table.as_ref().ok());
+        let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
+        // An unqualified column belongs to whichever table has it.
+        let may_have = |column: &String| {
+            table.is_none_or(|table| {
+                table.column(column).is_some()
+                    || table.insert_order.iter().any(|name| name.eq_ignore_ascii_case(column))
+            })
+        };
+        let mut assigned = write.assigned.iter().zip(&write.qualifiers);
+        let is_target = join.deleted.iter().any(is_named)
+            || assigned
+                .any(|(column, qualifier)| qualifier.as_ref().map_or_else(|| may_have(column), is_named));
+        if !is_target {
+            continue;
+        }
+        if entry.is_some()
+            || !is_temporary(&link.server.query_one(&show_create(schema, &source.name.name)).await?)
+        {
+            return Ok(false);
+        }
+        has_target = true;
+    }
+    Ok(has_target)
+}
+
+/// Relays a write to temporary tables, unless it calls a function that may write.
+pub async fn relay_temporary_write(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
+    let settings = link.settings().await?;
+    let allowed =
+        link.frontend.planner(&settings, Scope::Global).refuse_writers(statement.plan().names()).await;
     match allowed {
         Ok(()) => tx.relay(link, &statement.command).await.map(drop),
         Err(no) => link.fail(&no_plan_error(no)).await,

@@ -5,6 +5,7 @@
 //! XA branch if the database's mode allows that, and is refused otherwise.
 
 mod bulk;
+mod call;
 mod claim;
 mod commit;
 mod failure;
@@ -18,6 +19,7 @@ mod write;
 mod xa;
 
 pub use bulk::run_bulk;
+pub use call::run_call;
 pub use commit::run_commit;
 pub use failure::refuse_unknown;
 pub use read::read_in_global;

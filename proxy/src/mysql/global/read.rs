@@ -1,6 +1,7 @@
 //! Reads in a global transaction. A locking read takes global locks on its rows.
 
 use super::{
+    call::relay_call,
     commit::commit_relayed,
     uncaptured::{run_in_xa, runs_uncaptured},
 };
@@ -15,7 +16,7 @@ use crate::{
             found_others, lock_and_wait, reserve_read, send_locked_rows,
         },
         link::{Diagnostics, End, Link, NO_ROWS},
-        plan::{Scope, no_plan_error},
+        plan::{Calls, Scope, no_plan_error},
         reach::reach_of,
         reserve::Reserved,
         settings::Settings,
@@ -29,7 +30,7 @@ use std::collections::BTreeSet;
 
 const UNCLEAR: &str = "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)";
 
-/// Runs a read, unless it calls a function that may write. `locks`: it has FOR UPDATE or FOR SHARE.
+/// Runs a read, unless it calls a function that may write a protected table. `locks`: it has FOR UPDATE or FOR SHARE.
 pub async fn read_in_global(
     link: &mut Link,
     tx: &mut Transaction,
@@ -41,14 +42,21 @@ pub async fn read_in_global(
     if locks && rerun.begin() {
         tx.show_statement(statement.plan());
     }
-    let allowed =
-        link.frontend.planner(&settings, Scope::Global).refuse_writers(statement.plan().names()).await;
+    let mut planner = link.frontend.planner(&settings, Scope::Global);
+    // A locking read may be evaluated twice. A prepared one calls the functions of the schema that it was prepared in.
+    if !locks && link.reads_as(&statement.command, &settings) {
+        planner.accept_routines(&link.resource.rules);
+    }
+    let allowed = planner.check_calls(statement.plan().names(), &[]).await;
     match allowed.map_err(no_plan_error) {
+        Ok(Calls::MayWriteExcluded) => Box::pin(relay_call(link, tx, statement)).await?,
         // An XA branch keeps its row locks until the decision, so it needs no global ones.
-        Ok(()) if locks && link.resource.backend.mode() == Mode::Xa && link.server.xa().is_some() => {
+        Ok(Calls::OnlyRead)
+            if locks && link.resource.backend.mode() == Mode::Xa && link.server.xa().is_some() =>
+        {
             run_in_xa(link, tx, statement).await?;
         }
-        Ok(()) if locks => {
+        Ok(Calls::OnlyRead) if locks => {
             // More than a semicolon after it would make the server send a second result.
             let unterminated = statement.unterminated().filter(|_| statement.plan().may_be_multi_statement());
             let unterminated = unterminated
@@ -56,7 +64,7 @@ pub async fn read_in_global(
             return lock_and_read(link, tx, unterminated.as_ref().unwrap_or(statement), &settings, rerun)
                 .await;
         }
-        Ok(()) => drop(tx.relay(link, &statement.command).await?),
+        Ok(Calls::OnlyRead) => drop(tx.relay(link, &statement.command).await?),
         Err(why) if runs_uncaptured(&link.resource, &why) => run_in_xa(link, tx, statement).await?,
         Err(why) => link.fail(&why).await?,
     }

@@ -4,7 +4,7 @@
 use super::{
     claim::{is_checked_at_once, run_and_check},
     commit::{check_empty, commit_branch},
-    failure::{no_table, refuse_unknown, stop_write},
+    failure::{is_temporary_join, no_table, refuse_unknown, relay_temporary_write, stop_write},
     prepared_rows::refuse_indirect_reads,
     triggers,
     uncaptured::{run_uncaptured, runs_uncaptured},
@@ -220,6 +220,9 @@ pub async fn refuse_unplanned(
     statement: &Statement,
     no: NoPlan,
 ) -> Result<(), End> {
+    if is_temporary_join(link, statement).await? {
+        return relay_temporary_write(link, tx, statement).await;
+    }
     match no {
         NoPlan::NoTable(table) => no_table(link, tx, statement, &table).await,
         NoPlan::Unsupported(_) | NoPlan::Table(..) | NoPlan::TooManyRows(_)

@@ -64,7 +64,7 @@ pub use counter_update::is_counter_update;
 pub use given::{GivenValues, RowLiterals};
 pub use locking_read::{NoReadPlan, ReadPlan};
 pub use method::{Method, RunPlan, Target};
-pub use planner::{Keyed, NoPlan, Planner, Scope, no_plan_error};
+pub use planner::{Calls, Keyed, NoPlan, Planner, Scope, no_plan_error};
 pub use reads::Prediction;
 pub use reservation::{QueryNames, Reservation};
 pub use row_effect::RowEffect;

@@ -8,12 +8,13 @@ use super::{
 use crate::backend::MySqlEntry;
 use crate::{
     backend::{BackendError, Entry, MySql},
+    config::WriteRules,
     mysql::settings::{IsolationLevel, Settings},
     txn::ClientError,
 };
 use atone_undo_log::{
     Unsupported,
-    mysql::analyze::{Names, TableName},
+    mysql::analyze::{Names, RoutineEffects, TableName},
     table::Table,
 };
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,6 +30,13 @@ pub enum Scope {
 
 /// A table's entry, and its definition with only the key columns.
 pub type Keyed = (Arc<Entry>, Table);
+
+/// What the accepted routines of a statement may do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Calls {
+    OnlyRead,
+    MayWriteExcluded,
+}
 
 /// Why a write cannot be captured.
 #[derive(Debug, Clone)]
@@ -66,13 +74,20 @@ pub struct Planner<'a, C = MySql> {
     plans: &'a Plans,
     pub(super) settings: &'a Settings,
     pub(super) scope: Scope,
+    /// Set if stored routines may write the tables that these rules exclude.
+    routine_rules: Option<&'a WriteRules>,
     /// The lookups for the table plan that is being built. `None` after one has failed.
     used: Mutex<Option<Vec<UsedTable>>>,
 }
 
 impl<'a, C: Catalog> Planner<'a, C> {
     pub fn new(catalog: &'a C, plans: &'a Plans, settings: &'a Settings, scope: Scope) -> Self {
-        Self { catalog, plans, settings, scope, used: Mutex::new(Some(Vec::new())) }
+        Self { catalog, plans, settings, scope, routine_rules: None, used: Mutex::new(Some(Vec::new())) }
+    }
+
+    /// Accepts stored routines that write only excluded tables. The proxy must not evaluate their calls a second time.
+    pub fn accept_routines(&mut self, rules: &'a WriteRules) {
+        self.routine_rules = Some(rules);
     }
 
     /// Keeps a table plan that has just been built, with the lookups that it follows from. One that follows from a failed lookup
@@ -161,24 +176,52 @@ impl Planner<'_> {
     /// Refuses stored functions that may write, and views that call them, because those writes are not captured. `names` are those of a
     /// statement. The catalog has no version for its list of functions, so each run asks.
     pub async fn refuse_writers(&self, names: Option<&Names>) -> Result<(), NoPlan> {
+        self.check_calls(names, &[]).await.map(drop)
+    }
+
+    /// Like [`Self::refuse_writers`], for a statement that also calls these procedures.
+    pub async fn check_calls(
+        &self,
+        names: Option<&Names>,
+        procedures: &[TableName],
+    ) -> Result<Calls, NoPlan> {
         let names = names.ok_or_else(|| Unsupported::new("a statement with names that are not UTF-8"))?;
         if !self.settings.is_utf8() && names.all.iter().any(|n| !n.is_ascii()) {
             return Err(Unsupported::new("a non-ASCII name in a session that does not use UTF-8").into());
         }
         // A possible call of a stored function needs a fresh lookup. For views the cache is enough.
-        let now = self.scope == Scope::Global && !names.called.is_empty();
+        let now = self.scope == Scope::Global && !(names.called.is_empty() && procedures.is_empty());
         let schema = self.settings.lowercase_schema();
         let writers = self.catalog.writers(names, schema, now).await?;
         if let Some(view) = writers.locking(names, schema).filter(|_| self.scope == Scope::Global) {
             return Err(Unsupported::new(format!("view {view}, whose definition locks rows,")).into());
         }
-        match writers.writing(names, schema) {
-            None => Ok(()),
-            Some(name) => Err(Unsupported::new(format!(
-                "{name}, which is or calls a stored function and may write rows,"
-            ))
-            .into()),
+        let mut unchecked = writers.writing(names, schema);
+        if unchecked.is_none() && procedures.is_empty() {
+            return Ok(Calls::OnlyRead);
         }
+
+        // Follow the routines that the statement itself calls. Those behind a view stay unchecked.
+        if let Some(rules) = self.routine_rules {
+            unchecked = writers.writing_indirectly(names, schema);
+            if unchecked.is_none() {
+                let calls = RoutineEffects {
+                    names: names.clone(),
+                    procedures: procedures.to_vec(),
+                    ..Default::default()
+                };
+                let schema = self.settings.schema.as_deref().unwrap_or_default();
+                return match Box::pin(self.catalog.routine_refusal(&calls, schema, &writers, rules)).await? {
+                    None => Ok(Calls::MayWriteExcluded),
+                    Some(what) => Err(Unsupported::new(what).into()),
+                };
+            }
+        }
+        let what = match unchecked {
+            Some(name) => format!("{name}, which is or calls a stored function and may write rows,"),
+            None => "CALL of a procedure".to_owned(),
+        };
+        Err(Unsupported::new(what).into())
     }
 }
 

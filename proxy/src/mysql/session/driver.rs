@@ -22,7 +22,7 @@ use crate::{
     isolation::interrupt::InterruptGate,
     mysql::{
         capture::Attempt,
-        global::{read_in_global, refuse_unknown, run_bulk, run_commit, run_in_xa},
+        global::{read_in_global, refuse_unknown, run_bulk, run_call, run_commit, run_in_xa},
         isolation::Rerun,
         link::End,
         local::{
@@ -192,6 +192,7 @@ impl Session {
             Route::Refuse(failure) => link.fail(failure).await?,
             Route::Commit(_) => run_commit(link, tx, statement).await?,
             Route::Uncaptured => run_in_xa(link, tx, statement).await?,
+            Route::Call => Box::pin(run_call(link, tx, statement)).await?,
             Route::Bulk => Box::pin(run_bulk(link, tx, statement)).await?,
             Route::Unknown(what) => refuse_unknown(link, statement, what).await?,
             Route::CheckAndCommit(how) => run_committing(link, tx, statement, how.clone()).await?,

@@ -39,8 +39,9 @@ impl Session {
         };
         let is_excluded = role == Role::Write
             && writes_excluded_table(&mut self.link, &statement.sql).await?
-            || plan.may_use_sequence_table()
-                && Box::pin(uses_sequence_table(&mut self.link, &statement.sql)).await?;
+            || (plan.may_use_sequence_table()
+                || role == Role::Read && plan.may_lock() && names_listed_table(&self.link, &statement.sql))
+                && Box::pin(uses_only_excluded_tables(&mut self.link, &statement.sql)).await?;
         let role = if is_excluded { Role::Excluded } else { role };
         let tag = match self.tags.xid.clone() {
             // Nothing may keep a client from rolling back.
@@ -117,23 +118,27 @@ async fn read_may_write(link: &mut Link, sql: &Sql) -> Result<bool, End> {
     Ok(may_call && calls_writers(link, sql).await?)
 }
 
-/// Whether a write changes one excluded table, and no other by a trigger, cascade or function.
-async fn writes_excluded_table(link: &mut Link, sql: &Sql) -> Result<bool, End> {
-    let listed = |listed: &String| {
+/// Whether the text has the name of a table in `exclude_tables`.
+fn names_listed_table(link: &Link, sql: &Sql) -> bool {
+    link.resource.rules.excluded().iter().any(|listed| {
         let name = listed.split_once('.').map_or(listed.as_str(), |(_, name)| name);
         sql.plan.says(name.as_bytes())
-    };
-    if link.state.aborted().is_some() || !link.resource.rules.excluded().iter().any(listed) {
+    })
+}
+
+/// Whether a write changes one excluded table, and no other by a trigger, cascade or function.
+async fn writes_excluded_table(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+    if link.state.aborted().is_some() || !names_listed_table(link, sql) {
         return Ok(false);
     }
     Ok(sole_table(link, sql).await?.is_some_and(|table| link.resource.rules.excludes(&table)))
 }
 
-/// Whether a statement writes or locks one of Hibernate's sequence tables, and uses no other. The application has the block of ids in
-/// its memory, so after an undo the table would hand those ids out again.
-async fn uses_sequence_table(link: &mut Link, sql: &Sql) -> Result<bool, End> {
-    let may_change = sql.plan.is_write() || sql.plan.is_read() && sql.plan.may_lock();
-    if !may_change || !link.resource.rules.excludes_sequence_tables || link.state.aborted().is_some() {
+/// Whether a statement writes or locks excluded tables, and uses no other. It must not make its transaction a branch, not even an XA
+/// branch: an id generator keeps its block in memory, so after a rollback the table would hand those ids out again.
+async fn uses_only_excluded_tables(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+    let may_change = sql.plan.sole_target().is_some() || sql.plan.is_read() && sql.plan.may_lock();
+    if !may_change || link.state.aborted().is_some() {
         return Ok(false);
     }
     let settings = link.settings().await?;
@@ -145,7 +150,7 @@ async fn uses_sequence_table(link: &mut Link, sql: &Sql) -> Result<bool, End> {
     for table in tables {
         // If the table cannot be looked up, the statement is planned as usual, and that reports the error.
         let entry = link.frontend.planner(&settings, Scope::Global).entry(table).await;
-        if !entry.is_ok_and(|entry| entry.is_sequence_table() && entry.cascades.is_empty()) {
+        if !entry.is_ok_and(|entry| entry.is_excluded(&link.resource.rules) && entry.is_plain_table()) {
             return Ok(false);
         }
     }

@@ -73,6 +73,8 @@ pub enum Route {
     Commit(Effect),
     /// The statement runs in an XA branch, without capture.
     Uncaptured,
+    /// The statement is a CALL. It is relayed if the procedure needs no undo, and otherwise runs in an XA branch or is refused.
+    Call,
     /// MariaDB's COM_STMT_BULK_EXECUTE.
     Bulk,
     /// The statement ends an aborted transaction, and then takes this route.
@@ -186,6 +188,7 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
         return Route::Split(parts);
     }
     match class {
+        Class::Unsupported(_) if plan.starts_with(&["CALL"]) && plan.ends_plainly() => Route::Call,
         _ if is_never_captured(state.mode, plan) => Route::Uncaptured,
         Class::Write if state.stale => refuse(PREPARED_BEFORE),
         Class::Read | Class::Set | Class::Autocommit(_)
@@ -349,10 +352,10 @@ mod tests {
             ("ROLLBACK TO a", at, "Savepoint(RollbackTo"),
             ("RELEASE SAVEPOINT a", at, "Savepoint(Release"),
             ("SELECT atone_xid()", at, "Control"),
-            ("CALL p()", at, "Unknown"),
-            ("CALL p()", auto, "Uncaptured"),
-            ("CALL p() /*atone_xid='X'*/", xa, "Uncaptured"),
-            ("CALL p() /*atone_xid='X'*/;", auto, "Uncaptured"),
+            ("CALL p()", at, "Call"),
+            ("CALL p()", auto, "Call"),
+            ("CALL p() /*atone_xid='X'*/", xa, "Call"),
+            ("CALL p() /*atone_xid='X'*/;", auto, "Call"),
             ("CALL p() /*!; COMMIT */", xa, "Unknown"),
             ("DROP TABLE t", xa, "Unknown"),
         ] {

@@ -3,10 +3,10 @@
 use super::command::Statement;
 use crate::mysql::{
     link::Link,
-    plan::{NoPlan, RunPlan, Scope, Sql, Values},
+    plan::{NoPlan, Plan, RunPlan, Scope, Sql, Values},
     settings::{IsolationLevel, Settings},
 };
-use atone_undo_log::Unsupported;
+use atone_undo_log::{Unsupported, mysql::analyze::names_in};
 use std::sync::Arc;
 
 /// A write as one set of settings reads it.
@@ -38,9 +38,21 @@ impl WriteInput {
             // A broken connection fails the next query too.
             level = link.isolation_level(&self.settings).await.unwrap_or(level);
         }
-        link.frontend
-            .planner(&self.settings, scope)
-            .write(&self.sql.plan, values, level, &link.resource)
-            .await
+        let mut planner = link.frontend.planner(&self.settings, scope);
+        if scope == Scope::Global && calls_only_in_values(&self.sql.plan) {
+            planner.accept_routines(&link.resource.rules);
+        }
+        planner.write(&self.sql.plan, values, level, &link.resource).await
     }
+}
+
+/// Whether a write may call stored functions, but only for the values that it stores. The proxy's own queries repeat its condition,
+/// joins and subqueries.
+fn calls_only_in_values(plan: &Plan) -> bool {
+    let (Ok(write), Ok(sql)) = (plan.write(), plan.sql()) else { return false };
+    if plan.calls_only_built_ins() || write.has_query || write.rows.query.is_some() || write.join.is_some() {
+        return false;
+    }
+    let tail = write.tail.clone().map_or("", |tail| &sql[tail]);
+    names_in(tail.as_bytes(), plan.mode()).is_some_and(|names| names.called.is_empty())
 }

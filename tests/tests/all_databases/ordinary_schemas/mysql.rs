@@ -140,8 +140,7 @@ async fn a_stored_function_passes_unless_it_may_write() {
         define(&mut shop.admin().await, &definitions).await;
         assert_eq!(undecided(&mut pooled(&shop).await, "SELECT n FROM doubled").await.1, "60");
         assert_undone(&shop, "UPDATE t SET v = twice(v) WHERE twice(id) = 2", "SELECT v FROM t").await;
-        assert_refused(&shop, "SELECT twice(wrapped())", "wrapped, which is or calls a stored function")
-            .await;
+        assert_refused(&shop, "SELECT twice(wrapped())", "function cleared, which writes t").await;
     }
 }
 

@@ -90,7 +90,7 @@ pub enum Evaluation {
     Repeatable,
     /// It gives another value each time, and has no other effect that a client sees.
     Volatile,
-    /// It advances a sequence, so it must be evaluated only once.
+    /// It may advance a sequence, so it must be evaluated only once.
     Once,
     /// It depends on the statement's progress, or changes the session.
     Impossible,
@@ -125,7 +125,12 @@ pub fn evaluation(text: &str, mode: SqlMode, write: &Write) -> Evaluation {
             | Kind::Punct => Evaluation::Repeatable,
         }
     };
-    found.iter().enumerate().map(of).max().unwrap_or(Evaluation::Repeatable)
+    // A stored function in VALUES may take the next id from an excluded table. In a query, such a function is refused.
+    let may_take_id = !write.has_query
+        && write.rows.query.is_none()
+        && functions::unknown_call(text, &found, PURE).is_some();
+    let least = if may_take_id { Evaluation::Once } else { Evaluation::Repeatable };
+    found.iter().enumerate().map(of).fold(least, Evaluation::max)
 }
 
 /// Fails with the part of the expression that is not deterministic.

@@ -53,9 +53,9 @@ impl CodeEffects {
     }
 }
 
-struct Body<'a> {
-    sql: &'a [u8],
-    tokens: &'a [Token],
+pub(super) struct Body<'a> {
+    pub sql: &'a [u8],
+    pub tokens: &'a [Token],
 }
 
 impl Body<'_> {
@@ -68,11 +68,7 @@ impl Body<'_> {
             } else if self.is(at, "CREATE DROP LOAD EXECUTE") {
                 return Err("creates or drops a table");
             }
-            // INSERT() and REPLACE() are string functions. UPDATE may be part of a locking read or an upsert.
-            let is_write = self.is(at, "INSERT REPLACE") && !self.is_punct(at + 1, b'(')
-                || self.is(at, "UPDATE") && !follows("FOR KEY")
-                || self.is(at, "DELETE");
-            if is_write {
+            if self.starts_write(at) {
                 effects.written.push(self.target(at).ok_or("has a write that names several tables")?);
             }
             effects.new_columns.extend(self.assigned_new_column(at));
@@ -84,8 +80,24 @@ impl Body<'_> {
         Ok(effects)
     }
 
+    pub fn starts_write(&self, at: usize) -> bool {
+        // INSERT() and REPLACE() are string functions. UPDATE may be part of a locking read or an upsert.
+        self.is(at, "INSERT REPLACE") && !self.is_punct(at + 1, b'(')
+            || self.is(at, "UPDATE") && (at == 0 || !self.is(at - 1, "FOR KEY"))
+            || self.is(at, "DELETE")
+    }
+
+    /// The name that starts at this token, with its schema if it has one, and the index of its last token.
+    pub fn qualified_name(&self, at: usize) -> Option<(TableName, usize)> {
+        let first = self.name(at)?;
+        if !self.is_punct(at + 1, b'.') {
+            return Some((TableName { schema: None, name: first }, at));
+        }
+        Some((TableName { schema: Some(first), name: self.name(at + 2)? }, at + 2))
+    }
+
     /// The table of the write that begins at this token. `None` if it may write others too.
-    fn target(&self, verb: usize) -> Option<TableName> {
+    pub fn target(&self, verb: usize) -> Option<TableName> {
         let mut at = verb + 1;
         while self.is(at, "LOW_PRIORITY DELAYED HIGH_PRIORITY QUICK IGNORE INTO") {
             at += 1;
@@ -94,11 +106,7 @@ impl Body<'_> {
             self.is(at, "FROM").then_some(())?;
             at += 1;
         }
-        let mut table = TableName { schema: None, name: self.name(at)? };
-        if self.is_punct(at + 1, b'.') {
-            at += 2;
-            table = TableName { schema: Some(table.name), name: self.name(at)? };
-        }
+        let (table, at) = self.qualified_name(at)?;
         // Only an alias may stand between the table and the next clause.
         let mut before_clause = (at + 1..self.tokens.len())
             .take_while(|next| !self.is(*next, "SET WHERE ORDER LIMIT") && !self.is_punct(*next, b';'));
@@ -121,17 +129,17 @@ impl Body<'_> {
     }
 
     /// Whether the token is one of these keywords. A qualified name never is.
-    fn is(&self, at: usize, words: &str) -> bool {
+    pub fn is(&self, at: usize, words: &str) -> bool {
         let is_word = self.tokens.get(at).is_some_and(|token| token.kind == Kind::Word);
         let is_qualified = at > 0 && self.is_punct(at - 1, b'.');
         is_word && !is_qualified && self.name(at).is_some_and(|word| listed(words, &word))
     }
 
-    fn is_punct(&self, at: usize, sign: u8) -> bool {
+    pub fn is_punct(&self, at: usize, sign: u8) -> bool {
         self.tokens.get(at).is_some_and(|token| token.is_punct(self.sql, sign))
     }
 
-    fn name(&self, at: usize) -> Option<String> {
+    pub fn name(&self, at: usize) -> Option<String> {
         names::name(self.sql, self.tokens.get(at)?)
     }
 }

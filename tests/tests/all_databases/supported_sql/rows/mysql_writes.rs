@@ -128,6 +128,7 @@ pub fn sections() -> Vec<Section> {
                 row("SET STATEMENT … FOR", "SET STATEMENT max_statement_time = 9 FOR UPDATE kv SET v = 99"),
                 row("version comment", "/*!50000 UPDATE kv SET v = 99 */"),
                 row("optimizer hint", "UPDATE /*+ NO_MERGE() */ kv SET v = 99"),
+                row("CALL of a procedure that reads", "CALL total()").on("CREATE PROCEDURE total() SELECT sum(v) FROM kv"),
                 row("CALL of a procedure", "CALL bump()").on("CREATE PROCEDURE bump() UPDATE kv SET v = v + 1"),
                 row("a function that writes, in a read", "SELECT bump()").on(FUNCTION),
                 row("a function that writes, in a write", "UPDATE kv SET v = bump()").on(FUNCTION),
