@@ -276,8 +276,9 @@ pub(super) type KeyRow = (String, Option<String>, Option<u32>, Option<String>);
 /// query that does not wait for an ALTER TABLE.
 async fn created(conn: &mut Conn, (schema, table): (&str, &str)) -> Result<String, mysql_async::Error> {
     let query = format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(table));
-    let (_, text): (String, String) = conn.query_first(query).await?.unwrap_or_default();
-    Ok(without_next(text))
+    // MariaDB shows the default of a binary column as raw bytes.
+    let (_, text): (String, Vec<u8>) = conn.query_first(query).await?.unwrap_or_default();
+    Ok(without_next(String::from_utf8_lossy(&text).into_owned()))
 }
 
 fn without_next(mut text: String) -> String {
