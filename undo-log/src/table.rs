@@ -52,7 +52,7 @@ pub struct Table {
     pub only: bool,
 }
 
-/// One write to many rows of a table that has a key.
+/// One write to many rows of a table. Without a key, a row is listed once for each copy.
 pub(crate) enum Many<'a> {
     Insert(Vec<&'a Row>),
     Delete(Vec<&'a Row>),

@@ -42,6 +42,16 @@ impl Undo<'_> {
         steps: &[Step<'_>],
     ) -> Result<(), Stop> {
         let mut pending: Vec<Cow<'_, Step<'_>>> = steps.iter().map(Cow::Borrowed).collect();
+        // A DELETE in a table without a key may scan it, so these steps are brought together to be merged. They can run first,
+        // because the record has only the copies that the branch has left, and no row references them.
+        pending.sort_by_key(|step| {
+            let (at, _) = entry_of(record, entries, step);
+            if deletes_copy(&tables[at], step) && tables[at].referenced.is_empty() {
+                at
+            } else {
+                tables.len()
+            }
+        });
         let mut how = Strategy::Plain;
         while !pending.is_empty() {
             let (mut later, mut waiting, mut refusal) = (Vec::new(), BTreeSet::<usize>::new(), None);
@@ -301,6 +311,11 @@ fn entry_of<'e>(record: &UndoRecord, entries: &'e [Arc<Entry>], step: &Step<'_>)
     (at, &entries[at])
 }
 
+/// Whether the step deletes a row of a table without a key.
+fn deletes_copy(table: &Table, step: &Step<'_>) -> bool {
+    table.is_keyless() && step.to.is_none()
+}
+
 /// Whether the step would cascade through this foreign key, if rows reference its row.
 fn fires(table: &Table, reference: &Reference, step: &Step<'_>) -> bool {
     match (step.from.as_deref(), step.to.as_deref()) {
@@ -324,8 +339,11 @@ fn alike<'s, 'r>(
 ) -> Vec<&'s Step<'r>> {
     let Some(first) = steps.first() else { return Vec::new() };
     let (at, entry) = entry_of(record, entries, first);
+    let Ok(table) = &entry.table else { return Vec::new() };
     // MySQL merges updates into an upsert, which would fire the triggers for INSERT.
-    let (Ok(table), true) = (&entry.table, entry.triggers.is_empty()) else { return Vec::new() };
+    if !entry.triggers.is_empty() && !deletes_copy(table, first) {
+        return Vec::new();
+    }
     let (mut rows, mut bytes) = (BTreeSet::new(), 0);
     let fits = |step: &&Step<'r>| {
         let &[row] = step.rows.as_slice() else { return false };

@@ -24,4 +24,5 @@ mod supported_sql;
 mod table_check;
 mod tags;
 mod undecided_rows;
+mod undo_scans;
 mod unusual_keys;

@@ -1,14 +1,14 @@
 //! Reverse statements for MySQL and MariaDB. Values are literals that every `sql_mode` reads exactly.
 
 use super::{
-    capture::{is_row, rows_condition, where_key},
+    capture::{Scope, is_row, rows_condition, where_key},
     sql::identifier,
 };
 use crate::{
     record::RowEntry,
     table::{Column, ColumnKind, Datum, Many, Row, Table},
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The statement that takes a row from one state to another. None if they are equal.
 pub(crate) fn statement(
@@ -104,6 +104,7 @@ pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<Strin
     };
     match many {
         Many::Insert(rows) => insert(rows),
+        Many::Delete(rows) if table.is_keyless() => delete_copies(table, &target, rows),
         // A scan would wait for the locks of other rows.
         Many::Delete(rows) => Some(format!(
             "DELETE {target} FROM {target} FORCE INDEX ({}) WHERE {}",
@@ -119,4 +120,34 @@ pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<Strin
             Some(format!("{} ON DUPLICATE KEY UPDATE {}", insert(rows)?, pairs.join(", ")))
         }
     }
+}
+
+/// Deletes one copy for each of `rows` from a table without a key, in one scan. None if a value does not match its column's type.
+///
+/// Further copies must stay, and SQL cannot tell them apart. So a user variable for each distinct row counts its copies down.
+fn delete_copies(table: &Table, target: &str, rows: &[&Row]) -> Option<String> {
+    let mut copies: BTreeMap<&Row, usize> = BTreeMap::new();
+    for row in rows {
+        *copies.entry(row).or_default() += 1;
+    }
+    // This is 1. It names a column so that the optimizer cannot take the assignment for a constant.
+    let one = format!(
+        "({0} IS NULL OR {0} IS NOT NULL)",
+        table.columns.first().map(|column| column.kind.expression(&column.name))?
+    );
+    let mut counts = Vec::new();
+    let mut cases = Vec::new();
+    for (at, (row, count)) in copies.into_iter().enumerate() {
+        let left = format!("@atone_copies_{at}");
+        counts.push(format!("{left} = {count}"));
+        cases.push(format!("WHEN {} THEN ({left} := {left} - {one})", is_row(table, "", row)?));
+    }
+    // The scope lets the server use an index, and rejects most other rows cheaply.
+    let scope = Scope::around(table, rows.iter().copied(), |_| false)?.condition(table);
+    Some(format!(
+        "SET {}; DELETE FROM {target} WHERE {scope} AND CASE {} ELSE -1 END >= 0 LIMIT {}",
+        counts.join(", "),
+        cases.join(" "),
+        rows.len()
+    ))
 }

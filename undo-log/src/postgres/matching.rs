@@ -14,6 +14,8 @@ pub struct Matching<'r> {
     pub condition: String,
     /// The values.
     pub params: Vec<(usize, Option<&'r [u8]>)>,
+    /// Without a key: the expression for the text form of each wanted row.
+    texts: Vec<String>,
 }
 
 impl<'r> Matching<'r> {
@@ -42,6 +44,18 @@ impl<'r> Matching<'r> {
         format!("SELECT {list} FROM {} t WHERE ({})", target(table), self.condition)
     }
 
+    /// Without a key: the query for the `tableoid` and `ctid` of one copy for each wanted row. It reads the table once.
+    pub(super) fn one_copy_each(&self, table: &Table) -> String {
+        let text = text_of_row(table);
+        let list = format!("t.tableoid, t.ctid, {text}, pg_catalog.row_number() OVER (PARTITION BY {text})");
+        format!(
+            "SELECT relation, place FROM ({}) copies (relation, place, image, number) \
+             WHERE number <= pg_catalog.cardinality(pg_catalog.array_positions((SELECT ARRAY[{}]), image))",
+            self.select(&list, table),
+            self.texts.join(", ")
+        )
+    }
+
     fn any(rows: &[&'r Row], mut all: impl FnMut(&mut Self, &'r Row) -> Vec<String>) -> Self {
         let mut matching = Self::default();
         let each: Vec<String> =
@@ -61,11 +75,9 @@ impl<'r> Matching<'r> {
         };
         let mut all: Vec<String> =
             (0..names.len()).filter(indexable).map(|at| format!("{} = {}", names[at], values[at])).collect();
-        all.push(format!(
-            "ROW({})::pg_catalog.text COLLATE pg_catalog.\"C\" = ROW({})::pg_catalog.text",
-            names.join(", "),
-            values.join(", ")
-        ));
+        let text = format!("ROW({})::pg_catalog.text", values.join(", "));
+        all.push(format!("{} = {text}", text_of_row(table)));
+        self.texts.push(text);
         all
     }
 
@@ -73,6 +85,12 @@ impl<'r> Matching<'r> {
         self.params.push((column, row.0[column].as_deref()));
         format!("${}::{}", self.params.len(), kind(table, column))
     }
+}
+
+/// The expression for the text form of a row of `t`.
+fn text_of_row(table: &Table) -> String {
+    let names = Vec::from_iter(table.columns.iter().map(|column| format!("t.{}", quote(&column.name))));
+    format!("ROW({})::pg_catalog.text COLLATE pg_catalog.\"C\"", names.join(", "))
 }
 
 fn kind(table: &Table, column: usize) -> &str {

@@ -63,6 +63,15 @@ pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<State
     let same = same.collect::<Vec<_>>().join(" AND ");
     let sql = match many {
         Many::Insert(rows) => values.insert(rows).ok()?,
+        Many::Delete(rows) if table.is_keyless() => {
+            let copies = Matching::rows(table, rows);
+            values.params.extend(copies.params.iter().map(|(_, value)| value.map(Datum::from)));
+            // Without MATERIALIZED, the planner may run the search again for each row of a table that it thinks is small.
+            format!(
+                "DELETE FROM {target} WHERE (tableoid, ctid) IN (WITH chosen AS MATERIALIZED ({}) TABLE chosen)",
+                copies.one_copy_each(table)
+            )
+        }
         Many::Delete(rows) => {
             format!("DELETE FROM {target} t USING ({}) v WHERE {same}", values.list(rows, &key).ok()?)
         }

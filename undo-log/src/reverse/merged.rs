@@ -19,12 +19,12 @@ pub fn merged<'r>(table: &Table, steps: &[&Step<'_>]) -> Option<Step<'r>> {
     let from: Vec<&Row> = steps.iter().filter_map(|step| step.from.as_deref()).collect();
     let to: Vec<&Row> = steps.iter().filter_map(|step| step.to.as_deref()).collect();
     let is_postgres = postgres::reverse::is_postgres(table);
-    let many = if table.is_keyless() {
-        return None;
-    } else if from.is_empty() {
+    let many = if from.is_empty() {
         Many::Insert(to)
     } else if to.is_empty() {
         Many::Delete(from)
+    } else if table.is_keyless() {
+        return None;
     } else {
         let changes = |column: usize| from.iter().zip(&to).any(|(from, to)| from.0[column] != to.0[column]);
         // MySQL updates by an upsert, which must conflict with no row but its own.

@@ -21,6 +21,11 @@ pub(crate) fn is_row(table: &Table, qualifier: &str, row: &Row) -> Option<String
         // This one lets the server use an index.
         if let Some(value) = value.as_ref().filter(|_| is_searchable(&column.kind)) {
             conditions.push(format!("{name} = {}", column.kind.literal(value)?));
+            // Equal numbers have equal images. In a second condition MySQL would replace the column by the literal, which lacks
+            // the leading zeros of a ZEROFILL or YEAR column.
+            if column.kind == ColumnKind::Number {
+                continue;
+            }
         }
         let image = value.as_deref().map_or("NULL".to_owned(), hex);
         conditions.push(format!("{} <=> {image}", column.kind.expression_of(name)));
@@ -88,7 +93,13 @@ impl Scope {
 
     /// The query for the images of its rows.
     pub fn query(&self, table: &Table) -> String {
-        let mut query = ["SELECT ", &select_list(table), " FROM ", &name_of(table), " WHERE TRUE"].concat();
+        ["SELECT ", &select_list(table), " FROM ", &name_of(table), " WHERE ", &self.condition(table)]
+            .concat()
+    }
+
+    /// The condition that a row is in the scope.
+    pub(crate) fn condition(&self, table: &Table) -> String {
+        let mut query = "TRUE".to_owned();
         query.reserve(48 * self.0.len());
         for (column, values) in &self.0 {
             let name = &table.columns[*column].name;
