@@ -224,3 +224,16 @@ CREATE TABLE price (id INT PRIMARY KEY, amount DECIMAL(6, 2) UNIQUE);";
     ];
     check("repeating_upserts", tables, &statements).await;
 }
+
+/// The server rounds a double's half to the even key, and any other half upwards.
+#[tokio::test]
+async fn a_rounded_key_overwrites_the_row_that_is_captured() {
+    let tables = "CREATE TABLE t (id INT PRIMARY KEY, v INT);
+        INSERT INTO t VALUES (2, 0), (3, 0), (5, 0), (6, 0), (7, 0)";
+    let statements = [
+        "REPLACE INTO t VALUES (2.5e0, 1)",
+        "INSERT INTO t VALUES (9e0 / 2, 1) ON DUPLICATE KEY UPDATE v = 2",
+        "REPLACE INTO t VALUES ('6.5', 1)",
+    ];
+    check("upsert_rounded_key", tables, &statements).await;
+}

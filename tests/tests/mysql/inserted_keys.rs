@@ -248,3 +248,22 @@ CREATE TABLE mp (id INT AUTO_INCREMENT, user VARCHAR(9), PRIMARY KEY (id, user))
         }
     }
 }
+
+/// Each table has the row that a comparison with the inserted value would find.
+#[tokio::test]
+async fn a_converted_key_is_not_taken_for_another_row() {
+    let tables = "CREATE TABLE daily (day DATE PRIMARY KEY, v INT);
+        INSERT INTO daily VALUES ('2024-05-01', 0), ('2024-06-01', 0), ('2024-06-02', 0);
+        CREATE TABLE flag (bits BIT(8) PRIMARY KEY, v INT);
+        INSERT INTO flag VALUES (1, 0), (2, 0), (3, 0), (50, 0);
+        CREATE TABLE grade (label ENUM('2', '1', 'a', 'A') COLLATE utf8mb4_bin PRIMARY KEY, v INT);
+        INSERT INTO grade VALUES (1, 0), (2, 0), (3, 0), (4, 0)";
+    let statements = [
+        "INSERT INTO daily VALUES ('2024-05-01 23:59:59.9', 1)",
+        "REPLACE INTO daily VALUES ('2024-06-01 23:59:59.999999', 1)",
+        "INSERT INTO flag VALUES ('1', 1), (x'33', 1)",
+        "REPLACE INTO flag VALUES ('2', 1)",
+        "REPLACE INTO grade VALUES (1, 1), ('A', 1)",
+    ];
+    check("converted_keys", tables, &statements).await;
+}

@@ -1,7 +1,7 @@
 //! Tables without a key: the whole row is the key, and equal rows are counted.
 
-use crate::case::{check, impatient_schema, inside, retry};
-use atone_tests::servers::Kind;
+use crate::case::{check, impatient_schema, inside, retry, schema};
+use atone_tests::{form, servers::Kind, sql};
 use mysql_async::prelude::Queryable;
 
 const TABLES: &str = "CREATE TABLE post (id INT PRIMARY KEY);
@@ -46,6 +46,65 @@ async fn values_that_the_server_makes() {
         "DELETE FROM log WHERE n < 3",
     ];
     check("keyless_values", TABLES, &statements).await;
+}
+
+/// Each table has the row that a CAST of the inserted value would name.
+#[tokio::test]
+async fn values_that_the_server_converts() {
+    let tables = "CREATE TABLE bonus (buyer INT, points INT);
+        INSERT INTO bonus VALUES (7, 3);
+        CREATE TABLE flag (bits BIT(8), grade ENUM('2', '1'));
+        INSERT INTO flag VALUES (1, '1');
+        CREATE TABLE visit (buyer INT, at TIMESTAMP NULL DEFAULT '2024-05-01 10:00:00');
+        INSERT INTO visit VALUES (7, '2024-05-01 02:00:00')";
+    let statements = [
+        "INSERT INTO bonus VALUES (7, 2.5e0)",
+        "INSERT INTO bonus VALUES (7, 5e0 / 2), (7, '2.5'), (7, 2.5)",
+        "INSERT INTO flag VALUES ('1', '1')",
+        "INSERT INTO flag VALUES (1, 1)",
+        "SET time_zone = '+08:00'",
+        "INSERT INTO visit (buyer) VALUES (7)",
+    ];
+    check("keyless_converted", tables, &statements).await;
+}
+
+#[tokio::test]
+async fn values_that_are_stored_with_a_warning() {
+    let tables = "CREATE TABLE sale (n TINYINT, price DECIMAL(6, 2), note VARCHAR(3));
+        INSERT INTO sale VALUES (1, 1.01, 'abc'), (127, 1, 'abc')";
+    let statements = [
+        "SET sql_mode = ''",
+        "INSERT INTO sale VALUES (1, 1.005, 'abc')",
+        "INSERT INTO sale VALUES (1, 1.005, 'abc')",
+        "INSERT INTO sale VALUES (1, 1.01, 'abcdef')",
+        "DELETE FROM sale WHERE n = 127",
+        "INSERT INTO sale VALUES (300, 1, 'abc')",
+    ];
+    check("keyless_warned", tables, &statements).await;
+}
+
+#[tokio::test]
+async fn numbers_with_leading_zeros() {
+    let tables = "CREATE TABLE badge (n INT(4) ZEROFILL, since YEAR)";
+    let statements = ["INSERT INTO badge VALUES (2, 2024)", "INSERT INTO badge VALUES (1000, 0)"];
+    check("keyless_zeros", tables, &statements).await;
+}
+
+#[tokio::test]
+async fn a_parameter_that_changes_its_type() {
+    let schema =
+        schema("keyless_retyped", "CREATE TABLE bonus (points BIGINT);\nINSERT INTO bonus VALUES (3)").await;
+    for kind in Kind::mysql_servers() {
+        let before = schema.dump(kind).await;
+        let mut app = schema.app(kind).await;
+        let xid = sql::create(&mut app).await.unwrap();
+        let insert = form::tagged("INSERT INTO bonus VALUES (?)", &xid);
+        app.exec_drop(&insert, (0.5,)).await.unwrap();
+        app.exec_drop(&insert, ("2.5",)).await.unwrap();
+        app.exec_drop(&insert, (9_007_199_254_740_993_i64,)).await.unwrap();
+        assert_eq!(sql::roll_back_xid(&mut app, &xid).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(schema.dump(kind).await, before, "{kind:?}");
+    }
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ pub fn unverified(table: &str, hint: &str) -> WriteError {
 }
 
 /// Reads images through the service account.
-async fn read_as_service(
+pub async fn read_as_service(
     link: &Link,
     table: &Table,
     visibility: Visibility,
@@ -56,22 +56,11 @@ pub async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<(), Write
         .await?;
         if table.is_keyless() {
             let query = watched.scope_of_rows(table).ok_or_else(altered)?.query(table);
-            count_copies(link, watched, query, Visibility::Latest).await?;
+            let copies =
+                read_as_service(link, table, Visibility::Latest, std::slice::from_ref(&query)).await?;
+            watched.scope = Some((query, copies));
         }
     }
-    Ok(())
-}
-
-/// Watches a part of a table without a key.
-pub async fn count_copies(
-    link: &Link,
-    watched: &mut Watched,
-    query: String,
-    visibility: Visibility,
-) -> Result<(), WriteError> {
-    let copies =
-        read_as_service(link, table_of(&watched.entry)?, visibility, std::slice::from_ref(&query)).await?;
-    watched.scope = Some((query, copies));
     Ok(())
 }
 

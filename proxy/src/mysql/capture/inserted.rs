@@ -6,10 +6,11 @@
 
 use super::{
     cascades::{Written, find_moved_children, watch_with_children},
-    compare::{add_late_rows, count_copies, read_after, read_before, record_differences, unverified},
+    compare::{add_late_rows, read_after, read_before, record_differences, unverified},
     computed_keys::save_diagnostics,
     images,
     job::{Compared, Job, Ran},
+    keyless::{Baseline, images_of},
     probes::{Hit, Probes, Reader, find_by_values},
     steps::{first_queries, refuse_too_large, send_write},
     tally::{Tally, writes_despite_ignore},
@@ -27,10 +28,6 @@ use crate::{
 };
 use atone_undo_log::mysql::{analyze::Conflict, capture::probe};
 use atone_undo_log::table::Datum;
-use atone_undo_log::{
-    mysql::capture,
-    table::{Captured, ColumnKind, Table},
-};
 use std::collections::{BTreeSet, HashSet};
 
 const HINT: &str =
@@ -55,17 +52,9 @@ pub async fn capture_inserted(
     let mut watch = Watch::default();
     let mut hits = Vec::new();
     watch.table(&plan.entry);
+    let mut baseline = None;
     if table.is_keyless() {
-        // A query without rows leaves nothing to look for.
-        if whole_rows.is_none() && (!probes.rows.is_empty() || given.columns.is_empty()) {
-            count_copies(
-                link,
-                &mut watch.0[0],
-                given.scope(table, &probes.rows).query(table),
-                Visibility::Latest,
-            )
-            .await?;
-        }
+        baseline = Some(Baseline::read(link, &probes, whole_rows).await?);
     } else if write.conflict != Conflict::Keep {
         // Only values that exist are locked, because the lock for a missing one would cover a gap.
         let existing =
@@ -82,46 +71,25 @@ pub async fn capture_inserted(
         watch_with_children(link, branch, &mut watch, vec![written]).await?;
         read_before(link, &mut watch).await?;
     }
-    let rewritten = given.locked_statement.clone().or_else(|| given.rewritten(plan, job.sql(), &probes.rows));
+    let mut rewritten =
+        given.locked_statement.clone().or_else(|| given.rewritten(plan, job.sql(), &probes.rows));
+    // MySQL may convert a parameter to the type that it had in an earlier run, so the proof holds only for the literals.
+    let is_proved = matches!(baseline, Some(Baseline::Proved(_)));
+    if is_proved && rewritten.is_none() && !job.statement.command.is_query() && !link.mysql.is_mariadb() {
+        rewritten = Some(probe::text_of(job.sql(), 0..job.sql().len(), write, &plan.params));
+    }
     let mut ran = send_write(link, job, rewritten, table.auto_increment.is_some()).await?;
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
-    if let Some(new) = whole_rows {
-        if ran.ok.warnings == 0 && ran.ok.affected == new.len() as u64 {
+    if let Some(baseline) = baseline {
+        let recorded = baseline.new_rows(link, branch, &probes, &ran.ok).await.and_then(|new| {
             let entry = plan.entry.clone();
-            let gone = Vec::new();
-            let changed = Vec::new();
-            let kept = Vec::new();
-            let recorded = record_differences(
-                &link.resource,
-                branch,
-                vec![Difference { entry, gone, changed, kept, new }],
-                false,
-            );
-            return Ok((ran, recorded));
-        }
-        // The server may have stored other values. The new rows are those that are not committed yet.
-        let query = given.scope(table, &probes.rows).query(table);
-        if let Err(error) = count_copies(link, &mut watch.0[0], query, Visibility::Committed).await {
-            return Ok((ran, Err(error)));
-        }
+            let added = Difference { entry, gone: Vec::new(), changed: Vec::new(), kept: Vec::new(), new };
+            record_differences(&link.resource, branch, vec![added], false)
+        });
+        return Ok((ran, recorded));
     }
     let compared = compare_inserted(link, branch, job, &probes, watch, hits, &ran).await;
     Ok((ran, compared))
-}
-
-/// The new rows of a table without keys, from the evaluated values of all its columns. `None` if one may be stored differently.
-fn images_of(table: &Table, evaluated: &[TextRow]) -> Option<Vec<Captured>> {
-    let values = evaluated.concat();
-    let image = |row: &[Option<Datum>]| {
-        // A TIMESTAMP column may store the current time in place of NULL.
-        let is_exact = table
-            .columns
-            .iter()
-            .zip(row)
-            .all(|(column, value)| value.is_some() || column.kind != ColumnKind::Timestamp);
-        capture::decode(table, row.to_vec()).filter(|_| is_exact)
-    };
-    values.chunks(table.columns.len()).map(image).collect()
 }
 
 async fn evaluate(link: &mut Link, job: Job<'_>, given: &GivenValues) -> Result<Vec<TextRow>, WriteError> {
@@ -176,12 +144,10 @@ async fn compare_inserted(
     // Without a unique key nothing conflicts.
     let overwrites = write.conflict != Conflict::Keep && !probes.given.keys.is_empty();
     let tally = Tally::of(probes, write.conflict, &hits, &watch.0[0]);
-    if !probes.table.is_keyless() {
-        let new = watch.0[0].after.iter().filter(|row| !watch.0[0].has(row)).count() as u64;
-        let missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new) };
-        let missing = writes.map_or(missing, |writes| missing.min(writes.saturating_sub(new)));
-        find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
-    }
+    let new = watch.0[0].after.iter().filter(|row| !watch.0[0].has(row)).count() as u64;
+    let missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new) };
+    let missing = writes.map_or(missing, |writes| missing.min(writes.saturating_sub(new)));
+    find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
     find_moved_children(link, branch, &mut watch).await?;
     let watched: HashSet<Datum> = watch.0[0].before.iter().map(|row| row.key.bytes.clone()).collect();
     let differences = watch.0.into_iter().enumerate().map(|(at, table)| table.difference(at == 0));

@@ -14,6 +14,7 @@ mod direct;
 mod images;
 mod inserted;
 mod job;
+mod keyless;
 mod local_keys;
 mod matching;
 mod pipelined;

@@ -16,9 +16,10 @@ use atone_undo_log::{
         capture::{
             Fragments, Scope, key_literal,
             probe::{self, Place},
+            proof,
         },
     },
-    table::{Captured, ColumnDefault, Datum, Key, Table},
+    table::{Captured, ColumnDefault, ColumnKind, Datum, Key, Table},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,7 @@ pub struct GivenValues {
     pub keys: Vec<Key>,
     /// The names of those that are on generated columns or expressions. Their parts are the inputs of those.
     computed_keys: Vec<String>,
-    /// All columns of a table without keys are evaluated, so the new rows need not be read.
+    /// All columns of a table without keys are evaluated, and the form of each value proves what is stored.
     pub has_whole_rows: bool,
     /// The columns that are evaluated.
     pub columns: Vec<usize>,
@@ -47,6 +48,8 @@ pub struct GivenValues {
     pinned: Vec<(usize, usize, Place)>,
     /// The columns that this adds to the column list.
     added: Vec<String>,
+    /// While the plan is built: the SQL for [`GivenPlan::to_prove`].
+    to_prove: Vec<(usize, String)>,
 }
 
 /// The table plan from which each run gets its [`GivenValues`].
@@ -57,6 +60,8 @@ pub struct GivenPlan {
     locked_statement: Option<Fragments>,
     /// The key columns that ON DUPLICATE KEY UPDATE assigns, each with its value.
     assigned_key: Vec<(usize, Value)>,
+    /// The values whose form decides [`GivenValues::has_whole_rows`] in each run, each with its column.
+    to_prove: Vec<(usize, Fragments)>,
 }
 
 impl GivenPlan {
@@ -66,6 +71,9 @@ impl GivenPlan {
         let mut given = self.common.clone();
         given.queries = self.queries.iter().map(|query| query.fill(literals)).collect();
         given.locked_statement = self.locked_statement.as_ref().map(|statement| statement.fill(literals));
+        given.has_whole_rows &= self.to_prove.iter().all(|(column, value)| {
+            proof::literal_proves(table, *column, &value.fill(literals), run.settings.mode)
+        });
         for (at, value) in &self.assigned_key {
             let column = &table.columns[*at];
             let Some(Ok(literal)) =
@@ -86,6 +94,7 @@ impl GivenPlan {
 pub type RowLiterals = Vec<Option<String>>;
 
 /// What the statement gives to one column.
+#[derive(Default)]
 struct Column {
     /// For each row, the expression for the stored value.
     expressions: Vec<String>,
@@ -93,6 +102,10 @@ struct Column {
     pinned: Vec<(usize, Place)>,
     /// The column list does not have it.
     omitted: bool,
+    /// The SQL of the values that the statement gives, except for pinned ones.
+    given: Vec<String>,
+    /// A row gets a default whose form does not prove what is stored.
+    has_unproved_default: bool,
 }
 
 impl<C: Catalog> Planner<'_, C> {
@@ -131,7 +144,15 @@ impl<C: Catalog> Planner<'_, C> {
         }
         let queries = given.queries.drain(..).map(|query| Fragments::of(query, mode)).collect();
         let assigned_key = self.assigned_key(table, text);
-        Ok(GivenPlan { common: GivenValues { effect, ..given }, queries, locked_statement, assigned_key })
+        let to_prove =
+            given.to_prove.drain(..).map(|(column, sql)| (column, Fragments::of(sql, mode))).collect();
+        Ok(GivenPlan {
+            common: GivenValues { effect, ..given },
+            queries,
+            locked_statement,
+            assigned_key,
+            to_prove,
+        })
     }
 
     /// The key columns to which ON DUPLICATE KEY UPDATE assigns something other than the new row's value.
@@ -169,12 +190,19 @@ impl<C: Catalog> Planner<'_, C> {
         let numbered = table.auto_increment.filter(|at| place(*at).is_none());
         let is_plain = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
         if is_plain && table.takes_any_row() {
-            let exact = |at: usize| {
-                Some((at, column(at, true).ok().filter(|_| probe::is_stored_as_evaluated(table, at))?))
+            let provable = |at: usize| {
+                // A column that cannot be evaluated is read from the table.
+                let found = column(at, true).ok()?;
+                (proof::is_provable(table, at) && !found.has_unproved_default).then_some((at, found))
             };
-            if let Some(all) = (0..table.columns.len()).map(exact).collect() {
+            if let Some(mut all) = (0..table.columns.len()).map(provable).collect::<Option<BTreeMap<_, _>>>()
+            {
+                let mut to_prove = Vec::new();
+                for (at, found) in &mut all {
+                    to_prove.extend(found.given.drain(..).map(|sql| (*at, sql)));
+                }
                 let given = self.evaluating(table, text, names.len(), keys, all).map_err(refused)?;
-                return Ok(GivenValues { has_whole_rows: true, ..given });
+                return Ok(GivenValues { has_whole_rows: true, to_prove, ..given });
             }
         }
         let computed = Vec::from_iter(table.computed_uniques().filter(|_| overwrites));
@@ -268,7 +296,7 @@ impl<C: Catalog> Planner<'_, C> {
                 "the value of its key column {name} cannot be known in advance (give it as a literal or a parameter)"
             )
         };
-        let mut found = Column { expressions: Vec::new(), pinned: Vec::new(), omitted: place.is_none() };
+        let mut found = Column { omitted: place.is_none(), ..Column::default() };
         let no_values = Row::new();
         let query_row = write.rows.query.as_ref().map(|_| &no_values);
         for (at, row) in rows.iter().copied().chain(query_row).enumerate() {
@@ -283,7 +311,11 @@ impl<C: Catalog> Planner<'_, C> {
                 (Some(value), _) => probe::text_of(text.sql, value.span.clone(), write, text.markers),
             };
             match evaluation(&expression, self.settings.mode, write) {
-                Evaluation::Repeatable => {}
+                Evaluation::Repeatable if value.is_none_or(|value| value.kind == ValueKind::Default) => {
+                    found.has_unproved_default |=
+                        !proof::default_proves(table, column, default, self.settings.mode);
+                }
+                Evaluation::Repeatable => found.given.push(expression.clone()),
                 Evaluation::Volatile | Evaluation::Once if pins => {
                     let place = match value {
                         Some(value) => Some(Place::Given(value.span.clone())),
@@ -369,12 +401,14 @@ impl GivenValues {
             .then(|| probe::with_values(sql, &plan.write, &plan.params, &self.added, values.collect()))
     }
 
-    /// Without a key: a scope that holds the new rows. A column that is given NULL may store something else.
-    pub fn scope(&self, table: &Table, rows: &[RowLiterals]) -> Scope {
+    /// Without a key: the scope of the evaluated values in the columns of the chosen kinds. A column that is given NULL is left
+    /// open, because it may store something else.
+    pub fn scope(&self, table: &Table, rows: &[RowLiterals], is_chosen: fn(&ColumnKind) -> bool) -> Scope {
         let mut scope = Scope::default();
-        for (at, column) in
-            self.columns.iter().enumerate().filter(|(_, column)| Scope::can_use(table, **column))
-        {
+        for (at, column) in self.columns.iter().enumerate() {
+            if !Scope::can_use(table, *column) || !is_chosen(&table.columns[*column].kind) {
+                continue;
+            }
             let values: Option<BTreeSet<&String>> = rows.iter().map(|row| row[at].as_ref()).collect();
             values.into_iter().flatten().for_each(|value| scope.allow(*column, Some(value.clone())));
         }

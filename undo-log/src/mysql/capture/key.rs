@@ -1,6 +1,6 @@
 //! Keys: their canonical form for locks, and the literals that find an inserted row.
 
-use super::{column::is_number, derived::weight};
+use super::{column::is_number, derived::weight, probe::stored_bits};
 use crate::{
     Unsupported, lossy_text,
     mysql::sql::{hex, identifier, quoted},
@@ -221,6 +221,8 @@ pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<
     let literal = match (kind, value) {
         (Number | Float, KeyValue::Number(text)) => digits(text),
         (Number | Float, KeyValue::String { text, .. }) => text.as_deref().and_then(digits),
+        (Ordinal, KeyValue::Number(text)) if text.starts_with(['x', 'X']) => Some(stored_bits(text)),
+        (Ordinal, KeyValue::String { literal, .. }) => Some(stored_bits(literal)),
         (Ordinal | Labels(_), KeyValue::Number(text)) => Some(text.clone()),
         // Only digits that are stored as they are written.
         (Char(_) | Text(_), KeyValue::Number(text)) => {
@@ -236,7 +238,7 @@ pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<
             Some(text) if !text.ends_with(' ') => literal.clone(),
             _ => format!("TRIM(TRAILING ' ' FROM {literal})"),
         }),
-        (Text(_) | Binary | Temporal | Name | Ordinal | Labels(_), KeyValue::String { literal, .. }) => {
+        (Text(_) | Binary | Temporal | Name | Labels(_), KeyValue::String { literal, .. }) => {
             Some(literal.clone())
         }
         (Temporal | Name, KeyValue::Number(_)) | (Timestamp | Json | Geometry | Postgres(_), _) => None,

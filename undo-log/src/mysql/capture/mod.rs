@@ -14,6 +14,7 @@ mod key_change;
 mod locking_read;
 mod matching_images;
 pub mod probe;
+pub mod proof;
 mod proposed;
 mod query;
 mod restricted;

@@ -7,7 +7,7 @@ use super::{
 use crate::table::{Derived, KeyPart};
 use crate::{
     mysql::{analyze::Write, sql::identifier},
-    table::{ColumnKind, Key, Storage, Table},
+    table::{ColumnKind, Key, Moment, Storage, Table},
 };
 use std::ops::Range;
 
@@ -17,8 +17,13 @@ pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<St
     // The newlines end trailing comments.
     let cast = |target: &str| Some(kind.expression_of(format!("CAST((\n{expression}\n) AS {target})")));
     match (kind, storage.cast()) {
+        _ if matches!(storage, Storage::Moment(Moment::Day, _)) => {
+            Some(kind.expression_of(stored_date(expression)))
+        }
         (_, Some(target)) => cast(&target),
-        (ColumnKind::Number, None) if storage == Storage::Plain => cast("DECIMAL(65, 0)"),
+        (ColumnKind::Number, None) if storage == Storage::Plain => {
+            Some(kind.expression_of(rounded_to_integer(expression)))
+        }
         // The string '0' is the year 2000, and the number 0 is the year 0000.
         (ColumnKind::Number, None) if storage == Storage::Year => {
             let value = format!("(\n{expression}\n)");
@@ -26,18 +31,52 @@ pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<St
                 "IF(CHARSET({value}) <> 'binary' AND {value} IN ('0', '00'), 2000, {value})"
             ))
         }
-        (ColumnKind::Ordinal, None) => cast("UNSIGNED"),
+        (ColumnKind::Ordinal, None) => Some(kind.expression_of(stored_bits(expression))),
         (ColumnKind::Labels(labels), None) => Some(kind.expression_of(number_of_label(expression, labels)?)),
         _ => kind.computed(expression),
     }
+}
+
+/// The condition that a value in parentheses is a string. CONCAT changes the character set of any other value, and CHARSET does not
+/// evaluate its argument.
+fn is_string(value: &str) -> String {
+    format!("CHARSET{value} = CHARSET(CONCAT{value})")
+}
+
+/// The value that an integer column stores. It rounds a double's half to the even integer, as ROUND does, and a string's half
+/// away from zero, as CAST does.
+fn rounded_to_integer(expression: &str) -> String {
+    let value = format!("(\n{expression}\n)");
+    format!("IF({}, CAST({value} AS DECIMAL(65)), CAST(ROUND{value} AS DECIMAL(65)))", is_string(&value))
+}
+
+/// The number that a BIT column stores. It takes a string as bytes, where CAST and `=` would read digits.
+pub(super) fn stored_bits(expression: &str) -> String {
+    format!("CAST(CONV(CONCAT('0', HEX((\n{expression}\n))), 16, 10) AS UNSIGNED)")
+}
+
+/// The day that a DATE column stores. MySQL first rounds to whole seconds, so `23:59:59.9` becomes the next day. MariaDB never
+/// does, not even in the mode in which it rounds a DATETIME.
+pub(super) fn stored_date(expression: &str) -> String {
+    let value = format!("(\n{expression}\n)");
+    format!(
+        "IF(INSTR(@@sql_mode, 'TIME_ROUND_FRACTIONAL'), CAST({value} AS DATE), CAST(CAST({value} AS DATETIME) AS DATE))"
+    )
 }
 
 /// The number that an ENUM stores for a label or a number. None for a SET, or if another session might lex
 /// the labels differently.
 fn number_of_label(value: &str, full_type: &str) -> Option<String> {
     let labels = full_type.strip_prefix("enum(")?.strip_suffix(')')?;
-    let plain = labels.is_ascii() && !labels.contains('\\');
-    plain.then(|| format!("COALESCE(NULLIF(FIELD(CONCAT((\n{value}\n)), {labels}), 0), (\n{value}\n))"))
+    if !labels.is_ascii() || labels.contains('\\') {
+        return None;
+    }
+    // Labels may differ only by case, so an exact match comes first. A number is a position, even if a label has its digits.
+    let value = format!("(\n{value}\n)");
+    let position = |text: String| format!("NULLIF(FIELD({text}, {labels}), 0)");
+    let exact = position(format!("CAST({value} AS BINARY)"));
+    let similar = position(format!("CONCAT{value}"));
+    Some(format!("IF({}, COALESCE({exact}, {similar}, {value}), {value})", is_string(&value)))
 }
 
 /// A part of the statement, with its parameters as literals.
@@ -183,12 +222,6 @@ fn has_computed_value(
         index.parts.iter().map(|part| format!("{0} = (SELECT {0} FROM {row} LIMIT 1)", part.value)),
     )
     .join(" AND ")
-}
-
-/// Whether [`stored_value`] gives the exact image of this column, for a value that is stored without a warning.
-pub fn is_stored_as_evaluated(table: &Table, column: usize) -> bool {
-    table.columns[column].kind != ColumnKind::Float
-        && !matches!(table.storage(column), Storage::Year | Storage::Padded)
 }
 
 /// Reads rows in the order of the AUTO_INCREMENT column, from this number on. It skips other sessions' new rows.

@@ -1,6 +1,6 @@
 //! Builds image queries and decodes their results.
 
-use super::{Literal, key};
+use super::{Literal, key, probe::stored_date};
 use crate::{
     mysql::{
         analyze::{Verb, Write},
@@ -376,6 +376,7 @@ pub(super) fn filled(literal: &str, storage: Storage) -> Cow<'_, str> {
     };
     let cast = || format!("CAST({literal} AS {})", storage.cast().unwrap_or_default()).into();
     match storage {
+        Storage::Moment(Moment::Day, _) if literal.contains("59.") => stored_date(literal).into(),
         Storage::Moment(Moment::Day, _) if literal.contains(':') => cast(),
         Storage::Scaled(_, digits) | Storage::Moment(_, digits) if fraction() > digits.into() => cast(),
         // Already full width, as in images.
