@@ -1,10 +1,11 @@
 //! Randomised tests. Histories of global and local transactions on both protocols are checked for isolation anomalies
 //! (see `atone_tests::history`). `planted` shows that the checker finds real bugs. `property` tests random SQL.
-//! `schedules` compares interleaved sessions with direct connections.
+//! `schedules` compares interleaved sessions with direct connections. `exact_undo` tests converted values and triggers.
 //!
 //! `ATONE_HISTORY_SEED` repeats a history's random choices, but not their timing.
 
 mod bank;
+mod exact_undo;
 mod fixture;
 mod link;
 mod lists;
