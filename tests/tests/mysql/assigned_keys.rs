@@ -1,7 +1,7 @@
 //! An UPDATE outside global transactions waits or fails if it assigns a globally locked value to a unique or
 //! foreign key column, however the value is spelled.
 
-use crate::case::{error_of, impatient_schema};
+use crate::case::{check, error_of, impatient_schema};
 use crate::local_writes::holding;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
@@ -146,4 +146,13 @@ async fn values_assigned_to_many_rows_are_checked_at_once() {
         assert_eq!(sum.as_deref(), Some("735450"), "{kind:?}");
         assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
     }
+}
+
+#[tokio::test]
+async fn a_trigger_may_change_a_row_that_gets_a_new_key() {
+    let tables = "CREATE TABLE t (id INT PRIMARY KEY, twice INT);
+        INSERT INTO t VALUES (1, 2), (2, 4), (3, 6);
+        CREATE TRIGGER derive BEFORE UPDATE ON t FOR EACH ROW SET NEW.twice = NEW.id * 2";
+    let statements = ["UPDATE t SET id = 9 WHERE id = 1", "UPDATE t SET id = id + 100"];
+    check("moved_with_trigger", tables, &statements).await;
 }

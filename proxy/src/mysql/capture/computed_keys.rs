@@ -22,8 +22,8 @@ use atone_undo_log::{
 use std::{collections::BTreeSet, io};
 
 /// A planned UPDATE of key columns.
-pub struct Moving<'p> {
-    change: &'p KeyChange,
+pub struct Moving {
+    change: KeyChange,
     /// The new keys.
     wanted: Vec<Vec<String>>,
     /// Other rows already have some of these keys, so the statement should fail.
@@ -31,13 +31,13 @@ pub struct Moving<'p> {
 }
 
 /// Computes the new keys. `None` if every row keeps its key.
-pub async fn plan_move<'p>(
+pub async fn plan_move(
     server: &mut ServerConnection,
     table: &Table,
-    plan: &'p RunPlan,
+    plan: &RunPlan,
     captured: &[Captured],
     computed: &[Computed],
-) -> Result<Option<Moving<'p>>, WriteError> {
+) -> Result<Option<Moving>, WriteError> {
     let Some(change) = &plan.key_change else { return Ok(None) };
     let mut rows = captured.iter().zip(computed);
     if rows.clone().all(|(row, computed)| change.keeps(table, &row.row, computed)) {
@@ -57,6 +57,16 @@ pub async fn plan_move<'p>(
         let ours: BTreeSet<&[u8]> = captured.iter().map(|c| c.key.bytes.as_slice()).collect();
         occupied = there?.iter().any(|row| !ours.contains(row.key.bytes.as_slice()));
     }
+    // Old and new rows are paired by the columns that keep their values, and a trigger may change some.
+    let mut change = change.clone();
+    let set_by_triggers = plan
+        .entry
+        .mysql
+        .triggers
+        .iter()
+        .flat_map(|trigger| &trigger.effects)
+        .flat_map(|effects| &effects.new_columns);
+    change.assigned.extend(set_by_triggers.filter_map(|name| table.column(name)));
     Ok(Some(Moving { change, wanted, occupied }))
 }
 
@@ -80,7 +90,7 @@ pub async fn keys_are_taken(
 pub async fn read_moved(
     server: &mut ServerConnection,
     table: &Table,
-    moving: Moving<'_>,
+    moving: Moving,
     captured: Vec<Captured>,
     computed: &[Computed],
 ) -> Result<Vec<(Captured, Captured)>, WriteError> {
