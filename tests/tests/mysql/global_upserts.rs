@@ -237,3 +237,12 @@ async fn a_rounded_key_overwrites_the_row_that_is_captured() {
     ];
     check("upsert_rounded_key", tables, &statements).await;
 }
+
+#[tokio::test]
+async fn a_replaced_row_gets_back_the_count_of_its_trigger() {
+    let tables = "CREATE TABLE t (id INT PRIMARY KEY, v INT, version INT DEFAULT 0);
+        INSERT INTO t VALUES (1, 0, 40), (2, 0, 7);
+        CREATE TRIGGER count_up BEFORE UPDATE ON t FOR EACH ROW SET NEW.version = OLD.version + 1";
+    let statements = ["REPLACE INTO t (id, v) VALUES (1, 1)", "REPLACE INTO t VALUES (2, 1, 3), (3, 1, 3)"];
+    check("replaced_count", tables, &statements).await;
+}

@@ -150,8 +150,12 @@ async fn compare_inserted(
     find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
     find_moved_children(link, branch, &mut watch).await?;
     let watched: HashSet<Datum> = watch.0[0].before.iter().map(|row| row.key.bytes.clone()).collect();
+    // A trigger would advance the replacing row's counter if an UPDATE undid a REPLACE, and the old count would be lost.
+    let must_reinsert =
+        write.conflict == Conflict::Replace && !job.plan.entry.columns_advanced_by_triggers().is_empty();
+    let replacements = if must_reinsert { watch.0[0].after.clone() } else { Vec::new() };
     let differences = watch.0.into_iter().enumerate().map(|(at, table)| table.difference(at == 0));
-    let differences: Vec<Difference> = differences.collect::<Option<_>>().ok_or_else(not_found)?;
+    let mut differences: Vec<Difference> = differences.collect::<Option<_>>().ok_or_else(not_found)?;
     let own = &differences[0];
     if !overwrites {
         let complete = own.new.len() as u64 == ok.affected && own.len() == own.new.len();
@@ -190,6 +194,9 @@ async fn compare_inserted(
         {
             return Err(not_found());
         }
+    }
+    if must_reinsert {
+        differences[0].split_changed(replacements);
     }
     record_differences(&link.resource, branch, differences, true)
 }

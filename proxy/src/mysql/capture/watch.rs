@@ -152,6 +152,13 @@ impl Difference {
         self.gone.len() + self.changed.len() + self.new.len()
     }
 
+    /// Turns each changed row into one that is gone and one that is new. `after` includes their after images.
+    pub fn split_changed(&mut self, after: Vec<Captured>) {
+        let keys: HashSet<&Datum> = self.changed.iter().map(|row| &row.key.bytes).collect();
+        self.new.extend(after.into_iter().filter(|row| keys.contains(&row.key.bytes)));
+        self.gone.append(&mut self.changed);
+    }
+
     /// Adds the changes to a branch. With `relied_on`, the unchanged rows get shared locks: the statement would have
     /// had another effect without them.
     pub fn add_to(self, branch: &mut Branch, relied_on: bool) {
