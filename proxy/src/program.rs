@@ -1,11 +1,8 @@
-//! The `atone-proxy` program: parses the arguments and calls the library.
+//! The command line of `atone-proxy`: its arguments, its runtime and its exit code.
 
 use atone_protocol::{log, socket};
 use clap::Parser;
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// A database proxy that gives unchanged applications distributed transactions.
 ///
@@ -13,13 +10,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// atone_begin() and SELECT atone_commit(), their local transactions in any number of databases and services
 /// commit or roll back together.
 #[derive(Parser)]
-#[command(version)]
+#[command(name = "atone-proxy", version)]
 struct Arguments {
     /// The configuration file (TOML). It needs at least one [[database]] with name, listen and url.
     #[arg(long, value_name = "FILE", required_unless_present_any = ["database", "for_cli"], conflicts_with = "Flags")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    flags: atone_proxy::Flags,
+    flags: atone_proxy_base::config::Flags,
     /// Check the configuration, databases, coordinators and ports, then exit (1 if a check fails). Changes
     /// nothing, and may run beside a running proxy.
     #[arg(long)]
@@ -51,7 +48,8 @@ struct Arguments {
 /// In an unoptimised build, a session's nested futures need nearly all of the default 2 MiB.
 const THREAD_STACK: usize = 8 << 20;
 
-fn main() -> ExitCode {
+/// Runs `atone-proxy` with the arguments of this process.
+pub fn main() -> ExitCode {
     match tokio::runtime::Builder::new_multi_thread().thread_stack_size(THREAD_STACK).enable_all().build() {
         Ok(runtime) => runtime.block_on(run()),
         Err(error) => {
@@ -64,12 +62,15 @@ fn main() -> ExitCode {
 async fn run() -> ExitCode {
     let arguments = Arguments::parse();
     if let Some(command_line) = arguments.for_cli {
-        let Err(error) = Box::pin(atone_proxy::recover(command_line)).await else { return ExitCode::SUCCESS };
+        let Err(error) = Box::pin(crate::app::recovery::run(command_line)).await else {
+            return ExitCode::SUCCESS;
+        };
         eprintln!("atone: {}", error.to_string().replace(char::is_control, " "));
         return ExitCode::FAILURE;
     }
     if let Some(file) = &arguments.init {
-        let Err(error) = Box::pin(atone_proxy::init(&arguments.flags, &arguments.schemas, file)).await else {
+        let Err(error) = Box::pin(crate::app::init::run(&arguments.flags, &arguments.schemas, file)).await
+        else {
             return ExitCode::SUCCESS;
         };
         eprintln!("atone: {error}");
@@ -77,20 +78,22 @@ async fn run() -> ExitCode {
     }
     log::init(arguments.log, "info,openraft=warn");
     socket::raise_open_file_limit();
-    let config =
-        arguments.config.as_deref().map_or_else(|| arguments.flags.config(), atone_proxy::Config::load);
+    let config = arguments
+        .config
+        .as_deref()
+        .map_or_else(|| arguments.flags.config(), atone_proxy_base::config::Config::load);
     if arguments.check {
-        return if atone_proxy::doctor(config).await { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+        return if crate::app::doctor::run(config).await { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     if arguments.sql {
-        let Err(error) = Box::pin(atone_proxy::print_trigger_sql(config)).await else {
+        let Err(error) = Box::pin(crate::app::check::print_sql(config)).await else {
             return ExitCode::SUCCESS;
         };
         eprintln!("atone-proxy: {error}");
         return ExitCode::FAILURE;
     }
     if arguments.check_tables {
-        return if atone_proxy::check_tables(config, arguments.json).await {
+        return if crate::app::check::run(config, arguments.json).await {
             ExitCode::SUCCESS
         } else {
             ExitCode::FAILURE
@@ -99,7 +102,7 @@ async fn run() -> ExitCode {
     let result = match config {
         Ok(config) => {
             let file = config.source();
-            Box::pin(atone_proxy::run(config)).await.map_err(|e| format!("{file}: {e}"))
+            Box::pin(crate::app::run(config)).await.map_err(|e| format!("{file}: {e}"))
         }
         Err(error) => Err(error),
     };

@@ -4,7 +4,7 @@
 //! The log belongs to the node and is not replicated, so it also records attempts that the cluster never saw.
 //! Applications' routine requests go to a second file, so that they cannot rotate operator actions away.
 
-use crate::clock::wall_ms;
+use atone_protocol::wall_clock::wall_ms;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};

@@ -19,7 +19,7 @@ mod top;
 mod trust;
 
 use crate::api;
-use crate::state::Resolution;
+use atone_tc_server_raft::state::Resolution;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use std::io::IsTerminal;
 use std::time::Duration;

@@ -11,12 +11,11 @@ mod runs;
 use crate::config::Config;
 use crate::drain::Spawner;
 use crate::leader::{Finished, Inbox, Leader, LeaderRef, SeataTransport};
-use crate::raft::Environment;
-use crate::raft::{
-    Acknowledged, Directory, Identity, LoadedNode, Member, Node, NodeError, Options, PeerError, PeerMessage,
-    PeerRequest,
+use atone_tc_server_raft::raft::{
+    Acknowledged, Directory, Environment, Identity, LoadedNode, Member, Node, NodeError, Options, PeerError,
+    PeerMessage, PeerRequest,
 };
-use crate::targets::Targets;
+use atone_tc_server_targets::Targets;
 use futures_util::future::join_all;
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -2,9 +2,10 @@
 //! coordinator does. For the other nodes, use `atone cluster status`.
 
 use crate::config::Config;
-use crate::raft::{Directory, DirectoryError};
 use crate::security::Security;
 use crate::traces::Exporter;
+use atone_protocol::dyn_future;
+use atone_tc_server_raft::raft::{Directory, DirectoryError};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 use std::path::Path;
@@ -51,7 +52,7 @@ pub fn examine(config: &Config) -> Vec<Finding> {
         found.push(listener.map(|(_, text)| text));
     }
     found.extend(config.check_members().err().map(Err));
-    found.extend(crate::targets::Targets::new(&config.targets).err().map(Err));
+    found.extend(atone_tc_server_targets::Targets::new(&config.targets).err().map(Err));
     let blocked =
         http.as_ref().ok().filter(|_| in_use).and_then(|(at, _)| count_blocked(*at, config.tls.is_some()));
     found.extend(blocked.map(blocked_rollbacks));
@@ -67,8 +68,9 @@ pub fn missing_tokens(config: &Config) -> Option<String> {
 }
 
 /// Tries to reach each target. One that is down is no fault of the configuration: it may start later.
+#[dyn_future]
 pub async fn probe_targets(config: &Config) -> Vec<Finding> {
-    crate::targets::Targets::new(&config.targets).unwrap_or_default().probe().await
+    atone_tc_server_targets::Targets::new(&config.targets).unwrap_or_default().probe().await
 }
 
 /// The result of the check for blocked rollbacks.

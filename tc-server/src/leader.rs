@@ -42,13 +42,14 @@ pub use requests::{LeaderRef, resolve::Resolved, sagas::Saga, seata::SeataCall};
 pub use seata_tasks::{SeataOutcome, SeataTask, SeataTransport};
 pub use streams::Response;
 
-use crate::clock::Clock;
-use crate::raft::Environment;
-use crate::raft::{Node, Proposer};
-use crate::state::{Effects, State};
-use crate::targets::Targets;
 use atone_protocol::Xid;
 use atone_protocol::client::LogPosition;
+use atone_tc_server_raft::{
+    clock::Clock,
+    raft::{Environment, Node, Proposer},
+    state::{Effects, State},
+};
+use atone_tc_server_targets::Targets;
 use memory::Memory;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::{Notify, mpsc, watch};

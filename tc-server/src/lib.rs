@@ -2,10 +2,9 @@
 //!
 //! From the bottom up:
 //!
-//! * `state` is the replicated state, a pure function of the log.
-//! * `raft` orders the log and makes it durable on all nodes.
+//! * The crate `atone-tc-server-raft` has the replicated [`state`], and the [`raft`] log behind it.
+//! * The crate `atone-tc-server-targets` calls the services and brokers of TCC branches, sagas and messages.
 //! * `leader` is the leader's memory: the lock queue, deadlock detection and phase-two scheduling.
-//! * `targets` calls the services and brokers of TCC branches, sagas and messages for it.
 //! * `cluster` runs this node, and creates a leader whenever it is elected.
 //! * `service` (gRPC, for proxies), `seata` (for Seata's clients) and `admin` (HTTP, for operators) handle requests.
 //!
@@ -15,21 +14,17 @@ mod admin;
 mod api;
 mod audit;
 pub mod cli;
-mod clock;
 mod cluster;
 mod config;
 pub mod doctor;
 mod drain;
 mod leader;
 mod listener;
-mod metrics;
-pub mod raft;
+mod program;
 mod seata;
 mod security;
 mod server;
 mod service;
-pub mod state;
-mod targets;
 mod tokens;
 mod traces;
 
@@ -37,16 +32,19 @@ mod traces;
 #[doc(hidden)]
 pub mod parts {
     pub use crate::admin::openapi_document;
-    pub use crate::clock::Clock;
     pub use crate::cluster::{Addresses, Cluster};
     pub use crate::drain::{Drain, Spawner, drain};
     pub use crate::leader::{Delivery, LeaderRef, Saga, SessionId};
-    pub use crate::raft::Environment;
-    pub use crate::raft::{Disk, Peers, Writer};
-    pub use crate::targets::{Call, Failure, Receipt, Target, Targets, Transport};
+    pub use atone_tc_server_raft::clock::Clock;
+    pub use atone_tc_server_raft::raft::Environment;
+    pub use atone_tc_server_raft::raft::{Disk, Peers, Writer};
+    pub use atone_tc_server_targets::{Call, Failure, Receipt, Target, Targets, Transport};
 }
 
-pub use config::{Config, ConfigError, Otlp, SeataConfig, TargetConfig};
+pub use atone_tc_server_raft::{raft, state};
+pub use atone_tc_server_targets::TargetConfig;
+pub use config::{Config, ConfigError, Otlp, SeataConfig};
+pub use program::main;
 pub use security::SecurityError;
 pub use server::{Running, StartError, start};
 pub use tokens::OperatorToken;

@@ -1,16 +1,15 @@
-//! The coordinator's binary: arguments, signals and exit code. Everything else is in the library.
+//! The command line of `atone-tc`: its arguments, its runtime and its exit code.
 
+use crate::cli::recovery::{Confirmation, force_new_cluster};
+use crate::config::Config;
+use crate::doctor;
+use crate::server::{Running, start};
 use atone_protocol::{log, socket};
-use atone_tc_server::cli::recovery::{Confirmation, force_new_cluster};
-use atone_tc_server::{Config, Running, doctor, start};
 use clap::Parser;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Atone's coordinator: stores global transactions and global locks in a Raft log.
 ///
@@ -18,7 +17,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// open, it prints `atone-tc ready grpc=… http=…`. SIGTERM and SIGINT shut it down cleanly. RUST_LOG sets the
 /// log level (default: info). SIGHUP reloads the targets.
 #[derive(Parser)]
-#[command(version)]
+#[command(name = "atone-tc", version)]
 struct Arguments {
     /// The TOML configuration file. Without it, every key has its default.
     #[arg(long, value_name = "FILE")]
@@ -36,8 +35,9 @@ struct Arguments {
     log: log::Format,
 }
 
+/// Runs `atone-tc` with the arguments of this process.
 #[tokio::main]
-async fn main() -> ExitCode {
+pub async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     // openraft logs every failed message to a dead node. Atone logs the changes that matter itself.
     log::init(arguments.log, "info,openraft=off");

@@ -7,17 +7,17 @@ use crate::cluster::{Addresses, Cluster};
 use crate::config::Config;
 use crate::drain::{Drain, Spawner, drain};
 use crate::listener::{Acceptor, Audience, RemoteAddr};
-use crate::raft::Environment;
-use crate::raft::{LoadedNode, MAX_PEER_MESSAGE, NodeError};
 use crate::seata::{self, Seata};
 use crate::security::{Security, SecurityError};
 use crate::service::{ApiHandler, PeerService, Service};
-use crate::targets::Targets;
 use crate::traces::Exporter;
 use atone_protocol::client::Embedded;
+use atone_protocol::dyn_future;
 use atone_protocol::tls::{only_nodes, only_proxies};
 use atone_protocol::wire::coordinator_server::CoordinatorServer;
 use atone_protocol::wire::peers_server::PeersServer;
+use atone_tc_server_raft::raft::{Environment, LoadedNode, MAX_PEER_MESSAGE, NodeError};
+use atone_tc_server_targets::Targets;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +79,7 @@ pub struct Running {
 
 /// Starts a coordinator. A single-node cluster returns once it is the leader. Any other node returns once it
 /// listens.
+#[dyn_future]
 pub async fn start(config: Config) -> Result<Running, StartError> {
     config.check_members().map_err(StartError::Members)?;
     let (grpc_listener, grpc) = listen("listen", &config.listen).await?;
@@ -234,6 +235,7 @@ async fn listen(key: &str, address: &str) -> Result<(TcpListener, SocketAddr), S
 
 impl Running {
     /// Waits for a fatal error, such as a disk failure, and returns it. The process should then exit.
+    #[dyn_future]
     pub async fn failed(&self) -> String {
         self.cluster.failed().await
     }
@@ -251,6 +253,7 @@ impl Running {
 
     /// Shuts down: transfers leadership, closes the listeners and streams, syncs the log and unlocks the data
     /// directory.
+    #[dyn_future]
     pub async fn stop(self) {
         if let Some(leader) = self.cluster.leader() {
             let flush = async { tokio::join!(leader.flush_begins(), leader.retire_reporters()) };

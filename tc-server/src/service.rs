@@ -8,7 +8,6 @@ mod stream;
 use crate::cluster::Cluster;
 use crate::drain::Spawner;
 use crate::leader::{Delivery, LeaderRef};
-use crate::raft::{ApiRequest, ApiResponse, PeerMessage, PeerReply, PeerRequest, decode, encode};
 use crate::seata::Seata;
 use atone_protocol::client::Hello;
 use atone_protocol::feed::Event;
@@ -18,6 +17,9 @@ use atone_protocol::wire::coordinator_server::Coordinator;
 use atone_protocol::wire::peers_server::Peers;
 use atone_protocol::wire::{self, CoordinatorMessage};
 use atone_protocol::{BLOCKED, LEADER, LOG, Refusal, convert};
+use atone_tc_server_raft::raft::{
+    ApiRequest, ApiResponse, PeerMessage, PeerReply, PeerRequest, decode, encode,
+};
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt, TryStreamExt};

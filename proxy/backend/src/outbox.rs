@@ -11,12 +11,12 @@ mod schedule;
 use crate::{
     backend::{Backend, BackendError, MAX_SIGNALLED, Settlement},
     phase_two::Backends,
-    tasks,
 };
 use atone_protocol::{
-    Client, TxStatus,
+    Client, TxStatus, dyn_future,
     targets::{OutboxList, OutboxRequest, OutboxSize},
 };
+use atone_proxy_base::tasks;
 use delivery::Delivery;
 use futures_util::future::join_all;
 use std::{collections::HashMap, sync::Arc, time::Duration};
@@ -34,6 +34,7 @@ const COUNT_INTERVAL_S: (u64, u64) = (2, 60);
 const MAX_TARGETS: usize = 1_000;
 
 /// Runs the background work for a database's outbox and barrier, forever.
+#[dyn_future]
 pub async fn run(backend: Arc<Backend>, coordinator: Client) {
     let messaging = backend.messaging();
     let outbox = async {
@@ -152,6 +153,7 @@ async fn watch_waiting(backend: &Backend, coordinator: &Client) {
 }
 
 /// Answers an operator's request for the messages of these databases.
+#[dyn_future]
 pub async fn answer(backends: Backends, coordinator: Client, request: OutboxRequest) {
     let outboxes = backends.values().filter(|backend| backend.messaging().outbox);
     let mut list = OutboxList { request: request.id, ..OutboxList::default() };

@@ -12,6 +12,8 @@
 //! | `carriers` | The headers that carry an xid |
 //! | `upstream` | Forwards a request to the application |
 
+#![allow(missing_docs, reason = "only the proxy's own crates use its items")]
+
 mod carriers;
 mod grpc_web;
 mod listener;
@@ -26,11 +28,11 @@ mod verdict;
 pub use listener::serve;
 pub use unrouted::UnroutedRequests;
 
-use crate::{
+use atone_protocol::{Client, Xid};
+use atone_proxy_base::{
     config,
     metrics::gateway::{GatewayMetrics, Outcome},
 };
-use atone_protocol::{Client, Xid};
 use axum::{
     Json,
     body::Body,

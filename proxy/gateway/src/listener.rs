@@ -1,8 +1,9 @@
 //! Accepts the gateway's connections, in HTTP/1.1 or in HTTP/2 with prior knowledge.
 
 use super::Gateway;
-use crate::tasks;
+use atone_protocol::dyn_future;
 use atone_protocol::socket;
+use atone_proxy_base::tasks;
 use axum::body::Body;
 use futures_util::FutureExt;
 use hyper::{Request, body::Incoming, service::service_fn};
@@ -33,6 +34,7 @@ const IDLE: Duration = Duration::from_secs(75);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections until `closing` is cancelled. Open connections then finish their current requests.
+#[dyn_future]
 pub async fn serve(gateway: Arc<Gateway>, listener: Arc<TcpListener>, closing: CancellationToken) {
     let slots = Arc::new(Semaphore::new(gateway.config.max_connections as usize));
     loop {

@@ -1,6 +1,6 @@
 //! Finds the route of a request, as the application's own router may see that request.
 
-use crate::config::Route;
+use atone_proxy_base::config::Route;
 use hyper::{
     Method, Request,
     header::{CONTENT_TYPE, UPGRADE},

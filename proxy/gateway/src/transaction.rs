@@ -7,11 +7,11 @@ use super::{
     upstream::Failure,
     verdict::{self, Verdict},
 };
-use crate::{config::Success, metrics::gateway::Outcome, tasks};
 use atone_protocol::{
     CallError, Refusal, TxStatus, Xid,
     activity::{Details, Origin},
 };
+use atone_proxy_base::{config::Success, metrics::gateway::Outcome, tasks};
 use axum::{
     Json,
     body::Body,

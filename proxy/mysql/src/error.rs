@@ -1,10 +1,7 @@
 //! The MySQL error code of each [`ClientError`], its ERR packet, and the errors that only MySQL sessions raise.
 
-use crate::{
-    net::admission::Full,
-    txn::{ClientError, ErrorKind},
-    wire::mysql::packet,
-};
+use atone_proxy_base::{net::admission::Full, wire::mysql::packet};
+use atone_proxy_txn::{ClientError, ErrorKind};
 use std::{io, net::IpAddr};
 
 /// ER_LOCK_DEADLOCK.
@@ -83,82 +80,79 @@ pub fn host_not_allowed(client: IpAddr) -> Vec<u8> {
     )
 }
 
-impl ClientError {
-    /// The payload of the ERR packet.
-    pub fn payload(&self) -> Vec<u8> {
-        let (code, state) = codes(self.kind());
-        packet::error(code, state, &self.to_string())
-    }
+/// The payload of the ERR packet.
+pub fn payload(error: &ClientError) -> Vec<u8> {
+    let (code, state) = codes(error.kind());
+    packet::error(code, state, &error.to_string())
+}
 
-    /// The MySQL error number.
-    pub fn code(&self) -> u16 {
-        codes(self.kind()).0
-    }
+/// The MySQL error number.
+pub fn code(error: &ClientError) -> u16 {
+    codes(error.kind()).0
+}
 
-    pub fn no_table(table: &str) -> Self {
-        let message = format!(
-            "table {table} is not visible to the service account, or is a temporary table, which cannot be undone"
-        );
-        Self::new(ErrorKind::Unsupported, message)
-    }
+pub fn no_table(table: &str) -> ClientError {
+    let message = format!(
+        "table {table} is not visible to the service account, or is a temporary table, which cannot be undone"
+    );
+    ClientError::new(ErrorKind::Unsupported, message)
+}
 
-    pub fn reserved_schema() -> Self {
-        Self::new(ErrorKind::AccessDenied, "access denied: the schema atone is reserved for the proxy")
-    }
+pub fn reserved_schema() -> ClientError {
+    ClientError::new(ErrorKind::AccessDenied, "access denied: the schema atone is reserved for the proxy")
+}
 
-    pub fn cleartext_password_refused() -> Self {
-        let message = "only one of the client and database connections uses TLS, and this authentication method would send the \
-             password in clear text on the other. Use TLS on both or on neither, or use the account's default plugin";
-        Self::new(ErrorKind::Authentication, message)
-    }
+pub fn cleartext_password_refused() -> ClientError {
+    let message = "only one of the client and database connections uses TLS, and this authentication method would send the \
+         password in clear text on the other. Use TLS on both or on neither, or use the account's default plugin";
+    ClientError::new(ErrorKind::Authentication, message)
+}
 
-    pub fn wrong_public_key() -> Self {
-        let message = "the client encrypted the password with a public key that is not the proxy's. Let the client request \
-             the key (get-server-public-key, allowPublicKeyRetrieval), or use TLS";
-        Self::new(ErrorKind::Authentication, message)
-    }
+pub fn wrong_public_key() -> ClientError {
+    let message = "the client encrypted the password with a public key that is not the proxy's. Let the client request \
+         the key (get-server-public-key, allowPublicKeyRetrieval), or use TLS";
+    ClientError::new(ErrorKind::Authentication, message)
+}
 
-    /// The statement wrote other rows than its before image holds.
-    pub fn rows_changed(table: &str, captured: u64, written: u64) -> Self {
-        let message = format!(
-            "{written} rows of {table} were written but {captured} were captured: another session changed which rows the \
-             statement matches. The local transaction was rolled back; retry it"
-        );
-        Self::new(ErrorKind::Retry, message)
-    }
+/// The statement wrote other rows than its before image holds.
+pub fn rows_changed(table: &str, captured: u64, written: u64) -> ClientError {
+    let message = format!(
+        "{written} rows of {table} were written but {captured} were captured: another session changed which rows the \
+         statement matches. The local transaction was rolled back; retry it"
+    );
+    ClientError::new(ErrorKind::Retry, message)
+}
 
-    /// The statement wrote rows although its image query failed.
-    pub fn no_before_image(table: &str, cause: &str) -> Self {
-        let message = format!(
-            "cannot read the before image of {table} ({cause}). The local transaction was rolled back"
-        );
-        Self::new(ErrorKind::Unsupported, message)
-    }
+/// The statement wrote rows although its image query failed.
+pub fn no_before_image(table: &str, cause: &str) -> ClientError {
+    let message =
+        format!("cannot read the before image of {table} ({cause}). The local transaction was rolled back");
+    ClientError::new(ErrorKind::Unsupported, message)
+}
 
-    /// Rows were not found under the keys that an UPDATE assigned.
-    pub fn moved_rows_not_found(table: &str, moved: usize, found: usize) -> Self {
-        let message = format!(
-            "{moved} rows of {table} were given new keys, but {found} were found by the assigned values. \
-             Assign keys exactly as the column stores them. The local transaction was rolled back"
-        );
-        Self::new(ErrorKind::Unsupported, message)
-    }
+/// Rows were not found under the keys that an UPDATE assigned.
+pub fn moved_rows_not_found(table: &str, moved: usize, found: usize) -> ClientError {
+    let message = format!(
+        "{moved} rows of {table} were given new keys, but {found} were found by the assigned values. \
+         Assign keys exactly as the column stores them. The local transaction was rolled back"
+    );
+    ClientError::new(ErrorKind::Unsupported, message)
+}
 
-    pub fn ambiguous_generated_keys(table: &str) -> Self {
-        let message = format!(
-            "the INSERT into {table} mixes given and generated keys, and the generated keys cannot be distinguished from \
-             those of concurrent inserts. The local transaction was rolled back; retry it, or give all keys or none"
-        );
-        Self::new(ErrorKind::Retry, message)
-    }
+pub fn ambiguous_generated_keys(table: &str) -> ClientError {
+    let message = format!(
+        "the INSERT into {table} mixes given and generated keys, and the generated keys cannot be distinguished from \
+         those of concurrent inserts. The local transaction was rolled back; retry it, or give all keys or none"
+    );
+    ClientError::new(ErrorKind::Retry, message)
+}
 
-    /// The local transaction was rolled back without a request from the client.
-    pub fn rolled_back(cause: &str) -> Self {
-        Self::new(
-            ErrorKind::Retry,
-            format!("the local transaction was rolled back ({cause}); send ROLLBACK and retry it"),
-        )
-    }
+/// The local transaction was rolled back without a request from the client.
+pub fn rolled_back(cause: &str) -> ClientError {
+    ClientError::new(
+        ErrorKind::Retry,
+        format!("the local transaction was rolled back ({cause}); send ROLLBACK and retry it"),
+    )
 }
 
 /// The peer has broken the protocol.
@@ -173,8 +167,8 @@ mod tests {
     #[test]
     fn a_lock_timeout_that_ends_the_transaction_is_reported_as_a_deadlock() {
         let timeout = ClientError::new(ErrorKind::LockTimeout, "x");
-        assert_eq!(timeout.payload(), b"\xff\xb5\x04#HY000atone: x");
-        assert_eq!(timeout.for_whole_transaction().payload(), b"\xff\xbd\x04#40001atone: x");
-        assert_eq!(ClientError::reserved_schema().for_whole_transaction().code(), 1142);
+        assert_eq!(payload(&timeout), b"\xff\xb5\x04#HY000atone: x");
+        assert_eq!(payload(&timeout.for_whole_transaction()), b"\xff\xbd\x04#40001atone: x");
+        assert_eq!(code(&reserved_schema().for_whole_transaction()), 1142);
     }
 }

@@ -1,7 +1,8 @@
 //! The MySQL side of a listener: admits a client, connects it to the database and starts its session.
 
 use super::{error, handshake::authenticate, session::Session, shared::Frontend};
-use crate::net::{
+use atone_protocol::dyn_future;
+use atone_proxy_base::net::{
     HANDSHAKE_TIMEOUT, Packets, Stream,
     admission::{Full, Ticket},
     route::Origin,
@@ -11,6 +12,7 @@ use tokio::{net::TcpStream, time::timeout};
 
 impl Frontend {
     /// Connects a client to the database and relays its authentication.
+    #[dyn_future]
     pub async fn accept(self: &Arc<Self>, client: TcpStream, origin: Origin) -> Option<(Session, Ticket)> {
         let backend = &self.resource.backend;
         let resource = backend.name();
@@ -63,6 +65,7 @@ async fn send_refusal<T>(mut client: Packets, error: &[u8]) -> Option<T> {
 }
 
 /// Refuses a client whose database is not served yet.
+#[dyn_future]
 pub async fn refuse(client: TcpStream, database: &str, cause: &str) {
     send_refusal::<()>(Packets::new(Stream::Plain(client)), &error::unreachable(database, cause)).await;
 }

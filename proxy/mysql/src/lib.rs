@@ -23,6 +23,10 @@
 //! 14. `plan`: all that follows from a statement's template, the session's settings and the catalog.
 //! 15. `settings`, `error`: the session variables that change what a statement means; error codes.
 
+#![allow(missing_docs, reason = "only the proxy's own crates use its items")]
+// The compiler follows nested futures to prove that they are `Send`.
+#![recursion_limit = "256"]
+
 mod capture;
 mod error;
 mod frontend;

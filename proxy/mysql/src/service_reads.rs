@@ -10,12 +10,10 @@ use super::{
     settings::Settings,
     shared::Frontend,
 };
-use crate::{
-    backend::Visibility,
-    isolation::{
-        matching::{Evaluator, Restricted},
-        reservations::MAX_KEYS,
-    },
+use atone_proxy_backend::Visibility;
+use atone_proxy_txn::isolation::{
+    matching::{Evaluator, Restricted},
+    reservations::MAX_KEYS,
 };
 use atone_undo_log::{condition::Equality, mysql::capture::image_of_number};
 use atone_undo_log::{
@@ -89,7 +87,7 @@ pub async fn read(
 ) -> Option<Vec<TextRow>> {
     let _permit =
         tokio::time::timeout(READ_QUEUE_WAIT, frontend.service_reads.running.acquire()).await.ok()?;
-    let rows = Box::pin(frontend.mysql.read_expected(context, query, visibilities, MAX_KEYS)).await;
+    let rows = frontend.mysql.read_expected(context, query, visibilities, MAX_KEYS).await;
     rows.inspect_err(|error| tracing::debug!(%error, "cannot evaluate a statement's condition")).ok()
 }
 

@@ -4,11 +4,9 @@ use super::{
     plan::{Planner, Plans, Scope},
     settings::{Settings, SettingsCache},
 };
-use crate::{
-    backend::MySql,
-    net::{password_key::PasswordKey, route::Route},
-    resource::Resource,
-};
+use atone_proxy_backend::MySql;
+use atone_proxy_base::net::{password_key::PasswordKey, route::Route};
+use atone_proxy_txn::resource::Resource;
 use quick_cache::sync::Cache;
 use std::{sync::Arc, time::Instant};
 use tokio::sync::Semaphore;

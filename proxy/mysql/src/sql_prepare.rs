@@ -5,10 +5,8 @@ use super::{
     plan::{Plan, Sql},
     settings::Settings,
 };
-use crate::{
-    backend::Reach,
-    wire::mysql::scan::{same_in_any_mode, starts_with},
-};
+use atone_proxy_backend::Reach;
+use atone_proxy_base::wire::mysql::scan::{same_in_any_mode, starts_with};
 use bytes::Bytes;
 
 /// Records the statement if it is a PREPARE.

@@ -19,9 +19,9 @@ use super::{
     statement::{Statement, WriteInput},
     transaction::Transaction,
 };
-use crate::boxed::boxed;
-use crate::isolation::locks::Locks;
-use crate::{config::Isolation, mysql::speculative};
+use crate::speculative;
+use atone_proxy_base::{boxed::boxed, config::Isolation};
+use atone_proxy_txn::isolation::locks::Locks;
 use std::sync::Arc;
 
 /// Runs a write once. Unless the result is [`Attempt::Repeat`], the client has its reply.

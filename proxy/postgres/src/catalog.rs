@@ -1,10 +1,7 @@
 //! What the service account's cached catalog says about tables and statements.
 
-use crate::{
-    backend::{Entry, Postgres},
-    resource::Resource,
-    txn::ClientError,
-};
+use atone_proxy_backend::{Entry, Postgres};
+use atone_proxy_txn::{ClientError, resource::Resource};
 use atone_undo_log::alter::Extension;
 use std::sync::Arc;
 

@@ -1,10 +1,7 @@
 //! The SQLSTATE of each [`ClientError`], its ErrorResponse, and the errors that only PostgreSQL sessions raise.
 
-use crate::{
-    net::admission::Full,
-    txn::{ClientError, ErrorKind},
-    wire::postgres::build,
-};
+use atone_proxy_base::{net::admission::Full, wire::postgres::build};
+use atone_proxy_txn::{ClientError, ErrorKind};
 use atone_undo_log::Unsupported;
 
 /// The SQLSTATE for each kind of error. The codes are released and must not change.
@@ -37,90 +34,88 @@ pub fn too_many_connections(full: Full) -> Vec<u8> {
     out
 }
 
-impl ClientError {
-    /// The ErrorResponse with severity ERROR.
-    pub fn response(&self) -> Vec<u8> {
-        self.with_severity("ERROR")
-    }
+/// The ErrorResponse with severity ERROR.
+pub fn response(error: &ClientError) -> Vec<u8> {
+    with_severity(error, "ERROR")
+}
 
-    /// The ErrorResponse with severity FATAL, which ends the session.
-    pub fn fatal_response(&self) -> Vec<u8> {
-        self.with_severity("FATAL")
-    }
+/// The ErrorResponse with severity FATAL, which ends the session.
+pub fn fatal_response(error: &ClientError) -> Vec<u8> {
+    with_severity(error, "FATAL")
+}
 
-    fn with_severity(&self, severity: &str) -> Vec<u8> {
-        let mut out = Vec::new();
-        build::error(&mut out, severity, sqlstate(self.kind()), &self.to_string());
-        out
-    }
+fn with_severity(error: &ClientError, severity: &str) -> Vec<u8> {
+    let mut out = Vec::new();
+    build::error(&mut out, severity, sqlstate(error.kind()), &error.to_string());
+    out
+}
 
-    /// A statement's snapshot has a change that was undone while it waited.
-    pub fn undone_after_snapshot() -> Self {
-        let message = "could not serialize access: a global transaction that had changed matching rows was rolled back; retry the transaction";
-        Self::new(ErrorKind::Retry, message)
-    }
+/// A statement's snapshot has a change that was undone while it waited.
+pub fn undone_after_snapshot() -> ClientError {
+    let message = "could not serialize access: a global transaction that had changed matching rows was rolled back; retry the transaction";
+    ClientError::new(ErrorKind::Retry, message)
+}
 
-    pub fn stopping() -> Self {
-        Self::new(ErrorKind::Shutdown, "the proxy is shutting down; reconnect")
-    }
+pub fn stopping() -> ClientError {
+    ClientError::new(ErrorKind::Shutdown, "the proxy is shutting down; reconnect")
+}
 
-    /// A construct that a global transaction cannot protect.
-    pub fn unprotected(construct: impl Into<String>) -> Self {
-        Self::unsupported(&Unsupported::new(construct.into()))
-    }
+/// A construct that a global transaction cannot protect.
+pub fn unprotected(construct: impl Into<String>) -> ClientError {
+    ClientError::unsupported(&Unsupported::new(construct.into()))
+}
 
-    /// A read that `read_committed` cannot check.
-    pub fn unchecked_read(construct: &str) -> Self {
-        Self::uncheckable("atone.isolation", construct)
-    }
+/// A read that `read_committed` cannot check.
+pub fn unchecked_read(construct: &str) -> ClientError {
+    ClientError::uncheckable("atone.isolation", construct)
+}
 
-    /// A local write that cannot be checked for global locks.
-    pub fn unchecked_write(construct: &Unsupported) -> Self {
-        let message = format!(
-            "{construct} cannot be checked for global locks; it was not executed. Send the SET as a separate query"
-        );
-        Self::new(ErrorKind::Unsupported, message)
-    }
+/// A local write that cannot be checked for global locks.
+pub fn unchecked_write(construct: &Unsupported) -> ClientError {
+    let message = format!(
+        "{construct} cannot be checked for global locks; it was not executed. Send the SET as a separate query"
+    );
+    ClientError::new(ErrorKind::Unsupported, message)
+}
 
-    /// A function called by a read changed rows.
-    pub fn written_by_read(table: &str) -> Self {
-        let message = format!(
-            "rows of {table} were changed by a function that a read called; such changes are not captured and cannot be \
-             undone. The local transaction was rolled back"
-        );
-        Self::new(ErrorKind::Unsupported, message)
-    }
+/// A function called by a read changed rows.
+pub fn written_by_read(table: &str) -> ClientError {
+    let message = format!(
+        "rows of {table} were changed by a function that a read called; such changes are not captured and cannot be \
+         undone. The local transaction was rolled back"
+    );
+    ClientError::new(ErrorKind::Unsupported, message)
+}
 
-    pub fn undo_table() -> Self {
-        Self::new(
-            ErrorKind::AccessDenied,
-            "permission denied: the table atone.undo_log is reserved for the proxy; restore a dump on a direct connection",
-        )
-    }
+pub fn undo_table() -> ClientError {
+    ClientError::new(
+        ErrorKind::AccessDenied,
+        "permission denied: the table atone.undo_log is reserved for the proxy; restore a dump on a direct connection",
+    )
+}
 
-    pub fn unreachable(cause: &str) -> Self {
-        Self::new(ErrorKind::Unavailable, format!("the database cannot be reached: {cause}"))
-    }
+pub fn unreachable(cause: &str) -> ClientError {
+    ClientError::new(ErrorKind::Unavailable, format!("the database cannot be reached: {cause}"))
+}
 
-    pub fn cleartext_password() -> Self {
-        let message = "the database requests a cleartext password, and only one of the client and database connections uses \
-             TLS. Use TLS on both, or scram-sha-256 for the account";
-        Self::new(ErrorKind::Authentication, message)
-    }
+pub fn cleartext_password() -> ClientError {
+    let message = "the database requests a cleartext password, and only one of the client and database connections uses \
+         TLS. Use TLS on both, or scram-sha-256 for the account";
+    ClientError::new(ErrorKind::Authentication, message)
+}
 
-    pub fn protocol(violation: &str) -> Self {
-        Self::new(ErrorKind::Protocol, violation)
-    }
+pub fn protocol(violation: &str) -> ClientError {
+    ClientError::new(ErrorKind::Protocol, violation)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::postgres::{Fault, message::HEADER};
+    use atone_proxy_base::wire::postgres::{Fault, message::HEADER};
 
     #[test]
     fn a_response_carries_the_sqlstate_and_the_prefixed_message() {
-        let response = ClientError::new(ErrorKind::LockTimeout, "x").response();
+        let response = response(&ClientError::new(ErrorKind::LockTimeout, "x"));
         let fault = Fault::read(&response[HEADER..]);
         assert_eq!((response[0], fault.state.as_str(), fault.message.as_str()), (b'E', "55P03", "atone: x"));
     }

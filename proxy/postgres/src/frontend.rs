@@ -8,14 +8,13 @@ use super::{
     statement::Plans,
     transaction::NameCache,
 };
-use crate::{
-    net::{
-        HANDSHAKE_TIMEOUT,
-        admission::{Full, Ticket},
-        route::{Origin, Route},
-    },
-    resource::Resource,
+use atone_protocol::dyn_future;
+use atone_proxy_base::net::{
+    HANDSHAKE_TIMEOUT,
+    admission::{Full, Ticket},
+    route::{Origin, Route},
 };
+use atone_proxy_txn::resource::Resource;
 use std::{io, sync::Arc};
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 
@@ -36,6 +35,7 @@ impl Frontend {
     }
 
     /// Reads what a client of this listener asks for. The ticket counts it until it is handed on.
+    #[dyn_future]
     pub async fn request(&self, mut client: TcpStream, origin: Origin) -> Option<(Request, Ticket)> {
         let ticket = match self.route.admission.arrive(origin.address) {
             Ok(ticket) => ticket,
@@ -53,6 +53,7 @@ impl Frontend {
     }
 
     /// Connects a client to this database and relays its authentication. It may come from another listener.
+    #[dyn_future]
     pub async fn accept(&self, applicant: Box<Applicant>, origin: Origin) -> Option<(Session, Ticket)> {
         let applicant = self.screen(applicant, origin).await?;
         let admitted = async {

@@ -20,6 +20,10 @@
 //! 9. `link`: both sockets and the protocol state, which includes the prepared statements and portals.
 //! 10. `statement`, `catalog`, `error`: plans and routing, which are pure; the service account's catalog; SQLSTATEs.
 
+#![allow(missing_docs, reason = "only the proxy's own crates use its items")]
+// The compiler follows nested futures to prove that they are `Send`.
+#![recursion_limit = "256"]
+
 mod binding;
 mod capture;
 mod catalog;

@@ -1,12 +1,9 @@
 //! A bug that the history tests plant, to prove that their checker finds it. Without the build feature this does nothing.
 
 use super::{link::Link, transaction::Transaction};
-use crate::{
-    backend::{Entry, Tables},
-    isolation::lock_check::LockRequest,
-    txn::ClientError,
-};
 use atone_protocol::planted::{Bug, WINDOW, planted};
+use atone_proxy_backend::{Entry, Tables};
+use atone_proxy_txn::{ClientError, isolation::lock_check::LockRequest};
 use std::sync::Arc;
 
 /// Checks a local write for global locks before it has locked its rows, if the bug is planted.

@@ -1,11 +1,9 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
 
-use crate::{
-    backend::coverage::{
-        self, ConditionalTrigger, Coverage, InvalidCounter, Scan, SuggestedColumn, Suggestion,
-    },
-    config::{Config, Database},
+use atone_proxy_backend::coverage::{
+    self, ConditionalTrigger, Coverage, InvalidCounter, Scan, SuggestedColumn, Suggestion,
 };
+use atone_proxy_base::config::{Config, Database};
 use serde_json::json;
 use std::io::Write;
 

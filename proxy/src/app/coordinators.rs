@@ -1,21 +1,19 @@
 //! Connections to the coordinator, one per tenant. Usually there is only the unnamed default tenant.
 //! Databases are added to and removed from a connection while it is open.
 
-use crate::{
-    activity::Registry,
-    backend::Backend,
-    config::CommitBy,
-    gateway::UnroutedRequests,
-    isolation::deadlock::{DeadlockMonitor, MonitoredDatabases, serve_requests},
-    phase_two::{Backends, RollbackSignals, Runner},
-    tasks,
-};
 use atone_protocol::{
     Client, ClientOptions, Resource as Announced,
     client::{Embedded, LogVerifier, accepts},
     primaries::Evidence,
     tls::Tls,
 };
+use atone_proxy_backend::{
+    Backend,
+    phase_two::{Backends, RollbackSignals, Runner},
+};
+use atone_proxy_base::{activity::Registry, config::CommitBy, tasks};
+use atone_proxy_gateway::UnroutedRequests;
+use atone_proxy_txn::isolation::deadlock::{DeadlockMonitor, MonitoredDatabases, serve_requests};
 use futures_util::future::try_join_all;
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::watch;
@@ -79,7 +77,7 @@ impl Coordinators {
             if let Some(coordinator) = coordinator() {
                 tasks::spawn(
                     "outbox request",
-                    crate::outbox::answer(own.borrow().clone(), coordinator, request),
+                    atone_proxy_backend::outbox::answer(own.borrow().clone(), coordinator, request),
                 );
             }
         }));

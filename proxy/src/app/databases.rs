@@ -13,16 +13,20 @@ use super::{
     monitor::{watch, watch_catalog, watch_progress},
     waiting::{self, Arrival, WaitingDatabase},
 };
-use crate::{
-    backend::{Backend, keep},
-    config::{Account, Database, same_server},
-    isolation::{ddl_queue::DdlWatch, deadlock::DeadlockMonitor, undecided::UndecidedRows},
-    metrics::sessions::SessionCounter,
+use atone_protocol::tls::Tls;
+use atone_proxy_backend::{
+    Backend, keep,
     phase_two::{Backends, RollbackSignals, await_deletions},
-    resource::Resource,
+};
+use atone_proxy_base::{
+    config::{Account, Database, same_server},
+    metrics::sessions::SessionCounter,
     tasks,
 };
-use atone_protocol::tls::Tls;
+use atone_proxy_txn::{
+    isolation::{ddl_queue::DdlWatch, deadlock::DeadlockMonitor, undecided::UndecidedRows},
+    resource::Resource,
+};
 use futures_util::future::join_all;
 use std::{
     collections::BTreeMap,
@@ -487,7 +491,11 @@ impl Databases {
         // The task name is released: the health page counts panics by it.
         keep_running("outbox", &stop, move || {
             let (served, client) = (served.clone(), client.clone());
-            async move { served.on_each_primary(|| crate::outbox::run(served.clone(), client.clone())).await }
+            async move {
+                served
+                    .on_each_primary(|| atone_proxy_backend::outbox::run(served.clone(), client.clone()))
+                    .await
+            }
         });
         if claims {
             let served = backend.clone();

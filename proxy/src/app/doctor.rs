@@ -2,11 +2,9 @@
 //! changes nothing, and may run beside a proxy that uses the same file.
 
 use super::{discovery, embedded, listener::Listeners};
-use crate::{
-    backend::{Finding, examine, examine_accounts},
-    config::{CommitBy, Config, Gateway},
-};
 use atone_protocol::client::{Probed, probe};
+use atone_proxy_backend::{Finding, examine, examine_accounts};
+use atone_proxy_base::config::{CommitBy, Config, Gateway};
 use std::{net::SocketAddr, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

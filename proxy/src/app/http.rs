@@ -1,20 +1,20 @@
 //! The proxy's HTTP endpoints: health and metrics.
 
 use super::waiting::WaitingDatabase;
-use crate::{
-    backend::Backend,
+use atone_protocol::{
+    Client,
+    metrics::{self, Scrape, labels},
+    primaries::Standing,
+    socket,
+};
+use atone_proxy_backend::Backend;
+use atone_proxy_base::{
     metrics::{
         database,
         gateway::{self, GatewayMetrics},
         sessions::SessionCounter,
     },
     tasks,
-};
-use atone_protocol::{
-    Client,
-    metrics::{self, Scrape, labels},
-    primaries::Standing,
-    socket,
 };
 use axum::{
     Json, Router,

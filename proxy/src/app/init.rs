@@ -1,10 +1,8 @@
 //! `atone init`: writes a first configuration file, and prints the grants that its service accounts lack.
 
 use super::embedded::OperatorToken;
-use crate::{
-    backend::missing_grants,
-    config::{Config, Database, FirstFile, Flags},
-};
+use atone_proxy_backend::missing_grants;
+use atone_proxy_base::config::{Config, Database, FirstFile, Flags};
 use std::{
     fs::OpenOptions,
     io::{self, Write},

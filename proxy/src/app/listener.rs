@@ -1,22 +1,23 @@
 //! The listeners: each accepts the connections of one database, and runs a session task for each.
 
 use super::discovery::Discovery;
-use crate::{
+use atone_protocol::socket;
+use atone_proxy_backend::Finding;
+use atone_proxy_base::{
     activity::{Activity, Registry},
-    backend::Finding,
     config::{Account, Config, Database},
     metrics::sessions::SessionCounter,
-    mysql,
     net::{
         client_tls::ClientTls,
         password_key::PasswordKey,
         route::{Origin, Route},
     },
-    postgres::{self, Request},
-    resource::Resource,
     tasks,
 };
-use atone_protocol::socket;
+use atone_proxy_mysql as mysql;
+use atone_proxy_postgres as postgres;
+use atone_proxy_postgres::Request;
+use atone_proxy_txn::resource::Resource;
 use std::{
     net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
@@ -256,8 +257,8 @@ impl Listener {
         let (origin, peer) = self.route().origin(&mut client).await?;
         match &self.frontend {
             Frontend::MySql(frontend) => {
-                let (session, _ticket) = Box::pin(frontend.accept(client, origin)).await?;
-                self.run(session.activity().clone(), peer, Box::pin(session.run(self.stop.clone()))).await;
+                let (session, _ticket) = frontend.accept(client, origin).await?;
+                self.run(session.activity().clone(), peer, session.run(self.stop.clone())).await;
                 Some(())
             }
             Frontend::Postgres(entry) => Box::pin(self.postgres(entry, client, origin, peer)).await,
@@ -301,8 +302,8 @@ impl Listener {
         }
         let (listener, frontend) = sibling.unwrap_or_else(|| (self.clone(), entry.clone()));
         drop(arrival);
-        let (session, _ticket) = Box::pin(frontend.accept(applicant, origin)).await?;
-        listener.run(session.activity().clone(), peer, Box::pin(session.run(listener.stop.clone()))).await;
+        let (session, _ticket) = frontend.accept(applicant, origin).await?;
+        listener.run(session.activity().clone(), peer, session.run(listener.stop.clone())).await;
         Some(())
     }
 

@@ -15,7 +15,8 @@ pub mod recovery;
 mod signals;
 mod waiting;
 
-use crate::{config::Config, metrics::sessions::SessionCounter, phase_two::RollbackSignals, tasks};
+use atone_proxy_backend::phase_two::RollbackSignals;
+use atone_proxy_base::{config::Config, metrics::sessions::SessionCounter, tasks};
 use coordinators::{Coordinators, until};
 use databases::{Databases, SharedState};
 use embedded::Embedded;

@@ -1,10 +1,8 @@
 //! Background probes of a database: which server is the primary, DDL that bypassed the proxy, restores, and whether it is unused.
 
-use crate::{
-    backend::{Backend, RETRY_PAUSE},
-    isolation::deadlock::DeadlockMonitor,
-};
 use atone_protocol::{Client, primaries::Standing};
+use atone_proxy_backend::{Backend, RETRY_PAUSE};
+use atone_proxy_txn::isolation::deadlock::DeadlockMonitor;
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -144,7 +142,7 @@ async fn after_probe(backend: Arc<Backend>, coordinator: Client, is_needed: bool
             }
         }
         if is_needed {
-            Box::pin(backend.keep_connections()).await;
+            backend.keep_connections().await;
         }
     };
     let _ = tokio::time::timeout(AFTER_PROBE_TIMEOUT, backend.on_this_primary(work)).await;

@@ -3,12 +3,9 @@
 use super::embedded::command_line::{
     Confirmation, Invocation, OrphanAction, Recovery, rows_as_json, rows_as_text,
 };
-use crate::{
-    backend::Backend,
-    config::{Account, Config, Database},
-    phase_two::orphans::StoredBranch,
-};
 use atone_protocol::{TxStatus, Xid};
+use atone_proxy_backend::{Backend, phase_two::orphans::StoredBranch};
+use atone_proxy_base::config::{Account, Config, Database};
 use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},

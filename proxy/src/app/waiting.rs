@@ -2,12 +2,14 @@
 //! and refuses clients, until the database can be served.
 
 use super::coordinators::keep_running;
-use crate::{
-    backend::{Backend, BackendError},
+use atone_proxy_backend::{Backend, BackendError};
+use atone_proxy_base::{
     config::{Account, Database, Dialect},
     metrics::database::DatabaseMetrics,
-    mysql, postgres, tasks,
+    tasks,
 };
+use atone_proxy_mysql as mysql;
+use atone_proxy_postgres as postgres;
 use std::{
     net::SocketAddr,
     sync::{Arc, Mutex, PoisonError},

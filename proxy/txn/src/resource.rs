@@ -1,16 +1,12 @@
 //! One database as client sessions see it.
 
-use crate::{
-    backend::{Backend, Reach},
-    config::WriteRules,
-    isolation::{
-        ddl_queue::DdlWatch, deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite,
-        lock_check::LockCheck, reservations::Reservations, undecided::UndecidedRows,
-    },
-    net::Packets,
-    phase_two::RollbackSignals,
+use crate::isolation::{
+    ddl_queue::DdlWatch, deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite,
+    lock_check::LockCheck, reservations::Reservations, undecided::UndecidedRows,
 };
-use atone_protocol::{Client, Xid};
+use atone_protocol::{Client, Xid, dyn_future};
+use atone_proxy_backend::{Backend, Reach, phase_two::RollbackSignals};
+use atone_proxy_base::{config::WriteRules, net::Packets};
 use std::{sync::Arc, time::Duration};
 
 /// What all sessions of one database share, whatever their protocol.
@@ -74,6 +70,7 @@ impl Resource {
     }
 
     /// See [`UndecidedRows::keep_records_of_rollbacks`].
+    #[dyn_future]
     pub async fn keep_records(self: Arc<Self>) {
         self.undecided.keep_records_of_rollbacks().await;
     }
@@ -89,6 +86,7 @@ impl Resource {
     }
 
     /// Holds a lease on the enlisted tables whenever there are local writes, forever.
+    #[dyn_future]
     pub async fn keep_lease(self: Arc<Self>) {
         if !self.backend.is_read_only() {
             self.enlistment.keep_lease(&self.coordinator, self.backend.name()).await;

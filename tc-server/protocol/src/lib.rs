@@ -30,7 +30,9 @@ pub mod targets;
 pub mod tls;
 pub mod undecided;
 pub mod view;
+pub mod wall_clock;
 
+pub use atone_dyn_future::dyn_future;
 pub use client::{CallError, Client, ClientOptions, DeadlockRequests, Tasks};
 pub use ids::{BranchId, Lineage, ParseIdError, UndoKey, Xid, XidPrefix};
 pub use inspection::{InspectedColumn, InspectedRow, Inspection};

@@ -3,17 +3,11 @@
 //! A step of the wall clock therefore times nothing out. If the log is ahead nevertheless, it stays so: xids take their time
 //! from it, and operators are shown times by the wall clock.
 
+use atone_protocol::wall_clock::wall_ms;
 use std::sync::{Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 
 const MAX_IGNORED_SKEW_MS: u64 = 5_000;
-
-/// The wall clock in Unix milliseconds.
-pub(crate) fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
 
 /// A monotonic clock that advances at least as fast as real time.
 pub struct Clock {

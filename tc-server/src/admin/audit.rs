@@ -151,7 +151,7 @@ pub(super) async fn list(
     let of_xid = xid.map(|xid| format!("&xid={xid}")).unwrap_or_default();
     let (caller, target) =
         (Caller(&principal, &headers), format!("/v1/audit?limit={limit}&forced={forced}{of_xid}"));
-    let ask = async |member: crate::raft::Member| {
+    let ask = async |member: atone_tc_server_raft::raft::Member| {
         (member.node, caller.get(&admin, (member.node, &member.address), &target, NODE_TIMEOUT).await)
     };
     let mut missing = Vec::new();

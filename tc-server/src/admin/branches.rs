@@ -6,9 +6,9 @@ use super::transactions::{JsonResult, ROLLBACK_WAIT, body, xid};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters};
 use crate::api::{self, ResolveBody};
 use crate::leader::{LeaderRef, Resolved, TaskTarget};
-use crate::state::{Branch, BranchStatus, Resolution, Transaction};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Inspection, Refusal, Xid};
+use atone_tc_server_raft::state::{Branch, BranchStatus, Resolution, Transaction};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
@@ -58,7 +58,7 @@ pub(super) async fn rows(
         );
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
-    if branch.kind != crate::state::Kind::At {
+    if branch.kind != atone_tc_server_raft::state::Kind::At {
         let why = format!("branch {id} is of the kind {}: it has no rows", branch.kind.as_str());
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }

@@ -6,11 +6,13 @@ use super::transactions::{JsonResult, body, xid};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters};
 use crate::api::{self, BranchBody, RetryBody, SagaBody, StepBody};
 use crate::leader::{LeaderRef, Saga};
-use crate::state::{CALLBACK_FORMAT, Callback, DEFAULT_TIMEOUT_MS, MAX_SAGA_TIMEOUT_MS, State};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::targets::{Headers, Operation, OutboxEntry, OutboxRequest, TargetRequest, Tcc};
 use atone_protocol::tls::Peer;
 use atone_protocol::{BranchId, TxStatus, Xid};
+use atone_tc_server_raft::state::{
+    CALLBACK_FORMAT, Callback, DEFAULT_TIMEOUT_MS, MAX_SAGA_TIMEOUT_MS, State,
+};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};

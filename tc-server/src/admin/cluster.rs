@@ -6,7 +6,7 @@ use super::transactions::{JsonResult, body};
 use super::{AdminState, ApiError, SharedAdmin, to};
 use crate::api::{self, LeaderBody, NodesBody};
 use crate::leader::LeaderRef;
-use crate::raft::{ChangeError, Description, Identity, Member, PeerError, Role};
+use atone_tc_server_raft::raft::{ChangeError, Description, Identity, Member, PeerError, Role};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State as Shared};
@@ -236,7 +236,7 @@ pub(super) async fn init(
 #[cfg(test)]
 mod tests {
     use super::{Description, Identity, MAX_LAG, Member, Role, line};
-    use crate::raft::ClusterId;
+    use atone_tc_server_raft::raft::ClusterId;
     use std::collections::BTreeMap;
 
     #[test]

@@ -2,8 +2,8 @@
 
 use super::ApiError;
 use crate::leader::Record;
-use crate::state::{Millis, Transaction};
 use atone_protocol::Xid;
+use atone_tc_server_raft::state::{Millis, Transaction};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 

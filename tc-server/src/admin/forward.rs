@@ -5,7 +5,7 @@ use super::access::Principal;
 use super::{AdminState, ApiError};
 use crate::api;
 use crate::listener::RemoteAddr;
-use crate::raft::{ApiRequest, ApiResponse, PeerError};
+use atone_tc_server_raft::raft::{ApiRequest, ApiResponse, PeerError};
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{ConnectInfo, Request};

@@ -7,7 +7,7 @@ use super::transactions::{JsonResult, body};
 use super::{ApiError, SharedAdmin};
 use crate::api;
 use crate::leader::LeaderRef;
-use crate::state::{BranchCopy, Entry, Key, Loss, LostTransaction};
+use atone_tc_server_raft::state::{BranchCopy, Entry, Key, Loss, LostTransaction};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State as Shared};

@@ -2,9 +2,9 @@
 
 use super::SharedAdmin;
 use crate::leader::LeaderRef;
-use crate::raft::Node;
 use atone_protocol::metrics::{self, Scrape, labels};
 use atone_protocol::tls::Tls;
+use atone_tc_server_raft::raft::Node;
 use axum::Extension;
 use axum::extract::State as Shared;
 use axum::http::header::CONTENT_TYPE;

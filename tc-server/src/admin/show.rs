@@ -2,10 +2,10 @@
 
 use crate::api;
 use crate::leader::{Actor, LeaderRef, Record, Wait, WaitKind, Waiting};
-use crate::state::{Branch, Kind, LockRow, Millis, State, Transaction};
 use atone_protocol::activity::Origin;
 use atone_protocol::dependencies::Dependency;
 use atone_protocol::{BranchId, Xid};
+use atone_tc_server_raft::state::{Branch, Kind, LockRow, Millis, State, Transaction};
 use std::collections::BTreeSet;
 
 /// The leader's clock at one moment.

@@ -2,8 +2,8 @@
 //!
 //! The handlers check for required fields, so that an error can say what to send.
 
-use crate::state::Resolution;
 use atone_protocol::targets::Headers;
+use atone_tc_server_raft::state::Resolution;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

@@ -1,7 +1,7 @@
 //! Determines the identity of a data directory at startup.
 
 use crate::config::Config;
-use crate::raft::{ClusterId, Directory, Identity, LoadedNode, NodeError};
+use atone_tc_server_raft::raft::{ClusterId, Directory, Identity, LoadedNode, NodeError};
 
 /// Returns `None` if the node must wait to be added to a cluster.
 pub(super) fn identity(config: &Config, directory: &Directory) -> Result<Option<Identity>, NodeError> {

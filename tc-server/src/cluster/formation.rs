@@ -5,7 +5,7 @@
 
 use super::{Cluster, PEER_TIMEOUT};
 use crate::leader::LeaderRef;
-use crate::raft::{ClusterId, PeerMessage, PeerReply, PeerRequest, Role};
+use atone_tc_server_raft::raft::{ClusterId, PeerMessage, PeerReply, PeerRequest, Role};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Handles requests from other nodes.
 
 use super::Cluster;
-use crate::raft::{ClusterId, Description, Identity, PeerMessage, PeerReply, PeerRequest};
+use atone_tc_server_raft::raft::{ClusterId, Description, Identity, PeerMessage, PeerReply, PeerRequest};
 
 impl Cluster {
     /// Whether a message is meant for this node.

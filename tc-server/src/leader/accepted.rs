@@ -1,7 +1,7 @@
 //! The begins that the leader has accepted, and that are not in the state yet.
 
-use crate::state::State;
 use atone_protocol::Xid;
+use atone_tc_server_raft::state::State;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

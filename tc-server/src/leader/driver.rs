@@ -7,12 +7,14 @@ use super::{
     memory::{Memory, jobs::Phase},
     proxies::{ProxyIdentity, SessionId},
 };
-use crate::metrics::RetryReason;
-use crate::state::{Decision, Effects, Entry, Lock, State};
 use atone_protocol::messages::ToProxy;
 use atone_protocol::{
     Bound, BranchId, CancelledSession, DeadlockRequest, Refusal, Resource, RowLockWait, TaskId, TaskKind,
     TaskOutcome, Xid, failpoint,
+};
+use atone_tc_server_raft::{
+    metrics::RetryReason,
+    state::{Decision, Effects, Entry, Lock, State},
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The calls for saga steps and TCC branches that keep failing.
 
 use crate::api::DeliveryProblem;
-use crate::state::{State, Step};
 use atone_protocol::{Xid, targets::Failure};
+use atone_tc_server_raft::state::{State, Step};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::time::Instant;

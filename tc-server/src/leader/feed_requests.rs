@@ -2,10 +2,10 @@
 
 use super::memory::feed::{Delivery, Sources};
 use super::{Leader, SessionId};
-use crate::state::{Entry, State, VIEW_LEASES_FORMAT};
 use atone_protocol::feed::{FeedRequest, Position, Sink, Subscription};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Refusal, Xid};
+use atone_tc_server_raft::state::{Entry, State, VIEW_LEASES_FORMAT};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -3,8 +3,8 @@
 //! A proxy with a lease relays writes to other tables unchecked. So a new table can get a global lock only once each holder has
 //! acknowledged it, or its lease has ended.
 
-use crate::state::{Enlistment, EnlistmentChange, State};
 use atone_protocol::enlistment::LEASE;
+use atone_tc_server_raft::state::{Enlistment, EnlistmentChange, State};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -21,11 +21,11 @@ use super::{
     },
     proxies::{Proxies, SessionId, TaskTarget},
 };
-use crate::state::{Branch, BranchStatus, Entry, Kind, Lock, State, Transaction};
 use atone_protocol::{DeadlockRequest, FENCE, Task, TaskId, TaskKind, TxStatus, UndoKey, Xid};
 use atone_protocol::{
     activity::SessionInfo, coverage::CoverageEntry, messages::ToProxy, targets::OutboxList,
 };
+use atone_tc_server_raft::state::{Branch, BranchStatus, Entry, Kind, Lock, State, Transaction};
 use changes::Changes;
 use feed::Feed;
 use inspections::Inspections;

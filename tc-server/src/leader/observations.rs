@@ -7,7 +7,7 @@ use super::{
     },
     origins::{Origins, PastWait},
 };
-use crate::state::{Lock, Millis, Totals};
+use atone_tc_server_raft::state::{Lock, Millis, Totals};
 use std::collections::{BTreeMap, VecDeque};
 
 const MAX_SAMPLES: usize = 300;

@@ -3,10 +3,10 @@
 //! This is kept in the leader's memory, so that it costs a commit no log write. The origins of a transaction that
 //! is blocked or slow are copied to the log afterwards, because an operator may need them after a failover.
 
-use crate::state::{Branch, Entry, Millis, State, Transaction};
 use atone_protocol::activity::Origin;
 use atone_protocol::targets::Operation;
 use atone_protocol::{BranchId, TxStatus, Xid};
+use atone_tc_server_raft::state::{Branch, Entry, Millis, State, Transaction};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

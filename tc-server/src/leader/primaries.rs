@@ -4,10 +4,12 @@ use super::proxies::progress::RestoreCheck;
 use super::proxies::succession::{ROUND, Succession};
 use super::{Leader, SessionId};
 use crate::api;
-use crate::state::{Entry, LOSSES_FORMAT, RESTORES_FORMAT, State, TOPOLOGY_FORMAT, TopologyChange};
 use atone_protocol::messages::Answer;
 use atone_protocol::primaries::{Contents, Progress, Standing};
 use atone_protocol::{Refusal, Resource};
+use atone_tc_server_raft::state::{
+    Entry, LOSSES_FORMAT, RESTORES_FORMAT, State, TOPOLOGY_FORMAT, TopologyChange,
+};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 

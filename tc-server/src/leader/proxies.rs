@@ -3,13 +3,13 @@
 pub(super) mod progress;
 pub(super) mod succession;
 
-use crate::state::{Branch, Topology, Transaction};
 use atone_protocol::messages::ToProxy;
 use atone_protocol::primaries::Verdict;
 use atone_protocol::targets::Backlog;
 use atone_protocol::{
     BranchId, CHECKED_UNDO, Lineage, Resource, SIGNED_UNDO, TaskId, TaskKind, VERDICTS, WRITE_REPORTS, Xid,
 };
+use atone_tc_server_raft::state::{Branch, Topology, Transaction};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use succession::Succession;
@@ -108,7 +108,7 @@ impl TaskTarget {
             resource,
             lineage: branch.lineage,
             tenant,
-            signed: branch.undo_key.is_some() || branch.kind != crate::state::Kind::At,
+            signed: branch.undo_key.is_some() || branch.kind != atone_tc_server_raft::state::Kind::At,
         }
     }
 }

@@ -30,11 +30,13 @@ use super::{
     observations::Place,
 };
 use crate::leader::accepted::Owner;
-use crate::raft::ProposeError;
-use crate::state::{Entry, Lock, Reply, State, Transaction};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::reservations::MAX_WAIT_WITH_ROW_LOCKS;
 use atone_protocol::{Check, LockKey, Refusal, Register, TxStatus, Xid, failpoint};
+use atone_tc_server_raft::{
+    raft::ProposeError,
+    state::{Entry, Lock, Reply, State, Transaction},
+};
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -1,7 +1,7 @@
 //! Phase two of a Seata branch, which a client of the branch's resource carries out.
 
-use crate::state::SeataBranch;
 use atone_protocol::{BranchId, Xid};
+use atone_tc_server_raft::state::SeataBranch;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 //! proposed only after every node has reported the leader's release.
 
 use super::Leader;
-use crate::state::{Entry, FIRST_UPGRADE, FORMAT, State};
+use atone_tc_server_raft::state::{Entry, FIRST_UPGRADE, FORMAT, State};
 use futures_util::future::try_join_all;
 use std::time::Duration;
 

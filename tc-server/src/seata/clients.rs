@@ -4,7 +4,7 @@ use super::codec::{Command, Hello, kind};
 use super::names;
 use crate::api;
 use crate::leader::{SeataOutcome, SeataTask};
-use crate::state::{SeataClient, SeataMode};
+use atone_tc_server_raft::state::{SeataClient, SeataMode};
 use rand::seq::IteratorRandom;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

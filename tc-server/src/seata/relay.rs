@@ -4,11 +4,13 @@ use super::clients::{Clients, Reach, TASK_TIMEOUT};
 use crate::api;
 use crate::cluster::Cluster;
 use crate::leader::{SeataCall, SeataOutcome, SeataTask};
-use crate::raft::{decode, encode};
-use crate::state::SeataMode;
 use atone_protocol::messages::Answer;
 use atone_protocol::metrics::{Counter, Scrape, labels};
 use atone_protocol::{Refusal, TxStatus};
+use atone_tc_server_raft::{
+    raft::{decode, encode},
+    state::SeataMode,
+};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;

@@ -5,9 +5,9 @@ use super::codec::{Branch, Failure, Request, Response, kind};
 use super::names;
 use super::relay::{CallError, CallResult, Seata};
 use crate::leader::SeataCall;
-use crate::state::{SeataBranch, SeataMode, SeataRegister, SeataReport};
 use atone_protocol::targets::check_payload;
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
+use atone_tc_server_raft::state::{SeataBranch, SeataMode, SeataRegister, SeataReport};
 use std::sync::Arc;
 use std::time::Duration;
 

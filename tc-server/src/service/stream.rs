@@ -2,11 +2,11 @@
 
 use crate::cluster::Cluster;
 use crate::leader::{LeaderRef, SessionId};
-use crate::state::{FAILED_WRITES_FORMAT, FIRST_UPGRADE, TOPOLOGY_FORMAT, VIEW_LEASES_FORMAT};
 use atone_protocol::client::{Hello, LogPosition};
 use atone_protocol::messages::{FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::{FEED, OLDEST, SIGNED_UNDO, VERDICTS, VERSION, WRITE_REPORTS};
+use atone_tc_server_raft::state::{FAILED_WRITES_FORMAT, FIRST_UPGRADE, TOPOLOGY_FORMAT, VIEW_LEASES_FORMAT};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -40,7 +40,7 @@ pub(super) async fn accept(
     hello: Hello,
 ) -> Result<Accepted, Status> {
     let Hello { version, proxy, resources, tenant } = hello;
-    let predecessors = crate::raft::predecessors(cluster.directory().path());
+    let predecessors = atone_tc_server_raft::raft::predecessors(cluster.directory().path());
     let log = LogPosition { predecessors, ..leader.reached() };
     if let Some(why) = unsupported_version(version) {
         tracing::error!(proxy, "proxy refused: {why}");

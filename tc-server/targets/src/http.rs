@@ -1,9 +1,9 @@
 //! Calls a target with HTTP POST, over a pool of connections. Redirects are not followed.
 
 use super::{Call, Failure, Receipt, Transport, settings};
-use crate::clock::wall_ms;
 use crate::config::TargetConfig;
 use atone_protocol::targets::{FailureKind, Headers};
+use atone_protocol::wall_clock::wall_ms;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::BoxFuture;
 use hmac::{Hmac, Mac};

@@ -11,9 +11,9 @@ mod sasl;
 
 use super::settings::{self, Destination};
 use super::{Call, Failure, Receipt, TOO_LARGE, Transport};
-use crate::clock::wall_ms;
 use crate::config::TargetConfig;
 use atone_protocol::targets::FailureKind;
+use atone_protocol::wall_clock::wall_ms;
 use broker::Broker;
 use connection::Connector;
 use futures_util::future::BoxFuture;

@@ -2,15 +2,17 @@
 
 mod amqp;
 mod capacity;
+mod config;
 mod http;
 mod kafka;
 mod rocketmq;
 mod settings;
 
 pub use atone_protocol::targets::Failure;
+pub use config::TargetConfig;
 pub use http::retry_after;
 
-use crate::config::TargetConfig;
+use atone_protocol::dyn_future;
 use atone_protocol::targets::{FailureKind, Headers, Policy};
 use capacity::Capacity;
 use futures_util::future::{BoxFuture, join_all};
@@ -85,7 +87,8 @@ pub struct Target {
     pub policy: Policy,
     /// How it is reached.
     pub transport: Box<dyn Transport>,
-    pub(crate) capacity: Arc<Capacity>,
+    /// The limit on its concurrent calls.
+    pub capacity: Arc<Capacity>,
     headers: Headers,
 }
 
@@ -145,6 +148,7 @@ impl Targets {
     }
 
     /// Tries to reach each target, and describes the results.
+    #[dyn_future]
     pub async fn probe(&self) -> Vec<Result<String, String>> {
         join_all(self.0.iter().map(async |((_, name), target)| {
             match target.in_time(target.transport.probe()).await {

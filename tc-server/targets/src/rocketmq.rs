@@ -5,9 +5,9 @@ mod route;
 
 use super::settings::Destination;
 use super::{Call, Failure, Receipt, TOO_LARGE, Transport};
-use crate::clock::wall_ms;
 use crate::config::TargetConfig;
 use atone_protocol::targets::FailureKind;
+use atone_protocol::wall_clock::wall_ms;
 use futures_util::future::{BoxFuture, select_ok};
 use remoting::{Remoting, Response};
 use route::{Route, RouteData};

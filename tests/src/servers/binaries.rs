@@ -5,7 +5,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
-const PACKAGES: [&str; 4] = ["atone-protocol", "atone-proxy", "atone-tc-server", "atone-undo-log"];
+const PACKAGES: [&str; 12] = [
+    "atone-protocol",
+    "atone-proxy",
+    "atone-proxy-backend",
+    "atone-proxy-base",
+    "atone-proxy-gateway",
+    "atone-proxy-mysql",
+    "atone-proxy-postgres",
+    "atone-proxy-txn",
+    "atone-tc-server",
+    "atone-tc-server-raft",
+    "atone-tc-server-targets",
+    "atone-undo-log",
+];
 
 /// How the binaries are built.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

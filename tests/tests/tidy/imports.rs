@@ -1,44 +1,32 @@
-//! Imports go downward: between the top-level modules of each crate, and between the modules of each large folder.
+//! Imports go downward: between the top-level modules of each crate, and between the modules of each large folder. Cargo holds
+//! the order of the crates themselves.
 
 use super::{Source, none, sources};
 use std::collections::BTreeMap;
 
 /// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
-const LAYERS: [(&str, &[&str]); 3] = [
+const LAYERS: [(&str, &[&str]); 6] = [
     (
         "tc-server/src",
         &[
             "bin",
             "lib",
+            "program",
             "server",
             "cli doctor",
             "admin service traces",
             "seata",
             "cluster",
             "leader",
-            "raft",
-            "metrics security audit targets",
+            "security audit",
             "api",
-            "state listener tokens drain config clock",
+            "listener tokens drain config",
         ],
     ),
-    (
-        "proxy/src",
-        &[
-            "main",
-            "lib",
-            "app",
-            "mysql postgres gateway",
-            "txn",
-            "resource",
-            "isolation outbox",
-            "phase_two",
-            "backend",
-            "net metrics activity write_counts",
-            "plan_cache",
-            "wire config ids tasks boxed",
-        ],
-    ),
+    ("tc-server/raft/src", &["raft", "metrics", "state clock"]),
+    ("proxy/txn/src", &["txn", "resource", "isolation"]),
+    ("proxy/backend/src", &["outbox", "phase_two", "backend"]),
+    ("proxy/base/src", &["net metrics activity write_counts", "plan_cache", "wire config ids tasks boxed"]),
     (
         "undo-log/src",
         &[
@@ -56,7 +44,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
 /// The folders whose module comment has a numbered list under `# Floors`, from the top down. Each line starts with the modules of
 /// one floor, which do not import each other. `mod` stands for the folder's own items, and is above all others unless it is listed.
 const WITH_FLOORS: [&str; 4] =
-    ["proxy/src/mysql", "proxy/src/postgres", "proxy/src/backend", "tc-server/src/leader"];
+    ["proxy/mysql/src", "proxy/postgres/src", "proxy/backend/src/backend", "tc-server/src/leader"];
 
 type Path = Vec<String>;
 
@@ -151,7 +139,7 @@ impl Crate {
             Some(path.strip_prefix(folder)?.first().map_or("mod", String::as_str).to_owned())
         };
         let floor = |name: &str| match floors.iter().position(|floor| floor.contains(&name)) {
-            None if name == "mod" => 0,
+            None if name == "mod" || name == "lib" => 0,
             found => 1 + found.unwrap_or_else(|| panic!("{name} is on no floor of {folder:?}")),
         };
         let mut found = Vec::new();
@@ -185,8 +173,10 @@ fn imports_between_top_level_modules_go_downward() {
 fn imports_within_the_large_folders_go_downward() {
     let mut found = Vec::new();
     for folder in WITH_FLOORS {
-        let own =
-            [format!("{folder}/mod.rs"), format!("{folder}.rs")].iter().flat_map(|file| sources(file)).next();
+        let own = [format!("{folder}/lib.rs"), format!("{folder}/mod.rs"), format!("{folder}.rs")]
+            .iter()
+            .flat_map(|file| sources(file))
+            .next();
         let text = own.expect("the folder's own file").text;
         let Some((_, list)) = text.split_once("//! # Floors\n") else {
             found.push(format!("{folder} lists no floors"));
@@ -198,8 +188,8 @@ fn imports_within_the_large_folders_go_downward() {
         });
         let floors = items
             .map(|(_, item)| item.split(':').next().expect("a first part").split('`').step_by(2).collect());
-        let (src, path) = folder.split_once("/src/").expect("a folder of a crate");
-        let path: Path = path.split('/').map(String::from).collect();
+        let (src, path) = folder.split_once("/src").expect("a folder of a crate");
+        let path: Path = path.split('/').skip(1).map(String::from).collect();
         found.extend(Crate::read(&format!("{src}/src")).upward(&path, &Vec::from_iter(floors)));
     }
     none(found, "imports that go up or sideways");

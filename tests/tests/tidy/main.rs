@@ -5,7 +5,7 @@ mod imports;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const DIALECTS: &[&str] = &["proxy/src/mysql", "proxy/src/postgres"];
+const DIALECTS: &[&str] = &["proxy/mysql/src", "proxy/postgres/src"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the workspace")
@@ -68,6 +68,12 @@ fn manifest(package: &str) -> String {
     fs::read_to_string(root().join(package).join("Cargo.toml")).expect("a manifest")
 }
 
+/// The folders of the crates in these top-level folders.
+fn packages(folders: &[&str]) -> Vec<String> {
+    let files = folders.iter().flat_map(|folder| sources(folder));
+    files.filter_map(|source| source.path.strip_suffix("/src/lib.rs").map(str::to_owned)).collect()
+}
+
 fn none(found: Vec<String>, rule: &str) {
     assert!(found.is_empty(), "{rule}:\n  {}", found.join("\n  "));
 }
@@ -103,9 +109,9 @@ fn undo_log_has_no_io_clock_randomness_or_async() {
 
 #[test]
 fn the_proxys_wire_and_the_coordinators_state_are_pure() {
-    none(impurities(&["proxy/src/wire", "proxy/src/wire.rs"]), "the proxy's wire module is pure");
+    none(impurities(&["proxy/base/src/wire", "proxy/base/src/wire.rs"]), "the proxy's wire module is pure");
     none(impurities(&["tc-server/src/seata/codec.rs"]), "the codec for Seata is pure");
-    let state = ["tc-server/src/state", "tc-server/src/state.rs"];
+    let state = ["tc-server/raft/src/state", "tc-server/raft/src/state.rs"];
     none(impurities(&state), "the coordinator's state is a function of its log");
     let hashed = state.iter().flat_map(|path| sources(path));
     let hashed = hashed.flat_map(|source| ["HashMap", "HashSet"].map(|word| source.places(word)).concat());
@@ -124,7 +130,7 @@ fn tests_link_no_product_code() {
 
 #[test]
 fn the_coordinator_knows_no_rows_and_no_proxy() {
-    for package in ["tc-server", "tc-server/protocol"] {
+    for package in &packages(&["tc-server"]) {
         for name in ["atone-undo-log", "atone-proxy", "mysql_async", "sqlparser"] {
             assert!(!manifest(package).contains(name), "{package} names {name}");
         }
@@ -133,7 +139,7 @@ fn the_coordinator_knows_no_rows_and_no_proxy() {
 
 #[test]
 fn one_file_links_the_embedded_coordinator() {
-    let users: Vec<String> = sources("proxy/src")
+    let users: Vec<String> = sources("proxy")
         .into_iter()
         .filter(|source| !source.places("atone_tc_server").is_empty())
         .map(|source| source.path)
@@ -183,26 +189,28 @@ fn no_code_is_unfinished() {
 #[test]
 fn planted_bugs_are_in_the_named_places_only() {
     let places = [
-        "proxy/src/isolation/hidden_rows.rs",
-        "proxy/src/isolation/missed_rows.rs",
-        "proxy/src/isolation/speculative/examine.rs",
-        "proxy/src/phase_two/batched.rs",
-        "proxy/src/phase_two/xa.rs",
-        "proxy/src/txn/messaging.rs",
+        "proxy/txn/src/isolation/hidden_rows.rs",
+        "proxy/txn/src/isolation/missed_rows.rs",
+        "proxy/txn/src/isolation/speculative/examine.rs",
+        "proxy/backend/src/phase_two/batched.rs",
+        "proxy/backend/src/phase_two/xa.rs",
+        "proxy/txn/src/txn/messaging.rs",
         "tc-server/src/leader/requests/callbacks.rs",
         "tc-server/src/leader/requests.rs",
         "tc-server/src/leader/requests/stale.rs",
-        "tc-server/src/state/callbacks.rs",
-        "tc-server/src/state/phase_two.rs",
+        "tc-server/raft/src/state/callbacks.rs",
+        "tc-server/raft/src/state/phase_two.rs",
     ];
-    let products = ["undo-log/src", "proxy/src", "tc-server/src"].iter().flat_map(|place| sources(place));
+    let products = ["undo-log/src", "proxy", "tc-server/src", "tc-server/raft", "tc-server/targets"]
+        .iter()
+        .flat_map(|place| sources(place));
     let outside = products
         .filter(|source| !places.contains(&source.path.as_str()) && !source.path.ends_with("/planted.rs"));
     let words = ["Bug::", "planted(", "planted-bugs"];
     let found = outside.flat_map(|source| words.map(|word| source.places(word)).concat());
     let found = found.filter(|place| !place.ends_with("#[cfg(feature = \"planted-bugs\")]"));
     none(found.collect(), "planted bugs outside the listed files");
-    for package in ["proxy", "tc-server", "tc-server/protocol"] {
+    for package in &packages(&["proxy", "tc-server"]) {
         assert!(
             !manifest(package).lines().any(|line| line.starts_with("default =")),
             "{package} has default features"
@@ -212,8 +220,8 @@ fn planted_bugs_are_in_the_named_places_only() {
 
 #[test]
 fn only_the_configuration_and_the_backend_match_on_the_dialect() {
-    let allowed = ["proxy/src/config", "proxy/src/backend"];
-    let products = ["undo-log/src", "proxy/src", "tc-server"].iter().flat_map(|place| sources(place));
+    let allowed = ["proxy/base/src/config", "proxy/backend/src/backend"];
+    let products = ["undo-log/src", "proxy", "tc-server"].iter().flat_map(|place| sources(place));
     let outside = products.filter(|source| !allowed.iter().any(|path| source.path.starts_with(path)));
     let found = outside.flat_map(|source| {
         let arms = source.places("Dialect::").into_iter().filter(|place| place.contains("=>"));
@@ -226,11 +234,11 @@ fn only_the_configuration_and_the_backend_match_on_the_dialect() {
 #[test]
 fn one_file_per_protocol_encodes_client_errors() {
     for (call, file) in
-        [("packet::error(", "proxy/src/mysql/error.rs"), ("build::error(", "proxy/src/postgres/error.rs")]
+        [("packet::error(", "proxy/mysql/src/error.rs"), ("build::error(", "proxy/postgres/src/error.rs")]
     {
-        let others = sources("proxy/src")
+        let others = sources("proxy")
             .into_iter()
-            .filter(|source| source.path != file && !source.path.starts_with("proxy/src/wire"));
+            .filter(|source| source.path != file && !source.path.starts_with("proxy/base/src/wire"));
         none(
             others.flat_map(|source| source.places(call)).collect(),
             &format!("errors encoded outside {file}"),

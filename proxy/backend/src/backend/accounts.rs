@@ -1,7 +1,8 @@
 //! The `doctor` check that lists the accounts whose host or TLS rules the proxy has to apply itself.
 
 use super::{Finding, Login, MySql, Postgres, postgres::Hba};
-use crate::config::{Access, Account, Database, Dialect};
+use atone_protocol::dyn_future;
+use atone_proxy_base::config::{Access, Account, Database, Dialect};
 
 /// The most accounts that one finding names.
 const LISTED: usize = 20;
@@ -19,6 +20,7 @@ struct Concerned {
 }
 
 /// A server that cannot be reached is reported by the other checks.
+#[dyn_future]
 pub async fn examine_accounts(config: &Database, account: &Account) -> Vec<Finding> {
     let name = &config.name;
     let note = |text: &str| Finding::Note(format!("database '{name}': {text}"));

@@ -3,8 +3,8 @@
 use super::catalog::counters::version_column;
 use super::catalog::triggers::{Firing, TriggerContext, UsedFunctions};
 use super::{BackendError, Entry, MySql, Postgres, Reference, catalog::counters::CounterColumns};
-use crate::config::{Account, Dialect, WriteRules};
-use crate::config::{Counter, VersionColumn};
+use atone_protocol::dyn_future;
+use atone_proxy_base::config::{Account, Counter, Dialect, VersionColumn, WriteRules};
 use atone_undo_log::mysql::analyze::Verb;
 use atone_undo_log::{postgres::likely_rows::names_guessable_key, table::Table};
 use serde::Serialize;
@@ -135,6 +135,7 @@ impl Gap {
 }
 
 /// Examines every table that the service account can see.
+#[dyn_future]
 pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Result<Coverage, BackendError> {
     let (entries, functions) = match account.dialect {
         Dialect::MySql => Box::pin(MySql::all_tables(name, account)).await?,
@@ -199,6 +200,7 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
 }
 
 /// The script that makes refused triggers skip the undo. It is empty if there is none that it could convert.
+#[dyn_future]
 pub async fn trigger_script(
     name: &str,
     account: &Account,

@@ -1,12 +1,14 @@
 //! Read-only checks of a database that is not served yet, for `atone doctor` and `atone init`.
 
 use super::{BackendError, Finding, MySql, Postgres};
-use crate::{
+use atone_protocol::dyn_future;
+use atone_proxy_base::{
     config::{Account, Dialect},
     tasks,
 };
 
 /// The statements that give the service account the privileges that it lacks.
+#[dyn_future]
 pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<String>, BackendError> {
     match account.dialect {
         Dialect::MySql => Box::pin(MySql::missing_grants(name, account)).await,
@@ -15,11 +17,13 @@ pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<String>
 }
 
 /// PostgreSQL: the names of the server's databases.
+#[dyn_future]
 pub async fn databases_of_server(name: &str, account: &Account) -> Result<Vec<String>, BackendError> {
     Box::pin(Postgres::all_databases(name, account)).await
 }
 
 /// Runs the startup checks on a database.
+#[dyn_future]
 pub async fn examine(name: &str, account: &Account) -> Vec<Finding> {
     let for_reads = || vec![Finding::of(name, Ok(()), "it can be served for reads")];
     let examining = async {

@@ -4,6 +4,7 @@
 //! hold may end at any time. It always ends after a time limit, because an undo of these rows waits for it.
 
 use super::{BackendError, Entry, MySql, Tx, Visibility, service::Backend};
+use atone_protocol::dyn_future;
 use atone_undo_log::table::{Datum, Table};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -24,6 +25,7 @@ pub struct Hold {
 
 impl Hold {
     /// Starts an empty hold, and its time limit.
+    #[dyn_future]
     pub async fn begin(backend: &Backend) -> Result<Self, BackendError> {
         let until = Instant::now() + LONGEST;
         let begun = timeout_at(until, backend.begin_holding()).await;
@@ -34,6 +36,7 @@ impl Hold {
     /// Adds rows by key, skipping those that are already locked. `table` must describe at least their keys.
     /// `weak` means that the read is FOR KEY SHARE, or on MySQL FOR SHARE, and must conflict too. False on timeout, which releases
     /// all rows.
+    #[dyn_future]
     pub async fn take(
         &mut self,
         (entry, table): (&Entry, &Table),
@@ -50,6 +53,7 @@ impl Hold {
 
     /// Adds rows with shared locks, which the holds of other sessions can have too. Returns whether it certainly has them
     /// all. A failure releases all rows.
+    #[dyn_future]
     pub async fn share(&mut self, entry: &Entry, keys: &[Vec<Datum>]) -> bool {
         let Some(tx) = &mut self.tx else { return false };
         let Ok(Ok(has_all)) = timeout_at(self.until, tx.share(entry, keys)).await else {
@@ -105,6 +109,7 @@ impl Hold {
     }
 
     /// Releases the rows.
+    #[dyn_future]
     pub async fn end(self) {
         if let Some(tx) = self.tx {
             // If the connection is lost or times out, the server rolls back.

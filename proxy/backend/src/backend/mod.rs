@@ -50,7 +50,7 @@ pub use postgres::{
     unfinishable,
 };
 pub use primary::PrimaryInfo;
-pub(crate) use service::RETRY_PAUSE;
+pub use service::RETRY_PAUSE;
 pub use service::claim::keep;
 pub use service::outbox::{Due, Lane, MAX_SIGNALLED, Messaging, Setback, Settlement};
 pub use service::xa::{Blocker, XaName};

@@ -6,11 +6,9 @@ use super::{
     run::{Claim, Outcome, lease},
     schedule::{Class, Next, Schedule, Turn},
 };
-use crate::{
-    backend::{Backend, BackendError, Due, Lane},
-    tasks,
-};
+use crate::backend::{Backend, BackendError, Due, Lane};
 use atone_protocol::{CallError, Client, primaries::Standing, targets::Policy};
+use atone_proxy_base::tasks;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,

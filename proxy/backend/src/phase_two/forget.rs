@@ -1,7 +1,7 @@
 //! Deletes the undo records of committed branches, in batches.
 
 use crate::backend::{Backend, BackendError};
-use atone_protocol::{BranchId, Client, TxStatus, Xid};
+use atone_protocol::{BranchId, Client, TxStatus, Xid, dyn_future};
 use futures_util::future::join_all;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,6 +19,7 @@ pub(super) async fn forget(
 }
 
 /// Waits until the records of the transactions that are committed now have been deleted, by any proxy.
+#[dyn_future]
 pub async fn await_deletions(backend: &Backend, coordinator: &Client) {
     let xids = async || -> BTreeSet<Xid> {
         backend.recorded_branches().await.into_iter().flatten().map(|(xid, _)| xid).collect()

@@ -5,7 +5,7 @@
 //! missing row deadlock when both insert.
 
 use crate::backend::{Backend, BackendError, Tx};
-use atone_protocol::{BranchId, Xid};
+use atone_protocol::{BranchId, Xid, dyn_future};
 use std::{sync::Arc, time::Duration};
 
 /// What the guard insert found.
@@ -23,6 +23,7 @@ pub enum Probe {
 const ZOMBIE_AFTER: Duration = Duration::from_secs(2);
 
 /// Resolves a branch with an unknown outcome. The result holds only for the returned primary.
+#[dyn_future]
 pub async fn resolve(
     backend: &Backend,
     xid: Xid,

@@ -7,7 +7,7 @@ use super::{
     xa,
 };
 use crate::backend::{Backend, BackendError, Settlement, Writability};
-use atone_protocol::{BranchId, Inspection, Xid};
+use atone_protocol::{BranchId, Inspection, Xid, dyn_future};
 
 /// A branch that has an undo record or is prepared.
 #[derive(Clone, Copy)]
@@ -20,6 +20,7 @@ pub struct StoredBranch<'a> {
 
 impl<'a> StoredBranch<'a> {
     /// All of a database, in the order in which they must be undone.
+    #[dyn_future]
     pub async fn all(backend: &'a Backend) -> Result<Vec<Self>, BackendError> {
         let prepared = match backend.prepared().await {
             Ok((prepared, _)) => prepared,
@@ -39,11 +40,13 @@ impl<'a> StoredBranch<'a> {
         Signer { xid: self.xid, branch: self.id, resource: self.backend.name(), key: SigningKey::Lost }
     }
 
+    #[dyn_future]
     pub async fn inspect(&self, rows: u32) -> Result<Inspection, BackendError> {
         Ok(inspect(self.backend, self.signer(), (rows, true)).await?.0)
     }
 
     /// Undoes it, or returns why that is blocked. `overwrite`: even if its rows have changed since.
+    #[dyn_future]
     pub async fn undo(&self, overwrite: bool) -> Result<Option<String>, BackendError> {
         let (backend, mode) = (self.backend, if overwrite { Mode::Forced } else { Mode::Checked });
         if self.is_prepared {
@@ -58,6 +61,7 @@ impl<'a> StoredBranch<'a> {
     }
 
     /// Makes its changes final.
+    #[dyn_future]
     pub async fn keep(&self) -> Result<(), BackendError> {
         self.settle_messages(Settlement::Deliver).await?;
         if self.is_prepared {

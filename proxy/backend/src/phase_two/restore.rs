@@ -9,8 +9,8 @@ use super::{
     rows::rows_of,
 };
 use crate::backend::{Backend, BackendError, Entry, Tx};
-use crate::boxed::boxed;
 use atone_protocol::failpoint;
+use atone_proxy_base::boxed::boxed;
 use atone_undo_log::{
     record::{Dropped, UndoRecord},
     reverse::{Verdict, as_found, force, reverse},

@@ -9,12 +9,9 @@ use super::{
     restore::{Mode, Restored, restore},
     xa,
 };
-use crate::{
-    backend::{Backend, BackendError},
-    metrics::database::RetryReason,
-    tasks::contain,
-};
-use atone_protocol::{Client, Task, TaskId, TaskKind, TaskOutcome, Tasks};
+use crate::backend::{Backend, BackendError};
+use atone_protocol::{Client, Task, TaskId, TaskKind, TaskOutcome, Tasks, dyn_future};
+use atone_proxy_base::{metrics::database::RetryReason, tasks::contain};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use tokio::{
     sync::{Semaphore, watch},
@@ -54,6 +51,7 @@ impl Runner {
 
     /// Runs until the coordinator's client ends. It is safe to drop at any point, because the coordinator
     /// resends every task.
+    #[dyn_future]
     pub async fn run(&mut self, tasks: &mut Tasks) {
         let mut running = JoinSet::new();
         let inspections = Arc::new(Semaphore::new(MAX_INSPECTIONS));

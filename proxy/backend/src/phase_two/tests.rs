@@ -7,11 +7,9 @@ use super::{
     guard::{Probe, resolve},
     restore::{Mode, Restored, restore},
 };
-use crate::{
-    backend::{Backend, scratch::Scratch},
-    config::Database,
-};
+use crate::backend::{Backend, scratch::Scratch};
 use atone_protocol::{BranchId, Xid};
+use atone_proxy_base::config::Database;
 use atone_undo_log::{
     record::{Change, RowEntry, Shape, UndoRecord},
     table::Captured,

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::backend::{Backend, BackendError};
 use atone_protocol::{
-    BranchId, Client, TaskOutcome, TxStatus, Xid, failpoint,
+    BranchId, Client, TaskOutcome, TxStatus, Xid, dyn_future, failpoint,
     planted::{Bug, planted},
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -23,6 +23,7 @@ const HEURISTIC: &str = "the prepared transaction was committed outside Atone, a
     by hand, then use --give-up";
 
 /// Finds out whether a branch is prepared, which counts as [`Probe::Committed`]. If it is not, it never will be.
+#[dyn_future]
 pub async fn resolve(
     backend: &Backend,
     xid: Xid,

@@ -484,9 +484,9 @@ pub(super) fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-#[cfg(test)]
 impl Database {
-    /// A database with this name and URL, and defaults otherwise.
+    /// A database with this name and URL, and defaults otherwise. The unit tests of the crates above this one use it.
+    #[doc(hidden)]
     pub fn for_test(name: &str, url: &str) -> Self {
         toml::from_str(&format!("name = '{name}'\nlisten = '127.0.0.1:0'\nurl = '{url}'")).unwrap()
     }

@@ -5,7 +5,6 @@ use serde::Deserialize;
 /// What a plain read does about a row whose global transaction is undecided.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(clippy::enum_variant_names, reason = "they are the setting's values")]
 pub enum Isolation {
     /// It sees the change, and nothing follows from that.
     ReadUncommitted,

@@ -195,7 +195,7 @@ impl Config {
     }
 
     /// Reads and checks the text of a file.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         let config: Self = toml::from_str(text).map_err(|error| without_values(text, &error))?;
         config.check()?;
         Ok(config)

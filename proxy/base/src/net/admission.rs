@@ -4,6 +4,7 @@
 //! clients wait without one, which lets a whole pool connect in a burst. The newest waiter goes first, and a silent
 //! client gives way to waiters, so that idle sockets delay a real client by seconds at most.
 
+use atone_protocol::dyn_future;
 use std::{
     collections::HashMap,
     net::IpAddr,
@@ -148,6 +149,7 @@ impl Admission {
 
 impl Ticket {
     /// Waits until this client may open a server connection. Call it once.
+    #[dyn_future]
     pub async fn start_handshake(&mut self) -> Result<(), Full> {
         let (sender, receiver) = oneshot::channel();
         self.stage = Stage::Waiting(receiver);

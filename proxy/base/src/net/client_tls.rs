@@ -2,6 +2,7 @@
 
 use super::{Packets, Stream};
 use crate::config::Config;
+use atone_protocol::dyn_future;
 use std::{
     fs,
     io::{self, Write},
@@ -76,10 +77,12 @@ impl ClientTls {
         self.current().certificate.clone()
     }
 
+    #[dyn_future]
     pub async fn accept_mysql(&self, client: TcpStream) -> io::Result<Packets> {
         Ok(Packets::new(Stream::Client(Box::new(self.current().mysql.accept(client).await?))))
     }
 
+    #[dyn_future]
     pub async fn accept_postgres(&self, client: TcpStream) -> io::Result<Packets> {
         Ok(Packets::new(Stream::Client(Box::new(self.current().postgres.accept(client).await?))))
     }

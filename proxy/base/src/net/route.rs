@@ -7,6 +7,7 @@ use super::{
     proxy_protocol, server_tls,
 };
 use crate::config::{Access, Account, Database, SslMode};
+use atone_protocol::dyn_future;
 use atone_protocol::socket;
 use std::{
     io,
@@ -97,6 +98,7 @@ impl Route {
     }
 
     /// Where a new connection comes from. `None`: it must be closed.
+    #[dyn_future]
     pub async fn origin(&self, client: &mut TcpStream) -> Option<(Origin, SocketAddr)> {
         let peer = client.peer_addr().ok()?;
         if !self.access.proxy_protocol_from.contains(peer.ip()) {
@@ -168,6 +170,7 @@ pub struct Upstream {
 
 impl Upstream {
     /// A connection without TLS.
+    #[dyn_future]
     pub async fn connect(&self) -> io::Result<Packets> {
         let connecting = async {
             if let Some(path) = &self.socket {
@@ -190,6 +193,7 @@ impl Upstream {
     }
 
     /// Runs the TLS handshake, once the server expects it.
+    #[dyn_future]
     pub async fn start_tls(&self, database: Packets) -> io::Result<Packets> {
         let stream = self.connector.connect(server_tls::server_name(&self.host), database.into_tcp()?).await;
         Ok(Packets::new(Stream::Database(Box::new(stream.map_err(server_tls::explain)?))))

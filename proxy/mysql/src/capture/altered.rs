@@ -3,11 +3,9 @@
 //! The branch holds the row locks and has not committed, so the service account still sees the new columns' old values.
 
 use super::images::read_after_images;
-use crate::{
-    backend::{Entry, MySql},
-    mysql::link::ServerConnection,
-    txn::{AfterImages, Branch, Change, CommitError},
-};
+use crate::link::ServerConnection;
+use atone_proxy_backend::{Entry, MySql};
+use atone_proxy_txn::{AfterImages, Branch, Change, CommitError};
 use atone_undo_log::table::{Captured, Row, Table};
 use std::collections::HashMap;
 

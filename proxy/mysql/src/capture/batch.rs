@@ -2,16 +2,13 @@
 
 use super::{job::Job, trailing::Trailing};
 use crate::{
-    mysql::{
-        link::{
-            BEGIN, DiagnosticsReplies, End, FOUND_ROWS_QUERY, Link, QueryResult, settings_query,
-            store_settings,
-        },
-        plan::RunPlan,
+    link::{
+        BEGIN, DiagnosticsReplies, End, FOUND_ROWS_QUERY, Link, QueryResult, settings_query, store_settings,
     },
-    txn::ServerError,
-    wire::mysql::reply::OkPacket,
+    plan::RunPlan,
 };
+use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_txn::ServerError;
 use bytes::Bytes;
 
 /// The queries that precede a write.

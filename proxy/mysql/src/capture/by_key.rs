@@ -10,13 +10,11 @@ use super::{
     write_error::{WriteError, aborted, table_of},
 };
 use crate::{
-    mysql::{
-        error::{LOCKED, SYNTAX},
-        link::{Link, QueryResult, ServerConnection},
-    },
-    txn::{AfterImages, BRANCH_BYTES, Branch},
-    wire::mysql::{capability::MORE_RESULTS, changes, reply::OkPacket},
+    error::{LOCKED, SYNTAX},
+    link::{Link, QueryResult, ServerConnection},
 };
+use atone_proxy_base::wire::mysql::{capability::MORE_RESULTS, changes, reply::OkPacket};
+use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch};
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
     table::{ColumnKind, Table},

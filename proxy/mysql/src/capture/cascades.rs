@@ -10,15 +10,12 @@ use super::{
     watch::Watch,
     write_error::{WriteError, altered, refused, table_of},
 };
-use crate::backend::Firing;
 use crate::{
-    backend::{Entry, Reference},
-    mysql::{
-        link::{Link, ServerConnection},
-        plan::RowEffect,
-    },
-    txn::Branch,
+    link::{Link, ServerConnection},
+    plan::RowEffect,
 };
+use atone_proxy_backend::{Entry, Firing, Reference};
+use atone_proxy_txn::Branch;
 use atone_undo_log::{
     mysql::capture::probe,
     table::{Captured, Table},

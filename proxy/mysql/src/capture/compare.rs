@@ -6,12 +6,9 @@ use super::{
     watch::{Difference, Watch, Watched},
     write_error::{WriteError, aborted, altered, table_of, too_many},
 };
-use crate::{
-    backend::Visibility,
-    mysql::{link::Link, plan::RowEffect},
-    resource::Resource,
-    txn::{Branch, ClientError, ErrorKind},
-};
+use crate::{link::Link, plan::RowEffect};
+use atone_proxy_backend::Visibility;
+use atone_proxy_txn::{Branch, ClientError, ErrorKind, resource::Resource};
 use atone_undo_log::{
     mysql::capture,
     table::{Captured, Datum, Table},

@@ -8,13 +8,12 @@ use super::{
     write_error::{WriteError, aborted, refused},
 };
 use crate::{
-    mysql::{
-        link::{Diagnostics, NO_ROWS, QueryResult, ServerConnection},
-        plan::{Key, RunPlan, auto_increment},
-    },
-    txn::ClientError,
-    wire::mysql::reply::OkPacket,
+    error,
+    link::{Diagnostics, NO_ROWS, QueryResult, ServerConnection},
+    plan::{Key, RunPlan, auto_increment},
 };
+use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     mysql::capture::{self, Computed, KeyChange},
     table::{Captured, Table},
@@ -98,7 +97,7 @@ pub async fn read_moved(
     let expected = captured.len();
     let found = read_at_keys(server, table, &moving.wanted).await?;
     let unverified_error =
-        ClientError::moved_rows_not_found(&name, expected, if moving.occupied { 0 } else { found.len() });
+        error::moved_rows_not_found(&name, expected, if moving.occupied { 0 } else { found.len() });
     if moving.occupied || found.len() != expected {
         return Err(WriteError::Aborted(unverified_error));
     }
@@ -145,7 +144,7 @@ pub async fn with_generated_keys(
 ) -> Result<Vec<Vec<String>>, WriteError> {
     let first = ok.last_insert_id;
     let count = auto_increment::generated(&keys);
-    let unverified_error = || WriteError::Aborted(ClientError::ambiguous_generated_keys(&table.full_name()));
+    let unverified_error = || WriteError::Aborted(error::ambiguous_generated_keys(&table.full_name()));
     if !auto_increment::mixes(&keys) {
         let number = |at: u64| first.saturating_add(step.saturating_mul(at)).to_string();
         return auto_increment::numbered(keys, (0..).map(number)).ok_or_else(unverified_error);

@@ -13,12 +13,11 @@ use super::{
     write_error::{WriteError, rows_of, table_of},
 };
 use crate::{
-    mysql::{
-        link::{Link, QueryResult},
-        plan::auto_increment,
-    },
-    txn::{Branch, ClientError},
+    error,
+    link::{Link, QueryResult},
+    plan::auto_increment,
 };
+use atone_proxy_txn::Branch;
 use atone_undo_log::mysql::{analyze::Verb, capture};
 use std::time::Instant;
 
@@ -78,7 +77,7 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
         unstable.then(|| capture::on_captured_rows(description, job.sql(), write, &plan.params, &captured));
     let mut ran = send_write(link, job, rewritten.flatten(), auto_increment::generated(&keys) > 0).await?;
     if let (Some(why), 1..) = (image_error, ran.ok.affected) {
-        return Err(WriteError::Aborted(ClientError::no_before_image(&plan.entry.name, &why)));
+        return Err(WriteError::Aborted(error::no_before_image(&plan.entry.name, &why)));
     }
     verify_count(&link.server, plan, captured.len() + plan.inserted.len(), &ran.ok)?;
     if moving.is_some() || !plan.key_expressions.is_empty() || auto_increment::mixes(&keys) {

@@ -1,9 +1,7 @@
 //! Reads row images on the session's own connection.
 
-use crate::{
-    mysql::link::{QueryResult, ServerConnection},
-    txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError},
-};
+use crate::link::{QueryResult, ServerConnection};
+use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError};
 use atone_undo_log::{
     mysql::capture,
     table::{Captured, Datum, Table},

@@ -18,14 +18,12 @@ use super::{
     write_error::{WriteError, refused, rows_of, table_of},
 };
 use crate::{
-    backend::Visibility,
-    mysql::{
-        error::LOCKED,
-        link::{Link, QueryResult, TextRow},
-        plan::{GivenValues, Prediction},
-    },
-    txn::Branch,
+    error::LOCKED,
+    link::{Link, QueryResult, TextRow},
+    plan::{GivenValues, Prediction},
 };
+use atone_proxy_backend::Visibility;
+use atone_proxy_txn::Branch;
 use atone_undo_log::mysql::{analyze::Conflict, capture::probe};
 use atone_undo_log::table::Datum;
 use std::collections::{BTreeSet, HashSet};

@@ -2,15 +2,13 @@
 
 use super::write_error::WriteError;
 use crate::{
-    mysql::{
-        error::DUPLICATE_KEY,
-        link::Diagnostics,
-        plan::{Plan, RunPlan},
-        settings::Settings,
-        statement::Statement,
-    },
-    wire::mysql::reply::OkPacket,
+    error::DUPLICATE_KEY,
+    link::Diagnostics,
+    plan::{Plan, RunPlan},
+    settings::Settings,
+    statement::Statement,
 };
+use atone_proxy_base::wire::mysql::reply::OkPacket;
 use bytes::Bytes;
 
 /// A planned write, and how the client sent it.

@@ -10,12 +10,10 @@ use super::{
     probes::Probes,
     write_error::WriteError,
 };
-use crate::{
-    backend::Visibility,
-    mysql::link::{Link, TextRow},
-    txn::{Branch, Change},
-    wire::mysql::reply::OkPacket,
-};
+use crate::link::{Link, TextRow};
+use atone_proxy_backend::Visibility;
+use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_txn::{Branch, Change};
 use atone_undo_log::{
     mysql::capture::{self, proof},
     table::{Captured, ColumnKind, Datum, Table},

@@ -6,7 +6,7 @@ use super::{
     pipelined::run_pipelined,
     trailing::{keys_after, trailing_queries, trailing_results},
 };
-use crate::mysql::{
+use crate::{
     error::{LOCKED, TOO_LARGE},
     link::{End, Link, QueryResult},
 };

@@ -14,13 +14,11 @@ use super::{
     write_error::{WriteError, altered, refused, rows_of, table_of},
 };
 use crate::{
-    mysql::{
-        link::{Link, QueryResult, ServerConnection, TextRow},
-        plan::{Prediction, Target},
-    },
-    txn::Branch,
-    wire::mysql::reply::OkPacket,
+    link::{Link, QueryResult, ServerConnection, TextRow},
+    plan::{Prediction, Target},
 };
+use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_txn::Branch;
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
     table::{Canonical, Captured, Datum, References, Row},

@@ -26,11 +26,9 @@ mod trailing;
 mod watch;
 mod write_error;
 
-use crate::{
-    mysql::{link::Link, plan::Method},
-    txn::Branch,
-};
+use crate::{link::Link, plan::Method};
 pub use altered::recapture;
+use atone_proxy_txn::Branch;
 use atone_undo_log::mysql::analyze::Verb;
 pub use batch::{KeyedOutcome, Seen};
 use computed_keys::abort_after_write;

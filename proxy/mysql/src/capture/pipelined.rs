@@ -10,13 +10,11 @@ use super::{
     trailing::{keys_after, trailing_queries, trailing_results},
 };
 use crate::{
-    mysql::{
-        error::{INTERRUPTED, TOO_LARGE},
-        link::{End, Link, QueryResult, log_unchecked_commit, raise_again, settings_query, store_settings},
-        statement::Statement,
-    },
-    wire::mysql::capability::IN_TRANS,
+    error::{INTERRUPTED, TOO_LARGE},
+    link::{End, Link, QueryResult, log_unchecked_commit, raise_again, settings_query, store_settings},
+    statement::Statement,
 };
+use atone_proxy_base::wire::mysql::capability::IN_TRANS;
 use std::time::Duration;
 use tokio::time::timeout;
 

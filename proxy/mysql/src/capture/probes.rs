@@ -2,12 +2,10 @@
 
 use super::write_error::{WriteError, altered, rows_of};
 use crate::{
-    backend::Visibility,
-    mysql::{
-        link::{Link, TextRow},
-        plan::{GivenValues, RowLiterals},
-    },
+    link::{Link, TextRow},
+    plan::{GivenValues, RowLiterals},
 };
+use atone_proxy_backend::Visibility;
 use atone_undo_log::{
     mysql::capture::{self, probe},
     table::{Captured, Table},

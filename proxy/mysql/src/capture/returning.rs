@@ -8,16 +8,14 @@ use super::{
     write_error::{WriteError, aborted, refused},
 };
 use crate::{
-    mysql::{
-        error::TOO_LARGE,
-        link::{
-            Command, End, Link, ServerConnection, combined, end_packet, ended_outside, prepare_once,
-            reply_but_end, send_between,
-        },
+    error::TOO_LARGE,
+    link::{
+        Command, End, Link, ServerConnection, combined, end_packet, ended_outside, prepare_once,
+        reply_but_end, send_between,
     },
-    txn::{ClientError, ServerError},
-    wire::mysql::reply::{Expect, OkPacket},
 };
+use atone_proxy_base::wire::mysql::reply::{Expect, OkPacket};
+use atone_proxy_txn::{ClientError, ServerError};
 use std::io;
 
 /// The most bytes of returned rows that are buffered.

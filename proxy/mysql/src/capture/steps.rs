@@ -6,15 +6,13 @@ use super::{
     write_error::{WriteError, aborted, altered, refused, rows_of},
 };
 use crate::{
-    backend::Entry,
-    mysql::{
-        link::{Link, QueryResult, ServerConnection, TextRow, show_create},
-        plan::RunPlan,
-    },
-    resource::Resource,
-    txn::{BRANCH_BYTES, Branch, ClientError},
-    wire::mysql::reply::OkPacket,
+    error,
+    link::{Link, QueryResult, ServerConnection, TextRow, show_create},
+    plan::RunPlan,
 };
+use atone_proxy_backend::Entry;
+use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_txn::{BRANCH_BYTES, Branch, ClientError, resource::Resource};
 use atone_undo_log::{
     mysql::{
         analyze::Verb,
@@ -134,11 +132,11 @@ fn refuse_temporary(table: &str, shown: QueryResult) -> Result<(), WriteError> {
             if text.starts_with(b"CREATE TABLE") {
                 Ok(())
             } else {
-                Err(WriteError::Refused(ClientError::no_table(table)))
+                Err(WriteError::Refused(error::no_table(table)))
             }
         }
         QueryResult::Error(error) => Err(WriteError::Server(error)),
-        QueryResult::Ok(..) | QueryResult::TooMany => Err(WriteError::Refused(ClientError::no_table(table))),
+        QueryResult::Ok(..) | QueryResult::TooMany => Err(WriteError::Refused(error::no_table(table))),
     }
 }
 
@@ -175,8 +173,6 @@ pub fn verify_count(
 ) -> Result<(), WriteError> {
     match rows_matched(server, plan.write.verb, ok) {
         written if written == captured as u64 => Ok(()),
-        written => {
-            Err(WriteError::Aborted(ClientError::rows_changed(&plan.entry.name, captured as u64, written)))
-        }
+        written => Err(WriteError::Aborted(error::rows_changed(&plan.entry.name, captured as u64, written))),
     }
 }

@@ -1,7 +1,7 @@
 //! Queries pipelined after a local write: its diagnostics, and the keys that it gave to rows.
 
 use super::{computed_keys::resolved_keys, job::Job};
-use crate::mysql::{
+use crate::{
     link::{Diagnostics, DiagnosticsReplies, Link, QueryResult, ServerConnection},
     plan::auto_increment,
 };

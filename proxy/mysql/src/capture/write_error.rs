@@ -1,10 +1,11 @@
 //! The ways in which a captured write fails, and what each means for the local transaction.
 
 use crate::{
-    backend::{BackendError, Entry},
-    mysql::link::{End, QueryResult, TextRow},
-    txn::{ClientError, CommitError, ServerError},
+    error,
+    link::{End, QueryResult, TextRow},
 };
+use atone_proxy_backend::{BackendError, Entry};
+use atone_proxy_txn::{ClientError, CommitError, ServerError};
 use atone_undo_log::table::Table;
 
 /// Why a write did not complete.
@@ -56,7 +57,7 @@ pub fn too_many() -> WriteError {
 
 /// Rolls the local transaction back. A retry may succeed.
 pub fn aborted(cause: &str) -> WriteError {
-    WriteError::Aborted(ClientError::rolled_back(cause))
+    WriteError::Aborted(error::rolled_back(cause))
 }
 
 /// An image does not fit the table's description.

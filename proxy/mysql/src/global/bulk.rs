@@ -6,16 +6,14 @@ use super::{
     write::{finish_write, refuse_unplanned},
 };
 use crate::{
-    mysql::{
-        capture::{Job, Ran, WriteError, aborted, capture_and_run, save_diagnostics},
-        link::{Command, End, Link, QueryResult},
-        plan::Scope,
-        statement::{PREPARED_BEFORE, Statement, WriteInput, is_never_captured},
-        transaction::Transaction,
-    },
-    txn::{Branch, ClientError},
-    wire::mysql::{changes::STATE_CHANGED, packet, reply::OkPacket},
+    capture::{Job, Ran, WriteError, aborted, capture_and_run, save_diagnostics},
+    link::{Command, End, Link, QueryResult},
+    plan::Scope,
+    statement::{PREPARED_BEFORE, Statement, WriteInput, is_never_captured},
+    transaction::Transaction,
 };
+use atone_proxy_base::wire::mysql::{changes::STATE_CHANGED, packet, reply::OkPacket};
+use atone_proxy_txn::{Branch, ClientError};
 use atone_undo_log::mysql::analyze::{Class, Conflict, Verb, Write};
 
 const SAVEPOINT: &str = "atone_bulk";

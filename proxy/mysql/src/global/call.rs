@@ -4,7 +4,7 @@ use super::{
     uncaptured::{run_in_xa, runs_uncaptured},
     xa::start_xa,
 };
-use crate::mysql::{
+use crate::{
     link::{End, Link},
     plan::{NoPlan, Scope, no_plan_error},
     settings::Settings,

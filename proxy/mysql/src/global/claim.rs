@@ -4,18 +4,18 @@
 //! reply, and the write runs again if another transaction holds one.
 
 use crate::{
-    backend::{Hold, Reach},
+    capture::{Job, Ran, WriteError, capture_and_run},
+    error::DEADLOCK,
+    isolation::{Behavior, Rerun, Skipped},
+    link::{End, Link},
+    plan::Scope,
+    statement::WriteInput,
+    transaction::Transaction,
+};
+use atone_proxy_backend::{Hold, Reach};
+use atone_proxy_txn::{
+    Branch, ClientError,
     isolation::{lock_check::LockRequest, locks::Locks},
-    mysql::{
-        capture::{Job, Ran, WriteError, capture_and_run},
-        error::DEADLOCK,
-        isolation::{Behavior, Rerun, Skipped},
-        link::{End, Link},
-        plan::Scope,
-        statement::WriteInput,
-        transaction::Transaction,
-    },
-    txn::{Branch, ClientError},
 };
 use atone_undo_log::mysql::analyze::Verb;
 use std::collections::BTreeSet;

@@ -2,17 +2,17 @@
 
 use super::phase_one::LocalTransaction;
 use crate::{
+    capture::recapture,
+    link::{COMMIT, Diagnostics, End, Link, Relayed, ended_outside},
+    statement::Statement,
+    transaction::Transaction,
+};
+use atone_proxy_base::{
     boxed::boxed,
-    mysql::{
-        capture::recapture,
-        link::{COMMIT, Diagnostics, End, Link, Relayed, ended_outside},
-        statement::Statement,
-        transaction::Transaction,
-    },
     net::Packet,
-    txn::{Binding, Branch, ClientError, CommitError, CommitOutcome, PhaseOne},
     wire::mysql::{capability, packet, reply::OkPacket},
 };
+use atone_proxy_txn::{Binding, Branch, ClientError, CommitError, CommitOutcome, PhaseOne};
 use bytes::Bytes;
 use std::time::Instant;
 

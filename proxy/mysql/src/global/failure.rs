@@ -1,16 +1,14 @@
 //! Tells the client that its statement has failed or is refused, with the server's own error where there is one.
 
-use crate::mysql::plan::{NoPlan, Scope, no_plan_error};
 use crate::{
-    mysql::{
-        capture::{Attempt, WriteError},
-        error::SYNTAX,
-        link::{Diagnostics, End, Link, NO_ROWS, QueryResult, code_of, show_create, syntax_error},
-        statement::Statement,
-        transaction::Transaction,
-    },
-    txn::ClientError,
+    capture::{Attempt, WriteError},
+    error::{self, SYNTAX},
+    link::{Diagnostics, End, Link, NO_ROWS, QueryResult, code_of, show_create, syntax_error},
+    plan::{NoPlan, Scope, no_plan_error},
+    statement::Statement,
+    transaction::Transaction,
 };
+use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     Unsupported,
     mysql::analyze::{TableName, may_be_syntax_error},
@@ -65,7 +63,7 @@ pub async fn no_table(
     }
     let plan = statement.plan();
     if !is_temporary(&shown) || plan.may_lock() || !plan.write().is_ok_and(|write| write.join.is_none()) {
-        return link.fail(&ClientError::no_table(&table.to_string())).await;
+        return link.fail(&error::no_table(&table.to_string())).await;
     }
     relay_temporary_write(link, tx, statement).await
 }

@@ -1,7 +1,6 @@
 //! Describes what an XA branch writes, and fails a read that may miss a prepared branch of its own global transaction.
 
-use crate::backend::Reach;
-use crate::mysql::{
+use crate::{
     link::{End, Link, Stop},
     plan::{Plan, Role, Scope, Values},
     reach::reach_by,
@@ -9,7 +8,8 @@ use crate::mysql::{
     statement::{Statement, WriteInput},
     transaction::Transaction,
 };
-use crate::txn::{ClientError, Constant, WrittenRows};
+use atone_proxy_backend::Reach;
+use atone_proxy_txn::{ClientError, Constant, WrittenRows};
 use atone_undo_log::mysql::{
     analyze::{TableName, Value, ValueKind},
     capture::KeyValue,

@@ -2,14 +2,12 @@
 
 use super::triggers;
 use crate::{
-    backend::{MySql, UNDO_LOG},
-    mysql::{
-        capture::{read_after_images, recapture},
-        link::{QueryResult, ServerConnection},
-    },
-    net::Packets,
-    txn::{AfterImages, Branch, Change, CommitAttempt, CommitError, Local, UndoRows},
+    capture::{read_after_images, recapture},
+    link::{QueryResult, ServerConnection},
 };
+use atone_proxy_backend::{MySql, UNDO_LOG};
+use atone_proxy_base::net::Packets;
+use atone_proxy_txn::{AfterImages, Branch, Change, CommitAttempt, CommitError, Local, UndoRows};
 use atone_undo_log::mysql::sql::hex;
 use atone_undo_log::table::Datum;
 use std::{collections::BTreeSet, io};

@@ -3,18 +3,16 @@
 //! At READ COMMITTED, InnoDB's UPDATE skips a locked row unless its last committed version matches. A locking read with
 //! the same condition waits for the row, as a DELETE does. `PreparedWait` then ends that wait with an error.
 
-use crate::mysql::transaction::Transaction;
 use crate::{
-    backend::BackendError,
-    mysql::{
-        capture::{WriteError, rows_of},
-        link::Link,
-        plan::{Plan, Scope},
-        settings::{IsolationLevel, Settings},
-        statement::{Statement, WriteInput},
-    },
-    txn::ClientError,
+    capture::{WriteError, rows_of},
+    link::Link,
+    plan::{Plan, Scope},
+    settings::{IsolationLevel, Settings},
+    statement::{Statement, WriteInput},
+    transaction::Transaction,
 };
+use atone_proxy_backend::BackendError;
+use atone_proxy_txn::ClientError;
 use atone_undo_log::mysql::{
     analyze::{Selection, Verb, Write, names_in},
     capture::lock_matching,

@@ -5,27 +5,24 @@ use super::{
     commit::commit_relayed,
     uncaptured::{run_in_xa, runs_uncaptured},
 };
-use crate::config::Mode;
 use crate::{
-    backend::{Reach, Tables},
-    isolation::lock_check::LockRequest,
-    mysql::{
-        capture::Attempt,
-        isolation::{
-            LockFailure, Locked, LockedRows, NoRead, OtherRows, Read, Rerun, SentRows, analyze_read,
-            found_others, lock_and_wait, reserve_read, send_locked_rows,
-        },
-        link::{Diagnostics, End, Link, NO_ROWS},
-        plan::{Calls, Scope, no_plan_error},
-        reach::reach_of,
-        reserve::Reserved,
-        settings::Settings,
-        statement::Statement,
-        transaction::Transaction,
+    capture::Attempt,
+    error,
+    isolation::{
+        LockFailure, Locked, LockedRows, NoRead, OtherRows, Read, Rerun, SentRows, analyze_read,
+        found_others, lock_and_wait, reserve_read, send_locked_rows,
     },
-    txn::{Branch, Change, ClientError},
-    wire::mysql::reply::OkPacket,
+    link::{Diagnostics, End, Link, NO_ROWS},
+    plan::{Calls, Scope, no_plan_error},
+    reach::reach_of,
+    reserve::Reserved,
+    settings::Settings,
+    statement::Statement,
+    transaction::Transaction,
 };
+use atone_proxy_backend::{Reach, Tables};
+use atone_proxy_base::{config::Mode, wire::mysql::reply::OkPacket};
+use atone_proxy_txn::{Branch, Change, isolation::lock_check::LockRequest};
 use std::collections::BTreeSet;
 
 const UNCLEAR: &str = "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)";
@@ -150,7 +147,7 @@ async fn return_rows(
     // A read-only transaction cannot insert an undo record, so it has no branch.
     let kept = if !link.state.read_only() { taken.rows.as_slice() } else { &[] };
     for (entry, row) in kept {
-        let branch = tx.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+        let branch = tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_base::ids::branch()));
         let table = branch.table(entry);
         let key = row.key.clone();
         let shared = !read.plan.locking.exclusive;
@@ -166,7 +163,7 @@ async fn return_rows(
     if relayed.outcome.error.is_none()
         && !matches!(found_others(link, read, &relayed, &taken, run).await?, OtherRows::None)
     {
-        let failure = ClientError::rows_changed(&read.first(), taken.count, relayed.rows);
+        let failure = error::rows_changed(&read.first(), taken.count, relayed.rows);
         if !autocommit {
             // The rows were already sent, so the error ends the result set.
             tx.roll_back(link).await?;

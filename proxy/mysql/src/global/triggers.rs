@@ -1,11 +1,9 @@
 //! What phase one does for the triggers that a branch's undo would fire. It notes the writer's time zone for them, and has the server
 //! confirm that they would leave the before images unchanged.
 
-use crate::{
-    backend::{CONVERT, Entry, Firing, MySql, OWN_TIME_ZONE},
-    mysql::link::{QueryResult, ServerConnection},
-    txn::{Branch, Change, CommitError},
-};
+use crate::link::{QueryResult, ServerConnection};
+use atone_proxy_backend::{CONVERT, Entry, Firing, MySql, OWN_TIME_ZONE};
+use atone_proxy_txn::{Branch, Change, CommitError};
 use atone_undo_log::{
     mysql::{analyze::Verb, capture::ALL_ROWS},
     table::Row,

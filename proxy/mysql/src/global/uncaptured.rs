@@ -6,19 +6,16 @@
 use super::own_writes::describe_write;
 use super::{commit::commit_relayed, failure::stop_write, prepared_rows::lock_ahead, xa::start_xa};
 use crate::{
-    mysql::{
-        capture::read_inserts,
-        link::{Diagnostics, End, Link, NO_ROWS},
-        plan::{Plan, no_plan_error},
-        reach::reach_by,
-        sql_prepare::stays_within,
-        statement::Statement,
-        transaction::Transaction,
-    },
-    resource::Resource,
-    txn::{ClientError, CommitError, ErrorKind},
-    wire::mysql::reply::OkPacket,
+    capture::read_inserts,
+    link::{Diagnostics, End, Link, NO_ROWS},
+    plan::{Plan, no_plan_error},
+    reach::reach_by,
+    sql_prepare::stays_within,
+    statement::Statement,
+    transaction::Transaction,
 };
+use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_txn::{ClientError, CommitError, ErrorKind, resource::Resource};
 use atone_undo_log::mysql::analyze::TableName;
 
 const NOT_XA: &str = "the statement needs an XA branch, but this local transaction cannot become one: it is read-only, or \

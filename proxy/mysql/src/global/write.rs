@@ -9,22 +9,20 @@ use super::{
     triggers,
     uncaptured::{run_uncaptured, runs_uncaptured},
 };
-use crate::mysql::speculative;
 use crate::{
-    boxed::boxed,
-    mysql::{
-        capture::{
-            Attempt, Job, Ran, WriteError, capture_and_run, save_diagnostics, send_autocommit_reply,
-            send_write_reply,
-        },
-        isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows, check_skipped_duplicates},
-        link::{COMMIT, Check, End, Link},
-        plan::{NoPlan, RunPlan, Scope, no_plan_error},
-        statement::{Statement, WriteInput},
-        transaction::{Transaction, check_sources},
+    capture::{
+        Attempt, Job, Ran, WriteError, capture_and_run, save_diagnostics, send_autocommit_reply,
+        send_write_reply,
     },
-    txn::{Branch, ClientError, CommitError},
+    isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows, check_skipped_duplicates},
+    link::{COMMIT, Check, End, Link},
+    plan::{NoPlan, RunPlan, Scope, no_plan_error},
+    speculative,
+    statement::{Statement, WriteInput},
+    transaction::{Transaction, check_sources},
 };
+use atone_proxy_base::boxed::boxed;
+use atone_proxy_txn::{Branch, ClientError, CommitError};
 
 /// Runs a write with capture, and replies. One that cannot be captured is refused, or runs in an XA branch.
 pub async fn write_in_global(

@@ -4,12 +4,10 @@
 //! back and begins it again, which it may do only while the client would lose nothing.
 
 use crate::{
-    mysql::{
-        link::{End, Link, OpenXa, QueryResult, ROLLBACK, ServerConnection, Stop},
-        transaction::Transaction,
-    },
-    txn::{ClientError, control::ALREADY_WRITTEN},
+    link::{End, Link, OpenXa, QueryResult, ROLLBACK, ServerConnection, Stop},
+    transaction::Transaction,
 };
+use atone_proxy_txn::{ClientError, control::ALREADY_WRITTEN};
 use atone_undo_log::mysql::sql::identifier;
 
 const ISOLATION: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation', \
@@ -35,7 +33,7 @@ pub async fn start_xa(link: &mut Link, tx: &mut Transaction, has_local_writes: b
     if link.server.xa().is_some() {
         tx.roll_back(link).await?;
     }
-    let branch = crate::ids::branch();
+    let branch = atone_proxy_base::ids::branch();
     let name = link.resource.backend.xa_name(xid, branch);
     let mut statements = Vec::new();
     if !link.take_deferred_begin() && !autocommit {

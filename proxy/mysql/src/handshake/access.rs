@@ -1,11 +1,11 @@
 //! Applies an account's host and TLS rules to the client. The server can apply them only to the proxy.
 
-use crate::{
-    backend::{Login, MySql},
+use atone_proxy_backend::{Login, MySql};
+use atone_proxy_base::{
     net::{Packets, route::Masking},
-    txn::{ClientError, ErrorKind},
     wire::mysql::{capability::QUERY_ATTRIBUTES, command, packet::Reader},
 };
+use atone_proxy_txn::{ClientError, ErrorKind};
 use ipnet::IpNet;
 use std::{io, net::IpAddr};
 

@@ -3,16 +3,19 @@
 
 use super::access::{AccountCheck, Precheck, current_user};
 use crate::{
-    backend::Login,
-    mysql::{error::malformed, shared::Frontend},
+    error::{self, malformed},
+    shared::Frontend,
+};
+use atone_proxy_backend::Login;
+use atone_proxy_base::{
     net::{Packets, password_key::encrypt, route::Origin},
-    txn::ClientError,
     wire::mysql::{
         auth::{FAST_SUCCESS, FromClient, FromDatabase, Legs, Method, mixed, with_info},
         command, packet,
         reply::OkPacket,
     },
 };
+use atone_proxy_txn::ClientError;
 use bytes::Bytes;
 use std::io;
 
@@ -151,7 +154,7 @@ impl AuthExchange<'_> {
                         self.send_to_database(&hidden).await?;
                     }
                     (FromDatabase::Refuse, _) => {
-                        return Ok(Ending::Failure(ClientError::cleartext_password_refused()));
+                        return Ok(Ending::Failure(error::cleartext_password_refused()));
                     }
                 }
             }
@@ -171,10 +174,10 @@ impl AuthExchange<'_> {
                     let password = mixed(&hidden, self.method.nonce());
                     self.send_to_database(&password).await?;
                 }
-                None => return Ok(Some(ClientError::wrong_public_key())),
+                None => return Ok(Some(error::wrong_public_key())),
             },
             FromClient::AskKey(word) => self.send_to_database(&[word]).await?,
-            FromClient::Refuse => return Ok(Some(ClientError::cleartext_password_refused())),
+            FromClient::Refuse => return Ok(Some(error::cleartext_password_refused())),
         }
         Ok(None)
     }
@@ -192,7 +195,7 @@ impl AuthExchange<'_> {
     }
 
     async fn fail(&mut self, failure: &ClientError) -> io::Result<AuthOutcome> {
-        self.send_to_client(&failure.payload()).await?;
+        self.send_to_client(&error::payload(failure)).await?;
         Ok(AuthOutcome::Failed)
     }
 }

@@ -6,16 +6,15 @@ use super::{
     auth::{AuthExchange, AuthOutcome, HANDSHAKE_LIMIT, legs},
 };
 use crate::{
-    mysql::{
-        error::{self, malformed},
-        shared::Frontend,
-    },
+    error::{self, malformed},
+    shared::Frontend,
+};
+use atone_proxy_base::{
     net::{
         Packets,
         admission::{Full, Ticket},
         route::Origin,
     },
-    txn::{ClientError, ErrorKind},
     wire::mysql::{
         auth::Method,
         capability::{NOT_RELAYED, QUERY_ATTRIBUTES},
@@ -23,6 +22,7 @@ use crate::{
         packet::frames,
     },
 };
+use atone_proxy_txn::{ClientError, ErrorKind};
 use std::io;
 
 /// The fixed part of a handshake response, which is also the TLS request. The user name follows.
@@ -79,13 +79,13 @@ pub async fn authenticate(
     }
     let to_client = reply.sequence.wrapping_add(1);
     let refuse = async |mut client: Packets, error: ClientError| {
-        client.send(&error.payload(), to_client).await.map(|()| None)
+        client.send(&error::payload(&error), to_client).await.map(|()| None)
     };
     if route.access.require_tls && !route.is_encrypted(origin, &client) {
         return refuse(client, tls_required()).await;
     }
     if answer.schema.as_ref().is_some_and(|s| s.eq_ignore_ascii_case(b"atone")) {
-        return refuse(client, ClientError::reserved_schema()).await;
+        return refuse(client, error::reserved_schema()).await;
     }
     let attributes = answer.capabilities & QUERY_ATTRIBUTES != 0;
     // Some clients set flags that were not offered. The server uses the intersection.
@@ -104,7 +104,7 @@ pub async fn authenticate(
     let plugin = answer.plugin.as_deref().unwrap_or(greeting.plugin());
     let mut method = Method::new(plugin, greeting.nonce());
     if !method.first_may_pass(legs(frontend, &client, &database)) {
-        return refuse(client, ClientError::cleartext_password_refused()).await;
+        return refuse(client, error::cleartext_password_refused()).await;
     }
     let (request, to_database) = frames(&own, if database.is_tls() { 2 } else { 1 });
     let exchange = AuthExchange {

@@ -2,15 +2,13 @@
 
 use super::rerun::{Rerun, Restart, Skips};
 use crate::{
-    mysql::{
-        link::{Command, End, Link},
-        plan::{Plan, Sql, Values},
-        settings::Settings,
-        sql_prepare::executed_in,
-        transaction::Trace,
-    },
-    wire::mysql::{params::Param, reply::OkPacket},
+    link::{Command, End, Link},
+    plan::{Plan, Sql, Values},
+    settings::Settings,
+    sql_prepare::executed_in,
+    transaction::Trace,
 };
+use atone_proxy_base::wire::mysql::{params::Param, reply::OkPacket};
 use atone_undo_log::{condition::Search, mysql::capture::calls};
 use std::collections::BTreeSet;
 

@@ -8,19 +8,17 @@ use super::{
     row_locks::{LockFailure, LockOptions, lock_rows, try_lock_rows, wanted},
     skip_locked::skip_locked,
 };
-use crate::mysql::{reserve::fail_wait, speculative::await_children};
 use crate::{
-    backend::Entry,
-    mysql::{
-        link::{End, HeldReply, Link, Relayed, prepare_once},
-        plan::ReadPlan,
-        reserve::{Expected, Reserved, may_reserve, reserve_expected},
-        settings::Settings,
-        transaction::Transaction,
-    },
-    net::Packet,
-    txn::{ClientError, ServerError},
+    link::{End, HeldReply, Link, Relayed, prepare_once},
+    plan::ReadPlan,
+    reserve::{Expected, Reserved, fail_wait, may_reserve, reserve_expected},
+    settings::Settings,
+    speculative::await_children,
+    transaction::Transaction,
 };
+use atone_proxy_backend::Entry;
+use atone_proxy_base::net::Packet;
+use atone_proxy_txn::{ClientError, ServerError};
 use atone_undo_log::table::Captured;
 use std::{collections::BTreeSet, sync::Arc};
 

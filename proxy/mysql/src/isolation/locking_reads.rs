@@ -7,15 +7,13 @@
 //! other read a key query takes the same row locks first. The rows that the read then returns are counted against it.
 
 use crate::{
-    backend::Entry,
-    mysql::{
-        link::{Command, HeldReply, Link},
-        plan::{Keyed, NoReadPlan, ReadPlan, Reservation, Scope, Sql, Values},
-        settings::Settings,
-        statement::Statement,
-    },
+    link::{Command, HeldReply, Link},
+    plan::{Keyed, NoReadPlan, ReadPlan, Reservation, Scope, Sql, Values},
+    settings::Settings,
+    statement::Statement,
 };
 use atone_protocol::Xid;
+use atone_proxy_backend::Entry;
 use atone_undo_log::{
     mysql::{analyze::Locks, capture::LockingRead},
     table::Captured,

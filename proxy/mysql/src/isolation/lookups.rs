@@ -7,14 +7,12 @@
 //! | created or removed a referenced value | its children |
 //! | added or removed a reference | its parent |
 
-use crate::{
-    backend::{Entry, MySql},
-    isolation::{
-        locks::{Locks, lock_key},
-        undecided::{Images, UndecidedRows},
-    },
-};
 use atone_protocol::{EXISTENCE, undecided::UndecidedBranch};
+use atone_proxy_backend::{Entry, MySql};
+use atone_proxy_txn::isolation::{
+    locks::{Locks, lock_key},
+    undecided::{Images, UndecidedRows},
+};
 use atone_undo_log::{
     mysql::capture::{
         Scope,

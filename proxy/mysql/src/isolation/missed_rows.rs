@@ -1,19 +1,19 @@
 //! Checks whether an undecided branch has hidden a row from the statement that has just run. See
-//! [`crate::isolation::missed_rows`].
+//! [`atone_proxy_txn::isolation::missed_rows`].
 
 use super::rerun::Rerun;
 use crate::{
-    backend::Entry,
+    error::DUPLICATE_KEY,
+    link::{End, Link},
+    transaction::Transaction,
+};
+use atone_proxy_backend::Entry;
+use atone_proxy_txn::{
+    ServerError,
     isolation::{
         duplicates::Duplicate,
         missed_rows::{Finding, MissCheck, MissError},
     },
-    mysql::{
-        error::DUPLICATE_KEY,
-        link::{End, Link},
-        transaction::Transaction,
-    },
-    txn::ServerError,
 };
 use atone_undo_log::{
     mysql::analyze::{Verb, Write},

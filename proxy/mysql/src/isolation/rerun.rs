@@ -14,17 +14,17 @@
 //! row locks, and begins the transaction again. A statement with SKIP LOCKED does not wait: its next run skips the row.
 
 use crate::{
-    backend::Hold,
-    isolation::{lock_check::CheckError, missed_rows::MissError, skip_locked::SkipAttempts},
-    mysql::{
-        link::{End, Link, QueryResult, ROLLBACK},
-        reserve::{Reserved, await_keys},
-        transaction::Transaction,
-    },
-    txn::{CommitError, Retry},
-    wire::mysql::capability::{AUTOCOMMIT, IN_TRANS},
+    link::{End, Link, QueryResult, ROLLBACK},
+    reserve::{Reserved, await_keys},
+    transaction::Transaction,
 };
 use atone_protocol::{CallError, Refusal};
+use atone_proxy_backend::Hold;
+use atone_proxy_base::wire::mysql::capability::{AUTOCOMMIT, IN_TRANS};
+use atone_proxy_txn::{
+    CommitError, Retry,
+    isolation::{lock_check::CheckError, missed_rows::MissError, skip_locked::SkipAttempts},
+};
 use std::time::{Duration, Instant};
 
 /// How often a statement runs again without having waited for a key, for all reasons together.

@@ -2,14 +2,14 @@
 
 use super::locking_reads::{LockedRows, Read};
 use crate::{
-    backend::{Entry, Tables},
+    error::{LOCK_NOWAIT, LOCKED},
+    link::{BEGIN, End, ExtendedRead, Link, QueryResult, read_with_added_columns},
+    statement::Statement,
+};
+use atone_proxy_backend::{Entry, Tables};
+use atone_proxy_txn::{
+    ClientError, ServerError,
     isolation::{lock_check::LockRequest, locks::lock_key},
-    mysql::{
-        error::{LOCK_NOWAIT, LOCKED},
-        link::{BEGIN, End, ExtendedRead, Link, QueryResult, read_with_added_columns},
-        statement::Statement,
-    },
-    txn::{ClientError, ServerError},
 };
 use atone_undo_log::{
     mysql::capture,

@@ -14,15 +14,15 @@ use super::{
     row_locks::{LockFailure, LockOptions, lock_rows, wanted},
     skipping::Skipped,
 };
-use crate::{
-    backend::{Entry, Hold, Reach},
+use crate::link::Link;
+use atone_proxy_backend::{Entry, Hold, Reach};
+use atone_proxy_txn::{
+    ClientError,
     isolation::{
         lock_check::{CheckError, HELD_ROWS_PER_ATTEMPT},
         locks::lock_key,
     },
-    mysql::link::Link,
     resource::Resource,
-    txn::ClientError,
 };
 use atone_undo_log::{mysql::capture, table::Captured};
 use std::sync::Arc;

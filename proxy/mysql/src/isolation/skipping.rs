@@ -8,14 +8,12 @@ use super::{
     rerun::{Rerun, Skips},
 };
 use crate::{
-    backend::{Hold, Reach},
-    isolation::lock_check::LockRequest,
-    mysql::{
-        link::{Command, Link},
-        statement::{Statement, WriteInput},
-    },
+    link::{Command, Link},
+    statement::{Statement, WriteInput},
 };
 use atone_protocol::{Xid, undecided::MAX_LISTED_KEYS};
+use atone_proxy_backend::{Hold, Reach};
+use atone_proxy_txn::isolation::lock_check::LockRequest;
 use atone_undo_log::mysql::capture::touched::excluding;
 
 /// The most keys that are written into a statement.

@@ -18,14 +18,14 @@ use super::{
     result_set::TextRow,
     substitute::prepare,
 };
-use crate::{
+use atone_proxy_base::{
     net::Packet,
-    txn::ServerError,
     wire::mysql::{
         added_columns::{Split, split_off_columns},
         packet::MAX_PAYLOAD,
     },
 };
+use atone_proxy_txn::ServerError;
 
 /// A reply that the client has not got yet.
 pub struct HeldReply {

@@ -12,15 +12,15 @@ use super::{
     settings_query::send_between,
     state::outside,
 };
-use crate::{
+use atone_proxy_base::{
     net::Packet,
-    resource::Resource,
     wire::mysql::{
         capability::{IN_TRANS, MORE_RESULTS},
         changes::{self, COMMIT_NAME},
         reply::{Expect, OkPacket},
     },
 };
+use atone_proxy_txn::resource::Resource;
 
 /// At 10,000 kills a second, one BEGIN let 70 of 6,000 writes through, two let 4, and three none.
 pub const BEGINS: [&str; 3] = [BEGIN; 3];

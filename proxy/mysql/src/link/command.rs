@@ -1,9 +1,7 @@
 //! A client's command, as it arrived and as it is sent on.
 
-use crate::{
-    txn::{ClientError, control::ControlError},
-    wire::mysql::{command, packet},
-};
+use atone_proxy_base::wire::mysql::{command, packet};
+use atone_proxy_txn::{ClientError, control::ControlError};
 use bytes::Bytes;
 use std::io;
 

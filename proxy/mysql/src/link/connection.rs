@@ -13,20 +13,15 @@ use super::{
     transaction_start::TransactionStart,
 };
 use crate::{
-    backend::MySql,
-    isolation::{
-        interrupt::Interrupt,
-        lock_check::{LockCheck, LockRequest},
-    },
-    mysql::{
-        error::DEADLOCK,
-        plan::{Plan, Sql},
-        settings::{IsolationLevel, SETTINGS_QUERY, Settings},
-        shared::Frontend,
-    },
+    error::{self, DEADLOCK},
+    plan::{Plan, Sql},
+    settings::{IsolationLevel, SETTINGS_QUERY, Settings},
+    shared::Frontend,
+};
+use atone_protocol::Xid;
+use atone_proxy_backend::MySql;
+use atone_proxy_base::{
     net::{Packet, Packets},
-    resource::Resource,
-    txn::{ClientError, WriteLog},
     wire::mysql::{
         capability, changes, command,
         greeting::Answer,
@@ -36,7 +31,14 @@ use crate::{
         scan,
     },
 };
-use atone_protocol::Xid;
+use atone_proxy_txn::{
+    ClientError, WriteLog,
+    isolation::{
+        interrupt::Interrupt,
+        lock_check::{LockCheck, LockRequest},
+    },
+    resource::Resource,
+};
 use atone_undo_log::{Unsupported, mysql::analyze::Verb};
 use bytes::Bytes;
 use std::{io, sync::Arc, time::Duration};
@@ -476,7 +478,7 @@ impl Link {
     /// The ERR payload of an error that the client gets next. The running write counts as failed.
     pub fn error_payload(&self, failure: &ClientError) -> Vec<u8> {
         self.write_log.failed(failure);
-        failure.payload()
+        error::payload(failure)
     }
 
     /// Sends the error of a failed step, or ends the session.

@@ -8,10 +8,8 @@ use super::{
     relay::buffer_reply,
     result_set::{QueryResult, count_in, first_rows, with_values},
 };
-use crate::{
-    mysql::plan::Sql,
-    wire::mysql::{command, reply::Expect},
-};
+use crate::plan::Sql;
+use atone_proxy_base::wire::mysql::{command, reply::Expect};
 use atone_undo_log::{
     mysql::sql::{SqlMode, tokens},
     token::Token,

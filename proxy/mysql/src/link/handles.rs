@@ -3,7 +3,9 @@
 //! A driver that caches statements by their text prepares each anew for every global transaction. The proxy answers that
 //! itself, with an id of its own, and keeps only the tag and the parameter types under it.
 
-use crate::{backend::Entry, txn::tag::Comments, wire::mysql::params::ParamType};
+use atone_proxy_backend::Entry;
+use atone_proxy_base::wire::mysql::params::ParamType;
+use atone_proxy_txn::tag::Comments;
 use bytes::Bytes;
 use std::{
     collections::HashMap,

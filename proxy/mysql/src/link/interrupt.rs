@@ -3,10 +3,9 @@
 //! The database cannot see a deadlock that runs through a global lock. The proxy's monitor can, and ends it with KILL QUERY.
 //! The victim's client must then get a deadlock error, and a late KILL QUERY must not hit its next statement.
 
-use crate::{
-    isolation::interrupt::InterruptGate,
-    mysql::error::INTERRUPTED,
-    txn::{ClientError, ServerError, WriteLog, xa::PreparedWait},
+use crate::error::{self, INTERRUPTED};
+use atone_proxy_txn::{
+    ClientError, ServerError, WriteLog, isolation::interrupt::InterruptGate, xa::PreparedWait,
 };
 use bytes::Bytes;
 use std::sync::Arc;
@@ -52,7 +51,7 @@ impl Interrupts {
         {
             let failure = self.deadlock.insert(PreparedWait::error(self.prepared_wait.as_ref(), &cycle));
             write_log.failed(failure);
-            return ServerError { code: failure.code(), payload: failure.payload().into() };
+            return ServerError { code: error::code(failure), payload: error::payload(failure).into() };
         }
         ServerError { code, payload }
     }

@@ -4,12 +4,10 @@
 //! given one of its own. The level then counts as unknown.
 
 use super::server::ServerConnection;
-use crate::{
-    mysql::settings::{IsolationLevel, Settings},
-    wire::{
-        mysql::scan::{Effect, effect, starts_with},
-        text::mentions,
-    },
+use crate::settings::{IsolationLevel, Settings};
+use atone_proxy_base::wire::{
+    mysql::scan::{Effect, effect, starts_with},
+    text::mentions,
 };
 use std::{io, sync::Arc};
 

@@ -8,15 +8,13 @@ use super::{
     handles::{ColumnSource, Handles, Resolved},
     session_settings::Epochs,
 };
-use crate::{
-    mysql::plan::Sql,
-    txn::tag::Comments,
-    wire::mysql::{
-        command,
-        packet::HEADER,
-        params::{self, Param, ParamType},
-    },
+use crate::plan::Sql;
+use atone_proxy_base::wire::mysql::{
+    command,
+    packet::HEADER,
+    params::{self, Param, ParamType},
 };
+use atone_proxy_txn::tag::Comments;
 use atone_undo_log::{carrier::Carried, control::Control};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
@@ -394,7 +392,7 @@ mod tests {
     #[test]
     fn long_data_lasts_for_one_execution_and_close_frees_it() {
         let mut statements = Statements::default();
-        let sql = crate::mysql::plan::Plans::new(Default::default()).read("SELECT ?".into(), None);
+        let sql = crate::plan::Plans::new(Default::default()).read("SELECT ?".into(), None);
         statements.prepared(7, 1, sql, None, Carried::default(), Epochs::default());
         let execute = command(command::STMT_EXECUTE, 7, b"");
         let data = command(command::STMT_SEND_LONG_DATA, 7, b"\0\0abc");

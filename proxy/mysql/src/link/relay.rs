@@ -8,8 +8,8 @@ use super::{
     server::ServerConnection,
     state::outside,
 };
-use crate::{
-    mysql::error::{INTERRUPTED, malformed},
+use crate::error::{INTERRUPTED, malformed};
+use atone_proxy_base::{
     net::{Packet, Packets},
     wire::mysql::{
         command::{self, expect},

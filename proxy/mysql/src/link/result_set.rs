@@ -1,13 +1,11 @@
 //! The results of the proxy's own queries: decoded into rows, or buffered as raw frames and edited in place.
 
-use crate::{
-    mysql::error::STOPPED,
-    txn::ServerError,
-    wire::mysql::{
-        packet::{self, HEADER, Reader},
-        reply::{Expect, OkPacket, Outcome, Progress, Tracker},
-    },
+use crate::error::STOPPED;
+use atone_proxy_base::wire::mysql::{
+    packet::{self, HEADER, Reader},
+    reply::{Expect, OkPacket, Outcome, Progress, Tracker},
 };
+use atone_proxy_txn::ServerError;
 use atone_undo_log::table::Datum;
 use bytes::Bytes;
 

@@ -8,7 +8,8 @@ use super::{
     connection::Link,
     diagnostics_reply::asks_only_diagnostics,
 };
-use crate::{mysql::plan::Sql, wire::text::mentions};
+use crate::plan::Sql;
+use atone_proxy_base::wire::text::mentions;
 use atone_undo_log::{
     mysql::sql::{SqlMode, tokens},
     token::{Kind, Token},

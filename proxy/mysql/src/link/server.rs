@@ -10,10 +10,9 @@ use super::{
     tracking::StateTracker,
     xa::OpenXa,
 };
-use crate::{
-    mysql::error::malformed,
+use crate::error::malformed;
+use atone_proxy_base::{
     net::Packets,
-    txn::ServerError,
     wire::mysql::{
         capability::{DEPRECATE_EOF, FOUND_ROWS, IN_TRANS, MORE_RESULTS, MULTI_STATEMENTS, QUERY_ATTRIBUTES},
         command,
@@ -22,6 +21,7 @@ use crate::{
         scan::may_be_multi_statement,
     },
 };
+use atone_proxy_txn::ServerError;
 use atone_undo_log::mysql::sql::identifier;
 use bytes::Bytes;
 use std::{io, sync::Arc, time::Duration};

@@ -6,10 +6,8 @@ use super::{
     diagnostics::{Diagnostics, DiagnosticsReplies, NO_ROWS},
     server::ServerConnection,
 };
-use crate::{
-    mysql::error::{TOO_LARGE, UNDOES_ITSELF},
-    txn::ServerError,
-};
+use crate::error::{TOO_LARGE, UNDOES_ITSELF};
+use atone_proxy_txn::ServerError;
 use atone_undo_log::mysql::sql::hex;
 use std::io;
 

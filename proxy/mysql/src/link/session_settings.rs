@@ -5,14 +5,12 @@
 
 use super::isolation_level::LevelTracker;
 use crate::{
-    mysql::{
-        plan::Plan,
-        settings::{ChangeLog, Settings, SettingsCache, joined},
-    },
-    wire::{
-        mysql::scan::{Effect, starts_with},
-        text::mentions,
-    },
+    plan::Plan,
+    settings::{ChangeLog, Settings, SettingsCache, joined},
+};
+use atone_proxy_base::wire::{
+    mysql::scan::{Effect, starts_with},
+    text::mentions,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -220,7 +218,8 @@ impl SessionSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{mysql::settings::sample, wire::mysql::scan::effect};
+    use crate::settings::sample;
+    use atone_proxy_base::wire::mysql::scan::effect;
 
     fn run(session: &mut SessionSettings, sql: &str) {
         session.note_effect(effect(sql.as_bytes()), Some(sql.as_bytes()));

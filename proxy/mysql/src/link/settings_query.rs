@@ -7,7 +7,7 @@ use super::{
     result_set::QueryResult,
     server::one_row,
 };
-use crate::mysql::settings::{SETTINGS_QUERY, Settings};
+use crate::settings::{SETTINGS_QUERY, Settings};
 use atone_undo_log::mysql::sql::hex;
 
 /// Computes [`Settings::fingerprint`] on the server.

@@ -4,18 +4,16 @@
 //! no flags, although the error may have ended the transaction, and no packet reports table locks.
 
 use super::tracking::NO_TRANSACTION;
-use crate::{
-    txn::ClientError,
-    wire::{
-        mysql::{
-            capability::{AUTOCOMMIT, IN_TRANS, IN_TRANS_READONLY},
-            changes::STATE_CHANGED,
-            reply::Outcome,
-            scan::starts_with,
-        },
-        text::mentions,
+use atone_proxy_base::wire::{
+    mysql::{
+        capability::{AUTOCOMMIT, IN_TRANS, IN_TRANS_READONLY},
+        changes::STATE_CHANGED,
+        reply::Outcome,
+        scan::starts_with,
     },
+    text::mentions,
 };
+use atone_proxy_txn::ClientError;
 
 /// A connection's protocol state. The fields change only through the events below.
 pub struct ProtocolState {
@@ -180,6 +178,7 @@ pub fn outside(status: u16) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error;
 
     #[test]
     fn a_statement_autocommits_only_outside_a_transaction() {
@@ -205,7 +204,7 @@ mod tests {
             (|state| state.statement_failed(1205), "open unverified"),
             (|state| state.reply_relayed(&ok(b"T_______")), "open"),
             (|state| state.transaction_ended(), ""),
-            (|state| state.transaction_aborted(ClientError::rolled_back("x")), "aborted"),
+            (|state| state.transaction_aborted(error::rolled_back("x")), "aborted"),
             (|state| state.abort_acknowledged(), ""),
             (|state| state.unchecked_statement_sent(b"/* dump */ lock tables t write"), "locked"),
             (|state| state.unchecked_statement_sent(b"SELECT 'UNLOCK'"), "locked"),
@@ -213,7 +212,7 @@ mod tests {
             (|state| state.lock_tables_ran(true), "locked"),
             (|state| state.lock_tables_ran(false), ""),
             (|state| state.lock_tables_ran(true), "locked"),
-            (|state| state.transaction_aborted(ClientError::rolled_back("x")), "aborted locked"),
+            (|state| state.transaction_aborted(error::rolled_back("x")), "aborted locked"),
             (|state| state.session_reset(), ""),
             (|state| state.reply_relayed(&ok(b"T___W___")), "open tracked"),
         ];

@@ -5,7 +5,7 @@ use super::{
     relay::buffer_reply,
     server::ServerConnection,
 };
-use crate::wire::mysql::{
+use atone_proxy_base::wire::mysql::{
     command,
     packet::{self, HEADER},
     reply::Expect,

@@ -2,7 +2,7 @@
 //!
 //! That is possible only while nothing has run in it but a plain BEGIN, perhaps after a SET TRANSACTION ISOLATION LEVEL.
 
-use crate::wire::{mysql::scan::starts_with, text::mentions};
+use atone_proxy_base::wire::{mysql::scan::starts_with, text::mentions};
 
 /// Statements that only open a transaction.
 const OPENS: [&str; 5] = [
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     fn opens(text: &'static [u8]) -> Option<&'static str> {
-        let sql = crate::mysql::plan::Plans::new(Default::default()).read(text.into(), None);
+        let sql = crate::plan::Plans::new(Default::default()).read(text.into(), None);
         canonical(sql.plan.session_text(), &OPENS)
     }
 

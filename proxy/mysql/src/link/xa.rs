@@ -1,7 +1,7 @@
 //! An XA transaction that the proxy has started on the client's connection, and the statements that end it.
 
-use crate::backend::XaName;
 use atone_protocol::{BranchId, Xid};
+use atone_proxy_backend::XaName;
 
 pub struct OpenXa {
     pub xid: Xid,

@@ -5,20 +5,20 @@ use super::{
     touched::{CheckFailure, Touched, find_touched},
 };
 use crate::{
-    backend::Reach,
+    isolation::Rerun,
+    link::{Check, Command, End, Link, PendingDiagnostics, QueryResult, ServerConnection},
+    transaction::{Trace, Transaction, WriteEntry, described},
+};
+use atone_protocol::{CallError, Refusal, TxStatus};
+use atone_proxy_backend::Reach;
+use atone_proxy_txn::{
+    ClientError,
     isolation::{
         lock_check::{CheckError, LockRequest},
         locks::{CHECK_LIMIT, Locks},
         missed_rows::MissError,
     },
-    mysql::{
-        isolation::Rerun,
-        link::{Check, Command, End, Link, PendingDiagnostics, QueryResult, ServerConnection},
-        transaction::{Trace, Transaction, WriteEntry, described},
-    },
-    txn::ClientError,
 };
-use atone_protocol::{CallError, Refusal, TxStatus};
 use atone_undo_log::{mysql::capture, table::Captured};
 use std::{
     collections::BTreeMap,

@@ -4,25 +4,22 @@ use super::{
     check::{Verdict, check_statement, check_writes},
     ddl::queue_table_lock,
 };
-use crate::mysql::speculative;
 use crate::{
-    mysql::{
-        capture::Attempt,
-        error::TOO_LARGE,
-        isolation::Rerun,
-        link::{
-            COMMIT, Check, End, Link, NO_ROWS, PendingDiagnostics, QueryResult, combined, ended_outside,
-            store_settings,
-        },
-        plan::Commits,
-        settings::SETTINGS_QUERY,
-        statement::Statement,
-        transaction::{Transaction, WriteEntry, check_sources},
+    capture::Attempt,
+    error::{self, TOO_LARGE},
+    isolation::Rerun,
+    link::{
+        COMMIT, Check, End, Link, NO_ROWS, PendingDiagnostics, QueryResult, combined, ended_outside,
+        store_settings,
     },
-    net::Packet,
-    txn::ClientError,
-    wire::mysql::reply::OkPacket,
+    plan::Commits,
+    settings::SETTINGS_QUERY,
+    speculative,
+    statement::Statement,
+    transaction::{Transaction, WriteEntry, check_sources},
 };
+use atone_proxy_base::{net::Packet, wire::mysql::reply::OkPacket};
+use atone_proxy_txn::ClientError;
 use bytes::Bytes;
 
 /// What follows the check of one statement.
@@ -89,16 +86,16 @@ pub async fn check_and_commit(
     rerun: &mut Rerun,
 ) -> Result<Checked, End> {
     if let Check::Failed(failure) = speculative::before_commit(link, tx).await? {
-        return link.roll_back().await.map(|()| Checked::Failed(failure.payload()));
+        return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
     }
     if let Check::Failed(failure) = check_sources(link, tx).await? {
-        return link.roll_back().await.map(|()| Checked::Failed(failure.payload()));
+        return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
     }
     match check_statement(link, tx, entries, &mut left, rerun).await? {
         Verdict::Passed => link.transaction_start.autocommitted(),
         Verdict::RunAgain => return Ok(Checked::Repeat),
         Verdict::RollBack(failure) => {
-            return link.roll_back().await.map(|()| Checked::Failed(failure.payload()));
+            return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
         }
     }
     // The statement may have changed the settings that the next one is parsed with.

@@ -1,24 +1,24 @@
 //! DDL on tables. It commits implicitly, so it cannot be checked afterwards.
 //!
-//! It waits in the lock queue (`crate::isolation::ddl_queue`). Unless it is additive, an undo might not find its rows after it, so
+//! It waits in the lock queue (`atone_proxy_txn::isolation::ddl_queue`). Unless it is additive, an undo might not find its rows after it, so
 //! it runs behind a fence.
 
 use super::check::check_so_far;
 use crate::{
-    backend::{Reach, Tables},
+    error::ACCESS_DENIED,
+    link::{Check, Command, End, Link, QueryResult, ServerConnection},
+    plan::Plan,
+    transaction::Transaction,
+};
+use atone_proxy_backend::{Reach, Tables};
+use atone_proxy_txn::{
+    ClientError, ErrorKind,
     isolation::{
         closure::{Closure, OPTIONAL_WAIT, Users},
         ddl_queue::QueuedDdl,
         fence::Victim,
         lock_check::LockRequest,
     },
-    mysql::{
-        error::ACCESS_DENIED,
-        link::{Check, Command, End, Link, QueryResult, ServerConnection},
-        plan::Plan,
-        transaction::Transaction,
-    },
-    txn::{ClientError, ErrorKind},
 };
 use atone_undo_log::{
     alter::Extension,

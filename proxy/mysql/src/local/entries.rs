@@ -1,17 +1,15 @@
 //! Derives a local write's write-set entries from the queries around it and from its OK packet.
 
 use crate::{
-    isolation::locks::{Locks, lock_key},
-    mysql::{
-        capture::{Seen, Trailing, resolved_keys},
-        isolation::trace_of_update,
-        link::{QueryResult, ServerConnection},
-        plan::{MAX_LOCAL_KEYS, RunPlan, auto_increment},
-        settings::Settings,
-        transaction::{Trace, WriteEntry},
-    },
-    wire::mysql::reply::OkPacket,
+    capture::{Seen, Trailing, resolved_keys},
+    isolation::trace_of_update,
+    link::{QueryResult, ServerConnection},
+    plan::{MAX_LOCAL_KEYS, RunPlan, auto_increment},
+    settings::Settings,
+    transaction::{Trace, WriteEntry},
 };
+use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_txn::isolation::locks::{Locks, lock_key};
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
     table::{Captured, Datum, Table},

@@ -1,19 +1,19 @@
 //! Statements that may commit internally: procedures, EXECUTE, and multi-statements that cannot be split.
-//! Earlier writes are checked first, and the statement runs behind a fence (`crate::isolation::fence`).
+//! Earlier writes are checked first, and the statement runs behind a fence (`atone_proxy_txn::isolation::fence`).
 
 use super::check::check_so_far;
 use crate::{
-    backend::Reach,
+    link::{Check, End, Link, ServerConnection, Stop},
+    plan::Sql,
+    reach::reach_of,
+    sql_prepare::{executed_sql, invalidate_prepared, stays_within},
+    statement::Statement,
+    transaction::Transaction,
+};
+use atone_proxy_backend::Reach;
+use atone_proxy_txn::{
+    ClientError,
     isolation::{ddl_queue, fence::Fence},
-    mysql::{
-        link::{Check, End, Link, ServerConnection, Stop},
-        plan::Sql,
-        reach::reach_of,
-        sql_prepare::{executed_sql, invalidate_prepared, stays_within},
-        statement::Statement,
-        transaction::Transaction,
-    },
-    txn::ClientError,
 };
 
 /// Whether the statement may end the transaction that it runs in.

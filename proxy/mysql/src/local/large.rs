@@ -5,15 +5,13 @@ use super::{
     fenced::{check_and_fence, lift_fence},
 };
 use crate::{
-    backend::Reach,
-    mysql::{
-        link::{End, Link, RunInTransaction, STATEMENT_LIMIT, Stop, await_whole, run_large_in_transaction},
-        transaction::{Transaction, WriteEntry},
-    },
-    wire::mysql::{
-        command,
-        packet::{HEADER, MAX_PAYLOAD},
-    },
+    link::{End, Link, RunInTransaction, STATEMENT_LIMIT, Stop, await_whole, run_large_in_transaction},
+    transaction::{Transaction, WriteEntry},
+};
+use atone_proxy_backend::Reach;
+use atone_proxy_base::wire::mysql::{
+    command,
+    packet::{HEADER, MAX_PAYLOAD},
 };
 
 /// The offset of the data in COM_STMT_SEND_LONG_DATA.

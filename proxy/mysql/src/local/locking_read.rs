@@ -6,21 +6,19 @@ use super::{
     unparsed::run_unparsed,
 };
 use crate::{
-    backend::Reach,
-    mysql::{
-        capture::Attempt,
-        isolation::{
-            LockFailure, Locked, LockedRows, NoRead, OtherRows, Read, Rerun, SentRows, analyze_read,
-            found_others, lock_and_wait, reserve_read, send_locked_rows,
-        },
-        link::{End, Link, report_failure},
-        reach::{SideEffect, side_effect},
-        reserve::Reserved,
-        statement::Statement,
-        transaction::{Trace, Transaction, WriteEntry},
+    capture::Attempt,
+    isolation::{
+        LockFailure, Locked, LockedRows, NoRead, OtherRows, Read, Rerun, SentRows, analyze_read,
+        found_others, lock_and_wait, reserve_read, send_locked_rows,
     },
-    wire::mysql::reply::OkPacket,
+    link::{End, Link, report_failure},
+    reach::{SideEffect, side_effect},
+    reserve::Reserved,
+    statement::Statement,
+    transaction::{Trace, Transaction, WriteEntry},
 };
+use atone_proxy_backend::Reach;
+use atone_proxy_base::wire::mysql::reply::OkPacket;
 use atone_undo_log::mysql::analyze::Locks;
 
 /// Runs a read, by what the functions and views in it may do.

@@ -1,15 +1,13 @@
 //! Brings the session's state up to date before a local statement is routed.
 
 use crate::{
-    mysql::{
-        link::{End, Link},
-        plan::{Inspection, Sql},
-        sql_prepare::{executed_sql, note_prepared},
-        statement::{Body, Statement},
-        transaction::Transaction,
-    },
-    wire::mysql::{command, scan::Effect},
+    link::{End, Link},
+    plan::{Inspection, Sql},
+    sql_prepare::{executed_sql, note_prepared},
+    statement::{Body, Statement},
+    transaction::Transaction,
 };
+use atone_proxy_base::wire::mysql::{command, scan::Effect};
 
 /// Follows what the statement may do to the session, and finds out whether an earlier error has ended the transaction.
 /// Returns its SQL as the route must see it. A plain read causes no query.

@@ -7,18 +7,19 @@ use super::{
     unparsed::{is_locking_read, run_unparsed, skips_locked},
 };
 use crate::{
+    capture::Attempt,
+    error,
+    isolation::Rerun,
+    link::{BEGIN, Check, Command, End, HeldReply, Link, QueryResult, Relayed},
+    reach::reach_of,
+    settings::SETTING,
+    statement::Statement,
+    transaction::{ReadVerdict, Reading, RowsRead, Transaction, WriteEntry, check_read, is_being_undone},
+};
+use atone_proxy_base::net::Packet;
+use atone_proxy_txn::{
+    ClientError,
     isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT, read_set::Writers},
-    mysql::{
-        capture::Attempt,
-        isolation::Rerun,
-        link::{BEGIN, Check, Command, End, HeldReply, Link, QueryResult, Relayed},
-        reach::reach_of,
-        settings::SETTING,
-        statement::Statement,
-        transaction::{ReadVerdict, Reading, RowsRead, Transaction, WriteEntry, check_read, is_being_undone},
-    },
-    net::Packet,
-    txn::ClientError,
 };
 
 /// Runs a local locking read whose rows cannot be identified. It waits for every current lock holder in
@@ -163,7 +164,7 @@ pub async fn end_read(
     if let Check::Failed(failure) = check_writes(link, more).await? {
         link.roll_back().await?;
         tx.writes.clear();
-        return Ok(link.client.send(&failure.for_whole_transaction().payload(), end.sequence).await?);
+        return Ok(link.client.send(&error::payload(&failure.for_whole_transaction()), end.sequence).await?);
     }
     relayed.outcome.error.into_iter().for_each(|code| link.state.statement_failed(code));
     link.server.tracked.read();

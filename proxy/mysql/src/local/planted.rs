@@ -1,14 +1,12 @@
 //! A deliberate bug, which the history checker must find: the lock check runs before the write has locked its rows.
 
 use crate::{
-    backend::Tables,
-    isolation::lock_check::LockRequest,
-    mysql::{
-        link::{End, Link},
-        transaction::Transaction,
-    },
+    link::{End, Link},
+    transaction::Transaction,
 };
 use atone_protocol::planted::{Bug, WINDOW, planted};
+use atone_proxy_backend::Tables;
+use atone_proxy_txn::isolation::lock_check::LockRequest;
 
 /// Runs the early check if the bug is active. Returns false if the client has its error.
 pub async fn passes_early_check(link: &mut Link, tx: &mut Transaction, table: &str) -> Result<bool, End> {

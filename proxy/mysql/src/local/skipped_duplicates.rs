@@ -4,12 +4,10 @@
 //! row is undone, the insert should have taken place. In an index on columns, `touched` finds the lock that the statement has left
 //! on the existing entry. In an index on an expression it cannot, so the values are checked instead.
 
-use crate::{
-    backend::{Entry, MySql, Reach},
-    isolation::{key_set::KeySet, locks::Locks},
-    mysql::transaction::{Trace, WriteEntry},
-};
+use crate::transaction::{Trace, WriteEntry};
 use atone_protocol::LockKey;
+use atone_proxy_backend::{Entry, MySql, Reach};
+use atone_proxy_txn::isolation::{key_set::KeySet, locks::Locks};
 use atone_undo_log::table::Locked;
 
 /// Whether the key is a value of one of this table's unique indexes on an expression or a generated column.

@@ -10,18 +10,18 @@
 
 use super::skipped_duplicates::is_computed_value;
 use crate::{
-    backend::{MySql, Reach, Visibility},
+    error::LOCKED,
+    isolation::{Lookup, Lookups, RowKey},
+    link::{End, Link, PendingDiagnostics, QueryResult},
+    transaction::Trace,
+};
+use atone_proxy_backend::{MySql, Reach, Visibility};
+use atone_proxy_txn::{
+    ClientError, ServerError,
     isolation::{
         lock_check::{CheckError, LockRequest},
         locks::{Locks, lock_key},
     },
-    mysql::{
-        error::LOCKED,
-        isolation::{Lookup, Lookups, RowKey},
-        link::{End, Link, PendingDiagnostics, QueryResult},
-        transaction::Trace,
-    },
-    txn::{ClientError, ServerError},
 };
 use atone_undo_log::{
     mysql::capture::{self, touched},
@@ -205,7 +205,7 @@ impl Look<'_> {
     }
 
     async fn read(&self, visibility: Visibility, queries: &[String]) -> Option<Vec<Captured>> {
-        let results = Box::pin(self.mysql.read_rows(visibility, queries)).await;
+        let results = self.mysql.read_rows(visibility, queries).await;
         let results = results.inspect_err(|error| tracing::debug!(%error, "cannot read the undecided rows"));
         results.ok()?.into_iter().flatten().map(|row| capture::decode(self.table, row)).collect()
     }

@@ -1,9 +1,7 @@
 //! Recognizes a local write that reaches no enlisted table, and so needs no lock check.
 
-use crate::{
-    isolation::enlistment::Unchecked,
-    mysql::{link::Link, plan::Scope, statement::Statement},
-};
+use crate::{link::Link, plan::Scope, statement::Statement};
+use atone_proxy_txn::isolation::enlistment::Unchecked;
 
 /// Admits a write to one table that has no triggers or cascades, and that calls no stored function.
 pub async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unchecked> {

@@ -11,28 +11,26 @@ use super::{
     skipped_duplicates::entries_for_skipped,
 };
 use crate::{
-    backend::{Hold, Reach},
+    capture::Attempt,
+    error::DEADLOCK,
+    isolation::{Behavior, Rerun, Skipped},
+    link::{Check, Command, End, Link, NO_ROWS, PendingDiagnostics, RunInTransaction, run_in_transaction},
+    plan::Sql,
+    reach::{SideEffect, reach_by, reach_of, reach_unless, side_effect},
+    reserve::reserve_for_routines,
+    settings::{SETTING, Settings},
+    sql_prepare::{executed_sql, invalidate_prepared, named_or_own, stays_within},
+    statement::{Statement, WriteInput},
+    transaction::{Transaction, WriteEntry},
+};
+use atone_proxy_backend::{Hold, Reach};
+use atone_proxy_base::wire::{
+    mysql::{packet::HEADER, reply::OkPacket},
+    text::places,
+};
+use atone_proxy_txn::{
+    ClientError,
     isolation::{lock_check::LockRequest, locks::Locks, read_committed::BUFFER_LIMIT},
-    mysql::{
-        capture::Attempt,
-        error::DEADLOCK,
-        isolation::{Behavior, Rerun, Skipped},
-        link::{
-            Check, Command, End, Link, NO_ROWS, PendingDiagnostics, RunInTransaction, run_in_transaction,
-        },
-        plan::Sql,
-        reach::{SideEffect, reach_by, reach_of, reach_unless, side_effect},
-        reserve::reserve_for_routines,
-        settings::{SETTING, Settings},
-        sql_prepare::{executed_sql, invalidate_prepared, named_or_own, stays_within},
-        statement::{Statement, WriteInput},
-        transaction::{Transaction, WriteEntry},
-    },
-    txn::ClientError,
-    wire::{
-        mysql::{packet::HEADER, reply::OkPacket},
-        text::places,
-    },
 };
 use std::sync::Arc;
 

@@ -8,18 +8,18 @@ use super::{
     unparsed::run_unparsed,
 };
 use crate::{
-    backend::Reach,
+    capture::{Attempt, Job, KeyedOutcome, Ran, capture_keys},
+    isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows},
+    link::{End, Link, PendingDiagnostics, report_failure},
+    plan::{NoPlan, Scope},
+    reach::{calls_writers, reach_of, reach_unless},
+    statement::{Statement, WriteInput},
+    transaction::{Transaction, WriteEntry},
+};
+use atone_proxy_backend::Reach;
+use atone_proxy_txn::{
+    ClientError,
     isolation::{locks::Locks, missed_rows::MissError},
-    mysql::{
-        capture::{Attempt, Job, KeyedOutcome, Ran, capture_keys},
-        isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows},
-        link::{End, Link, PendingDiagnostics, report_failure},
-        plan::{NoPlan, Scope},
-        reach::{calls_writers, reach_of, reach_unless},
-        statement::{Statement, WriteInput},
-        transaction::{Transaction, WriteEntry},
-    },
-    txn::ClientError,
 };
 
 /// One run of a write. If its keys cannot be read in the round trip that runs it, it is checked by table.

@@ -1,7 +1,7 @@
 //! Whether a write takes counter locks.
 
 use super::{statement_plan::Plan, values::Values};
-use crate::backend::{Backend, Entry};
+use atone_proxy_backend::{Backend, Entry};
 use atone_undo_log::{counter::sign_of, mysql::analyze::Verb};
 
 /// Whether this run only adds to the table's counters. That depends on the signs of its values, so each run asks.

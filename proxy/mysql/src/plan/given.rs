@@ -9,7 +9,7 @@ use super::{
     row_effect::RowEffect,
     table_plans::Catalog,
 };
-use crate::mysql::settings::IsolationLevel;
+use crate::settings::IsolationLevel;
 use atone_undo_log::{
     mysql::{
         analyze::{Conflict, Evaluation, Row, Selection, Value, ValueKind, assigned_on_conflict, evaluation},

@@ -5,7 +5,7 @@ use super::{
     planner::NoPlan,
     values::{Values, constant_key_value},
 };
-use crate::mysql::settings::Settings;
+use crate::settings::Settings;
 use atone_undo_log::{
     Unsupported,
     mysql::{

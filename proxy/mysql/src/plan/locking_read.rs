@@ -6,7 +6,7 @@ use super::{
     statement_plan::Plan,
     table_plans::Catalog,
 };
-use crate::mysql::settings::IsolationLevel;
+use crate::settings::IsolationLevel;
 use atone_undo_log::{
     mysql::{
         analyze::{Locking, Locks, locks, nested_locks, with_inner_clause},

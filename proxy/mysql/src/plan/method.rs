@@ -6,7 +6,7 @@ use super::{
     reads::Prediction,
     row_effect::RowEffect,
 };
-use crate::backend::Entry;
+use atone_proxy_backend::Entry;
 use atone_undo_log::{
     mysql::{
         analyze::{Conflict, Source, Verb, Write},

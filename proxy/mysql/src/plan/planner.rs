@@ -5,13 +5,13 @@ use super::{
     statement_plan::Plan,
     table_plans::{Catalog, Slot, UsedTable},
 };
-use crate::backend::MySqlEntry;
 use crate::{
-    backend::{BackendError, Entry, MySql},
-    config::WriteRules,
-    mysql::settings::{IsolationLevel, Settings},
-    txn::ClientError,
+    error,
+    settings::{IsolationLevel, Settings},
 };
+use atone_proxy_backend::{BackendError, Entry, MySql, MySqlEntry};
+use atone_proxy_base::config::WriteRules;
+use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     Unsupported,
     mysql::analyze::{Names, RoutineEffects, TableName},
@@ -211,7 +211,7 @@ impl Planner<'_> {
                     ..Default::default()
                 };
                 let schema = self.settings.schema.as_deref().unwrap_or_default();
-                return match Box::pin(self.catalog.routine_refusal(&calls, schema, &writers, rules)).await? {
+                return match self.catalog.routine_refusal(&calls, schema, &writers, rules).await? {
                     None => Ok(Calls::MayWriteExcluded),
                     Some(what) => Err(Unsupported::new(what).into()),
                 };
@@ -231,7 +231,7 @@ pub fn no_plan_error(no: NoPlan) -> ClientError {
         NoPlan::Unsupported(what) => ClientError::unsupported(&what),
         NoPlan::Table(table, why) | NoPlan::NonTransactional(table, why) => ClientError::table(&table, &why),
         NoPlan::NeedsNoCheck => ClientError::unsupported(&Unsupported::new("an INSERT without keys")),
-        NoPlan::NoTable(table) => ClientError::no_table(&table.to_string()),
+        NoPlan::NoTable(table) => error::no_table(&table.to_string()),
         NoPlan::TooManyRows(max_rows) => ClientError::too_large(&format!(
             "the local transaction would change over {max_rows} rows (max_rows)"
         )),

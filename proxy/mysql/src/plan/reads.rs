@@ -7,7 +7,7 @@ use super::{
     planner::{NoPlan, Planner},
     table_plans::Catalog,
 };
-use crate::mysql::settings::IsolationLevel;
+use crate::settings::IsolationLevel;
 use atone_undo_log::{Unsupported, mysql::analyze::Selection};
 
 /// How far the result of such a query predicts the write. Later variants promise less.

@@ -6,10 +6,8 @@ use super::{
     table_plans::Catalog,
     values::{Guarded, Values},
 };
-use crate::{
-    isolation::{cascades::Cascading, hidden_rows::Chosen, reservations::MAX_KEYS},
-    mysql::settings::IsolationLevel,
-};
+use crate::settings::IsolationLevel;
+use atone_proxy_txn::isolation::{cascades::Cascading, hidden_rows::Chosen, reservations::MAX_KEYS};
 use atone_undo_log::{
     condition::Restriction,
     mysql::{

@@ -1,6 +1,6 @@
 //! What a write may do to a row, and how foreign keys pass that on to its children.
 
-use crate::backend::{Entry, Reference};
+use atone_proxy_backend::{Entry, Reference};
 use atone_undo_log::table::{Key, Table};
 use std::collections::BTreeSet;
 

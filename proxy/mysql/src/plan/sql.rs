@@ -11,8 +11,8 @@ use super::{
     classify::Parts,
     statement_plan::{Plan, PlanText},
 };
-use crate::{
-    mysql::settings::Settings,
+use crate::settings::Settings;
+use atone_proxy_base::{
     plan_cache::{PlanCache, PlanMetrics},
     wire::mysql::scan::same_in_any_mode,
 };

@@ -8,17 +8,17 @@ use super::{
     table_plans::TablePlans,
     values::{Guarded, NOT_UTF8, Values},
 };
-use crate::{
+use crate::settings::Settings;
+use atone_proxy_backend::Entry;
+use atone_proxy_base::{
     activity::shown_statement,
-    mysql::settings::Settings,
-    txn::HasShape,
     wire::{
         mysql::scan::{Effect, may_be_multi_statement, starts_with},
         text::{mentions, mentions_atone},
     },
 };
-use crate::{
-    backend::Entry,
+use atone_proxy_txn::{
+    HasShape,
     isolation::speculative::{TableUses, UsesCache, possible_table_names},
 };
 use atone_undo_log::{
@@ -95,7 +95,7 @@ struct LazyParts {
 }
 
 /// What the plan is made of.
-impl crate::activity::RunningStatement for Plan {
+impl atone_proxy_base::activity::RunningStatement for Plan {
     fn text_for_operators(&self) -> String {
         self.shown().to_owned()
     }

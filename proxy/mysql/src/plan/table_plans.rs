@@ -11,10 +11,8 @@ use super::{
     reservation::Reservation,
     write::WritePlan,
 };
-use crate::{
-    backend::{BackendError, Entry, MySql},
-    mysql::settings::IsolationLevel,
-};
+use crate::settings::IsolationLevel;
+use atone_proxy_backend::{BackendError, Entry, MySql};
 use std::sync::{Arc, PoisonError, RwLock};
 
 /// A rough upper bound for what a table plan holds for each column of a table: its part of the image queries, and of the entry.

@@ -4,11 +4,9 @@ use super::{
     Method, Planner, Plans, RunPlan, Scope, Sql, Values, locking_read::ReadPlan, reservation::Reservation,
     table_plans::Catalog,
 };
-use crate::{
-    backend::{BackendError, Entry},
-    mysql::settings::{IsolationLevel, Settings},
-    plan_cache::PlanMetrics,
-};
+use crate::settings::{IsolationLevel, Settings};
+use atone_proxy_backend::{BackendError, Entry};
+use atone_proxy_base::plan_cache::PlanMetrics;
 use atone_undo_log::{
     mysql::sql::{SqlMode, tokens},
     table::{Column, ColumnKind, Key, KeyPart, Table},

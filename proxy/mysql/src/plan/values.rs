@@ -4,7 +4,8 @@
 //! which is why both kinds of statement share one plan.
 
 use super::sql::Sql;
-use crate::{mysql::settings::Settings, wire::mysql::params::Param};
+use crate::settings::Settings;
+use atone_proxy_base::wire::mysql::params::Param;
 use atone_undo_log::{
     Unsupported,
     mysql::{

@@ -12,8 +12,9 @@ use super::{
     table_plans::Catalog,
     values::Values,
 };
-use crate::backend::Firing;
-use crate::{backend::Entry, mysql::settings::IsolationLevel, resource::Resource};
+use crate::settings::IsolationLevel;
+use atone_proxy_backend::{Entry, Firing};
+use atone_proxy_txn::resource::Resource;
 use atone_undo_log::{
     Unsupported,
     mysql::{

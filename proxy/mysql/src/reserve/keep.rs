@@ -1,13 +1,13 @@
 //! Which reservations outlast their statement: those of the rows that the transaction still has locked.
 
-use crate::{
+use crate::{error::DEADLOCK, link::Link, plan::Scope, transaction::Transaction};
+use atone_proxy_txn::{
+    Branch, Change,
     isolation::{
         locks::{Locks, lock_key},
         reservations::MAX_KEYS,
         row_wait::LockMode,
     },
-    mysql::{error::DEADLOCK, link::Link, plan::Scope, transaction::Transaction},
-    txn::{Branch, Change},
 };
 use atone_undo_log::mysql::capture::key_of_numbers;
 
@@ -18,7 +18,7 @@ pub fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met_duplic
         // InnoDB keeps a shared lock on the row that an insert has met as a duplicate.
         if met_duplicate && link.state.in_transaction() {
             if tx.scope() == Scope::Global {
-                tx.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+                tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_base::ids::branch()));
             }
             tx.reservations.keep(tx.xid(), LockMode::Shared.applied_to(locks));
         }

@@ -1,20 +1,18 @@
 //! Finds the keys that a statement is expected to lock: in its text and parameters, or by a read without locks.
 
 use crate::{
-    backend::{Reference, Visibility},
-    isolation::{
-        cascades::Cascading,
-        locks::{Locks, lock_key},
-    },
-    mysql::{
-        link::{End, Link, TextRow},
-        plan::{QueryNames, Reservation, Values},
-        service_reads,
-        settings::Settings,
-        shared::Frontend,
-    },
+    link::{End, Link, TextRow},
+    plan::{QueryNames, Reservation, Values},
+    service_reads,
+    settings::Settings,
+    shared::Frontend,
 };
 use atone_protocol::{LockKey, Xid};
+use atone_proxy_backend::{Reference, Visibility};
+use atone_proxy_txn::isolation::{
+    cascades::Cascading,
+    locks::{Locks, lock_key},
+};
 use atone_undo_log::{
     mysql::{
         capture::{self, GivenRow},

@@ -2,15 +2,15 @@
 
 use super::wait::{KeyWait, WaitError, fail_wait, may_reserve};
 use crate::{
-    backend::Reach,
+    link::{End, Link},
+    service_reads::ImageReads,
+    settings::Settings,
+    transaction::{Transaction, WriteEntry},
+};
+use atone_proxy_backend::Reach;
+use atone_proxy_txn::{
+    ClientError,
     isolation::{hidden_rows::Chosen, matching::Restricted, missed_rows::MissCheck, row_wait::Wait},
-    mysql::{
-        link::{End, Link},
-        service_reads::ImageReads,
-        settings::Settings,
-        transaction::{Transaction, WriteEntry},
-    },
-    txn::ClientError,
 };
 use atone_undo_log::{condition::Search, mysql::capture::conditions};
 use std::{collections::BTreeSet, time::Instant};

@@ -5,7 +5,16 @@ use super::{
     wait::{KeyWait, WaitError, fail_wait, may_reserve, timeouts},
 };
 use crate::{
-    boxed::boxed,
+    link::{End, Link},
+    plan::{Plan, Reservation, Values, is_counter_update},
+    service_reads::ImageReads,
+    settings::Settings,
+    transaction::{Transaction, renew_sources},
+};
+use atone_protocol::{CallError, LockKey};
+use atone_proxy_base::boxed::boxed;
+use atone_proxy_txn::{
+    ClientError,
     isolation::{
         hidden_rows::Chosen,
         lock_check::LockRequest,
@@ -15,16 +24,7 @@ use crate::{
         reservations::Reservations,
         row_wait::{LockMode, RowWait, Wait, Waiter},
     },
-    mysql::{
-        link::{End, Link},
-        plan::{Plan, Reservation, Values, is_counter_update},
-        service_reads::ImageReads,
-        settings::Settings,
-        transaction::{Transaction, renew_sources},
-    },
-    txn::ClientError,
 };
-use atone_protocol::{CallError, LockKey};
 use atone_undo_log::table::{Datum, Intent, Row};
 use atone_undo_log::{condition::Equality, mysql::capture::image_of_number};
 use std::time::{Duration, Instant};

@@ -1,6 +1,15 @@
 //! The wait for reserved keys, how long it may last, and what its failure does to the transaction.
 
 use crate::{
+    error::{INTERRUPTED, MARIADB_STATEMENT_TIMEOUT, MYSQL_STATEMENT_TIMEOUT},
+    link::{End, Link, QueryResult, show_create},
+    plan::{Keyed, Plan, Scope},
+    service_reads::may_read_table,
+    transaction::Transaction,
+};
+use atone_protocol::{FENCE, LockKey, Refusal, Xid};
+use atone_proxy_txn::{
+    ClientError, ErrorKind,
     isolation::{
         ddl_queue::{Mentioned, keys_to_await},
         lock_wait,
@@ -8,16 +17,7 @@ use crate::{
         reservations::Progress,
         row_wait::Wait,
     },
-    mysql::{
-        error::{INTERRUPTED, MARIADB_STATEMENT_TIMEOUT, MYSQL_STATEMENT_TIMEOUT},
-        link::{End, Link, QueryResult, show_create},
-        plan::{Keyed, Plan, Scope},
-        service_reads::may_read_table,
-        transaction::Transaction,
-    },
-    txn::{ClientError, ErrorKind},
 };
-use atone_protocol::{FENCE, LockKey, Refusal, Xid};
 use atone_undo_log::mysql::sql::identifier;
 use std::time::{Duration, Instant};
 

@@ -5,19 +5,16 @@
 
 use super::Session;
 use crate::{
-    isolation::read_committed::BUFFER_LIMIT,
-    mysql::{
-        capture::Attempt,
-        isolation::{Rerun, Restart},
-        link::{Check, End, Link},
-        local::stop_checked,
-        settings::SETTING,
-        statement::{Route, Statement},
-        transaction::{ReadVerdict, Reading, Sources, Transaction, check_read, check_sources, renew_sources},
-    },
-    txn::ClientError,
-    wire::mysql::packet,
+    capture::Attempt,
+    isolation::{Rerun, Restart},
+    link::{Check, End, Link},
+    local::stop_checked,
+    settings::SETTING,
+    statement::{Route, Statement},
+    transaction::{ReadVerdict, Reading, Sources, Transaction, check_read, check_sources, renew_sources},
 };
+use atone_proxy_base::wire::mysql::packet;
+use atone_proxy_txn::{ClientError, isolation::read_committed::BUFFER_LIMIT};
 
 /// A statement whose reply is checked.
 pub struct CheckedStatement {

@@ -1,13 +1,11 @@
 //! Executes control statements, which may change the binding and end the local transaction.
 
 use super::Session;
-use crate::{
-    mysql::link::{Command, End, QueryResult, Stop, send_control_result},
-    txn::{
-        Binding, ClientError, ErrorKind,
-        control::{ALREADY_WRITTEN, ControlSession, UNBOUND, Value},
-    },
-    wire::mysql::params::Param,
+use crate::link::{Command, End, QueryResult, Stop, send_control_result};
+use atone_proxy_base::wire::mysql::params::Param;
+use atone_proxy_txn::{
+    Binding, ClientError, ErrorKind,
+    control::{ALREADY_WRITTEN, ControlSession, UNBOUND, Value},
 };
 use atone_undo_log::control::{Argument, Control, Function};
 
@@ -22,7 +20,7 @@ impl Session {
             Ok(arguments) => arguments,
             Err(error) => return self.link.fail(&error).await,
         };
-        match crate::txn::control::execute(self, control.function, &arguments).await {
+        match atone_proxy_txn::control::execute(self, control.function, &arguments).await {
             Err(stop) => self.link.stop(stop).await,
             // Set the variable on the server too, so that the client can read it back.
             Ok(_) if control.function == Function::SetXid => {
@@ -85,7 +83,7 @@ impl ControlSession for Session {
         self.tx.writes.clear();
         let account = self.link.settings().await?.account.clone();
         let identity = self.link.server.identity().cloned().unwrap_or_default();
-        crate::txn::control::confirm_primary(&mut self.tx.binding, &identity).await?;
+        atone_proxy_txn::control::confirm_primary(&mut self.tx.binding, &identity).await?;
         Ok(self.link.mysql.allow_undo(&account).await.map_err(|error| ClientError::backend(&error))?)
     }
 

@@ -8,19 +8,17 @@ use super::{
     reset::{change_user, reset_connection},
     xa::follow_xa,
 };
-use crate::mysql::global::own_writes;
-use crate::mysql::{plan::Role, speculative, transaction::SpeculativeReads};
 use crate::{
-    mysql::{
-        link::{Command, End, pin_row_counts, reply_from_diagnostics},
-        plan::{Scope, Sql},
-        reserve::await_ddl,
-        statement::{Body, Statement},
-        transaction::Reading,
-    },
-    txn::ClientError,
-    wire::mysql::{command, scan::Effect},
+    error,
+    global::own_writes,
+    link::{Command, End, pin_row_counts, reply_from_diagnostics},
+    plan::{Role, Scope, Sql},
+    reserve::await_ddl,
+    speculative,
+    statement::{Body, Statement},
+    transaction::{Reading, SpeculativeReads},
 };
+use atone_proxy_base::wire::mysql::{command, scan::Effect};
 use std::ops::ControlFlow;
 
 impl Session {
@@ -53,7 +51,7 @@ impl Session {
             command::INIT_DB => {
                 self.link.settings.note_effect(Effect::Reading, Some(&command.payload));
                 if command.payload[1..].eq_ignore_ascii_case(b"atone") {
-                    return self.link.fail(&ClientError::reserved_schema()).await;
+                    return self.link.fail(&error::reserved_schema()).await;
                 }
             }
             _ => {}

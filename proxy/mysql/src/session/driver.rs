@@ -17,26 +17,23 @@ use super::{
     kill::{killed_connection, relay_kill},
     routing::decide,
 };
-use crate::wire::mysql::packet;
 use crate::{
-    isolation::interrupt::InterruptGate,
-    mysql::{
-        capture::Attempt,
-        global::{read_in_global, refuse_unknown, run_bulk, run_call, run_commit, run_in_xa},
-        isolation::Rerun,
-        link::End,
-        local::{
-            checked_autocommit_read, lock_in_local, read_in_local, run_committing, run_ddl, run_fenced,
-            run_oversized, run_unanalysed, run_xa_end,
-        },
-        plan::{Role, Scope},
-        reach::{SideEffect, side_effect},
-        statement::{Route, Statement},
-        transaction::Reading,
-        write::run_write,
+    capture::Attempt,
+    global::{read_in_global, refuse_unknown, run_bulk, run_call, run_commit, run_in_xa},
+    isolation::Rerun,
+    link::End,
+    local::{
+        checked_autocommit_read, lock_in_local, read_in_local, run_committing, run_ddl, run_fenced,
+        run_oversized, run_unanalysed, run_xa_end,
     },
-    txn::xa::PreparedWait,
+    plan::{Role, Scope},
+    reach::{SideEffect, side_effect},
+    statement::{Route, Statement},
+    transaction::Reading,
+    write::run_write,
 };
+use atone_proxy_base::wire::mysql::packet;
+use atone_proxy_txn::{isolation::interrupt::InterruptGate, xa::PreparedWait};
 use std::sync::Arc;
 
 /// How each run of a statement is made.

@@ -1,6 +1,6 @@
 //! Why a statement does not get as far as its route.
 
-use crate::mysql::{link::Stop, plan::Parts};
+use crate::{link::Stop, plan::Parts};
 
 pub enum Halt {
     Stop(Stop),

@@ -5,17 +5,14 @@ use super::{
     Session,
     required_xid::{missing_xid, sole_table},
 };
-use crate::mysql::plan::Scope;
 use crate::{
-    mysql::{
-        link::{End, Link, Stop},
-        plan::{Role, Sql},
-        reach::calls_writers,
-        reserve::release_if_ended,
-        statement::{Body, Statement},
-    },
-    txn::{Branch, tag},
+    link::{End, Link, Stop},
+    plan::{Role, Scope, Sql},
+    reach::calls_writers,
+    reserve::release_if_ended,
+    statement::{Body, Statement},
 };
+use atone_proxy_txn::{Branch, tag};
 
 impl Session {
     /// Joins the statement's local transaction if a tag calls for it. After an error the statement must not run.

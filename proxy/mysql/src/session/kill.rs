@@ -1,6 +1,6 @@
-//! Passes KILL QUERY on to a statement that waits in a proxy. See [`crate::isolation::cancels`].
+//! Passes KILL QUERY on to a statement that waits in a proxy. See [`atone_proxy_txn::isolation::cancels`].
 
-use crate::mysql::{
+use crate::{
     link::{Command, End, Link},
     plan::Sql,
     transaction::Transaction,

@@ -22,15 +22,16 @@ mod tags;
 mod xa;
 
 use crate::{
+    handshake::Connected,
+    link::{ControlResults, End, Link, STATEMENT_LIMIT, ServerConnection},
+    local::{Large, classify_large, fence_large, relay_large, run_large_checked},
+    reserve::release_if_ended,
+    shared::Frontend,
+    transaction::Transaction,
+};
+use atone_protocol::dyn_future;
+use atone_proxy_base::{
     activity::{Activity, Phase},
-    mysql::{
-        handshake::Connected,
-        link::{ControlResults, End, Link, STATEMENT_LIMIT, ServerConnection},
-        local::{Large, classify_large, fence_large, relay_large, run_large_checked},
-        reserve::release_if_ended,
-        shared::Frontend,
-        transaction::Transaction,
-    },
     net::{Packets, route::Origin},
     wire::mysql::{command, packet},
 };
@@ -86,6 +87,7 @@ impl Session {
     }
 
     /// Serves the client until a side disconnects, an operator kills it, or until `stop` between local transactions.
+    #[dyn_future]
     pub async fn run(mut self, stop: CancellationToken) {
         let activity = self.tx.binding.activity().clone();
         let primary = self.link.resource.backend.primary_info().primary;

@@ -3,16 +3,14 @@
 
 use super::Session;
 use crate::{
-    mysql::{
-        error::SYNTAX,
-        link::{End, Link, edit_statuses, syntax_error},
-        plan::Parts,
-        statement::Statement,
-    },
-    wire::mysql::{
-        capability::MORE_RESULTS,
-        packet::{self, HEADER},
-    },
+    error::SYNTAX,
+    link::{End, Link, edit_statuses, syntax_error},
+    plan::Parts,
+    statement::Statement,
+};
+use atone_proxy_base::wire::mysql::{
+    capability::MORE_RESULTS,
+    packet::{self, HEADER},
 };
 
 impl Session {

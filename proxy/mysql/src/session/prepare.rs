@@ -3,21 +3,20 @@
 
 use super::{read_committed::Reads, tags::carried_by};
 use crate::{
-    mysql::{
-        link::{ColumnSource, Command, End, Link, edit_statuses_of, with_pinned_counts},
-        plan::{Mentions, Plan, Scope, Sql},
-        transaction::Transaction,
-    },
-    txn::{ClientError, tag::Comments},
-    wire::{
-        mysql::{
-            capability::{AUTOCOMMIT, IN_TRANS},
-            command,
-            reply::Expect,
-        },
-        text::may_carry_xid,
-    },
+    error,
+    link::{ColumnSource, Command, End, Link, edit_statuses_of, with_pinned_counts},
+    plan::{Mentions, Plan, Scope, Sql},
+    transaction::Transaction,
 };
+use atone_proxy_base::wire::{
+    mysql::{
+        capability::{AUTOCOMMIT, IN_TRANS},
+        command,
+        reply::Expect,
+    },
+    text::may_carry_xid,
+};
+use atone_proxy_txn::{ClientError, tag::Comments};
 use atone_undo_log::{
     carrier::Carried,
     control::{Argument, Control, Function},
@@ -68,7 +67,7 @@ fn control_of(sql: &Sql) -> Result<Option<Control>, ClientError> {
             let call = control.as_ref().map_err(Clone::clone).and_then(|control| sql.call(control));
             call.map(Some).map_err(|what| ClientError::unsupported(&what))
         }
-        Some(Mentions { names_schema: true, .. }) => Err(ClientError::reserved_schema()),
+        Some(Mentions { names_schema: true, .. }) => Err(error::reserved_schema()),
         Some(_) | None => Ok(None),
     }
 }

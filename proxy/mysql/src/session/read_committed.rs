@@ -5,21 +5,21 @@
 
 use super::halt::Halt;
 use crate::{
-    config::Isolation,
-    mysql::{
-        isolation::only_locks,
-        link::{End, Link, QueryResult, Stop},
-        plan::{Plan, ReadKind},
-        reach::{calls_writers, reach_of},
-        settings::{SETTING, Settings},
-        sql_prepare::executed_sql,
-        statement::{Body, Statement},
-        transaction::{Reading, RowsRead},
-    },
-    txn::ClientError,
-    wire::mysql::{command, params},
+    isolation::only_locks,
+    link::{End, Link, QueryResult, Stop},
+    plan::{Plan, ReadKind},
+    reach::{calls_writers, reach_of},
+    settings::{SETTING, Settings},
+    sql_prepare::executed_sql,
+    statement::{Body, Statement},
+    transaction::{Reading, RowsRead},
 };
 use atone_protocol::{UndoMark, Xid};
+use atone_proxy_base::{
+    config::Isolation,
+    wire::mysql::{command, params},
+};
+use atone_proxy_txn::ClientError;
 use atone_undo_log::mysql::analyze::Class;
 use std::sync::Arc;
 

@@ -1,16 +1,14 @@
 //! `require_xid`: whether a write may run outside a global transaction.
 
 use crate::{
-    backend::Reach,
-    config::WriteRules,
-    mysql::{
-        link::{End, Link},
-        plan::{Scope, Sql},
-        reach::reach_of,
-        statement::Statement,
-    },
-    txn::ClientError,
+    link::{End, Link},
+    plan::{Scope, Sql},
+    reach::reach_of,
+    statement::Statement,
 };
+use atone_proxy_backend::Reach;
+use atone_proxy_base::config::WriteRules;
+use atone_proxy_txn::ClientError;
 
 /// What the session's account may write only with an xid.
 pub enum Required {

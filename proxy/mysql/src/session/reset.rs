@@ -2,15 +2,16 @@
 //! own.
 
 use crate::{
-    mysql::{
-        handshake::{AuthExchange, AuthOutcome, legs},
-        link::{Command, End, Link, QueryResult, ServerConnection},
-        transaction::Transaction,
-    },
+    error,
+    handshake::{AuthExchange, AuthOutcome, legs},
+    link::{Command, End, Link, QueryResult, ServerConnection},
+    transaction::Transaction,
+};
+use atone_proxy_base::{
     net::route::Origin,
-    txn::{Binding, ClientError},
     wire::mysql::{auth::Method, capability, greeting, scan},
 };
+use atone_proxy_txn::Binding;
 
 /// What COM_CHANGE_USER needs from the handshake.
 pub struct Authenticated {
@@ -39,12 +40,12 @@ pub async fn change_user(
     // User, password and schema are separated by NUL bytes.
     let schema = |w: &[u8]| w.eq_ignore_ascii_case(b"\0atone\0");
     if command.payload.windows(7).any(schema) {
-        return link.fail(&ClientError::reserved_schema()).await.map(|()| false);
+        return link.fail(&error::reserved_schema()).await.map(|()| false);
     }
     let plugin = greeting::plugin_of_change_user(&command.payload).unwrap_or_default();
     let method = Method::new(plugin, last.method.nonce());
     if !method.first_may_pass(legs(&link.frontend, &link.client, &link.server.packets)) {
-        return link.fail(&ClientError::cleartext_password_refused()).await.map(|()| false);
+        return link.fail(&error::cleartext_password_refused()).await.map(|()| false);
     }
     last.method = method;
     link.server.give_back_multi_statements().await?;

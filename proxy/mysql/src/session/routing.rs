@@ -1,17 +1,15 @@
 //! Gathers the state that a route depends on, which may take a query, and calls the pure [`route`].
 
 use crate::{
-    mysql::{
-        link::{End, Link},
-        local::observe_local,
-        plan::{Role, Scope},
-        settings::Settings,
-        sql_prepare::note_prepared,
-        statement::{Body, Route, RouteState, Statement, route},
-        transaction::Transaction,
-    },
-    wire::mysql::command,
+    link::{End, Link},
+    local::observe_local,
+    plan::{Role, Scope},
+    settings::Settings,
+    sql_prepare::note_prepared,
+    statement::{Body, Route, RouteState, Statement, route},
+    transaction::Transaction,
 };
+use atone_proxy_base::wire::mysql::command;
 use std::sync::Arc;
 
 /// If the settings become known here, the statement gets its plan under them.

@@ -2,12 +2,11 @@
 
 use super::required_xid::{Required, required};
 use crate::{
-    mysql::{
-        link::{Command, End, Link, STATEMENT_LIMIT, await_whole},
-        plan::Sql,
-    },
+    link::{Command, End, Link, STATEMENT_LIMIT, await_whole},
+    plan::Sql,
+};
+use atone_proxy_base::{
     net::Packets,
-    txn::{Binding, ClientError, tag},
     wire::{
         mysql::{
             attributes, command,
@@ -16,6 +15,7 @@ use crate::{
         text::{may_carry_xid, mentions_atone},
     },
 };
+use atone_proxy_txn::{Binding, ClientError, tag};
 use atone_undo_log::{
     carrier::{self, Carried},
     mysql::sql::SqlMode,

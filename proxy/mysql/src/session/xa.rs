@@ -4,7 +4,7 @@
 //! because the server would refuse that.
 
 use super::halt::Halt;
-use crate::mysql::{
+use crate::{
     global::{own_results, start_xa},
     link::{Check, End, Link, Stop},
     local::check_so_far,

@@ -81,7 +81,7 @@ pub fn joined(history: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> 
 #[cfg(test)]
 mod tests {
     use super::{ChangeLog, SettingsCache};
-    use crate::mysql::settings::sample;
+    use crate::settings::sample;
     use std::sync::Arc;
 
     #[test]

@@ -6,7 +6,7 @@ mod cache;
 
 pub use cache::{ChangeLog, SettingsCache, joined};
 
-use crate::isolation::lock_wait;
+use atone_proxy_txn::isolation::lock_wait;
 use atone_undo_log::table::Datum;
 use atone_undo_log::{
     Unsupported,

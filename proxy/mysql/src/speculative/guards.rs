@@ -3,24 +3,24 @@
 
 use super::reader::{SessionReader, logged};
 use crate::{
-    config::Isolation,
-    isolation::{
-        lock_check::CheckError,
-        speculative::{child_writers, undecided_writers},
-    },
-    mysql::{
-        error::ACCESS_DENIED,
-        link::{End, Link, code_of, syntax_error},
-        plan::{Keyed, Plan},
-        reserve::{WaitError, may_reserve, timeouts},
-        statement::Statement,
-        transaction::Transaction,
-    },
-    txn::{ClientError, HasShape},
+    error::ACCESS_DENIED,
+    link::{End, Link, code_of, syntax_error},
+    plan::{Keyed, Plan},
+    reserve::{WaitError, may_reserve, timeouts},
+    statement::Statement,
+    transaction::Transaction,
 };
 use atone_protocol::{
     Xid,
     dependencies::{Decisions, NextStep},
+};
+use atone_proxy_base::config::Isolation;
+use atone_proxy_txn::{
+    ClientError, HasShape,
+    isolation::{
+        lock_check::CheckError,
+        speculative::{child_writers, undecided_writers},
+    },
 };
 use std::{collections::BTreeSet, time::Instant};
 

@@ -1,18 +1,16 @@
 //! Evaluates the conditions of a session's logged statements, with the service account.
 
 use crate::{
-    isolation::{
-        matching::{Evaluator, Restricted},
-        speculative::{Reader, SnapshotRule, TableUses},
-    },
-    mysql::{
-        link::{End, Link},
-        plan::{NoPlan, Plan, Scope, Values},
-        service_reads::ImageReads,
-        settings::Settings,
-        statement::Statement,
-        transaction::{LoggedStatement, PreparedStatement, SessionVariables, SpeculativeReads},
-    },
+    link::{End, Link},
+    plan::{NoPlan, Plan, Scope, Values},
+    service_reads::ImageReads,
+    settings::Settings,
+    statement::Statement,
+    transaction::{LoggedStatement, PreparedStatement, SessionVariables, SpeculativeReads},
+};
+use atone_proxy_txn::isolation::{
+    matching::{Evaluator, Restricted},
+    speculative::{Reader, SnapshotRule, TableUses},
 };
 use atone_undo_log::{
     condition::Equality,

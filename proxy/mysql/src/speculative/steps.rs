@@ -5,16 +5,16 @@ use super::{
     reader::{SessionReader, logged},
 };
 use crate::{
-    config::Isolation,
+    link::{Check, End, Link},
+    plan::{Kind, Plan, Role},
+    reserve::{WaitError, fail_wait},
+    statement::Statement,
+    transaction::{SpeculativeReads, Transaction},
+};
+use atone_proxy_base::config::Isolation;
+use atone_proxy_txn::{
+    ClientError,
     isolation::speculative::{CommitCheck, Coverage, Failure, StartedRead, Unexamined},
-    mysql::{
-        link::{Check, End, Link},
-        plan::{Kind, Plan, Role},
-        reserve::{WaitError, fail_wait},
-        statement::Statement,
-        transaction::{SpeculativeReads, Transaction},
-    },
-    txn::ClientError,
 };
 use std::ops::ControlFlow;
 

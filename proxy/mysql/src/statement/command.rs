@@ -1,6 +1,6 @@
 //! [`Statement`]: a client's command, and the SQL that it runs.
 
-use crate::mysql::{
+use crate::{
     link::Command,
     plan::{Mentions, Plan, Sql},
 };

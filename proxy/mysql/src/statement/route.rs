@@ -5,14 +5,17 @@
 
 use super::command::{Body, Statement};
 use crate::{
+    error,
+    plan::{Commits, Inspection, Kind, Mentions, Parts, Plan, Savepoint, Scope},
+};
+use atone_proxy_base::{
     config::Mode,
-    mysql::plan::{Commits, Inspection, Kind, Mentions, Parts, Plan, Savepoint, Scope},
-    txn::ClientError,
     wire::mysql::{
         command,
         scan::{Effect, same_in_any_mode},
     },
 };
+use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     Unsupported,
     control::{Control, Function},
@@ -134,7 +137,7 @@ pub fn route(statement: &Statement, state: RouteState<'_>) -> Route {
                     Err(what) => Route::Refuse(ClientError::misuse(what.to_string())),
                 }
             }
-            Some(_) | None => Route::Refuse(ClientError::reserved_schema()),
+            Some(_) | None => Route::Refuse(error::reserved_schema()),
         },
         (Scope::Local, ..) if !state.checks_writes => RELAY,
         (Scope::Local, _, Body::Oversized) if executes => Route::Oversized,
@@ -178,7 +181,7 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
     } else if let Some(why) = mentions.and_then(|mentions| mentions.invalid_value.as_ref()) {
         return Route::Refuse(ClientError::invalid_value(why));
     } else if mentions.is_some_and(|mentions| mentions.names_schema) {
-        return Route::Refuse(ClientError::reserved_schema());
+        return Route::Refuse(error::reserved_schema());
     } else if statement.command.is_query()
         && state.multi_statements
         && plan.may_be_multi_statement()
@@ -319,8 +322,8 @@ mod tests {
     }
 
     fn route_of(sql: &'static str, state: RouteState<'_>) -> String {
-        let command = crate::mysql::link::Command::new([&[command::QUERY], sql.as_bytes()].concat());
-        let sql = crate::mysql::plan::Plans::new(Default::default()).read(sql.into(), None);
+        let command = crate::link::Command::new([&[command::QUERY], sql.as_bytes()].concat());
+        let sql = crate::plan::Plans::new(Default::default()).read(sql.into(), None);
         format!("{:?}", route(&Statement::derived(command, sql), state))
     }
 
@@ -400,7 +403,7 @@ mod tests {
             ("SELECT atone_commit()", (false, false)),
             ("SELECT 1", (false, false)),
         ] {
-            let why = ClientError::rolled_back("x");
+            let why = error::rolled_back("x");
             let found = route_of(sql, RouteState { aborted: Some(&why), ..idle(Scope::Global) });
             assert_eq!((!found.contains("Refuse"), found.starts_with("EndsAborted")), expected, "{sql}");
         }

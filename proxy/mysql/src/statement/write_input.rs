@@ -1,7 +1,7 @@
 //! [`WriteInput`]: what the stages of a write's run work from.
 
 use super::command::Statement;
-use crate::mysql::{
+use crate::{
     link::Link,
     plan::{NoPlan, Plan, RunPlan, Scope, Sql, Values},
     settings::{IsolationLevel, Settings},

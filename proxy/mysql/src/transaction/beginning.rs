@@ -1,6 +1,6 @@
 //! What a local transaction has done so far, as far as that decides whether it can begin again as an XA transaction.
 
-use crate::mysql::plan::Plan;
+use crate::plan::Plan;
 use atone_undo_log::mysql::{
     analyze::{Class, Completion},
     sql::{SqlMode, tokens},

@@ -4,21 +4,21 @@
 //! read, shows whether one of them was rolled back in the meantime.
 
 use crate::{
-    backend::Reach,
+    link::{End, Link},
+    plan::{NoPlan, Scope, Values},
+    service_reads::ImageReads,
+    settings::{SETTING, Settings},
+    statement::Statement,
+};
+use atone_protocol::{CallError, Refusal, TxStatus, UndoMark, Xid};
+use atone_proxy_backend::Reach;
+use atone_proxy_txn::{
+    ClientError,
     isolation::{
         lock_check::{CheckError, ReadCheck},
         read_set::{ReadSet, Writers},
     },
-    mysql::{
-        link::{End, Link},
-        plan::{NoPlan, Scope, Values},
-        service_reads::ImageReads,
-        settings::{SETTING, Settings},
-        statement::Statement,
-    },
-    txn::ClientError,
 };
-use atone_protocol::{CallError, Refusal, TxStatus, UndoMark, Xid};
 use atone_undo_log::mysql::{analyze::TableName, capture::Fragments};
 use std::time::Duration;
 

@@ -5,12 +5,10 @@ use super::{
     state::Transaction,
 };
 use crate::{
-    mysql::{
-        link::{Check, End, Link},
-        settings::SETTING,
-    },
-    txn::ClientError,
+    link::{Check, End, Link},
+    settings::SETTING,
 };
+use atone_proxy_txn::ClientError;
 
 /// Waits for the writers of the rows that the next write will read, and notes the mark for the check after it.
 pub async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Result<ReadVerdict, End> {

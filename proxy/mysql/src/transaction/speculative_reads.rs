@@ -1,16 +1,15 @@
 //! What a session remembers of its plain reads, so that no write rests on a row that is then undone.
 
 use crate::{
-    config::Isolation,
-    isolation::speculative::{ReadLog, ReadStatement, StartedRead},
-    mysql::{
-        plan::{Plan, Sql, Values},
-        settings::Settings,
-    },
-    txn::HasShape,
-    wire::mysql::params::Param,
+    plan::{Plan, Sql, Values},
+    settings::Settings,
 };
 use atone_protocol::activity::truncate;
+use atone_proxy_base::{config::Isolation, wire::mysql::params::Param};
+use atone_proxy_txn::{
+    HasShape,
+    isolation::speculative::{ReadLog, ReadStatement, StartedRead},
+};
 use std::sync::{Arc, OnceLock};
 
 /// A session's state for speculative reads.

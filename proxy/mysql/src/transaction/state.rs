@@ -2,19 +2,19 @@
 
 use super::speculative_reads::SpeculativeReads;
 use super::{beginning::Beginning, rows_read::Sources, used_tables::UsedTables, write_set::WriteSet};
-use crate::{isolation::missed_rows::MissCheck, mysql::service_reads::ImageReads};
 use crate::{
-    isolation::{ddl_queue::QueuedDdl, reservations::Reservations},
-    mysql::{
-        error::{TOO_LARGE, UNDOES_ITSELF},
-        link::{Command, End, Link, report_failure, send_between},
-        plan::{Plan, Savepoint, Scope},
-    },
-    resource::Resource,
-    txn::{Binding, Branch, ClientError, ServerError},
-    wire::mysql::packet,
+    error::{self, TOO_LARGE, UNDOES_ITSELF},
+    link::{Command, End, Link, report_failure, send_between},
+    plan::{Plan, Savepoint, Scope},
+    service_reads::ImageReads,
 };
 use atone_protocol::{UndoMark, Xid};
+use atone_proxy_base::wire::mysql::packet;
+use atone_proxy_txn::{
+    Binding, Branch, ClientError, ServerError,
+    isolation::{ddl_queue::QueuedDdl, missed_rows::MissCheck, reservations::Reservations},
+    resource::Resource,
+};
 use std::sync::Arc;
 
 /// The open local transaction of a session, and its part in a global one.
@@ -83,7 +83,7 @@ impl Transaction {
 
     /// Takes the branch out for a write, or makes a new one.
     pub fn take_branch(&mut self) -> Branch {
-        self.branch.take().unwrap_or_else(|| Branch::new(crate::ids::branch()))
+        self.branch.take().unwrap_or_else(|| Branch::new(atone_proxy_base::ids::branch()))
     }
 
     /// Relays a command, and returns whether it has succeeded.
@@ -198,9 +198,8 @@ impl Transaction {
             link.state.transaction_aborted(failure);
         } else if open && !link.is_open_after(code).await? {
             self.branch = None;
-            link.state.transaction_aborted(ClientError::rolled_back(&format!(
-                "by the database, after error {code}"
-            )));
+            link.state
+                .transaction_aborted(error::rolled_back(&format!("by the database, after error {code}")));
         }
         Ok(())
     }
@@ -248,7 +247,7 @@ impl Transaction {
             let sequence = link.state.reply_sequence();
             self.binding
                 .open_branch
-                .open(xid, &mut link.client, move |error| packet::frames(&error.payload(), sequence).0);
+                .open(xid, &mut link.client, move |error| packet::frames(&error::payload(error), sequence).0);
         }
     }
 

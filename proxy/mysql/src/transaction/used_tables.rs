@@ -3,8 +3,10 @@
 //! DDL on those waits for the transaction, so the transaction must not queue behind that DDL. The server does not report
 //! them. They are known only while the transaction has run nothing but captured writes of single tables.
 
-use crate::{backend::Entry, mysql::plan::Plan, wire::mysql::scan::starts_with};
+use crate::plan::Plan;
 use atone_protocol::FENCE;
+use atone_proxy_backend::Entry;
+use atone_proxy_base::wire::mysql::scan::starts_with;
 use std::sync::Arc;
 
 /// The tables of the statements before the running one.

@@ -1,10 +1,8 @@
 //! The write set of a local transaction outside any global transaction: just enough for its lock check.
 
-use crate::{
-    backend::{Entry, Reach, Tables},
-    isolation::{locks::Locks, missed_rows::MissCheck},
-    mysql::service_reads::ImageReads,
-};
+use crate::service_reads::ImageReads;
+use atone_proxy_backend::{Entry, Reach, Tables};
+use atone_proxy_txn::isolation::{locks::Locks, missed_rows::MissCheck};
 use atone_undo_log::table::{Captured, Table};
 use std::sync::Arc;
 

@@ -4,18 +4,16 @@
 //! placeholder instead, so that it answers Describe and keeps the name.
 
 use super::control_call::ControlCall;
-use crate::postgres::{
+use crate::{
     link::{Delivery, IDLE, Link, Stop},
     round_trip::{check_counters, send},
     statement::{Execution, Statement},
     transaction::Transaction,
 };
-use crate::{
-    txn::{
-        ClientError,
-        control::{self, UNBOUND, Value, WRITTEN},
-    },
-    wire::postgres::{Bind, build},
+use atone_proxy_base::wire::postgres::{Bind, build};
+use atone_proxy_txn::{
+    ClientError,
+    control::{self, UNBOUND, Value, WRITTEN},
 };
 use atone_undo_log::{
     carrier,

@@ -1,16 +1,14 @@
 //! What the shared rules for control operations and tags need from a PostgreSQL session.
 
-use crate::postgres::{
+use crate::{
     link::{End, Link, Stop},
     round_trip::{abandon, check_counters, send},
     transaction::Transaction,
 };
-use crate::{
-    txn::{
-        Binding, ClientError, ErrorKind,
-        control::{self, ALREADY_WRITTEN, ControlError, ControlSession},
-    },
-    wire::postgres::Fault,
+use atone_proxy_base::wire::postgres::Fault;
+use atone_proxy_txn::{
+    Binding, ClientError, ErrorKind,
+    control::{self, ALREADY_WRITTEN, ControlError, ControlSession},
 };
 
 pub struct ControlCall<'a> {

@@ -1,14 +1,12 @@
 //! What the relay may forward as far as tags and control statements go.
 
-use crate::postgres::{
+use crate::{
     link::{Link, Relay},
     statement::{Statement, Subject},
     transaction::Transaction,
 };
-use crate::{
-    txn::tag::{self, Tag},
-    wire::text::mentions_atone,
-};
+use atone_proxy_base::wire::text::mentions_atone;
+use atone_proxy_txn::tag::{self, Tag};
 use atone_undo_log::postgres::{Class, Hidden};
 use std::sync::Arc;
 

@@ -1,21 +1,20 @@
 //! Starts and ends the binding of one local transaction, by the xid tags of its intercepted statements.
 
 use super::{control_call::ControlCall, trailing_tag};
-use crate::postgres::{
+use crate::{
+    error,
     link::{Link, Stop},
     statement::{Query, Statement, Subject},
     transaction::Transaction,
 };
-use crate::{
-    txn::{
-        ClientError,
-        control::NOT_OPEN,
-        tag::{self, Comments, Tag},
-    },
-    wire::{
-        postgres::{Bind, Message, subject},
-        text::fields,
-    },
+use atone_proxy_base::wire::{
+    postgres::{Bind, Message, subject},
+    text::fields,
+};
+use atone_proxy_txn::{
+    ClientError,
+    control::NOT_OPEN,
+    tag::{self, Comments, Tag},
 };
 use atone_undo_log::{
     carrier::Carried,
@@ -46,7 +45,7 @@ pub async fn join_by_tag(
         (_, Subject::Parse(parsed))
             if !parsed.statement.is_utf8() && !parsed.statement.carried().tags.is_empty() =>
         {
-            return Err(ClientError::unprotected("a statement that is not UTF-8").into());
+            return Err(error::unprotected("a statement that is not UTF-8").into());
         }
         (b'E', _) => {
             return Ok(link

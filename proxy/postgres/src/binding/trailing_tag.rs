@@ -1,12 +1,12 @@
 //! Finds a tag that comes later in its statement's batch. pgJDBC splits a text at its semicolons, and sends the parts before
 //! one Sync. A comment at the end of that text then stands alone, or with only the last statement.
 
-use crate::postgres::{
+use crate::{
     link::{End, Link},
     statement::{Statement, moves_block, starts_with},
     transaction::Transaction,
 };
-use crate::wire::{
+use atone_proxy_base::wire::{
     postgres::{HEADER, header, subject},
     text::may_carry_xid,
 };

@@ -3,14 +3,14 @@
 //! A lookup costs a round trip. A local write therefore takes the table from the cache that sessions share, and has it confirmed in
 //! its own round trip. If the confirmation fails, the write has not run. It is retried after a real lookup.
 
-use crate::postgres::{
+use crate::{
     link::{End, Link, ReplyAction, Rewind, Stop},
     results::record_results,
     round_trip::send_statements,
     statement::{Execution, Param, Statement},
     transaction::{Prediction, Target, Transaction, may_be_plain, plain},
 };
-use crate::wire::postgres::text_at;
+use atone_proxy_base::wire::postgres::text_at;
 
 const SAVEPOINT: Rewind = Rewind::Savepoint("atone cached names");
 

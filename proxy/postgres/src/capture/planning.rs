@@ -3,12 +3,13 @@
 //! A Bind plans its statement. If the Execute has arrived already, the client's Bind is withheld, and the client gets the
 //! replies to that of the rewritten statement. That stays prepared, by its text without the tag.
 
-use crate::postgres::{
+use crate::{
     link::{Delivery, Link},
     statement::{Execution, Statement},
     transaction::Transaction,
 };
-use crate::{backend::Entry, wire::postgres::Bind};
+use atone_proxy_backend::Entry;
+use atone_proxy_base::wire::postgres::Bind;
 use atone_undo_log::postgres::Class;
 
 /// The messages for the unnamed portal. The row limit of an Execute follows.

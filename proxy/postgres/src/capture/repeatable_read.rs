@@ -12,7 +12,7 @@
 //! lock a job that has just arrived. It then waits for that job without the row lock.
 
 use super::rewritten::Rewritten;
-use crate::postgres::{
+use crate::{
     link::{Link, Rewind, Stop},
     reserve::reserve,
     results::LockedRows,
@@ -20,11 +20,8 @@ use crate::postgres::{
     statement::Statement,
     transaction::{AFTER_ERROR, Budget, Transaction, Verdict},
 };
-use crate::{
-    backend::{Entry, Hold},
-    isolation::locks::lock_key,
-    resource::Resource,
-};
+use atone_proxy_backend::{Entry, Hold};
+use atone_proxy_txn::{isolation::locks::lock_key, resource::Resource};
 use atone_undo_log::{mysql::capture::keys_of, postgres::Class, table::Captured};
 use std::{
     collections::{BTreeMap, VecDeque},

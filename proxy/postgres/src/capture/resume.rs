@@ -1,13 +1,13 @@
 //! Further Executes of a captured portal. A write has run completely at its first Execute, and its rows are handed out as requested.
 //! A locking read goes on in the proxy's portal, so that it locks only the rows that it returns.
 
-use crate::postgres::{
+use crate::{
     link::{Link, OwnPortal, ReplyAction, Stop},
     round_trip::send,
     statement::Execution,
     transaction::{AFTER_ERROR, Running, Transaction},
 };
-use crate::wire::postgres::{HEADER, build, command_tag};
+use atone_proxy_base::wire::postgres::{HEADER, build, command_tag};
 use std::collections::VecDeque;
 
 /// Gives the client the next rows.

@@ -1,8 +1,9 @@
 //! The rewritten statement, and the messages that run it in place of the client's.
 
 use super::planning::is_reusable;
-use crate::postgres::{
+use crate::{
     catalog::{backend_of, entry_of, may_defer},
+    error,
     link::{ADDED_COLUMNS, Delivery, Link, OwnPortal, Prepared, ReplyAction, Rewind, is_own_name, own_name},
     planted,
     reserve::enlist_targets,
@@ -11,11 +12,8 @@ use crate::postgres::{
     statement::{Execution, QUERY, Statement},
     transaction::{CountedTables, Running, Transaction},
 };
-use crate::{
-    backend::{Entry, KnockOn, Version},
-    resource::Resource,
-    txn::ClientError,
-};
+use atone_proxy_backend::{Entry, KnockOn, Version};
+use atone_proxy_txn::{ClientError, resource::Resource};
 use atone_undo_log::postgres::{Class, Columns, Rewrite, Verb};
 use std::sync::Arc;
 
@@ -103,7 +101,7 @@ impl<'a> Rewritten<'a> {
 
         // In a global transaction the whole rows become images.
         if !link.uses_utf8() {
-            return Err(ClientError::unprotected("a session whose client_encoding is not UTF8"));
+            return Err(error::unprotected("a session whose client_encoding is not UTF8"));
         }
         enlist_targets(&link.resource, &txn.targets, statement).await;
         let predicted = predicted_table(link, txn, statement).await;

@@ -5,11 +5,9 @@
 //! resolves the cycle by moving the read ahead in the queue. Nobody gets an error.
 
 use super::queries::query_one;
-use crate::postgres::link::Link;
-use crate::{
-    backend::{Entry, Postgres},
-    txn::CommitError,
-};
+use crate::link::Link;
+use atone_proxy_backend::{Entry, Postgres};
+use atone_proxy_txn::CommitError;
 use atone_undo_log::table::Captured;
 use std::{pin::pin, time::Duration};
 

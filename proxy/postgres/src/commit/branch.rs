@@ -1,4 +1,4 @@
-//! The PostgreSQL steps of phase one. `crate::txn::PhaseOne` calls them in the order that the protocol requires.
+//! The PostgreSQL steps of phase one. `atone_proxy_txn::PhaseOne` calls them in the order that the protocol requires.
 
 use super::{
     finish::{
@@ -7,19 +7,16 @@ use super::{
     images::read_images,
     queries::query_one,
 };
-use crate::postgres::{
+use crate::{
     link::{End, Link, ReplyAction},
     transaction::{MARK, Marks, Transaction},
 };
-use crate::{
-    backend::{Entry, may_finish, unfinishable},
-    boxed::boxed,
-    txn::{
-        AfterImages, Branch, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, UndoRows, WriteLog,
-    },
-    wire::postgres::build,
-};
 use atone_protocol::Xid;
+use atone_proxy_backend::{Entry, may_finish, unfinishable};
+use atone_proxy_base::{boxed::boxed, wire::postgres::build};
+use atone_proxy_txn::{
+    AfterImages, Branch, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, UndoRows, WriteLog,
+};
 use std::sync::LazyLock;
 use std::{io, sync::Arc};
 

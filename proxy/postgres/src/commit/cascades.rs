@@ -7,11 +7,9 @@
 //! else has written. Otherwise the tables are scanned.
 
 use super::queries::{check_readable, decode_rows, query_all};
-use crate::postgres::{link::Link, statement::Param};
-use crate::{
-    backend::{Entry, Postgres, Reference, rows_per_query},
-    txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError},
-};
+use crate::{link::Link, statement::Param};
+use atone_proxy_backend::{Entry, Postgres, Reference, rows_per_query};
+use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError};
 use atone_undo_log::{
     postgres::Matching,
     table::{Captured, Datum, Row, Table},

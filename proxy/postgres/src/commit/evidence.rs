@@ -3,7 +3,7 @@
 //! Every INSERT and UPDATE of a row creates one row version, and every UPDATE and DELETE removes one. The server counts both. Once
 //! as many versions of each kind have been seen, no other change of that table exists.
 
-use crate::txn::{Branch, Change, RowVersions};
+use atone_proxy_txn::{Branch, Change, RowVersions};
 use atone_undo_log::{
     postgres::likely_rows::MentionedValues,
     table::{Captured, Datum, Row},

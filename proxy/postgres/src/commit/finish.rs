@@ -1,12 +1,10 @@
 //! The last round trip of a transaction: its COMMIT, the Sync that commits it, or PREPARE TRANSACTION.
 
-use crate::postgres::link::{Ending, Expected, IDLE, Link, Pipeline, ReplyAction, RunResult, own_name};
-use crate::{
-    backend::XaName,
-    txn::{ClientError, CommitAttempt, CommitError, ServerError},
-    wire::postgres::{Fault, build},
-};
+use crate::link::{Ending, Expected, IDLE, Link, Pipeline, ReplyAction, RunResult, own_name};
 use atone_protocol::Xid;
+use atone_proxy_backend::XaName;
+use atone_proxy_base::wire::postgres::{Fault, build};
+use atone_proxy_txn::{ClientError, CommitAttempt, CommitError, ServerError};
 use std::io;
 
 /// internal_error

@@ -6,11 +6,9 @@ use super::{
     behind_ddl::before_images, cascades::follow_cascades, evidence::Evidence, key_changes,
     large_objects::created_large_objects, restorable::check_restorable, search::search_tables,
 };
-use crate::postgres::{catalog::backend_of, link::Link};
-use crate::{
-    backend::Postgres,
-    txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError, PostgresBranch},
-};
+use crate::{catalog::backend_of, link::Link};
+use atone_proxy_backend::Postgres;
+use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError, PostgresBranch};
 use atone_undo_log::table::{Captured, Datum};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

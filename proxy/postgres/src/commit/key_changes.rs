@@ -1,6 +1,6 @@
 //! Computes the net change of rows whose keys were updated, when RETURNING gave their old values.
 
-use crate::txn::{AfterImages, Branch, Change};
+use atone_proxy_txn::{AfterImages, Branch, Change};
 use atone_undo_log::{
     postgres::search::{Net, net},
     table::{Captured, Datum},

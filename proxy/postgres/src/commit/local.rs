@@ -9,17 +9,17 @@ use super::{
     queries::query_one,
     search::search_tables,
 };
-use crate::postgres::{
+use crate::{
     catalog::backend_of,
     link::{End, Link},
     planted,
     transaction::Transaction,
 };
-use crate::{
-    backend::{BackendError, Tables},
+use atone_proxy_backend::{BackendError, Tables};
+use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_txn::{
+    AfterImages, Branch, Change, CommitAttempt, CommitError,
     isolation::{lock_check::LockRequest, locks::Locks},
-    txn::{AfterImages, Branch, Change, CommitAttempt, CommitError},
-    wire::postgres::text_at,
 };
 use std::{collections::BTreeSet, time::Duration};
 

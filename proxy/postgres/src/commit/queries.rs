@@ -1,14 +1,12 @@
 //! The queries of a commit. They run in the client's transaction, so they see its uncommitted rows.
 
-use crate::postgres::{
+use crate::{
     link::{Link, Pipeline, ReplyAction},
     statement::Param,
 };
-use crate::{
-    backend::{Entry, Postgres},
-    txn::{CommitError, ServerError},
-    wire::postgres::{Fault, Rows, text_at},
-};
+use atone_proxy_backend::{Entry, Postgres};
+use atone_proxy_base::wire::postgres::{Fault, Rows, text_at};
+use atone_proxy_txn::{CommitError, ServerError};
 use atone_undo_log::decode_hex;
 use atone_undo_log::table::{Captured, Table};
 use std::sync::Arc;

@@ -2,10 +2,8 @@
 //!
 //! An old row may violate a constraint that was added with NOT VALID, or loaded with checks off.
 
-use crate::{
-    backend::{BackendError, Entry, Postgres},
-    txn::{AfterImages, Branch, Change, CommitError},
-};
+use atone_proxy_backend::{BackendError, Entry, Postgres};
+use atone_proxy_txn::{AfterImages, Branch, Change, CommitError};
 use atone_undo_log::table::{Captured, Row};
 use std::collections::{BTreeMap, BTreeSet};
 

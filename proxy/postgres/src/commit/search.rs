@@ -13,12 +13,10 @@ use super::{
     key_changes,
     queries::{Visibility, check_readable, decode_rows, oids, query_all, query_one},
 };
-use crate::postgres::{catalog::backend_of, link::Link, statement::Param};
-use crate::{
-    backend::{Entry, HELD_LIMIT, Places, Postgres},
-    txn::{AfterImages, BRANCH_BYTES, Branch, CommitError, RowVersions},
-    wire::postgres::Rows,
-};
+use crate::{catalog::backend_of, link::Link, statement::Param};
+use atone_proxy_backend::{Entry, HELD_LIMIT, Places, Postgres};
+use atone_proxy_base::wire::postgres::Rows;
+use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch, CommitError, RowVersions};
 use atone_undo_log::{
     postgres::{
         likely_rows::{Newest, has_ascending_key, likely_rows},

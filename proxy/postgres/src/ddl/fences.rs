@@ -1,22 +1,22 @@
-//! Local statements that cannot be checked at commit, and so run behind a fence (`crate::isolation::fence`)
+//! Local statements that cannot be checked at commit, and so run behind a fence (`atone_proxy_txn::isolation::fence`)
 //! until their transaction ends: procedures that commit, FunctionCall messages, cursors WITH HOLD, and DDL.
 
 use super::{
     queue::{may_have_ddl, queue_ddl},
     turns::{Kind, Turns, Wanted},
 };
-use crate::postgres::{
+use crate::{
     catalog::{FIRST_USER_OID, backend_of},
     link::{End, FAILED, IDLE, Link, ReplyAction, Stop},
     round_trip::{check_counters, query_after_queue},
     statement::{Need, Statement, Subject},
     transaction::Transaction,
 };
-use crate::{
-    backend::{Follow, Reach},
+use atone_proxy_backend::{Follow, Reach};
+use atone_proxy_base::wire::postgres::{Message, Rows, text_at};
+use atone_proxy_txn::{
+    ClientError,
     isolation::{ddl_queue::raise_fence, fence::Fence},
-    txn::ClientError,
-    wire::postgres::{Message, Rows, text_at},
 };
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 //! The text cannot show all tables, so those that the transaction has locked are checked again at its commit.
 
 use super::turns::{Kind, Turns, Wanted};
-use crate::postgres::{
+use crate::{
     catalog::{backend_of, is_additive},
     link::{Link, Stop},
     reserve::{resolve_name, timeouts},
@@ -11,8 +11,8 @@ use crate::postgres::{
     statement::Statement,
     transaction::Transaction,
 };
-use crate::txn::ClientError;
 use atone_protocol::{CallError, EXISTENCE, Refusal};
+use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::NestedDdl;
 use std::sync::Arc;
 

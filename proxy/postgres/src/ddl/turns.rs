@@ -1,12 +1,13 @@
-//! The turns that a local transaction's DDL has got in the lock queue (`crate::isolation::ddl_queue`).
+//! The turns that a local transaction's DDL has got in the lock queue (`atone_proxy_txn::isolation::ddl_queue`).
 //!
 //! DDL keeps its table locks until the commit, and no undo can run there meanwhile. A later statement of the same migration could
 //! therefore not wait for a global transaction that needs one of those tables. So a migration first closes the whole database: the
 //! present global transactions finish, and new ones wait briefly.
 
-use crate::postgres::{catalog::backend_of, link::Link};
-use crate::{
-    backend::{Family, Reach},
+use crate::{catalog::backend_of, link::Link};
+use atone_protocol::{CallError, FENCE};
+use atone_proxy_backend::{Family, Reach};
+use atone_proxy_txn::{
     isolation::{
         closure::{BRIEF_CLOSURE, Closure, OPTIONAL_WAIT, Users},
         ddl_queue::QueuedDdl,
@@ -14,7 +15,6 @@ use crate::{
     },
     resource::Resource,
 };
-use atone_protocol::{CallError, FENCE};
 use std::time::{Duration, Instant};
 
 /// How often the server is asked whether the open transactions have ended.

@@ -1,6 +1,6 @@
-//! Makes a global transaction wait before it starts to use a table that DDL has closed (`crate::isolation::closure`).
+//! Makes a global transaction wait before it starts to use a table that DDL has closed (`atone_proxy_txn::isolation::closure`).
 
-use crate::postgres::{
+use crate::{
     catalog::backend_of,
     link::{Link, Stop},
     reserve::{await_keys, resolve_name},
@@ -8,12 +8,12 @@ use crate::postgres::{
     statement::{Param, Subject},
     transaction::Transaction,
 };
-use crate::{
-    isolation::ddl_queue::{Mentioned, keys_to_await},
-    txn::tag,
-    wire::postgres::Message,
-};
 use atone_protocol::{FENCE, Xid, reservations::MAX_WAIT};
+use atone_proxy_base::wire::postgres::Message;
+use atone_proxy_txn::{
+    isolation::ddl_queue::{Mentioned, keys_to_await},
+    tag,
+};
 use atone_undo_log::postgres::quote;
 use std::{collections::BTreeSet, time::Instant};
 

@@ -1,16 +1,17 @@
 //! The client's BEGIN, COMMIT, ROLLBACK and savepoints, and what they mean for the write set.
 
-use crate::postgres::{
+use crate::{
     commit::{Committed, FailedCommit, commit_action, commit_writes, fire_deferred, queue_proof},
+    error,
     link::{End, Expected, Link, ReplyAction, Stop},
     round_trip::{
         check_before, check_counters, count_what_is_deferred, expects_counts, query_after_queue,
-        queue_counts, send, send_last, send_statements,
+        queue_counts, report, send, send_last, send_statements,
     },
+    speculative::before_commit,
     transaction::Transaction,
 };
-use crate::postgres::{round_trip::report, speculative::before_commit};
-use crate::txn::Branch;
+use atone_proxy_txn::Branch;
 
 pub fn begin_block(link: &mut Link, frame: &[u8]) -> Result<(), Stop> {
     if link.batch.is_first() {
@@ -33,7 +34,7 @@ pub async fn run_commit(
     if let Some(why) = link.block.abort_acknowledged() {
         send(link, txn).await?;
         if !link.skips() {
-            link.fail(&why.response());
+            link.fail(&error::response(&why));
         }
         return end_refused(link, txn).await;
     }

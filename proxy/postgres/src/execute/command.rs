@@ -5,7 +5,7 @@ use super::{
     session_objects::run_on_session_object,
     unchanged::admit_statement,
 };
-use crate::postgres::{
+use crate::{
     link::{Expected, Link, Stop},
     round_trip::{check_counters, count_what_is_deferred, send},
     statement::{Command, Execution, Statement},

@@ -5,7 +5,7 @@
 //! where the difference could show.
 
 use super::block::run_commit;
-use crate::postgres::{
+use crate::{
     link::{End, Link, ReplyAction, Stop},
     round_trip::{abandon, send},
     statement::Statement,

@@ -3,7 +3,7 @@
 //! A rule may turn a write into a SELECT. The server returns those rows only in the simple protocol, so the statement
 //! is sent as a Query. A block keeps it from committing before its lock check.
 
-use crate::postgres::{
+use crate::{
     link::{Link, Stop},
     round_trip::{rely_on_counts, send},
     statement::Statement,

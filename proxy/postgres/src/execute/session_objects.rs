@@ -1,13 +1,13 @@
 //! Runs the statements of a global transaction that make or remove an object which ends with the session: a temporary table or
 //! function, or a cursor WITH HOLD. No other session sees these, so they need no undo.
 
-use crate::postgres::{
+use crate::{
     link::{Expected, Link, Stop},
     round_trip::{Place, check_counters, rely_on_counts, side_query},
     statement::{Execution, Param, Statement},
     transaction::Transaction,
 };
-use crate::txn::ClientError;
+use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     Unsupported,
     postgres::{SessionObject, analyzed_tables},

@@ -4,11 +4,11 @@
 //! server check them first. As the body of a CREATE FUNCTION that is never executed, they are parsed without looking up
 //! a name, taking a snapshot or needing a privilege.
 
-use crate::postgres::{
+use crate::{
     link::{End, Link, ReplyAction, own_name},
     statement::Query,
 };
-use crate::wire::postgres::Fault;
+use atone_proxy_base::wire::postgres::Fault;
 
 /// First words that mean something else in a function body. Parsing such a statement by itself looks nothing up.
 const NOT_IN_A_BODY: [&str; 3] = ["BEGIN", "END", "RETURN"];

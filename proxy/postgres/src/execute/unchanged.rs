@@ -1,15 +1,17 @@
 //! Runs a query as the client has sent it. The row counters reveal what it writes, or prove that it writes nothing.
 
 use super::block::run_unnamed_savepoint;
-use crate::postgres::{
+use crate::{
     catalog::{backend_of, is_additive},
+    error,
     link::{Expected, Link, Stop},
     reserve::enlist_targets,
     round_trip::{begin_counting, proves_read, rely_on_counts, send},
     statement::{Execution, Statement, Watch},
     transaction::Transaction,
 };
-use crate::{config::Mode, txn::ClientError};
+use atone_proxy_base::config::Mode;
+use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     Unsupported,
     postgres::{Class, Counted},
@@ -107,14 +109,12 @@ async fn prepare_counted(
         }
         _ if may_commit && is_global && link.resource.backend.mode().may_prepare() => link.ensure_block(),
         _ if may_commit && is_global => {
-            return Err(ClientError::unprotected(
+            return Err(error::unprotected(
                 "CALL or DO, which could commit by itself, outside BEGIN … COMMIT",
             )
             .into());
         }
-        Counted::Execute(name) if is_global => {
-            check_executed(link, name).map_err(ClientError::unprotected)?
-        }
+        Counted::Execute(name) if is_global => check_executed(link, name).map_err(error::unprotected)?,
         Counted::Execute(name) if link.statements.reads(name) => return Ok(()),
         // Finish everything earlier before the client is asked for rows.
         Counted::Copy => send(link, txn).await?,

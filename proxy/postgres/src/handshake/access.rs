@@ -1,17 +1,16 @@
 //! Applies `pg_hba.conf` to the client. The server can apply it only to the proxy.
 
 use super::startup::{Applicant, MESSAGE_LIMIT, terminate};
-use crate::postgres::catalog::backend_of;
-use crate::{
-    backend::{Attempt, Verdict},
+use crate::{catalog::backend_of, error};
+use atone_proxy_backend::{Attempt, Verdict};
+use atone_proxy_base::{
     net::{
         Packets,
         route::{Masking, Origin, Route},
     },
-    resource::Resource,
-    txn::{ClientError, ErrorKind},
     wire::postgres::{Reader, startup::Startup},
 };
+use atone_proxy_txn::{ClientError, ErrorKind, resource::Resource};
 use std::io;
 
 /// The database that a client has connected to, and the way to its server.
@@ -59,7 +58,7 @@ pub async fn check_access(
                 ErrorKind::Unavailable,
                 "cannot read the server's host and TLS rules; see the proxy's log",
             );
-            return Ok(Access::Refused(error.fatal_response()));
+            return Ok(Access::Refused(error::fatal_response(&error)));
         }
     };
     Ok(match verdict {
@@ -120,5 +119,5 @@ pub fn refusal(
     tracing::warn!(resource = endpoint.resource.backend.name(), %client, user, "refused a client: {what}{advice}");
     let message =
         format!("access denied for host \"{client}\", user \"{user}\", database \"{database}\": {what}");
-    ClientError::new(ErrorKind::Authentication, message).fatal_response()
+    error::fatal_response(&ClientError::new(ErrorKind::Authentication, message))
 }

@@ -6,18 +6,17 @@ use super::{
     scram,
     startup::{Applicant, MESSAGE_LIMIT, terminate},
 };
-use crate::postgres::{
-    error::too_many_connections,
+use crate::{
+    error::{self, too_many_connections},
     link::{connect, fit, invalid},
 };
-use crate::{
+use atone_proxy_base::{
     config::SslMode,
     net::{
         Packets,
         admission::{Full, Ticket},
         route::{Origin, Route},
     },
-    txn::ClientError,
     wire::postgres::{
         Fault, Message, Reader,
         build::framed,
@@ -190,7 +189,7 @@ impl Handshake<'_> {
         let client = &self.applicant.client;
         let mut frame = request.frame.to_vec();
         if kind == CLEARTEXT_PASSWORD && exposes_password(route, self.origin, client, database) {
-            return Err(Failure::Refused(ClientError::cleartext_password().fatal_response()));
+            return Err(Failure::Refused(error::fatal_response(&error::cleartext_password())));
         }
         // Channel binding works end to end if the proxy shows the server's own certificate.
         let own = route.client_tls.as_ref().filter(|_| client.is_tls()).map(|tls| tls.certificate());
@@ -222,7 +221,7 @@ impl Handshake<'_> {
 
     fn unreachable(&self, cause: &io::Error) -> Failure {
         tracing::warn!(resource = self.endpoint.resource.backend.name(), %cause, "database cannot be reached");
-        Failure::Refused(ClientError::unreachable(&cause.to_string()).fatal_response())
+        Failure::Refused(error::fatal_response(&error::unreachable(&cause.to_string())))
     }
 }
 

@@ -2,9 +2,9 @@
 //! A session may join a global transaction in the middle of a pipeline, where it could not ask for the identity.
 
 use super::startup::MESSAGE_LIMIT;
-use crate::config::Isolation;
-use crate::postgres::statement::{ISOLATION, LOCK_WAIT};
-use crate::{isolation::lock_wait, net::Packets, wire::postgres::row};
+use crate::statement::{ISOLATION, LOCK_WAIT};
+use atone_proxy_base::{config::Isolation, net::Packets, wire::postgres::row};
+use atone_proxy_txn::isolation::lock_wait;
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 use std::{io, time::Duration};

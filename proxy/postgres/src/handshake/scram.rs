@@ -5,8 +5,8 @@
 //! instead, and runs SCRAM with the server itself.
 
 use super::startup::MESSAGE_LIMIT;
-use crate::postgres::link::invalid;
-use crate::{
+use crate::link::invalid;
+use atone_proxy_base::{
     net::{Packets, server_tls},
     wire::postgres::{Message, Reader},
 };

@@ -1,10 +1,12 @@
 //! The start of a client's connection, before any server is involved: TLS, then a startup packet or a cancel request.
 
-use crate::{
+use crate::error;
+use atone_protocol::dyn_future;
+use atone_proxy_base::{
     net::{Packets, Stream, route::Route},
-    txn::ClientError,
     wire::postgres::startup::{self, First, Startup},
 };
+use atone_proxy_txn::ClientError;
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 use std::io;
@@ -45,11 +47,11 @@ impl Applicant {
     }
 
     /// Tells it that its database is configured but not served yet.
+    #[dyn_future]
     pub async fn refuse_as_unavailable(self) {
-        self.refuse::<()>(
-            &ClientError::unreachable("the proxy does not serve it yet, or it does not exist")
-                .fatal_response(),
-        )
+        self.refuse::<()>(&error::fatal_response(&error::unreachable(
+            "the proxy does not serve it yet, or it does not exist",
+        )))
         .await;
     }
 }
@@ -66,7 +68,7 @@ pub async fn read_request(route: &Route, client: TcpStream) -> io::Result<Option
         let packet = client.startup(startup::LIMIT).await?;
         match (startup::read(&packet), &route.client_tls) {
             (None, _) => {
-                break ClientError::protocol(
+                break error::protocol(
                     "unsupported startup packet: expected protocol version 3, or an SSL, GSS or cancel request",
                 );
             }
@@ -93,7 +95,7 @@ pub async fn read_request(route: &Route, client: TcpStream) -> io::Result<Option
             }
         }
     };
-    client.write(&error.fatal_response()).await?;
+    client.write(&error::fatal_response(&error)).await?;
     Ok(None)
 }
 
@@ -108,12 +110,13 @@ pub fn terminate() -> BytesMut {
 const ENCRYPTION_REQUEST: usize = 8;
 
 /// Tells a client that no database is served yet. The error answers its startup packet, since clients do not show an earlier one.
+#[dyn_future]
 pub async fn refuse_unserved(client: TcpStream, cause: &str) {
     let mut client = Packets::new(Stream::Plain(client));
     while let Ok(packet) = client.startup(startup::LIMIT).await {
         // A failed write means that the client has left.
         if packet.len() > ENCRYPTION_REQUEST {
-            let _ = client.write(&ClientError::unreachable(cause).fatal_response()).await;
+            let _ = client.write(&error::fatal_response(&error::unreachable(cause))).await;
             break;
         }
         // If the client has gone, the next read fails too.

@@ -11,15 +11,16 @@ use super::{
     rows_read::RowsRead,
     tables_read::{TOUCHED, Touched},
 };
-use crate::config::Isolation;
-use crate::postgres::{
+use crate::{
+    error,
     link::{Expected, Held, Link, ReplyAction, Stop},
     round_trip::{Place, exchange},
     statement::{Execution, ISOLATION, ReadCheckKind},
     transaction::{Budget, Transaction, Verdict},
 };
-use crate::{txn::ClientError, wire::postgres::text_at};
 use atone_protocol::UndoMark;
+use atone_proxy_base::{config::Isolation, wire::postgres::text_at};
+use atone_proxy_txn::ClientError;
 use std::{sync::Arc, time::Duration};
 
 /// Like [`READING`], but its first column always makes the pipeline buffer the reply.
@@ -142,7 +143,7 @@ impl CheckedRead {
         let (settings, touched) = results
             .ok_or_else(|| ClientError::internal("an internal query of the proxy returned no result"))?;
         let is_isolated = txn.reads.isolation() == Isolation::ReadCommitted;
-        link.settings.fit.as_ref().map_err(|why| ClientError::unchecked_read(why))?;
+        link.settings.fit.as_ref().map_err(|why| error::unchecked_read(why))?;
         link.settings.lock_wait_read(text_at(settings, 1))?;
         if held.overflow {
             return Err(ClientError::result_too_large(is_isolated.then_some(ISOLATION)).into());
@@ -161,9 +162,9 @@ impl CheckedRead {
             self.execution.as_ref().filter(|execution| !execution.statement.starts_with(&["FETCH"]));
         let is_cursor = execution.is_none();
         if let Some(what) = &touched.unclear {
-            return Err(ClientError::unchecked_read(what).into());
+            return Err(error::unchecked_read(what).into());
         } else if is_cursor && touched.has_holdable_cursor {
-            return Err(ClientError::unchecked_read("a cursor while a cursor WITH HOLD exists").into());
+            return Err(error::unchecked_read("a cursor while a cursor WITH HOLD exists").into());
         }
         let rows = touched.read_set(link, execution.map(|execution| &*execution.statement)).await;
         if rows.reach().is_nothing() && !is_cursor {

@@ -7,7 +7,7 @@
 //! A branch may commit in between, so the rows that the claim has written are checked before the client gets its reply.
 //! If one is undecided, the claim is rolled back, which frees its row locks, and runs again.
 
-use crate::postgres::{
+use crate::{
     commit::{Evidence, commit_error_response, search_tables},
     link::{End, Link, Rewind, Stop},
     reserve::{renew_snapshot, table_named},
@@ -15,17 +15,17 @@ use crate::postgres::{
     statement::{Execution, Statement},
     transaction::{Budget, Transaction, Verdict},
 };
-use crate::{
-    backend::{Entry, Hold, Tables},
-    config::Mode,
-    isolation::{lock_check::LockRequest, locks::Locks},
-    resource::Resource,
-    txn::{AfterImages, Branch, CommitError},
-};
 use atone_protocol::undecided::MAX_LISTED_KEYS;
 use atone_protocol::{
     LockKey, Refusal, TxStatus, Xid,
     undecided::{Scope, UndecidedBranch},
+};
+use atone_proxy_backend::{Entry, Hold, Tables};
+use atone_proxy_base::config::Mode;
+use atone_proxy_txn::{
+    AfterImages, Branch, CommitError,
+    isolation::{lock_check::LockRequest, locks::Locks},
+    resource::Resource,
 };
 use atone_undo_log::postgres::{Class, Counted};
 use atone_undo_log::table::Datum;

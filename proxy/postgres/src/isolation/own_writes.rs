@@ -1,14 +1,14 @@
 //! Statements in XA branches: those that need no row counters, and reads that may miss a prepared branch of their own transaction.
 
-use crate::backend::Entry;
-use crate::config::Mode;
-use crate::postgres::{
+use crate::{
     catalog::backend_of,
     link::{Link, Stop},
     statement::{Execution, Statement},
     transaction::Transaction,
 };
-use crate::txn::{ClientError, Constant, WrittenRows};
+use atone_proxy_backend::Entry;
+use atone_proxy_base::config::Mode;
+use atone_proxy_txn::{ClientError, Constant, WrittenRows};
 use atone_undo_log::postgres::{Argument, Class, Counted, Hidden, may_search};
 use std::sync::Arc;
 

@@ -3,21 +3,22 @@
 //! A session that never mentions the setting has no overhead. Otherwise its value is queried before each read, since SET LOCAL, a
 //! rollback or RESET may change it.
 
-use crate::config::Isolation;
-use crate::postgres::{
+use crate::{
+    error,
     link::{End, Link, ReplyAction},
     round_trip::query_after_queue,
     statement::{ISOLATION, Statement, Subject},
     transaction::Transaction,
 };
-use crate::{
-    txn::ClientError,
+use atone_protocol::UndoMark;
+use atone_proxy_base::{
+    config::Isolation,
     wire::{
         postgres::{Message, startup::Startup},
         text::{mentions, mentions_atone},
     },
 };
-use atone_protocol::UndoMark;
+use atone_proxy_txn::ClientError;
 
 /// Returns the isolation settings.
 const READING: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), \
@@ -91,7 +92,7 @@ impl Reads {
             let lock_wait = statements.first().and_then(|first| first.plan.session.lock_wait.as_ref());
             // Where writes are captured, the counters reveal one to the undo table.
             if !link.block.has_failed() && !txn.captures(link) && inserts_undo_row {
-                return Err(ClientError::undo_table());
+                return Err(error::undo_table());
             } else if let Some(wait) = lock_wait.filter(|_| !link.block.has_failed()) {
                 link.settings.lock_wait = *wait.as_ref().map_err(|why| ClientError::invalid_value(why))?;
             }

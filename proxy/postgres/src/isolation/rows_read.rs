@@ -1,19 +1,19 @@
 //! Waits until the writers of the rows that a statement reads are decided.
 
-use crate::postgres::{
+use crate::{
     link::{End, Link, Stop},
     round_trip::{InSession, Place},
     statement::{Execution, ISOLATION},
     transaction::Transaction,
 };
-use crate::{
+use atone_protocol::UndoMark;
+use atone_proxy_txn::{
+    ClientError,
     isolation::{
         lock_check::{CheckError, ReadCheck},
         read_set::{ReadSet, Writers},
     },
-    txn::ClientError,
 };
-use atone_protocol::UndoMark;
 
 /// The check of the rows that a statement reads.
 pub struct RowsRead<'a> {

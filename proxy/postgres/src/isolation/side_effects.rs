@@ -2,7 +2,7 @@
 //! treated as if they said so. This is looked up before each execution, because a view may have changed since
 //! the statement was prepared.
 
-use crate::postgres::{
+use crate::{
     link::Link,
     statement::{Statement, Subject},
     transaction::Transaction,

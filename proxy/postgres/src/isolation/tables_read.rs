@@ -1,16 +1,14 @@
 //! Finds the tables that a statement has read, from the session's table locks. That covers views, functions, partitions and
 //! cursors. If the statement names plain tables only, its conditions say which of their rows it has read.
 
-use crate::postgres::{
+use crate::{
     catalog::{backend_of, entry_of},
     link::Link,
     statement::Statement,
 };
-use crate::{
-    backend::Reach,
-    isolation::read_set::ReadSet,
-    wire::postgres::{Row, text_at},
-};
+use atone_proxy_backend::Reach;
+use atone_proxy_base::wire::postgres::{Row, text_at};
+use atone_proxy_txn::isolation::read_set::ReadSet;
 use atone_undo_log::{condition::TableUse, postgres::Class};
 
 /// Returns whether the transaction has an id, whether a cursor WITH HOLD exists, and each accessed table or view: its kind,

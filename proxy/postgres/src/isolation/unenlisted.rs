@@ -1,21 +1,21 @@
 //! Lets local writes that reach no enlisted table pass without a lock check, in the relay where possible.
 
 use super::read_committed::Reads;
-use crate::config::Isolation;
-use crate::postgres::{
+use crate::{
     catalog::backend_of,
     link::{Expected, Link},
     statement::{Execution, Statement, Subject},
     transaction::Transaction,
 };
-use crate::{
-    isolation::enlistment::Unchecked,
+use atone_protocol::enlistment::enlisted_name;
+use atone_proxy_base::{
+    config::Isolation,
     wire::{
         postgres::{HEADER, messages},
         text::fields,
     },
 };
-use atone_protocol::enlistment::enlisted_name;
+use atone_proxy_txn::isolation::enlistment::Unchecked;
 use atone_undo_log::postgres::Hidden;
 
 /// What the relay does with a message that may write, or begin or end a block.

@@ -8,16 +8,17 @@ use super::{
     rows_read::RowsRead,
     tables_read::{TOUCHED, Touched},
 };
-use crate::config::Isolation;
-use crate::postgres::{
+use crate::{
+    error,
     link::{Link, Stop},
     reserve::{renew_snapshot, reserve, table_named},
     round_trip::{Place, side_query},
     statement::{Execution, ISOLATION},
     transaction::Transaction,
 };
-use crate::{isolation::read_set::ReadSet, txn::ClientError, wire::postgres::text_at};
 use atone_protocol::UndoMark;
+use atone_proxy_base::{config::Isolation, wire::postgres::text_at};
+use atone_proxy_txn::{ClientError, isolation::read_set::ReadSet};
 use atone_undo_log::postgres::{Class, Counted};
 
 /// A write whose sources must be checked once it has run.
@@ -86,7 +87,7 @@ impl Sources {
         let touched = side_query(link, txn, place, TOUCHED, &[], 0).await?;
         link.proceed()?;
         let touched = Touched::read(&touched)
-            .ok_or_else(|| ClientError::unchecked_read("a write whose table locks cannot be read"))?;
+            .ok_or_else(|| error::unchecked_read("a write whose table locks cannot be read"))?;
         let rows = touched.read_set(link, Some(&execution.statement)).await;
         let check =
             RowsRead { rows: &rows, execution: Some(execution), place, since: self.since, holds_rows: true };

@@ -200,7 +200,7 @@ impl Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::link::IDLE;
+    use crate::link::IDLE;
 
     /// Capitals are relayed messages. `e` and `q` are intercepted ones, and `c` is a Query that leaves the transaction open.
     #[test]

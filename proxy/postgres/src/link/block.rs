@@ -4,7 +4,8 @@
 //! as a block, or where a statement must not commit before its check. Without a block, the statements up to a Sync form an
 //! *implicit* transaction, which `batch` follows.
 
-use crate::{postgres::statement::BlockRole, txn::ClientError};
+use crate::statement::BlockRole;
+use atone_proxy_txn::ClientError;
 
 /// ReadyForQuery status: no transaction is open.
 pub const IDLE: u8 = b'I';
@@ -183,7 +184,7 @@ impl Block {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::statement::Statement;
+    use crate::statement::Statement;
 
     #[test]
     fn each_event_leads_to_its_state() {
@@ -196,7 +197,7 @@ mod tests {
             (|block| block.synchronized(Some(FAILED)), (Kind::Explicit, FAILED)),
             (Block::recovered, (Kind::Explicit, OPEN)),
             (Block::abandoned, (Kind::Explicit, OPEN)),
-            (|block| block.aborted(None, ClientError::stopping()), (Kind::Explicit, FAILED)),
+            (|block| block.aborted(None, crate::error::stopping()), (Kind::Explicit, FAILED)),
             (|block| block.ended(true), (Kind::Explicit, OPEN)),
             (|block| block.relay_drained(true), (Kind::None, OPEN)),
             (|block| block.synchronized(Some(IDLE)), (Kind::None, IDLE)),

@@ -2,7 +2,9 @@
 //! session. Deadlock victims are interrupted the same way.
 
 use super::connector::connect;
-use crate::{isolation::interrupt::Interrupt, net::route::Upstream, wire::postgres::startup::cancel_request};
+use atone_protocol::dyn_future;
+use atone_proxy_base::{net::route::Upstream, wire::postgres::startup::cancel_request};
+use atone_proxy_txn::isolation::interrupt::Interrupt;
 use dashmap::DashMap;
 use std::{io, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, Notify, Semaphore};
@@ -53,6 +55,7 @@ impl Cancels {
 
     /// Forwards a request, unless the session is running the proxy's statements. An unknown key may belong to
     /// another proxy, and is forwarded too.
+    #[dyn_future]
     pub async fn forward(&self, key: &[u8]) {
         let _turn = self.forwarding.acquire().await;
         if let Err(error) = self.request(key).await {

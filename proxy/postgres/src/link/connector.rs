@@ -1,6 +1,6 @@
 //! Opens the server connections of PostgreSQL sessions.
 
-use crate::{
+use atone_proxy_base::{
     config::SslMode,
     net::{Packets, route::Upstream},
     wire::postgres::startup::TLS_REQUEST,

@@ -1,6 +1,7 @@
 //! The two ways in which a stage stops early: the statement fails, or the session ends.
 
-use crate::{backend::BackendError, txn::ClientError};
+use atone_proxy_backend::BackendError;
+use atone_proxy_txn::ClientError;
 use bytes::Bytes;
 use std::io;
 

@@ -33,12 +33,12 @@ use super::{
     catalog::backend_of,
     statement::{Effects, Execution, Plans, STRINGS, Statement, Strings, Subject, Syntax},
 };
-use crate::{
+use crate::error;
+use atone_proxy_base::{
     net::Packets,
-    resource::Resource,
-    txn::{ClientError, WriteLog},
     wire::postgres::{Bind, HEADER, LIMIT, header, parameter, subject},
 };
+use atone_proxy_txn::{ClientError, WriteLog, resource::Resource};
 use batch::Batch;
 pub use block::{Block, FAILED, IDLE, OPEN};
 use bytes::BytesMut;
@@ -231,7 +231,7 @@ impl Link {
     /// The ErrorResponse of an error that the client gets next. The running write counts as failed.
     pub fn error_response(&self, failure: &ClientError) -> Vec<u8> {
         self.write_log.failed(failure);
-        failure.response()
+        error::response(failure)
     }
 
     /// Like [`Self::fail`], with one of the proxy's own errors.
@@ -248,7 +248,7 @@ impl Link {
 
     /// Replies to a message that cannot be decoded. The session ends with the returned value.
     pub fn violated(&mut self, what: &str) -> End {
-        self.reply.bytes.extend(ClientError::protocol(what).fatal_response());
+        self.reply.bytes.extend(error::fatal_response(&error::protocol(what)));
         End::Done
     }
 

@@ -5,11 +5,11 @@
 //! So the listener's proxy keeps the message until that connection's branches are decided. It delivers it after a rollback too, since
 //! a needless wake-up is harmless and a lost one is not.
 
-use crate::wire::postgres::{message::HEADER, messages};
 use atone_protocol::{
     client::{DatabaseView, ReadEnd},
     view::{Database, Moment},
 };
+use atone_proxy_base::wire::postgres::{message::HEADER, messages};
 use bytes::Bytes;
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::{Instant, sleep_until};

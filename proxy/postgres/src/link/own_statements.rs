@@ -1,7 +1,8 @@
 //! The statements that the proxy keeps prepared in the client's session, so that the server need not plan them each time.
 
 use super::pipeline::own_name;
-use crate::{backend::Version, postgres::statement::Statement};
+use crate::statement::Statement;
+use atone_proxy_backend::Version;
 use atone_undo_log::postgres::Rewrite;
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -8,13 +8,15 @@ use super::{
     reply_action::{Expected, ReplyAction},
     run_result::RunResult,
 };
-use crate::postgres::statement::{Param, QUERY};
 use crate::{
-    isolation::interrupt::InterruptGate,
+    error,
+    statement::{Param, QUERY},
+};
+use atone_proxy_base::{
     net::Packets,
-    txn::{WriteLog, xa::PreparedWait},
     wire::postgres::{Bind, Fault, LIMIT, Message, build},
 };
+use atone_proxy_txn::{WriteLog, isolation::interrupt::InterruptGate, xa::PreparedWait};
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 use std::{
@@ -371,7 +373,7 @@ impl Pipeline {
                     Some(cycle) => {
                         let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
                         write_log.failed(&failure);
-                        Message { tag: b'E', frame: failure.response().into() }
+                        Message { tag: b'E', frame: error::response(&failure).into() }
                     }
                     None => error,
                 }

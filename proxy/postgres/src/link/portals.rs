@@ -3,9 +3,10 @@
 //! The portal of a captured statement is bound but never executed. The proxy runs its own, with extra columns, and keeps here what
 //! the client has not fetched yet.
 
-use crate::postgres::statement::{Execution, Statement};
-use crate::{backend::Entry, wire::postgres::Bind};
+use crate::statement::{Execution, Statement};
 use atone_protocol::UndoMark;
+use atone_proxy_backend::Entry;
+use atone_proxy_base::wire::postgres::Bind;
 use atone_undo_log::postgres::Class;
 use bytes::Bytes;
 use std::{

@@ -6,8 +6,10 @@ use super::{
     reply_action::{Expected, ReplyAction},
     run_result::{Completion, Ending, RunResult},
 };
-use crate::config::Isolation;
-use crate::wire::postgres::{Fault, Message, Rows, build, command_tag, parameter, row, rows_of, text_at};
+use atone_proxy_base::{
+    config::Isolation,
+    wire::postgres::{Fault, Message, Rows, build, command_tag, parameter, row, rows_of, text_at},
+};
 use bytes::Bytes;
 use std::io;
 

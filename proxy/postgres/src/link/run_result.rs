@@ -1,9 +1,7 @@
 //! What the server's replies to a pipeline contained.
 
-use crate::{
-    isolation::read_committed::BUFFER_LIMIT,
-    wire::postgres::{Message, Rows},
-};
+use atone_proxy_base::wire::postgres::{Message, Rows};
+use atone_proxy_txn::isolation::read_committed::BUFFER_LIMIT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A reply that the client may get later.

@@ -1,11 +1,8 @@
 //! What the proxy knows of a session's settings. The server reports some with each ReadyForQuery; the proxy's own are queried.
 
-use crate::postgres::statement::{ENCODING, LOCK_WAIT, STRINGS, Statement, Strings, Syntax};
-use crate::{
-    isolation::lock_wait,
-    txn::ClientError,
-    wire::postgres::{Rows, startup::Startup, text_at},
-};
+use crate::statement::{ENCODING, LOCK_WAIT, STRINGS, Statement, Strings, Syntax};
+use atone_proxy_base::wire::postgres::{Rows, startup::Startup, text_at};
+use atone_proxy_txn::{ClientError, isolation::lock_wait};
 use atone_undo_log::postgres::Multibyte;
 use std::{collections::BTreeMap, time::Duration};
 

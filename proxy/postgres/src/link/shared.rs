@@ -8,7 +8,8 @@
 //! Only if the description equals that of an older statement do the two become one, and the other is closed.
 
 use super::pipeline::own_name;
-use crate::{postgres::statement::Statement, txn::tag::Comments};
+use crate::statement::Statement;
+use atone_proxy_txn::tag::Comments;
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,

@@ -4,9 +4,9 @@
 //! skipped after an error, the statement that had its name comes back.
 
 use super::{own_statements::OwnStatements, shared::Handles};
-use crate::postgres::statement::{Prepares, STRINGS, Statement, Subject};
-use crate::txn::tag::Comments;
-use crate::wire::postgres::{Bind, subject};
+use crate::statement::{Prepares, STRINGS, Statement, Subject};
+use atone_proxy_base::wire::postgres::{Bind, subject};
+use atone_proxy_txn::tag::Comments;
 use atone_undo_log::{
     carrier::Carried,
     postgres::{Class, Hidden},

@@ -1,12 +1,13 @@
 //! Enlists the tables that a statement of a global transaction names or may reach, before it locks their rows. Local writes to
 //! enlisted tables are checked for global locks.
 
-use crate::postgres::{
+use crate::{
     catalog::{backend_of, entry_of},
     statement::Statement,
     transaction::Targets,
 };
-use crate::{backend::Follow, resource::Resource};
+use atone_proxy_backend::Follow;
+use atone_proxy_txn::resource::Resource;
 use atone_undo_log::postgres::{Class, Verb};
 
 pub async fn enlist_targets(resource: &Resource, targets: &Targets, statement: &Statement) {

@@ -1,6 +1,6 @@
 //! Finds the keys that a statement is expected to lock: in its text and parameters, or by a read without locks.
 
-use crate::postgres::{
+use crate::{
     catalog::{backend_of, entry_of, entry_unless_locked},
     link::{ADDED_COLUMNS, Link, Stop},
     results::keys_of,
@@ -8,13 +8,13 @@ use crate::postgres::{
     statement::{Execution, Param, TablePlan},
     transaction::{Transaction, may_be_plain},
 };
-use crate::{
-    backend::{Entry, Reference},
+use atone_protocol::Xid;
+use atone_proxy_backend::{Entry, Reference};
+use atone_proxy_base::wire::postgres::{Row, text_at};
+use atone_proxy_txn::{
     isolation::{cascades::Cascading, locks::Locks, reservations::MAX_KEYS},
     resource::Resource,
-    wire::postgres::{Row, text_at},
 };
-use atone_protocol::Xid;
 use atone_undo_log::{
     decode_hex,
     postgres::{Class, ExpectedRows, Filled, Folds, KeySources, ProposedRows, quote},

@@ -16,10 +16,12 @@ use super::{
     statement::{Execution, equated_value, is_counter_update},
     transaction::Transaction,
 };
-use crate::{
-    backend::Entry,
-    boxed::boxed,
-    config::Mode,
+use crate::error;
+use atone_protocol::{CallError, TxStatus, Xid};
+use atone_proxy_backend::Entry;
+use atone_proxy_base::{boxed::boxed, config::Mode};
+use atone_proxy_txn::{
+    ClientError,
     isolation::{
         hidden_rows::Chosen,
         lock_check::{CheckError, LockRequest},
@@ -29,9 +31,7 @@ use crate::{
         reservations::{MAX_KEYS, Reservations},
         row_wait::{LockMode, RowWait, Wait, Waiter},
     },
-    txn::ClientError,
 };
-use atone_protocol::{CallError, TxStatus, Xid};
 use atone_undo_log::{
     condition::Equality,
     postgres::{ExpectedRows, ProposedRows},
@@ -131,7 +131,7 @@ async fn find_and_wait(
         && let Some(computed) = Box::pin(expected.computed(link, txn, proposed)).await?
     {
         if computed.shared.len() >= MAX_KEYS && xid.is_none() {
-            Box::pin(txn.reservations.close_tables(computed.tables())).await;
+            txn.reservations.close_tables(computed.tables()).await;
         }
         further = computed;
         selected = Some(proposed.clone());
@@ -260,7 +260,7 @@ impl Waiter for Waiting<'_> {
                 self.link.resource.coordinator.status(*holder).await,
                 Ok(Some((TxStatus::Committed, _)))
             ) {
-                return Err(ClientError::undone_after_snapshot().into());
+                return Err(error::undone_after_snapshot().into());
             }
         }
         Ok(())

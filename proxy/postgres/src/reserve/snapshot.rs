@@ -4,13 +4,14 @@
 //! stays invisible to it. If the client has read nothing yet, the block can begin anew. Otherwise a write or locking read
 //! that may miss a restored row fails with a serialization error.
 
-use crate::postgres::{
+use crate::{
+    error,
     link::{Link, ReplyAction, Stop},
     round_trip::{InSession, Place, send, side_query},
     statement::Execution,
     transaction::Transaction,
 };
-use crate::{isolation::missed_rows::MissCheck, txn::ClientError};
+use atone_proxy_txn::isolation::missed_rows::MissCheck;
 
 /// Returns a row at those levels, which says whether the transaction has written nothing.
 const KEPT: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NULL THEN 'unwritten' END \
@@ -55,7 +56,7 @@ pub async fn check_old_snapshot(
     let mark = txn.snapshot_mark;
     let mut session = InSession { link, txn, execution, place: Place::Block };
     if check.uses_old_snapshot(&resource.undecided, &mut session, mark).await? {
-        return Err(ClientError::undone_after_snapshot().into());
+        return Err(error::undone_after_snapshot().into());
     }
     Ok(())
 }

@@ -1,19 +1,19 @@
 //! The wait for hidden rows of writes whose matching rows cannot be read beforehand: those in routines and triggers, within WITH, and MERGE.
 
 use super::{keys::table_named, snapshot::renew_snapshot, waiting::await_keys};
-use crate::backend::Entry;
-use crate::isolation::{
-    hidden_rows::Chosen,
-    matching::{Evaluator, Restricted},
-    missed_rows::MissCheck,
-    row_wait::Wait,
-};
-use crate::postgres::{
+use crate::{
     catalog::backend_of,
     link::{Link, Stop},
     round_trip::{InSession, Place},
     statement::{Execution, Statement},
     transaction::Transaction,
+};
+use atone_proxy_backend::Entry;
+use atone_proxy_txn::isolation::{
+    hidden_rows::Chosen,
+    matching::{Evaluator, Restricted},
+    missed_rows::MissCheck,
+    row_wait::Wait,
 };
 use atone_undo_log::condition::Equality;
 use atone_undo_log::{

@@ -1,16 +1,16 @@
 //! The wait in the coordinator's lock queue. It honours the session's timeouts and cancel requests, as a wait for a row lock would.
 
-use crate::postgres::{
+use crate::{
     link::{End, Link, Stop},
     round_trip::{Place, side_query},
     transaction::Transaction,
 };
-use crate::{
-    isolation::{lock_wait, locks::Locks, reservations::Progress},
-    txn::ClientError,
-    wire::postgres::text_at,
-};
 use atone_protocol::Xid;
+use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_txn::{
+    ClientError,
+    isolation::{lock_wait, locks::Locks, reservations::Progress},
+};
 use std::time::{Duration, Instant};
 
 const TIMEOUTS: &str = "SELECT pg_catalog.current_setting('atone.lock_wait', true), \

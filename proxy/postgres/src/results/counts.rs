@@ -2,14 +2,17 @@
 //! branch an XA branch.
 
 use super::{errors::UNCOUNTED, keys::record_uncaptured, temporary_tables};
-use crate::postgres::{
+use crate::{
     catalog::entry_of,
+    error,
     link::Link,
     transaction::{
         BaselineRequest, Counters, Counts, Transaction, UncapturedChange, WriteSet, large_objects,
     },
 };
-use crate::{backend::Entry, config::Mode, resource::Resource, txn::ClientError, wire::postgres::Rows};
+use atone_proxy_backend::Entry;
+use atone_proxy_base::{config::Mode, wire::postgres::Rows};
+use atone_proxy_txn::{ClientError, resource::Resource};
 
 /// Why the service account may not see a table.
 const NOT_KEPT: &str = "it was created in this transaction";
@@ -35,7 +38,7 @@ pub fn set_baseline(
 /// The counts to assume if `track_counts` is off. Local writes are never refused, so only their returned rows are checked.
 fn without_counts(link: &Link, txn: &Transaction) -> Result<Counts, ClientError> {
     if !txn.checks_local_writes(link) {
-        return Err(ClientError::unprotected(UNCOUNTED));
+        return Err(error::unprotected(UNCOUNTED));
     }
     Ok(Counts::new())
 }

@@ -1,12 +1,14 @@
 //! Decides what the client sees of a server error. The proxy's own queries and its extra columns raise errors that would only confuse.
 
 use super::prediction::mispredicted;
-use crate::postgres::{
+use crate::{
     catalog::backend_of,
+    error,
     link::{Link, RunResult},
     transaction::{Running, Transaction, disproved, says_uncounted},
 };
-use crate::{txn::ClientError, wire::postgres::Fault};
+use atone_proxy_base::wire::postgres::Fault;
+use atone_proxy_txn::ClientError;
 
 /// undefined_column
 const UNDEFINED_COLUMN: &str = "42703";
@@ -39,7 +41,7 @@ pub fn explain_error(link: &mut Link, txn: &mut Transaction, ran: &RunResult, un
                 backend_of(&link.resource).forget_tables();
                 Some(mispredicted(txn, &running.execution.statement))
             }
-            Some(_) => uncapturable(&fault).map(ClientError::unprotected),
+            Some(_) => uncapturable(&fault).map(error::unprotected),
             None => None,
         };
         let Some(failure) = failure else { return link.recovery.failed() };
@@ -55,8 +57,8 @@ pub fn explain_error(link: &mut Link, txn: &mut Transaction, ran: &RunResult, un
     if ran.writes.is_empty() && txn.targets.confirmation_failed() {
         return;
     }
-    let disproof = disproved(&fault.message).map(ClientError::written_by_read);
-    match disproof.or_else(|| says_uncounted(&fault.message).then(|| ClientError::unprotected(UNCOUNTED))) {
+    let disproof = disproved(&fault.message).map(error::written_by_read);
+    match disproof.or_else(|| says_uncounted(&fault.message).then(|| error::unprotected(UNCOUNTED))) {
         Some(failure) => {
             link.reply.bytes.truncate(ran.last_complete.unwrap_or(usize::MAX));
             link.refuse(&failure);

@@ -3,16 +3,15 @@
 //! Nothing is registered, and a write that cannot be captured is not refused. Its whole table is marked instead.
 
 use super::returned::{Returned, folds_of, keys_of};
-use crate::postgres::{
+use crate::{
     catalog::{FIRST_USER_OID, entry_of},
+    error,
     link::Link,
     transaction::{UncapturedChange, WriteSet},
 };
-use crate::{
-    backend::{BackendError, Entry, UNDO_LOG},
-    config::WriteRules,
-    txn::ClientError,
-};
+use atone_proxy_backend::{BackendError, Entry, UNDO_LOG};
+use atone_proxy_base::config::WriteRules;
+use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     postgres::{Folds, Verb, Write},
     table::{Captured, Row},
@@ -148,7 +147,7 @@ async fn shared_table(
 ) -> Result<Option<Arc<Entry>>, ClientError> {
     let entry = entry_of(&link.resource, Some(oid)).await?;
     if entry.as_ref().is_some_and(|entry| entry.name == UNDO_LOG) {
-        return Err(ClientError::undo_table());
+        return Err(error::undo_table());
     }
     if let (Some(branch), None) = (&mut writes.branch, &entry) {
         branch.postgres.takes_tables |= branch.postgres.created_foreign_keys;

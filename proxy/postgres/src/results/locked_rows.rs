@@ -4,14 +4,14 @@
 //! then does the client get the rows, so what it reads under a lock is never undone.
 
 use super::returned::{Returned, folds_of, keys_of};
-use crate::postgres::{catalog::entry_of, link::Link, transaction::Transaction};
-use crate::{
-    backend::{Entry, Tables},
+use crate::{catalog::entry_of, link::Link, transaction::Transaction};
+use atone_proxy_backend::{Entry, Tables};
+use atone_proxy_txn::{
+    Change, ClientError,
     isolation::{
         lock_check::{HELD_ROWS_PER_ATTEMPT, LockRequest},
         locks::lock_key,
     },
-    txn::{Change, ClientError},
 };
 use atone_undo_log::{postgres::Locking, table::Captured};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

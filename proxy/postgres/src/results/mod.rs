@@ -23,10 +23,8 @@ use super::{
         Transaction,
     },
 };
-use crate::{
-    txn::ClientError,
-    wire::postgres::{Fault, Rows},
-};
+use atone_proxy_base::wire::postgres::{Fault, Rows};
+use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::{Class, Locking, Verb, Write};
 use counts::{compare_counts, set_baseline};
 use errors::explain_error;

@@ -14,18 +14,15 @@
 //! | Is parsed for this run | A *probe* in the same round trip: a small prepared query that depends on the table. |
 
 use super::missed_rows::syncs;
-use crate::postgres::{
+use crate::{
     catalog::{FIRST_USER_OID, backend_of, entry_of},
     link::{CapturedRow, Link, Stamp, Stop},
     statement::Statement,
     transaction::{Analysed, Confirmation, ConfirmedBy, Transaction},
 };
-use crate::{
-    backend::{Entry, Version},
-    resource::Resource,
-    txn::{ClientError, CommitError},
-    wire::postgres::{Rows, text_at},
-};
+use atone_proxy_backend::{Entry, Version};
+use atone_proxy_base::wire::postgres::{Rows, text_at};
+use atone_proxy_txn::{ClientError, CommitError, resource::Resource};
 use atone_undo_log::postgres::{Class, STAMP};
 use std::{collections::BTreeMap, sync::Arc};
 

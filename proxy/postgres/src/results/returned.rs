@@ -1,11 +1,9 @@
 //! Decodes the rows that a rewritten statement returns. Outside a global transaction they have only their key columns, if the table
 //! was known when the statement was rewritten.
 
-use crate::postgres::{catalog::backend_of, link::CapturedRow};
-use crate::{
-    backend::{BackendError, Entry},
-    resource::Resource,
-};
+use crate::{catalog::backend_of, link::CapturedRow};
+use atone_proxy_backend::{BackendError, Entry};
+use atone_proxy_txn::resource::Resource;
 use atone_undo_log::{postgres::Folds, table::Captured};
 use std::{collections::BTreeMap, sync::Arc};
 

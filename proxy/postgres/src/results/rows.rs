@@ -1,12 +1,13 @@
 //! Adds the rows that a write returned in a global transaction to its branch, as images.
 
 use super::counts::{leaves_to_xa, note_uncaptured};
-use crate::postgres::{
+use crate::{
     catalog::backend_of,
+    error,
     link::{CapturedRow, Link},
     transaction::{Transaction, UncapturedChange},
 };
-use crate::txn::{BRANCH_BYTES, Change, ClientError, CommitError, size};
+use atone_proxy_txn::{BRANCH_BYTES, Change, ClientError, CommitError, size};
 use atone_undo_log::postgres::{Verb, Write};
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -48,7 +49,7 @@ pub async fn record_rows(
     if let Some(always) = always.filter(|always| assigned.contains(always) && !key(always)) {
         let what =
             format!("an assignment to {always}, GENERATED ALWAYS AS IDENTITY, which an undo cannot restore,");
-        return Err(ClientError::unprotected(what));
+        return Err(error::unprotected(what));
     }
     let returns_old = rows.iter().all(|row| row.old.is_some());
     let moves = assigned.iter().any(|a| key(&a) || Some(a) == always)

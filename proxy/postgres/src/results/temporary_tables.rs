@@ -4,13 +4,13 @@
 //! account still sees those that it has removed. None of these rows may describe a permanent object.
 
 use super::missed_rows::queries;
-use crate::postgres::{
+use crate::{
     catalog::backend_of,
     link::{Link, Stop},
     statement::Param,
     transaction::UncapturedChange,
 };
-use crate::txn::ClientError;
+use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::search::{has_own_transaction, is_own_row};
 
 const TEMPORARY_TABLES: &str = "(SELECT oid FROM pg_catalog.pg_class WHERE relpersistence = 't')";

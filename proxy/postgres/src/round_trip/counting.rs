@@ -4,7 +4,7 @@
 //! its writes or separate them from later ones. Both queries travel with the client's statements.
 
 use super::sending::{report, send, send_statements};
-use crate::postgres::{
+use crate::{
     catalog::may_defer,
     link::{End, Link, ReplyAction},
     statement::Statement,
@@ -12,7 +12,7 @@ use crate::postgres::{
         BASELINE, BASELINE_OF_SOME, COUNTS, COUNTS_OF_SOME, CountedTables, MARK_BASELINE, Transaction,
     },
 };
-use crate::txn::{Branch, ClientError};
+use atone_proxy_txn::{Branch, ClientError};
 use atone_undo_log::postgres::{Class, Counted};
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! Runs the queue, and fails or rolls back the local transaction in order with it.
 
-use crate::postgres::{
+use crate::{
     link::{End, Held, Link, ReplyAction, Stop},
     results::{Outcome, record_results},
     transaction::Transaction,

@@ -2,15 +2,13 @@
 //! its error does not fail the client's transaction.
 
 use super::sending::send_statements;
-use crate::postgres::{
+use crate::{
     link::{Link, Pipeline, ReplyAction, Rewind, Stop},
     statement::{Execution, Param, equated_value, matched_images, matching_query},
     transaction::Transaction,
 };
-use crate::{
-    isolation::matching::{Evaluator, Restricted},
-    wire::postgres::{Fault, Rows},
-};
+use atone_proxy_base::wire::postgres::{Fault, Rows};
+use atone_proxy_txn::isolation::matching::{Evaluator, Restricted};
 use atone_undo_log::condition::Equality;
 use atone_undo_log::table::{Datum, Row};
 

@@ -1,22 +1,22 @@
 //! Routes a statement, and calls the stages that its route needs. Simple and extended queries take the same path.
 
 use super::{Session, driver::Check};
-use crate::postgres::speculative;
-use crate::postgres::{
+use crate::{
     binding::run_control,
     capture::{Method, capture, choose_method, locks_plain_tables, resume},
+    error,
     execute::{refuse_statement, run_command, run_watched, write_with_rules},
-    isolation::{CheckedRead, pass_unenlisted},
+    isolation::{CheckedRead, own_writes::note_plain_statement, pass_unenlisted},
     link::{End, Expected, MALFORMED, Stop},
     reserve::{Reserved, reserve},
     results::missed_rows,
     round_trip::{count_planning, rely_on_counts},
+    speculative,
     statement::{BlockRole, Execution, ReadCheckKind, Route, Situation, Statement, Unchanged, route},
     transaction::Budget,
 };
-use crate::{config::Mode, postgres::isolation::own_writes::note_plain_statement};
-use crate::{
-    txn::ClientError,
+use atone_proxy_base::{
+    config::Mode,
     wire::postgres::{Message, Reader},
 };
 use atone_undo_log::postgres::{Class, Counted};
@@ -163,7 +163,7 @@ impl Session {
         link.block.statement_received(BlockRole::Other);
         link.execute_received(true);
         if txn.binding.is_bound() && link.statements.is_incomplete() {
-            return Err(ClientError::unprotected("a portal whose statement the proxy has not seen").into());
+            return Err(error::unprotected("a portal whose statement the proxy has not seen").into());
         } else if txn.captures(link) {
             rely_on_counts(link, txn, false);
         }

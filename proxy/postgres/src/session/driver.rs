@@ -16,20 +16,16 @@
 //! was mispredicted has not run, and is queued once more. An autocommit write whose commit has met a lock is replayed by `sync`.
 
 use super::Session;
-use crate::backend::Hold;
-use crate::postgres::isolation::own_writes;
-use crate::postgres::{
+use crate::{
     capture::{RepeatableRead, end_prediction, release_prediction},
-    isolation::{CheckedRead, Claim, Sources, await_sources, claimed_tables},
+    isolation::{CheckedRead, Claim, Sources, await_sources, claimed_tables, own_writes},
     link::{End, Stop},
-    round_trip::{check_counters, report, send},
+    round_trip::{Place, check_counters, report, send},
+    speculative::{advisory_locks, await_advisory_locks, logs_reads},
     statement::{BlockRole, Execution},
     transaction::{Budget, Verdict},
 };
-use crate::postgres::{
-    round_trip::Place,
-    speculative::{advisory_locks, await_advisory_locks, logs_reads},
-};
+use atone_proxy_backend::Hold;
 use atone_undo_log::postgres::Class;
 
 /// What must check a queued statement before the client gets its result.

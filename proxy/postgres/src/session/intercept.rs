@@ -10,24 +10,24 @@ use super::{
     prepared::{on_bind, on_close, on_describe_statement, on_parse, unshare_named},
     sync::abort_for_global_rollback,
 };
-use crate::postgres::transaction::{
-    BatchEnd,
-    large_objects::{self, LargeObjectCall},
-};
-use crate::postgres::{
+use crate::{
     binding::{join_by_tag, note_refused, release_binding, writes_unchecked},
     ddl::await_ddl,
+    error,
     link::{End, Expected, Link, MALFORMED, Stop},
     round_trip::{check_counters, expects_counts, report, send},
     statement::{Scope, Subject},
-};
-use crate::{
-    activity::Phase,
-    isolation::interrupt::InterruptGate,
-    txn::{ClientError, Retry, xa::PreparedWait},
-    wire::postgres::{LIMIT, Message, subject},
+    transaction::{
+        BatchEnd,
+        large_objects::{self, LargeObjectCall},
+    },
 };
 use atone_protocol::Xid;
+use atone_proxy_base::{
+    activity::Phase,
+    wire::postgres::{LIMIT, Message, subject},
+};
+use atone_proxy_txn::{ClientError, Retry, isolation::interrupt::InterruptGate, xa::PreparedWait};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -279,7 +279,7 @@ impl Session {
             return self.on_large_object_call(message, call).await;
         }
         let failure = match txn.scope(link) {
-            _ if is_isolated => ClientError::unchecked_read("a fast-path function call"),
+            _ if is_isolated => error::unchecked_read("a fast-path function call"),
             Scope::Unchecked => return self.relay(message, &Subject::Nothing).await,
             // After a write in a pipeline it would commit that.
             Scope::Local if link.block.is_explicit() || !txn.writes.may_have_written() => {
@@ -315,5 +315,5 @@ impl Session {
 }
 
 fn unsupported_message(tag: u8) -> ClientError {
-    ClientError::unprotected(format!("protocol message '{}'", tag.escape_ascii()))
+    error::unprotected(format!("protocol message '{}'", tag.escape_ascii()))
 }

@@ -21,14 +21,15 @@ use super::{
     statement::Plans,
     transaction::{NameCache, Targets, Transaction, UncheckedWrites, WriteSet},
 };
-use crate::config::Isolation;
-use crate::{
+use crate::error;
+use atone_protocol::dyn_future;
+use atone_proxy_base::{
     activity::{Activity, Phase},
     boxed::boxed,
+    config::Isolation,
     net::duplex,
-    resource::Resource,
-    txn::{Binding, ClientError},
 };
+use atone_proxy_txn::{Binding, ClientError, resource::Resource};
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
@@ -89,6 +90,7 @@ impl Session {
     }
 
     /// Serves the client until a side disconnects, an operator kills it, or until `stop` between local transactions.
+    #[dyn_future]
     pub async fn run(mut self, stop: CancellationToken) {
         let activity = self.txn.binding.activity().clone();
         let serve = async {
@@ -104,9 +106,9 @@ impl Session {
         match end {
             End::Done => {}
             End::Stopping if self.txn.binding.is_stranded => {
-                self.link.reply.bytes.extend(ClientError::not_primary().fatal_response());
+                self.link.reply.bytes.extend(error::fatal_response(&ClientError::not_primary()));
             }
-            End::Stopping => self.link.reply.bytes.extend(ClientError::stopping().fatal_response()),
+            End::Stopping => self.link.reply.bytes.extend(error::fatal_response(&error::stopping())),
             End::Broken(error) => {
                 tracing::debug!(resource = %self.link.resource.backend.name(), %error, "session ended with an I/O error");
             }
@@ -125,7 +127,7 @@ impl Session {
     /// client may have half a message, and so gets no error.
     async fn end_killed(mut self) {
         if self.txn.binding.activity().phase() != Phase::Active {
-            let farewell = ClientError::killed().fatal_response();
+            let farewell = error::fatal_response(&ClientError::killed());
             // The connection closes anyway, whether or not the client gets the error.
             let _ = tokio::time::timeout(FAREWELL_TIMEOUT, self.link.client.write(&farewell)).await;
         } else if let Err(error) = self.link.server.cancellable.interrupt()().await {

@@ -1,6 +1,6 @@
 //! The intercepted messages that name a prepared statement: Parse, Bind, Describe and Close.
 
-use crate::postgres::{
+use crate::{
     binding::{answer_bind, placeholder},
     capture::withhold_bind,
     isolation::resolve_bound_side_effects,
@@ -9,13 +9,11 @@ use crate::postgres::{
     statement::{Parsed, Statement, Subject},
     transaction::Transaction,
 };
-use crate::{
-    txn::{ClientError, tag::Comments},
-    wire::{
-        postgres::{Bind, Message, Reader, subject},
-        text::fields,
-    },
+use atone_proxy_base::wire::{
+    postgres::{Bind, Message, Reader, subject},
+    text::fields,
 };
+use atone_proxy_txn::{ClientError, tag::Comments};
 use atone_undo_log::{Unsupported, control::Function, postgres::Class};
 use std::sync::Arc;
 

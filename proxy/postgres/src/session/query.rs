@@ -2,19 +2,17 @@
 //! and the replies are those of the simple protocol.
 
 use super::Session;
-use crate::postgres::isolation::own_writes::may_read_own_writes;
-use crate::postgres::speculative::needs_interception;
-use crate::postgres::{
+use crate::{
+    error,
     execute::{MultiStatement, Step, check_syntax, finish_prepare},
-    isolation::resolve_query_side_effects,
+    isolation::{own_writes::may_read_own_writes, resolve_query_side_effects},
     link::{End, OPEN, Stop},
     round_trip::send,
+    speculative::needs_interception,
     statement::{Execution, Query, Scope, SplitError, Statement, Subject},
 };
-use crate::{
-    txn::ClientError,
-    wire::postgres::{Message, build},
-};
+use atone_proxy_base::wire::postgres::{Message, build};
+use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     Unsupported,
     postgres::{Class, Counted},
@@ -80,10 +78,10 @@ impl Session {
         match scope {
             _ if scope == Scope::Local || std::str::from_utf8(query.raw()).is_ok() => {}
             Scope::Unchecked if reads.are_isolated(link, txn).await? => {
-                return Err(ClientError::unchecked_read(what).into());
+                return Err(error::unchecked_read(what).into());
             }
             Scope::Unchecked | Scope::Local => return Ok(false),
-            Scope::Global => return Err(ClientError::unprotected(what).into()),
+            Scope::Global => return Err(error::unprotected(what).into()),
         }
         if let Some(error) = query.split_error(|name| link.settings.get(name).unwrap_or_default()) {
             let may_hide_write =
@@ -102,7 +100,7 @@ impl Session {
             return Err(if scope == Scope::Global {
                 ClientError::unsupported(what)
             } else {
-                ClientError::unchecked_write(what)
+                error::unchecked_write(what)
             }
             .into());
         }
@@ -124,9 +122,7 @@ impl Session {
                     && is_multi
                     && self.reads.are_isolated(&mut self.link, &mut self.txn).await? =>
             {
-                return Err(
-                    ClientError::unchecked_read("a multi-statement query (local_writes = \"pass\")").into()
-                );
+                return Err(error::unchecked_read("a multi-statement query (local_writes = \"pass\")").into());
             }
             Scope::Unchecked => is_isolated && !is_multi,
         };

@@ -1,19 +1,17 @@
 //! Relays messages as bytes in both directions, and stops at the first one that the proxy must intercept.
 
 use super::{Session, prepared::concerns_handle};
-use crate::postgres::{
+use crate::{
     binding::{Relaying, relaying, trailing_tag, writes_unchecked},
     isolation::{Passage, Reads, may_have_side_effects, passage_of},
     link::{Block, End, IDLE, Link, Relay, Statements, invalid},
     round_trip::send,
+    speculative::{logs_reads, needs_interception, report_reads},
     statement::Subject,
     transaction::Transaction,
 };
-use crate::{
+use atone_proxy_base::{
     config::Isolation,
-    postgres::speculative::{logs_reads, needs_interception, report_reads},
-};
-use crate::{
     net::{Event, duplex},
     wire::postgres::{HEADER, Message, header, parameter},
 };

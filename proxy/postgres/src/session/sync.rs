@@ -2,23 +2,24 @@
 //! replies only afterwards, so that a failed commit can still replace them.
 
 use super::Session;
-use crate::postgres::speculative::{before_commit, report_reads};
-use crate::postgres::{
+use crate::{
     capture::release_prediction,
     commit::{Committed, FailedCommit, commit_writes, fire_deferred, queue_proof},
+    error,
     link::{End, IDLE, Link, ReplyAction, Stop},
     reserve::await_keys,
     results::record_results,
     round_trip::{
         Place, abandon, check_counters, count_what_is_deferred, expects_counts, lacks_baseline, queue_counts,
     },
+    speculative::{before_commit, report_reads},
     transaction::Transaction,
 };
-use crate::{
+use atone_proxy_base::{
     config::Mode,
-    txn::Branch,
     wire::postgres::{build, messages},
 };
+use atone_proxy_txn::Branch;
 
 impl Session {
     pub(super) async fn on_sync(&mut self) -> Result<(), End> {
@@ -227,10 +228,10 @@ pub async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transaction) -
         let status = link.run_internal().await?.ready;
         link.block.aborted(status, error);
     } else if is_between {
-        link.recovery.deferred(error.response(), true);
+        link.recovery.deferred(error::response(&error), true);
     } else {
         // The client's coming Sync must not look like a success.
-        link.fail(&error.response());
+        link.fail(&error::response(&error));
     }
     Ok(())
 }

@@ -3,25 +3,27 @@
 
 use super::reader::SessionReader;
 use crate::{
-    config::{Isolation, Mode},
-    isolation::{
-        lock_check::CheckError,
-        speculative::{AdvisoryLock, ReadStatement, Reader, SnapshotRule, child_writers, undecided_writers},
-    },
-    postgres::{
-        link::{End, Link, Stop},
-        reserve::{renew_snapshot, table_named, timeouts},
-        round_trip::{Place, side_query},
-        statement::{Execution, Param},
-        transaction::Transaction,
-    },
-    txn::ClientError,
-    wire::postgres::text_at,
+    link::{End, Link, Stop},
+    reserve::{renew_snapshot, table_named, timeouts},
+    round_trip::{Place, side_query},
+    statement::{Execution, Param},
+    transaction::Transaction,
 };
 use atone_protocol::{
     Xid,
     dependencies::{Decisions, NextStep},
     view::Moment,
+};
+use atone_proxy_base::{
+    config::{Isolation, Mode},
+    wire::postgres::text_at,
+};
+use atone_proxy_txn::{
+    ClientError,
+    isolation::{
+        lock_check::CheckError,
+        speculative::{AdvisoryLock, ReadStatement, Reader, SnapshotRule, child_writers, undecided_writers},
+    },
 };
 use atone_undo_log::condition::Conditions;
 use std::{collections::BTreeSet, time::Instant};

@@ -1,18 +1,16 @@
 //! Evaluates the conditions of a session's logged statements, by side queries in that session.
 
 use crate::{
-    isolation::{
-        matching::{Evaluator, Restricted},
-        speculative::{Reader, SnapshotRule, TableUses},
-    },
-    postgres::{
-        link::{Link, Stop},
-        reserve::table_named,
-        round_trip::{InSession, Place, side_query},
-        statement::{Execution, equated_value},
-        transaction::{Transaction, may_be_plain},
-    },
-    wire::postgres::text_at,
+    link::{Link, Stop},
+    reserve::table_named,
+    round_trip::{InSession, Place, side_query},
+    statement::{Execution, equated_value},
+    transaction::{Transaction, may_be_plain},
+};
+use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_txn::isolation::{
+    matching::{Evaluator, Restricted},
+    speculative::{Reader, SnapshotRule, TableUses},
 };
 use atone_undo_log::{
     condition::{Conditions, Equality},

@@ -5,15 +5,15 @@ use super::{
     reader::SessionReader,
 };
 use crate::{
-    config::Isolation,
+    link::{End, Link, Stop},
+    round_trip::{Place, send_statements},
+    statement::{Execution, Statement},
+    transaction::{BatchEnd, Transaction},
+};
+use atone_proxy_base::config::Isolation;
+use atone_proxy_txn::{
+    ClientError,
     isolation::speculative::{CommitCheck, Coverage, Failure, Unexamined},
-    postgres::{
-        link::{End, Link, Stop},
-        round_trip::{Place, send_statements},
-        statement::{Execution, Statement},
-        transaction::{BatchEnd, Transaction},
-    },
-    txn::ClientError,
 };
 use atone_undo_log::postgres::Class;
 

@@ -1,7 +1,7 @@
 //! Whether an UPDATE only adds to declared counters, so that it takes counter locks instead of exclusive ones.
 
 use super::execution::Execution;
-use crate::backend::{Backend, Entry};
+use atone_proxy_backend::{Backend, Entry};
 use atone_undo_log::{counter::sign_of, postgres::Argument};
 use std::cmp::Ordering;
 

@@ -4,7 +4,9 @@ use super::{
     plan::{Plans, Strings},
     text::{Statement, Syntax},
 };
-use crate::{backend::Entry, plan_cache::PlanMetrics, txn::HasShape};
+use atone_proxy_backend::Entry;
+use atone_proxy_base::plan_cache::PlanMetrics;
+use atone_proxy_txn::HasShape;
 use atone_undo_log::{
     counter::sign_of,
     postgres::{

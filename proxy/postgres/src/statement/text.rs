@@ -1,8 +1,8 @@
 //! One statement as the client has sent it: its text, its tag, its values and its plan.
 
 use super::plan::{Plan, Plans, Strings, names_followed_setting};
-use crate::wire::text::{may_carry_xid, mentions};
 use atone_protocol::activity::truncate;
+use atone_proxy_base::wire::text::{may_carry_xid, mentions};
 use atone_undo_log::{
     carrier::{self, Carried},
     postgres::{Class, Counted, Hidden, MarkerValue, Multibyte, Values, control_with_values, stream},

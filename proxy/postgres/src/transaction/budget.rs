@@ -1,7 +1,7 @@
 //! How often one statement may run again after a check has rejected its result.
 
-use crate::isolation::{read_committed::MAX_READS, skip_locked::SkipAttempts};
 use atone_protocol::LockKey;
+use atone_proxy_txn::isolation::{read_committed::MAX_READS, skip_locked::SkipAttempts};
 
 /// What the check of one run has decided. A check that fails the statement returns an error instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,9 +7,9 @@
 //! A global transaction reads the counts of all tables, since they prove that its capture is complete. A local write reads only
 //! those of the tables that its triggers and cascades can reach.
 
-use crate::postgres::catalog::FIRST_USER_OID;
-use crate::txn::RowVersions;
-use crate::wire::postgres::{Row, text_at};
+use crate::catalog::FIRST_USER_OID;
+use atone_proxy_base::wire::postgres::{Row, text_at};
+use atone_proxy_txn::RowVersions;
 use atone_undo_log::postgres::{Verb, Write};
 use std::collections::{BTreeMap, BTreeSet};
 

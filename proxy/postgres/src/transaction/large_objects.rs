@@ -4,7 +4,8 @@
 //! Drivers use large objects through FunctionCall messages, which show their effects. For SQL, the row counters of the catalogs do.
 
 use super::counters::UncapturedChange;
-use crate::txn::{ClientError, LargeObjectWrites};
+use crate::error;
+use atone_proxy_txn::{ClientError, LargeObjectWrites};
 
 /// The OIDs of `pg_largeobject`, which has the pages, of `pg_largeobject_metadata`, and of `pg_shdepend`, which has the owners.
 const PAGES: u32 = 2613;
@@ -101,5 +102,5 @@ pub fn note_counted(
 }
 
 pub fn refusal() -> ClientError {
-    ClientError::unprotected(CHANGES_EXISTING)
+    error::unprotected(CHANGES_EXISTING)
 }

@@ -4,7 +4,7 @@
 //! column's number for an assigned key column. The prepared transaction keeps these locks until its end, so every proxy sees them,
 //! also after a restart of the server.
 
-use crate::postgres::statement::Param;
+use crate::statement::Param;
 use atone_protocol::Xid;
 use atone_undo_log::postgres::Write;
 use atone_undo_log::postgres::{Class, Verb};

@@ -18,19 +18,19 @@ use super::{
     link::{End, FAILED, Link, ReplyAction, Rewind, RunResult},
     statement::{Scope, Statement},
 };
-use crate::postgres::statement::BlockRole;
-use crate::{
-    backend::Reach,
+use crate::{error, statement::BlockRole};
+use atone_protocol::{UndoMark, Xid};
+use atone_proxy_backend::Reach;
+use atone_proxy_base::net::Packets;
+use atone_proxy_txn::{
+    Binding, ClientError,
     isolation::{
         lock_check::{CheckError, LockCheck},
         read_set::Writers,
         reservations::Reservations,
     },
-    net::Packets,
     resource::Resource,
-    txn::{Binding, ClientError},
 };
-use atone_protocol::{UndoMark, Xid};
 pub use budget::{Budget, Verdict};
 pub use counters::{
     BASELINE, BASELINE_OF_SOME, BaselineRequest, COUNTS, COUNTS_OF_SOME, CountedTables, Counters, Counts,
@@ -127,7 +127,7 @@ impl Transaction {
         if let Some(xid) = self.binding.xid()
             && (writes || self.binding.open_branch.has_written || self.writes.may_have_changed_rows())
         {
-            self.binding.open_branch.open(xid, client, ClientError::fatal_response);
+            self.binding.open_branch.open(xid, client, error::fatal_response);
         }
     }
 

@@ -3,8 +3,8 @@
 //! The proxy cannot see those settings, so a session's [`NameContext`] stands for them: a hash of its startup parameters and of the
 //! statements that may have changed them. An entry is therefore only a prediction, which the user must confirm or treat as a hint.
 
-use crate::postgres::statement::first_word;
-use crate::wire::{postgres::startup::Startup, text::fields};
+use crate::statement::first_word;
+use atone_proxy_base::wire::{postgres::startup::Startup, text::fields};
 use quick_cache::sync::Cache;
 use std::{
     collections::BTreeMap,

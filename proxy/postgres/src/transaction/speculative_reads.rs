@@ -3,14 +3,16 @@
 //! A read is *running* from its Bind or Query until the ReadyForQuery of its batch. It then goes to the [`ReadLog`], which drops it
 //! unless its tables have had undecided rows meanwhile.
 
-use crate::{
+use crate::statement::{Execution, ISOLATION, Statement};
+use atone_protocol::{Xid, activity::truncate, client::DatabaseView};
+use atone_proxy_base::{
     config::Isolation,
-    isolation::speculative::{Coverage, ReadLog, ReadStatement, StartedRead},
-    postgres::statement::{Execution, ISOLATION, Statement},
-    txn::{ClientError, HasShape},
     wire::{postgres::Bind, text::mentions},
 };
-use atone_protocol::{Xid, activity::truncate, client::DatabaseView};
+use atone_proxy_txn::{
+    ClientError, HasShape,
+    isolation::speculative::{Coverage, ReadLog, ReadStatement, StartedRead},
+};
 use std::{ops::Range, sync::Arc};
 
 /// The buffer for the Bind messages of running reads is freed if it has grown beyond this.

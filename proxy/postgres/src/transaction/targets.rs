@@ -4,15 +4,13 @@ use super::{
     name_cache::{NameCache, NameContext, Resolution},
     versions::Versions,
 };
-use crate::postgres::{
+use crate::{
     catalog::backend_of,
     link::{Link, Rewind},
     statement::{Execution, Statement},
 };
-use crate::{
-    resource::Resource,
-    wire::{postgres::startup::Startup, text::mentions},
-};
+use atone_proxy_base::wire::{postgres::startup::Startup, text::mentions};
+use atone_proxy_txn::resource::Resource;
 use quick_cache::unsync::Cache;
 use std::{
     sync::Arc,
@@ -42,7 +40,7 @@ macro_rules! plain {
          WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND t.typsend = 0)"
     };
 }
-pub(in crate::postgres) use plain;
+pub(crate) use plain;
 
 /// What a name resolves to.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 //! The relay forwards messages ahead of their replies. So each write is stored with the number of ReadyForQuery messages that still
 //! belong to earlier statements.
 
-use crate::isolation::enlistment::Unchecked;
+use atone_proxy_txn::isolation::enlistment::Unchecked;
 
 #[derive(Default)]
 pub struct UncheckedWrites {

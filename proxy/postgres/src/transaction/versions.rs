@@ -3,7 +3,7 @@
 //! A stamp is the start time of the transaction in which the server analysed the statement. So two analyses in one transaction give
 //! the same stamp, although the table may have changed between them. A version is therefore kept only if it was read after the last.
 
-use crate::backend::Version;
+use atone_proxy_backend::Version;
 use quick_cache::unsync::Cache;
 
 const CAPACITY: usize = 1000;

@@ -1,15 +1,15 @@
 //! What the open local transaction has written, as far as the proxy knows.
 
 use super::{counters::Counters, marks::Marks};
-use crate::postgres::statement::Execution;
-use crate::{
-    backend::Entry,
-    ids,
+use crate::statement::Execution;
+use atone_protocol::{BranchId, UndoMark};
+use atone_proxy_backend::Entry;
+use atone_proxy_base::ids;
+use atone_proxy_txn::{
+    Branch, ClientError, LargeObjectWrites,
     isolation::{locks::Locks, missed_rows::MissCheck},
     resource::Resource,
-    txn::{Branch, ClientError, LargeObjectWrites},
 };
-use atone_protocol::{BranchId, UndoMark};
 use atone_undo_log::postgres::{Class, ProposedRows, likely_rows::MentionedValues};
 use std::sync::Arc;
 

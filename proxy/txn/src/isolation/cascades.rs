@@ -5,8 +5,8 @@
 //! transactions have undecided rows.
 
 use super::undecided::UndecidedRows;
-use crate::backend::{Entry, Reference};
 use atone_protocol::Xid;
+use atone_proxy_backend::{Entry, Reference};
 use atone_undo_log::table::Intent;
 use std::sync::Arc;
 

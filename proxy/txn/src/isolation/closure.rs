@@ -4,8 +4,8 @@
 //! first statement on such a table. When it ends, they read their catalogs again. Like any reservation it is advice: it makes
 //! nobody fail, and only a fence or a lock check decides.
 
-use crate::tasks;
 use atone_protocol::{CallError, Client, LockKey, reservations::Reserve};
+use atone_proxy_base::tasks;
 use std::time::Duration;
 use tokio::{sync::watch, time::Instant};
 

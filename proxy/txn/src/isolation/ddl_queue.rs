@@ -9,12 +9,9 @@ use super::{
     locks::Locks,
     reservations::Reservations,
 };
-use crate::{
-    activity::Activity,
-    backend::{Backend, Reach},
-    wire::text::places,
-};
-use atone_protocol::{CallError, FENCE, LockKey, Refusal, TxStatus, Xid, client::ClosedTables};
+use atone_protocol::{CallError, FENCE, LockKey, Refusal, TxStatus, Xid, client::ClosedTables, dyn_future};
+use atone_proxy_backend::{Backend, Reach};
+use atone_proxy_base::{activity::Activity, wire::text::places};
 use quick_cache::sync::Cache;
 use std::{
     collections::BTreeSet,
@@ -49,12 +46,14 @@ impl QueuedDdl {
     }
 
     /// Waits until the holders of its tables have committed or been undone.
+    #[dyn_future]
     pub async fn drain(&self, wait: Duration) -> Result<(), CallError> {
         self.closure.drain(tables_of(&self.site.reach), Users::All, wait).await
     }
 
     /// Waits for the local transactions that it would wait for in the database. There it would also hold up
     /// the reads that their commits need, and further branches of their global transactions.
+    #[dyn_future]
     pub async fn await_open_transactions(&self, wait: Duration) {
         let tables = tables_of(&self.site.reach).chain(self.children.iter().map(String::as_str));
         if let Err(error) = self.closure.drain(tables, Users::Open, wait).await {
@@ -123,11 +122,13 @@ impl QueuedDdl {
     }
 
     /// Lifts its fence, and then opens the tables.
+    #[dyn_future]
     pub async fn end(mut self) {
         self.reopen().await;
     }
 
     /// Does that before the transaction of the DDL ends.
+    #[dyn_future]
     pub async fn reopen(&mut self) {
         if let Some(fence) = self.fence.take() {
             fence.lift().await;
@@ -137,6 +138,7 @@ impl QueuedDdl {
 }
 
 /// Raises the fence of a statement that commits by itself. It queues like DDL only if its tables are in use.
+#[dyn_future]
 pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) -> Result<Fence, CallError> {
     let begun = Instant::now();
     let refusal = match site.try_raise(wait).await {

@@ -14,8 +14,10 @@
 
 use super::cancels::Cancels;
 use super::interrupt::{InterruptGate, InterruptOutcome};
-use crate::backend::{Backend, BackendError, RETRY_PAUSE};
-use atone_protocol::{Bound, Client, DeadlockRequest, DeadlockRequests, Interrupt, RowLockWait, Xid};
+use atone_protocol::{
+    Bound, Client, DeadlockRequest, DeadlockRequests, Interrupt, RowLockWait, Xid, dyn_future,
+};
+use atone_proxy_backend::{Backend, BackendError, RETRY_PAUSE};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -211,6 +213,7 @@ impl DeadlockMonitor {
     }
 
     /// Runs forever. The database is queried only while some statement runs long.
+    #[dyn_future]
     pub async fn watch(self: Arc<Self>, backend: Arc<Backend>) {
         let mut before = BTreeSet::new();
         let mut pause = Duration::ZERO;
@@ -348,6 +351,7 @@ impl DeadlockMonitor {
 pub type MonitoredDatabases = BTreeMap<String, (Arc<DeadlockMonitor>, Arc<Backend>)>;
 
 /// Handles the coordinator's deadlock requests until the connection ends.
+#[dyn_future]
 pub async fn serve_requests(
     requests: &mut DeadlockRequests,
     databases: &watch::Receiver<MonitoredDatabases>,
@@ -377,7 +381,7 @@ pub async fn serve_requests(
                     && interruptions.len() < MAX_INTERRUPTS
                 {
                     let interrupt = async move { statements.interrupt_if_waiting(reported, &backend).await };
-                    interruptions.spawn(crate::tasks::contain("deadlock interrupt", interrupt));
+                    interruptions.spawn(atone_proxy_base::tasks::contain("deadlock interrupt", interrupt));
                 }
             }
         }

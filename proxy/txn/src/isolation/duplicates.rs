@@ -9,8 +9,8 @@ use super::{
     locks::Locks,
     undecided::{Images, UndecidedRows},
 };
-use crate::backend::Entry;
 use atone_protocol::{EXISTENCE, LockKey, Xid, undecided::Scope};
+use atone_proxy_backend::Entry;
 use atone_undo_log::table::{ColumnKind, Derived, Key, Storage, Table};
 use std::{collections::BTreeSet, sync::Arc};
 

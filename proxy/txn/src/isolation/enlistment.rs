@@ -1,11 +1,11 @@
 //! The proxy's lease on a database's enlisted tables. While it lasts, a local write that reaches none of them needs no
 //! lock check, and is relayed. Without it, every write is checked.
 
-use crate::backend::{BackendError, Neighborhood, Reach};
 use atone_protocol::{
     Client,
     enlistment::{LEASE, Lease, LeaseRequest, RETIRE_AFTER, enlisted_name},
 };
+use atone_proxy_backend::{BackendError, Neighborhood, Reach};
 use futures_util::future::join_all;
 use quick_cache::sync::Cache;
 use std::{

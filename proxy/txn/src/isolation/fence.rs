@@ -12,11 +12,9 @@ use super::{
     interrupt::{Interrupt, InterruptGate},
     lock_check::{LockRequest, read_only},
 };
-use crate::{
-    backend::{Backend, Reach, Tables},
-    ids, tasks,
-};
-use atone_protocol::{BranchId, CallError, Client, FENCE, LockKey, Register, TxStatus, Xid};
+use atone_protocol::{BranchId, CallError, Client, FENCE, LockKey, Register, TxStatus, Xid, dyn_future};
+use atone_proxy_backend::{Backend, Reach, Tables};
+use atone_proxy_base::{ids, tasks};
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::timeout};
 
@@ -60,6 +58,7 @@ pub(super) type Holder = (Xid, BranchId);
 
 impl Fence {
     /// Lifts the fence and waits until that has taken effect.
+    #[dyn_future]
     pub async fn lift(self) {
         drop(self.lift);
         let _ = self.lifted.await;

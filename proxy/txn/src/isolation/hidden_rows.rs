@@ -7,12 +7,12 @@ use super::{
     matching::{Evaluator, Match, Restricted},
     undecided::{Images, UndecidedRows},
 };
-use crate::backend::Entry;
 use atone_protocol::{
     BranchId, CallError, LockKey, UndoMark, Xid,
     planted::{Bug, planted},
     undecided::{Scope, TableColumns, Undecided, UndecidedBranch},
 };
+use atone_proxy_backend::Entry;
 use atone_undo_log::{
     condition::{Conditions, Restriction},
     record::UndoRecord,

@@ -8,10 +8,6 @@ use super::{
     read_set::Writers,
     undecided::UndecidedRows,
 };
-use crate::{
-    backend::{Backend, Reach, Tables},
-    net::Packets,
-};
 use atone_protocol::{
     CallError, Check, CheckRead, Client, LockKey, Refusal, UndoMark, Xid,
     dependencies::{AwaitDecisions, Decisions, NextStep},
@@ -19,6 +15,8 @@ use atone_protocol::{
     undecided::{MAX_LISTED_KEYS, Scope, UndecidedBranch},
     view::{Database, ReadState},
 };
+use atone_proxy_backend::{Backend, Reach, Tables};
+use atone_proxy_base::net::Packets;
 use atone_undo_log::table::Captured;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,8 @@
 //! Global lock keys, and sets of them.
 
 use super::key_set::KeySet;
-use crate::backend::DeclaredCounters;
 use atone_protocol::{EXISTENCE, LockKey};
+use atone_proxy_backend::DeclaredCounters;
 use atone_undo_log::table::{ANY_VALUE, Canonical, Captured, GivenKeys, Intent, References};
 use std::collections::BTreeSet;
 

@@ -3,8 +3,8 @@
 //! Most conditions equate a column with a constant. The proxy tests that itself, so the database sees only the few images that pass.
 
 use super::locks::lock_key;
-use crate::backend::Entry;
 use atone_protocol::LockKey;
+use atone_proxy_backend::Entry;
 use atone_undo_log::{
     condition::{Equality, Restriction},
     mysql::capture::key_of_numbers,

@@ -7,8 +7,8 @@ use super::{
     matching::{Evaluator, Match, Restricted},
     undecided::{Images, UndecidedRows},
 };
-use crate::backend::{Entry, Reach};
 use atone_protocol::{UndoMark, Xid, undecided::Scope};
+use atone_proxy_backend::{Entry, Reach};
 use atone_undo_log::{
     condition::{Restriction, TableUse},
     record::UndoRecord,

@@ -9,13 +9,13 @@ use super::{
     deadlock::DeadlockMonitor,
     locks::Locks,
 };
-use crate::backend::{Backend, DeclaredCounters};
 use atone_protocol::{
     CallError, Client, LockKey, Refusal, Xid,
     client::{Call, DatabaseView, Reserving},
-    failpoint,
+    dyn_future, failpoint,
     reservations::{MAX_WAIT, Reserve, Ticket},
 };
+use atone_proxy_backend::{Backend, DeclaredCounters};
 use futures_util::future::BoxFuture;
 use std::{
     collections::BTreeSet,
@@ -235,6 +235,7 @@ impl Reservations {
 
     /// For a local write with too many keys to reserve, such as a backfill. It would meet undecided rows while it has their row locks,
     /// and fail if one is undone. So the tables' holders get time to finish, and new ones wait briefly for the statement.
+    #[dyn_future]
     pub async fn close_tables(&mut self, tables: BTreeSet<&str>) {
         let closure = Closure::new(&self.coordinator, &self.resource, self.session, tables.iter().copied());
         if let Err(error) = closure.drain(tables, Users::All, OPTIONAL_WAIT).await {

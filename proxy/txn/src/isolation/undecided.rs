@@ -4,15 +4,15 @@
 //! by their before images. The set is small, so statements can look at it and need not wait for whole tables. The
 //! proxy's view of the global locks lists the branches, and their undo records have the images.
 
-use crate::{
-    backend::{Backend, BackendError, Entry, Stored},
-    phase_two::{Signer, SigningKey},
-};
 use atone_protocol::{
     BranchId, CallError, Client, LockKey, UndoMark, Xid,
     client::DatabaseView,
     undecided::{ListUndecided, Scope, Undecided, UndecidedBranch},
     view::Database,
+};
+use atone_proxy_backend::{
+    Backend, BackendError, Entry, Stored,
+    phase_two::{Signer, SigningKey},
 };
 use atone_undo_log::record::UndoRecord;
 use atone_undo_log::table::Datum;
@@ -174,7 +174,7 @@ impl UndecidedRows {
     /// Whether the database itself shows that none of these tables can have a global lock. `None` stands for all tables.
     pub async fn are_unenlisted(&self, tables: Option<&[String]>) -> bool {
         // If the list cannot be read, any table may be in it.
-        let Ok(enlisted) = Box::pin(self.backend.enlisted_tables()).await else { return false };
+        let Ok(enlisted) = self.backend.enlisted_tables().await else { return false };
         tables.map_or(enlisted.is_empty(), |tables| !tables.iter().any(|table| enlisted.contains(table)))
     }
 

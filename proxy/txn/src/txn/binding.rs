@@ -3,14 +3,10 @@
 use super::reusable_timer::ReusableTimer;
 use super::{ClientError, Retry, WriteLog, open_branch::OpenBranch, tag::Tag};
 use super::{WrittenRows, prepared_writes::PreparedWrites};
-use crate::{
-    activity::{Activity, Phase},
-    backend::{Lane, MAX_SIGNALLED},
-    isolation::deadlock,
-    phase_two::Subscription,
-    resource::Resource,
-};
+use crate::{isolation::deadlock, resource::Resource};
 use atone_protocol::{TxStatus, Xid, open_branches::BranchEnd};
+use atone_proxy_backend::{Lane, MAX_SIGNALLED, phase_two::Subscription};
+use atone_proxy_base::activity::{Activity, Phase};
 use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,

@@ -1,11 +1,9 @@
 //! The write set of a local transaction: its changes in order, and its savepoints.
 
 use super::locked_images::LockedImages;
-use crate::{
-    backend::{Entry, Version},
-    isolation::lock_check::LockRequest,
-};
+use crate::isolation::lock_check::LockRequest;
 use atone_protocol::BranchId;
+use atone_proxy_backend::{Entry, Version};
 use atone_undo_log::table::{Canonical, Captured, Datum, Table};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},

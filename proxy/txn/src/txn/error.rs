@@ -5,11 +5,9 @@
 use super::CommitError;
 use crate::isolation::missed_rows::MissError;
 use crate::isolation::speculative;
-use crate::{
-    backend::BackendError,
-    isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT},
-};
+use crate::isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT};
 use atone_protocol::{CallError, LockKey, Refusal, TxStatus, Xid};
+use atone_proxy_backend::BackendError;
 use atone_undo_log::Unsupported;
 
 /// What went wrong. The kind decides the error code, and so whether a driver retries.

@@ -125,7 +125,7 @@ impl Locks {
 }
 
 /// Whether the undo relies on the server's checks at each step.
-fn checked_by_step(entry: &crate::backend::Entry) -> bool {
+fn checked_by_step(entry: &atone_proxy_backend::Entry) -> bool {
     entry.suppressible_foreign_keys.is_none() || entry.postgres.layout.is_none()
 }
 
@@ -140,9 +140,9 @@ fn key_of(row: &Captured) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend;
     use crate::isolation::key_set::KeySet;
     use atone_protocol::{BranchId, EXISTENCE};
+    use atone_proxy_backend as backend;
     use atone_undo_log::table::Row;
     use atone_undo_log::table::{Canonical, References};
     use std::sync::Arc;

@@ -4,7 +4,6 @@ use super::{
     ClientError, ErrorKind,
     control::{ControlError, ControlSession},
 };
-use crate::{backend::Lane, ids};
 use atone_protocol::{
     CallError, Refusal, Xid,
     planted::{Bug, planted},
@@ -13,6 +12,8 @@ use atone_protocol::{
         reversed_token,
     },
 };
+use atone_proxy_backend::Lane;
+use atone_proxy_base::ids;
 use std::time::Duration;
 
 /// The longest delay of a message: 365 days.

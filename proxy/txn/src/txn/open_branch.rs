@@ -4,12 +4,13 @@
 //! a commit that the client requests next must not find the branch open.
 
 use super::{ClientError, CommitError, CommitOutcome, ErrorKind, WriteLog};
-use crate::{ids, net::Packets, resource::Resource, tasks};
+use crate::resource::Resource;
 use atone_protocol::{
     Client, Xid,
     client::Call,
     open_branches::{self, BranchEnd},
 };
+use atone_proxy_base::{ids, net::Packets, tasks};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 

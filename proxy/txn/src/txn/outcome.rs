@@ -1,8 +1,8 @@
 //! Maps a commit error to its `outcome` metric label.
 
 use super::phase_one::CommitError;
-use crate::metrics::database::BranchOutcome;
 use atone_protocol::{CallError, Refusal, TxStatus};
+use atone_proxy_base::metrics::database::BranchOutcome;
 
 impl From<&CommitError> for BranchOutcome {
     fn from(error: &CommitError) -> Self {

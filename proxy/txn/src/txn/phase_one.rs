@@ -5,21 +5,19 @@
 
 use super::{AfterImages, WriteLog, branch::Branch, undo_record::record};
 use crate::isolation::undecided::UndecidedRows;
-use crate::{
-    activity::Activity,
-    backend::{Backend, BackendError, XaName},
-    config::WriteRules,
-    isolation::{
-        lock_check::{CheckError, LockRequest},
-        locks::Locks,
-    },
-    metrics::database::BranchOutcome,
-    phase_two::{Probe, Signer, SigningKey, resolve, xa},
+use crate::isolation::{
+    lock_check::{CheckError, LockRequest},
+    locks::Locks,
 };
 use atone_protocol::{
     BranchId, CallError, Client, Refusal, Register, TxStatus, UndoKey, Xid, failpoint,
     undecided::{BranchChanges, TableColumns},
 };
+use atone_proxy_backend::{
+    Backend, BackendError, XaName,
+    phase_two::{Probe, Signer, SigningKey, resolve, xa},
+};
+use atone_proxy_base::{activity::Activity, config::WriteRules, metrics::database::BranchOutcome};
 use atone_undo_log::{record::UndoRecord, table::Row};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -217,7 +215,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             return Box::pin(self.prepare_xa(branch, true)).await;
         }
         let id = branch.id;
-        let key = crate::ids::undo_key();
+        let key = atone_proxy_base::ids::undo_key();
         let mut registered = false;
         let mut locks = Locks::default();
         match self.prepare(&mut branch, key, &mut registered, &mut locks).await {
@@ -478,7 +476,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
                         }
                         Ok(_) => {}
                         Err(_) => {
-                            tokio::time::sleep(crate::backend::RETRY_PAUSE).await;
+                            tokio::time::sleep(atone_proxy_backend::RETRY_PAUSE).await;
                             continue;
                         }
                     }
@@ -490,7 +488,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
                 }
                 Ok(Err(error)) => {
                     tracing::debug!(%xid, branch = %id, %error, "the branch is still in doubt");
-                    tokio::time::sleep(crate::backend::RETRY_PAUSE).await;
+                    tokio::time::sleep(atone_proxy_backend::RETRY_PAUSE).await;
                 }
                 Err(_) => break,
             }

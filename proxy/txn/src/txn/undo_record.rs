@@ -5,7 +5,7 @@ use super::{
     branch::{Branch, Change},
     phase_one::CommitError,
 };
-use crate::backend::DeclaredCounters;
+use atone_proxy_backend::DeclaredCounters;
 use atone_undo_log::{
     record::{Change as Undo, CounterTable, RowEntry, Shape, UndoRecord},
     table::{Canonical, Captured, Datum, Row, Table},

@@ -3,8 +3,9 @@
 //! An installer fills tables before any global transaction has used them. Those writes have lost no tag, and must not
 //! appear later, when the tables are in use.
 
-use crate::{activity::Activity, resource::Resource, tasks, write_counts::Counted};
+use crate::resource::Resource;
 use atone_protocol::enlistment::enlisted_name;
+use atone_proxy_base::{activity::Activity, tasks, write_counts::Counted};
 use atone_undo_log::shape::Shape;
 use std::sync::Arc;
 

@@ -5,13 +5,14 @@
 //! commit withdraws them again.
 
 use super::{ClientError, ErrorKind, counter_updates::COUNTER_MARK, untagged::count_untagged};
-use crate::{activity::Activity, net::WriteHook, resource::Resource, tasks, write_counts::Counted};
+use crate::resource::Resource;
 use atone_protocol::{
     BranchId, LockKey, Xid,
     activity::truncate,
     enlistment::enlisted_name,
     failed_writes::{Cause, FailedWrite, MAX_WRITES, WriteId, WritesCommitted, WritesFailed},
 };
+use atone_proxy_base::{activity::Activity, net::WriteHook, tasks, write_counts::Counted};
 use atone_undo_log::shape::Shape;
 use futures_util::future::BoxFuture;
 use std::{

@@ -6,11 +6,9 @@
 use super::{
     Branch, ClientError, CommitError, CommitOutcome, ErrorKind, Local, PhaseOne, UndoRows, phase_one::refused,
 };
-use crate::{
-    backend::{Backend, Blocker},
-    isolation::{interrupt::InterruptGate, lock_check::LockRequest, locks::Locks},
-};
+use crate::isolation::{interrupt::InterruptGate, lock_check::LockRequest, locks::Locks};
 use atone_protocol::{Xid, failpoint, targets::TargetRequest};
+use atone_proxy_backend::{Backend, Blocker};
 use std::{
     sync::{Arc, OnceLock},
     time::{Duration, Instant},

@@ -3,6 +3,7 @@
 use super::connection::{endpoint, hello};
 use super::embedded::{Embedded, Hello};
 use super::{ClientOptions, LogPosition};
+use crate::dyn_future;
 use crate::tls::{self, Tls};
 use crate::wire::coordinator_client::CoordinatorClient;
 use crate::{BLOCKED, LEADER, LOG, wire};
@@ -28,6 +29,7 @@ pub struct Probed {
 }
 
 /// Sends a hello without databases and disconnects. The error says why a proxy would be refused.
+#[dyn_future]
 pub async fn probe(address: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Result<Probed, String> {
     let hello = hello("atone doctor", Vec::new(), tenant);
     send_hello(address, tls, hello).await.map_err(|unfit| match unfit {
@@ -37,6 +39,7 @@ pub async fn probe(address: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Result
 
 /// Checks whether the leader would accept a proxy with these databases, and returns its log position. Returns
 /// `Ok(None)` if no leader answers.
+#[dyn_future]
 pub async fn accepts(
     options: &ClientOptions,
     embedded: Option<&Embedded>,

@@ -7,6 +7,7 @@
 
 use super::message::PeerRequest;
 use super::node::{Metrics, Node, has_others};
+use atone_protocol::dyn_future;
 use openraft::ServerState;
 use openraft::raft::{VoteRequest, VoteResponse};
 use std::ops::RangeInclusive;
@@ -80,6 +81,7 @@ enum Observation {
 
 impl Node {
     /// Starts an election whenever one is due, forever. `rng` returns uniform random numbers.
+    #[dyn_future]
     pub async fn run_election_timer(&self, rng: &(dyn Fn() -> u64 + Send + Sync)) {
         let random = |range: RangeInclusive<u64>| range.start() + rng() % (range.end() - range.start() + 1);
         let (mut silent, mut due, mut lost, mut has_longer_log) = (0, random(ELECTION_TIMEOUT), 0, false);

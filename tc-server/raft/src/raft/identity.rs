@@ -16,7 +16,7 @@ pub struct ClusterId(u64);
 
 impl ClusterId {
     /// The id for a new cluster.
-    pub(crate) fn random() -> Self {
+    pub fn random() -> Self {
         Self(rand::random())
     }
 }

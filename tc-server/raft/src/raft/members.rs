@@ -8,6 +8,7 @@ use super::message::{Description, PeerMessage, PeerReply, PeerRequest};
 use super::node::{Metrics, Node, has_others, leadership_lost};
 use super::peers::PeerError;
 use crate::state::{Entry, Reply};
+use atone_protocol::dyn_future;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers};
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,6 +131,7 @@ impl Node {
     }
 
     /// Asks the node at this address to describe itself.
+    #[dyn_future]
     pub async fn describe(&self, address: &str) -> Result<Description, PeerError> {
         match self.ask(address, 0, PeerRequest::Describe).await? {
             PeerReply::Node(description) => Ok(description),
@@ -138,6 +140,7 @@ impl Node {
     }
 
     /// Passes a request to the HTTP API on to the node with this id and address.
+    #[dyn_future]
     pub async fn forward(
         &self,
         (to, address): (u64, &str),
@@ -158,6 +161,7 @@ impl Node {
     }
 
     /// Sends an encoded request that concerns Seata's clients to the node with this id and address.
+    #[dyn_future]
     pub async fn ask_seata(
         &self,
         (to, address): (u64, &str),
@@ -187,6 +191,7 @@ impl Node {
     ///
     /// With other voters, the address it was added by is more reliable than its listen address. That is
     /// replaced only if `advertised` is set.
+    #[dyn_future]
     pub async fn repair_membership(&self, address: &str, advertised: bool) -> Result<(), ChangeError> {
         let me = self.identity.node;
         let knows = advertised || !has_others(&self.metrics().borrow());
@@ -202,6 +207,7 @@ impl Node {
     }
 
     /// Adds the node at `address` and returns its id.
+    #[dyn_future]
     pub async fn add(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
         let there = self.describe(address).await?;
         let release = env!("CARGO_PKG_VERSION");
@@ -275,6 +281,7 @@ impl Node {
     }
 
     /// Removes a node, and notifies it if it is reachable.
+    #[dyn_future]
     pub async fn remove(&self, node: u64) -> Result<(), ChangeError> {
         let gone = self.member(node).ok_or(ChangeError::Unknown(node))?;
         let one = BTreeSet::from([node]);
@@ -325,6 +332,7 @@ impl Node {
 
     /// Transfers leadership to another voter. openraft 0.9 has no such operation, so proposals and heartbeats
     /// stop until the followers' leases expire and they can vote for the successor.
+    #[dyn_future]
     pub async fn transfer_leadership(&self, to: u64) -> Result<(), ChangeError> {
         let successor = self.member(to).filter(|member| member.role == Role::Voter);
         let successor = successor.ok_or(ChangeError::Unknown(to))?;

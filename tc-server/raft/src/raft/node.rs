@@ -19,6 +19,8 @@ use super::startup::LoadedNode;
 use super::writer::Writer;
 use crate::metrics::NodeMetrics;
 use crate::state::{Effects, State};
+use atone_protocol::dyn_future;
+use futures_util::{FutureExt, future::BoxFuture};
 use openraft::error::{InitializeError, RaftError};
 use openraft::metrics::RaftMetrics;
 use openraft::{BasicNode, Raft, ServerState, SnapshotPolicy};
@@ -81,7 +83,7 @@ pub struct Node {
     /// The applied state.
     pub state: Arc<RwLock<State>>,
     /// This node's Prometheus metrics.
-    pub(crate) metrics: Arc<NodeMetrics>,
+    pub metrics: Arc<NodeMetrics>,
     pub(super) identity: Identity,
     pub(super) raft: Raft<TypeConfig>,
     pub(super) peers: Arc<Peers>,
@@ -127,12 +129,13 @@ fn config() -> openraft::Config {
 impl Node {
     /// Starts a node on the data loaded from `directory`. The caller must run the returned future, which is
     /// the batcher. `absorb` receives the effects of applied entries.
+    #[dyn_future]
     pub async fn start(
         mut loaded: LoadedNode,
         directory: &Directory,
         options: Options,
         absorb: Box<dyn Fn(Effects) + Send + Sync>,
-    ) -> Result<(Self, impl Future<Output = ()> + Send + 'static), NodeError> {
+    ) -> Result<(Self, BoxFuture<'static, ()>), NodeError> {
         let Options { identity, snapshot_after, environment } = options;
         let (clock, peers) = (Arc::clone(&environment.clock), Arc::clone(&environment.peers));
         let path = directory.path().to_owned();
@@ -176,10 +179,11 @@ impl Node {
             read_barrier: ReadBarrier::default(),
             snapshot_after,
         };
-        Ok((node, batcher.run()))
+        Ok((node, batcher.run().boxed()))
     }
 
     /// Bootstraps a single-node cluster, if the log is empty.
+    #[dyn_future]
     pub async fn found(&self, address: &str) -> Result<(), NodeError> {
         let begun = self.raft.is_initialized().await.map_err(|error| NodeError::Raft(error.to_string()))?;
         if begun {
@@ -248,6 +252,7 @@ impl Node {
     /// A linearizable read is not enough. A restarted single node continues in its old term, where openraft
     /// waits only for the term's first entry and the snapshot. Entries applied later would never reach the
     /// leader's memory, so a rollback among them would never resume.
+    #[dyn_future]
     pub async fn elected(&self) -> u64 {
         let mut metrics = self.raft.metrics();
         loop {
@@ -277,6 +282,7 @@ impl Node {
 
     /// Waits until this node is no longer the leader of this term, has lost the majority, or is stuck on its
     /// disk. In the last case Raft's metrics stop changing.
+    #[dyn_future]
     pub async fn deposed(&self, term: u64) {
         let mut metrics = self.raft.metrics();
         let mut no_quorum_since = None;
@@ -319,6 +325,7 @@ impl Node {
     }
 
     /// Handles a Raft request from another node.
+    #[dyn_future]
     pub async fn answer(&self, request: PeerRequest) -> PeerReply {
         self.observe_request(&request);
         match request {
@@ -343,6 +350,7 @@ impl Node {
     }
 
     /// Waits for a fatal error and returns it.
+    #[dyn_future]
     pub async fn failed(&self) -> String {
         // This channel closes when Raft stops. Unlike the full metrics, it does not change with each write.
         let _ = self.raft.server_metrics().wait_for(|_| false).await;
@@ -355,6 +363,7 @@ impl Node {
 
     /// Takes a snapshot when the log has grown enough, and purges the entries it covers. A large state is not
     /// written again until the log has grown by half of its size.
+    #[dyn_future]
     pub async fn compact(&self) {
         let due = self.snapshot_after.max(snapshot::size(&self.log.directory) / 2);
         // Right after a restart, a snapshot would not cover the entries still being applied.
@@ -381,6 +390,7 @@ impl Node {
     }
 
     /// Stops Raft; returns when the log's last write is durable.
+    #[dyn_future]
     pub async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!("Raft did not stop cleanly: {error}");

@@ -10,6 +10,7 @@ use super::peers::Peers;
 use super::recover::Recovered;
 use super::segments::Segments;
 use super::snapshot::{self, Image};
+use atone_protocol::dyn_future;
 use openraft::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -82,6 +83,7 @@ impl LoadedNode {
 
     /// Waits until enough peers for a majority confirm that this node has every entry it acknowledged. A
     /// report from the leader is also enough, because all the old peers may have been replaced.
+    #[dyn_future]
     pub async fn admitted(
         &self,
         me: Identity,

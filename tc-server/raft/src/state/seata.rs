@@ -72,7 +72,8 @@ pub enum SeataReport {
 }
 
 impl Branch {
-    pub(crate) fn seata(&self) -> Option<&SeataBranch> {
+    /// What a client of Seata has registered, if this is its branch.
+    pub fn seata(&self) -> Option<&SeataBranch> {
         if let Kind::Seata(branch) = &self.kind { Some(branch) } else { None }
     }
 }

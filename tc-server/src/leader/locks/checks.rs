@@ -9,8 +9,8 @@ use super::{
     wait::{Held, LockRequest, Wakeup, conflict},
     waiters::MAX_WAITERS,
 };
-use crate::state::Lock;
 use atone_protocol::{LockKey, Refusal, TxStatus, Xid};
+use atone_tc_server_raft::state::Lock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -10,9 +10,9 @@
 
 use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle};
 use crate::leader::proxies::SessionId;
-use crate::state::Lock;
 use atone_protocol::reservations::Ticket;
 use atone_protocol::{FENCE, LockKey, Refusal, TxStatus, Xid};
+use atone_tc_server_raft::state::Lock;
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Types shared by all kinds of waiters: what is waited for, who waits, and how a waiter is woken or failed.
 
-use crate::state::Lock;
 use atone_protocol::{Refusal, TxStatus, Xid};
+use atone_tc_server_raft::state::Lock;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

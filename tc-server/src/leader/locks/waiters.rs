@@ -8,8 +8,8 @@ use super::{
     reservations::Reservations,
     wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle},
 };
-use crate::state::Lock;
 use atone_protocol::{LockKey, Refusal, TxStatus, Xid};
+use atone_tc_server_raft::state::Lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

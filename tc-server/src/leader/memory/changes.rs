@@ -1,7 +1,7 @@
 //! Which columns each branch has changed. A branch without a report, as after a failover, counts as having changed everything.
 
-use crate::state::{Decision, Transaction};
 use atone_protocol::{BranchId, Xid, undecided::TableColumns};
+use atone_tc_server_raft::state::{Decision, Transaction};
 use std::collections::{BTreeMap, VecDeque};
 
 /// How many branches of decided transactions keep their reports.

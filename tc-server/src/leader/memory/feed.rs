@@ -6,10 +6,10 @@
 use super::changes::Changes;
 use crate::leader::locks::reservations::{Reservation, Reservations};
 use crate::leader::proxies::{Proxies, SessionId};
-use crate::state::{Branch, Decision, Key, Keys, State, Transaction};
 use atone_protocol::feed::{self, Change, Event, EventKind, Outcome, Position, Sink, Subscription};
 use atone_protocol::undecided::{TableColumns, UndecidedBranch};
 use atone_protocol::{BranchId, LockKey, TxStatus, Xid};
+use atone_tc_server_raft::state::{Branch, Decision, Key, Keys, State, Transaction};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;

@@ -3,8 +3,8 @@
 //! The set of tasks follows from the state alone ([`wanted`]). This table only tracks their progress.
 
 use crate::leader::proxies::{SessionId, TaskTarget};
-use crate::state::{BranchStatus, Decision, Kind, Transaction};
 use atone_protocol::{BranchId, TaskId, TaskKind, Xid};
+use atone_tc_server_raft::state::{BranchStatus, Decision, Kind, Transaction};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,12 +64,15 @@ pub(in crate::leader) fn wanted(
     committing: bool,
     is_committed: impl Fn(BranchId, &str) -> bool,
 ) -> BTreeMap<BranchId, (TaskKind, TaskTarget)> {
-    let target = |b: &crate::state::Branch| TaskTarget::of(tx, b);
-    let task = |kind: TaskKind| move |(id, b): (BranchId, &crate::state::Branch)| (id, (kind, target(b)));
+    let target = |b: &atone_tc_server_raft::state::Branch| TaskTarget::of(tx, b);
+    let task = |kind: TaskKind| {
+        move |(id, b): (BranchId, &atone_tc_server_raft::state::Branch)| (id, (kind, target(b)))
+    };
     let of = |kind: Kind| tx.registered().filter(move |(_, b)| b.kind == kind);
     // A prepared branch may hold the row locks that an undo needs, or the rows of messages.
-    let after_xa =
-        |(_, b): &(BranchId, &crate::state::Branch)| of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource);
+    let after_xa = |(_, b): &(BranchId, &atone_tc_server_raft::state::Branch)| {
+        of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource)
+    };
     match &tx.decision {
         None if committing && tx.rollback_only.is_none() => {
             let unknown = |kind| of(kind).filter(|(id, b)| !is_committed(*id, &b.resource));
@@ -104,8 +107,8 @@ fn undo(status: BranchStatus) -> Option<TaskKind> {
 }
 
 /// Each resource is undone one branch at a time, newest first. A blocked branch keeps the older ones waiting.
-fn newest_of_each_resource(tx: &Transaction) -> Vec<(BranchId, &crate::state::Branch)> {
-    let mut newest: BTreeMap<&str, (BranchId, &crate::state::Branch)> = BTreeMap::new();
+fn newest_of_each_resource(tx: &Transaction) -> Vec<(BranchId, &atone_tc_server_raft::state::Branch)> {
+    let mut newest: BTreeMap<&str, (BranchId, &atone_tc_server_raft::state::Branch)> = BTreeMap::new();
     for (id, branch) in &tx.branches {
         let open = branch.status.is_open() && branch.kind == Kind::At;
         let newer = newest.get(branch.resource.as_str()).is_none_or(|(_, b)| b.sequence < branch.sequence);
@@ -280,8 +283,8 @@ impl Jobs {
 mod tests {
     use super::*;
     use crate::leader::proxies::Proxies;
-    use crate::state::{Entry, State};
     use atone_protocol::{CHECKED_UNDO, Resource, SIGNED_UNDO};
+    use atone_tc_server_raft::state::{Entry, State};
 
     #[test]
     fn an_xa_branch_is_rolled_back_first_and_never_by_an_older_proxy() {

@@ -4,9 +4,9 @@
 //! list, and a new leader commits a transaction that it has inherited only after it has the list of every reporter.
 
 use crate::leader::proxies::SessionId;
-use crate::state::{Reporter, State};
 use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use atone_protocol::{BranchId, Xid};
+use atone_tc_server_raft::state::{Reporter, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;

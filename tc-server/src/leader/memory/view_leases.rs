@@ -5,8 +5,8 @@
 
 use super::feed::Feed;
 use crate::leader::proxies::SessionId;
-use crate::state::State;
 use atone_protocol::feed::{LEASE, Subscription};
+use atone_tc_server_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;

@@ -9,10 +9,10 @@ use crate::leader::{
     observations::{Contention, CurrentWait, Observations, Place, Sample},
     origins::{BranchRun, Finished, Origins},
 };
-use crate::state::{Effects, Lock, State};
 use atone_protocol::Xid;
 use atone_protocol::activity::Details;
 use atone_protocol::targets::Operation;
+use atone_tc_server_raft::state::{Effects, Lock, State};
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -5,8 +5,8 @@ use crate::leader::{
     locks::{checks::Checks, waiters::Waiters},
     proxies::Session,
 };
-use crate::state::State;
 use atone_protocol::{BranchId, LockKey, Xid};
+use atone_tc_server_raft::state::State;
 use std::collections::BTreeSet;
 
 /// Current counts, for metrics.

@@ -1,6 +1,6 @@
 //! What the leader knows of one database's `atone.progress`, and whether the database may have been restored.
 
-use crate::state::Millis;
+use atone_tc_server_raft::state::Millis;
 use std::time::Duration;
 use tokio::time::Instant;
 

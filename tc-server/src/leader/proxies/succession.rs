@@ -6,9 +6,9 @@
 
 use super::SessionId;
 use super::progress::{KnownProgress, RestoreCheck};
-use crate::state::Primary;
 use atone_protocol::primaries::{Contents, Progress, Standing};
 use atone_protocol::{Lineage, Resource};
+use atone_tc_server_raft::state::Primary;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -9,10 +9,12 @@ use crate::leader::{
     Leader,
     accepted::{MAX_SKEW_MS, Owner},
 };
-use crate::raft::ChangeError;
-use crate::state::{DEFAULT_TIMEOUT_MS, Entry, MAX_TIMEOUT_MS};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::{Refusal, Xid};
+use atone_tc_server_raft::{
+    raft::ChangeError,
+    state::{DEFAULT_TIMEOUT_MS, Entry, MAX_TIMEOUT_MS},
+};
 use std::time::Duration;
 
 const MAX_NAME: usize = 256;

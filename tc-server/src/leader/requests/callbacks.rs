@@ -5,9 +5,6 @@
 
 use super::rollback::truncate_reason;
 use crate::leader::Leader;
-use crate::metrics::CallOutcome;
-use crate::state::{CALLBACK_FORMAT, Callback, Entry, FIRST_UPGRADE, Kind, Step, Transaction};
-use crate::targets::{Call, Failure, Receipt, Target, check_path};
 use atone_protocol::messages::Answer;
 use atone_protocol::planted::{Bug, planted};
 use atone_protocol::targets::{
@@ -15,6 +12,11 @@ use atone_protocol::targets::{
     check_payload,
 };
 use atone_protocol::{BranchId, Refusal, Xid};
+use atone_tc_server_raft::{
+    metrics::CallOutcome,
+    state::{CALLBACK_FORMAT, Callback, Entry, FIRST_UPGRADE, Kind, Step, Transaction},
+};
+use atone_tc_server_targets::{Call, Failure, Receipt, Target, check_path};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -150,7 +152,7 @@ impl Leader {
 
     /// Runs the steps of all transactions as they become due, forever.
     pub async fn call_targets(self: &Arc<Self>) {
-        let open = |state: &crate::state::State| {
+        let open = |state: &atone_tc_server_raft::state::State| {
             state.active().chain(state.unfinished()).map(|(xid, _)| xid).collect()
         };
         let mut changed: BTreeSet<Xid> = self.node.read(open);

@@ -3,9 +3,9 @@
 
 use super::{Watch, plain, unavailable};
 use crate::leader::{Leader, proxies::TaskTarget};
-use crate::state::{Branch, Entry, Kind, Reply, SeataMode};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid, failpoint};
+use atone_tc_server_raft::state::{Branch, Entry, Kind, Reply, SeataMode};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -85,7 +85,7 @@ impl Leader {
     pub async fn commit(self: &Arc<Self>, xid: Xid, by: &str) -> Answer {
         // The guard insert would take a deleted undo record for a failed branch.
         if self.node.read(|state| state.is_in_doubt(xid)) {
-            return Answer::Refused(Refusal::Invalid(crate::state::IN_DOUBT.to_owned()));
+            return Answer::Refused(Refusal::Invalid(atone_tc_server_raft::state::IN_DOUBT.to_owned()));
         }
         let mut watch = Watch::new(self, xid);
         let deadline = Instant::now() + RESOLVE;

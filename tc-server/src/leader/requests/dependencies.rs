@@ -4,12 +4,14 @@
 use crate::leader::Leader;
 use crate::leader::locks::wait::{Connection, LockRequest, Party, WaitKind, Wakeup};
 use crate::leader::memory::open_branches::LATE_BEGIN;
-use crate::metrics::CommitWaitOutcome;
-use crate::state::{DEPENDENCIES_FORMAT, Entry, Lock, State, WriterState};
 use atone_protocol::dependencies::{AwaitDecisions, COMMIT_WAIT, Decisions, Dependencies, NextStep};
 use atone_protocol::messages::Answer;
 use atone_protocol::reservations::MAX_WAIT;
 use atone_protocol::{Refusal, TxStatus, Xid};
+use atone_tc_server_raft::{
+    metrics::CommitWaitOutcome,
+    state::{DEPENDENCIES_FORMAT, Entry, Lock, State, WriterState},
+};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,10 +2,10 @@
 
 use super::{plain, unavailable};
 use crate::leader::Leader;
-use crate::state::{EnlistmentChange, Entry, Reply, State};
 use atone_protocol::Refusal;
 use atone_protocol::enlistment::{EnlistmentRequest, Lease, LeaseRequest};
 use atone_protocol::messages::Answer;
+use atone_tc_server_raft::state::{EnlistmentChange, Entry, Reply, State};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 

@@ -1,10 +1,10 @@
 //! Logs the failed writes that proxies report, and their repetitions.
 
 use crate::leader::{Leader, memory::open_branches::LATE_BEGIN};
-use crate::state::{Entry, FAILED_WRITES_FORMAT};
 use atone_protocol::failed_writes::{WritesCommitted, WritesFailed};
 use atone_protocol::messages::Answer;
 use atone_protocol::{Refusal, TxStatus};
+use atone_tc_server_raft::state::{Entry, FAILED_WRITES_FORMAT};
 
 impl Leader {
     pub(super) async fn writes_failed(&self, failed: WritesFailed) -> Answer {

@@ -2,10 +2,10 @@
 
 use crate::api;
 use crate::leader::{Leader, memory::open_branches::LATE_BEGIN, proxies::SessionId};
-use crate::state::{Entry, Reporter, TOPOLOGY_FORMAT, TopologyChange};
 use atone_protocol::messages::Answer;
 use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use atone_protocol::{BranchId, Refusal, Xid};
+use atone_tc_server_raft::state::{Entry, Reporter, TOPOLOGY_FORMAT, TopologyChange};
 use futures_util::future::join_all;
 use std::time::Duration;
 

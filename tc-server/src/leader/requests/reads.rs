@@ -15,10 +15,10 @@ use crate::leader::{
         waiters::MAX_WAITERS,
     },
 };
-use crate::state::{Branch, Decision, Key, Lock, State, Transaction};
 use atone_protocol::messages::Answer;
 use atone_protocol::reservations::{MAX_WAIT, MAX_WAIT_WITH_ROW_LOCKS};
 use atone_protocol::{CheckRead, Refusal, TxStatus, UndoMark, Xid, failpoint};
+use atone_tc_server_raft::state::{Branch, Decision, Key, Lock, State, Transaction};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;

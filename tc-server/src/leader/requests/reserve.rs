@@ -11,11 +11,11 @@ use crate::leader::{
     observations::Place,
     proxies::SessionId,
 };
-use crate::state::{EnlistedTable, State};
 use atone_protocol::enlistment::enlisted_name;
 use atone_protocol::messages::Answer;
 use atone_protocol::reservations::{MAX_WAIT, Reserve, Ticket};
 use atone_protocol::{FENCE, Refusal, TxStatus, Xid};
+use atone_tc_server_raft::state::{EnlistedTable, State};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

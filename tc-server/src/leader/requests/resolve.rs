@@ -2,9 +2,9 @@
 
 use super::{Watch, plain, rollback::truncate_reason, unavailable};
 use crate::leader::{Leader, proxies::TaskTarget};
-use crate::state::{Branch, BranchStatus, Entry, Kind, Resolution};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
+use atone_tc_server_raft::state::{Branch, BranchStatus, Entry, Kind, Resolution};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -2,9 +2,9 @@
 
 use super::Watch;
 use crate::leader::Leader;
-use crate::state::Entry;
 use atone_protocol::messages::Answer;
 use atone_protocol::{Refusal, TxStatus, Xid, failpoint};
+use atone_tc_server_raft::state::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -5,12 +5,12 @@ use super::{
     callbacks::{digest, invalid},
 };
 use crate::leader::Leader;
-use crate::state::{
-    CALLBACK_FORMAT, Callback, Entry, FIRST_UPGRADE, MAX_TIMEOUT_MS, NewSaga, SagaId, State, Transaction,
-};
 use atone_protocol::messages::Answer;
 use atone_protocol::targets::{Headers, check_payload};
 use atone_protocol::{TxStatus, Xid};
+use atone_tc_server_raft::state::{
+    CALLBACK_FORMAT, Callback, Entry, FIRST_UPGRADE, MAX_TIMEOUT_MS, NewSaga, SagaId, State, Transaction,
+};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,10 +6,12 @@ use crate::leader::{
     locks::wait::conflict,
     seata_tasks::{SeataOutcome, SeataTask},
 };
-use crate::state::{Decision, Entry, SEATA_FORMAT, SeataMode, SeataRegister, SeataReport, Step};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::targets::Operation;
 use atone_protocol::{BranchId, Check, LockKey, Refusal, Xid};
+use atone_tc_server_raft::state::{
+    Decision, Entry, SEATA_FORMAT, SeataMode, SeataRegister, SeataReport, Step,
+};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! A planted bug (`atone_protocol::planted`): lock checks are answered from a stale copy of the state.
 
 use super::obstacle;
-use crate::state::State;
 use atone_protocol::{
     Check,
     planted::{Bug, WINDOW, planted},
 };
+use atone_tc_server_raft::state::State;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 

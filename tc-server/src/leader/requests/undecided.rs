@@ -3,12 +3,12 @@
 //! Proxies report which columns each branch has changed. A statement's condition then meets few branches, and usually none.
 
 use crate::leader::Leader;
-use crate::state::{Branch, Decision, Key, Keys, State, Transaction};
 use atone_protocol::messages::Answer;
 use atone_protocol::undecided::{
     BranchChanges, ListUndecided, MAX_LISTED_KEYS, Scope, Undecided, UndecidedBranch,
 };
 use atone_protocol::{BranchId, Xid};
+use atone_tc_server_raft::state::{Branch, Decision, Key, Keys, State, Transaction};
 use std::collections::BTreeSet;
 
 /// If the tables have more locks, it is faster to search the open transactions.

@@ -1,8 +1,8 @@
 //! Tells proxies what the prepared XA branches of a transaction have written, since its later statements cannot see those rows.
 
 use crate::leader::Leader;
-use crate::state::Kind;
 use atone_protocol::{BranchId, Xid, messages::Answer, targets::MAX_XA_WRITES};
+use atone_tc_server_raft::state::Kind;
 
 impl Leader {
     /// Keeps the description of a branch that has just been registered. Returns when no other session relies on an answer without it.

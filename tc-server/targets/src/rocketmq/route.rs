@@ -1,6 +1,6 @@
 //! A topic's brokers and queues, and the choice of a queue for a message.
 
-use crate::targets::Call;
+use crate::Call;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

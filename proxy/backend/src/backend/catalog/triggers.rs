@@ -14,7 +14,7 @@ mod own_row;
 pub use own_row::RowCheck;
 
 use super::entry::Entry;
-use crate::config::WriteRules;
+use atone_proxy_base::config::WriteRules;
 use atone_undo_log::{
     mysql::{
         analyze::{

@@ -1,7 +1,8 @@
 //! The host and TLS rules of MySQL and MariaDB accounts, from the grant tables.
 
 use super::{BackendError, Connector, MySql, close_quietly};
-use crate::config::Account;
+use atone_protocol::dyn_future;
+use atone_proxy_base::config::Account;
 use mysql_async::{Conn, prelude::Queryable};
 
 /// Each row: user, host, needs TLS, needs a certificate, authenticates by socket, password hash, and whether the
@@ -39,6 +40,7 @@ pub struct Login {
 impl MySql {
     /// The accounts that the server may choose for this user name. They are not cached, so that a changed rule holds
     /// at once.
+    #[dyn_future]
     pub async fn logins(&self, user: &str) -> Result<Vec<Login>, BackendError> {
         if let Ok((mut conn, _)) = self.query_connection().await
             && let Ok(found) = read(&mut conn, self.mariadb, Some(user)).await

@@ -16,10 +16,7 @@ impl Tx {
         let mut results = self.batch(&statements).await?;
         let version = version::of(results.pop());
         for KeyedRows { entry, .. } in wanted.iter().filter(|rows| !rows.entry.confirmed.is_at(version)) {
-            if !Box::pin(self.mysql.catalog.unchanged(&mut self.conn, entry))
-                .await
-                .map_err(|e| self.wrap(e))?
-            {
+            if !self.mysql.catalog.unchanged(&mut self.conn, entry).await.map_err(|e| self.wrap(e))? {
                 return Ok(None);
             }
             entry.confirmed.set(version);

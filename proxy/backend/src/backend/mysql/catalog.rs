@@ -12,7 +12,8 @@ use crate::backend::{
         ttl_cache::TtlCache,
     },
 };
-use crate::config::WritableSchemas;
+use atone_protocol::dyn_future;
+use atone_proxy_base::config::WritableSchemas;
 use atone_undo_log::{
     mysql::sql::{hex, identifier, without_escapes},
     table::{
@@ -71,6 +72,7 @@ impl Catalog {
     /// Whether the entry is still accurate. Call it while the local transaction holds the table's metadata
     /// lock, so that the result stays true until the transaction ends. Before it got that lock, perhaps after
     /// waiting for an ALTER TABLE, anything may have changed.
+    #[dyn_future]
     pub(super) async fn unchanged(&self, conn: &mut Conn, entry: &Entry) -> Result<bool, mysql_async::Error> {
         let Ok(table) = &entry.table else { return Ok(false) };
         let named = (table.schema.as_str(), table.name.as_str());

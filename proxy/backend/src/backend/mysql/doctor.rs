@@ -4,10 +4,8 @@ use super::{
     BackendError, Connector, MySql, PoolLimits, ServerSettings, catalog, close_quietly, privileges, schema,
     server, triggers, writers,
 };
-use crate::{
-    backend::{Entry, catalog::triggers::UsedFunctions, finding::Finding},
-    config::Account,
-};
+use crate::backend::{Entry, catalog::triggers::UsedFunctions, finding::Finding};
+use atone_proxy_base::config::Account;
 use mysql_async::prelude::Queryable;
 
 /// The tables of applications.

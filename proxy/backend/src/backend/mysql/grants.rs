@@ -1,6 +1,7 @@
 //! Grants application accounts INSERT on the undo table, the outbox and the barrier, and nothing else. They need it
 //! because those rows are part of their own local transaction.
 
+use atone_protocol::dyn_future;
 use dashmap::DashSet;
 use mysql_async::{Conn, prelude::Queryable};
 
@@ -19,6 +20,7 @@ impl Grants {
     }
 
     /// `account` is the result of CURRENT_USER(): `user@host`.
+    #[dyn_future]
     pub(super) async fn give(
         &self,
         conn: &mut Conn,

@@ -36,9 +36,10 @@ use super::{
     primary::{Primary, Server},
     reloadable::Reloadable,
 };
-use crate::config::Account;
 pub use accounts::Login;
 use atone_protocol::Lineage;
+use atone_protocol::dyn_future;
+use atone_proxy_base::config::Account;
 use atone_undo_log::{
     condition::{Routine, Search},
     mysql::{analyze::Names, capture},
@@ -138,6 +139,7 @@ impl MySql {
     }
 
     /// A service connection to the primary, and that server's identity.
+    #[dyn_future]
     pub(super) async fn connection(&self) -> Result<(Conn, Arc<str>), BackendError> {
         self.connect(|pools| self.get(pools.transactions)).await
     }
@@ -162,6 +164,7 @@ impl MySql {
     }
 
     /// A connection for single autocommit statements. It is not reset after use.
+    #[dyn_future]
     pub(super) async fn query_connection(&self) -> Result<(Conn, Arc<str>), BackendError> {
         self.connect(|pools| self.get(pools.queries)).await
     }
@@ -209,7 +212,7 @@ impl MySql {
         if let Some(known) = self.catalog.recent(schema, table) {
             return Ok(Some(known));
         }
-        match Box::pin(self.renew(schema, table)).await {
+        match self.renew(schema, table).await {
             None => self.read_table(schema, table).await,
             renewed => Ok(renewed),
         }
@@ -218,18 +221,20 @@ impl MySql {
     /// Like [`Self::table`], but loads no other definition into the cache.
     pub(super) async fn cached_table(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
         match self.catalog.recent(schema, table) {
-            None => Box::pin(self.renew(schema, table)).await,
+            None => self.renew(schema, table).await,
             known => known,
         }
     }
 
     /// Like [`Self::table`], without the cache.
+    #[dyn_future]
     pub async fn read_table(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         let (mut conn, _) = self.query_connection().await?;
         self.catalog.load(&mut conn, schema, table).await.map_err(|e| self.wrap(e))
     }
 
     /// The last committed versions of these rows, read without locks. Missing rows are omitted.
+    #[dyn_future]
     pub async fn committed_rows(
         &self,
         table: &Table,
@@ -263,6 +268,7 @@ impl MySql {
         self.catalog.writers.get(now, |known| known.missing(names, schema), read).await
     }
 
+    #[dyn_future]
     async fn read_writers(&self, may_lock: bool) -> Result<writers::Writers, BackendError> {
         self.in_time(async {
             let (mut conn, _) = self.query_connection().await?;
@@ -333,6 +339,7 @@ impl MySql {
         self.footprint(names, None).await.map_or(true, |known| known.locks(names))
     }
 
+    #[dyn_future]
     async fn footprint(
         &self,
         names: &Names,
@@ -416,7 +423,7 @@ async fn start(
         settings.check(name)?;
     }
     let (lineage, refused) = match server::writable(conn, name).await {
-        _ if read_only => (crate::ids::lineage(), None),
+        _ if read_only => (atone_proxy_base::ids::lineage(), None),
         Ok(()) => (schema::prepare(conn, name).await?, None),
         Err(BackendError::Misconfigured { what, .. }) => {
             let Some(lineage) = schema::existing(conn, name).await? else {

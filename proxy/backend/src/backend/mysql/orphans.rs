@@ -3,6 +3,7 @@
 
 use super::{MySql, Visibility};
 use crate::backend::{BackendError, Entry, Parent, Reference};
+use atone_protocol::dyn_future;
 use atone_undo_log::{
     mysql::{capture::probe::has_values, sql::identifier},
     table::{Row, Table},
@@ -95,6 +96,7 @@ impl MySql {
     }
 
     /// Evaluates conditions on the committed data, and returns the rows of those that hold.
+    #[dyn_future]
     async fn passing(&self, conditions: BTreeMap<String, Vec<usize>>) -> Result<Vec<usize>, BackendError> {
         let tests: Vec<&str> = conditions.keys().map(String::as_str).collect();
         let queries: Vec<String> =

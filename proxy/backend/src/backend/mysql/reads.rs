@@ -5,6 +5,7 @@
 
 use super::{MySql, tx::bytes};
 use crate::backend::BackendError;
+use atone_protocol::dyn_future;
 use atone_undo_log::mysql::sql::{hex, identifier};
 use atone_undo_log::table::Datum;
 use mysql_async::prelude::Queryable;
@@ -33,6 +34,7 @@ impl Visibility {
 impl MySql {
     /// Up to `max_rows` rows of a SELECT in `schema` for each visibility, in one round trip. Each run stops after a second. Text
     /// from a client must have been written anew by `atone_undo_log`, and the client must be allowed to run it.
+    #[dyn_future]
     pub async fn read_expected(
         &self,
         (schema, time_zone): (&str, Option<&str>),
@@ -86,6 +88,7 @@ impl MySql {
     }
 
     /// Runs SELECTs, and returns the rows of each. They must contain no SQL from a client.
+    #[dyn_future]
     pub async fn read_rows(
         &self,
         visibility: Visibility,

@@ -4,7 +4,9 @@
 //! by SHOW CREATE, which gives its exact text, its parameters and its `sql_mode`.
 
 use super::{MySql, writers::Writers};
-use crate::{backend::BackendError, config::WriteRules};
+use crate::backend::BackendError;
+use atone_protocol::dyn_future;
+use atone_proxy_base::config::WriteRules;
 use atone_undo_log::mysql::{
     analyze::{RoutineEffects, TableName},
     sql::{SqlMode, identifier},
@@ -40,6 +42,7 @@ impl Routine {
 impl MySql {
     /// The routine that keeps a statement out of an AT branch, with the reason. `None` if all that it calls write and lock only
     /// excluded tables. `schema` is the session's default, and `writers` must be fresh.
+    #[dyn_future]
     pub async fn routine_refusal(
         &self,
         statement: &RoutineEffects,

@@ -61,7 +61,7 @@ pub(super) async fn prepare(conn: &mut Conn, name: &str) -> Result<Lineage, Back
         conn.query_drop(LINEAGE).await.map_err(database)?;
         // If two proxies start at once, the first insert wins.
         let insert = "INSERT IGNORE INTO atone.lineage (one, lineage) VALUES (1, ?)";
-        conn.exec_drop(insert, (crate::ids::lineage().to_string(),)).await.map_err(database)?;
+        conn.exec_drop(insert, (atone_proxy_base::ids::lineage().to_string(),)).await.map_err(database)?;
         read_lineage = self::read_lineage(conn).await.map_err(database)?;
     }
     if !has(conn, "coordinators").await.map_err(database)? {

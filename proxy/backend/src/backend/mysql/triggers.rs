@@ -5,7 +5,8 @@ use crate::backend::catalog::triggers::{
     RowCheck, TriggerContext, TriggerSettings, UsedFunction, UsedFunctions,
 };
 use crate::backend::{BackendError, Entry, Firing, Trigger};
-use crate::config::WriteRules;
+use atone_protocol::dyn_future;
+use atone_proxy_base::config::WriteRules;
 use atone_undo_log::{
     mysql::{
         analyze::{CodeEffects, Verb, trigger::TriggerSource},
@@ -100,6 +101,7 @@ pub(super) fn note_function(
 
 impl MySql {
     /// Why the triggers of a table forbid a write, if they do.
+    #[dyn_future]
     pub async fn trigger_refusal(
         &self,
         entry: &Entry,
@@ -127,6 +129,7 @@ impl MySql {
     /// The first check that the committed version of one of these rows fails. `writer_zone` is as in the undo record.
     ///
     /// The caller has written the rows and has not committed, so their committed versions are its before images.
+    #[dyn_future]
     pub async fn failed_row_check<'c, 'e>(
         &self,
         table: &Table,

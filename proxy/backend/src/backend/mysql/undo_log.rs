@@ -1,14 +1,12 @@
 //! Undo table maintenance and lock wait queries on MySQL and MariaDB.
 
 use super::MySql;
-use crate::{
-    backend::{
-        BackendError,
-        own_tables::{BRANCHES_PER_DELETE, FirstPart, UNDO_LOG, Writability},
-    },
-    metrics::database::UndoTableStats,
+use crate::backend::{
+    BackendError,
+    own_tables::{BRANCHES_PER_DELETE, FirstPart, UNDO_LOG, Writability},
 };
-use atone_protocol::{BranchId, Xid};
+use atone_protocol::{BranchId, Xid, dyn_future};
+use atone_proxy_base::metrics::database::UndoTableStats;
 use mysql_async::prelude::Queryable;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -56,6 +54,7 @@ impl MySql {
     }
 
     /// False if that is unknown.
+    #[dyn_future]
     pub async fn waits_for_metadata_lock(&self, session: u64) -> bool {
         let list =
             if self.mariadb { "information_schema.PROCESSLIST" } else { "performance_schema.processlist" };
@@ -112,6 +111,7 @@ impl MySql {
     }
 
     /// Runs KILL QUERY on a connection of this primary.
+    #[dyn_future]
     pub async fn interrupt(&self, connection: u64, primary: &str) -> Result<(), String> {
         let (mut conn, here) = self.query_connection().await.map_err(|error| error.to_string())?;
         // On a different server the connection id belongs to another session.

@@ -8,6 +8,7 @@ use super::{MySql, batch::batch, connect::connected};
 use crate::backend::{
     Entry, catalog::schema_version::Version, pool_limits::CONNECT_TIMEOUT, primary::Server,
 };
+use atone_protocol::dyn_future;
 use atone_undo_log::mysql::sql::identifier;
 use mysql_async::{Conn, Row, prelude::Queryable};
 use std::{
@@ -44,6 +45,7 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Option<Version> {
 
 impl MySql {
     /// Extends the life of an expired entry, if its table is unchanged.
+    #[dyn_future]
     pub(super) async fn renew(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
         let asked = self.catalog.is_renewable(schema, table).then(Instant::now)?;
         // This loads the definition, and does not queue behind DDL.
@@ -61,6 +63,7 @@ impl MySql {
     }
 
     /// The version at some time after `since`. None if it cannot be read.
+    #[dyn_future]
     pub(super) async fn schema_version(&self, since: Instant) -> Option<Version> {
         let query = async {
             // The timeout below replaces the usual ping.

@@ -9,6 +9,7 @@ use super::{
     simple_tables::assert_stamp,
     tx,
 };
+use atone_protocol::dyn_future;
 use atone_undo_log::{
     postgres::before_images,
     table::{Captured, Datum, Table},
@@ -27,6 +28,7 @@ pub struct AwaitedReader {
 
 impl Postgres {
     /// Takes no row locks. Missing rows are omitted.
+    #[dyn_future]
     pub async fn before_images(
         &self,
         entry: &Entry,
@@ -35,6 +37,7 @@ impl Postgres {
         self.read_committed_rows(self.query_connection().await?.0, entry, rows).await
     }
 
+    #[dyn_future]
     pub async fn awaited_reader(&self) -> Result<AwaitedReader, BackendError> {
         let (mut session, key) = (self.query_connection().await?.0, rand::random::<i64>().saturating_abs());
         let lock = format!(
@@ -46,6 +49,7 @@ impl Postgres {
     }
 
     /// Like [`Self::before_images`].
+    #[dyn_future]
     pub async fn before_images_by(
         &self,
         reader: AwaitedReader,

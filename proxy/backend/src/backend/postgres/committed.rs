@@ -9,6 +9,7 @@ use super::{
     tx::{Raw, bound, rows_per_query, type_of, values},
 };
 use crate::backend::{Parent, Reference};
+use atone_protocol::dyn_future;
 use atone_undo_log::{
     postgres::{Matching, equals, quote},
     table::{Captured, ColumnKind, Row, Table},
@@ -29,6 +30,7 @@ const UNVALIDATED: &str = "SELECT k.conname::text, format('t.tableoid = %s AND %
 
 impl Postgres {
     /// The rows of `child` that reference one of `rows` of `parent`. An index on the foreign key serves the query.
+    #[dyn_future]
     pub async fn referencing(
         &self,
         (parent, rows): (&Entry, &[&Row]),
@@ -58,6 +60,7 @@ impl Postgres {
     }
 
     /// The name of a NOT VALID constraint that would reject one of these before images. Each comes with its after image.
+    #[dyn_future]
     pub async fn violated(
         &self,
         entry: &Entry,
@@ -95,6 +98,7 @@ impl Postgres {
     }
 
     /// The indexes of those `rows` whose foreign key `key` references no row.
+    #[dyn_future]
     pub async fn orphans(
         &self,
         entry: &Entry,

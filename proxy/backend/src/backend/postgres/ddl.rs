@@ -1,6 +1,7 @@
 //! What the catalog says about the tables of a DDL statement.
 
 use super::{BackendError, Postgres};
+use atone_protocol::dyn_future;
 use atone_undo_log::{alter::Redefinition, postgres::tokens};
 use std::collections::BTreeSet;
 use tokio_postgres::{Error, Row, types::Type};
@@ -43,6 +44,7 @@ pub struct Family {
 
 impl Postgres {
     /// Whether the tables with this name keep their lock keys and values if they gain columns, and these are redefined.
+    #[dyn_future]
     pub async fn may_extend(&self, table: &str, redefined: &[Redefinition]) -> Result<bool, BackendError> {
         let (mut session, _) = self.query_connection().await?;
         for new in redefined.iter().map(Some).chain([None]) {
@@ -61,6 +63,7 @@ impl Postgres {
     }
 
     /// The ids of the open transactions that use these tables, or any if there are none, and could end before that of `session`.
+    #[dyn_future]
     pub async fn transactions_using(
         &self,
         tables: &[&str],
@@ -73,6 +76,7 @@ impl Postgres {
     }
 
     /// These tables, as lock keys name them, with their neighbours.
+    #[dyn_future]
     pub async fn family_named(&self, tables: &BTreeSet<String>) -> Result<Family, BackendError> {
         let oids: Vec<u32> = {
             let ((mut session, _), tables) = (self.query_connection().await?, Vec::from_iter(tables));
@@ -83,6 +87,7 @@ impl Postgres {
     }
 
     /// The tables of these relations, with their neighbours.
+    #[dyn_future]
     pub async fn family_of(&self, relations: &[u32]) -> Result<Family, BackendError> {
         let [tables, children, parents]: [Vec<u32>; 3] = {
             let (mut session, _) = self.query_connection().await?;

@@ -4,10 +4,8 @@ use super::{
     BackendError, Connector, IdentityQuery, PoolLimits, Pools, Postgres, Publications, owners, requirements,
     schema, surroundings,
 };
-use crate::{
-    backend::{Entry, finding::Finding},
-    config::Account,
-};
+use crate::backend::{Entry, finding::Finding};
+use atone_proxy_base::config::Account;
 
 const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
     pg_catalog.current_setting('fsync')::bool AND (SELECT reset_val <> 'off' FROM pg_catalog.pg_settings \

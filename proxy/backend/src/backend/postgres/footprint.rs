@@ -5,6 +5,7 @@
 
 use super::Postgres;
 use crate::backend::{BackendError, Reach, Tables};
+use atone_protocol::dyn_future;
 use std::collections::BTreeSet;
 use tokio_postgres::{Error, Row, types::Type};
 
@@ -76,6 +77,7 @@ pub(super) struct CatalogObject {
 impl Postgres {
     /// Whether this CALL or DO may end its local transaction. Uses the cached procedures if it calls one of
     /// them.
+    #[dyn_future]
     pub async fn commits(&self, text: &str) -> Result<bool, BackendError> {
         let called = text.split_once('(').and_then(|(head, _)| each_word(head).last());
         let missing = |all: &Vec<CatalogObject>| {
@@ -91,6 +93,7 @@ impl Postgres {
     }
 
     /// The tables that a statement may reach under this search path, or in any schema if the path is unknown.
+    #[dyn_future]
     pub async fn reach(&self, text: &str, path: Option<&str>, how: Follow) -> Result<Reach, BackendError> {
         let query = match how {
             Follow::Writes => WRITES,
@@ -105,6 +108,7 @@ impl Postgres {
 
     /// A text with the same reach as a call of this function. It reaches everything if the function is not
     /// yet committed.
+    #[dyn_future]
     pub async fn call_of(&self, oid: u32) -> Result<String, BackendError> {
         let query = "SELECT concat(pronamespace::regnamespace, ' ', proname) FROM pg_proc WHERE oid = $1";
         let (mut session, _) = self.query_connection().await?;

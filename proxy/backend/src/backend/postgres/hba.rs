@@ -1,7 +1,8 @@
 //! The server's `pg_hba.conf`, and what it would do with a client that connected directly.
 
 use super::{BackendError, Connector, Postgres};
-use crate::config::Account;
+use atone_protocol::dyn_future;
+use atone_proxy_base::config::Account;
 use ipnet::IpNet;
 use std::net::IpAddr;
 use tokio_postgres::{Client, Error, types::Type};
@@ -123,6 +124,7 @@ fn any(names: &[String], matches: impl Fn(&str) -> bool) -> Option<bool> {
 impl Postgres {
     /// The rules for this user. None if the service account may not read them. They are not cached, so that a
     /// changed rule holds at once.
+    #[dyn_future]
     pub async fn hba(&self, user: &str) -> Result<Option<Hba>, BackendError> {
         if let Ok((mut session, _)) = self.query_connection().await {
             let found = read(&session.ask(), user).await;

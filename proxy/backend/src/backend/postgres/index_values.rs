@@ -10,7 +10,8 @@ use super::{
     pool::Session,
     tx::{Raw, type_numbered},
 };
-use crate::config::OwnerPolicy;
+use atone_protocol::dyn_future;
+use atone_proxy_base::config::OwnerPolicy;
 use atone_undo_log::{
     postgres::{Folds, IndexNames, IndexValues, Layout, index_value, is_index_value},
     table::Table,
@@ -156,6 +157,7 @@ impl Session {
     }
 
     /// Adds the unique index values of these rows to `folds`.
+    #[dyn_future]
     pub async fn load_index_values(
         &mut self,
         entry: &Entry,

@@ -5,6 +5,7 @@
 
 use super::{Postgres, describe::TREE};
 use crate::backend::BackendError;
+use atone_protocol::dyn_future;
 use atone_undo_log::postgres::tables_written_by;
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 use tokio_postgres::{Error, Row, types::Type};
@@ -58,12 +59,13 @@ impl Postgres {
             return Ok(known);
         }
         let asked = Instant::now();
-        let found = Box::pin(self.follow_writes(oid)).await?;
+        let found = self.follow_writes(oid).await?;
         self.catalog.knock_on.insert(oid, found.clone(), asked);
         Ok(found)
     }
 
     /// Follows triggers and cascades from table to table.
+    #[dyn_future]
     async fn follow_writes(&self, first: u32) -> Result<KnockOn, BackendError> {
         let mut reached = BTreeSet::new();
         let mut visited = BTreeSet::new();

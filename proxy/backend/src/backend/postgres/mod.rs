@@ -56,8 +56,8 @@ use super::{
     primary::{Primary, Server},
     reloadable::Reloadable,
 };
-use crate::config::Account;
-use crate::config::{OwnerPolicy, WritableSchemas};
+use atone_protocol::dyn_future;
+use atone_proxy_base::config::{Account, OwnerPolicy, WritableSchemas};
 use batch::Request;
 use catalog::Catalog;
 use connect::Connector;
@@ -117,7 +117,7 @@ impl Postgres {
             finding.log(name);
         }
         let lineage = if account.read_only {
-            crate::ids::lineage()
+            atone_proxy_base::ids::lineage()
         } else {
             let lineage = schema::prepare(&client, name).await?;
             identity::create_table(&client, name).await;
@@ -192,11 +192,13 @@ impl Postgres {
     }
 
     /// A connection for a transaction, and the primary's identity.
+    #[dyn_future]
     async fn connection(&self) -> Result<(Session, Arc<str>), BackendError> {
         self.connect(|pools| async move { pools.transactions.get().await }).await
     }
 
     /// A connection for single queries, from a pool that transactions cannot exhaust.
+    #[dyn_future]
     async fn query_connection(&self) -> Result<(Session, Arc<str>), BackendError> {
         self.connect(|pools| async move { pools.queries.get().await }).await
     }
@@ -215,10 +217,11 @@ impl Postgres {
         if let Some(known) = self.catalog.recent(oid) {
             return Ok(known);
         }
-        Box::pin(self.load_entry(oid)).await
+        self.load_entry(oid).await
     }
 
     /// Renews the entry, and those of other tables in use, if they are unchanged. Otherwise reads it.
+    #[dyn_future]
     async fn load_entry(&self, oid: u32) -> Result<Option<Arc<Entry>>, BackendError> {
         let (mut session, _) = self.query_connection().await?;
         let (asked, oids) = (std::time::Instant::now(), self.catalog.in_use_with(oid));

@@ -3,10 +3,9 @@
 
 use super::Postgres;
 use crate::backend::Entry;
-use crate::{
-    backend::{BackendError, Neighborhood, catalog::schema_version::Version},
-    tasks,
-};
+use crate::backend::{BackendError, Neighborhood, catalog::schema_version::Version};
+use atone_protocol::dyn_future;
+use atone_proxy_base::tasks;
 use std::{
     collections::{BTreeSet, HashMap},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -90,12 +89,12 @@ impl Postgres {
         };
         match fresh {
             Some(entries) => Ok(entries),
-            None => Ok(Box::pin(self.load_neighborhood(name, Instant::now(), None)).await?.entries),
+            None => Ok(self.load_neighborhood(name, Instant::now(), None).await?.entries),
         }
     }
 
     async fn reload(self: Arc<Self>, name: String, asked: Instant, before: Option<Loaded>) {
-        match Box::pin(self.load_neighborhood(&name, asked, before)).await {
+        match self.load_neighborhood(&name, asked, before).await {
             Ok(loaded) => {
                 let mut slots = self.catalog.neighborhoods.slots();
                 if let Some(slot) = slots.get_mut(&name).filter(|slot| slot.loading == Some(asked)) {
@@ -108,6 +107,7 @@ impl Postgres {
         }
     }
 
+    #[dyn_future]
     async fn load_neighborhood(
         &self,
         name: &str,

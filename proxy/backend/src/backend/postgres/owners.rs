@@ -6,7 +6,7 @@
 
 use super::{BackendError, Entry, Postgres, batch::Request, pool::Session};
 use crate::backend::finding::Finding;
-use crate::config::OwnerPolicy;
+use atone_proxy_base::config::OwnerPolicy;
 use atone_undo_log::postgres::quote;
 use std::sync::LazyLock;
 use tokio_postgres::{Client, Error, Row, Statement, types::Type};
@@ -346,7 +346,7 @@ impl Session {
 pub(super) async fn examine(
     client: &Client,
     name: &str,
-    account: &crate::config::Account,
+    account: &atone_proxy_base::config::Account,
 ) -> Result<Vec<Finding>, Error> {
     let policy = &account.owners;
     let statement: Statement = client.prepare_typed(QUERY, &[Type::TEXT]).await?;

@@ -7,6 +7,7 @@ use super::{
     BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, batch::PreparedStatements,
     folding::FoldCache, index_values::IndexValueCache, simple_tables::SimpleTables,
 };
+use atone_protocol::dyn_future;
 use deadpool::{
     Runtime,
     managed::{self, Metrics, Object, PoolError, QueueMode, RecycleError, RecycleResult},
@@ -215,6 +216,7 @@ impl Session {
         self.open
     }
 
+    #[dyn_future]
     pub async fn query(&mut self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, BackendError> {
         let answer = self.ask().query_typed(sql, params).await;
         self.finish(answer)

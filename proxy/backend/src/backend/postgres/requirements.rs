@@ -2,7 +2,7 @@
 //! that is hidden from it, so startup fails instead.
 
 use super::BackendError;
-use crate::config::Account;
+use atone_proxy_base::config::Account;
 use atone_undo_log::postgres::quote;
 use tokio_postgres::{Client, Error, types::Type};
 

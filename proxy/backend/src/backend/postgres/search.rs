@@ -6,6 +6,7 @@ use super::{
     pool::{Param, Session},
     tx::records,
 };
+use atone_protocol::dyn_future;
 use atone_undo_log::{
     postgres::search::{held, rows_at},
     table::{Captured, Table},
@@ -31,6 +32,7 @@ const LOCKED_AS: &str = "SELECT DISTINCT n.nspname || '.' || r.relname FROM pg_c
 
 impl Postgres {
     /// The lock names of these tables.
+    #[dyn_future]
     pub async fn locked_as(&self, tables: &[u32]) -> Result<Vec<String>, BackendError> {
         if tables.is_empty() {
             return Ok(Vec::new());
@@ -41,6 +43,7 @@ impl Postgres {
     }
 
     /// The id of a transaction that begins now.
+    #[dyn_future]
     pub async fn newest_transaction(&self) -> Result<u64, BackendError> {
         let (mut session, _) = self.query_connection().await?;
         let rows = session.query("SELECT pg_current_xact_id()::text::int8", &[]).await?;
@@ -61,6 +64,7 @@ impl Postgres {
     }
 
     /// The positions of the rows that meet a condition, and are or were locked, deleted or updated. None if there are too many.
+    #[dyn_future]
     pub async fn held(
         &self,
         entry: &Entry,
@@ -85,6 +89,7 @@ impl Postgres {
     }
 
     /// The rows at these positions.
+    #[dyn_future]
     pub async fn rows_at(&self, entry: &Entry, places: &Places) -> Result<Vec<Captured>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(Vec::new()) };
         let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;

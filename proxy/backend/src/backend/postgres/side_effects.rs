@@ -2,6 +2,7 @@
 
 use super::Postgres;
 use crate::backend::BackendError;
+use atone_protocol::dyn_future;
 use atone_undo_log::postgres::{Object, Role, SideEffects};
 use std::{
     sync::{Arc, PoisonError},
@@ -63,6 +64,7 @@ impl Postgres {
     }
 
     /// Reloads them if anything has changed.
+    #[dyn_future]
     pub async fn refresh_side_effects(&self) -> Result<(), BackendError> {
         let (mut session, _) = self.query_connection().await?;
         let rows = session.query(&format!("{CHECKED} {VERSION}"), &[]).await?;

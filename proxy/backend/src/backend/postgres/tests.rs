@@ -2,10 +2,8 @@
 //! `ATONE_TEST_POSTGRES=postgres://superuser@host:port/postgres cargo test -p atone-proxy -- --ignored`.
 
 use super::Postgres;
-use crate::{
-    backend::{BackendError, Entry},
-    config::{Account, Database},
-};
+use crate::backend::{BackendError, Entry};
+use atone_proxy_base::config::{Account, Database};
 use std::sync::Arc;
 use tokio_postgres::{Client, Config, NoTls, config::Host};
 
@@ -61,7 +59,7 @@ impl Scratch {
 
 async fn client(config: &Config) -> Client {
     let (client, driver) = config.connect(NoTls).await.expect("a server");
-    crate::tasks::spawn("test", async move {
+    atone_proxy_base::tasks::spawn("test", async move {
         let _ = driver.await;
     });
     client

@@ -8,8 +8,8 @@ use super::{
     pool::{Param, Session},
 };
 use crate::backend::{catalog::schema_version::UndoEntries, own_tables::UNDO_LOG};
-use crate::config::OwnerPolicy;
 use atone_protocol::{BranchId, Xid};
+use atone_proxy_base::config::OwnerPolicy;
 use atone_undo_log::{
     postgres::{Layout, Matching, before_images, hold_rows, quote},
     reverse::Step,

@@ -1,11 +1,9 @@
 //! Undo table maintenance and lock wait queries on PostgreSQL.
 
 use super::{BackendError, Postgres, tx::signed};
-use crate::{
-    backend::own_tables::{BRANCHES_PER_DELETE, FirstPart, UNDO_LOG},
-    metrics::database::UndoTableStats,
-};
+use crate::backend::own_tables::{BRANCHES_PER_DELETE, FirstPart, UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
+use atone_proxy_base::metrics::database::UndoTableStats;
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::{Error, Row, types::Type};
 

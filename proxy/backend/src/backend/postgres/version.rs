@@ -2,6 +2,7 @@
 
 use super::{Postgres, batch::Request, owners::t_is_simple, pool::Session};
 use crate::backend::{BackendError, Entry, Version};
+use atone_protocol::dyn_future;
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use tokio_postgres::{Error, Row, types::Type};
 
@@ -107,6 +108,7 @@ impl Postgres {
         self.version_since(entry, Instant::now()).await
     }
 
+    #[dyn_future]
     async fn version_since(&self, entry: &Entry, since: Instant) -> Option<Version> {
         let oid = entry.postgres.layout.as_ref()?.oid;
         let read = async { self.query_connection().await.ok()?.0.schema_version(oid).await.ok()? };
@@ -128,7 +130,7 @@ impl Postgres {
             // After a failure the whole definition is compared, which reports the error.
             let version = match versions.get(&oid) {
                 Some(version) => Some(*version),
-                None => Box::pin(self.version_since(entry, locked)).await,
+                None => self.version_since(entry, locked).await,
             };
             let same = |now: &Entry| {
                 (&now.name, &now.postgres.layout) == (&entry.name, &entry.postgres.layout)

@@ -5,6 +5,7 @@
 
 use super::{BackendError, Postgres};
 use crate::backend::Finding;
+use atone_protocol::dyn_future;
 use atone_undo_log::postgres::quote;
 use std::sync::Arc;
 use tokio_postgres::{Client, Error, Row, types::Type};
@@ -114,6 +115,7 @@ impl Postgres {
 
     /// The definitions of the views, functions and policies that SQL may reach, and a query of each table that shares rows with one
     /// that it names. The search is by name, and over-approximates.
+    #[dyn_future]
     pub async fn definitions_reached(&self, sql: &str) -> Result<Vec<String>, BackendError> {
         const REACHED: &str = "WITH RECURSIVE sources(source, is_given) AS (SELECT $1::text COLLATE \"C\", true \
             UNION SELECT code COLLATE \"C\", false FROM sources, regexp_split_to_array(lower(source), '[^[:alnum:]_$]+') words, LATERAL ( \

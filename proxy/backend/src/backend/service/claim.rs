@@ -6,6 +6,7 @@
 
 use super::{Backend, Side};
 use crate::backend::BackendError;
+use atone_protocol::dyn_future;
 use mysql_async::{Conn, prelude::Queryable};
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::Client;
@@ -53,6 +54,7 @@ impl Dedicated {
 
 impl Backend {
     /// Takes the lock for the embedded coordinator. Fails if another proxy holds it.
+    #[dyn_future]
     pub async fn claim(&self) -> Result<(), BackendError> {
         match self.try_claim(TIMEOUT).await {
             Ok(Some(claim)) => *self.claim.lock().await = Some(claim),
@@ -85,6 +87,7 @@ const CONFLICT: &str = "another proxy serves it with its own embedded coordinato
      stopped, retry: its lock expires after 15 s";
 
 /// Holds the lock forever, following the primary across failovers.
+#[dyn_future]
 pub async fn keep(backend: Arc<Backend>) {
     let mut on = backend.primary_info().primary;
     let mut refused = 0;

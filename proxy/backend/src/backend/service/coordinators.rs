@@ -10,6 +10,7 @@ use crate::backend::{
     own_tables::{EXPIRY, Known},
 };
 use atone_protocol::client::LogPosition;
+use atone_protocol::dyn_future;
 use std::{sync::atomic::Ordering, time::Duration};
 
 /// Short, because clients wait for the new leader meanwhile. A slow database is checked again later.
@@ -21,6 +22,7 @@ const MAX_ATTEMPTS: usize = 3;
 
 impl Backend {
     /// Checks that a cluster with this log may serve the database. An unreachable database does not object.
+    #[dyn_future]
     pub async fn check_coordinators(&self, now: &LogPosition) -> Result<(), String> {
         self.known(now, TIMEOUT).await.map(drop)
     }
@@ -48,6 +50,7 @@ impl Backend {
     }
 
     /// Records this cluster as the owner, or explains why it cannot be.
+    #[dyn_future]
     pub async fn trust(&self, now: &LogPosition) -> Result<(), String> {
         // A database that has just timed out is retried by the next background update.
         if self.unverified.load(Ordering::Relaxed) { Ok(()) } else { self.take(now, TIMEOUT).await }

@@ -6,6 +6,7 @@
 use super::{Backend, Side, claim::Dedicated};
 use crate::backend::{BackendError, own_tables::UNDO_LOG, primary::Server};
 use atone_protocol::Client;
+use atone_protocol::dyn_future;
 use std::sync::atomic::{
     AtomicU8,
     Ordering::{Relaxed, SeqCst},
@@ -43,6 +44,7 @@ impl Backend {
     }
 
     /// Makes the database dormant. False if it has been used since [`Self::take_activity`].
+    #[dyn_future]
     pub async fn fall_dormant(&self) -> bool {
         let _transition = self.dormancy.transition.lock().await;
         if self.dormancy.state.compare_exchange(QUIET, DORMANT, SeqCst, SeqCst).is_err() {
@@ -76,6 +78,7 @@ impl Backend {
 
     /// Sends the heartbeat. Returns whether the database can stay dormant. With `claims`, it uses the connection that holds the
     /// embedded coordinator's lock, and otherwise the caller's `own`, which it opens if necessary.
+    #[dyn_future]
     pub async fn heartbeat(
         &self,
         coordinator: &Client,

@@ -5,6 +5,7 @@
 
 use super::Backend;
 use crate::backend::{BackendError, own_tables::UNDO_LOG, shared_query::SharedQuery};
+use atone_protocol::dyn_future;
 use atone_protocol::enlistment::RETIRE_AFTER;
 use quick_cache::sync::Cache;
 use std::{
@@ -59,6 +60,7 @@ impl Backend {
     }
 
     /// The tables that may have global locks, by a query that began after this call.
+    #[dyn_future]
     pub async fn enlisted_tables(&self) -> Result<Arc<BTreeSet<String>>, BackendError> {
         let read = async {
             // A lock lasts as long as its undo record, which a blocked rollback or an outage keeps for any time.

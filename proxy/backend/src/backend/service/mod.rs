@@ -16,15 +16,14 @@ use super::{
     BackendError, DeclaredCounters, Entry, Messaging, MySql, Postgres, PrimaryInfo, Version,
     pool_limits::CONNECT_TIMEOUT, reloadable::Reloadable, shared_query::SharedQuery,
 };
-use crate::config::WriteRules;
-use crate::{
-    backend::primary::Server,
-    config::{Account, Database, Dialect, Mode},
+use crate::backend::primary::Server;
+use atone_protocol::{Client, Lineage, dyn_future};
+use atone_proxy_base::{
+    config::{Account, Database, Dialect, Mode, WriteRules},
     metrics::database::DatabaseMetrics,
     tasks,
     write_counts::WriteCounts,
 };
-use atone_protocol::{Client, Lineage};
 use std::{
     collections::BTreeMap,
     num::NonZeroU64,
@@ -76,6 +75,7 @@ enum Side {
 
 impl Backend {
     /// Connects, and creates or checks the schema `atone`.
+    #[dyn_future]
     pub async fn open(config: &Database, account: Account) -> Result<Self, BackendError> {
         let opening = async {
             Ok(match account.dialect {
@@ -230,6 +230,7 @@ impl Backend {
     }
 
     /// Reloads the objects through which a plain read can write or lock rows. On failure the old list stays.
+    #[dyn_future]
     pub async fn refresh_side_effects(&self) {
         let learn = async {
             match &self.side {
@@ -244,6 +245,7 @@ impl Backend {
     }
 
     /// PostgreSQL: the server's databases by name, each with its OID.
+    #[dyn_future]
     pub async fn databases_of_server(&self) -> Result<BTreeMap<String, String>, BackendError> {
         let (rows, _) = self.select(super::postgres::DATABASES).await?;
         Ok(rows.into_iter().map(|[name, oid]| (name, oid)).collect())
@@ -283,13 +285,15 @@ impl Backend {
     }
 
     /// Finds out which server is the primary.
+    #[dyn_future]
     pub async fn probe(&self) -> Result<PrimaryInfo, BackendError> {
-        self.probe_unless(|_| false).await
+        self.probe_unless(&|_| false).await
     }
 
+    #[dyn_future]
     async fn probe_unless(
         &self,
-        unless: impl Fn(&PrimaryInfo) -> bool + Send + Sync,
+        unless: &(dyn Fn(&PrimaryInfo) -> bool + Sync),
     ) -> Result<PrimaryInfo, BackendError> {
         let probed = match &self.side {
             Side::MySql(mysql) => mysql.probe(unless).await,
@@ -301,6 +305,7 @@ impl Backend {
 
     /// Whether the next probe can be skipped: no global transaction of any proxy uses the database, and a
     /// pooled connection finds it in order. If so, the next session that enters one probes first.
+    #[dyn_future]
     pub async fn skip_probe(&self) -> bool {
         if self.usage.is_used() {
             return false;
@@ -330,7 +335,7 @@ impl Backend {
         let mut info = self.primary_info();
         if !knows(&info) {
             // If this fails, so does the check of the primary that follows.
-            info = self.probe_unless(knows).await.unwrap_or(info);
+            info = self.probe_unless(&knows).await.unwrap_or(info);
         }
         if knows(&info) { info.primary } else { answer.into() }
     }
@@ -343,14 +348,14 @@ impl Backend {
         self.usage.note_use();
         if self.usage.is_stale() {
             // As after any failed probe, the known primary then stays.
-            let _ = Box::pin(self.probe_unless(|_| !self.usage.is_stale())).await;
+            let _ = self.probe_unless(&|_| !self.usage.is_stale()).await;
         }
         let same =
             |primary_info: &PrimaryInfo| *primary_info.primary == *server && primary_info.refused.is_none();
         if same(&self.primary_info()) {
             return Ok(true);
         }
-        let primary_info = self.probe_unless(same).await?;
+        let primary_info = self.probe_unless(&same).await?;
         match primary_info.refused {
             Some(what) if *primary_info.primary == *server => {
                 Err(BackendError::Misconfigured { name: self.name.clone(), what })
@@ -391,6 +396,7 @@ impl Backend {
     }
 
     /// The current row lock waits, as pairs of waiting and blocking connection.
+    #[dyn_future]
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => self.row_lock_waits.run(mysql.row_lock_waits()).await,
@@ -399,6 +405,7 @@ impl Backend {
     }
 
     /// Opens or renews a connection for undos. Applications may take all others of the server meanwhile.
+    #[dyn_future]
     pub async fn keep_connections(&self) {
         let _ = match &self.side {
             Side::MySql(mysql) => mysql.connection().await.map(drop),
@@ -435,6 +442,7 @@ impl Backend {
     }
 
     /// Closes the connections. Those that are not returned in time are left to the server.
+    #[dyn_future]
     pub async fn close(&self) {
         let closing = async {
             drop(self.claim.lock().await.take());
@@ -453,4 +461,4 @@ impl Backend {
 }
 
 /// The pause before retrying a database that did not reply.
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
+pub const RETRY_PAUSE: Duration = Duration::from_millis(200);

@@ -9,11 +9,11 @@ pub use claims::{Due, Lane, Setback};
 
 use super::{Backend, Side};
 use crate::backend::{BackendError, own_tables::Syntax};
-use crate::config::Database;
 use atone_protocol::{
-    CallError, Client, Xid,
+    CallError, Client, Xid, dyn_future,
     targets::{Backlog, MAX_LISTED, Message, OutboxEntry, OutboxRequest, Policy},
 };
+use atone_proxy_base::config::Database;
 use dashmap::DashMap;
 use std::{
     collections::BTreeSet,
@@ -78,6 +78,7 @@ impl Messaging {
     }
 
     /// A target's policy. A known one is used while no coordinator answers, so that publishing continues.
+    #[dyn_future]
     pub async fn policy(&self, coordinator: &Client, target: &str) -> Result<Policy, CallError> {
         let known = self.policies.get(target).map(|known| *known);
         let policy = match known {

@@ -2,6 +2,7 @@
 
 use super::{Backend, Side};
 use crate::backend::{BackendError, mysql, own_tables::Syntax, postgres};
+use atone_protocol::dyn_future;
 use std::{fmt::Write, sync::Arc};
 
 impl Backend {
@@ -46,6 +47,7 @@ impl Backend {
     }
 
     /// Returns the number of changed rows.
+    #[dyn_future]
     pub(super) async fn change(&self, sql: &str) -> Result<u64, BackendError> {
         self.change_on(None, sql).await
     }
@@ -58,6 +60,7 @@ impl Backend {
         }
     }
 
+    #[dyn_future]
     pub(super) async fn has_table(&self, table: &str) -> Result<bool, BackendError> {
         let name = table.trim_start_matches("atone.");
         let query = format!(

@@ -9,7 +9,7 @@
 use super::{Backend, Side};
 use crate::backend::{BackendError, Writability};
 use atone_protocol::primaries::{self, Contents, Standing};
-use atone_protocol::{Client, failpoint};
+use atone_protocol::{Client, dyn_future, failpoint};
 use std::sync::{OnceLock, atomic::AtomicU64, atomic::Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -114,6 +114,7 @@ impl Backend {
     }
 
     /// Tells the coordinator if the primary has gone back in time. It costs nothing while deletions keep advancing the time.
+    #[dyn_future]
     pub async fn check_progress(&self, coordinator: &Client) -> Result<(), BackendError> {
         let server = self.primary_info().primary;
         let known = coordinator.known_progress(&self.name);
@@ -140,6 +141,7 @@ impl Backend {
     }
 
     /// What the server at the address has kept. `round` is the coordinator's latest.
+    #[dyn_future]
     pub async fn contents(&self, round: u64) -> Result<Contents, BackendError> {
         if self.select::<1>(HAS_UNDO_KEY).await?.0.is_empty() {
             return Err(BackendError::misconfigured(

@@ -5,7 +5,7 @@ use crate::backend::{
     BackendError,
     own_tables::{EXPIRY, UNDO_LOG},
 };
-use atone_protocol::{BranchId, Xid};
+use atone_protocol::{BranchId, Xid, dyn_future};
 use std::time::Duration;
 
 /// The most undo records that are listed at once.
@@ -27,6 +27,7 @@ impl Backend {
     }
 
     /// The resource name that the database has recorded, if any.
+    #[dyn_future]
     pub async fn stored_name(&self) -> Result<Option<String>, BackendError> {
         if !self.has_table("atone.resource").await? {
             return Ok(None);
@@ -35,6 +36,7 @@ impl Backend {
     }
 
     /// The cluster with which a running proxy serves the database, unless that is `ours`.
+    #[dyn_future]
     pub async fn other_cluster(&self, ours: &str) -> Result<Option<String>, BackendError> {
         let query = format!(
             "SELECT cluster, seen FROM atone.coordinators WHERE seen > now() - INTERVAL '{}' SECOND",
@@ -49,6 +51,7 @@ impl Backend {
     }
 
     /// The number of messages that a proxy would deliver.
+    #[dyn_future]
     pub async fn pending_messages(&self) -> Result<u64, BackendError> {
         if !self.has_table("atone.outbox").await? {
             return Ok(0);
@@ -58,6 +61,7 @@ impl Backend {
     }
 
     /// Makes a copy a database of its own. The name changes last, so that an interrupted run can be repeated.
+    #[dyn_future]
     pub async fn adopt(&self, name: &str) -> Result<(), BackendError> {
         if self.pending_messages().await? > 0 {
             self.change(
@@ -65,7 +69,8 @@ impl Backend {
             )
             .await?;
         }
-        self.change(&format!("UPDATE atone.lineage SET lineage = '{}'", crate::ids::lineage())).await?;
+        self.change(&format!("UPDATE atone.lineage SET lineage = '{}'", atone_proxy_base::ids::lineage()))
+            .await?;
         self.change("DELETE FROM atone.coordinators").await?;
         self.change(&format!("UPDATE atone.resource SET name = {}", self.literal(name))).await.map(drop)
     }

@@ -9,8 +9,8 @@ use crate::backend::{
     own_tables::{FirstPart, Stored, Writability},
     postgres,
 };
-use crate::metrics::database::UndoTableStats;
-use atone_protocol::{BranchId, Xid};
+use atone_protocol::{BranchId, Xid, dyn_future};
+use atone_proxy_base::metrics::database::UndoTableStats;
 use atone_undo_log::{
     reverse::Step,
     table::{Captured, ColumnKind, Datum, Row, Table},
@@ -76,6 +76,7 @@ impl Tx {
     }
 
     /// Reads the undo record and its status without locking.
+    #[dyn_future]
     pub async fn read_record(&mut self, xid: Xid, branch: BranchId) -> Result<Option<Stored>, BackendError> {
         on!(&mut self.side, tx => tx.read_record(xid, branch).await)
     }
@@ -275,6 +276,7 @@ impl Tx {
         on!(self.side, tx => tx.commit().await)
     }
 
+    #[dyn_future]
     pub async fn rollback(self) -> Result<(), BackendError> {
         on!(self.side, tx => tx.rollback().await)
     }
@@ -282,6 +284,7 @@ impl Tx {
 
 impl Backend {
     /// Reads the undo records of these branches without locking them. Of a record with several parts, only the status is read.
+    #[dyn_future]
     pub async fn first_parts(
         &self,
         branches: &[(Xid, BranchId)],
@@ -311,6 +314,7 @@ impl Backend {
     }
 
     /// Begins a transaction that locks no rows, and must be rolled back.
+    #[dyn_future]
     pub async fn begin_reading(&self) -> Result<Tx, BackendError> {
         self.begin_as(true).await
     }

@@ -2,7 +2,7 @@
 
 use super::{Backend, Side};
 use crate::backend::BackendError;
-use atone_protocol::{BranchId, Lineage, Xid};
+use atone_protocol::{BranchId, Lineage, Xid, dyn_future};
 use aws_lc_rs::hmac;
 use std::{
     fmt,
@@ -84,6 +84,7 @@ impl Backend {
     }
 
     /// Our prepared branches, and the primary's identity.
+    #[dyn_future]
     pub async fn prepared(&self) -> Result<(Vec<(Xid, BranchId)>, Arc<str>), BackendError> {
         let (names, primary) = match &self.side {
             Side::MySql(mysql) => mysql.prepared().await?,
@@ -108,6 +109,7 @@ impl Backend {
 
     /// What a connection in the global transaction `xid` waits for, if that is a prepared transaction. A result from
     /// before its statement `began` is ignored, because it may show the wait of the previous one.
+    #[dyn_future]
     pub async fn prepared_blocker(
         &self,
         connection: u64,

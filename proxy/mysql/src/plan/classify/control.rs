@@ -2,12 +2,12 @@
 //! schema, which clients may not use.
 
 use super::words::is_write;
-use crate::config::Isolation;
-use crate::{
-    isolation::lock_wait,
-    mysql::settings::{SETTING, WAIT},
+use crate::settings::{SETTING, WAIT};
+use atone_proxy_base::{
+    config::Isolation,
     wire::mysql::scan::{may_be_multi_statement, names_schema, starts_with},
 };
+use atone_proxy_txn::isolation::lock_wait;
 use atone_undo_log::{
     Unsupported,
     control::Control,

@@ -5,7 +5,7 @@ use super::{
     kind::Kind,
     words::{Inspection, inspection, may_lock},
 };
-use crate::wire::mysql::scan::{Effect, effect};
+use atone_proxy_base::wire::mysql::scan::{Effect, effect};
 use atone_undo_log::mysql::{
     analyze::{Class, classify, split},
     sql::{SqlMode, is_unconditional},

@@ -1,7 +1,7 @@
 //! Tests on a statement's words. Those on its first word need no lexer.
 
 use super::parts::ROUTINES;
-use crate::wire::{
+use atone_proxy_base::wire::{
     mysql::scan::{
         Effect, effect, keeps_found, may_be_multi_statement, same_in_any_mode, skip_comments, starts_with,
     },
@@ -64,25 +64,25 @@ const STATEFUL: [&[u8]; 6] = [b"NEXT", b"SETVAL", b"_LOCK", b"LAST_INSERT_ID", b
 #[derive(Debug, PartialEq)]
 pub struct Words {
     /// The statement starts like a read.
-    pub(in crate::mysql::plan) is_read: bool,
+    pub(in crate::plan) is_read: bool,
     /// The statement starts like a write.
-    pub(in crate::mysql::plan) is_write: bool,
+    pub(in crate::plan) is_write: bool,
     /// The statement has a semicolon before its end.
-    pub(in crate::mysql::plan) may_be_multi_statement: bool,
-    pub(in crate::mysql::plan) may_lock: bool,
-    pub(in crate::mysql::plan) may_call: bool,
+    pub(in crate::plan) may_be_multi_statement: bool,
+    pub(in crate::plan) may_lock: bool,
+    pub(in crate::plan) may_call: bool,
     /// The statement is no single query, write, COMMIT or ROLLBACK, and so may change the state of the session.
-    pub(in crate::mysql::plan) may_concern_session: bool,
-    pub(in crate::mysql::plan) may_read_counts: bool,
-    pub(in crate::mysql::plan) may_ask_diagnostics: bool,
-    pub(in crate::mysql::plan) may_be_stateful: bool,
-    pub(in crate::mysql::plan) may_claim: bool,
-    pub(in crate::mysql::plan) may_read_table: bool,
-    pub(in crate::mysql::plan) effect: Effect,
+    pub(in crate::plan) may_concern_session: bool,
+    pub(in crate::plan) may_read_counts: bool,
+    pub(in crate::plan) may_ask_diagnostics: bool,
+    pub(in crate::plan) may_be_stateful: bool,
+    pub(in crate::plan) may_claim: bool,
+    pub(in crate::plan) may_read_table: bool,
+    pub(in crate::plan) effect: Effect,
     /// [`inspection`] for a session without and with writes.
-    pub(in crate::mysql::plan) inspection: [Inspection; 2],
+    pub(in crate::plan) inspection: [Inspection; 2],
     /// [`keeps_found`] on MySQL and on MariaDB.
-    pub(in crate::mysql::plan) keeps_found: [bool; 2],
+    pub(in crate::plan) keeps_found: [bool; 2],
 }
 
 impl Words {

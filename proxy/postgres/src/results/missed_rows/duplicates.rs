@@ -1,12 +1,12 @@
-//! Checks whether a duplicate-key error depends on an undecided row. See [`crate::isolation::duplicates`].
+//! Checks whether a duplicate-key error depends on an undecided row. See [`atone_proxy_txn::isolation::duplicates`].
 
-use crate::postgres::{catalog::backend_of, link::Link, transaction::Transaction};
-use crate::{
-    isolation::{duplicates::Duplicate, missed_rows::MissCheck},
-    txn::ClientError,
-    wire::postgres::Fault,
-};
+use crate::{catalog::backend_of, link::Link, transaction::Transaction};
 use atone_protocol::UndoMark;
+use atone_proxy_base::wire::postgres::Fault;
+use atone_proxy_txn::{
+    ClientError,
+    isolation::{duplicates::Duplicate, missed_rows::MissCheck},
+};
 
 /// unique_violation and exclusion_violation
 const DUPLICATES: [&str; 2] = ["23505", "23P01"];

@@ -1,17 +1,17 @@
-//! Checks whether an undecided branch has hidden a row from a statement. See [`crate::isolation::missed_rows`].
+//! Checks whether an undecided branch has hidden a row from a statement. See [`atone_proxy_txn::isolation::missed_rows`].
 
 use super::queries;
-use crate::postgres::{
+use crate::{
     link::{Link, Stop},
     statement::{Execution, equated_value, matched_images, matching_query},
     transaction::Transaction,
 };
-use crate::{
+use atone_proxy_txn::{
+    ClientError,
     isolation::{
         matching::{Evaluator, Restricted},
         missed_rows::{Finding, MissCheck},
     },
-    txn::ClientError,
 };
 use atone_undo_log::condition::Equality;
 use atone_undo_log::table::{Datum, Row};

@@ -2,14 +2,14 @@
 //! its own global transaction has written. They saw that table without the branch's changes.
 
 use super::queries;
-use crate::postgres::catalog::backend_of;
-use crate::postgres::{
-    catalog::entry_of,
+use crate::{
+    catalog::{backend_of, entry_of},
     link::{Link, Stop},
     statement::{Param, Statement},
     transaction::{Transaction, mark_class},
 };
-use crate::{txn::ClientError, wire::postgres::text_at};
+use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::{Class, may_search};
 
 /// The OID of the statement's table, and the names of the marked tables with their partitions and ancestors.

@@ -10,12 +10,12 @@ pub(super) mod queries;
 mod skipped_inserts;
 
 use super::prediction::confirm_afterwards;
-use crate::isolation::missed_rows::MissCheck;
-use crate::postgres::{
+use crate::{
     link::{Completion, End, Link, Stop},
     statement::Execution,
     transaction::{MissedRows, PendingCheck, Transaction},
 };
+use atone_proxy_txn::isolation::missed_rows::MissCheck;
 use atone_undo_log::postgres::{Class, ProposedRows, Verb};
 pub use duplicates::check_duplicate;
 pub use queries::syncs;

@@ -2,14 +2,15 @@
 //! have missed such a row of its own global transaction. The branch's marks (`transaction::marks`) say which tables those can be in.
 
 use super::queries;
-use crate::postgres::{
+use crate::{
     catalog::entry_of,
     link::{Link, Stop},
     statement::{Execution, Param, Statement},
     transaction::{Transaction, mark_class},
 };
-use crate::{txn::ClientError, wire::postgres::text_at};
 use atone_protocol::Xid;
+use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::{Class, Filled};
 
 /// The table's OID, whether it has prepared inserts, and the server's ids of the branches that have updated it. There is

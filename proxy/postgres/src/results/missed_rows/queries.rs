@@ -1,10 +1,10 @@
 //! The queries of these checks. They run in the client's transaction, with its rights and settings.
 
-use crate::postgres::{
+use crate::{
     link::{Link, Pipeline, ReplyAction, Stop},
     statement::Param,
 };
-use crate::wire::postgres::Rows;
+use atone_proxy_base::wire::postgres::Rows;
 
 /// Whether a query gets a Sync. In a block the client's own may have been sent already. Outside one, a Sync would commit.
 pub fn syncs(link: &Link) -> bool {

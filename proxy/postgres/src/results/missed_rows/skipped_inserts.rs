@@ -7,24 +7,24 @@
 //! 3. The holders of the table commit. `DO UPDATE` locks the rows that it skips, so only the holders of locked rows count.
 
 use super::queries;
-use crate::postgres::{
+use crate::{
     catalog::{backend_of, entry_of},
     link::{Link, Stop},
     statement::{Execution, Param, Statement},
     transaction::{Transaction, may_be_plain, plain},
 };
-use crate::{
-    backend::{Entry, Hold, Reach},
+use atone_protocol::{CallError, Refusal, UndoMark, undecided::Scope};
+use atone_proxy_backend::{Entry, Hold, Reach};
+use atone_proxy_base::wire::postgres::{Row, text_at};
+use atone_proxy_txn::{
+    ClientError, ErrorKind,
     isolation::{
         lock_check::{CheckError, LockRequest, ReadCheck},
         locks::lock_key,
         read_committed::MAX_READS,
         read_set::Writers,
     },
-    txn::{ClientError, ErrorKind},
-    wire::postgres::{Row, text_at},
 };
-use atone_protocol::{CallError, Refusal, UndoMark, undecided::Scope};
 use atone_undo_log::decode_hex;
 use atone_undo_log::postgres::{ProposedRows, SkippingInsert};
 use std::{collections::BTreeSet, time::Duration};

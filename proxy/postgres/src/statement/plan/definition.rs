@@ -1,8 +1,8 @@
 //! The part of a plan for DDL, and for the other statements that a check at commit would reach too late.
 
 use super::fences::{Need, fences_needed, naming};
-use crate::postgres::statement::first_word::starts_with;
-use crate::wire::text::mentions;
+use crate::statement::first_word::starts_with;
+use atone_proxy_base::wire::text::mentions;
 use atone_undo_log::{
     alter::Extension,
     postgres::{Class, Counted, Ddl, NestedDdl, SessionObject, session_object, tokens},

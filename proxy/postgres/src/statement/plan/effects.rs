@@ -4,7 +4,7 @@
 //! they came from, so a prepared statement notices a view that was replaced after its Parse.
 
 use super::Plan;
-use crate::backend::Postgres;
+use atone_proxy_backend::Postgres;
 use atone_undo_log::{
     condition::Search,
     postgres::{Class, Counted, Hidden, Reached, SideEffects},

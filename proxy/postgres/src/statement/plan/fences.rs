@@ -1,10 +1,8 @@
 //! Recognizes the statements that need a fence.
 
-use crate::postgres::statement::first_word::starts_with;
-use crate::{
-    backend::Follow,
-    wire::text::{mentions, places},
-};
+use crate::statement::first_word::starts_with;
+use atone_proxy_backend::Follow;
+use atone_proxy_base::wire::text::{mentions, places};
 use atone_undo_log::{
     postgres::{Ddl, split, tokens},
     token::Kind,

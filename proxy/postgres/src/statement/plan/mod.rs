@@ -22,16 +22,16 @@ mod tables;
 mod traits;
 
 use super::first_word::first_word;
-use crate::{
-    backend::Entry,
-    isolation::speculative::{TableUses, UsesCache, possible_table_names},
-};
-use crate::{
+use atone_protocol::activity::MAX_TEXT;
+use atone_proxy_backend::Entry;
+use atone_proxy_base::{
     plan_cache::{PlanCache, PlanMetrics},
-    txn::HasShape,
     wire::text::{mentions, mentions_atone},
 };
-use atone_protocol::activity::MAX_TEXT;
+use atone_proxy_txn::{
+    HasShape,
+    isolation::speculative::{TableUses, UsesCache, possible_table_names},
+};
 use atone_undo_log::{
     carrier::{self, Setting},
     condition::Conditions,
@@ -141,7 +141,7 @@ struct OnDemand {
     rewrites: [[OnceLock<Option<Arc<Rewrite>>>; 2]; 2],
 }
 
-impl crate::activity::RunningStatement for Plan {
+impl atone_proxy_base::activity::RunningStatement for Plan {
     fn text_for_operators(&self) -> String {
         self.redacted().to_owned()
     }

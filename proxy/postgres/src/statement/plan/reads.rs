@@ -1,6 +1,6 @@
 //! What the tokens of a read say about its rows and its cursor.
 
-use crate::postgres::statement::first_word::starts_with;
+use crate::statement::first_word::starts_with;
 use atone_undo_log::{postgres::tokens, token::Token};
 
 /// Whether a text returns table rows and has no write in it.

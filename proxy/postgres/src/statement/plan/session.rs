@@ -1,12 +1,12 @@
 //! The part of a plan that says what its statement changes in the session: the settings on which the proxy depends, the meaning of
 //! names, and the statements that are prepared in SQL.
 
-use crate::config::Isolation;
-use crate::postgres::statement::first_word::{skip_comments, starts_with};
-use crate::{
-    isolation::lock_wait,
+use crate::statement::first_word::{skip_comments, starts_with};
+use atone_proxy_base::{
+    config::Isolation,
     wire::text::{mentions, mentions_atone, places},
 };
+use atone_proxy_txn::isolation::lock_wait;
 use atone_undo_log::postgres::{prepared_names, prepares_read, stream, tokens};
 use std::time::Duration;
 

@@ -4,7 +4,8 @@
 //! catalog entries. The catalog makes a new entry whenever it reads a definition again, so after DDL the old parts are never found.
 
 use super::{Plan, Plans};
-use crate::{backend::Entry, isolation::hidden_rows::Chosen};
+use atone_proxy_backend::Entry;
+use atone_proxy_txn::isolation::hidden_rows::Chosen;
 use atone_undo_log::{
     postgres::{Class, Columns, Fragment, KeyParts, KeySources, ProposedRows, Rewrite, Verb, Write},
     table::Table,

@@ -3,8 +3,8 @@
 //! Several rest on words that occur anywhere in the template. A false yes only makes the proxy more careful.
 
 use super::reads::{reads_unlocked_tables, returns_table_rows};
-use crate::postgres::statement::first_word::{moves_block, skip_comments, starts_with};
-use crate::wire::text::{mentions, places};
+use crate::statement::first_word::{moves_block, skip_comments, starts_with};
+use atone_proxy_base::wire::text::{mentions, places};
 use atone_undo_log::postgres::Verb;
 use atone_undo_log::{
     postgres::{Class, Counted, locks_beside_write, stream, tokens},

@@ -4,8 +4,9 @@
 //! commit, so the next holder must wait for the decision here. That wait gives way in a cycle, and ends at the lock wait timeout.
 //! The session then goes on with a dependency.
 
-use crate::{backend::Entry, isolation::undecided::UndecidedRows};
+use crate::isolation::undecided::UndecidedRows;
 use atone_protocol::{LockKey, Xid};
+use atone_proxy_backend::Entry;
 use atone_undo_log::existence::existence_keys;
 use std::collections::BTreeSet;
 

@@ -5,12 +5,9 @@ use super::{
     reader::{Coverage, Read, ReadStatement, Reader, Snapshot, Unexamined},
     saves::RecentReads,
 };
-use crate::{
-    isolation::{
-        lock_check::{CheckError, LockCheck},
-        undecided::UndecidedRows,
-    },
-    tasks,
+use crate::isolation::{
+    lock_check::{CheckError, LockCheck},
+    undecided::UndecidedRows,
 };
 use atone_protocol::{
     Xid,
@@ -18,6 +15,7 @@ use atone_protocol::{
     dependencies::{COMMIT_WAIT, Dependencies, Dependency, NextStep},
     view::{Database, Moment},
 };
+use atone_proxy_base::tasks;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// A transaction with this many unexamined reads has them examined before its next statement.

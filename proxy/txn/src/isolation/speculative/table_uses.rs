@@ -1,6 +1,7 @@
 //! What a statement reads of each table, and which columns it saves. This is worked out once for each plan.
 
-use crate::{backend::Entry, isolation::matching::Restricted};
+use crate::isolation::matching::Restricted;
+use atone_proxy_backend::Entry;
 use atone_undo_log::{
     condition::{Conditions, Restriction, TableUse},
     counter::SetItem,

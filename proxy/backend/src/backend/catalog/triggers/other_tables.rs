@@ -3,7 +3,7 @@
 //! Such a table is a *history*, to which triggers only append, or a *copy*, whose rows they also update or delete.
 
 use super::{Fired, Trigger};
-use crate::config::WriteRules;
+use atone_proxy_base::config::WriteRules;
 use atone_undo_log::{
     mysql::analyze::{
         Verb,

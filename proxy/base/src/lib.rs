@@ -1,0 +1,14 @@
+//! What all parts of the proxy build on: its configuration, sockets, protocol codecs and metrics. Nothing here knows a transaction's rules.
+
+#![allow(missing_docs, reason = "only the proxy's own crates use its items")]
+
+pub mod activity;
+pub mod boxed;
+pub mod config;
+pub mod ids;
+pub mod metrics;
+pub mod net;
+pub mod plan_cache;
+pub mod tasks;
+pub mod wire;
+pub mod write_counts;
