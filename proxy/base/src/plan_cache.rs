@@ -37,9 +37,9 @@ pub struct PlanMetrics {
     /// Statements whose plan was built and added to the cache.
     pub misses: Counter,
     /// Statements without a template, whose plan was built and dropped.
-    pub uncached: Counter,
+    pub(crate) uncached: Counter,
     /// Parts of plans that were built from the catalog.
-    pub table_plans: Counter,
+    pub(crate) table_plans: Counter,
     /// The estimated size of the cached plans.
     pub bytes: AtomicU64,
 }

@@ -14,10 +14,10 @@ use tokio::sync::Semaphore;
 /// State shared by all sessions of one MySQL or MariaDB database.
 pub struct Frontend {
     pub resource: Arc<Resource>,
-    pub mysql: Arc<MySql>,
-    pub plans: Plans,
-    pub settings_cache: SettingsCache,
-    pub service_reads: ServiceReads,
+    pub(crate) mysql: Arc<MySql>,
+    pub(crate) plans: Plans,
+    pub(crate) settings_cache: SettingsCache,
+    pub(crate) service_reads: ServiceReads,
     /// Decrypts the passwords of clients without TLS.
     pub password_key: Arc<PasswordKey>,
     pub route: Route,
@@ -37,7 +37,7 @@ impl Frontend {
     }
 
     /// A planner for a session with these settings.
-    pub fn planner<'a>(&'a self, settings: &'a Settings, scope: Scope) -> Planner<'a> {
+    pub(crate) fn planner<'a>(&'a self, settings: &'a Settings, scope: Scope) -> Planner<'a> {
         Planner::new(&self.mysql, &self.plans, settings, scope)
     }
 }
@@ -52,10 +52,10 @@ type ReadRight = (String, Option<String>, Arc<[String]>);
 
 /// What the sessions of one database share for these reads.
 pub struct ServiceReads {
-    pub running: Semaphore,
-    pub allowed: Cache<ReadRight, Instant>,
+    pub(crate) running: Semaphore,
+    pub(crate) allowed: Cache<ReadRight, Instant>,
     /// When an account was last found to be allowed the query for a whole table.
-    pub readable: Cache<(String, String), Instant>,
+    pub(crate) readable: Cache<(String, String), Instant>,
 }
 
 impl Default for ServiceReads {

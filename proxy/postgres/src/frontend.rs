@@ -22,8 +22,8 @@ use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 pub struct Frontend {
     pub resource: Arc<Resource>,
     pub cancels: Arc<Cancels>,
-    pub name_cache: Arc<NameCache>,
-    pub plans: Arc<Plans>,
+    pub(crate) name_cache: Arc<NameCache>,
+    pub(crate) plans: Arc<Plans>,
     pub route: Route,
 }
 

@@ -76,7 +76,7 @@ impl Resource {
     }
 
     /// Whether statements are compared with the prepared XA branches of their own global transaction.
-    pub fn checks_own_writes(&self) -> bool {
+    pub(crate) fn checks_own_writes(&self) -> bool {
         self.backend.mode().may_prepare() && self.rules.checks_own_writes && !self.backend.is_read_only()
     }
 

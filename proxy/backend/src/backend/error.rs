@@ -100,7 +100,7 @@ impl BackendError {
     }
 
     /// The server, or the account, has no connection left.
-    pub fn is_too_many_connections(&self) -> bool {
+    pub(crate) fn is_too_many_connections(&self) -> bool {
         match self {
             Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
                 [1040, 1203, 1226].contains(&error.code)
@@ -113,7 +113,7 @@ impl BackendError {
     }
 
     /// A unique or foreign key violation, which a different order of steps may avoid.
-    pub fn is_order_dependent(&self) -> bool {
+    pub(crate) fn is_order_dependent(&self) -> bool {
         match self {
             Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
                 MYSQL_ORDER_ERRORS.contains(&error.code)
@@ -126,7 +126,7 @@ impl BackendError {
     }
 
     /// PostgreSQL: the server returned an error, so the connection is still usable.
-    pub fn is_server_error(&self) -> bool {
+    pub(crate) fn is_server_error(&self) -> bool {
         matches!(self, Self::Database { source: Cause::Postgres(error), .. } if error.as_db_error().is_some())
     }
 

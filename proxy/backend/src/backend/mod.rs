@@ -32,26 +32,28 @@ mod shared_query;
 
 pub use accounts::examine_accounts;
 pub use catalog::counters::DeclaredCounters;
-pub use catalog::entry::{
-    Entry, ForeignKeys, KeyedRows, MySqlEntry, Neighborhood, Parent, Reach, Reference, RowSecurity, Tables,
-};
+pub use catalog::entry::{Entry, MySqlEntry, Neighborhood, Reach, Reference, Tables};
+pub(crate) use catalog::entry::{ForeignKeys, KeyedRows, Parent, RowSecurity};
 pub use catalog::schema_version::Version;
-pub use catalog::triggers::{CONVERT, Firing, Trigger};
+pub(crate) use catalog::triggers::Trigger;
+pub use catalog::triggers::{CONVERT, Firing};
 pub use doctor::{databases_of_server, examine, missing_grants};
 pub use error::{BackendError, Cause};
 pub use finding::Finding;
 pub use hold::Hold;
 pub use mysql::{Login, MySql, OWN_TIME_ZONE, Visibility};
-pub use own_tables::{Stored, UNDO_LOG, Writability};
+pub(crate) use own_tables::Writability;
+pub use own_tables::{Stored, UNDO_LOG};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
 pub use postgres::{
     Attempt, Family, Follow, HELD_LIMIT, KnockOn, Places, Postgres, Verdict, may_finish, rows_per_query,
     unfinishable,
 };
-pub use primary::PrimaryInfo;
+pub(crate) use primary::PrimaryInfo;
 pub use service::RETRY_PAUSE;
 pub use service::claim::keep;
-pub use service::outbox::{Due, Lane, MAX_SIGNALLED, Messaging, Setback, Settlement};
+pub(crate) use service::outbox::{Due, Messaging, Setback, Settlement};
+pub use service::outbox::{Lane, MAX_SIGNALLED};
 pub use service::xa::{Blocker, XaName};
 pub use service::{Backend, tx::Tx};

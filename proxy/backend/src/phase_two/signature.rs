@@ -40,7 +40,7 @@ impl Signer<'_> {
     }
 
     /// The encoded record within a stored form, or why it must not be used.
-    pub fn verify<'s>(&self, stored: &'s [u8]) -> Result<&'s [u8], &'static str> {
+    pub(crate) fn verify<'s>(&self, stored: &'s [u8]) -> Result<&'s [u8], &'static str> {
         let signed = stored.strip_prefix(&[VERSION]).and_then(|rest| rest.split_at_checked(TAG_LENGTH));
         let matches =
             |key, tag, record| constant_time::verify_slices_are_equal(self.tag(key, record).as_ref(), tag);

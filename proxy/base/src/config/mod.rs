@@ -15,7 +15,7 @@ mod version_column;
 mod write_rules;
 
 use atone_protocol::address;
-pub use atone_protocol::address::Networks;
+pub(crate) use atone_protocol::address::Networks;
 pub use counter::{Counter, Direction};
 pub use database::{Access, Account, Database, Dialect, Mode, OwnerPolicy, WritableSchemas};
 pub use first_file::FirstFile;

@@ -26,9 +26,9 @@ const CONTENTION_POLL: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// Sessions and handshakes together.
-    pub connections: usize,
-    pub handshakes: usize,
-    pub handshakes_per_address: usize,
+    pub(crate) connections: usize,
+    pub(crate) handshakes: usize,
+    pub(crate) handshakes_per_address: usize,
 }
 
 /// Why a client gets the too-many-connections error.
@@ -120,7 +120,7 @@ impl Admission {
     }
 
     /// Changes the limits. Open connections stay.
-    pub fn with_limits(self: &Arc<Self>, limits: Limits) -> Arc<Self> {
+    pub(crate) fn with_limits(self: &Arc<Self>, limits: Limits) -> Arc<Self> {
         *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits;
         self.state().dispatch(limits);
         self.clone()

@@ -65,7 +65,7 @@ impl ClientTls {
         Ok(())
     }
 
-    pub fn is_generated(&self) -> bool {
+    pub(crate) fn is_generated(&self) -> bool {
         self.files.is_none()
     }
 

@@ -5,7 +5,7 @@ pub mod client_tls;
 mod duplex;
 mod packets;
 pub mod password_key;
-pub mod proxy_protocol;
+pub(crate) mod proxy_protocol;
 pub mod route;
 pub mod server_tls;
 mod stream;

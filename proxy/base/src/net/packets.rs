@@ -104,7 +104,7 @@ impl Packets {
     }
 
     /// The stream, for a TLS handshake. None if unread bytes are buffered.
-    pub fn into_stream(self) -> Option<Stream> {
+    pub(crate) fn into_stream(self) -> Option<Stream> {
         self.buffer.is_empty().then_some(self.stream.socket)
     }
 

@@ -33,13 +33,13 @@ pub struct Connected {
     pub client: Packets,
     pub database: Packets,
     /// The client's handshake response.
-    pub answer: Answer,
+    pub(crate) answer: Answer,
     /// The client sends query attributes, whether or not the server has them.
-    pub attributes: bool,
-    pub method: Method,
+    pub(crate) attributes: bool,
+    pub(crate) method: Method,
     pub status: u16,
     /// The server's connection id.
-    pub number: u64,
+    pub(crate) number: u64,
 }
 
 /// Relays the handshake. `None`: the client was rejected, and has received the error.

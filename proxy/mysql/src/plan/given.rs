@@ -27,21 +27,21 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone, Default)]
 pub struct GivenValues {
     /// The unique keys by which its rows are found.
-    pub keys: Vec<Key>,
+    pub(crate) keys: Vec<Key>,
     /// The names of those that are on generated columns or expressions. Their parts are the inputs of those.
     computed_keys: Vec<String>,
     /// All columns of a table without keys are evaluated, and the form of each value proves what is stored.
-    pub has_whole_rows: bool,
+    pub(crate) has_whole_rows: bool,
     /// The columns that are evaluated.
-    pub columns: Vec<usize>,
+    pub(crate) columns: Vec<usize>,
     /// The queries' results are the values of those columns, row after row.
-    pub queries: Vec<String>,
+    pub(crate) queries: Vec<String>,
     /// How reliably the INSERT will store those values.
-    pub prediction: Prediction,
+    pub(crate) prediction: Prediction,
     /// What the INSERT may do to a row that conflicts.
-    pub effect: RowEffect,
+    pub(crate) effect: RowEffect,
     /// The statement with a locking clause in each of its queries, if it must run in that form.
-    pub locked_statement: Option<String>,
+    pub(crate) locked_statement: Option<String>,
     /// The literals that ON DUPLICATE KEY UPDATE assigns to key columns.
     assigned_key: BTreeMap<usize, String>,
     /// The values that are written into the statement: the row, the index into `columns`, and the place.
@@ -333,12 +333,12 @@ impl<C: Catalog> Planner<'_, C> {
 
 impl GivenValues {
     /// Whether the statement must be rewritten.
-    pub fn pins(&self) -> bool {
+    pub(crate) fn pins(&self) -> bool {
         !self.pinned.is_empty()
     }
 
     /// The key that ON DUPLICATE KEY UPDATE gives to this row, if it assigns literals.
-    pub fn new_key(&self, table: &Table, row: &Captured) -> Option<Vec<String>> {
+    pub(crate) fn new_key(&self, table: &Table, row: &Captured) -> Option<Vec<String>> {
         let kept = |column: usize| table.columns[column].kind.literal(row.row.0[column].as_deref()?);
         let parts = table
             .key
@@ -349,7 +349,7 @@ impl GivenValues {
     }
 
     /// Whether two evaluations gave the same rows, in any order. Pinned values do not count.
-    pub fn agree(&self, first: Vec<RowLiterals>, second: Vec<RowLiterals>) -> bool {
+    pub(crate) fn agree(&self, first: Vec<RowLiterals>, second: Vec<RowLiterals>) -> bool {
         let comparable = |mut rows: Vec<RowLiterals>| {
             self.pinned.iter().for_each(|(row, at, _)| rows[*row][*at] = None);
             rows.sort();
@@ -382,19 +382,19 @@ impl GivenValues {
     }
 
     /// The value that a row gives to a key. None if it cannot conflict.
-    pub fn of_key(&self, key: &Key, row: &RowLiterals) -> Option<Vec<String>> {
+    pub(crate) fn of_key(&self, key: &Key, row: &RowLiterals) -> Option<Vec<String>> {
         let null = || self.is_computed(key).then(|| "NULL".to_owned());
         let value = |column: usize| row.get(self.columns.binary_search(&column).ok()?)?.clone().or_else(null);
         key.parts.iter().map(|part| value(part.column)).collect()
     }
 
     /// Whether one of its keys is on generated columns or expressions.
-    pub fn is_computed(&self, key: &Key) -> bool {
+    pub(crate) fn is_computed(&self, key: &Key) -> bool {
         self.computed_keys.iter().any(|name| **name == *key.name)
     }
 
     /// The statement with the pinned values written in. None if there are none.
-    pub fn rewritten(&self, plan: &RunPlan, sql: &str, rows: &[RowLiterals]) -> Option<String> {
+    pub(crate) fn rewritten(&self, plan: &RunPlan, sql: &str, rows: &[RowLiterals]) -> Option<String> {
         let values =
             self.pinned.iter().map(|(row, at, place)| (place, rows[*row][*at].as_deref().unwrap_or("NULL")));
         (!self.pinned.is_empty())

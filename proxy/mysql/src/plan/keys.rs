@@ -295,11 +295,11 @@ pub enum KeyGiven {
 /// A key expression that the server evaluates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyExpression {
-    pub expression: String,
+    pub(crate) expression: String,
     /// The column's index.
-    pub column: usize,
+    pub(crate) column: usize,
     /// The column is AUTO_INCREMENT, so NULL or 0 requests a number.
-    pub auto: bool,
+    pub(crate) auto: bool,
 }
 
 /// Refuses a row that does not give a value for each column. `VALUES ()` gives every column its default.

@@ -20,15 +20,15 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 pub struct ReadPlan {
     /// The text that `locking` describes. It is the plan's own, unless a LIMIT or a locking clause had to be added.
     pub sql: String,
-    pub locking: Locking,
+    pub(crate) locking: Locking,
     /// The indexes of the values that belong to its LIMIT.
-    pub counts: Range<usize>,
+    pub(crate) counts: Range<usize>,
     /// The read's tables that cannot be protected, and whose rows are thus never locked globally.
-    pub keyless: BTreeSet<String>,
+    pub(crate) keyless: BTreeSet<String>,
     /// The read's tables, and how to wait for its rows. `None` if there are `keyless` ones.
-    pub reservation: Option<Reservation>,
+    pub(crate) reservation: Option<Reservation>,
     /// The query that locks its rows and reads their keys.
-    pub key_query: Option<Fragments>,
+    pub(crate) key_query: Option<Fragments>,
     /// What to add to the read itself, if one that names its row by key can do without a key query.
     pub added: Option<AddedColumns>,
 }
@@ -38,7 +38,7 @@ pub struct AddedColumns {
     /// The columns for the row's key.
     pub key: String,
     /// The columns for the row's whole image, if a write could use that as its before image.
-    pub image: Option<String>,
+    pub(crate) image: Option<String>,
 }
 
 /// Why a locking read has no plan.
@@ -52,7 +52,7 @@ pub enum NoReadPlan {
 
 impl<C: Catalog> Planner<'_, C> {
     /// How a locking read finds its rows.
-    pub async fn locking_read(&self, plan: &Plan) -> Result<Arc<ReadPlan>, NoReadPlan> {
+    pub(crate) async fn locking_read(&self, plan: &Plan) -> Result<Arc<ReadPlan>, NoReadPlan> {
         let slot = &plan.tables.reads[usize::from(self.scope == Scope::Global)];
         if let Some(current) = slot.current(self.catalog, IsolationLevel::Unknown).await {
             return current;

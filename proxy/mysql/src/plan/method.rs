@@ -20,28 +20,28 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct RunPlan {
     /// The table written. In a join, the first target.
-    pub entry: Arc<Entry>,
-    pub write: Arc<Write>,
-    pub method: Method,
+    pub(crate) entry: Arc<Entry>,
+    pub(crate) write: Arc<Write>,
+    pub(crate) method: Method,
     /// UPDATE, DELETE: the query that locks and reads the rows.
-    pub image: Option<String>,
+    pub(crate) image: Option<String>,
     /// How reliably the rows of the image query are those that the write will change.
-    pub prediction: Prediction,
+    pub(crate) prediction: Prediction,
     /// The statements around the image query that keep the user variables as they are.
-    pub keep_variables: Option<[String; 2]>,
+    pub(crate) keep_variables: Option<[String; 2]>,
     /// UPDATE of key columns: how to find the new keys.
-    pub key_change: Option<KeyChange>,
+    pub(crate) key_change: Option<KeyChange>,
     /// UPDATE, DELETE: the key literals of the only row that can match, if the WHERE clause gives the key.
-    pub named: Option<Vec<String>>,
+    pub(crate) named: Option<Vec<String>>,
     /// INSERT: the key parts of each row.
-    pub inserted: Vec<Inserted>,
+    pub(crate) inserted: Vec<Inserted>,
     /// INSERT: key expressions that are evaluated before it.
-    pub key_expressions: Vec<KeyExpression>,
+    pub(crate) key_expressions: Vec<KeyExpression>,
     /// INSERT: `NO_AUTO_VALUE_ON_ZERO` is set.
-    pub zero_is_zero: bool,
+    pub(crate) zero_is_zero: bool,
     /// The run's values, as literals.
-    pub params: Arc<[Literal]>,
-    pub is_counter_update: bool,
+    pub(crate) params: Arc<[Literal]>,
+    pub(crate) is_counter_update: bool,
 }
 
 /// How the rows of a write are found.
@@ -58,26 +58,26 @@ pub enum Method {
 /// A table that an UPDATE or DELETE writes.
 #[derive(Debug)]
 pub struct Target {
-    pub entry: Arc<Entry>,
+    pub(crate) entry: Arc<Entry>,
     /// The table's place in the join, if there is one.
-    pub source: Option<Source>,
-    pub effect: RowEffect,
+    pub(crate) source: Option<Source>,
+    pub(crate) effect: RowEffect,
 }
 
 impl RunPlan {
     /// The table's definition, if it has usable keys.
-    pub fn table(&self) -> Option<&Table> {
+    pub(crate) fn table(&self) -> Option<&Table> {
         self.entry.table.as_ref().ok()
     }
 
     /// The tables whose rows are found by comparison, if any.
-    pub fn targets(&self) -> &[Target] {
+    pub(crate) fn targets(&self) -> &[Target] {
         if let Method::Matching(targets) = &self.method { targets } else { &[] }
     }
 
     /// Whether its rows would not all be found if its tables had gained or reordered columns. An INSERT without a column list would
     /// have other keys, and a comparison would miss a row in which only a new column has changed.
-    pub fn assumes_columns(&self) -> bool {
+    pub(crate) fn assumes_columns(&self) -> bool {
         let tables = || {
             self.targets().iter().filter_map(|target| target.entry.table.as_ref().ok()).chain(self.table())
         };
@@ -89,7 +89,7 @@ impl RunPlan {
     }
 
     /// Whether an UPDATE assigns no key, unique, referenced or foreign-key column.
-    pub fn keeps_links(&self) -> bool {
+    pub(crate) fn keeps_links(&self) -> bool {
         let assigned = &self.write.assigned;
         self.key_change.is_none()
             && self
@@ -98,7 +98,7 @@ impl RunPlan {
     }
 
     /// Whether the write is an INSERT that leaves a key to AUTO_INCREMENT.
-    pub fn generates_keys(&self) -> bool {
+    pub(crate) fn generates_keys(&self) -> bool {
         let numbered = self.table().and_then(|table| table.auto_increment);
         match &self.method {
             Method::Given(given) => numbered.is_some_and(|column| !given.columns.contains(&column)),
@@ -109,7 +109,7 @@ impl RunPlan {
     }
 
     /// The queries that evaluate an INSERT's key expressions. Each returns one row.
-    pub fn key_queries(&self) -> Vec<String> {
+    pub(crate) fn key_queries(&self) -> Vec<String> {
         let query = |key_expressions: &[KeyExpression]| {
             let list: Vec<&str> = key_expressions.iter().map(|a| a.expression.as_str()).collect();
             format!("SELECT {} LIMIT 1", list.join(", "))

@@ -86,7 +86,7 @@ impl<'a, C: Catalog> Planner<'a, C> {
     }
 
     /// Accepts stored routines that write only excluded tables. The proxy must not evaluate their calls a second time.
-    pub fn accept_routines(&mut self, rules: &'a WriteRules) {
+    pub(crate) fn accept_routines(&mut self, rules: &'a WriteRules) {
         self.routine_rules = Some(rules);
     }
 
@@ -175,12 +175,12 @@ impl<'a, C: Catalog> Planner<'a, C> {
 impl Planner<'_> {
     /// Refuses stored functions that may write, and views that call them, because those writes are not captured. `names` are those of a
     /// statement. The catalog has no version for its list of functions, so each run asks.
-    pub async fn refuse_writers(&self, names: Option<&Names>) -> Result<(), NoPlan> {
+    pub(crate) async fn refuse_writers(&self, names: Option<&Names>) -> Result<(), NoPlan> {
         self.check_calls(names, &[]).await.map(drop)
     }
 
     /// Like [`Self::refuse_writers`], for a statement that also calls these procedures.
-    pub async fn check_calls(
+    pub(crate) async fn check_calls(
         &self,
         names: Option<&Names>,
         procedures: &[TableName],

@@ -25,13 +25,13 @@ use std::sync::Arc;
 pub struct Reservation {
     /// The tables whose rows it locks. There is at least one.
     pub tables: Vec<Keyed>,
-    pub rows: ExpectedRows,
+    pub(crate) rows: ExpectedRows,
     /// What the client must be allowed to read for the query of `rows`. `None`: there is no such query, or it may not run.
-    pub query_names: Option<QueryNames>,
+    pub(crate) query_names: Option<QueryNames>,
     /// For a write: how the server computes the unique keys that its text does not give.
-    pub proposed: Option<ProposedKeys>,
+    pub(crate) proposed: Option<ProposedKeys>,
     /// For a write that may set off cascades: the query for its own rows.
-    pub cascading: Option<CascadingRows>,
+    pub(crate) cascading: Option<CascadingRows>,
     /// The statement's conditions on `tables`, which find the rows that an undecided change hides from it.
     conditions: Guarded<Arc<ConditionPlan>>,
 }
@@ -39,9 +39,9 @@ pub struct Reservation {
 /// What is needed to follow the cascades of an UPDATE or DELETE.
 pub struct CascadingRows {
     /// The query for all columns of the rows that it matches.
-    pub matching: RestrictedQuery,
+    pub(crate) matching: RestrictedQuery,
     /// The columns that it assigns.
-    pub assigned: Vec<String>,
+    pub(crate) assigned: Vec<String>,
 }
 
 /// The names in a query of the service account.
@@ -61,7 +61,7 @@ struct ConditionPlan {
 
 impl QueryNames {
     /// `None` if the query may use a table in a way that is not understood. It must lex alike in every mode.
-    pub fn of(query: &str) -> Option<Self> {
+    pub(crate) fn of(query: &str) -> Option<Self> {
         let tables: Vec<TableName> = Selection::of(query, SqlMode::default()).tables()?.cloned().collect();
         let names = names_in(query.as_bytes(), SqlMode::default())?;
         let all = tables.iter().map(ToString::to_string).chain(names.all).collect();
@@ -79,7 +79,7 @@ impl Reservation {
     }
 
     /// The conditions of one run. `sql` is the text that this reservation was planned from.
-    pub fn conditions(&self, sql: &str, mode: SqlMode, values: &Values) -> Chosen {
+    pub(crate) fn conditions(&self, sql: &str, mode: SqlMode, values: &Values) -> Chosen {
         let build = |classes: &[ValueClass]| Arc::new(self.plan_conditions(sql, mode, classes));
         let plan = self.conditions.get_or_build(values.classes(mode), build);
         let mut chosen = plan.chosen.clone();
@@ -104,7 +104,7 @@ impl Reservation {
 
 impl<C: Catalog> Planner<'_, C> {
     /// How a write finds the rows to wait for. `None` if it cannot. It then runs at once, and the check at its commit decides.
-    pub async fn reservation(&self, plan: &Plan) -> Option<Arc<Reservation>> {
+    pub(crate) async fn reservation(&self, plan: &Plan) -> Option<Arc<Reservation>> {
         let slot = &plan.tables.reservation;
         if let Some(current) = slot.current(self.catalog, IsolationLevel::Unknown).await {
             return current;

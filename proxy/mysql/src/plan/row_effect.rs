@@ -8,24 +8,24 @@ use std::collections::BTreeSet;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct RowEffect {
     /// The row may be deleted.
-    pub deletes: bool,
+    pub(crate) deletes: bool,
     /// The columns that may change, in lower case.
-    pub columns: BTreeSet<String>,
+    pub(crate) columns: BTreeSet<String>,
 }
 
 impl RowEffect {
     /// Whether this stored column may change.
-    pub fn changes(&self, table: &Table, column: usize) -> bool {
+    pub(crate) fn changes(&self, table: &Table, column: usize) -> bool {
         self.columns.contains(&table.columns[column].name.to_lowercase())
     }
 
     /// Whether a value of this key may change.
-    pub fn assigns(&self, table: &Table, key: &Key) -> bool {
+    pub(crate) fn assigns(&self, table: &Table, key: &Key) -> bool {
         key.parts.iter().any(|part| self.changes(table, part.column))
     }
 
     /// The foreign keys that would pass it on, each with the effect on its children.
-    pub fn cascades<'e>(&'e self, entry: &'e Entry) -> impl Iterator<Item = (&'e Reference, Self)> {
+    pub(crate) fn cascades<'e>(&'e self, entry: &'e Entry) -> impl Iterator<Item = (&'e Reference, Self)> {
         entry.cascades.iter().filter_map(|key| {
             let deleted = self.deletes && key.on_delete;
             let updated = key.on_update

@@ -41,7 +41,7 @@ pub struct Plans {
 #[derive(Clone)]
 pub struct Sql {
     lexed: Arc<LexedText>,
-    pub plan: Arc<Plan>,
+    pub(crate) plan: Arc<Plan>,
 }
 
 /// A text, and the result of the lexer's pass over it.
@@ -70,12 +70,12 @@ impl Plans {
     }
 
     /// Stands in for the SQL of a command that has none.
-    pub fn empty(&self) -> Sql {
+    pub(crate) fn empty(&self) -> Sql {
         self.empty.clone()
     }
 
     /// Lexes a statement, and finds its plan. `settings` are the session's, if they are known.
-    pub fn read(&self, text: Bytes, settings: Option<&Settings>) -> Sql {
+    pub(crate) fn read(&self, text: Bytes, settings: Option<&Settings>) -> Sql {
         let mode = settings.map_or_else(SqlMode::default, |settings| settings.mode);
         let lexed = Lexed::of(&text, stream(&text, mode), Dialect::MYSQL);
         let lexed = if !depends_on_mode(&text, &lexed) {
@@ -89,7 +89,7 @@ impl Plans {
     }
 
     /// The same statement under these settings. Usually it was read under them already, and this costs one comparison.
-    pub fn under(&self, sql: &Sql, settings: &Settings) -> Sql {
+    pub(crate) fn under(&self, sql: &Sql, settings: &Settings) -> Sql {
         if sql.is_under(settings) {
             sql.clone()
         } else if [LexerMode::Any, LexerMode::Known(settings.mode)].contains(&sql.lexed.mode) {
@@ -101,7 +101,7 @@ impl Plans {
 
     /// Like [`Self::under`], for a stage that copies parts of the statement into its own queries, which are UTF-8. Strings with
     /// other bytes become hexadecimal literals, if that keeps their meaning. The server still gets the client's own text.
-    pub fn in_utf8(&self, sql: &Sql, settings: &Settings) -> Sql {
+    pub(crate) fn in_utf8(&self, sql: &Sql, settings: &Settings) -> Sql {
         let text = sql.text();
         // With conversion, literals pass through the connection's character set before the column's.
         if std::str::from_utf8(text).is_err()
@@ -171,12 +171,12 @@ impl Sql {
     }
 
     /// The bytes of the text from its first token to its last, without a semicolon at the end.
-    pub fn body(&self) -> Range<usize> {
+    pub(crate) fn body(&self) -> Range<usize> {
         self.lexed.lexed.body.clone()
     }
 
     /// The bytes of the text that correspond to these of its plan's text.
-    pub fn source_of(&self, range: Range<usize>) -> Range<usize> {
+    pub(crate) fn source_of(&self, range: Range<usize>) -> Range<usize> {
         self.lexed.lexed.source_of(range)
     }
 
@@ -187,7 +187,7 @@ impl Sql {
     }
 
     /// The tags in its comments.
-    pub fn carried(&self) -> Carried {
+    pub(crate) fn carried(&self) -> Carried {
         let LexedText { text, lexed, .. } = &*self.lexed;
         let mut carried = carrier::tags_of(text, lexed);
         let trace = lexed
@@ -201,32 +201,32 @@ impl Sql {
     }
 
     /// Whether the statement was read under settings that give it the same plan as these.
-    pub fn is_under(&self, settings: &Settings) -> bool {
+    pub(crate) fn is_under(&self, settings: &Settings) -> bool {
         self.plan.context() == Some(settings.plan_context())
     }
 
     /// Whether its tokens may be others than the server's, because the session's settings were not known.
-    pub fn is_guessed(&self) -> bool {
+    pub(crate) fn is_guessed(&self) -> bool {
         self.lexed.mode == LexerMode::Guessed
     }
 
     /// Whether the lexer has accepted the whole text.
-    pub fn is_lexed(&self) -> bool {
+    pub(crate) fn is_lexed(&self) -> bool {
         self.lexed.lexed.error.is_none()
     }
 
     /// Whether the proxy's lexer agrees with the server's on this text. In some character sets a non-ASCII name may hide a quote.
-    pub fn is_readable(&self) -> bool {
+    pub(crate) fn is_readable(&self) -> bool {
         self.plan.mode().double_byte.is_none() || self.is_lexed() || self.text().is_ascii()
     }
 
     /// A call of one of Atone's functions from its plan, with this statement's literals as its arguments.
-    pub fn call(&self, control: &Control) -> Result<Control, Unsupported> {
+    pub(crate) fn call(&self, control: &Control) -> Result<Control, Unsupported> {
         control_with_values(control, self.text(), self.plan.mode(), self.values().unwrap_or_default())
     }
 
     /// The statements of the text, if it has several and the server definitely splits it at the same places.
-    pub fn parts(&self) -> Option<Parts> {
+    pub(crate) fn parts(&self) -> Option<Parts> {
         let mut parts = self.plan.parts()?;
         for range in &mut parts.ranges {
             *range = self.source_of(range.clone());

@@ -130,12 +130,12 @@ impl Plan {
     }
 
     /// The text up to its last token. The offsets in an analysis refer to this.
-    pub fn body(&self) -> &[u8] {
+    pub(crate) fn body(&self) -> &[u8] {
         &self.text()[..self.body_length]
     }
 
     /// The body, if queries can be built from it.
-    pub fn sql(&self) -> Result<&str, Unsupported> {
+    pub(crate) fn sql(&self) -> Result<&str, Unsupported> {
         std::str::from_utf8(self.body()).map_err(|_| Unsupported::new(NOT_UTF8))
     }
 
@@ -151,103 +151,103 @@ impl Plan {
 /// What its words show, without the lexer. A test named `may_…` has false positives, but no false negatives.
 impl Plan {
     /// Whether its first word is one of these.
-    pub fn starts_with(&self, words: &[&str]) -> bool {
+    pub(crate) fn starts_with(&self, words: &[&str]) -> bool {
         starts_with(self.text(), words)
     }
 
     /// Whether these bytes occur anywhere in its text, in any case.
-    pub fn says(&self, word: &[u8]) -> bool {
+    pub(crate) fn says(&self, word: &[u8]) -> bool {
         mentions(self.text(), word)
     }
 
     /// Whether the statement starts like a read, which writes only through what it calls.
-    pub fn is_read(&self) -> bool {
+    pub(crate) fn is_read(&self) -> bool {
         self.words.is_read
     }
 
     /// Whether the statement starts with INSERT, UPDATE, DELETE or REPLACE.
-    pub fn is_write(&self) -> bool {
+    pub(crate) fn is_write(&self) -> bool {
         self.words.is_write
     }
 
-    pub fn may_be_multi_statement(&self) -> bool {
+    pub(crate) fn may_be_multi_statement(&self) -> bool {
         self.words.may_be_multi_statement
     }
 
     /// Whether the statement may have a locking clause.
-    pub fn may_lock(&self) -> bool {
+    pub(crate) fn may_lock(&self) -> bool {
         self.words.may_lock
     }
 
     /// Whether the statement may call a function.
-    pub fn may_call(&self) -> bool {
+    pub(crate) fn may_call(&self) -> bool {
         self.words.may_call
     }
 
     /// Whether the statement may use ROW_COUNT() or FOUND_ROWS().
-    pub fn may_read_counts(&self) -> bool {
+    pub(crate) fn may_read_counts(&self) -> bool {
         self.words.may_read_counts
     }
 
     /// Whether the statement may ask for nothing but the warnings or counts of the statement before it.
-    pub fn may_ask_diagnostics(&self) -> bool {
+    pub(crate) fn may_ask_diagnostics(&self) -> bool {
         self.words.may_ask_diagnostics
     }
 
     /// Whether the statement may call a function whose result or effect a rollback does not take back.
-    pub fn may_be_stateful(&self) -> bool {
+    pub(crate) fn may_be_stateful(&self) -> bool {
         self.words.may_be_stateful
     }
 
     /// Whether the statement may have LIMIT or SKIP LOCKED.
-    pub fn may_claim(&self) -> bool {
+    pub(crate) fn may_claim(&self) -> bool {
         self.words.may_claim
     }
 
-    pub fn may_read_table(&self) -> bool {
+    pub(crate) fn may_read_table(&self) -> bool {
         self.words.may_read_table
     }
 
     /// Whether the statement may set `@atone_isolation`.
-    pub fn may_name_isolation(&self) -> bool {
+    pub(crate) fn may_name_isolation(&self) -> bool {
         self.names_atone() && self.says(b"atone_isolation")
     }
 
     /// The statement's text for the parts of the link that follow SET, BEGIN, SAVEPOINT and the like. Empty if it is none of those.
-    pub fn session_text(&self) -> &[u8] {
+    pub(crate) fn session_text(&self) -> &[u8] {
         if self.words.may_concern_session { self.text() } else { b"" }
     }
 
     /// What the statement may do to the session's settings.
-    pub fn effect(&self) -> Effect {
+    pub(crate) fn effect(&self) -> Effect {
         self.words.effect
     }
 
     /// How closely it must be inspected outside a global transaction. `is_open`: the session has writes, savepoints or table
     /// locks.
-    pub fn inspection(&self, is_open: bool) -> Inspection {
+    pub(crate) fn inspection(&self, is_open: bool) -> Inspection {
         self.words.inspection[usize::from(is_open)]
     }
 
     /// Whether the statement preserves FOUND_ROWS() when it succeeds.
-    pub fn keeps_found_rows(&self, is_mariadb: bool) -> bool {
+    pub(crate) fn keeps_found_rows(&self, is_mariadb: bool) -> bool {
         self.words.keeps_found[usize::from(is_mariadb)]
     }
 }
 
 /// What its tokens show. Each of these is computed once.
 impl Plan {
-    pub fn facts(&self) -> &Facts {
+    pub(crate) fn facts(&self) -> &Facts {
         self.lazy.facts.get_or_init(|| Facts::of(self.text(), self.mode))
     }
 
     /// What the statement means for the binding of its local transaction.
-    pub fn role(&self) -> Role {
+    pub(crate) fn role(&self) -> Role {
         *self.lazy.role.get_or_init(|| classify::role_of(self.text(), self.mode))
     }
 
     /// What the statement wants of the proxy itself. `None` if `atone` occurs nowhere outside its comments.
-    pub fn mentions(&self) -> Option<&Mentions> {
+    pub(crate) fn mentions(&self) -> Option<&Mentions> {
         let find = || {
             let names_atone =
                 mentions_atone(self.text()) && carrier::in_mysql(self.text(), self.mode).names_atone;
@@ -256,43 +256,43 @@ impl Plan {
         self.lazy.mentions.get_or_init(find).as_ref()
     }
 
-    pub fn names_atone(&self) -> bool {
+    pub(crate) fn names_atone(&self) -> bool {
         self.mentions().is_some()
     }
 
     /// All of its names. `None` if one cannot be read.
-    pub fn names(&self) -> Option<&Names> {
+    pub(crate) fn names(&self) -> Option<&Names> {
         self.lazy.names.get_or_init(|| names_in(self.text(), self.mode)).as_ref()
     }
 
     /// The statement's names that may be tables, views or routines.
-    pub fn objects(&self) -> Option<&Names> {
+    pub(crate) fn objects(&self) -> Option<&Names> {
         self.lazy.objects.get_or_init(|| objects_in(self.text(), self.mode)).as_ref()
     }
 
     /// The statement's keywords and names in lower case, and its user variables.
-    pub fn vocabulary(&self) -> Option<&BTreeSet<String>> {
+    pub(crate) fn vocabulary(&self) -> Option<&BTreeSet<String>> {
         let collect =
             || Some(self.names()?.all.iter().cloned().chain(variables_in(self.text(), self.mode)).collect());
         self.lazy.vocabulary.get_or_init(collect).as_ref()
     }
 
     /// Whether the statement is one read that certainly calls no stored function by name.
-    pub fn is_plain_read(&self) -> bool {
+    pub(crate) fn is_plain_read(&self) -> bool {
         self.facts().kind == Kind::Read && self.calls_only_built_ins()
     }
 
-    pub fn calls_only_built_ins(&self) -> bool {
+    pub(crate) fn calls_only_built_ins(&self) -> bool {
         self.names().is_some_and(|names| names.called.is_empty())
     }
 
     /// The table of a write that names only one target.
-    pub fn sole_target(&self) -> Option<&TableName> {
+    pub(crate) fn sole_target(&self) -> Option<&TableName> {
         self.lazy.sole_target.get_or_init(|| sole_target(self.text(), self.mode)).as_ref()
     }
 
     /// The tables and views that its result's columns may come from. `None` if they are not all known.
-    pub fn tables_read(&self) -> Option<&[TableName]> {
+    pub(crate) fn tables_read(&self) -> Option<&[TableName]> {
         let find = || {
             if !self.calls_only_built_ins() || !self.is_write() && !self.starts_with(&["SELECT"]) {
                 return None;
@@ -304,7 +304,7 @@ impl Plan {
     }
 
     /// The statement's text as operators see it.
-    pub fn shown(&self) -> &str {
+    pub(crate) fn shown(&self) -> &str {
         self.lazy.shown.get_or_init(|| shown_statement(self.text(), stream(self.text(), self.mode)))
     }
 
@@ -315,7 +315,7 @@ impl Plan {
     }
 
     /// Whether the statement is a write that reads other rows, so that its capture depends on the isolation level.
-    pub fn needs_isolation_level(&self) -> bool {
+    pub(crate) fn needs_isolation_level(&self) -> bool {
         self.write().is_ok_and(|write| write.has_query || write.join.is_some())
     }
 
@@ -328,31 +328,31 @@ impl Plan {
     }
 
     /// The analysis of its locking clause.
-    pub fn locks(&self) -> &Locks {
+    pub(crate) fn locks(&self) -> &Locks {
         self.lazy.locks.get_or_init(|| Box::new(locks(self.body(), self.mode)))
     }
 
     /// Whether the statement definitely locks nothing, although [`Self::may_lock`] holds.
-    pub fn is_surely_free(&self) -> bool {
+    pub(crate) fn is_surely_free(&self) -> bool {
         *self.lazy.is_surely_free.get_or_init(|| classify::surely_free(self.text()))
     }
 
-    pub fn has_skip_locked(&self) -> bool {
+    pub(crate) fn has_skip_locked(&self) -> bool {
         *self.lazy.has_skip_locked.get_or_init(|| classify::has_skip_locked(self.text(), self.mode))
     }
 
     /// Whether the statement definitely reads no table.
-    pub fn reads_nothing(&self) -> bool {
+    pub(crate) fn reads_nothing(&self) -> bool {
         *self.lazy.reads_nothing.get_or_init(|| classify::reads_nothing(self.text()))
     }
 
     /// Whether a locking read also returns rows of tables that it does not lock.
-    pub fn reads_more(&self) -> bool {
+    pub(crate) fn reads_more(&self) -> bool {
         *self.lazy.reads_more.get_or_init(|| classify::reads_more(self.text(), self.mode))
     }
 
     /// Whether a write reads other rows than it writes.
-    pub fn has_sources(&self) -> bool {
+    pub(crate) fn has_sources(&self) -> bool {
         *self.lazy.has_sources.get_or_init(|| {
             // A bulk insert has no template, and is not worth another pass of the lexer.
             if self.starts_with(&["INSERT", "REPLACE"]) && !self.says(b"SELECT") {
@@ -366,17 +366,17 @@ impl Plan {
     }
 
     /// Whether the statement may read or write one of Hibernate's sequence tables.
-    pub fn may_use_sequence_table(&self) -> bool {
+    pub(crate) fn may_use_sequence_table(&self) -> bool {
         *self.lazy.may_use_sequence_table.get_or_init(|| self.says(b"next_val"))
     }
 
     /// Whether the text has double-byte characters outside its values. Their bytes may look like other UTF-8 characters.
-    pub fn has_garbled_names(&self) -> bool {
+    pub(crate) fn has_garbled_names(&self) -> bool {
         self.mode.double_byte.is_some() && !self.body().is_ascii()
     }
 
     /// The names of the tables that it reads, updates or deletes from, in lower case and without their schemas.
-    pub fn table_names(&self) -> &[String] {
+    pub(crate) fn table_names(&self) -> &[String] {
         self.lazy.table_names.get_or_init(|| {
             let conditions = self.sql().ok().and_then(|sql| conditions(sql, self.mode, &[]));
             let mut names = match conditions {
@@ -391,7 +391,7 @@ impl Plan {
     }
 
     /// What the statement reads and saves of these tables, one for each use in its `conditions`.
-    pub fn table_uses(
+    pub(crate) fn table_uses(
         &self,
         values: &Values,
         conditions: &Conditions,
@@ -401,7 +401,7 @@ impl Plan {
     }
 
     /// The conditions by which it chooses the rows of each table, with numbered markers in place of these values.
-    pub fn conditions(&self, values: &Values) -> Option<Arc<Conditions>> {
+    pub(crate) fn conditions(&self, values: &Values) -> Option<Arc<Conditions>> {
         let build = |classes: &[ValueClass]| conditions(self.sql().ok()?, self.mode, classes).map(Arc::new);
         self.lazy.conditions.get_or_build(values.classes(self.mode), build)
     }
@@ -414,48 +414,48 @@ impl Plan {
     }
 
     /// Whether the text is one statement, which means the same to every version of the server.
-    pub fn is_one_statement(&self) -> bool {
+    pub(crate) fn is_one_statement(&self) -> bool {
         let is_one = || split(self.text(), self.mode).is_ok_and(|parts| parts.len() == 1);
         self.template().is_some() || is_one() && is_unconditional(self.text(), self.mode)
     }
 
     /// Whether the text is one statement, followed at most by comments and then a semicolon.
-    pub fn ends_plainly(&self) -> bool {
+    pub(crate) fn ends_plainly(&self) -> bool {
         classify::ends_plainly(self.text(), self.mode)
     }
 
     /// Whether the text defines a routine, whose body may contain semicolons.
-    pub fn defines_routine(&self) -> bool {
+    pub(crate) fn defines_routine(&self) -> bool {
         classify::defines_routine(self.text(), self.mode)
     }
 
     /// Whether more statements follow a routine's definition.
-    pub fn has_more_statements(&self) -> bool {
+    pub(crate) fn has_more_statements(&self) -> bool {
         classify::has_more_statements(self.text(), self.mode)
     }
 
     /// Whether the text is a multi-statement of plain reads.
-    pub fn only_reads(&self) -> bool {
+    pub(crate) fn only_reads(&self) -> bool {
         self.may_be_multi_statement() && classify::only_reads(self.text(), self.mode)
     }
 
     /// Whether no part of a multi-statement writes or ends a transaction, except through what it calls.
-    pub fn needs_no_split(&self, has_writes: bool, tables_locked: bool) -> bool {
+    pub(crate) fn needs_no_split(&self, has_writes: bool, tables_locked: bool) -> bool {
         classify::needs_no_split(self.text(), self.mode, has_writes, tables_locked)
     }
 
     /// Whether the text evaluates the queries and calls in it. DDL does so only to fill a table.
-    pub fn computes(&self) -> bool {
+    pub(crate) fn computes(&self) -> bool {
         classify::computes(self.text(), self.mode)
     }
 
     /// Whether its text shows a statement that commits, by itself or implicitly.
-    pub fn may_commit(&self) -> bool {
+    pub(crate) fn may_commit(&self) -> bool {
         may_commit(self.text(), self.mode) == Some(true)
     }
 
     /// The table of a LOAD DATA or LOAD XML.
-    pub fn loaded_table(&self) -> Option<TableName> {
+    pub(crate) fn loaded_table(&self) -> Option<TableName> {
         let text = self.text();
         let all = tokens(text, self.mode).ok()?;
         let into =
@@ -464,17 +464,17 @@ impl Plan {
     }
 
     /// Whether the text may be or contain the SQL command PREPARE.
-    pub fn may_prepare(&self) -> bool {
+    pub(crate) fn may_prepare(&self) -> bool {
         !classify::prepares_nothing(self.session_text(), self.mode)
     }
 
     /// The name in a PREPARE, and the statement if that is one string literal.
-    pub fn prepares(&self) -> Option<(String, Option<Vec<u8>>)> {
+    pub(crate) fn prepares(&self) -> Option<(String, Option<Vec<u8>>)> {
         classify::prepares(self.text(), self.mode)
     }
 
     /// The name in an EXECUTE.
-    pub fn executes(&self) -> Option<String> {
+    pub(crate) fn executes(&self) -> Option<String> {
         let text = self.session_text();
         if !starts_with(text, &["EXECUTE"]) || may_be_multi_statement(text.trim_ascii_end()) {
             return None;

@@ -40,7 +40,7 @@ enum Origin {
 
 impl Values {
     /// `params` are the parameters of a prepared statement's execution. The values at `counts` belong to LIMIT.
-    pub fn of(
+    pub(crate) fn of(
         sql: &Sql,
         params: Vec<Param>,
         counts: Range<usize>,
@@ -80,7 +80,7 @@ impl Values {
     }
 
     /// The values of a write.
-    pub fn of_write(sql: &Sql, params: Vec<Param>, settings: &Settings) -> Result<Self, Unsupported> {
+    pub(crate) fn of_write(sql: &Sql, params: Vec<Param>, settings: &Settings) -> Result<Self, Unsupported> {
         let write = sql.plan.write()?;
         let first_count =
             write.limit.map_or(usize::MAX, |limit| write.params.partition_point(|at| *at < limit));
@@ -112,7 +112,7 @@ impl Values {
     }
 
     /// The literal or parameter that a write gives to a column. `None` for NULL, DEFAULT and expressions. `sql` is the plan's text.
-    pub fn key_value(&self, sql: &str, value: &Value, charset: &str) -> Option<KeyValue> {
+    pub(crate) fn key_value(&self, sql: &str, value: &Value, charset: &str) -> Option<KeyValue> {
         let ValueKind::Param(at) = value.kind else { return constant_key_value(sql, value) };
         match self.origins.get(at)? {
             Origin::Number => Some(KeyValue::Number(self.literals[at].as_str().to_owned())),

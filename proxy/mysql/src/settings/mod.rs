@@ -23,24 +23,24 @@ pub const SETTING: &str = "@atone_isolation";
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// The lexer mode.
-    pub mode: SqlMode,
-    pub sql_mode: String,
-    pub no_auto_value_on_zero: bool,
-    pub foreign_key_checks: bool,
+    pub(crate) mode: SqlMode,
+    pub(crate) sql_mode: String,
+    pub(crate) no_auto_value_on_zero: bool,
+    pub(crate) foreign_key_checks: bool,
     /// By `completion_type`, a plain COMMIT neither begins the next transaction nor closes the connection.
-    pub commits_plainly: bool,
+    pub(crate) commits_plainly: bool,
     /// `character_set_client`.
-    pub charset: String,
+    pub(crate) charset: String,
     /// The step between generated keys.
-    pub auto_increment_increment: u64,
-    pub max_allowed_packet: usize,
+    pub(crate) auto_increment_increment: u64,
+    pub(crate) max_allowed_packet: usize,
     /// CURRENT_USER().
     pub account: String,
-    pub schema: Option<String>,
+    pub(crate) schema: Option<String>,
     /// `@atone_lock_wait_ms`, if it is set.
     pub lock_wait: Option<Duration>,
     /// Why these settings rule out capture, if they do.
-    pub unreadable: Option<Unsupported>,
+    pub(crate) unreadable: Option<Unsupported>,
     /// `sql_select_limit`.
     select_limit: String,
     /// `character_set_connection`.
@@ -70,10 +70,10 @@ pub const SETTINGS_QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@char
 
 impl Settings {
     /// The number of columns of [`SETTINGS_QUERY`].
-    pub const COLUMNS: usize = 12;
+    pub(crate) const COLUMNS: usize = 12;
 
     /// All values in one string, as the server computes it for comparison.
-    pub fn fingerprint(&self) -> Vec<u8> {
+    pub(crate) fn fingerprint(&self) -> Vec<u8> {
         let numbers = (self.auto_increment_increment, self.max_allowed_packet);
         let schema = self.schema.as_deref().unwrap_or_default();
         let modes = &self.sql_mode;
@@ -84,27 +84,27 @@ impl Settings {
     }
 
     /// The most rows that a SELECT without LIMIT returns, if `sql_select_limit` restricts that.
-    pub fn select_limit(&self) -> Option<u32> {
+    pub(crate) fn select_limit(&self) -> Option<u32> {
         self.select_limit.parse().ok().filter(|limit| *limit < u32::MAX)
     }
 
     /// The default schema, as the catalog's lists of routines spell it.
-    pub fn lowercase_schema(&self) -> Option<&str> {
+    pub(crate) fn lowercase_schema(&self) -> Option<&str> {
         self.lowercase_schema.as_deref()
     }
 
     /// All of the settings that a plan depends on, as one string. Sessions that have the same one share their plans.
-    pub fn plan_context(&self) -> &Arc<str> {
+    pub(crate) fn plan_context(&self) -> &Arc<str> {
         &self.plan_context
     }
 
     /// Whether the client sends UTF-8.
-    pub fn is_utf8(&self) -> bool {
+    pub(crate) fn is_utf8(&self) -> bool {
         self.charset.starts_with("utf8") || self.charset == "ascii"
     }
 
     /// Whether the server converts the client's strings to another character set, which changes their bytes.
-    pub fn converts(&self) -> bool {
+    pub(crate) fn converts(&self) -> bool {
         !self.is_utf8() && self.connection != self.charset
     }
 

@@ -43,14 +43,14 @@ pub struct Connected {
     pub client: Packets,
     pub database: Packets,
     /// The client's startup packet.
-    pub startup: Startup,
+    pub(crate) startup: Startup,
     /// The server's ParameterStatus values.
-    pub parameters: BTreeMap<String, String>,
+    pub(crate) parameters: BTreeMap<String, String>,
     /// The session's cancel key.
     pub key: Vec<u8>,
     pub status: u8,
     /// The `atone` settings from the server's configuration, ALTER ROLE or ALTER DATABASE.
-    pub given: InitialSettings,
+    pub(crate) given: InitialSettings,
 }
 
 /// Relays the handshake. `None`: there is no session, and the client has received the error.

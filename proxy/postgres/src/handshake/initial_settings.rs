@@ -16,13 +16,13 @@ const QUERY: &str = "SELECT pg_catalog.current_setting('atone.isolation', true),
 #[derive(Default)]
 pub struct InitialSettings {
     /// `atone.isolation`, if it is set. An invalid value counts as `read_committed`, so that the first read reports it.
-    pub isolation: Option<Isolation>,
+    pub(crate) isolation: Option<Isolation>,
     /// `default_transaction_isolation`.
-    pub level: String,
+    pub(crate) level: String,
     /// `atone.lock_wait`, if it is set.
     pub lock_wait: Option<Duration>,
     /// The result of the identity query; empty if it failed.
-    pub identity: String,
+    pub(crate) identity: String,
 }
 
 /// Queries them after the first ReadyForQuery.

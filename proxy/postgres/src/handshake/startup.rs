@@ -30,7 +30,7 @@ pub struct Applicant {
     pub client: Packets,
     /// The startup packet, raw and parsed.
     pub(super) packet: Vec<u8>,
-    pub startup: Startup,
+    pub(crate) startup: Startup,
 }
 
 impl Applicant {

@@ -47,7 +47,7 @@ impl Cancels {
     }
 
     /// Registers a session.
-    pub fn enter(self: &Arc<Self>, key: Vec<u8>) -> Cancellable {
+    pub(crate) fn enter(self: &Arc<Self>, key: Vec<u8>) -> Cancellable {
         let signals = Arc::new(Signals::default());
         self.sessions.insert(key.clone(), signals.clone());
         Cancellable { all: self.clone(), key, signals }
@@ -90,7 +90,7 @@ impl Cancels {
 
 impl Cancellable {
     /// Blocks cancel requests until the guard is dropped. It waits for one that is being forwarded.
-    pub async fn suspend(&self) -> tokio::sync::OwnedMutexGuard<()> {
+    pub(crate) async fn suspend(&self) -> tokio::sync::OwnedMutexGuard<()> {
         self.signals.busy.clone().lock_owned().await
     }
 

@@ -19,9 +19,9 @@ const MAX_SETTINGS: usize = 32;
 
 /// Resolutions by name context and table name.
 pub struct NameCache {
-    pub resolutions: Cache<(u64, String), Resolution>,
+    pub(crate) resolutions: Cache<(u64, String), Resolution>,
     /// The table whose keys to reserve, if any, and when that was looked up. It is never confirmed.
-    pub guesses: Cache<(u64, String), (Option<u32>, Instant)>,
+    pub(crate) guesses: Cache<(u64, String), (Option<u32>, Instant)>,
 }
 
 impl Default for NameCache {
@@ -33,10 +33,10 @@ impl Default for NameCache {
 #[derive(Clone, Copy)]
 pub struct Resolution {
     /// The OID, if it is a plain table.
-    pub number: Option<u32>,
+    pub(crate) number: Option<u32>,
     /// The session had set `atone.lock_wait`.
-    pub waits: bool,
-    pub resolved_at: Instant,
+    pub(crate) waits: bool,
+    pub(crate) resolved_at: Instant,
 }
 
 /// A fingerprint of everything that affects name resolution in a session.

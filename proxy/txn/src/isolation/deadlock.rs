@@ -147,7 +147,7 @@ impl DeadlockMonitor {
     }
 
     /// The connection's local transaction has freed its row locks.
-    pub fn freed(&self, connection: u64) {
+    pub(crate) fn freed(&self, connection: u64) {
         self.retract_waits_for(&mut self.state(), connection);
     }
 
@@ -198,7 +198,7 @@ impl DeadlockMonitor {
     }
 
     /// Registers a wait for a reservation.
-    pub fn queued(&self, connection: u64) -> Queued<'_> {
+    pub(crate) fn queued(&self, connection: u64) -> Queued<'_> {
         self.set_paused(connection, true);
         self.state().queued += 1;
         // The coordinator may have asked for all waits already.

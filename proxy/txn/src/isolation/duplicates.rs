@@ -106,7 +106,12 @@ impl Duplicate {
 
     /// Whether the transactions other than `xid` that hold these keys have only changed columns outside the index. The existing
     /// row then had its value before them, so the error stands whatever becomes of them.
-    pub async fn outlasts_any_undo(&self, undecided: &UndecidedRows, xid: Option<Xid>, held: &Locks) -> bool {
+    pub(crate) async fn outlasts_any_undo(
+        &self,
+        undecided: &UndecidedRows,
+        xid: Option<Xid>,
+        held: &Locks,
+    ) -> bool {
         let Ok(table) = &self.entry.table else { return false };
         let mut keys = std::iter::once(&table.key).chain(&table.uniques);
         let Some(key) = keys.find(|key| Some(&key.name) == self.index.as_ref()) else { return false };
@@ -128,7 +133,7 @@ impl Duplicate {
     }
 
     /// Whether this key of the table may be the duplicate.
-    pub fn may_be(&self, key: &LockKey) -> bool {
+    pub(crate) fn may_be(&self, key: &LockKey) -> bool {
         let is_in_index = match &self.index {
             Some(index) => key.index() == index,
             None => !key.index().starts_with(EXISTENCE),

@@ -127,7 +127,7 @@ impl Chosen {
     }
 
     /// Whether an undecided row of its tables may meet its conditions as that row is now. `None` if there is no such row.
-    pub async fn meet_undecided<E: Evaluator>(
+    pub(crate) async fn meet_undecided<E: Evaluator>(
         &self,
         undecided: &UndecidedRows,
         evaluator: &mut E,
@@ -191,7 +191,7 @@ impl Chosen {
 
     /// Whether one of these undone branches may have hidden a matching row. Its record is deleted soon after an undo, so only a cached one can
     /// show that it has not.
-    pub async fn may_have_been_hidden<E: Evaluator>(
+    pub(crate) async fn may_have_been_hidden<E: Evaluator>(
         &self,
         undecided: &UndecidedRows,
         evaluator: &mut E,

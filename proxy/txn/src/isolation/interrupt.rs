@@ -42,7 +42,7 @@ impl InterruptGate {
     }
 
     /// Interrupts the statement if it still waits. The session cannot close the gate meanwhile.
-    pub async fn interrupt_if_waiting(
+    pub(crate) async fn interrupt_if_waiting(
         &self,
         cycle: Vec<String>,
         waits: impl AsyncFnOnce() -> bool,

@@ -91,7 +91,7 @@ impl KeySet {
 
     /// Adds the keys of another set.
     #[inline]
-    pub fn add_all(&mut self, others: &Self) {
+    pub(crate) fn add_all(&mut self, others: &Self) {
         match &others.0 {
             Keys::Empty => {}
             Keys::One(key) => self.insert(key.clone()),
@@ -106,7 +106,7 @@ impl KeySet {
     }
 
     /// The keys in order.
-    pub fn into_vec(self) -> Vec<LockKey> {
+    pub(crate) fn into_vec(self) -> Vec<LockKey> {
         match self.0 {
             Keys::Empty => Vec::new(),
             Keys::One(key) => vec![key],

@@ -84,7 +84,7 @@ impl LockRequest {
     }
 
     /// The request to the coordinator.
-    pub fn into_request(
+    pub(crate) fn into_request(
         mut self,
         backend: &Backend,
         xid: Option<Xid>,

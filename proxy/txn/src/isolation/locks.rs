@@ -57,7 +57,7 @@ impl Locks {
     }
 
     /// Splits the keys into parts of at most `size` keys.
-    pub fn into_parts(self, size: usize) -> Vec<Self> {
+    pub(crate) fn into_parts(self, size: usize) -> Vec<Self> {
         let chunks = |keys: KeySet| {
             Vec::from_iter(keys.into_vec().chunks(size).map(|chunk| KeySet::from_iter(chunk.iter().cloned())))
         };
@@ -76,7 +76,7 @@ impl Locks {
     }
 
     /// Like [`Self::row`], for a counter update.
-    pub fn counter_row(&mut self, table: &str, row: &Captured) {
+    pub(crate) fn counter_row(&mut self, table: &str, row: &Captured) {
         self.counter.extend(std::iter::once(&row.key).chain(&row.uniques).map(|key| lock_key(table, key)));
     }
 
@@ -89,7 +89,7 @@ impl Locks {
     }
 
     /// Removes the keys that `others` has in the same mode or a stronger one.
-    pub fn subtract(&mut self, others: &Self) {
+    pub(crate) fn subtract(&mut self, others: &Self) {
         if self.is_empty() || others.is_empty() {
             return;
         }

@@ -70,7 +70,7 @@ impl Restricted {
     }
 
     /// The lock key of the only row that can match, if the condition fixes the whole row key.
-    pub fn only_row(&self, evaluator: &impl Evaluator) -> Option<LockKey> {
+    pub(crate) fn only_row(&self, evaluator: &impl Evaluator) -> Option<LockKey> {
         let table = self.table().filter(|table| !table.is_keyless())?;
         let mut row = Row(vec![None; table.columns.len()]);
         for (column, value) in self.fixed_values(evaluator) {

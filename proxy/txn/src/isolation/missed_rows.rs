@@ -92,7 +92,7 @@ pub enum MissError {
 }
 
 /// The keys of rows and unique values. A lock on a row's existence hides nothing.
-pub fn row_keys(locks: &Locks) -> Vec<LockKey> {
+pub(crate) fn row_keys(locks: &Locks) -> Vec<LockKey> {
     let keys = locks.exclusive.iter().chain(locks.shared.iter()).chain(locks.counter.iter());
     keys.filter(|key| !key.identity().1.starts_with(EXISTENCE.as_bytes())).cloned().collect()
 }
@@ -117,7 +117,7 @@ impl MissCheck {
     }
 
     /// The check for a statement that has waited for its rows, and is about to run. `keys` is `None` if they could not all be read.
-    pub fn after_wait(
+    pub(crate) fn after_wait(
         undecided: &UndecidedRows,
         xid: Option<Xid>,
         keys: Option<Vec<LockKey>>,

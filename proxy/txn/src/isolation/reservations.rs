@@ -151,7 +151,7 @@ impl Reservations {
     }
 
     /// The running statement has a limit. See [`DatabaseView::reserve_first_rows`].
-    pub fn expect_first_rows(&mut self) {
+    pub(crate) fn expect_first_rows(&mut self) {
         self.takes_first_rows = true;
     }
 
@@ -162,7 +162,7 @@ impl Reservations {
 
     /// The requests since `position`, which were for the keys `old`, give way to one for `new`. If both have keys in
     /// common, they last until that has had its chance, so that no waiter gets in between.
-    pub fn supersede(&mut self, position: usize, old: &Locks, new: &Locks) {
+    pub(crate) fn supersede(&mut self, position: usize, old: &Locks, new: &Locks) {
         let mut dropped = old.clone();
         dropped.subtract(new);
         self.expected.locks.subtract(old);
@@ -251,7 +251,7 @@ impl Reservations {
     }
 
     /// Whether the local transaction has reserved this key for a counter update.
-    pub fn has_counter(&self, key: &LockKey) -> bool {
+    pub(crate) fn has_counter(&self, key: &LockKey) -> bool {
         self.kept.locks.counter.contains(key) || self.expected.locks.counter.contains(key)
     }
 

@@ -150,7 +150,7 @@ impl UndecidedRows {
     }
 
     /// Waits until the view has every undo that is complete now. The leader's grant of a key can overtake the event of its release.
-    pub async fn catch_up(&self) {
+    pub(crate) async fn catch_up(&self) {
         // Without a leader the view stays behind, and the check after the statement fails.
         let _ = Box::pin(self.view.read_confirmed(|_| ())).await;
     }
@@ -172,7 +172,7 @@ impl UndecidedRows {
     }
 
     /// Whether the database itself shows that none of these tables can have a global lock. `None` stands for all tables.
-    pub async fn are_unenlisted(&self, tables: Option<&[String]>) -> bool {
+    pub(crate) async fn are_unenlisted(&self, tables: Option<&[String]>) -> bool {
         // If the list cannot be read, any table may be in it.
         let Ok(enlisted) = self.backend.enlisted_tables().await else { return false };
         tables.map_or(enlisted.is_empty(), |tables| !tables.iter().any(|table| enlisted.contains(table)))
@@ -180,7 +180,7 @@ impl UndecidedRows {
 
     /// Waits for a request that needs the leader. `Ok(None)`: there is no leader, but none of the `tables` is enlisted, so there is
     /// nothing to ask about. That keeps the other applications of a database working through an outage.
-    pub async fn unless_unenlisted<T>(
+    pub(crate) async fn unless_unenlisted<T>(
         &self,
         tables: Option<&[String]>,
         request: impl Future<Output = Result<T, CallError>>,
@@ -302,7 +302,7 @@ impl UndecidedRows {
 
     /// Reads the record of each branch that begins to roll back, forever. The record is deleted about a second after its undo, but a
     /// session that has read the branch's rows may write only much later, and must then compare its reads with them.
-    pub async fn keep_records_of_rollbacks(&self) {
+    pub(crate) async fn keep_records_of_rollbacks(&self) {
         let mut rollbacks = self.view.rollbacks();
         loop {
             let mut begun = match rollbacks.recv().await {
@@ -323,7 +323,7 @@ impl UndecidedRows {
     }
 
     /// The record of a branch, if it was read earlier. The branch may have finished since.
-    pub fn cached(&self, branch: BranchId) -> Option<Arc<UndoRecord>> {
+    pub(crate) fn cached(&self, branch: BranchId) -> Option<Arc<UndoRecord>> {
         self.records.get(&branch)
     }
 

@@ -191,7 +191,7 @@ impl ClientError {
     }
 
     /// The proxy ended the local transaction because its global transaction is rolling back.
-    pub fn rolling_back(xid: Xid) -> Self {
+    pub(crate) fn rolling_back(xid: Xid) -> Self {
         let reason = "this local transaction was rolled back with it".into();
         Self::refused(Some(xid), &Refusal::Finished { status: TxStatus::RollingBack, reason })
     }
@@ -250,7 +250,7 @@ impl ClientError {
     }
 
     /// A statement needs the coordinator before it can run.
-    pub fn not_executed(cause: &str) -> Self {
+    pub(crate) fn not_executed(cause: &str) -> Self {
         Self::new(ErrorKind::Unavailable, format!("{cause}. The statement was not executed"))
     }
 

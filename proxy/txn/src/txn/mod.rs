@@ -9,7 +9,7 @@ mod counter_updates;
 mod error;
 mod locked_images;
 mod locks;
-pub mod messaging;
+pub(crate) mod messaging;
 mod open_branch;
 mod outcome;
 mod phase_one;

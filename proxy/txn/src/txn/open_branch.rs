@@ -37,7 +37,7 @@ pub struct OpenBranch {
     end: Option<End>,
     /// The local transaction has written, or has run a statement whose writes are not known before its commit.
     pub has_written: bool,
-    pub has_published: bool,
+    pub(crate) has_published: bool,
 }
 
 impl OpenBranch {

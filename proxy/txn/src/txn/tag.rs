@@ -117,7 +117,7 @@ pub async fn follow<S: ControlSession>(
 }
 
 /// The xid that the session has joined, unless it is inherited and has committed.
-pub async fn unless_late(binding: &mut Binding) -> Option<Xid> {
+pub(crate) async fn unless_late(binding: &mut Binding) -> Option<Xid> {
     let xid = binding.joined()?;
     let tag = binding.recorded_tag();
     let inherited = tag.map_or(binding.inherited, |tag| tag.inherited);

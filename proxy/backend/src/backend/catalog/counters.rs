@@ -55,7 +55,7 @@ impl DeclaredCounters {
     }
 
     /// What an undo in this table must know of them.
-    pub fn for_undo(&self, entry: &Entry) -> DeclaredColumns {
+    pub(crate) fn for_undo(&self, entry: &Entry) -> DeclaredColumns {
         let CounterColumns { counters, mut ignored, mut versions } = self.of(entry).unwrap_or_default();
         let declared =
             self.version_columns.iter().filter(|version| WriteRules::names(&version.table, &entry.name));

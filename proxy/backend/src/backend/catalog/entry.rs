@@ -45,7 +45,7 @@ pub struct Entry {
 
 impl Entry {
     /// Marks the table as one that cannot be captured if its schema is not among these. The service account could not undo a write.
-    pub fn limit_to(&mut self, schemas: &atone_proxy_base::config::WritableSchemas) {
+    pub(crate) fn limit_to(&mut self, schemas: &atone_proxy_base::config::WritableSchemas) {
         if let Ok(table) = &self.table
             && let Some(why) = schemas.refusal(&table.schema)
         {
@@ -71,7 +71,7 @@ pub struct PostgresEntry {
     /// The table has triggers that the undo suppresses.
     pub has_triggers: bool,
     /// What to do about the triggers that the undo cannot suppress.
-    pub trigger_remedy: &'static str,
+    pub(crate) trigger_remedy: &'static str,
     /// The size of the table and its partitions. Only `atone check` reads it.
     pub bytes: Option<u64>,
     /// Set if row-level security is enabled.
@@ -82,7 +82,7 @@ pub struct PostgresEntry {
     /// defaults, constraints, indexes or types.
     pub self_contained: bool,
     /// It would be self-contained without its triggers and cascading foreign keys.
-    pub has_code_only_in_triggers: bool,
+    pub(crate) has_code_only_in_triggers: bool,
     /// It is neither partitioned nor a partition.
     pub stands_alone: bool,
     /// Its own foreign keys.
@@ -96,18 +96,18 @@ pub struct PostgresEntry {
     /// See [`TableKeys::exact_indexes`].
     pub exact_indexes: Vec<String>,
     /// Its owner's code may run as the service account.
-    pub trusted: bool,
+    pub(crate) trusted: bool,
     /// It is trusted, or has no such code.
-    pub runs_as_service: bool,
+    pub(crate) runs_as_service: bool,
     /// It has no partitions, user types or stored expressions other than defaults.
-    pub is_simple: bool,
+    pub(crate) is_simple: bool,
 }
 
 /// The row-level security of a PostgreSQL table.
 #[derive(Debug, Clone, Copy)]
 pub struct RowSecurity {
     /// The policies also apply to the table's owner.
-    pub binds_owner: bool,
+    pub(crate) binds_owner: bool,
     /// A policy may allow an UPDATE or DELETE of a row that no policy lets the same role read.
     pub may_write_unreadable_rows: bool,
 }
@@ -184,7 +184,7 @@ impl Entry {
 
     /// Whether it has the form of a table from which Hibernate takes blocks of ids. That is the one column `next_val`, as in
     /// `Sale_SEQ` and `hibernate_sequence`, or that and `sequence_name`, as in `hibernate_sequences`.
-    pub fn looks_like_sequence_table(&self) -> bool {
+    pub(crate) fn looks_like_sequence_table(&self) -> bool {
         let Ok(table) = &self.table else { return false };
         let is_named = |column: &String| {
             ["next_val", "sequence_name"].iter().any(|name| column.eq_ignore_ascii_case(name))
@@ -203,7 +203,7 @@ impl Entry {
     }
 
     /// MySQL: whether `exclude_sequence_tables` covers it.
-    pub fn is_sequence_table(&self) -> bool {
+    pub(crate) fn is_sequence_table(&self) -> bool {
         self.looks_like_sequence_table() && self.triggers.is_empty() && self.postgres.layout.is_none()
     }
 
@@ -220,7 +220,7 @@ impl Entry {
     }
 
     /// Whether the definition and the side effects of a write are the same.
-    pub fn acts_like(&self, other: &Self) -> bool {
+    pub(crate) fn acts_like(&self, other: &Self) -> bool {
         (&self.table, &self.triggers, self.postgres.has_triggers)
             == (&other.table, &other.triggers, other.postgres.has_triggers)
             && (&self.suppressible_foreign_keys, &self.cascades)
@@ -254,7 +254,7 @@ impl Reference {
 
     /// The reason for refusing the table, if this foreign key cascades on a column that images do not
     /// contain.
-    pub fn unseen(&self, table: &Table) -> Option<String> {
+    pub(crate) fn unseen(&self, table: &Table) -> Option<String> {
         let (_, column) = self.columns.iter().find(|(_, mine)| table.column(mine).is_none())?;
         let (schema, child) = &self.child;
         (self.on_delete || self.on_update).then(|| {
@@ -356,7 +356,7 @@ pub struct KeyedRows<'a> {
     pub table: &'a Table,
     pub keys: Vec<Vec<Datum>>,
     /// See [`Tx::rows`](crate::backend::Tx::rows).
-    pub keeps_keys: bool,
+    pub(crate) keeps_keys: bool,
 }
 
 /// The rows that exist, table by table. `None` if a table does not match its entry.

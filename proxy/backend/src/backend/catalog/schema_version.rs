@@ -31,7 +31,7 @@ pub struct Version(u64);
 
 impl Version {
     /// For a list of words whose order depends on the query plan.
-    pub fn of_words(answer: &str) -> Self {
+    pub(crate) fn of_words(answer: &str) -> Self {
         let words = answer.as_bytes().split(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric());
         // A sum does not depend on the order.
         Self::of(words.map(|word| FixedState::default().hash_one(word)).fold(0, u64::wrapping_add))

@@ -11,7 +11,7 @@
 mod other_tables;
 mod own_row;
 
-pub use own_row::RowCheck;
+pub(crate) use own_row::RowCheck;
 
 use super::entry::Entry;
 use atone_proxy_base::config::WriteRules;
@@ -36,7 +36,7 @@ pub const CONVERT: &str = "Run the statements of atone check --sql, which make t
 #[derive(Debug, Clone)]
 pub struct Trigger {
     pub name: String,
-    pub event: Verb,
+    pub(crate) event: Verb,
     /// The error says why they are not known.
     pub effects: Result<CodeEffects, &'static str>,
     /// `None` if the definition cannot be read.
@@ -48,8 +48,8 @@ pub struct Trigger {
 #[derive(Debug, Clone, Default)]
 pub struct TriggerSettings {
     pub sql_mode: String,
-    pub character_set_client: String,
-    pub collation_connection: String,
+    pub(crate) character_set_client: String,
+    pub(crate) collation_connection: String,
 }
 
 impl TriggerSettings {
@@ -75,7 +75,7 @@ pub struct TriggerContext<'a> {
     pub rules: &'a WriteRules,
     /// At least the tables that the triggers write, by `schema.table`.
     pub tables: &'a BTreeMap<&'a str, &'a Entry>,
-    pub functions: &'a UsedFunctions,
+    pub(crate) functions: &'a UsedFunctions,
 }
 
 /// By the schema and name of the trigger. One that may write takes precedence.
@@ -142,12 +142,12 @@ impl Trigger {
         }
     }
 
-    pub fn skips_undo(&self) -> bool {
+    pub(crate) fn skips_undo(&self) -> bool {
         self.form().is_some_and(|form| form.skips_undo)
     }
 
     /// The schema and name of each table that it writes. `schema` is that of its own table.
-    pub fn written<'a>(&'a self, schema: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    pub(crate) fn written<'a>(&'a self, schema: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         let tables = self.effects.iter().flat_map(|effects| &effects.written);
         tables.map(move |table| (table.schema.as_deref().unwrap_or(schema), table.name.as_str()))
     }
@@ -235,7 +235,7 @@ impl Fired<'_> {
 
 impl Entry {
     /// The triggers that fire and do their work.
-    pub fn fired<'a>(&'a self, firing: &'a Firing) -> impl Iterator<Item = &'a Trigger> {
+    pub(crate) fn fired<'a>(&'a self, firing: &'a Firing) -> impl Iterator<Item = &'a Trigger> {
         self.mysql.triggers.iter().filter(|trigger| {
             firing.by_write.contains(&trigger.event)
                 || firing.by_undo.contains(&trigger.event) && !trigger.skips_undo()
@@ -248,7 +248,7 @@ impl Entry {
     }
 
     /// Why its triggers forbid a write: one reason for each that does.
-    pub fn trigger_refusals(&self, firing: &Firing, context: &TriggerContext<'_>) -> Vec<String> {
+    pub(crate) fn trigger_refusals(&self, firing: &Firing, context: &TriggerContext<'_>) -> Vec<String> {
         let Ok(table) = &self.table else { return Vec::new() };
         // The rows of an excluded table are not undone.
         let without_undo = Firing { by_undo: Vec::new(), ..firing.clone() };
@@ -263,7 +263,7 @@ impl Entry {
     }
 
     /// Why an undo must not run this statement: a trigger would make changes that the check of the result cannot see.
-    pub fn unverifiable_trigger(&self, event: Verb, rules: &WriteRules) -> Option<String> {
+    pub(crate) fn unverifiable_trigger(&self, event: Verb, rules: &WriteRules) -> Option<String> {
         let table = self.table.as_ref().ok()?;
         self.fired_by_undo(event).find_map(|trigger| {
             let obstacle = other_tables::uncaptured_write(trigger, table, rules)
@@ -273,7 +273,7 @@ impl Entry {
     }
 
     /// The triggers that accept plain writes but refuse some others, each with a description of those.
-    pub fn conditional_triggers(&self, context: &TriggerContext<'_>) -> Vec<(&Trigger, &'static str)> {
+    pub(crate) fn conditional_triggers(&self, context: &TriggerContext<'_>) -> Vec<(&Trigger, &'static str)> {
         let Ok(table) = &self.table else { return Vec::new() };
         let plain = Firing::of_any_write();
         let upsert = Firing { relies_on_unique_values: true, ..Firing::of_any_write() };
@@ -300,7 +300,7 @@ impl Entry {
     }
 
     /// The triggers that refuse all or some writes, and would not if they skipped the undo.
-    pub fn convertible_triggers(&self, context: &TriggerContext<'_>) -> Vec<&Trigger> {
+    pub(crate) fn convertible_triggers(&self, context: &TriggerContext<'_>) -> Vec<&Trigger> {
         let Ok(table) = &self.table else { return Vec::new() };
         let firing = &Firing::of_any_write();
         let gains = |trigger: &&Trigger| {

@@ -10,7 +10,7 @@ use atone_undo_log::{mysql::capture, reverse::Step};
 use mysql_async::Row;
 
 impl Tx {
-    pub async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
+    pub(crate) async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
         let Some(mut statements) = queries(wanted) else { return Ok(None) };
         statements.push(version::query(self.mysql.mariadb).into());
         let mut results = self.batch(&statements).await?;
@@ -24,7 +24,7 @@ impl Tx {
         Ok(decode(wanted, results))
     }
 
-    pub async fn take_all(
+    pub(crate) async fn take_all(
         &mut self,
         steps: &[Step<'_>],
         (xid, branch): (Xid, BranchId),

@@ -43,7 +43,7 @@ impl MySql {
         Ok(conn.affected_rows() > 0)
     }
 
-    pub async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
+    pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
         let LogPosition { cluster, entry, run, since, .. } = now;
         // Each assignment sees the earlier ones. An old leader's position never overwrites a newer leader's.
         let update = "UPDATE atone.coordinators SET run = IF(entry <= ?, ?, run), entry = IF(run = ?, GREATEST(entry, ?), entry), \

@@ -12,7 +12,11 @@ use mysql_async::{Row, Value, prelude::Queryable};
 const VALUES_PER_QUERY: usize = 200;
 
 impl Tx {
-    pub async fn read_record(&mut self, xid: Xid, branch: BranchId) -> Result<Option<Stored>, BackendError> {
+    pub(crate) async fn read_record(
+        &mut self,
+        xid: Xid,
+        branch: BranchId,
+    ) -> Result<Option<Stored>, BackendError> {
         let query = format!(
             "SELECT status, parts, record FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? ORDER BY part"
         );
@@ -22,7 +26,7 @@ impl Tx {
         Ok(status.map(|status| (status, rows.into_iter().map(|row| (row.1, row.2)).collect())))
     }
 
-    pub async fn display_values(
+    pub(crate) async fn display_values(
         &mut self,
         values: &[(&ColumnKind, &[u8])],
     ) -> Result<Vec<String>, BackendError> {

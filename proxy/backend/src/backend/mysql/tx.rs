@@ -70,7 +70,7 @@ impl MySql {
     }
 
     /// Begins a transaction for a hold.
-    pub async fn begin_holding(self: &Arc<Self>) -> Result<(Tx, Arc<str>), BackendError> {
+    pub(crate) async fn begin_holding(self: &Arc<Self>) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut conn, primary) = self.connect(|pools| self.get(pools.holds)).await?;
         conn.query_drop("START TRANSACTION").await.map_err(|e| self.wrap(e))?;
         Ok((self.tx(conn), primary))
@@ -93,7 +93,11 @@ impl Tx {
         batch(&mut self.conn, statements).await.map_err(|e| self.wrap(e))
     }
 
-    pub async fn place_guard(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
+    pub(crate) async fn place_guard(
+        &mut self,
+        xid: Xid,
+        branch: BranchId,
+    ) -> Result<Option<String>, BackendError> {
         let branch = branch.as_u64();
         let insert = format!(
             "INSERT IGNORE INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ('{xid}', {branch}, 0, 0, 'GUARD', '')"
@@ -123,7 +127,7 @@ impl Tx {
         parts.map_err(|e| self.wrap(e))
     }
 
-    pub async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
+    pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
         self.batch(&self.marking_undone(xid, branch)).await.map(drop)
     }
 
@@ -211,7 +215,7 @@ impl Tx {
         Ok(shared)
     }
 
-    pub async fn announce_undo(&mut self, writer_zone: Option<&str>) -> Result<(), BackendError> {
+    pub(crate) async fn announce_undo(&mut self, writer_zone: Option<&str>) -> Result<(), BackendError> {
         self.has_trigger_settings = true;
         self.conn.reset_connection(true);
         self.conn.query_drop(format!("SET {UNDO_VARIABLE} = 1")).await.map_err(|e| self.wrap(e))?;
@@ -230,7 +234,11 @@ impl Tx {
         done
     }
 
-    pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
+    pub(crate) async fn missing_parent(
+        &mut self,
+        entry: &Entry,
+        row: &Row,
+    ) -> Result<Option<String>, BackendError> {
         let (Ok(table), Some(keys)) = (&entry.table, &entry.suppressible_foreign_keys) else {
             return Ok(None);
         };
@@ -244,7 +252,7 @@ impl Tx {
         Ok(None)
     }
 
-    pub async fn has_referenced_value(
+    pub(crate) async fn has_referenced_value(
         &mut self,
         entry: &Entry,
         reference: &Reference,
@@ -256,7 +264,7 @@ impl Tx {
         Ok(found.map_err(|e| self.wrap(e))?.is_some())
     }
 
-    pub async fn has_child(
+    pub(crate) async fn has_child(
         &mut self,
         entry: &Entry,
         reference: &Reference,
@@ -268,7 +276,7 @@ impl Tx {
         Ok(found.is_some())
     }
 
-    pub async fn delete_self_referencing(
+    pub(crate) async fn delete_self_referencing(
         &mut self,
         entry: &Entry,
         step: &Step<'_>,

@@ -22,7 +22,7 @@ fn any_of(branches: &[(Xid, BranchId)]) -> String {
 }
 
 impl MySql {
-    pub async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
+    pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
         // Spare the service account's sessions, which are about to finish this branch, unless their proxy
         // hangs or is gone.
         const MYSQL: &str = "SELECT b.trx_mysql_thread_id FROM performance_schema.data_lock_waits w \
@@ -98,7 +98,7 @@ impl MySql {
     }
 
     /// The connections that wait for a row lock of a prepared transaction, which has no connection.
-    pub async fn waiting_for_prepared(&self) -> Result<Vec<u64>, BackendError> {
+    pub(crate) async fn waiting_for_prepared(&self) -> Result<Vec<u64>, BackendError> {
         const MYSQL: &str = "SELECT DISTINCT r.trx_mysql_thread_id FROM performance_schema.data_lock_waits w \
             JOIN information_schema.innodb_trx b ON b.trx_id = w.BLOCKING_ENGINE_TRANSACTION_ID \
             JOIN information_schema.innodb_trx r ON r.trx_id = w.REQUESTING_ENGINE_TRANSACTION_ID \
@@ -132,7 +132,7 @@ impl MySql {
         self.query_connection().await?.0.query(query).await.map_err(|e| self.wrap(e))
     }
 
-    pub async fn delete_records(
+    pub(crate) async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],
         writability: Writability,
@@ -148,7 +148,11 @@ impl MySql {
         Ok(primary)
     }
 
-    pub async fn with_leftovers(&self, cursor: &str, max_rows: usize) -> Result<Vec<String>, BackendError> {
+    pub(crate) async fn with_leftovers(
+        &self,
+        cursor: &str,
+        max_rows: usize,
+    ) -> Result<Vec<String>, BackendError> {
         let (mut conn, _) = self.query_connection().await?;
         let query = format!(
             "SELECT DISTINCT xid FROM {UNDO_LOG} WHERE part = 0 AND status <> 'NORMAL' AND xid > ? ORDER BY xid LIMIT {max_rows}"
@@ -156,7 +160,7 @@ impl MySql {
         conn.exec(query, (cursor,)).await.map_err(|e| self.wrap(e))
     }
 
-    pub async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
+    pub(crate) async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
         // Key order is age order: an xid starts with its begin time.
         let query = format!(
             "SELECT COUNT(*), CAST(COALESCE(GREATEST(TIMESTAMPDIFF(SECOND, MIN(created_at), NOW()), 0), 0) AS UNSIGNED) \
@@ -169,7 +173,7 @@ impl MySql {
         Ok(UndoTableStats { rows, age: Duration::from_secs(age) })
     }
 
-    pub async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
+    pub(crate) async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
         let wrap = |e| self.wrap(e);
         let (mut conn, _) = self.connection().await?;
         // `innodb_trx` reports times in the server's time zone, in whole seconds.

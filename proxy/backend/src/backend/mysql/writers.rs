@@ -78,7 +78,7 @@ impl Writers {
 
     /// The unknown names: unlisted native functions, tables, columns, keywords, or objects created since the
     /// last load. If no view calls a function, only calls are considered.
-    pub fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
+    pub(crate) fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
         let called = names.called.iter().filter(|name| !self.functions.contains(*name)).cloned();
         let read = names.all.iter().filter(|name| self.has_views() && !is_number(name));
         let read = read.filter_map(|name| {
@@ -101,7 +101,7 @@ impl Writers {
     }
 
     /// Whether any view calls a function or locks rows.
-    pub fn has_views(&self) -> bool {
+    pub(crate) fn has_views(&self) -> bool {
         self.all_views().next().is_some()
     }
 

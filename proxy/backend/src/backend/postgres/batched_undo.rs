@@ -22,7 +22,7 @@ impl Postgres {
 }
 
 impl Tx {
-    pub async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
+    pub(crate) async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
         let owners = self.owners.clone();
         let names = Vec::from_iter(wanted.iter().map(|rows| qualified(&rows.table.schema, &rows.table.name)));
         let mut requests =
@@ -48,7 +48,7 @@ impl Tx {
         Ok(found.filter(|_| wanted.iter().all(is_current)))
     }
 
-    pub async fn take_all(
+    pub(crate) async fn take_all(
         &mut self,
         steps: &[Step<'_>],
         (xid, branch): (Xid, BranchId),

@@ -44,7 +44,7 @@ impl Postgres {
         Ok(session.execute(&insert, &params).await? > 0)
     }
 
-    pub async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
+    pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
         // An old leader's position never overwrites a newer leader's.
         let update = "UPDATE atone.coordinators SET run = CASE WHEN entry <= $2 THEN $3 ELSE run END, \
             entry = CASE WHEN entry <= $2 OR run = $3 THEN greatest(entry, $4) ELSE entry END, seen = now() WHERE cluster = $1";

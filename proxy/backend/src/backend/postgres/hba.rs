@@ -27,13 +27,13 @@ pub struct Hba {
 
 /// One line of the file.
 pub(in crate::backend) struct Rule {
-    pub line: i32,
+    pub(crate) line: i32,
     pub kind: String,
     databases: Vec<String>,
-    pub users: Vec<String>,
+    pub(crate) users: Vec<String>,
     /// An address, a host name or a keyword. Empty for `local`.
     pub address: String,
-    pub network: Option<IpNet>,
+    pub(crate) network: Option<IpNet>,
     pub method: String,
 }
 

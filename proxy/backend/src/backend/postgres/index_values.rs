@@ -158,7 +158,7 @@ impl Session {
 
     /// Adds the unique index values of these rows to `folds`.
     #[dyn_future]
-    pub async fn load_index_values(
+    pub(crate) async fn load_index_values(
         &mut self,
         entry: &Entry,
         policy: &OwnerPolicy,

@@ -15,7 +15,11 @@ use tokio_postgres::types::Type;
 const VALUES_PER_QUERY: usize = 200;
 
 impl Tx {
-    pub async fn read_record(&mut self, xid: Xid, branch: BranchId) -> Result<Option<Stored>, BackendError> {
+    pub(crate) async fn read_record(
+        &mut self,
+        xid: Xid,
+        branch: BranchId,
+    ) -> Result<Option<Stored>, BackendError> {
         let query = format!(
             "SELECT status, parts, record FROM {UNDO_LOG} WHERE xid = $1 AND branch_id = $2 ORDER BY part"
         );
@@ -27,7 +31,7 @@ impl Tx {
         Ok(Some((status, parts)))
     }
 
-    pub async fn display_values(
+    pub(crate) async fn display_values(
         &mut self,
         values: &[(&ColumnKind, &[u8])],
     ) -> Result<Vec<String>, BackendError> {

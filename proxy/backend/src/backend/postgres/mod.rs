@@ -42,7 +42,8 @@ mod xa;
 
 pub use ddl::Family;
 pub use footprint::Follow;
-pub use hba::{Attempt, Hba, Verdict};
+pub(crate) use hba::Hba;
+pub use hba::{Attempt, Verdict};
 pub use knock_on::KnockOn;
 pub(super) use outbox::SYNTAX;
 pub use search::{HELD_LIMIT, Places};

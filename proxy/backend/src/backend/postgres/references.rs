@@ -13,7 +13,11 @@ use atone_undo_log::{
 };
 
 impl Tx {
-    pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
+    pub(crate) async fn missing_parent(
+        &mut self,
+        entry: &Entry,
+        row: &Row,
+    ) -> Result<Option<String>, BackendError> {
         let (Some(keys), Ok(table), Some(layout)) =
             (&entry.suppressible_foreign_keys, &entry.table, &entry.postgres.layout)
         else {
@@ -49,7 +53,7 @@ impl Tx {
         Ok(None)
     }
 
-    pub async fn has_child(
+    pub(crate) async fn has_child(
         &mut self,
         entry: &Entry,
         reference: &Reference,

@@ -136,7 +136,7 @@ impl Postgres {
     }
 
     /// Begins a transaction for a hold.
-    pub async fn begin_holding(&self) -> Result<(Tx, Arc<str>), BackendError> {
+    pub(crate) async fn begin_holding(&self) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut session, primary) = self.connect(|pools| async move { pools.holds.get().await }).await?;
         session.begin("").await?;
         Ok((self.tx(session), primary))
@@ -165,7 +165,11 @@ impl Tx {
         self.pid
     }
 
-    pub async fn place_guard(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
+    pub(crate) async fn place_guard(
+        &mut self,
+        xid: Xid,
+        branch: BranchId,
+    ) -> Result<Option<String>, BackendError> {
         let (xid, branch) = (xid.to_string(), signed(branch));
         let named = |sql: String| Request::new(sql, vec![text(&xid), number(&branch)]);
         let insert = named(format!(
@@ -197,7 +201,7 @@ impl Tx {
         self.session.finish(rows.iter().map(part).collect())
     }
 
-    pub async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
+    pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
         let (sql, xid, branch) = (format!("WITH {MARK_UNDONE} SELECT"), xid.to_string(), signed(branch));
         self.session.batch(&[Request::new(sql, vec![text(&xid), number(&branch)])]).await.map(drop)
     }
@@ -238,7 +242,11 @@ impl Tx {
     }
 
     /// A default is its owner's code too.
-    pub async fn expect_defaults(&mut self, table: &Table, columns: &[&str]) -> Result<(), BackendError> {
+    pub(crate) async fn expect_defaults(
+        &mut self,
+        table: &Table,
+        columns: &[&str],
+    ) -> Result<(), BackendError> {
         let name = qualified(&table.schema, &table.name);
         if !self.reading && self.session.defaults_have_code(&name, columns).await? {
             let policy = OwnerPolicy { always_run_as_owner: true, ..OwnerPolicy::clone(&self.owners) };
@@ -341,7 +349,7 @@ impl Tx {
     }
 
     /// Returns how many rows it has locked.
-    pub async fn lock_free_rows(
+    pub(crate) async fn lock_free_rows(
         &mut self,
         entry: &Entry,
         keys: &[Vec<Datum>],
@@ -362,7 +370,7 @@ impl Tx {
         Ok(locked)
     }
 
-    pub async fn set_constraints(&mut self, deferred: bool) -> Result<(), BackendError> {
+    pub(crate) async fn set_constraints(&mut self, deferred: bool) -> Result<(), BackendError> {
         if !deferred {
             self.fire_deferred().await?;
         }
@@ -421,7 +429,7 @@ impl Tx {
         Ok(statement)
     }
 
-    pub async fn violated_deferrable_key(
+    pub(crate) async fn violated_deferrable_key(
         &mut self,
         entry: &Entry,
         rows: &[&Row],
@@ -448,12 +456,16 @@ impl Tx {
         Ok(None)
     }
 
-    pub async fn delete_large_objects(&mut self, oids: &[u32]) -> Result<(), BackendError> {
+    pub(crate) async fn delete_large_objects(&mut self, oids: &[u32]) -> Result<(), BackendError> {
         let sql = "SELECT lo_unlink(oid) FROM pg_largeobject_metadata WHERE oid = ANY ($1)";
         self.session.query(sql, &[(&oids, Type::OID_ARRAY)]).await.map(drop)
     }
 
-    pub async fn delete_self_referencing(&mut self, _: &Entry, _: &Step<'_>) -> Result<bool, BackendError> {
+    pub(crate) async fn delete_self_referencing(
+        &mut self,
+        _: &Entry,
+        _: &Step<'_>,
+    ) -> Result<bool, BackendError> {
         // PostgreSQL deletes a self-referencing row like any other.
         Ok(false)
     }

@@ -21,7 +21,7 @@ fn columns(branches: &[(Xid, BranchId)]) -> (Vec<String>, Vec<i64>) {
 }
 
 impl Postgres {
-    pub async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
+    pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
         let (mut session, here) = self.query_connection().await?;
         let Ok(waiter) = i32::try_from(waiter) else { return Ok(Vec::new()) };
         // On a different server the pid belongs to another session.
@@ -71,7 +71,10 @@ impl Postgres {
         session.finish(rows.iter().map(part).collect())
     }
 
-    pub async fn delete_records(&self, branches: &[(Xid, BranchId)]) -> Result<Arc<str>, BackendError> {
+    pub(crate) async fn delete_records(
+        &self,
+        branches: &[(Xid, BranchId)],
+    ) -> Result<Arc<str>, BackendError> {
         let (mut session, primary) = self.query_connection().await?;
         let delete = format!(
             "DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' \
@@ -85,7 +88,11 @@ impl Postgres {
         Ok(primary)
     }
 
-    pub async fn with_leftovers(&self, cursor: &str, max_rows: usize) -> Result<Vec<String>, BackendError> {
+    pub(crate) async fn with_leftovers(
+        &self,
+        cursor: &str,
+        max_rows: usize,
+    ) -> Result<Vec<String>, BackendError> {
         let (mut session, _) = self.query_connection().await?;
         let query = format!(
             "SELECT DISTINCT xid FROM {UNDO_LOG} WHERE part = 0 AND status <> 'NORMAL' AND xid > $1 ORDER BY xid LIMIT {max_rows}"
@@ -94,7 +101,7 @@ impl Postgres {
         session.finish(rows.iter().map(|row| row.try_get(0)).collect())
     }
 
-    pub async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
+    pub(crate) async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
         // Key order is age order: an xid starts with its begin time.
         let query = format!(
             "SELECT count(*), coalesce(greatest(extract(epoch FROM now() - min(created_at)), 0), 0)::int8 \
@@ -110,7 +117,7 @@ impl Postgres {
         Ok(UndoTableStats { rows, age: Duration::from_secs(age) })
     }
 
-    pub async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
+    pub(crate) async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
         let xids: Vec<String> = finished.iter().map(ToString::to_string).collect();
         let (mut session, _) = self.query_connection().await?;
         let delete = format!(

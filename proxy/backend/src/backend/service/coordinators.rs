@@ -86,7 +86,7 @@ impl Backend {
     }
 
     /// Records the log position. False if this cluster must not serve the database.
-    pub async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
+    pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
         if self.unverified.load(Ordering::Relaxed) {
             return Ok(self.take(now, RECORD_TIMEOUT).await.is_ok());
         }

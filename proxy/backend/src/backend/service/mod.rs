@@ -128,7 +128,7 @@ impl Backend {
         &self.counters
     }
 
-    pub fn rules(&self) -> &WriteRules {
+    pub(crate) fn rules(&self) -> &WriteRules {
         &self.rules
     }
 

@@ -5,7 +5,8 @@
 
 mod claims;
 
-pub use claims::{Due, Lane, Setback};
+pub use claims::Lane;
+pub(crate) use claims::{Due, Setback};
 
 use super::{Backend, Side};
 use crate::backend::{BackendError, own_tables::Syntax};
@@ -72,7 +73,7 @@ impl Messaging {
     }
 
     /// Waits for such signals.
-    pub async fn signals(&self) -> Vec<(String, Lane)> {
+    pub(crate) async fn signals(&self) -> Vec<(String, Lane)> {
         self.changed.notified().await;
         std::mem::take(&mut self.signalled.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -112,7 +113,7 @@ impl Backend {
         self.change_by_id(&format!("UPDATE {table} SET {set} WHERE ({condition}) IS TRUE AND"), ids).await
     }
 
-    pub async fn delete_messages(&self, ids: &[&str]) -> Result<u64, BackendError> {
+    pub(crate) async fn delete_messages(&self, ids: &[&str]) -> Result<u64, BackendError> {
         let Syntax { delete_from, outbox_by, .. } = self.syntax();
         self.change_by_id(&format!("{delete_from} {} WHERE", outbox_by("PRIMARY")), ids).await
     }
@@ -143,7 +144,7 @@ impl Backend {
     }
 
     /// Brings the outbox to version 2. Proxies of 0.2.0 can still use it.
-    pub async fn migrate_outbox(&self) -> Result<(), BackendError> {
+    pub(crate) async fn migrate_outbox(&self) -> Result<(), BackendError> {
         if !self.messaging.outbox || self.messaging.is_migrated() {
             return Ok(());
         }
@@ -189,7 +190,11 @@ impl Backend {
     }
 
     /// Applies the outcome of a global transaction to its messages. Returns the primary that it ran on.
-    pub async fn settle_messages(&self, xid: &str, settlement: Settlement) -> Result<Arc<str>, BackendError> {
+    pub(crate) async fn settle_messages(
+        &self,
+        xid: &str,
+        settlement: Settlement,
+    ) -> Result<Arc<str>, BackendError> {
         const WAITING: &str = "state = 'waiting'";
         const UNKNOWN: &str = "state = 'gave_up', last_error = 'the outcome of its transaction is unknown'";
         let (Syntax { by_index, outbox_by, .. }, xid) = (self.syntax(), self.literal(xid));
@@ -209,7 +214,7 @@ impl Backend {
     }
 
     /// Some of the transactions that messages wait for.
-    pub async fn awaited_xids(&self) -> Result<BTreeSet<String>, BackendError> {
+    pub(crate) async fn awaited_xids(&self) -> Result<BTreeSet<String>, BackendError> {
         let (by_index, table) = (self.syntax().by_index, (self.syntax().outbox_by)("due"));
         let sql = format!(
             "{by_index}SELECT xid FROM {table} WHERE state = 'waiting' ORDER BY target, created_at LIMIT {CHUNK}"
@@ -226,7 +231,7 @@ impl Backend {
     }
 
     /// Counts the messages, and updates the metrics. It reads every row.
-    pub async fn measure_outbox(&self) -> Result<Vec<Backlog>, BackendError> {
+    pub(crate) async fn measure_outbox(&self) -> Result<Vec<Backlog>, BackendError> {
         let (now, state) = (self.syntax().now, self.shown_state());
         let sql = format!(
             "SELECT target, {state}, count(*), {now} - min(created_at) FROM atone.outbox GROUP BY 1, 2 LIMIT {CHUNK}"
@@ -243,7 +248,10 @@ impl Backend {
     }
 
     /// The oldest undelivered messages that an operator asks for. If they are retried, their attempts start again.
-    pub async fn list_messages(&self, request: &OutboxRequest) -> Result<Vec<OutboxEntry>, BackendError> {
+    pub(crate) async fn list_messages(
+        &self,
+        request: &OutboxRequest,
+    ) -> Result<Vec<OutboxEntry>, BackendError> {
         let filters = [("target", &request.target), ("id", &request.message)];
         let filters = filters.iter().filter(|(_, value)| !value.is_empty());
         let filter: String =
@@ -270,7 +278,7 @@ impl Backend {
     }
 
     /// Deletes the barrier rows that are older than `retention`.
-    pub async fn purge_barriers(&self, retention: Duration) -> Result<(), BackendError> {
+    pub(crate) async fn purge_barriers(&self, retention: Duration) -> Result<(), BackendError> {
         let (now, age) = (self.syntax().now, retention.as_micros());
         let sql = format!("SELECT token FROM atone.barrier WHERE created_at < {now} - {age} LIMIT {CHUNK}");
         loop {

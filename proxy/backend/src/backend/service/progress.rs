@@ -48,7 +48,7 @@ impl Backend {
     }
 
     /// Records the time. It must precede each deletion of a committed branch's undo record.
-    pub async fn advance_progress(&self) -> Result<Writability, BackendError> {
+    pub(crate) async fn advance_progress(&self) -> Result<Writability, BackendError> {
         let Progress { exists, coordinator, begun, written } = &self.progress;
         let Some(coordinator) = coordinator.get().filter(|_| exists.get().is_some()) else {
             return Ok(Writability::Unknown);

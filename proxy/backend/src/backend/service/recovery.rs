@@ -15,7 +15,7 @@ const WATCH_FOR: Duration = Duration::from_secs(4);
 
 impl Backend {
     /// The branches that have an undo record, newest first.
-    pub async fn recorded_branches(&self) -> Result<Vec<(Xid, BranchId)>, BackendError> {
+    pub(crate) async fn recorded_branches(&self) -> Result<Vec<(Xid, BranchId)>, BackendError> {
         let query = format!(
             "SELECT xid, branch_id FROM {UNDO_LOG} WHERE part = 0 AND status = 'NORMAL' ORDER BY created_at DESC LIMIT {MAX_LISTED}"
         );

@@ -40,7 +40,7 @@ macro_rules! on {
 
 impl Tx {
     /// The identity of its server.
-    pub fn primary(&self) -> &Arc<str> {
+    pub(crate) fn primary(&self) -> &Arc<str> {
         &self.primary
     }
 
@@ -51,17 +51,21 @@ impl Tx {
 
     /// Inserts a guard row unless the branch has a row, locks the row and returns its status. Waits for the outcome of an
     /// uncommitted row.
-    pub async fn place_guard(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
+    pub(crate) async fn place_guard(
+        &mut self,
+        xid: Xid,
+        branch: BranchId,
+    ) -> Result<Option<String>, BackendError> {
         on!(&mut self.side, tx => tx.place_guard(xid, branch).await)
     }
 
     /// Locks and reads rows in one round trip, and confirms their tables' entries.
-    pub async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
+    pub(crate) async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
         on!(&mut self.side, tx => tx.lock_rows(wanted).await)
     }
 
     /// Runs the steps, marks the branch undone and reads the rows again, in one round trip.
-    pub async fn take_all(
+    pub(crate) async fn take_all(
         &mut self,
         steps: &[Step<'_>],
         branch: (Xid, BranchId),
@@ -77,12 +81,16 @@ impl Tx {
 
     /// Reads the undo record and its status without locking.
     #[dyn_future]
-    pub async fn read_record(&mut self, xid: Xid, branch: BranchId) -> Result<Option<Stored>, BackendError> {
+    pub(crate) async fn read_record(
+        &mut self,
+        xid: Xid,
+        branch: BranchId,
+    ) -> Result<Option<Stored>, BackendError> {
         on!(&mut self.side, tx => tx.read_record(xid, branch).await)
     }
 
     /// Formats values for an operator.
-    pub async fn display_values(
+    pub(crate) async fn display_values(
         &mut self,
         values: &[(&ColumnKind, &[u8])],
     ) -> Result<Vec<String>, BackendError> {
@@ -90,7 +98,7 @@ impl Tx {
     }
 
     /// Deletes the record except for its first row, which marks the branch as undone.
-    pub async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
+    pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
         on!(&mut self.side, tx => tx.mark_undone(xid, branch).await)
     }
 
@@ -100,7 +108,11 @@ impl Tx {
     }
 
     /// Prepares for steps that omit these columns, and so may evaluate their defaults.
-    pub async fn expect_defaults(&mut self, table: &Table, columns: &[&str]) -> Result<(), BackendError> {
+    pub(crate) async fn expect_defaults(
+        &mut self,
+        table: &Table,
+        columns: &[&str],
+    ) -> Result<(), BackendError> {
         match &mut self.side {
             // A default cannot call a stored function.
             Open::MySql(_) => Ok(()),
@@ -145,7 +157,7 @@ impl Tx {
     }
 
     /// Whether a step that is taken `quiet` cannot cascade either.
-    pub fn quiet_steps_never_cascade(&self) -> bool {
+    pub(crate) fn quiet_steps_never_cascade(&self) -> bool {
         matches!(self.side, Open::MySql(_))
     }
 
@@ -166,7 +178,7 @@ impl Tx {
     }
 
     /// Lets triggers see that an undo fires them, and gives them the writer's time zone. `None` is the server's default.
-    pub async fn announce_undo(&mut self, writer_zone: Option<&str>) -> Result<(), BackendError> {
+    pub(crate) async fn announce_undo(&mut self, writer_zone: Option<&str>) -> Result<(), BackendError> {
         match &mut self.side {
             Open::MySql(tx) => tx.announce_undo(writer_zone).await,
             // The undo switches triggers off.
@@ -175,7 +187,7 @@ impl Tx {
     }
 
     /// Defers deferrable constraints, so that the order of the undo's steps does not matter to them.
-    pub async fn defer_constraints(&mut self) -> Result<(), BackendError> {
+    pub(crate) async fn defer_constraints(&mut self) -> Result<(), BackendError> {
         match &mut self.side {
             // MySQL has no deferrable constraints.
             Open::MySql(_) => Ok(()),
@@ -184,7 +196,7 @@ impl Tx {
     }
 
     /// Checks the deferred constraints.
-    pub async fn check_constraints(&mut self) -> Result<(), BackendError> {
+    pub(crate) async fn check_constraints(&mut self) -> Result<(), BackendError> {
         match &mut self.side {
             Open::MySql(_) => Ok(()),
             Open::Postgres(tx) => tx.set_constraints(false).await,
@@ -201,12 +213,16 @@ impl Tx {
     }
 
     /// A parent table that lacks the row which this row references. Parents that exist are locked.
-    pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
+    pub(crate) async fn missing_parent(
+        &mut self,
+        entry: &Entry,
+        row: &Row,
+    ) -> Result<Option<String>, BackendError> {
         on!(&mut self.side, tx => tx.missing_parent(entry, row).await)
     }
 
     /// PostgreSQL: the name of a deferrable unique constraint in which one of these rows has a duplicate.
-    pub async fn violated_deferrable_key(
+    pub(crate) async fn violated_deferrable_key(
         &mut self,
         entry: &Entry,
         rows: &[&Row],
@@ -218,7 +234,7 @@ impl Tx {
     }
 
     /// PostgreSQL: deletes those of these large objects that still exist.
-    pub async fn delete_large_objects(&mut self, oids: &[u32]) -> Result<(), BackendError> {
+    pub(crate) async fn delete_large_objects(&mut self, oids: &[u32]) -> Result<(), BackendError> {
         match &mut self.side {
             Open::Postgres(tx) if !oids.is_empty() => tx.delete_large_objects(oids).await,
             Open::Postgres(_) | Open::MySql(_) => Ok(()),
@@ -227,7 +243,7 @@ impl Tx {
 
     /// Retries a DELETE that a foreign key refused, if the row is referenced only by itself. Returns whether
     /// it was deleted.
-    pub async fn delete_self_referencing(
+    pub(crate) async fn delete_self_referencing(
         &mut self,
         entry: &Entry,
         step: &Step<'_>,
@@ -236,7 +252,7 @@ impl Tx {
     }
 
     /// Whether another row references this one. If so, one such row is locked.
-    pub async fn has_child(
+    pub(crate) async fn has_child(
         &mut self,
         entry: &Entry,
         reference: &Reference,
@@ -246,7 +262,7 @@ impl Tx {
     }
 
     /// MySQL: whether the table has this row's referenced value, perhaps in another spelling that its collation equates.
-    pub async fn has_referenced_value(
+    pub(crate) async fn has_referenced_value(
         &mut self,
         entry: &Entry,
         reference: &Reference,
@@ -301,7 +317,11 @@ impl Backend {
     }
 
     /// A table's entry from the cache that phase one uses.
-    pub async fn cached_entry(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
+    pub(crate) async fn cached_entry(
+        &self,
+        schema: &str,
+        table: &str,
+    ) -> Result<Option<Arc<Entry>>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => Ok(mysql.cached_table(schema, table).await),
             Side::Postgres(postgres) => postgres.entry_named(schema, table).await,
@@ -315,7 +335,7 @@ impl Backend {
 
     /// Begins a transaction that locks no rows, and must be rolled back.
     #[dyn_future]
-    pub async fn begin_reading(&self) -> Result<Tx, BackendError> {
+    pub(crate) async fn begin_reading(&self) -> Result<Tx, BackendError> {
         self.begin_as(true).await
     }
 
@@ -350,7 +370,7 @@ impl Backend {
 
     /// Terminates the sessions that block `waiter` on that primary, except the service account's. Returns
     /// their ids.
-    pub async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
+    pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.end_blockers(waiter, primary).await,
             Side::Postgres(postgres) => postgres.end_blockers(waiter, primary).await,
@@ -358,7 +378,7 @@ impl Backend {
     }
 
     /// Deletes the undo records of committed branches. Returns the row count and the primary's identity.
-    pub async fn delete_records(
+    pub(crate) async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],
         writability: Writability,
@@ -370,7 +390,7 @@ impl Backend {
     }
 
     /// Statistics of the undo table. The cost is bounded, whatever its size.
-    pub async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
+    pub(crate) async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.undo_rows().await,
             Side::Postgres(postgres) => postgres.undo_rows().await,
@@ -378,7 +398,11 @@ impl Backend {
     }
 
     /// The next xids after `cursor` that have guards or undone records.
-    pub async fn with_leftovers(&self, cursor: &str, max_rows: usize) -> Result<Vec<String>, BackendError> {
+    pub(crate) async fn with_leftovers(
+        &self,
+        cursor: &str,
+        max_rows: usize,
+    ) -> Result<Vec<String>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.with_leftovers(cursor, max_rows).await,
             Side::Postgres(postgres) => postgres.with_leftovers(cursor, max_rows).await,
@@ -387,7 +411,7 @@ impl Backend {
 
     /// Deletes the undone records of these finished transactions. Deletes a guard once every database
     /// transaction older than it has ended.
-    pub async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
+    pub(crate) async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.sweep(finished).await,
             Side::Postgres(postgres) => postgres.sweep(finished).await,

@@ -94,7 +94,7 @@ impl Backend {
     }
 
     /// Commits or rolls back a branch, if it is prepared. Returns the primary's identity.
-    pub async fn finish_prepared(
+    pub(crate) async fn finish_prepared(
         &self,
         xid: Xid,
         branch: BranchId,

@@ -126,7 +126,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A zero-terminated string. The terminator is consumed.
-    pub fn until_zero(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn until_zero(&mut self) -> Option<&'a [u8]> {
         let length = self.0.iter().position(|b| *b == 0)?;
         let taken = self.take(length)?;
         self.byte()?;

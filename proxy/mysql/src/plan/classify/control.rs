@@ -22,13 +22,13 @@ use atone_undo_log::{
 #[derive(Debug, Default)]
 pub struct Mentions {
     /// Why the value that it gives to one of Atone's variables is invalid.
-    pub invalid_value: Option<String>,
-    pub control: Option<Result<Control, Unsupported>>,
-    pub names_schema: bool,
+    pub(crate) invalid_value: Option<String>,
+    pub(crate) control: Option<Result<Control, Unsupported>>,
+    pub(crate) names_schema: bool,
 }
 
 impl Mentions {
-    pub fn of(text: &[u8], mode: SqlMode) -> Self {
+    pub(crate) fn of(text: &[u8], mode: SqlMode) -> Self {
         let control =
             if is_write(text) && !may_be_multi_statement(text) { None } else { read_control(text, mode) };
         Self { invalid_value: invalid_value(text), control, names_schema: names_schema(text) }

@@ -15,19 +15,19 @@ use atone_undo_log::mysql::{
 #[derive(Debug, PartialEq)]
 pub struct Facts {
     /// What the statement is to a global transaction.
-    pub class: Class,
+    pub(crate) class: Class,
     /// What the statement is to a local transaction.
-    pub kind: Kind,
+    pub(crate) kind: Kind,
     /// What the statement is to `read_committed`.
-    pub returns: ReadKind,
+    pub(crate) returns: ReadKind,
     /// The statement is no write, and has FOR UPDATE or FOR SHARE.
-    pub locks_rows: bool,
+    pub(crate) locks_rows: bool,
     /// The statement only creates or drops temporary tables, which commits nothing.
-    pub defines_temporary_table: bool,
+    pub(crate) defines_temporary_table: bool,
 }
 
 impl Facts {
-    pub fn of(text: &[u8], mode: SqlMode) -> Self {
+    pub(crate) fn of(text: &[u8], mode: SqlMode) -> Self {
         let Ok(all) = tokens(text, mode) else {
             // The server either rejects it too, or lexes it differently.
             let returns = ReadKind::Uncheckable("a statement that the proxy cannot parse");

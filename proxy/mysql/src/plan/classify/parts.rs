@@ -19,9 +19,9 @@ const COMPOUND: [&str; 9] = ["BEGIN", "IF", "CASE", "LOOP", "WHILE", "REPEAT", "
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parts {
     /// The statements' byte ranges.
-    pub ranges: Vec<Range<usize>>,
+    pub(crate) ranges: Vec<Range<usize>>,
     /// A semicolon and a comment follow the last one. The server treats that as an empty statement.
-    pub empty: bool,
+    pub(crate) empty: bool,
 }
 
 /// Splits a query, if the server definitely splits it at the same places.

@@ -12,35 +12,35 @@ use atone_undo_log::{
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Definition {
     /// The statement is a CREATE, ALTER or DROP.
-    pub may_define: bool,
+    pub(crate) may_define: bool,
     /// The statement may create an object through which a read can write or lock, such as a view. The proxy must know that object
     /// before the client gets the reply, so the statement is not relayed.
-    pub may_create_side_effects: bool,
+    pub(crate) may_create_side_effects: bool,
     /// The statement may truncate, drop or alter tables, after which an undo might not find its rows.
-    pub takes_tables: bool,
+    pub(crate) takes_tables: bool,
     /// The statement creates something that references other tables.
-    pub adds_reference: bool,
+    pub(crate) adds_reference: bool,
     /// Set if it may concern only objects that end with the session.
-    pub session_object: Option<SessionObject>,
+    pub(crate) session_object: Option<SessionObject>,
     /// Set if it is DDL on tables or indexes.
-    pub on_tables: Option<TableDdl>,
+    pub(crate) on_tables: Option<TableDdl>,
     /// The DDL in the body of a DO.
-    pub nested: Option<NestedDdl>,
+    pub(crate) nested: Option<NestedDdl>,
     /// The fences that it needs.
-    pub fences: Vec<Need>,
+    pub(crate) fences: Vec<Need>,
     /// The text in which to search for the tables to fence. It is empty if no fence is needed.
-    pub fenced_names: String,
+    pub(crate) fenced_names: String,
 }
 
 /// DDL on tables or indexes. [`Ddl`] explains the fields.
 #[derive(Debug, PartialEq, Eq)]
 pub struct TableDdl {
-    pub relations: Vec<String>,
-    pub altered: Option<String>,
-    pub extension: Option<Extension>,
-    pub reaches_further: bool,
+    pub(crate) relations: Vec<String>,
+    pub(crate) altered: Option<String>,
+    pub(crate) extension: Option<Extension>,
+    pub(crate) reaches_further: bool,
     /// The statement has CONCURRENTLY, and so lets others keep writing.
-    pub is_concurrent: bool,
+    pub(crate) is_concurrent: bool,
 }
 
 /// Whether the text has the keyword of a kind of object that runs code within a read.
@@ -78,7 +78,7 @@ impl Definition {
     }
 
     /// The table that it alters, or gives a trigger or an index.
-    pub fn altered_table(&self) -> Option<&str> {
+    pub(crate) fn altered_table(&self) -> Option<&str> {
         self.on_tables.as_ref()?.altered.as_deref()
     }
 }

@@ -18,23 +18,23 @@ use std::{
 pub struct Effects {
     /// The snapshot. A weak reference keeps its address from being reused, but lets its content go.
     catalog: Weak<SideEffects>,
-    pub reached: Reached,
+    pub(crate) reached: Reached,
     /// The statement is a CALL that leaves the meaning of the session's names as it is.
-    pub keeps_names: bool,
+    pub(crate) keeps_names: bool,
     /// [`Plan::searches`], by whether the statement's own searches are left out.
     searches: [OnceLock<BTreeSet<Search>>; 2],
 }
 
 impl Effects {
     /// What the statement does without saying so, inside a global transaction or outside.
-    pub fn hidden(&self, is_global: bool) -> Hidden {
+    pub(crate) fn hidden(&self, is_global: bool) -> Hidden {
         if is_global { self.reached.global } else { self.reached.local }
     }
 }
 
 impl Plan {
     /// The statement's side effects under this snapshot.
-    pub fn effects(&self, catalog: &Arc<SideEffects>) -> Arc<Effects> {
+    pub(crate) fn effects(&self, catalog: &Arc<SideEffects>) -> Arc<Effects> {
         let latest = || self.effects.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = latest().as_ref().filter(|known| known.catalog.as_ptr() == Arc::as_ptr(catalog))
         {
@@ -58,7 +58,7 @@ impl Plan {
     }
 
     /// Whether the statement is a SELECT whose user functions only compute values, so that it counts as a plain read.
-    pub async fn only_computes(&self, backend: &Postgres) -> bool {
+    pub(crate) async fn only_computes(&self, backend: &Postgres) -> bool {
         if self.class != Class::Counted(Counted::Plain) || !self.starts_with(&["SELECT", "WITH"]) {
             return false;
         }
@@ -72,7 +72,7 @@ impl Plan {
 
     /// How the routines that it calls choose the rows that they write or lock. Unless `only_routines` is set, its own searches are
     /// included.
-    pub fn searches(&self, catalog: &Arc<SideEffects>, only_routines: bool) -> BTreeSet<Search> {
+    pub(crate) fn searches(&self, catalog: &Arc<SideEffects>, only_routines: bool) -> BTreeSet<Search> {
         let effects = self.effects(catalog);
         effects.searches[usize::from(only_routines)]
             .get_or_init(|| catalog.searches(&self.sql, only_routines))

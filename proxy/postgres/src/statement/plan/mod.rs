@@ -100,14 +100,14 @@ pub struct Plan {
     /// The statement's first word. It is empty if something else comes first.
     first_word: String,
     /// The statement's class by its text alone. Views and functions may add to that.
-    pub class: Class,
+    pub(crate) class: Class,
     /// The names of the table that it writes or of those that it locks, as written.
     pub tables: Vec<String>,
-    pub traits: Traits,
-    pub session: SessionChanges,
-    pub definition: Definition,
+    pub(crate) traits: Traits,
+    pub(crate) session: SessionChanges,
+    pub(crate) definition: Definition,
     /// The cursor of a DECLARE or FETCH.
-    pub cursor: Option<Cursor>,
+    pub(crate) cursor: Option<Cursor>,
     /// `atone` occurs outside its comments.
     pub(super) names_atone: bool,
     /// The statement's assignments that may be to `atone.xid`.
@@ -186,12 +186,12 @@ impl Plan {
     }
 
     /// Whether its text is lexed with `standard_conforming_strings` on.
-    pub fn standard_strings(&self) -> bool {
+    pub(crate) fn standard_strings(&self) -> bool {
         self.strings != Strings::Escaped
     }
 
     /// Whether its first word is one of these.
-    pub fn starts_with(&self, words: &[&str]) -> bool {
+    pub(crate) fn starts_with(&self, words: &[&str]) -> bool {
         words.iter().any(|word| self.first_word.eq_ignore_ascii_case(word))
     }
 
@@ -214,18 +214,18 @@ impl Plan {
     }
 
     /// What its text says of the rows that it will lock. `None` if it waits for no rows, or its tables are not known.
-    pub fn expected_rows(&self) -> Option<&ExpectedRows> {
+    pub(crate) fn expected_rows(&self) -> Option<&ExpectedRows> {
         let make = || ExpectedRows::of(&self.sql, self.standard_strings(), &self.class);
         self.on_demand.expected_rows.get_or_init(make).as_ref()
     }
 
     /// The conditions by which it chooses the rows of each table. `None` if they are not understood.
-    pub fn conditions(&self) -> Option<&Conditions> {
+    pub(crate) fn conditions(&self) -> Option<&Conditions> {
         self.on_demand.conditions.get_or_init(|| conditions(&self.sql, self.standard_strings())).as_ref()
     }
 
     /// The names of the tables that it reads, updates or deletes from, in lower case and without their schemas.
-    pub fn table_names(&self) -> &[String] {
+    pub(crate) fn table_names(&self) -> &[String] {
         self.on_demand.table_names.get_or_init(|| match self.conditions() {
             Some(conditions) => conditions.table_names(),
             None => possible_table_names(self.sql.as_bytes()),
@@ -233,20 +233,20 @@ impl Plan {
     }
 
     /// What the statement reads and saves of these tables, one for each use in its conditions.
-    pub fn table_uses(&self, entries: Vec<Option<Arc<Entry>>>) -> Arc<TableUses> {
+    pub(crate) fn table_uses(&self, entries: Vec<Option<Arc<Entry>>>) -> Arc<TableUses> {
         let build =
             |conditions| self.on_demand.table_uses.get_or_build((), conditions, entries, self.set_list());
         self.conditions().map_or_else(TableUses::opaque, build)
     }
 
     /// Whether the statement is a write that reads other rows than it writes.
-    pub fn has_sources(&self) -> bool {
+    pub(crate) fn has_sources(&self) -> bool {
         self.traits.may_have_sources
             && self.conditions().is_some_and(|all| all.uses().any(|one| one.is_only_read()))
     }
 
     /// The comparisons with constants in the WHERE clause of a write.
-    pub fn comparisons(&self) -> &Comparisons {
+    pub(crate) fn comparisons(&self) -> &Comparisons {
         self.on_demand.comparisons.get_or_init(|| match &self.class {
             Class::Write(write) => Comparisons::of(&self.sql, self.standard_strings(), write),
             _ => Comparisons::default(),
@@ -264,7 +264,7 @@ impl Plan {
     }
 
     /// The statement's inserts that may skip rows.
-    pub fn skipping_inserts(&self) -> &[SkippingInsert] {
+    pub(crate) fn skipping_inserts(&self) -> &[SkippingInsert] {
         self.on_demand.skipping_inserts.get_or_init(|| {
             if !mentions(self.sql.as_bytes(), b"CONFLICT") {
                 return Vec::new();
@@ -274,7 +274,7 @@ impl Plan {
     }
 
     /// The tables that its text reads with SKIP LOCKED, as written.
-    pub fn skipped_tables(&self) -> &[String] {
+    pub(crate) fn skipped_tables(&self) -> &[String] {
         self.on_demand.skipped_tables.get_or_init(|| {
             if !mentions(self.sql.as_bytes(), b"LOCKED") {
                 return Vec::new();
@@ -286,7 +286,7 @@ impl Plan {
     }
 
     /// The statement's distinct names and keywords, separated by spaces. The catalog says which tables they lead to.
-    pub fn words(&self) -> &str {
+    pub(crate) fn words(&self) -> &str {
         self.on_demand.words.get_or_init(|| {
             let all = stream(self.sql.as_bytes(), self.standard_strings()).map_while(Result::ok);
             let words = all.filter(|token| matches!(token.kind, Kind::Word | Kind::Quoted)).take(MAX_WORDS);
@@ -296,7 +296,7 @@ impl Plan {
     }
 
     /// The statement's text without strings, comments and the name of the table that it writes.
-    pub fn code(&self) -> &str {
+    pub(crate) fn code(&self) -> &str {
         self.on_demand.code.get_or_init(|| {
             let target = if let Class::Write(write) = &self.class { write.table.clone() } else { 0..0 };
             code_without(&self.sql, self.standard_strings(), target)
@@ -304,7 +304,7 @@ impl Plan {
     }
 
     /// How a write or locking read comes to return its whole rows. `None` for any other statement.
-    pub fn rewrite(&self, columns: Columns) -> Option<&Arc<Rewrite>> {
+    pub(crate) fn rewrite(&self, columns: Columns) -> Option<&Arc<Rewrite>> {
         let made = &self.on_demand.rewrites[usize::from(columns.old_rows)][usize::from(columns.stamp)];
         made.get_or_init(|| self.make_rewrite(columns, &[])).as_ref()
     }

@@ -36,7 +36,7 @@ pub fn reads_unlocked_tables(text: &[u8]) -> bool {
 pub struct Cursor {
     pub name: String,
     /// The DECLARE makes it binary.
-    pub is_binary: bool,
+    pub(crate) is_binary: bool,
 }
 
 pub fn cursor_of(text: &[u8]) -> Option<Cursor> {

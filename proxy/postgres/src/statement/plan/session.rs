@@ -24,11 +24,11 @@ pub const LOCK_WAIT: &str = "atone.lock_wait";
 #[derive(Debug, PartialEq, Eq)]
 pub struct SessionChanges {
     /// The statement's changes to `standard_conforming_strings`.
-    pub strings: Assigned,
+    pub(crate) strings: Assigned,
     /// The statement mentions `standard_conforming_strings` in any way.
-    pub mentions_strings: bool,
+    pub(crate) mentions_strings: bool,
     /// The statement's changes to `client_encoding`.
-    pub encoding: Assigned,
+    pub(crate) encoding: Assigned,
     /// The new value in `SET atone.lock_wait`, or the error for an invalid `atone` setting. A later query confirms the value, since
     /// a rollback may revert it.
     pub lock_wait: Option<Result<Option<Duration>, String>>,
@@ -37,12 +37,12 @@ pub struct SessionChanges {
     /// The statement calls `set_config`. The first argument decides whether that changes what names mean.
     calls_set_config: bool,
     /// The statement may drop prepared statements.
-    pub may_deallocate: bool,
+    pub(crate) may_deallocate: bool,
     /// The statement may drop all prepared statements.
-    pub may_deallocate_all: bool,
-    pub prepares: Prepares,
+    pub(crate) may_deallocate_all: bool,
+    pub(crate) prepares: Prepares,
     /// The prepared statements that its EXECUTE or DEALLOCATE names.
-    pub named_statements: Vec<NamedStatement>,
+    pub(crate) named_statements: Vec<NamedStatement>,
 }
 
 /// What SQL's PREPARE does in a statement.
@@ -58,7 +58,7 @@ pub enum Prepares {
 pub struct NamedStatement {
     pub name: Vec<u8>,
     /// The named statement is executed, and not deallocated.
-    pub is_executed: bool,
+    pub(crate) is_executed: bool,
 }
 
 /// The values that a statement assigns to one setting, in lower case and without punctuation. An empty one stands for a value
@@ -68,7 +68,7 @@ pub struct Assigned(Vec<Vec<u8>>);
 
 impl Assigned {
     /// Whether the setting has this value afterwards if it had it before. Dumps start by setting values that usually hold already.
-    pub fn keeps(&self, value: &str) -> bool {
+    pub(crate) fn keeps(&self, value: &str) -> bool {
         self.0.iter().all(|assigned| !assigned.is_empty() && *assigned == plain(value.as_bytes()))
     }
 }
@@ -108,7 +108,7 @@ impl SessionChanges {
     }
 
     /// Whether a statement with this plan may change name resolution. `text` is its own, with its values.
-    pub fn changes_names(&self, text: &[u8]) -> bool {
+    pub(crate) fn changes_names(&self, text: &[u8]) -> bool {
         self.changes_names || self.calls_set_config && configures(text)
     }
 }

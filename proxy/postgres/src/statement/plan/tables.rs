@@ -44,7 +44,7 @@ pub(super) struct Parts {
 
 impl Plans {
     /// Applies a plan to these entries of [`Plan::tables`].
-    pub fn on_tables<'p>(&self, plan: &'p Plan, entries: &Entries) -> TablePlan<'p> {
+    pub(crate) fn on_tables<'p>(&self, plan: &'p Plan, entries: &Entries) -> TablePlan<'p> {
         let address = |entry: &Option<Arc<Entry>>| entry.as_ref().map(Arc::as_ptr);
         let is_for_them =
             |parts: &&Arc<Parts>| parts.entries.iter().map(address).eq(entries.iter().map(address));
@@ -68,17 +68,17 @@ impl Plans {
 }
 
 impl TablePlan<'_> {
-    pub fn entries(&self) -> &Entries {
+    pub(crate) fn entries(&self) -> &Entries {
         &self.parts.entries
     }
 
     /// The entry, if the statement has one table and that is known.
-    pub fn only_entry(&self) -> Option<&Arc<Entry>> {
+    pub(crate) fn only_entry(&self) -> Option<&Arc<Entry>> {
         if let [entry] = self.entries() { entry.as_ref() } else { None }
     }
 
     /// Which of the statement's values make which keys of its only table.
-    pub fn key_sources(&self) -> Option<&KeySources> {
+    pub(crate) fn key_sources(&self) -> Option<&KeySources> {
         let make = || {
             let entry = self.only_entry()?;
             let table = entry.table.as_ref().ok()?;
@@ -88,7 +88,7 @@ impl TablePlan<'_> {
     }
 
     /// The query for the keys of the rows that the statement would match now. It takes no locks.
-    pub fn key_query(&self) -> Option<&Fragment> {
+    pub(crate) fn key_query(&self) -> Option<&Fragment> {
         let make = || {
             let keys = self.entries().iter().map(|entry| match entry {
                 Some(entry) => Some(key_parts(entry, false)),
@@ -100,7 +100,7 @@ impl TablePlan<'_> {
     }
 
     /// The rows that it will store, if the server must compute some of their unique keys.
-    pub fn proposed_rows(&self) -> Option<&Arc<ProposedRows>> {
+    pub(crate) fn proposed_rows(&self) -> Option<&Arc<ProposedRows>> {
         let make = || {
             let keys = self.only_entry()?.table_keys()?;
             self.plan.expected_rows()?.proposed_rows(&self.plan.sql, &keys).map(Arc::new)
@@ -109,7 +109,7 @@ impl TablePlan<'_> {
     }
 
     /// For an UPDATE or DELETE: the query for all columns of the rows that it would match now.
-    pub fn matching_rows(&self) -> Option<&Fragment> {
+    pub(crate) fn matching_rows(&self) -> Option<&Fragment> {
         self.parts
             .matching_rows
             .get_or_init(|| self.plan.expected_rows()?.matching_rows(&self.plan.sql))
@@ -117,7 +117,7 @@ impl TablePlan<'_> {
     }
 
     /// The conditions by which the statement chooses the rows of these tables.
-    pub fn chosen(&self) -> &Chosen {
+    pub(crate) fn chosen(&self) -> &Chosen {
         self.parts.chosen.get_or_init(|| {
             let is_use_of = |path: &[String], table: &Table| path.last() == Some(&table.name);
             Chosen::new(self.plan.conditions(), self.entries().iter().flatten(), is_use_of)
@@ -125,7 +125,7 @@ impl TablePlan<'_> {
     }
 
     /// Whether the statement is a write whose RETURNING shows every change that it makes to its table, and that can change no other.
-    pub fn returns_all_changes(&self) -> bool {
+    pub(crate) fn returns_all_changes(&self) -> bool {
         *self.parts.returns_all_changes.get_or_init(|| match (&self.plan.class, self.only_entry()) {
             (Class::Write(write), Some(entry)) => returns_all_changes(write, entry),
             _ => false,
@@ -133,7 +133,7 @@ impl TablePlan<'_> {
     }
 
     /// Like [`Plan::rewrite`], but the rows of the known tables have only their keys. That is all which a local statement needs.
-    pub fn key_rewrite(&self, old_rows: bool) -> Option<&Arc<Rewrite>> {
+    pub(crate) fn key_rewrite(&self, old_rows: bool) -> Option<&Arc<Rewrite>> {
         let make = || {
             let is_write = matches!(self.plan.class, Class::Write(_));
             let keys = self.entries().iter().map(|entry| Some(key_parts(entry.as_deref()?, is_write)));

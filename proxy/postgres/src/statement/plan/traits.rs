@@ -37,56 +37,56 @@ pub enum BlockRole {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Traits {
     /// The statement may write or lock rows. The relay forwards other statements without a check.
-    pub may_write: bool,
+    pub(crate) may_write: bool,
     /// The statement may have a locking clause.
-    pub may_lock: bool,
+    pub(crate) may_lock: bool,
     /// The statement begins or ends a block. In a pipeline the server reports that only at the Sync.
-    pub moves_block: bool,
-    pub block_role: BlockRole,
+    pub(crate) moves_block: bool,
+    pub(crate) block_role: BlockRole,
     /// The statement is a ROLLBACK TO, whether or not the savepoint's name can be read.
-    pub rolls_back_to: bool,
+    pub(crate) rolls_back_to: bool,
     /// The statement returns table rows, and has no write in its text.
-    pub returns_table_rows: bool,
+    pub(crate) returns_table_rows: bool,
     /// The statement reads tables without locking or writing rows, as a query or through a cursor.
-    pub is_plain_read: bool,
+    pub(crate) is_plain_read: bool,
     /// The statement is a write that may read other rows, in a subquery or a join.
-    pub may_have_sources: bool,
+    pub(crate) may_have_sources: bool,
     /// The statement may set the isolation level of the session or of a transaction.
-    pub may_set_level: bool,
+    pub(crate) may_set_level: bool,
     /// The statement is a locking read that also returns rows of tables which it does not lock.
-    pub reads_unlocked_tables: bool,
+    pub(crate) reads_unlocked_tables: bool,
     /// The statement may select `*`, so that a new column changes its result.
-    pub may_select_all: bool,
+    pub(crate) may_select_all: bool,
     /// The statement may call functions that write.
-    pub calls: bool,
+    pub(crate) calls: bool,
     /// The statement has more than one opening parenthesis. The arguments of an EXECUTE take one, so another may be a call.
-    pub has_second_parenthesis: bool,
+    pub(crate) has_second_parenthesis: bool,
     /// The statement is of a kind that may write rows. If it is not a plain write, the server's row counters reveal them.
-    pub is_counted: bool,
+    pub(crate) is_counted: bool,
     /// The statement may update or delete rows. This matters for a statement whose tables are not known.
-    pub may_change_existing_rows: bool,
+    pub(crate) may_change_existing_rows: bool,
     /// The statement has one of the words that begin a write.
-    pub names_write: bool,
+    pub(crate) names_write: bool,
     /// The statement writes, and contains a read that locks rows of another table.
-    pub locks_beside_write: bool,
+    pub(crate) locks_beside_write: bool,
     /// The statement asks for an error instead of a lock wait.
-    pub is_nowait: bool,
+    pub(crate) is_nowait: bool,
     /// The statement may take advisory locks, which a rollback does not always release.
-    pub takes_advisory_locks: bool,
+    pub(crate) takes_advisory_locks: bool,
     /// False for an UPDATE or DELETE that neither has a condition on a column nor returns rows.
-    pub may_need_read_access: bool,
+    pub(crate) may_need_read_access: bool,
     /// The statement may take advisory locks that last until its transaction ends.
-    pub takes_transaction_locks: bool,
+    pub(crate) takes_transaction_locks: bool,
     /// The statement may use `dblink`, whose effects a rollback does not undo.
-    pub reaches_other_server: bool,
+    pub(crate) reaches_other_server: bool,
     /// The statement may advance a sequence or change a setting, so that a second run would show.
-    pub changes_session_state: bool,
+    pub(crate) changes_session_state: bool,
     /// The statement may insert into `atone.undo_log`.
-    pub inserts_undo_row: bool,
+    pub(crate) inserts_undo_row: bool,
     /// The column in the RETURNING clause of a write, if the clause has nothing else.
-    pub returned_column: Option<String>,
+    pub(crate) returned_column: Option<String>,
     /// The table of a write that calls no function, as the catalog names it and without its schema.
-    pub plain_target: Option<String>,
+    pub(crate) plain_target: Option<String>,
 }
 
 impl Traits {

@@ -40,7 +40,7 @@ pub struct KnownUses {
 
 impl TablePart {
     /// Whether the statement has a condition on a column of this table that the proxy can evaluate.
-    pub fn is_restricted(&self) -> bool {
+    pub(crate) fn is_restricted(&self) -> bool {
         self.rows.by.filter.is_some() && !self.rows.by.columns.is_empty()
     }
 

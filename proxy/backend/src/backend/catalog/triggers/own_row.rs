@@ -34,7 +34,7 @@ pub struct RowCheck<'e> {
     /// The column that the trigger would then change.
     pub column: &'e str,
     /// SQL over the columns of `NEW`.
-    pub condition: String,
+    pub(crate) condition: String,
 }
 
 fn has_column(table: &Table, key: &Key, column: &str) -> bool {
@@ -159,7 +159,7 @@ impl Entry {
     }
 
     /// The stored columns that triggers may set when an undo runs this statement. A restored row has its key, so none fills that in.
-    pub fn columns_set_in_undo(&self, event: Verb) -> BTreeSet<usize> {
+    pub(crate) fn columns_set_in_undo(&self, event: Verb) -> BTreeSet<usize> {
         let Ok(table) = &self.table else { return BTreeSet::new() };
         let names = self.fired_by_undo(event).flat_map(|trigger| {
             trigger.set_columns().into_iter().filter(|column| !trigger.only_fills_key(table, column))
@@ -168,7 +168,7 @@ impl Entry {
     }
 
     /// Whether the trigger refuses the write of a row that it would change.
-    pub fn needs_confirmation(&self, trigger: &Trigger) -> bool {
+    pub(crate) fn needs_confirmation(&self, trigger: &Trigger) -> bool {
         self.confirmations(trigger).next().is_some()
     }
 

@@ -27,20 +27,20 @@ impl Lane {
 
 /// A message that was found in the order of publication. Times are the server's, in microseconds.
 pub struct Listed {
-    pub lane: Lane,
-    pub created_at: i64,
-    pub is_due: bool,
-    pub is_retry: bool,
+    pub(crate) lane: Lane,
+    pub(crate) created_at: i64,
+    pub(crate) is_due: bool,
+    pub(crate) is_retry: bool,
 }
 
 /// A message that is due.
 pub struct Due {
     pub message: Message,
-    pub has_payload: bool,
+    pub(crate) has_payload: bool,
     /// Its failed attempts.
     pub attempts: u32,
     /// When it was read.
-    pub read_at: i64,
+    pub(crate) read_at: i64,
 }
 
 /// A call that did not deliver its message.
@@ -50,9 +50,9 @@ pub struct Setback {
     /// The failed attempts so far.
     pub attempts: u32,
     /// `None`: the message is given up.
-    pub pause: Option<Duration>,
+    pub(crate) pause: Option<Duration>,
     /// The end of the claim under which the call was made.
-    pub claimed_until: i64,
+    pub(crate) claimed_until: i64,
 }
 
 fn is_true(value: &str) -> bool {
@@ -61,7 +61,7 @@ fn is_true(value: &str) -> bool {
 
 impl Backend {
     /// A target's ready messages that were created at `from` or later, oldest first.
-    pub async fn ready_messages(
+    pub(crate) async fn ready_messages(
         &self,
         target: &str,
         from: i64,
@@ -85,7 +85,7 @@ impl Backend {
 
     /// The first messages of each lane, up to its limit or to one that is undecided, claimed, paused or delayed. Lanes without
     /// such messages are left out.
-    pub async fn due_messages(
+    pub(crate) async fn due_messages(
         &self,
         target: &str,
         lanes: &[(Lane, usize)],
@@ -140,7 +140,7 @@ impl Backend {
     }
 
     /// `None` if the message has been deleted.
-    pub async fn message_payload(&self, id: &str) -> Result<Option<String>, BackendError> {
+    pub(crate) async fn message_payload(&self, id: &str) -> Result<Option<String>, BackendError> {
         let sql = format!(
             "{}SELECT payload FROM atone.outbox WHERE id = {}",
             self.syntax().by_index,
@@ -151,7 +151,7 @@ impl Backend {
 
     /// Keeps other proxies off these messages until a time, which also identifies the claim. Returns those that no other proxy
     /// has claimed or postponed since they were read.
-    pub async fn claim_messages(
+    pub(crate) async fn claim_messages(
         &self,
         ids: &[&str],
         read_at: i64,
@@ -168,7 +168,7 @@ impl Backend {
     }
 
     /// Records setbacks, except for messages that another proxy has claimed meanwhile.
-    pub async fn postpone_messages(&self, setbacks: &[&Setback]) -> Result<u64, BackendError> {
+    pub(crate) async fn postpone_messages(&self, setbacks: &[&Setback]) -> Result<u64, BackendError> {
         let case = |value: &(dyn Fn(&Setback) -> String + Sync)| {
             let arms =
                 setbacks.iter().map(|one| format!(" WHEN {} THEN {}", self.literal(&one.id), value(one)));
