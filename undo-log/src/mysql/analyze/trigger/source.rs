@@ -61,12 +61,15 @@ impl TriggerSource {
 
     /// The statements that replace the trigger by one that skips the undo. They need a write lock on its table.
     ///
-    /// The first creates a trigger that does nothing. It keeps the place in the order of firing. It also fails, before anything is
+    /// A placeholder, which does nothing, keeps the trigger's place in the order of firing. Its creation also fails, before anything is
     /// dropped, if the account may not create a trigger with this definer and body.
-    pub fn conversion(&self, name: &str) -> [String; 4] {
+    pub fn conversion(&self, name: &str) -> [String; 6] {
         let Self { create, event, outside_undo, body, .. } = self;
         let name = identifier(name);
         [
+            // MySQL 9 may not find the trigger that FOLLOWS names until other DDL has run on the locked table.
+            format!("{create} {PLACEHOLDER} {event} DO 0"),
+            format!("DROP TRIGGER {PLACEHOLDER}"),
             format!("{create} {PLACEHOLDER} {event} FOLLOWS {name}\nIF FALSE THEN\n{body};\nEND IF"),
             format!("DROP TRIGGER {name}"),
             format!("{create} {name} {event} FOLLOWS {PLACEHOLDER}\nIF {outside_undo} THEN\n{body};\nEND IF"),

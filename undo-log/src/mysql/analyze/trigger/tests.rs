@@ -47,7 +47,7 @@ fn a_branch_has_the_conditions_of_those_before_it() {
 fn only_a_body_that_is_wholly_inside_the_condition_skips_the_undo() {
     let body = "BEGIN DECLARE CONTINUE HANDLER FOR NOT FOUND, SQLSTATE '23000' BEGIN END; \
         REPEAT INSERT INTO log SET n = 1; UNTIL TRUE END REPEAT; WHILE 0 DO DO 0; END WHILE; END";
-    let converted = &source(body).conversion("g")[2];
+    let converted = &source(body).conversion("g")[4];
     let skips = |sql: &str, user| {
         TriggerSource::read(sql, SqlMode::default(), user).unwrap().form.unwrap().skips_undo
     };
