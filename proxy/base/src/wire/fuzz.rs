@@ -16,7 +16,7 @@ use crate::wire::{
 };
 
 /// The MySQL decoders. The first two bytes select a command, capabilities and a parameter count.
-pub(crate) fn mysql_wire(input: &[u8]) {
+pub fn mysql_wire(input: &[u8]) {
     let [command, flags, payload @ ..] = input else { return };
     let (attributes, count) = (flags & 1 != 0, usize::from(flags >> 4));
     if let Some(greeting) = Greeting::read(payload.to_vec()) {
@@ -81,7 +81,7 @@ fn end_of_reply(expect: Expect, capabilities: u32, bytes: &[u8], piece: usize) -
 }
 
 /// The PostgreSQL decoders.
-pub(crate) fn postgres_wire(body: &[u8]) {
+pub fn postgres_wire(body: &[u8]) {
     let _ = (message::header(body), Parse::read(body), Fault::read(body), message::row(body));
     let _ = (message::parameter(body), message::rows_of(message::command_tag(body)));
     let _ = (startup::read(body), startup::without_channel_binding(body));
