@@ -156,3 +156,18 @@ async fn a_routine_is_refused_as_soon_as_it_needs_an_undo() {
         assert_eq!(shop.totals().await, "2 30");
     }
 }
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn a_called_procedure_does_not_hide_a_new_function_of_its_name() {
+    for kind in KINDS {
+        let shop = start(kind).await;
+        let admin = &mut shop.admin().await;
+        for (name, call) in [("report", "CALL report()"), ("take", "BEGIN; CALL take(1, @id); COMMIT")] {
+            undecided(&mut pooled(&shop).await, call).await;
+            let body = "RETURNS INT DETERMINISTIC BEGIN DELETE FROM t; RETURN 0; END";
+            define(admin, &[&format!("CREATE FUNCTION shop.{name}() {body}")]).await;
+            assert_refused(&shop, &format!("SELECT {name}()"), "which writes t").await;
+        }
+    }
+}

@@ -97,7 +97,9 @@ impl<T> TtlCache<T> {
                 all
             }
         };
-        if !self.is_full() {
+        // A caller that always reloads gains nothing from these names. Its name may be a procedure's, and would then hide a new
+        // function of that name from the other callers.
+        if !now && !self.is_full() {
             for name in missing(&all) {
                 self.unknown_names.insert(name);
             }
