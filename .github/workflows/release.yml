@@ -35,13 +35,13 @@ jobs:
         run: |
           oldest=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
           curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain "$oldest"
-          RUSTFLAGS='' ~/.cargo/bin/cargo build --release --locked -p atone
+          RUSTFLAGS='' ~/.cargo/bin/cargo build --profile dist --locked -p atone
       - name: Pack
         run: |
-          test "$(target/release/atone --version)" = "atone ${GITHUB_REF_NAME#v}"
+          test "$(target/dist/atone --version)" = "atone ${GITHUB_REF_NAME#v}"
           name="atone-$GITHUB_REF_NAME-linux-$(uname -m)"
           mkdir "$name"
-          cp target/release/{atone,atone-proxy,atone-tc} CHANGELOG.md LICENSE README.md "$name"
+          cp target/dist/{atone,atone-proxy,atone-tc} CHANGELOG.md LICENSE README.md "$name"
           tar czf "$name.tar.gz" "$name"
       - uses: actions/upload-artifact@v4
         with:

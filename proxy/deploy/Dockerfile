@@ -7,12 +7,12 @@
 FROM rust:1-bookworm AS build
 WORKDIR /atone
 COPY . .
-RUN cargo build --release --locked -p atone-proxy -p atone-tc-server --bin atone-proxy --bin atone
+RUN cargo build --profile dist --locked -p atone-proxy -p atone-tc-server --bin atone-proxy --bin atone
 
 FROM debian:bookworm-slim
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 8091 --home-dir /var/lib/atone --create-home atone
-COPY --from=build /atone/target/release/atone-proxy /atone/target/release/atone /usr/local/bin/
+COPY --from=build /atone/target/dist/atone-proxy /atone/target/dist/atone /usr/local/bin/
 USER atone
 # The default data_dir, for the generated certificate and an embedded coordinator.
 ENV ATONE_DATA_DIR=/var/lib/atone/data

@@ -8,12 +8,12 @@
 FROM rust:1-bookworm AS build
 WORKDIR /atone
 COPY . .
-RUN cargo build --release --locked -p atone-tc-server --bin atone-tc --bin atone
+RUN cargo build --profile dist --locked -p atone-tc-server --bin atone-tc --bin atone
 
 FROM debian:bookworm-slim
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 8091 --home-dir /var/lib/atone --create-home atone
-COPY --from=build /atone/target/release/atone-tc /atone/target/release/atone /usr/local/bin/
+COPY --from=build /atone/target/dist/atone-tc /atone/target/dist/atone /usr/local/bin/
 USER atone
 VOLUME /var/lib/atone
 WORKDIR /etc/atone

@@ -278,10 +278,7 @@ fn units_and_images_start_what_is_built() {
         words_after(build, " -p ").into_iter().for_each(there);
         let built = words_after(build, " --bin ");
         built.iter().for_each(|name| there(name));
-        assert!(
-            built.iter().all(|name| image.contains(&format!("/atone/target/release/{name} "))),
-            "{image}"
-        );
+        assert!(built.iter().all(|name| image.contains(&format!("/atone/target/dist/{name} "))), "{image}");
         assert!(image.contains(&format!("ENTRYPOINT [\"{program}\"]")), "{program}: it runs something else");
     }
 }
