@@ -13,10 +13,20 @@ use crate::{
 };
 use atone_undo_log::{Unsupported, mysql::analyze::RoutineEffects};
 
-/// Runs a CALL.
-pub async fn run_call(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+/// Runs a CALL. The proxy cannot check what a procedure reads, so AT refuses it at `read_committed`.
+pub async fn run_call(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    is_read_committed: bool,
+) -> Result<(), End> {
     let settings = link.settings().await?;
-    match check_call(link, statement, &settings).await.map_err(no_plan_error) {
+    let checked = if is_read_committed {
+        Err(Unsupported::new("CALL at read_committed (send the procedure's statements one by one)").into())
+    } else {
+        check_call(link, statement, &settings).await
+    };
+    match checked.map_err(no_plan_error) {
         Ok(()) => relay_call(link, tx, statement).await,
         Err(why) if runs_uncaptured(&link.resource, &why) => run_in_xa(link, tx, statement).await,
         Err(why) => link.fail(&why).await,

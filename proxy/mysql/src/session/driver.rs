@@ -189,7 +189,9 @@ impl Session {
             Route::Refuse(failure) => link.fail(failure).await?,
             Route::Commit(_) => run_commit(link, tx, statement).await?,
             Route::Uncaptured => run_in_xa(link, tx, statement).await?,
-            Route::Call => Box::pin(run_call(link, tx, statement)).await?,
+            Route::Call => {
+                Box::pin(run_call(link, tx, statement, self.reads.may_be_read_committed())).await?
+            }
             Route::Bulk => Box::pin(run_bulk(link, tx, statement)).await?,
             Route::Unknown(what) => refuse_unknown(link, statement, what).await?,
             Route::CheckAndCommit(how) => run_committing(link, tx, statement, how.clone()).await?,

@@ -48,6 +48,11 @@ impl Reads {
         self.enabled
     }
 
+    /// Like [`Self::are_checked`], but false if the session is known to have chosen another level.
+    pub fn may_be_read_committed(&self) -> bool {
+        self.enabled && self.isolation().is_none_or(|level| level == Isolation::ReadCommitted)
+    }
+
     /// A query arrives. In a multi-statement, reads may follow the SET.
     pub fn note_arrival(&mut self, plan: &Plan) {
         self.enabled |= plan.may_be_multi_statement() && plan.may_name_isolation();

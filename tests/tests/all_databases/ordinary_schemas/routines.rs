@@ -171,3 +171,20 @@ async fn a_called_procedure_does_not_hide_a_new_function_of_its_name() {
         }
     }
 }
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn a_call_is_refused_at_read_committed() {
+    for kind in KINDS {
+        let mut shop = start(kind).await;
+        let app = &mut pooled(&shop).await;
+        let xid = run(app, "SET @atone_isolation = 'read_committed'; SELECT atone_create()").await;
+        let (code, _) = app.query(&format!("/*atone_xid='{xid}'*/ CALL report()")).await.unwrap_err();
+        assert_eq!(code, "1235", "{kind:?}");
+        run(app, "SET @atone_isolation = 'read_speculative'").await;
+        assert_eq!(undecided(app, "CALL report()").await.1, "10 20", "{kind:?}");
+
+        shop.restart_with("isolation = \"read_committed\"");
+        assert_refused(&shop, "CALL report()", "CALL at read_committed").await;
+    }
+}
