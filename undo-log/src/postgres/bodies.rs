@@ -31,6 +31,29 @@ pub(super) fn calls(text: &str) -> impl Iterator<Item = String> {
     before.filter_map(|part| part.rsplit(|c| !in_name(c)).next()).map(str::to_ascii_lowercase)
 }
 
+/// Whether a routine's body may change the role or the search path, or create a temporary table. Its strings count as code.
+pub fn may_choose_names(body: &str) -> bool {
+    // The name of a custom setting, such as `app.tenant`, has a dot.
+    let is_custom = |arguments: &str| {
+        let name = arguments.trim_start_matches([' ', '\n', '\r', '\t', '(']).strip_prefix('\'');
+        name.and_then(|name| name.split('\'').next()).is_some_and(|name| name.contains('.'))
+    };
+    if !body.to_ascii_lowercase().split("set_config").skip(1).all(is_custom) {
+        return true;
+    }
+    let all = Vec::from_iter(words(body).filter(|word| word != "local" && word != "session"));
+    all.windows(2).any(|pair| {
+        matches!(
+            (pair[0].as_str(), pair[1].as_str()),
+            (
+                "set" | "reset",
+                "search_path" | "schema" | "role" | "authorization" | "session_authorization" | "all"
+            ) | ("execute" | "format", "set" | "reset")
+                | ("create", "temp" | "temporary")
+        )
+    })
+}
+
 /// Strings count, because the routine may execute them. Comments do not.
 pub(super) fn locks(body: &str) -> Locks {
     locks_by(body, true)

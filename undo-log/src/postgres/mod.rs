@@ -42,7 +42,7 @@ mod write;
 
 pub use analyze::{Class, Columns, Counted, STAMP, Verb, Write, classify, classify_either_way};
 pub use binary::{record, record_values};
-pub use bodies::{code_without, locks_beside_write, may_search, skipped_tables};
+pub use bodies::{code_without, locks_beside_write, may_choose_names, may_search, skipped_tables};
 pub use comparison::Form;
 pub use control::{control_with_values, parse_bytea};
 pub use ddl::{Ddl, NestedDdl};

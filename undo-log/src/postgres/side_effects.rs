@@ -6,7 +6,7 @@
 use super::Verb;
 use super::{
     analyze::Tokens,
-    bodies::{Locks, calls, locks, skipped_tables, words},
+    bodies::{Locks, calls, locks, may_choose_names, skipped_tables, words},
     ddl::NestedDdl,
     functions::passes_for_builtin,
     lexer::tokens,
@@ -22,8 +22,6 @@ use std::{
 
 /// Keywords with which a routine body, in any language, may change rows directly or indirectly.
 const WRITING: &str = "insert update delete merge truncate copy call execute alter drop create";
-/// Words with which a routine body may change the role or the search path, or create a table.
-const RENAMING: &str = "set_config search_path role schema authorization reset execute alter drop create";
 /// Operators that the server also uses implicitly: for IN, BETWEEN, LIKE, ORDER BY and joins.
 const IMPLIED: &str = "= <> < > <= >= ~ !~ ~~ !~~ ~~* !~~*";
 
@@ -92,6 +90,8 @@ pub struct Reached {
     pub only_computes: bool,
     /// It reaches a routine with SKIP LOCKED, as the claim of a job does.
     pub leads_to_claim: bool,
+    /// It reaches a routine that may change what the session's names mean.
+    pub chooses_names: bool,
     /// The tables that it may read with SKIP LOCKED in a routine.
     pub claimed_tables: Vec<String>,
     /// The routines with DDL on tables that it reaches, each with its OID.
@@ -199,7 +199,9 @@ impl SideEffects {
                     .extend(routines(body, Some(parameters)));
             }
         }
-        let renamers = RENAMING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
+        let renamers = objects
+            .iter()
+            .filter(|object| matches!(&object.role, Role::Routine { body, .. } if may_choose_names(body)));
         let nested = |object: &'_ Object| match &object.role {
             Role::Routine { body, .. } => NestedDdl::of(body),
             Role::Relation { .. } | Role::Operator | Role::Cast { .. } | Role::Domain => None,
@@ -244,6 +246,7 @@ impl SideEffects {
             leads_to_write: self.all_writing.within(&text),
             only_computes: self.only_computes(sql) && !self.all_writing.within(&text),
             leads_to_claim,
+            chooses_names: self.renaming.within(&text),
             claimed_tables: if leads_to_claim { self.claimed.clone() } else { Vec::new() },
             nested_ddl,
         }
@@ -289,10 +292,9 @@ impl SideEffects {
         })
     }
 
-    /// Whether a CALL leaves the meaning of the session's names as it is.
-    pub fn keep_names(&self, call: &str) -> bool {
-        calls(call).any(|name| self.all_writing.called.contains(&name))
-            && !self.renaming.within(&Text::new(call.as_bytes()))
+    /// [`Reached::chooses_names`] for a DO, whose body is a string.
+    pub fn block_chooses_names(&self, sql: &str) -> bool {
+        calls(sql).any(|name| self.renaming.called.contains(&name))
     }
 
     /// The hidden side effects of a DO, whose body is a string.

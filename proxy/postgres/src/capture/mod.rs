@@ -92,6 +92,7 @@ pub async fn capture<'a>(
         _ => {
             rewritten.queue(link, txn, None, Err(AFTER_ERROR));
             missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
+            txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
             Ok(None)
         }
     }

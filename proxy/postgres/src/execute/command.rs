@@ -22,7 +22,7 @@ pub async fn run_command(
     let frame = execution.frame();
     link.open(execution);
     admit_statement(link, statement)?;
-    match command {
+    let ran = match command {
         Command::Setting => set(link, txn, statement, frame).await,
         Command::ResetAll => reset_all(link, txn, statement, frame).await,
         Command::DiscardAll => discard_all(link, txn, statement, frame).await,
@@ -42,7 +42,10 @@ pub async fn run_command(
         }
         Command::Release(name) => run_savepoint(link, txn, frame, |branch| branch.release_nested(name)).await,
         Command::RollbackTo(name) => roll_back_to(link, txn, frame, name).await,
-    }
+    };
+    // This comes last, because the checks of a COMMIT still resolve names in its transaction.
+    txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
+    ran
 }
 
 async fn set(

@@ -65,6 +65,7 @@ pub async fn run_watched(
         Watch::Unparsed => prepare_unparsed(link, txn, statement).await,
     }
     link.pipeline.pass(execution.frame(), Expected::Execute);
+    txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
     // The client sends the rows of a COPY next.
     if *statement.class() == Class::Counted(Counted::Copy) { Ok(send(link, txn).await?) } else { Ok(()) }
 }
@@ -75,11 +76,7 @@ fn note_session_effects(link: &mut Link, txn: &mut Transaction, statement: &Stat
         link.portals.declared(statement, locks);
     }
     if matches!(statement.class(), Class::Read | Class::Counted(_)) && statement.changes_names() {
-        if link.effects_of(statement).keeps_names {
-            txn.targets.expire();
-        } else {
-            txn.targets.forget(statement);
-        }
+        txn.targets.forget(statement);
     }
 }
 

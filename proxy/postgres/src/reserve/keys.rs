@@ -51,17 +51,31 @@ pub async fn table_named(
     txn: &mut Transaction,
     name: &str,
 ) -> Result<Option<Arc<Entry>>, Stop> {
+    // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
+    let may_query = Place::before_statement(link) != Place::Implicit || txn.targets.have_moved();
+    find_table(link, txn, name, may_query).await
+}
+
+async fn find_table(
+    link: &mut Link,
+    txn: &mut Transaction,
+    name: &str,
+    may_query: bool,
+) -> Result<Option<Arc<Entry>>, Stop> {
     let guessed = txn.targets.guess(name);
     if guessed == Some(None) || !may_be_plain(link, name) {
         return Ok(None);
     }
     let entry = entry_unless_locked(&link.resource, guessed.flatten()).await?;
     let place = Place::before_statement(link);
-    if entry.is_some() || place == Place::Implicit || txn.targets.has_ddl() {
+    if entry.is_some() || !may_query || txn.targets.has_ddl() {
         return Ok(entry);
     }
     let oid = Box::pin(resolve_name(link, txn, place, name)).await?;
-    txn.targets.guessed(name, oid);
+    // After an error the query has not run, and neither will the statement.
+    if oid.is_some() || link.can_run() {
+        txn.targets.guessed(name, oid);
+    }
     Ok(entry_unless_locked(&link.resource, oid).await?)
 }
 
@@ -76,7 +90,8 @@ impl<'a> ExpectedKeys<'a> {
         let plan = &execution.statement.plan;
         let mut entries = Vec::with_capacity(plan.tables.len());
         for name in &plan.tables {
-            let entry = table_named(link, txn, name).await?;
+            // Where the lookup of its own table fails, the statement would fail too.
+            let entry = find_table(link, txn, name, true).await?;
             entries.push(
                 entry.filter(|entry| entry.table.is_ok() && !link.resource.rules.excludes(&entry.name)),
             );

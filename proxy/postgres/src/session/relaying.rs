@@ -13,7 +13,7 @@ use crate::{
 use atone_proxy_base::{
     config::Isolation,
     net::{Event, duplex},
-    wire::postgres::{HEADER, Message, header, parameter},
+    wire::postgres::{Bind, HEADER, Message, header, parameter},
 };
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
@@ -89,6 +89,7 @@ impl Session {
                 return Ok(true);
             } else if has_sql {
                 follow_relayed(&mut link.block, &mut link.statements, txn, tag, &about);
+                follow_names(link, txn, &about, tag, body);
                 if tag != b'P' {
                     txn.note_snapshot(link, about.block_role());
                 } else if link.block.parse_received() {
@@ -143,6 +144,13 @@ impl Session {
             relay.server_sent(tag, length);
             if tag == b'E' {
                 link.statements.undo_skipped(naming - relay.pending.naming());
+                txn.targets.failed();
+            } else if tag == b'Z' && link.block.is_idle() {
+                if relay.pending.is_empty() {
+                    txn.targets.became_idle();
+                } else {
+                    txn.targets.earlier_transaction_ended();
+                }
             }
             if txn.reads.log.has_unreported() && tag == b'Z' {
                 relay.server.advance(link.server.packets.arrived().len());
@@ -198,6 +206,7 @@ impl Session {
             (txn.writes.may_have_written() || link.batch.survives_query()) && !link.block.is_explicit();
         if message.tag == b'Q' {
             follow_relayed(&mut link.block, &mut link.statements, txn, message.tag, about);
+            follow_names(link, txn, about, message.tag, message.body());
             txn.note_snapshot(link, about.block_role());
             if !self.reads.is_enabled() {
                 note_relayed_reads(link, txn, about, message.tag, message.body(), 0);
@@ -291,8 +300,25 @@ fn follow_relayed(
         statements.relayed(about);
     }
     about.new_statements().iter().for_each(|statement| txn.targets.note_ddl(statement));
-    for statement in about.statements().iter().filter(|statement| statement.changes_names()) {
-        txn.targets.forget(statement);
+}
+
+/// Follows what a relayed Query or Bind does to the meaning of names.
+fn follow_names(link: &Link, txn: &mut Transaction, about: &Subject, tag: u8, body: &[u8]) {
+    if tag == b'P' {
+        return;
+    }
+    for statement in about.statements() {
+        let mut parameters = Vec::new();
+        if statement.changes_names() {
+            txn.targets.forget(statement);
+            // A parameter that cannot be read counts as an unknown value.
+            if tag == b'B'
+                && let Some(bind) = Bind::read(body)
+            {
+                parameters = bind.values;
+            }
+        }
+        txn.targets.statement_sent(&link.resource, statement, &parameters);
     }
 }
 

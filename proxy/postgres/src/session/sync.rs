@@ -158,6 +158,7 @@ impl Session {
         }
         txn.binding.write_log.statement_ended();
         if link.skips() {
+            txn.targets.failed();
             txn.reads.batch_failed();
         }
         link.synchronized(status);

@@ -8,6 +8,7 @@ mod counters;
 pub mod large_objects;
 mod marks;
 mod name_cache;
+mod name_changes;
 mod speculative_reads;
 mod targets;
 mod unchecked;
@@ -273,6 +274,7 @@ impl Transaction {
         );
         if !is_open {
             self.targets.ended(&link.resource);
+            self.targets.became_idle();
             self.writes.marks = Marks::default();
             self.writes.discard();
         }

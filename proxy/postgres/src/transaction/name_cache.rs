@@ -1,21 +1,17 @@
 //! Cache of table-name resolution, shared by sessions with the same role and `search_path`.
 //!
-//! The proxy cannot see those settings, so a session's [`NameContext`] stands for them: a hash of its startup parameters and of the
-//! statements that may have changed them. An entry is therefore only a prediction, which the user must confirm or treat as a hint.
+//! The server does not report those settings, so a session's [`NameContext`] follows the statements that assign them. Whenever a value
+//! is in doubt, the context gets a key that no session has had before. Nothing is cached under that key, so the server is asked.
 
-use crate::statement::first_word;
-use atone_proxy_base::wire::{postgres::startup::Startup, text::fields};
+use super::name_changes::{Change, Lifetime, Setting, Value, hashed};
+use atone_proxy_base::wire::postgres::startup::Startup;
 use quick_cache::sync::Cache;
 use std::{
-    collections::BTreeMap,
-    hash::{DefaultHasher, Hash, Hasher},
+    sync::atomic::{AtomicU64, Ordering},
     time::Instant,
 };
 
 const CAPACITY: usize = 20_000;
-
-/// The most settings that a name context tracks.
-const MAX_SETTINGS: usize = 32;
 
 /// Resolutions by name context and table name.
 pub struct NameCache {
@@ -40,91 +36,181 @@ pub struct Resolution {
 }
 
 /// A fingerprint of everything that affects name resolution in a session.
-#[derive(Default)]
 pub struct NameContext {
     /// A hash of the startup parameters.
     origin: u64,
-    /// A hash of the last statement for each setting.
-    settings: LastStatements,
-    /// The state before the transaction's SET LOCAL statements.
-    before: Option<LastStatements>,
+    /// The state of each of [`Setting::ALL`].
+    settings: [State; Setting::ALL.len()],
+    key: u64,
+    /// A setting was assigned since the session was last idle.
+    has_changes: bool,
 }
 
-type LastStatements = BTreeMap<Vec<u8>, u64>;
+/// The values of one setting. Each is a hash or a [`unique`] number, or 0 for the initial value.
+#[derive(Clone, Copy, Default)]
+struct State {
+    current: u64,
+    after_commit: u64,
+    /// The longest lifetime among the changes that a rollback may still revert.
+    revertible: Option<Lifetime>,
+}
 
-fn hashed(what: impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    what.hash(&mut hasher);
-    hasher.finish()
+/// A stand-in for an unknown value, which equals no other.
+fn unique() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+impl State {
+    fn assign(&mut self, value: Value, lifetime: Lifetime) {
+        let number = || match value {
+            Value::Initial => 0,
+            Value::Given(hash) => hash,
+            Value::Unknown => unique(),
+        };
+        let before = *self;
+        self.current = number();
+        if lifetime == Lifetime::Session {
+            // An unknown value gets a second number, because it may end with the transaction after all.
+            self.after_commit = number();
+        }
+        if self.after_commit != before.after_commit {
+            self.revertible = Some(Lifetime::Session);
+        } else if self.current != before.current {
+            self.revertible.get_or_insert(Lifetime::Transaction);
+        }
+    }
 }
 
 impl NameContext {
     /// The context of a new session.
     pub fn from(startup: &Startup) -> Self {
-        let parameters = ["user", "options", "search_path", "role"].map(|name| startup.get(name));
-        Self { origin: hashed(parameters), ..Self::default() }
+        let origin = hashed(["user", "options", "search_path", "role"].map(|name| startup.get(name)));
+        let mut context = Self { origin, settings: Default::default(), key: 0, has_changes: false };
+        context.compute_key();
+        context
     }
 
+    /// Two contexts with the same key resolve names alike.
     pub fn key(&self) -> u64 {
-        hashed((self.origin, &self.settings))
+        self.key
     }
 
-    /// Records a statement that may change name resolution. `text` may be a Parse body.
-    pub fn record(&mut self, text: &[u8]) {
-        let statement = fields(text).find(|part| !first_word(part).is_empty()).unwrap_or_default();
-        let words =
-            statement.split(|b| !b.is_ascii_alphanumeric() && *b != b'_').filter(|word| !word.is_empty());
-        let words: Vec<Vec<u8>> = words.take(8).map(<[u8]>::to_ascii_uppercase).collect();
-        let is = |at: usize, word: &[u8]| words.get(at).is_some_and(|w| w == word);
-        // A rollback rarely undoes a setting.
-        if is(0, b"ROLLBACK") {
-            return;
-        }
-        if words.iter().any(|word| word == b"LOCAL") {
-            self.before.get_or_insert_with(|| self.settings.clone());
-        }
-        if is(0, b"DISCARD") || is(0, b"RESET") && is(1, b"ALL") || self.settings.len() >= MAX_SETTINGS {
-            self.settings.clear();
-        }
-        if is(0, b"DISCARD") || is(0, b"RESET") && is(1, b"ALL") {
-            return;
-        }
-        let settings = is(0, b"SET") || is(0, b"RESET");
-        let skipped = usize::from(settings) * (1 + usize::from(is(1, b"LOCAL") || is(1, b"SESSION")));
-        let setting = words.into_iter().nth(skipped).unwrap_or_default();
-        self.settings.insert(setting, hashed(statement));
+    /// Like [`Self::key`], for a [`Resolution`], which also depends on `atone.lock_wait`.
+    pub fn resolution_key(&self) -> u64 {
+        self.key ^ self.settings[Setting::LockWait as usize].current
     }
 
-    /// Reverts the transaction-local changes.
-    pub fn ended(&mut self) {
-        if let Some(before) = self.before.take() {
-            self.settings = before;
+    /// A statement with these changes has been sent.
+    pub fn assign(&mut self, changes: &[Change]) {
+        for &Change { setting, value, lifetime } in changes {
+            self.settings[setting as usize].assign(value, lifetime);
+            if setting == Setting::Authorization {
+                // The server resets the role too.
+                let role = if value == Value::Unknown { value } else { Value::Initial };
+                self.settings[Setting::Role as usize].assign(role, lifetime);
+            }
+            self.has_changes = true;
         }
+        self.compute_key();
+    }
+
+    /// An error or a rollback may have skipped or reverted any of the changes since the session was last idle.
+    pub fn may_have_reverted(&mut self) {
+        self.update(|state| {
+            if let Some(lifetime) = state.revertible {
+                state.assign(Value::Unknown, lifetime);
+            }
+        });
+    }
+
+    /// A COMMIT or ROLLBACK has been sent.
+    pub fn end_sent(&mut self) {
+        self.update(|state| state.current = state.after_commit);
+    }
+
+    /// A transaction has ended, but later statements have been sent already. A local value may belong to either.
+    pub fn earlier_transaction_ended(&mut self) {
+        self.update(|state| {
+            if state.current != state.after_commit {
+                state.current = unique();
+            }
+        });
+    }
+
+    /// The server has answered all statements, and no transaction is open.
+    pub fn became_idle(&mut self) {
+        self.update(|state| *state = State { current: state.after_commit, revertible: None, ..*state });
+        self.has_changes = false;
+    }
+
+    fn update(&mut self, change: impl Fn(&mut State)) {
+        if self.has_changes {
+            self.settings.iter_mut().for_each(change);
+            self.compute_key();
+        }
+    }
+
+    fn compute_key(&mut self) {
+        let mut values = self.settings.map(|state| state.current);
+        values[Setting::LockWait as usize] = 0;
+        self.key = hashed((self.origin, values));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::name_changes::changes_in, *};
+
+    /// The key after these steps. A statement's parameters follow it, each after a `|`.
+    fn key_after(user: &str, steps: &[&str]) -> u64 {
+        let mut context = NameContext::from(&Startup { parameters: vec![("user".into(), user.into())] });
+        for step in steps {
+            let mut parts = step.split('|');
+            match parts.next().unwrap() {
+                "idle" => context.became_idle(),
+                "error" => context.may_have_reverted(),
+                text => {
+                    let parameters = Vec::from_iter(parts.map(|value| Some(value.into())));
+                    context.assign(&changes_in(text, true, &parameters));
+                }
+            }
+        }
+        context.key()
+    }
+
+    fn same(some: &[&str], others: &[&str]) -> bool {
+        key_after("app", some) == key_after("app", others)
+    }
 
     #[test]
-    fn the_same_statements_give_the_same_context() {
-        let startup = |user: &str| Startup { parameters: vec![("user".into(), user.into())] };
-        let behind = |texts: &[&str]| {
-            let mut context = NameContext::from(&startup("app"));
-            texts.iter().for_each(|text| context.record(text.as_bytes()));
-            context
-        };
-        let same = |some: &[&str], others: &[&str]| behind(some).key() == behind(others).key();
-        assert_ne!(behind(&[]).key(), NameContext::from(&startup("other")).key());
+    fn the_same_values_give_the_same_context() {
+        assert_ne!(key_after("app", &[]), key_after("other", &[]));
         assert!(same(&["SET search_path = a", "SET ROLE x", "DISCARD ALL"], &[]));
-        assert!(same(&["SET search_path = a", "SET search_path = b"], &["SET search_path = b"]));
+        assert!(!same(&["SET ROLE x", "RESET ALL"], &[]));
+        assert!(same(&["SET search_path = a", "SET search_path = b"], &["SET search_path = b /* c */;"]));
         assert!(!same(&["SET ROLE x", "SET search_path = b"], &["SET search_path = b"]));
-        assert!(same(&["SET search_path = a", "ROLLBACK"], &["SET search_path = a"]));
-        assert!(same(&["SET search_path = locals"], &["\0SET search_path = locals\0\0\0"]));
-        let mut local = behind(&["SET search_path = a", "SET LOCAL search_path = b"]);
-        assert_ne!(local.key(), behind(&["SET search_path = a"]).key());
-        local.ended();
-        assert_eq!(local.key(), behind(&["SET search_path = a"]).key());
+        assert!(same(&["SET search_path = a", "idle", "error"], &["SET search_path = a"]));
+        assert!(same(&["SET LOCAL search_path = b", "error", "idle"], &[]));
+        assert!(same(&["SET atone.lock_wait = 1", "SELECT set_config($1, f(), true)|app.firm"], &[]));
+
+        let bound = "SELECT set_config($1, $2, true)|role|a";
+        assert!(same(&[bound], &["SELECT pg_catalog.set_config('role', 'a', true) AS r"]));
+        assert!(!same(&[bound], &["SELECT set_config($1, $2, true)|role|b"]));
+        assert!(same(&[bound, "idle"], &[]));
+    }
+
+    #[test]
+    fn a_value_in_doubt_is_shared_with_no_other_session() {
+        for steps in [
+            &["SET search_path = a", "error", "idle"][..],
+            &["SELECT set_config('search_path', current_setting('app.firm'), true)"],
+            &["SELECT set_config('search_path', 'a', true) FROM t"],
+            &["SELECT set_config(lower('ROLE'), 'a', true)"],
+            &["DO $$ BEGIN SET ROLE a; END $$"],
+            &["CREATE TEMP TABLE t ()", "idle", "RESET ALL"],
+        ] {
+            assert!(!same(steps, steps), "{steps:?}");
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::{
     name_cache::{NameCache, NameContext, Resolution},
+    name_changes::{Parameters, changes_in, unknown_changes},
     versions::Versions,
 };
 use crate::{
@@ -11,6 +12,7 @@ use crate::{
 };
 use atone_proxy_base::wire::{postgres::startup::Startup, text::mentions};
 use atone_proxy_txn::resource::Resource;
+use atone_undo_log::postgres::{Class, Counted};
 use quick_cache::unsync::Cache;
 use std::{
     sync::Arc,
@@ -66,6 +68,8 @@ pub struct Targets {
     shared: Arc<NameCache>,
     /// The key for the shared cache.
     context: NameContext,
+    /// A statement that was prepared in SQL may change the context.
+    has_prepared_change: bool,
     known: Cache<String, (Target, Instant)>,
     /// The table that each name meant when the session last wrote or locked it in a global transaction.
     pub written: Cache<String, u32>,
@@ -90,6 +94,7 @@ impl Targets {
         Self {
             shared,
             context: NameContext::from(startup),
+            has_prepared_change: false,
             known: Cache::new(NAMES),
             written: Cache::new(NAMES),
             written_expires: false,
@@ -125,11 +130,18 @@ impl Targets {
 
     /// The table that a name probably means; `Some(None)` if it recently meant none.
     pub fn guess(&self, name: &str) -> Option<Option<u32>> {
-        if let Some(oid) = self.written.peek(name).copied().or(self.number(name)) {
+        // In a pipeline, the result of a write may arrive after a later statement has changed the context.
+        let written = self.written.peek(name).filter(|_| !self.written_expires);
+        if let Some(oid) = written.copied().or(self.number(name)) {
             return Some(Some(oid));
         }
         let (oid, at) = self.shared.guesses.get(&self.key(name))?;
         (oid.is_some() || at.elapsed() < NO_TABLE_TTL).then_some(oid)
+    }
+
+    /// A number that is equal at two times only if the session resolves names alike at both.
+    pub fn name_context(&self) -> u64 {
+        self.context.key()
     }
 
     pub fn sets_lock_wait(&self) -> bool {
@@ -163,7 +175,7 @@ impl Targets {
             }
             self.shared
                 .resolutions
-                .insert(self.key(name), Resolution { number, waits, resolved_at: Instant::now() });
+                .insert(self.resolution_key(name), Resolution { number, waits, resolved_at: Instant::now() });
         }
     }
 
@@ -173,7 +185,7 @@ impl Targets {
         if self.forced_lookups > 0 || self.get(name).is_some() {
             return None;
         }
-        let resolution = self.shared.resolutions.get(&self.key(name))?;
+        let resolution = self.shared.resolutions.get(&self.resolution_key(name))?;
         let Some(number) = resolution.number else {
             // This is not stored in the session: a locking read that relied on it would go unchecked.
             return (resolution.resolved_at.elapsed() < NON_PLAIN_TTL).then_some(None);
@@ -215,19 +227,69 @@ impl Targets {
         self.ddl |= statement.plan.definition.may_define;
     }
 
-    /// Clears the names after a statement that may change resolution or privileges.
+    /// Follows a statement that has been sent for execution with these parameters.
+    pub fn statement_sent(&mut self, resource: &Resource, statement: &Statement, parameters: &Parameters) {
+        let chooses_names =
+            || statement.plan.effects(&backend_of(resource).side_effects()).reached.chooses_names;
+        let changes = match statement.class() {
+            Class::Commit { .. } => return self.change_context(NameContext::end_sent),
+            Class::Rollback { .. } => {
+                self.failed();
+                return self.change_context(NameContext::end_sent);
+            }
+            Class::RollbackTo(_) => return self.failed(),
+            Class::Counted(Counted::Execute(_)) if self.has_prepared_change => unknown_changes(),
+            _ if statement.starts_with(&["PREPARE"]) => {
+                self.has_prepared_change |= statement.changes_names() || chooses_names();
+                return;
+            }
+            class if (matches!(class, Class::Counted(_)) || statement.calls()) && chooses_names() => {
+                unknown_changes()
+            }
+            _ if statement.changes_names() => {
+                changes_in(&statement.text, statement.plan.standard_strings(), parameters)
+            }
+            _ => return,
+        };
+        self.change_context(|context| context.assign(&changes));
+    }
+
+    /// A statement has failed, or was rolled back.
+    pub fn failed(&mut self) {
+        self.change_context(NameContext::may_have_reverted);
+    }
+
+    /// See [`NameContext::earlier_transaction_ended`].
+    pub fn earlier_transaction_ended(&mut self) {
+        self.change_context(NameContext::earlier_transaction_ended);
+    }
+
+    /// See [`NameContext::became_idle`].
+    pub fn became_idle(&mut self) {
+        self.change_context(NameContext::became_idle);
+        self.reverted();
+    }
+
+    fn change_context(&mut self, change: impl FnOnce(&mut NameContext)) {
+        let before = self.name_context();
+        change(&mut self.context);
+        if self.name_context() != before {
+            self.expire();
+        }
+    }
+
+    /// Clears the session's own names after a statement that may change resolution or privileges.
     pub fn forget(&mut self, statement: &Statement) {
         let text = statement.text.as_bytes();
         self.known.clear();
         self.moved = true;
-        self.context.record(text);
         if !mentions(text, b"atone.xid") || mentions(text, b"search_path") || mentions(text, b"role") {
             self.written.clear();
             self.written_expires = true;
         }
     }
 
-    /// Like [`Self::forget`], if the names probably mean what they did. The guesses stay.
+    /// Clears all of the session's own names. The shared ones stay.
     pub fn expire(&mut self) {
         self.known.clear();
         self.written.clear();
@@ -241,7 +303,6 @@ impl Targets {
         }
         if std::mem::take(&mut self.moved) {
             self.known.clear();
-            self.context.ended();
         }
     }
 
@@ -265,6 +326,10 @@ impl Targets {
 
     fn key(&self, name: &str) -> (u64, String) {
         (self.context.key(), name.to_owned())
+    }
+
+    fn resolution_key(&self, name: &str) -> (u64, String) {
+        (self.context.resolution_key(), name.to_owned())
     }
 
     fn learn(&mut self, name: &str, target: Target, waits: bool) {

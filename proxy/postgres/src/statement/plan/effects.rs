@@ -19,8 +19,6 @@ pub struct Effects {
     /// The snapshot. A weak reference keeps its address from being reused, but lets its content go.
     catalog: Weak<SideEffects>,
     pub(crate) reached: Reached,
-    /// The statement is a CALL that leaves the meaning of the session's names as it is.
-    pub(crate) keeps_names: bool,
     /// [`Plan::searches`], by whether the statement's own searches are left out.
     searches: [OnceLock<BTreeSet<Search>>; 2],
 }
@@ -46,13 +44,10 @@ impl Plan {
             // Its body is a string, in which the lexer sees no names.
             reached.local = catalog.within_block(&self.sql, false);
             reached.global = catalog.within_block(&self.sql, true);
+            reached.chooses_names = catalog.block_chooses_names(&self.sql);
         }
-        let effects = Arc::new(Effects {
-            catalog: Arc::downgrade(catalog),
-            reached,
-            keeps_names: self.starts_with(&["CALL"]) && catalog.keep_names(&self.sql),
-            searches: Default::default(),
-        });
+        let effects =
+            Arc::new(Effects { catalog: Arc::downgrade(catalog), reached, searches: Default::default() });
         *latest() = Some(effects.clone());
         effects
     }
