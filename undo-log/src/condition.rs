@@ -72,7 +72,7 @@ pub struct Restriction {
     pub is_exact: bool,
     /// All columns on which its choice of rows depends. `None` if they are not known.
     pub depends_on: Option<Vec<String>>,
-    /// The conjuncts of the filter that equate a column with a constant. The proxy can test those without the server.
+    /// The conjuncts of the filter that equate a column with a constant. The proxy can test most of those without the server.
     pub equalities: Vec<Equality>,
     /// The filter has no other conjuncts.
     pub has_only_equalities: bool,
@@ -83,7 +83,7 @@ pub struct Restriction {
 pub struct Equality {
     /// The index into [`Table::columns`].
     pub column: usize,
-    /// The constant as it stands in the filter: a literal or a marker.
+    /// The constant as it stands in the filter: a literal, a marker or the call of a built-in function, perhaps with a cast.
     pub value: String,
 }
 
@@ -167,20 +167,37 @@ impl Words<'_> {
         at
     }
 
-    /// The constant of a conjunct `name = constant` or `constant = name`.
-    fn equated_constant(&self, conjunct: Range<usize>) -> Option<Range<usize>> {
-        let sign = conjunct.clone().find(|at| self.is_punct(*at, b'='))?;
-        let is_name =
-            |side: &Range<usize>| self.is_name(side.start) && self.end_of_name(side.start) + 1 == side.end;
-        let is_constant = |side: &Range<usize>| {
-            !side.is_empty()
-                && side.clone().all(|at| self.is_kind(at, &[Kind::Number, Kind::String, Kind::Param]))
+    /// For a conjunct `column = operand` or `operand = column`: the operand. `is_column` gets the last token of a name.
+    fn equated_operand(
+        &self,
+        conjunct: Range<usize>,
+        is_column: impl Fn(usize) -> bool,
+    ) -> Option<Range<usize>> {
+        let sign = self.top_level(conjunct.clone()).find(|at| self.is_punct(*at, b'='))?;
+        let names_column = |side: &Range<usize>| {
+            self.is_name(side.start)
+                && self.end_of_name(side.start) + 1 == side.end
+                && is_column(side.end - 1)
         };
-        let (left, right) = (conjunct.start..sign, sign + 1..conjunct.end);
-        if is_name(&left) && is_constant(&right) {
+        let left = conjunct.start..sign;
+        let right = sign + 1..conjunct.end;
+        if names_column(&left) && self.is_operand(right.clone()) {
             return Some(right);
         }
-        (is_constant(&left) && is_name(&right)).then_some(left)
+        (names_column(&right) && self.is_operand(left.clone())).then_some(left)
+    }
+
+    /// Whether these tokens are one value, call or parenthesis, perhaps with a sign and casts.
+    fn is_operand(&self, range: Range<usize>) -> bool {
+        let belongs = |at: usize| {
+            let is_prefix = self.is_name(at) && !self.is(at, "ANY SOME ALL NOT") || self.is_punct(at, b'-');
+            self.is_kind(at, &[Kind::Number, Kind::String, Kind::Param])
+                || self.is_punct(at, b'(')
+                || self.is_punct(at, b':')
+                || self.is_name(at) && self.follows(at, b':')
+                || at == range.start && is_prefix
+        };
+        !range.is_empty() && self.top_level(range.clone()).all(belongs)
     }
 
     /// The operands of a condition's AND operators.
@@ -320,7 +337,8 @@ impl<'a> TableUse<'a> {
         for conjunct in block.conditions_on(source).flat_map(|condition| words.conjuncts(condition)) {
             match self.expression(conjunct.clone(), table, false) {
                 Some((text, used)) => {
-                    if let ([column], Some(value)) = (&used[..], words.equated_constant(conjunct)) {
+                    let is_column = |at| conditions.column(at, table).is_some();
+                    if let ([column], Some(value)) = (&used[..], words.equated_operand(conjunct, is_column)) {
                         equalities
                             .push(Equality { column: *column, value: conditions.text(value).to_owned() });
                     }

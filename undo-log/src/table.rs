@@ -50,6 +50,34 @@ pub struct Table {
     /// PostgreSQL: statements use ONLY, because other tables may inherit from it. False for a partitioned
     /// table.
     pub only: bool,
+    /// MySQL: the functions that its server has built in.
+    pub builtins: Builtins,
+}
+
+/// Which functions a server has built in, of those that only some have. On another server, such a name means a stored function.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Builtins {
+    /// Only the functions that all servers have.
+    #[default]
+    Common,
+    /// MariaDB has `MD5` and `SHA1`.
+    MariaDb,
+    /// MySQL 8 also has `UUID_TO_BIN` and `BIN_TO_UUID`.
+    MySql8,
+    /// MySQL 9.6 has moved `MD5` and `SHA1` into a component.
+    MySql96,
+}
+
+impl Builtins {
+    /// The names of the functions, separated by spaces.
+    pub(crate) fn names(self) -> &'static str {
+        match self {
+            Self::Common => "",
+            Self::MariaDb => "MD5 SHA SHA1",
+            Self::MySql8 => "MD5 SHA SHA1 BIN_TO_UUID UUID_TO_BIN",
+            Self::MySql96 => "BIN_TO_UUID UUID_TO_BIN",
+        }
+    }
 }
 
 /// One write to many rows of a table. Without a key, a row is listed once for each copy.
@@ -250,6 +278,7 @@ impl Table {
             defaults: used.iter().map(|c| self.defaults.get(*c).cloned().flatten()).collect(),
             storage: used.iter().map(|c| self.storage(*c)).collect(),
             only: self.only,
+            builtins: self.builtins,
         }
     }
 

@@ -5,7 +5,7 @@
 
 use super::{
     error::ACCESS_DENIED,
-    link::{End, Link, QueryResult, TextRow, code_of, syntax_error},
+    link::{End, Link, TextRow, code_of, syntax_error},
     plan::{QueryNames, Scope},
     settings::Settings,
     shared::Frontend,
@@ -78,6 +78,11 @@ pub async fn may_read_table(link: &mut Link, table: &Table) -> Result<bool, End>
     Ok(!error.and_then(|reply| code_of(&reply)).is_some_and(|code| ACCESS_DENIED.contains(&code)))
 }
 
+/// The session's time zone. `None` if it cannot be read.
+pub async fn time_zone(link: &mut Link) -> Result<Option<String>, End> {
+    Ok(link.server.query_one(TIME_ZONE).await?.text(0))
+}
+
 /// The rows of a query in a schema and, unless that is UTC, a time zone. `None` if it fails.
 pub async fn read(
     frontend: &Frontend,
@@ -122,10 +127,8 @@ impl ImageReads {
             return Ok(false);
         };
         if query.has_times() && self.time_zone.is_none() {
-            let result @ QueryResult::Rows(_) = link.server.query_one(TIME_ZONE).await? else {
-                return Ok(false);
-            };
-            self.time_zone = result.text(0);
+            let Some(zone) = time_zone(link).await? else { return Ok(false) };
+            self.time_zone = Some(zone);
         }
         let query = query.on_table();
         let Some(names) = QueryNames::of(&query) else { return Ok(false) };

@@ -1,6 +1,6 @@
 //! Lists, and the expressions that have the same value in a second query: literals and parameters, with casts.
 
-use super::analyze::Tokens;
+use super::{analyze::Tokens, fragment::Fragment, lexer::tokens};
 use crate::token::Kind;
 use std::ops::Range;
 
@@ -40,6 +40,33 @@ impl Tokens<'_> {
     pub(super) fn tuple(&self, range: Range<usize>) -> Option<Vec<Range<usize>>> {
         let inside = self.enclosed(range.start).filter(|inside| inside.end + 1 == range.end)?;
         Some(self.separated(inside, |at| self.is_punct(at, b',')))
+    }
+
+    /// An expression of constants, the current date and the built-in functions from which keys are usually made. Each function gets
+    /// its schema, so that no user's function of the same name runs.
+    pub(super) fn built_in_value(&self, sql: &str, range: Range<usize>) -> Option<Fragment> {
+        const FUNCTIONS: &str =
+            "btrim concat date_trunc decode encode lower md5 now replace sha256 to_char upper";
+        const TYPES: &str = "bigint bytea date int integer text timestamp timestamptz uuid varchar";
+        let mut text = String::new();
+        let mut copied = self.tokens.get(range.start)?.start;
+        for at in range {
+            let token = &self.tokens[at];
+            let is = |words: &str| words.split(' ').any(|word| self.is(at, word));
+            text += &sql[copied..token.start];
+            match token.kind {
+                Kind::Number | Kind::Param => {}
+                Kind::String if !token.text(self.sql).contains(&b'\\') => {}
+                Kind::Punct if b"(),:".contains(&self.sql[token.start]) => {}
+                Kind::Word if self.is_punct(at - 1, b':') && is(TYPES) => {}
+                Kind::Word if is("CURRENT_DATE CURRENT_TIMESTAMP") => {}
+                Kind::Word if self.is_punct(at + 1, b'(') && is(FUNCTIONS) => text += "pg_catalog.",
+                Kind::String | Kind::Punct | Kind::Word | Kind::Quoted | Kind::Variable => return None,
+            }
+            text += &sql[token.span()];
+            copied = token.end;
+        }
+        Fragment::of(&text, &tokens(text.as_bytes(), true).ok()?)
     }
 
     pub(super) fn is_constant(&self, range: Range<usize>) -> bool {

@@ -1,6 +1,5 @@
 //! The rows that a write or locking read is expected to lock, before it runs. This is a prediction: it may miss rows.
 
-use super::comparison::Form;
 use super::{
     analyze::{Class, Columns, Tokens, Verb, Write, sent},
     folds::Folds,
@@ -9,10 +8,9 @@ use super::{
     layout::{Layout, quote},
     lexer::tokens,
     locking::Locking,
-    proposed::{ProposedRows, Source, TableKeys},
+    proposed::{Evaluated, ProposedRows, Source, TableKeys},
 };
 use crate::{
-    condition::Equality,
     table::{ColumnDefault, ColumnKind, Datum, Derived, GivenKeys, Intent, Key, KeyPart, Row, Table},
     token::{Kind, LISTED, Token},
 };
@@ -22,6 +20,10 @@ use std::{borrow::Cow, collections::BTreeMap, ops::Range};
 const MAX_COMBINATIONS: usize = 1000;
 /// Parts of the names of built-in functions that must not run twice, or would not give the same rows.
 const VOLATILE: [&str; 7] = ["advisory", "nextval", "pg_sleep", "random", "set_config", "setseed", "setval"];
+
+/// The words of the casts that keep an integer, a string or a UUID as it is.
+const PLAIN_CASTS: &str =
+    "smallint int integer bigint int2 int4 int8 numeric uuid text varchar varying bpchar";
 
 /// A longer string is not read as a key.
 const MAX_STRING: usize = 1024;
@@ -55,39 +57,13 @@ impl<'a> Argument<'a> {
 }
 
 /// Gives the value for a marker, by its index.
-type Arguments<'f, 'a> = &'f dyn Fn(usize) -> Option<Argument<'a>>;
+pub(super) type Arguments<'f, 'a> = &'f dyn Fn(usize) -> Option<Argument<'a>>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Constant {
     /// The content of a literal that the template has kept.
     Literal(Vec<u8>),
     Marker(usize),
-}
-
-const TEXT_OID: u32 = 25;
-const VARCHAR_OID: u32 = 1043;
-
-/// The bytes that an image has in the equality's column exactly if the equality holds. `None` if only the server can tell.
-pub fn image_value(
-    equality: &Equality,
-    table: &Table,
-    layout: &Layout,
-    arguments: Arguments<'_, '_>,
-) -> Option<Datum> {
-    let marker = equality.value.strip_prefix('$')?.parse::<usize>().ok()?.checked_sub(1)?;
-    let kind = &table.columns[equality.column].kind;
-    let ColumnKind::Postgres(name) = kind else { return None };
-    let compares_by_bytes = match name.strip_prefix("pg_catalog.")? {
-        "int2" | "int4" | "int8" | "uuid" => true,
-        // Only a key's collation is known. A parameter of another type, such as `character`, would choose another operator.
-        "text" | "varchar" => {
-            table.key.parts.iter().any(|part| part.column == equality.column)
-                && layout.forms.get(equality.column) == Some(&Form::Plain)
-                && [0, TEXT_OID, VARCHAR_OID].contains(&arguments(marker)?.kind)
-        }
-        _ => false,
-    };
-    compares_by_bytes.then(|| Constant::Marker(marker).binary(kind, arguments))?
 }
 
 /// Which of a statement's values make which keys of one table.
@@ -202,7 +178,7 @@ impl ExpectedRows {
         let ends =
             |at: &usize| words.is(*at, "RETURNING") || words.is(*at, "ON") && words.is(at + 1, "CONFLICT");
         let end = words.top_level(start..all.len()).find(ends).unwrap_or(all.len());
-        if let Some(source) = words.listed_rows(sql, start..end) {
+        if let Some(source) = words.listed_rows(sql, start..end, Evaluated::BuiltIns) {
             return Some(ProposedRows { columns: self.columns.clone(), source });
         }
 
@@ -447,10 +423,18 @@ impl Constant {
     /// The value in the binary format of a column's type.
     fn binary(&self, kind: &ColumnKind, arguments: Arguments<'_, '_>) -> Option<Datum> {
         let ColumnKind::Postgres(name) = kind else { return None };
-        let Argument { kind, binary, value } = match self {
+        let argument = match self {
             Self::Literal(text) => Argument { kind: 0, binary: false, value: Cow::Borrowed(text) },
             Self::Marker(at) => arguments(*at)?,
         };
+        argument.into_binary(name.strip_prefix("pg_catalog.")?)
+    }
+}
+
+impl Argument<'_> {
+    /// The value in the binary format of the built-in type with this name.
+    pub(super) fn into_binary(self, name: &str) -> Option<Datum> {
+        let Self { kind, binary, value } = self;
         let text = || std::str::from_utf8(&value).ok().map(str::trim);
         let integer = || match (binary, kind, value.len()) {
             (false, ..) => text()?.parse().ok(),
@@ -461,7 +445,7 @@ impl Constant {
             ),
             (true, ..) => None,
         };
-        Some(match name.strip_prefix("pg_catalog.")? {
+        Some(match name {
             "int2" => i16::try_from(integer()?).ok()?.to_be_bytes().into(),
             "int4" => i32::try_from(integer()?).ok()?.to_be_bytes().into(),
             "int8" => integer()?.to_be_bytes().into(),
@@ -490,8 +474,13 @@ impl Tokens<'_> {
         let mut rest = range.clone().skip_while(|at| self.is_punct(*at, b'(')).peekable();
         let sign = if rest.next_if(|at| self.is_punct(*at, b'-')).is_some() { "-" } else { "" };
         let token = self.tokens.get(rest.next()?)?;
-        let is_cast =
-            |at: usize| self.is_punct(at, b':') || self.is_punct(at, b')') || self.name(at).is_some();
+        // A cast to another type may change the value.
+        let is_cast = |at: usize| {
+            self.is_punct(at, b':')
+                || self.is_punct(at, b')')
+                || self.is(at, "CHARACTER") && self.is(at + 1, "VARYING")
+                || self.name(at).is_some_and(|name| PLAIN_CASTS.split(' ').any(|plain| plain == name))
+        };
         if !rest.all(is_cast) || !self.is_constant(range) {
             return None;
         }

@@ -13,6 +13,7 @@ mod contained;
 mod control;
 mod ddl;
 mod derived;
+mod equality;
 mod expected;
 mod folds;
 mod fragment;
@@ -46,7 +47,8 @@ pub use bodies::{code_without, locks_beside_write, may_choose_names, may_search,
 pub use comparison::Form;
 pub use control::{control_with_values, parse_bytea};
 pub use ddl::{Ddl, NestedDdl};
-pub use expected::{Argument, ExpectedRows, KeySources, image_value};
+pub use equality::image_value;
+pub use expected::{Argument, ExpectedRows, KeySources};
 pub use folds::{Folds, IndexNames};
 pub use fragment::{Filled, Fragment, MarkerValue, Rewrite, Values};
 pub use index_values::{IndexValues, KeyParts, index_value, is_index_value};

@@ -6,7 +6,7 @@ use super::{
     index_values::is_index_value,
     layout::{equals, quote, target},
     lexer::tokens,
-    proposed::{ProposedRows, Source, TableKeys},
+    proposed::{Evaluated, ProposedRows, Source, TableKeys},
 };
 use crate::table::{ColumnKind, Derived, Key};
 use std::{collections::BTreeSet, ops::Range};
@@ -75,7 +75,9 @@ impl Tokens<'_> {
             .enclosed(at)
             .and_then(|inside| Some((self.column_list(at..inside.end + 1)?, inside.end + 1)));
         let (columns, at) = list.unwrap_or((Vec::new(), at));
-        let rows = self.listed_rows(sql, at..on).map(|source| ProposedRows { columns, source });
+        let rows = self
+            .listed_rows(sql, at..on, Evaluated::Constants)
+            .map(|source| ProposedRows { columns, source });
         let full_count = match &rows {
             Some(ProposedRows { source: Source::Values(rows), .. }) if start == 0 => Some(rows.len() as u64),
             Some(_) | None => None,

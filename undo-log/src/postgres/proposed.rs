@@ -54,6 +54,14 @@ pub(super) enum Source {
     Query(Fragment),
 }
 
+/// Which of an INSERT's values a second query evaluates.
+#[derive(Clone, Copy)]
+pub(super) enum Evaluated {
+    Constants,
+    /// Also calls of some built-in functions. Such a query may fail where the INSERT does not.
+    BuiltIns,
+}
+
 /// The proposed rows of one run.
 pub(super) struct Relation {
     /// An item for a FROM clause. Its alias is `v`, and its columns have the names and types of the table's.
@@ -105,13 +113,13 @@ impl TableKeys<'_> {
 
 impl Tokens<'_> {
     /// The rows of an INSERT, if the tokens between its column list and its end are VALUES or `SELECT * FROM unnest(…)`.
-    pub(super) fn listed_rows(&self, sql: &str, range: Range<usize>) -> Option<Source> {
+    pub(super) fn listed_rows(&self, sql: &str, range: Range<usize>, evaluated: Evaluated) -> Option<Source> {
         let mut at = range.start;
         if self.is(at, "OVERRIDING") && self.is(at + 1, "SYSTEM") {
             at += 3;
         }
         if self.is(at, "VALUES") {
-            return self.constant_rows(sql, at + 1..range.end).map(Source::Values);
+            return self.constant_rows(sql, at + 1..range.end, evaluated).map(Source::Values);
         }
         let unnests = self.is(at, "SELECT")
             && self.is_punct(at + 1, b'*')
@@ -120,11 +128,16 @@ impl Tokens<'_> {
         if !unnests {
             return None;
         }
-        let [arrays] = self.constant_rows(sql, at + 4..range.end)?.try_into().ok()?;
+        let [arrays] = self.constant_rows(sql, at + 4..range.end, evaluated)?.try_into().ok()?;
         Some(Source::Arrays(arrays))
     }
 
-    fn constant_rows(&self, sql: &str, range: Range<usize>) -> Option<Vec<Vec<Option<Fragment>>>> {
+    fn constant_rows(
+        &self,
+        sql: &str,
+        range: Range<usize>,
+        evaluated: Evaluated,
+    ) -> Option<Vec<Vec<Option<Fragment>>>> {
         // The first use of a parameter decides its type, and so how the client encodes it.
         let mut first_use = BTreeMap::new();
         for token in self.tokens[..range.end].iter().filter(|token| token.kind == Kind::Param) {
@@ -135,8 +148,14 @@ impl Tokens<'_> {
         // The lexer abridges longer lists.
         let constant = |value: Range<usize>| {
             let tokens = &self.tokens[value.clone()];
-            let is_constant = value.len() < LISTED && self.is_constant(value) && tokens.iter().all(is_first);
-            if is_constant { Fragment::of(sql, tokens) } else { None }
+            if value.len() >= LISTED || !tokens.iter().all(is_first) {
+                return None;
+            }
+            match evaluated {
+                _ if self.is_constant(value.clone()) => Fragment::of(sql, tokens),
+                Evaluated::Constants => None,
+                Evaluated::BuiltIns => self.built_in_value(sql, value),
+            }
         };
         let rows =
             Some(self.separated(range, |at| self.is_punct(at, b','))).filter(|rows| rows.len() <= LISTED)?;

@@ -22,6 +22,7 @@ fn table() -> Table {
         defaults: Vec::new(),
         storage: Vec::new(),
         only: false,
+        builtins: Default::default(),
     }
 }
 

@@ -1,5 +1,7 @@
 //! Column types, classified by how their values are read and written without loss.
 
+use crate::uuid_bytes;
+
 /// How a column's values are read and written exactly.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum ColumnKind {
@@ -36,6 +38,18 @@ impl ColumnKind {
     /// Whether this value can be restored exactly.
     pub fn is_exact(&self, value: &[u8]) -> bool {
         *self != Self::Json || value.first() != Some(&0)
+    }
+
+    /// Whether the value in an image equals a constant that the dialect has converted to that form. `None` if a collation decides.
+    pub fn equals(&self, stored: &[u8], constant: &[u8]) -> Option<bool> {
+        if stored == constant {
+            return Some(true);
+        }
+        if !matches!(self, Self::Char(_) | Self::Text(_)) {
+            return Some(false);
+        }
+        // A collation may ignore case and dashes, but none takes one hexadecimal digit for another.
+        (uuid_bytes(stored)? != uuid_bytes(constant)?).then_some(false)
     }
 
     /// Whether it is a date or a time.

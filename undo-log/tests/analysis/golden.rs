@@ -34,6 +34,7 @@ fn table(name: &str, columns: &[(&str, ColumnKind)], key: &[usize], unique: Opti
         defaults: Vec::new(),
         storage: Vec::new(),
         only: false,
+        builtins: Default::default(),
     }
 }
 

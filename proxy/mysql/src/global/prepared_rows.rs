@@ -14,7 +14,7 @@ use crate::{
 use atone_proxy_backend::BackendError;
 use atone_proxy_txn::ClientError;
 use atone_undo_log::mysql::{
-    analyze::{Selection, Verb, Write, names_in},
+    analyze::{Selection, ValueKind, Verb, Write, names_in},
     capture::lock_matching,
 };
 use std::sync::Arc;
@@ -84,11 +84,11 @@ async fn may_skip_own_rows(link: &Link, write: &Write, settings: &Settings) -> R
         && let Some(entry) = link.mysql.table(schema, &write.table.name).await?
         && let Ok(table) = &entry.table
         && !table.is_keyless()
-        && table
-            .key
-            .parts
-            .iter()
-            .all(|part| write.pinned.iter().any(|(name, _)| table.column(name) == Some(part.column)))
+        && table.key.parts.iter().all(|part| {
+            write.pinned.iter().any(|(name, value)| {
+                value.kind != ValueKind::Expression && table.column(name) == Some(part.column)
+            })
+        })
     {
         return Ok(false);
     }

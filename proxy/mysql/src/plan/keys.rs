@@ -180,7 +180,7 @@ impl NamedKey {
         let value_of = |part: &KeyPart| {
             let name = table.columns[part.column].name.to_lowercase();
             let (_, value) = write.pinned.iter().find(|(pinned, _)| pinned.to_lowercase() == name)?;
-            part.prefix.is_none().then(|| value.clone())
+            (part.prefix.is_none() && value.kind != ValueKind::Expression).then(|| value.clone())
         };
         table.key.parts.iter().map(value_of).collect::<Option<_>>().map(Self)
     }

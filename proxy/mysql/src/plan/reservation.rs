@@ -152,7 +152,7 @@ impl<C: Catalog> Planner<'_, C> {
             xid: None,
         };
         if cascading.has_cascades() {
-            let matching = matching_rows(sql, plan.mode(), write);
+            let matching = matching_rows(sql, plan.mode(), write, reservation.tables[0].1.builtins);
             reservation.cascading =
                 matching.map(|matching| CascadingRows { matching, assigned: write.assigned.clone() });
         }

@@ -118,6 +118,7 @@ fn random_entry(schema: &str, name: &str, random: &mut StdRng) -> Entry {
         defaults: Vec::new(),
         storage: Vec::new(),
         only: false,
+        builtins: Default::default(),
         columns,
     };
     Entry {

@@ -18,7 +18,7 @@ use atone_undo_log::{
         capture::{self, GivenRow},
         sql::identifier,
     },
-    table::{Canonical, Table},
+    table::{Canonical, ColumnKind, Table},
 };
 
 /// The most rows of a statement whose string keys the server is asked for.
@@ -67,9 +67,14 @@ impl<'a> Expected<'a> {
         let images = if queries.is_empty() {
             Vec::new()
         } else {
-            self.query(&link.frontend, &queries.join(" UNION ALL "), &[Visibility::Latest])
-                .await
-                .unwrap_or_default()
+            service_reads::read(
+                &link.frontend,
+                (self.schema(), None),
+                &queries.join(" UNION ALL "),
+                &[Visibility::Latest],
+            )
+            .await
+            .unwrap_or_default()
         };
         let computed = computed.into_iter().zip(images.into_iter().map(Some));
         for (row, image) in given_rows.iter().map(|row| (row, None)).chain(computed) {
@@ -98,7 +103,7 @@ impl<'a> Expected<'a> {
         let versions: &[_] =
             if names_rows { &[Visibility::Latest] } else { &[Visibility::Committed, Visibility::Latest] };
         let selected = rows.selected(&tables[0].1);
-        let Some(found) = self.query(&link.frontend, &query, versions).await else { return Ok(None) };
+        let Some(found) = self.query(link, &query, versions).await? else { return Ok(None) };
         for row in found {
             if let Some(selected) = &selected {
                 let (entry, table) = &tables[0];
@@ -165,12 +170,28 @@ impl<'a> Expected<'a> {
         if !service_reads::is_allowed(link, self.settings, &names, part).await? {
             return Ok(Vec::new());
         }
-        Ok(self.query(&link.frontend, query, &[Visibility::Latest]).await.unwrap_or_default())
+        Ok(self.query(link, query, &[Visibility::Latest]).await?.unwrap_or_default())
     }
 
-    /// `None` if it fails.
-    async fn query(&self, frontend: &Frontend, query: &str, versions: &[Visibility]) -> Option<Vec<TextRow>> {
-        service_reads::read(frontend, (self.schema(), None), query, versions).await
+    /// The rows of a query with the client's expressions. `None` if it fails.
+    async fn query(
+        &self,
+        link: &mut Link,
+        query: &str,
+        versions: &[Visibility],
+    ) -> Result<Option<Vec<TextRow>>, End> {
+        // The session's time zone costs a round trip, so it is read only beside undecided rows.
+        let tables = &self.reservation.tables;
+        let mut columns = tables.iter().flat_map(|(_, keys)| &keys.columns);
+        let has_times =
+            capture::reads_local_time(query) || columns.any(|column| column.kind == ColumnKind::Timestamp);
+        let mut time_zone = None;
+        if has_times && tables.iter().any(|(entry, _)| link.resource.undecided.has_holders(&entry.name, None))
+        {
+            let Some(zone) = Box::pin(service_reads::time_zone(link)).await? else { return Ok(None) };
+            time_zone = Some(zone);
+        }
+        Ok(service_reads::read(&link.frontend, (self.schema(), time_zone.as_deref()), query, versions).await)
     }
 }
 

@@ -96,6 +96,8 @@ pub async fn reserve_expected(
     // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo.
     let with_parents = !link.state.autocommits() && !expected.is_nowait;
     let Given { locks, parents, names_rows } = expected.given(link, &given_rows, with_parents).await;
+    // If the query for a key has failed, the rows are found as if the statement gave none.
+    let is_complete = is_complete && (names_rows || rows.intent == Intent::Insert);
     let mut further = Locks::default();
     if expected.may_have_further_keys() && !expected.is_nowait {
         further = Box::pin(expected.further(link, tx.xid())).await?;

@@ -8,7 +8,7 @@ use crate::{
     results::record_results,
     round_trip::send_statements,
     statement::{Execution, Param, Statement},
-    transaction::{Prediction, Target, Transaction, may_be_plain, plain},
+    transaction::{Prediction, Target, Transaction, may_be_plain, plain, readable},
 };
 use atone_proxy_base::wire::postgres::text_at;
 
@@ -19,9 +19,10 @@ const TYPES: [u32; 3] = [25, 26, 16];
 
 const IS_PLAIN: &str = concat!(
     "SELECT CASE WHEN ",
-    plain!(),
+    readable!(),
     " THEN c.oid END::pg_catalog.text, pg_catalog.current_setting('atone.lock_wait', true), \
-     EXISTS (SELECT FROM pg_catalog.pg_rewrite r WHERE r.ev_class = c.oid AND r.ev_type <> '1') \
+     EXISTS (SELECT FROM pg_catalog.pg_rewrite r WHERE r.ev_class = c.oid AND r.ev_type <> '1'), \
+     pg_catalog.row_security_active(c.oid) \
      FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1)"
 );
 
@@ -60,20 +61,32 @@ pub async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str) -> Res
     let text = |at| text_at(row.as_ref()?, at);
     link.settings.lock_wait_read(text(1))?;
     let number = text(0).and_then(|number| number.parse().ok());
-    let target =
-        number.map_or(if text(2) == Some("t") { Target::WithRules } else { Target::Other }, Target::Plain);
+    let target = match number {
+        Some(oid) if text(3) == Some("t") => Target::WithPolicies(oid),
+        Some(oid) => Target::Plain(oid),
+        None if text(2) == Some("t") => Target::WithRules,
+        None => Target::Other,
+    };
     txn.targets.resolved(name, row.as_ref().map(|_| target), text(1).is_some_and(|wait| !wait.is_empty()));
-    Ok(number.is_some())
+    Ok(matches!(target, Target::Plain(_)))
 }
 
-/// Whether all tables of a locking read are plain.
+/// Like [`is_plain`], for a statement to which the table's policies for SELECT apply anyway. Further columns do not change its rows.
+pub async fn is_readable(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
+    if link.block.has_failed() || !may_be_plain(link, name) {
+        return Ok(false);
+    }
+    Ok(is_plain(link, txn, name).await? || txn.targets.number(name).is_some())
+}
+
+/// Whether all tables of a locking read are plain, apart from any policies.
 pub async fn locks_plain_tables(
     link: &mut Link,
     txn: &mut Transaction,
     statement: &Statement,
 ) -> Result<bool, Stop> {
     for name in statement.tables() {
-        if !is_plain(link, txn, name).await? {
+        if !is_readable(link, txn, name).await? {
             return Ok(false);
         }
     }

@@ -11,7 +11,7 @@ mod resume;
 mod rewritten;
 
 use super::{
-    catalog::entry_of,
+    catalog::{entry_of, entry_unless_locked},
     link::{Link, Stop},
     reserve::Reserved,
     results::missed_rows,
@@ -23,7 +23,7 @@ use atone_proxy_base::{config::Mode, wire::postgres::text_at};
 use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::Class;
 pub use lookup::{end_prediction, locks_plain_tables, release_prediction};
-use lookup::{is_plain, predict_plain};
+use lookup::{is_plain, is_readable, predict_plain};
 pub use planning::withhold_bind;
 pub use repeatable_read::RepeatableRead;
 pub use resume::resume;
@@ -62,8 +62,29 @@ pub async fn choose_method(
     if known == Some(true) || known.is_none() && is_plain(link, txn, name).await? {
         return Ok(Method::Returning);
     }
+    if !is_global && Box::pin(returns_under_policies(link, txn, execution)).await? {
+        return Ok(Method::Returning);
+    }
     let may_query = !is_global && execution.is_simple() && !link.batch.survives_query();
     Ok(if may_query && txn.targets.has_rules(name) { Method::CountersWithRules } else { Method::Counters })
+}
+
+/// Whether a local write to a table with policies returns its keys. RETURNING applies the policies for SELECT, so the write must have
+/// a condition on a column, which does that too. The lookup costs a round trip, so it is made only beside undecided rows.
+async fn returns_under_policies(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<bool, Stop> {
+    let statement = &execution.statement;
+    let name = &statement.tables()[0];
+    let oid = txn.targets.guess(name).flatten();
+    let Some(entry) = entry_unless_locked(&link.resource, oid).await? else { return Ok(false) };
+    let (Ok(table), Some(conditions)) = (&entry.table, statement.plan.conditions()) else { return Ok(false) };
+    let is_wanted = entry.postgres.row_security.is_some()
+        && link.resource.undecided.has_holders(&entry.name, None)
+        && conditions.uses().any(|place| place.is_target() && !place.restriction(table).columns.is_empty());
+    Ok(is_wanted && is_readable(link, txn, name).await?)
 }
 
 /// Rewrites and queues a write or locking read. Its rows are recorded when the queue runs.

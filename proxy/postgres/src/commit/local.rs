@@ -75,6 +75,7 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
     if branch.postgres.takes_tables {
         check_tables(link, txn, &branch.postgres.altered_tables).await?;
     }
+    let named = txn.writes.named.explain(branch);
     let tables =
         Tables { written: branch.postgres.uncaptured.clone(), referred: branch.postgres.referred.clone() };
     let tables = LockRequest::tables(tables);
@@ -114,7 +115,8 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
             Err(error) => return Err(error),
         }
     }
-    let wanted = LockRequest { locks: Locks::of(branch, after.as_ref()), ..LockRequest::default() };
+    let mut wanted = LockRequest { locks: Locks::of(branch, after.as_ref()), ..LockRequest::default() };
+    wanted.locks.extend(&named);
     Ok(txn.lock_check(link).await_free(wanted, wait).await?)
 }
 

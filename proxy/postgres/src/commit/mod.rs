@@ -48,6 +48,7 @@ pub async fn commit_writes(
     };
     txn.reservations.release();
     txn.writes.counters.forget();
+    txn.writes.named = Default::default();
     Ok(committed)
 }
 

@@ -80,6 +80,7 @@ async fn commit_unwritten(
     link.pipeline.pass_with(frame, Expected::Execute, commit_action(link));
     send(link, txn).await?;
     txn.writes.counters.forget();
+    txn.writes.named = Default::default();
     if !link.skips() {
         match link.block.has_failed() {
             true => txn.binding.open_branch.roll_back(&mut link.client),

@@ -5,10 +5,10 @@ use crate::{
     catalog::{backend_of, is_additive},
     error,
     link::{Expected, Link, Stop},
-    reserve::enlist_targets,
+    reserve::{enlist_targets, rows_named_by},
     round_trip::{begin_counting, proves_read, rely_on_counts, send},
     statement::{Execution, Statement, Watch},
-    transaction::Transaction,
+    transaction::{MissedRows, PendingCheck, Transaction},
 };
 use atone_proxy_base::config::Mode;
 use atone_proxy_txn::ClientError;
@@ -64,7 +64,17 @@ pub async fn run_watched(
         }
         Watch::Unparsed => prepare_unparsed(link, txn, statement).await,
     }
+    let mut named = None;
+    if let (Watch::Counted(_), Class::Write(write)) = (watch, statement.class()) {
+        let rows = Box::pin(rows_named_by(link, txn, execution)).await?;
+        named = rows.map(|rows| MissedRows::Named(Box::new(rows), write.verb));
+    }
     link.pipeline.pass(execution.frame(), Expected::Execute);
+    if let Some(rows) = named
+        && let Some(position) = link.pipeline.last_statement()
+    {
+        txn.writes.to_check.push(PendingCheck { execution: execution.clone(), position, rows });
+    }
     txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
     // The client sends the rows of a COPY next.
     if *statement.class() == Class::Counted(Counted::Copy) { Ok(send(link, txn).await?) } else { Ok(()) }

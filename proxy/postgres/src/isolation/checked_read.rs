@@ -14,13 +14,14 @@ use super::{
 use crate::{
     error,
     link::{Expected, Held, Link, ReplyAction, Stop},
+    reserve::rows_named_by,
     round_trip::{Place, exchange},
     statement::{Execution, ISOLATION, ReadCheckKind},
     transaction::{Budget, Transaction, Verdict},
 };
 use atone_protocol::UndoMark;
 use atone_proxy_base::{config::Isolation, wire::postgres::text_at};
-use atone_proxy_txn::ClientError;
+use atone_proxy_txn::{ClientError, isolation::lock_check::LockRequest};
 use std::{sync::Arc, time::Duration};
 
 /// Like [`READING`], but its first column always makes the pipeline buffer the reply.
@@ -128,6 +129,32 @@ impl CheckedRead {
         link.pipeline.pass_with(execution.frame(), Expected::Execute, ReplyAction::Hold);
     }
 
+    /// Waits for the holders of the rows that the read names, or else for those of all tables in which rows are locked.
+    async fn await_locked_rows(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        mut touched: Touched,
+        wait: Duration,
+    ) -> Result<(), Stop> {
+        if let Some(execution) = &self.execution
+            && let Some(named) = rows_named_by(link, txn, execution).await?
+            && touched.locked.contains(&named.table.name)
+        {
+            // Earlier statements have locked the other tables, unless those may inherit from this one.
+            touched.locked.retain(|table| *table != named.table.name && !named.table.postgres.self_contained);
+            let wanted = LockRequest { locks: named.locks, ..LockRequest::default() };
+            txn.lock_check(link)
+                .await_free(wanted, wait)
+                .await
+                .map_err(|error| txn.retryable_lock_error(&error))?;
+        }
+        Ok(txn
+            .await_holders(link, touched.locked, wait)
+            .await
+            .map_err(|error| txn.retryable_lock_error(&error))?)
+    }
+
     /// Checks the buffered reply. `None`: it may be sent.
     async fn examine(
         &self,
@@ -152,9 +179,7 @@ impl CheckedRead {
         if !is_isolated {
             let wait =
                 if traits.is_some_and(|traits| traits.is_nowait) { Duration::ZERO } else { link.lock_wait() };
-            txn.await_holders(link, touched.locked, wait)
-                .await
-                .map_err(|error| txn.retryable_lock_error(&error))?;
+            self.await_locked_rows(link, txn, touched, wait).await?;
             return Ok(None);
         }
         // A cursor's snapshot is older than the statement that fetches from it.

@@ -6,7 +6,7 @@ use crate::{
     results::keys_of,
     round_trip::{Place, side_query},
     statement::{Execution, Param, TablePlan},
-    transaction::{Transaction, may_be_plain},
+    transaction::{NamedRows, Transaction, may_be_plain},
 };
 use atone_protocol::Xid;
 use atone_proxy_backend::{Entry, Reference};
@@ -16,15 +16,21 @@ use atone_proxy_txn::{
     resource::Resource,
 };
 use atone_undo_log::{
+    condition::Conditions,
     decode_hex,
-    postgres::{Class, ExpectedRows, Filled, Folds, KeySources, ProposedRows, quote},
-    table::Intent,
+    postgres::{Class, ExpectedRows, Filled, Folds, KeySources, ProposedRows, Verb, quote},
+    table::{Intent, KeyPart},
 };
 use std::sync::Arc;
 
-/// A wait tells the client something of a table's rows, so it must be allowed to read them.
-const RESOLVE: &str = "SELECT c.oid FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1) \
-    AND c.relkind IN ('r', 'p', 'i') AND c.relpersistence <> 't' AND pg_catalog.has_table_privilege(c.oid, 'SELECT')";
+/// A wait tells the client something of a table's rows, so it must be allowed to read at least one column.
+const RESOLVE: &str = "SELECT c.oid, pg_catalog.has_table_privilege(c.oid, 'SELECT') FROM pg_catalog.pg_class c \
+    WHERE c.oid = pg_catalog.to_regclass($1) AND c.relkind IN ('r', 'p', 'i') AND c.relpersistence <> 't' \
+    AND pg_catalog.has_any_column_privilege(c.oid, 'SELECT')";
+
+/// The columns of a table that the client may not read.
+const UNREADABLE: &str = "SELECT a.attname FROM pg_catalog.pg_attribute a WHERE a.attrelid = $1 AND a.attnum > 0 \
+    AND NOT pg_catalog.has_column_privilege(a.attrelid, a.attnum, 'SELECT')";
 
 /// A statement that is about to run.
 pub struct ExpectedKeys<'a> {
@@ -91,7 +97,12 @@ impl<'a> ExpectedKeys<'a> {
         let mut entries = Vec::with_capacity(plan.tables.len());
         for name in &plan.tables {
             // Where the lookup of its own table fails, the statement would fail too.
-            let entry = find_table(link, txn, name, true).await?;
+            let mut entry = find_table(link, txn, name, true).await?;
+            if let Some(found) = &entry
+                && compares_unreadable_column(link, txn, execution, found).await?
+            {
+                entry = None;
+            }
             entries.push(
                 entry.filter(|entry| entry.table.is_ok() && !link.resource.rules.excludes(&entry.name)),
             );
@@ -271,5 +282,71 @@ pub async fn resolve_name(
     name: &str,
 ) -> Result<Option<u32>, Stop> {
     let rows = side_query(link, txn, place, RESOLVE, &[Param::text(name)], 1).await?;
-    Ok(rows.first().and_then(|row| text_at(row, 0)?.parse().ok()))
+    let column = |at| text_at(rows.first()?, at);
+    let oid = column(0).and_then(|oid| oid.parse().ok());
+    if let (Some(oid), Some("f")) = (oid, column(1)) {
+        txn.targets.note_column_grants(oid);
+    }
+    Ok(oid)
+}
+
+/// Whether the server will refuse a statement, because it compares a column of this table that the client may not read. Such a statement
+/// must not wait first, which would tell whether an undecided row has that value.
+pub async fn compares_unreadable_column(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    entry: &Entry,
+) -> Result<bool, Stop> {
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(false) };
+    if !txn.targets.has_column_grants(layout.oid) || !link.resource.undecided.has_holders(&entry.name, None) {
+        return Ok(false);
+    }
+    let place = Place::before_statement(link);
+    let params = [Param::text(&layout.oid.to_string())];
+    let unreadable = Box::pin(side_query(link, txn, place, UNREADABLE, &params, 0)).await?;
+    let uses = execution.statement.plan.conditions().into_iter().flat_map(Conditions::uses);
+    let of_table = uses.filter(|one| one.path().last() == Some(&table.name));
+    let mut compared = of_table.flat_map(|one| one.restriction(table).columns);
+    Ok(compared
+        .any(|at| unreadable.iter().any(|row| text_at(row, 0) == Some(table.columns[at].name.as_str()))))
+}
+
+/// The rows of a local statement that cannot return their keys, if its text gives all keys that it must check.
+pub async fn rows_named_by(
+    link: &Link,
+    txn: &Transaction,
+    execution: &Execution,
+) -> Result<Option<NamedRows>, Stop> {
+    let statement = &execution.statement;
+    let plan = &statement.plan;
+    let ([name], Some(rows)) = (statement.tables(), plan.expected_rows()) else { return Ok(None) };
+    let is_understood = link.uses_utf8() && !statement.calls() && !statement.has_hidden_effects();
+    if !is_understood || !txn.checks_local_writes(link) || txn.targets.has_ddl() {
+        return Ok(None);
+    }
+    let Some(entry) = entry_unless_locked(&link.resource, txn.targets.guess(name).flatten()).await? else {
+        return Ok(None);
+    };
+    let Ok(table) = &entry.table else { return Ok(None) };
+    let is_in_row_key = |part: &KeyPart| table.key.parts.contains(part);
+    let needs_no_other_key = match statement.class() {
+        // A trigger may assign any column.
+        Class::Write(write) if write.verb == Verb::Update => {
+            entry.postgres.trigger_bodies.is_empty()
+                && table.derived.is_empty()
+                && !write.assigned.iter().any(|column| table.is_in_a_key(column))
+        }
+        Class::Write(write) if write.verb == Verb::Delete => {
+            table.derived.is_empty() && table.referenced.iter().flat_map(|key| &key.parts).all(is_in_row_key)
+        }
+        Class::Locking(Some(_)) => !plan.traits.reads_unlocked_tables,
+        _ => false,
+    };
+    if !needs_no_other_key {
+        return Ok(None);
+    }
+    let tables = link.plans.on_tables(plan, &[Some(entry.clone())]);
+    let (locks, named) = ExpectedKeys { execution, rows, tables }.given();
+    Ok((named == Named::All && !locks.is_empty()).then_some(NamedRows { table: entry, locks }))
 }

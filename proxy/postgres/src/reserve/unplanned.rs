@@ -1,6 +1,10 @@
 //! The wait for hidden rows of writes whose matching rows cannot be read beforehand: those in routines and triggers, within WITH, and MERGE.
 
-use super::{keys::table_named, snapshot::renew_snapshot, waiting::await_keys};
+use super::{
+    keys::{compares_unreadable_column, table_named},
+    snapshot::renew_snapshot,
+    waiting::await_keys,
+};
 use crate::{
     catalog::backend_of,
     link::{Link, Stop},
@@ -70,7 +74,9 @@ impl<'s> Unplanned<'s> {
         let xid = txn.binding.xid();
         let mut chosen = Chosen::default();
         for target in Vec::from_iter(self.targets()) {
-            if let Some(entry) = table_named(link, txn, target.text()).await? {
+            if let Some(entry) = table_named(link, txn, target.text()).await?
+                && !compares_unreadable_column(link, txn, execution, &entry).await?
+            {
                 chosen.add(entry, |table| target.restriction(table));
             }
         }

@@ -32,13 +32,14 @@ pub fn matching_query(
 }
 
 /// The bytes that an image must have in a column that the statement equates with one of its values.
+///
+/// This also serves under row security, where the server evaluates no condition on images.
 pub fn equated_value(table: &Restricted, equality: &Equality, execution: &Execution) -> Option<Datum> {
-    let layout = table.entry.postgres.layout.as_ref()?;
-    // A wait would tell the client whether a row that a policy hides from it has this value.
-    if table.entry.postgres.row_security.is_some() {
+    let described = table.table()?;
+    if table.entry.postgres.nondeterministic_columns.contains(&described.columns[equality.column].name) {
         return None;
     }
-    image_value(equality, table.table()?, layout, &|marker| execution.argument(marker))
+    image_value(equality, described, &|marker| execution.argument(marker))
 }
 
 /// The indexes in the result of that query. `None` if it has not evaluated the condition.

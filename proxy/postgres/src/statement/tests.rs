@@ -151,6 +151,7 @@ fn random_entry(random: &mut StdRng) -> Entry {
         defaults: Vec::new(),
         storage: Vec::new(),
         only: true,
+        builtins: Default::default(),
     };
     let field = |at: usize| Field { kind: columns[at].1.1, column: Some(at), generated: None, array: false };
     let layout = Layout {

@@ -9,6 +9,7 @@ pub mod large_objects;
 mod marks;
 mod name_cache;
 mod name_changes;
+mod named_rows;
 mod speculative_reads;
 mod targets;
 mod unchecked;
@@ -39,6 +40,7 @@ pub use counters::{
 };
 pub use marks::{MARK, MARK_BASELINE, Marks, mark_class};
 pub use name_cache::NameCache;
+pub use named_rows::NamedRows;
 pub use speculative_reads::{BatchEnd, SpeculativeReads};
 use std::time::Duration;
 pub use targets::{Prediction, Target, Targets, may_be_plain};
@@ -55,7 +57,7 @@ const BEHIND_OTHERS: &str = "SKIP LOCKED cannot skip it after other statements o
 const ADVISORY: &str =
     "SKIP LOCKED cannot skip it in a read that takes advisory locks: take them in another statement";
 
-pub(super) use targets::plain;
+pub(super) use targets::{plain, readable};
 
 pub struct Transaction {
     pub binding: Binding,

@@ -18,11 +18,17 @@ pub struct NameCache {
     pub(crate) resolutions: Cache<(u64, String), Resolution>,
     /// The table whose keys to reserve, if any, and when that was looked up. It is never confirmed.
     pub(crate) guesses: Cache<(u64, String), (Option<u32>, Instant)>,
+    /// The tables of which only some columns may be read, by name context and OID.
+    pub(crate) column_grants: Cache<(u64, u32), ()>,
 }
 
 impl Default for NameCache {
     fn default() -> Self {
-        Self { resolutions: Cache::new(CAPACITY), guesses: Cache::new(CAPACITY) }
+        Self {
+            resolutions: Cache::new(CAPACITY),
+            guesses: Cache::new(CAPACITY),
+            column_grants: Cache::new(CAPACITY),
+        }
     }
 }
 

@@ -33,13 +33,21 @@ const NON_PLAIN_TTL: Duration = Duration::from_secs(600);
 /// How long a name without a table gets no reservations.
 const NO_TABLE_TTL: Duration = Duration::from_secs(5);
 
-/// SQL condition: the client may read the table's rows through RETURNING, and no rule or policy intervenes.
-macro_rules! plain {
+/// SQL condition: the client may read the table's rows through RETURNING, and no rule intervenes.
+macro_rules! readable {
     () => {
         "c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND NOT c.relhasrules \
-         AND NOT pg_catalog.row_security_active(c.oid) AND pg_catalog.has_table_privilege(c.oid, 'SELECT') \
+         AND pg_catalog.has_table_privilege(c.oid, 'SELECT') \
          AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
          WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND t.typsend = 0)"
+    };
+}
+pub(crate) use readable;
+
+/// SQL condition: the table is [`readable`], and no policy applies to the client.
+macro_rules! plain {
+    () => {
+        concat!($crate::transaction::readable!(), " AND NOT pg_catalog.row_security_active(c.oid)")
     };
 }
 pub(crate) use plain;
@@ -49,6 +57,8 @@ pub(crate) use plain;
 pub enum Target {
     /// A plain table, with its OID.
     Plain(u32),
+    /// A table that would be plain if no policies applied to the session.
+    WithPolicies(u32),
     /// A table or view with rules.
     WithRules,
     Other,
@@ -116,10 +126,10 @@ impl Targets {
             .map(|(target, _)| matches!(target, Target::Plain(_)))
     }
 
-    /// The OID of a plain table.
+    /// The OID of a table that is plain, apart from any policies.
     pub fn number(&self, name: &str) -> Option<u32> {
         match self.known.get(name)?.0 {
-            Target::Plain(oid) => Some(oid),
+            Target::Plain(oid) | Target::WithPolicies(oid) => Some(oid),
             Target::WithRules | Target::Other => None,
         }
     }
@@ -163,6 +173,16 @@ impl Targets {
         self.shared.guesses.insert(self.key(name), (oid, Instant::now()));
     }
 
+    /// A lookup has found that the session may read only some columns of this table.
+    pub fn note_column_grants(&self, oid: u32) {
+        self.shared.column_grants.insert((self.name_context(), oid), ());
+    }
+
+    /// Whether a lookup has found that the session may read only some columns of this table.
+    pub fn has_column_grants(&self, oid: u32) -> bool {
+        self.shared.column_grants.get(&(self.name_context(), oid)).is_some()
+    }
+
     /// A real lookup has returned. `None`: there is no such relation. `waits`: `atone.lock_wait` is set.
     pub fn resolved(&mut self, name: &str, target: Option<Target>, waits: bool) {
         self.learn(name, target.unwrap_or(Target::Other), waits);
@@ -173,6 +193,7 @@ impl Targets {
             if number.is_some() {
                 self.guessed(name, number);
             }
+            let number = number.filter(|oid| target == Some(Target::Plain(*oid)));
             self.shared
                 .resolutions
                 .insert(self.resolution_key(name), Resolution { number, waits, resolved_at: Instant::now() });
@@ -243,9 +264,7 @@ impl Targets {
                 self.has_prepared_change |= statement.changes_names() || chooses_names();
                 return;
             }
-            class if (matches!(class, Class::Counted(_)) || statement.calls()) && chooses_names() => {
-                unknown_changes()
-            }
+            class if *class != Class::Read && statement.calls() && chooses_names() => unknown_changes(),
             _ if statement.changes_names() => {
                 changes_in(&statement.text, statement.plan.standard_strings(), parameters)
             }

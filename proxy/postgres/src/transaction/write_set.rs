@@ -1,6 +1,10 @@
 //! What the open local transaction has written, as far as the proxy knows.
 
-use super::{counters::Counters, marks::Marks};
+use super::{
+    counters::Counters,
+    marks::Marks,
+    named_rows::{NamedRows, NamedWrites},
+};
 use crate::statement::Execution;
 use atone_protocol::{BranchId, UndoMark};
 use atone_proxy_backend::Entry;
@@ -10,7 +14,7 @@ use atone_proxy_txn::{
     isolation::{locks::Locks, missed_rows::MissCheck},
     resource::Resource,
 };
-use atone_undo_log::postgres::{Class, ProposedRows, likely_rows::MentionedValues};
+use atone_undo_log::postgres::{Class, ProposedRows, Verb, likely_rows::MentionedValues};
 use std::sync::Arc;
 
 /// A queued write or locking read whose rows have not been captured yet.
@@ -66,6 +70,8 @@ pub enum MissedRows {
     Prepared,
     IndirectReads,
     Hidden(MissCheck),
+    /// The statement is a local write that does not return the keys which it names.
+    Named(Box<NamedRows>, Verb),
     /// The statement has returned no row, and so has not confirmed the predicted table with this OID.
     Unconfirmed(u32),
 }
@@ -84,6 +90,7 @@ pub struct WriteSet {
     pub counters: Counters,
     /// The values in the statements that have run with those counters.
     mentioned: MentionedValues,
+    pub named: NamedWrites,
     pub large_objects: LargeObjectWrites,
     /// The COMMIT that is about to run has AND CHAIN.
     pub commit_chains: bool,
@@ -164,12 +171,14 @@ impl WriteSet {
     /// An error or a partial rollback has freed row locks, so the reserved keys are no longer those of the branch.
     pub fn row_locks_freed(&mut self) {
         self.reserved = None;
+        self.named = NamedWrites::default();
     }
 
     /// Forgets the writes of a transaction that has ended.
     pub fn discard(&mut self) {
         self.branch = None;
         self.running.clear();
+        self.named = NamedWrites::default();
         self.counters.forget();
         self.mentioned = MentionedValues::default();
         self.large_objects = LargeObjectWrites::default();

@@ -7,7 +7,7 @@ use atone_protocol::LockKey;
 use atone_proxy_backend::Entry;
 use atone_undo_log::{
     condition::{Equality, Restriction},
-    mysql::capture::key_of_numbers,
+    mysql::capture::key_without_weights,
     record::Shape,
     table::{Datum, Row, Table},
 };
@@ -30,7 +30,7 @@ pub trait Evaluator {
     /// What ends the statement or the session.
     type Stop;
 
-    /// The bytes that an image has in the equality's column exactly if the equality holds. `None` if only the server can tell.
+    /// The equality's constant as an image would have it, for `ColumnKind::equals`. `None` if only the server can compare it.
     fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum>;
 
     /// The indexes of the images that the restriction chooses. `None` if it cannot be evaluated.
@@ -50,11 +50,22 @@ pub enum Match {
     Yes,
 }
 
-/// Whether an image has another value than a condition's in one of the columns that the condition fixes.
-fn differs(table: &Table, fixed: &[(usize, Datum)], shape: &Shape, image: &Row) -> bool {
-    fixed.iter().any(|(column, value)| {
-        shape.place_of(table, *column).is_some_and(|at| image.0[at].as_deref() != Some(value))
-    })
+/// Whether an image has these values in the columns that a condition fixes.
+fn compare(table: &Table, fixed: &[(usize, Datum)], shape: &Shape, image: &Row) -> Match {
+    let mut found = Match::Yes;
+    for (column, value) in fixed {
+        // The image may be older than its column's definition.
+        let is_equal = shape.place_of(table, *column).and_then(|at| match &image.0[at] {
+            Some(stored) => table.columns[*column].kind.equals(stored, value),
+            None => Some(false),
+        });
+        match is_equal {
+            Some(true) => {}
+            Some(false) => return Match::No,
+            None => found = Match::Perhaps,
+        }
+    }
+    found
 }
 
 impl Restricted {
@@ -76,15 +87,12 @@ impl Restricted {
         for (column, value) in self.fixed_values(evaluator) {
             row.0[column] = Some(value);
         }
-        let values: Vec<_> =
-            table.key.parts.iter().map(|part| row.0[part.column].as_deref()).collect::<Option<_>>()?;
+        if table.key.parts.iter().any(|part| row.0[part.column].is_none()) {
+            return None;
+        }
         let key = match &self.entry.postgres.layout {
             Some(layout) => layout.row_key(table, &row)?,
-            None => {
-                let digits =
-                    Vec::from_iter(values.iter().map(|value| String::from_utf8_lossy(value).into_owned()));
-                key_of_numbers(table, &digits)?
-            }
+            None => key_without_weights(table, &row)?,
         };
         Some(lock_key(&self.entry.name, &key))
     }
@@ -98,10 +106,15 @@ impl Restricted {
         if let Some(table) = self.table().filter(|_| self.by.has_only_equalities && !images.is_empty()) {
             let fixed = self.fixed_values(evaluator);
             if fixed.len() == self.by.equalities.len() {
-                return Ok(images
-                    .iter()
-                    .map(|(shape, image)| !differs(table, &fixed, shape, image))
-                    .collect());
+                let certain =
+                    images.iter().map(|(shape, image)| match compare(table, &fixed, shape, image) {
+                        Match::No => Some(false),
+                        Match::Perhaps => None,
+                        Match::Yes => Some(true),
+                    });
+                if let Some(all) = certain.collect() {
+                    return Ok(all);
+                }
             }
         }
         Ok(self.matches(evaluator, images).await?.into_iter().map(|found| found != Match::No).collect())
@@ -124,7 +137,7 @@ impl Restricted {
         // Rule out the images that have another value in a column that the condition fixes.
         let fixed = self.fixed_values(evaluator);
         let mut matches = Vec::from_iter(images.iter().map(|(shape, image)| {
-            if differs(table, &fixed, shape, image) { Match::No } else { Match::Perhaps }
+            if compare(table, &fixed, shape, image) == Match::No { Match::No } else { Match::Perhaps }
         }));
 
         // The server judges the others.

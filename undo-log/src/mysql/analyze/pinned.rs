@@ -12,7 +12,12 @@ use crate::token::{Kind, Token};
 /// Keywords after which an AND or an equality may belong to another construct.
 const OTHERWISE: [&str; 7] = ["OR", "XOR", "BETWEEN", "CASE", "ORDER", "LIMIT", "RETURNING"];
 
+/// The first words of the expressions that usually give a binary key.
+const CONVERSIONS: [&str; 3] = ["UNHEX", "UUID_TO_BIN", "_binary"];
+
 /// The pinned columns, as written, and their values. `tail` begins with WHERE.
+///
+/// A [`ValueKind::Expression`] pins its column only if the caller can evaluate it to a constant.
 pub(crate) fn pinned(sql: &[u8], tail: &[Token], params_before: usize) -> Vec<(String, Value)> {
     let [first, condition @ ..] = tail else { return Vec::new() };
     if !first.is_word(sql, "WHERE") || !only_ands(sql, condition) {
@@ -58,6 +63,9 @@ fn equality(sql: &[u8], part: &[Token], params: usize) -> Option<(String, Value)
             Kind::Param => (ValueKind::Param(params), one.span()),
             Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => return None,
         },
+        [first, .., last] if CONVERSIONS.iter().any(|word| first.is_word(sql, word)) => {
+            (ValueKind::Expression, first.start..last.end)
+        }
         _ => return None,
     };
     Some((name, Value { span, kind }))

@@ -2,9 +2,10 @@
 
 use super::{
     Literal, LockingRead,
-    fragments::numbered_markers,
+    constant::{image_of_number, is_conversion},
+    fragments::{Fragments, numbered_markers},
     key::canonical,
-    query::{ALL_ROWS, image_of, name_of, splice},
+    query::{ALL_ROWS, image_of, name_of, splice, splice_at},
     restricted::{RestrictedQuery, restricted_literal},
 };
 use crate::{
@@ -12,9 +13,10 @@ use crate::{
         analyze::{Locking, Value, ValueKind, Verb, Write, pinned},
         sql::{SqlMode, identifier, tokens},
     },
-    table::{ColumnKind, Datum, GivenKeys, Intent, Key, Row, Storage, Table},
+    table::{Builtins, ColumnKind, Datum, GivenKeys, Intent, Key, Row, Table},
     token::Token,
 };
+use std::borrow::Cow;
 
 /// Where a statement has the values of its keys, and how to read the keys that it does not give. This holds for all of its
 /// runs. Its tables have only their key columns.
@@ -47,11 +49,22 @@ enum Operand {
     Value(usize),
     /// SQL that is the same in every run.
     Constant(String),
+    /// An expression such as `UNHEX(?)`, which the proxy evaluates itself.
+    Conversion(Fragments),
+}
+
+/// The text of a statement.
+struct Text<'a> {
+    sql: &'a str,
+    mode: SqlMode,
+    /// The offsets of its markers.
+    places: &'a [usize],
+    markers: &'a [Literal],
 }
 
 /// The literals that one run gives for some columns of a row.
 pub struct GivenRow<'a> {
-    values: Vec<Option<&'a str>>,
+    values: Vec<Option<Cow<'a, str>>>,
     /// The row will get them. Otherwise it has them.
     new: bool,
 }
@@ -72,16 +85,17 @@ impl ExpectedRows {
         }
 
         // Find the values that it gives: in its new rows, its assignments and its condition.
+        let text = Text { sql, mode, places: &write.params, markers: &markers };
         let mut given = Vec::new();
         if let [(table, None)] = *tables {
             let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
             for row in write.rows.iter(sql.as_bytes(), mode).take(max_rows) {
-                given.extend(GivenColumns::of(table, sql, names.iter().zip(row.iter()), true));
+                given.extend(GivenColumns::of(table, &text, names.iter().zip(row.iter()), true));
             }
-            given.extend(GivenColumns::of(table, sql, write.assigned.iter().zip(&write.values), true));
+            given.extend(GivenColumns::of(table, &text, write.assigned.iter().zip(&write.values), true));
             given.extend(GivenColumns::of(
                 table,
-                sql,
+                &text,
                 write.pinned.iter().map(|(name, value)| (name, value)),
                 false,
             ));
@@ -97,7 +111,8 @@ impl ExpectedRows {
             let keys = keys.collect::<Vec<_>>().join(", ");
             let from = splice(sql, write.target.clone(), write, &markers);
             let tail = write.tail.clone().map(|tail| splice(sql, tail, write, &markers)).unwrap_or_default();
-            query = RestrictedQuery::of(&format!("SELECT {keys} FROM {from} {tail}"), mode);
+            let builtins = tables.first().map(|(table, _)| table.builtins).unwrap_or_default();
+            query = RestrictedQuery::of(&format!("SELECT {keys} FROM {from} {tail}"), mode, builtins);
         }
         let intent = match write.verb {
             Verb::Insert => Intent::Insert,
@@ -118,13 +133,13 @@ impl ExpectedRows {
         // The union names the columns.
         let aliases: Vec<String> = (0..names.len()).map(|at| format!("NULL AS c{at}")).collect();
         let rows = format!("((SELECT {} LIMIT 0) UNION ALL ({source})) s", aliases.join(", "));
-        let query = images_of_values(table, &rows, |column| row.values[column].map(str::to_owned));
+        let query = images_of_values(table, &rows, |column| row.values[column].as_deref().map(str::to_owned));
         Self {
             intent: Intent::Insert,
             given: Vec::new(),
             selected: has_key.then_some(columns),
             needs_no_query: !has_key,
-            query: RestrictedQuery::of(&query, mode),
+            query: RestrictedQuery::of(&query, mode, table.builtins),
             mode,
         }
     }
@@ -145,16 +160,20 @@ impl ExpectedRows {
             let values = pinned(read.sql.as_bytes(), condition.unwrap_or_default(), values_before);
             given.extend(GivenColumns::of(
                 table,
-                read.sql,
+                &Text { sql: read.sql, mode, places: &locking.params, markers: read.params },
                 values.iter().map(|(name, value)| (name, value)),
                 false,
             ));
         }
         let unlocked = Locking { clause: locking.clause.start..locking.clause.start, ..locking.clone() };
         let keys = LockingRead { locking: &unlocked, tables: read.tables.clone(), ..*read }.keys(&[]);
-        let query = keys
-            .filter(|_| locking.nested.is_none())
-            .and_then(|keys| RestrictedQuery::of(keys.trim_end().trim_end_matches(ALL_ROWS), mode));
+        let query = keys.filter(|_| locking.nested.is_none()).and_then(|keys| {
+            RestrictedQuery::of(
+                keys.trim_end().trim_end_matches(ALL_ROWS),
+                mode,
+                read.tables.first()?.builtins,
+            )
+        });
         let intent = if locking.exclusive { Intent::Update } else { Intent::Share };
         Self { intent, given, selected: None, needs_no_query: false, query, mode }
     }
@@ -180,26 +199,25 @@ impl ExpectedRows {
         self.query.as_ref()
     }
 
-    /// The query for the image of a given row, if that has other values than integers. It reads no row.
+    /// The query for the image of a given row, if the proxy cannot convert all of its values. It reads no row.
     pub fn image_query(&self, table: &Table, row: &GivenRow<'_>) -> Option<String> {
         if (0..row.values.len())
-            .all(|column| row.values[column].is_none() || row.integer(table, column).is_some())
+            .all(|column| row.values[column].is_none() || row.image(table, column).is_some())
         {
             return None;
         }
-        Some(images_of_values(table, "(SELECT 1) one", |column| {
-            Some(restricted_literal(row.values[column]?, false, self.mode)?.into_owned())
+        Some(images_of_values(table, "(SELECT 1) one", |column| match row.image(table, column) {
+            Some(image) => table.columns[column].kind.literal(&image),
+            None => Some(restricted_literal(row.values[column].as_deref()?, false, self.mode)?.into_owned()),
         }))
     }
 
-    /// The keys of a given row. Without the result of [`Self::image_query`], only those of integers.
+    /// The keys of a given row. Without the result of [`Self::image_query`], only those whose values the proxy can convert.
     pub fn keys(&self, table: &Table, given: &GivenRow<'_>, image: Option<Vec<Option<Datum>>>) -> GivenKeys {
         let width = table.columns.len();
-        let mut values = image.filter(|image| image.len() >= width).unwrap_or_else(|| {
-            (0..width)
-                .map(|column| Some(itoa::Buffer::new().format(given.integer(table, column)?).into()))
-                .collect()
-        });
+        let mut values = image
+            .filter(|image| image.len() >= width)
+            .unwrap_or_else(|| (0..width).map(|column| given.image(table, column)).collect());
         let weights = values.split_off(width);
         let (row, mut weights) = (Row(values), weights.iter());
         let mut value =
@@ -231,14 +249,14 @@ impl ExpectedRows {
 }
 
 /// For an UPDATE or DELETE of one table: the query for all columns of the rows that it would match now.
-pub fn matching_rows(sql: &str, mode: SqlMode, write: &Write) -> Option<RestrictedQuery> {
+pub fn matching_rows(sql: &str, mode: SqlMode, write: &Write, builtins: Builtins) -> Option<RestrictedQuery> {
     if write.verb == Verb::Insert || write.join.is_some() || write.with.is_some() {
         return None;
     }
     let markers = numbered_markers(write.params.len());
     let from = splice(sql, write.target.clone(), write, &markers);
     let tail = write.tail.clone().map(|tail| splice(sql, tail, write, &markers)).unwrap_or_default();
-    RestrictedQuery::of(&format!("SELECT * FROM {from} {tail}"), mode)
+    RestrictedQuery::of(&format!("SELECT * FROM {from} {tail}"), mode, builtins)
 }
 
 /// The query for the images of the rows of a query, which has at least the table's columns.
@@ -269,10 +287,11 @@ impl GivenColumns {
     /// The plain values among these that may complete a key. `None` if there are none.
     fn of<'v>(
         table: &Table,
-        sql: &str,
+        text: &Text<'_>,
         named: impl Iterator<Item = (&'v String, &'v Value)>,
         new: bool,
     ) -> Option<Self> {
+        let Text { sql, mode, places, markers } = *text;
         let mut operands: Vec<(usize, Operand)> = Vec::new();
         for (column, value) in named.filter_map(|(name, value)| Some((table.column(name)?, value))) {
             // The last value for a column counts.
@@ -281,6 +300,10 @@ impl GivenColumns {
                 ValueKind::Param(index) => operands.push((column, Operand::Value(index))),
                 ValueKind::Number | ValueKind::Text => {
                     operands.push((column, Operand::Constant(sql[value.span.clone()].to_owned())));
+                }
+                ValueKind::Expression if is_conversion(&sql[value.span.clone()], mode) => {
+                    let expression = splice_at(sql, value.span.clone(), places, markers);
+                    operands.push((column, Operand::Conversion(Fragments::of(expression, mode))));
                 }
                 ValueKind::Null | ValueKind::Default | ValueKind::Expression => {}
             }
@@ -295,8 +318,13 @@ impl GivenColumns {
         let mut row = GivenRow { values: vec![None; table.columns.len()], new: self.new };
         for (column, operand) in &self.operands {
             row.values[*column] = match operand {
-                Operand::Value(index) => literals.get(*index).map(Literal::as_str),
-                Operand::Constant(sql) => Some(sql),
+                Operand::Value(index) => literals.get(*index).map(|literal| literal.as_str().into()),
+                Operand::Constant(sql) => Some(sql.into()),
+                Operand::Conversion(expression) => {
+                    let kind = &table.columns[*column].kind;
+                    let image = exact_image(table, *column, &expression.fill(literals));
+                    image.and_then(|image| kind.literal(&image)).map(Cow::Owned)
+                }
             };
         }
         row
@@ -308,6 +336,8 @@ impl GivenColumns {
         for (column, value) in row.values.iter_mut().enumerate() {
             let is_numbered = self.new && table.auto_increment == Some(column);
             value.take_if(|text| *text == "NULL" || is_numbered && text.trim_matches('\'') == "0");
+            // The key query finds the rows that such a condition matches.
+            value.take_if(|text| !self.new && !names_one_value(table, column, text));
         }
         // Dropping a column that completes no key leaves the complete keys as they are.
         for column in 0..row.values.len() {
@@ -337,11 +367,25 @@ impl GivenRow<'_> {
         has_all_parts(key, |column| self.values[column].is_some())
     }
 
-    /// The value of an integer column.
-    fn integer(&self, table: &Table, column: usize) -> Option<i128> {
-        if table.columns[column].kind != ColumnKind::Number || table.storage(column) != Storage::Plain {
-            return None;
-        }
-        self.values[column]?.trim_matches('\'').parse().ok()
+    fn image(&self, table: &Table, column: usize) -> Option<Datum> {
+        exact_image(table, column, self.values[column].as_deref()?)
+    }
+}
+
+/// The image of a constant, if a key needs nothing more. For a string it needs the server's collation weight.
+fn exact_image(table: &Table, column: usize, sql: &str) -> Option<Datum> {
+    if matches!(table.columns[column].kind, ColumnKind::Char(_) | ColumnKind::Text(_)) {
+        return None;
+    }
+    image_of_number(table, column, sql)
+}
+
+/// Whether `column = literal` compares as the column's index does, and the key of that value can be computed.
+fn names_one_value(table: &Table, column: usize, literal: &str) -> bool {
+    let is_string = literal.starts_with(['\'', '"', '_']);
+    match table.columns[column].kind {
+        ColumnKind::Char(_) | ColumnKind::Text(_) => is_string && !literal.starts_with("_binary"),
+        ColumnKind::Binary if is_string => true,
+        _ => exact_image(table, column, literal).is_some(),
     }
 }

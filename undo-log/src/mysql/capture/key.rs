@@ -142,8 +142,7 @@ fn without_zeros(digits: &[u8]) -> &[u8] {
 /// The canonical key of a row with these integer key values, which are stored as written unless the server
 /// warned. None if that is not certain.
 pub fn key_of_numbers(table: &Table, digits: &[String]) -> Option<Canonical> {
-    let row = row_of_numbers(table, digits)?;
-    canonical(table, &table.key, &row, &mut std::iter::empty(), false)
+    key_without_weights(table, &row_of_numbers(table, digits)?)
 }
 
 /// The referenced values of the same row. None unless they are all part of its key.
@@ -154,6 +153,11 @@ pub fn referenced_by_numbers(table: &Table, digits: &[String]) -> Option<Vec<Can
     table.referenced.iter().map(|referenced| known(referenced).then(|| key(referenced))?).collect()
 }
 
+/// The canonical key of a row. `None` if it has a string, whose collation weight only the server knows.
+pub fn key_without_weights(table: &Table, row: &Row) -> Option<Canonical> {
+    canonical(table, &table.key, row, &mut std::iter::empty(), false)
+}
+
 /// A row of which only the key is known.
 fn row_of_numbers(table: &Table, digits: &[String]) -> Option<Row> {
     let mut row = Row::of_nulls(table);
@@ -161,13 +165,13 @@ fn row_of_numbers(table: &Table, digits: &[String]) -> Option<Row> {
         return None;
     }
     for (part, digits) in table.key.parts.iter().zip(digits) {
-        row.0[part.column] = Some(image_of_number(table, part.column, digits)?);
+        row.0[part.column] = Some(stored_digits(table, part.column, digits)?);
     }
     Some(row)
 }
 
-/// The value that an image has in an integer column exactly if that equals this literal. `None` for other columns and literals.
-pub fn image_of_number(table: &Table, column: usize, digits: &str) -> Option<Datum> {
+/// The image of digits that an integer column stores as they are written. `None` for other columns and literals.
+fn stored_digits(table: &Table, column: usize, digits: &str) -> Option<Datum> {
     let is_integer =
         table.columns[column].kind == ColumnKind::Number && table.storage(column) == Storage::Plain;
     let is_plain = !digits.is_empty()

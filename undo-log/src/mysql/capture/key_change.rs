@@ -189,6 +189,7 @@ mod tests {
             defaults: Vec::new(),
             storage: Vec::new(),
             only: false,
+            builtins: Default::default(),
         }
     }
 

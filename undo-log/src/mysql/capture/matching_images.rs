@@ -6,7 +6,7 @@ use super::{
     Literal,
     fragments::{marker_number, numbered_markers},
     query::{name_of, splice_at},
-    restricted::{restricted, restricted_literal, restricted_with_markers},
+    restricted::{reads_local_time, restricted, restricted_literal, restricted_with_markers},
 };
 use crate::{
     condition::{Conditions, Restriction, Routine, Syntax},
@@ -76,7 +76,7 @@ impl Syntax for MySql {
         if has(ValueClass::Unusable) || has_labels && (is_order || has(ValueClass::Number)) {
             return false;
         }
-        restricted_with_markers(expression, self.mode).is_some()
+        restricted_with_markers(expression, self.mode, table.builtins).is_some()
     }
 }
 
@@ -124,7 +124,12 @@ impl<'a> MatchingImages<'a> {
         let Restriction { filter, first, columns, .. } = restriction;
         let clauses =
             format!("WHERE {} {}", filter.as_deref().unwrap_or("TRUE"), first.as_deref().unwrap_or_default());
-        Some(Self { table, columns, clauses: restricted(&clauses, mode)?, has_limit: first.is_some() })
+        Some(Self {
+            table,
+            columns,
+            clauses: restricted(&clauses, mode, table.builtins)?,
+            has_limit: first.is_some(),
+        })
     }
 
     /// The same query on the table itself. An account that may run it may learn which images match.
@@ -151,6 +156,7 @@ impl<'a> MatchingImages<'a> {
     /// Whether the result may depend on the session's time zone.
     pub fn has_times(&self) -> bool {
         self.columns.iter().any(|column| self.table.columns[*column].kind.is_temporal())
+            || reads_local_time(&self.clauses)
     }
 
     fn select(&self) -> String {
@@ -166,7 +172,10 @@ impl<'a> MatchingImages<'a> {
         Some(if let ColumnKind::Labels(full_type) = kind {
             let (type_name, labels) = full_type.split_once('(')?;
             let function = if type_name.eq_ignore_ascii_case("set") { "MAKE_SET" } else { "ELT" };
-            format!("IFNULL({function}({literal}, {}, '')", restricted(labels, SqlMode::default())?)
+            format!(
+                "IFNULL({function}({literal}, {}, '')",
+                restricted(labels, SqlMode::default(), self.table.builtins)?
+            )
         } else if kind.is_temporal() {
             format!("CAST({literal} AS {})", self.table.storage(column).cast()?)
         } else if *kind == ColumnKind::Json {

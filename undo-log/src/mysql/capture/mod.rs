@@ -4,6 +4,7 @@
 //! independent of the session's time zone, character set and float format (see [`crate::table::ColumnKind`]).
 
 mod column;
+mod constant;
 mod derived;
 mod expected;
 mod fragments;
@@ -22,13 +23,14 @@ pub mod touched;
 pub mod trigger_check;
 mod whole_row;
 
+pub use constant::image_of_number;
 pub use expected::{ExpectedRows, GivenRow, images_of_query, matching_rows};
 pub use fragments::{Fragments, Literal, numbered_markers};
 pub use joined::{identifying, join_on_rows, keys_of_join};
 pub use json::restorable;
 pub(crate) use key::push_part;
 pub use key::{
-    KeyValue, image_of_number, key_literal, key_of_numbers, naming_literal, referenced_by_numbers,
+    KeyValue, key_literal, key_of_numbers, key_without_weights, naming_literal, referenced_by_numbers,
 };
 pub use key_change::{Computed, KeyChange, NewPart};
 pub use locking_read::{LockingRead, added_columns, widths_of_keys};
@@ -40,6 +42,6 @@ pub use query::{
     image_of_write, image_without_lock, inserts_at_once, is_named_by, keys_of, lock_matching,
     on_captured_rows,
 };
-pub use restricted::RestrictedQuery;
+pub use restricted::{RestrictedQuery, reads_local_time};
 pub use whole_row::Scope;
 pub(crate) use whole_row::{is_row, rows_condition};

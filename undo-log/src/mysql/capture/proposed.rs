@@ -1,9 +1,10 @@
 //! Has the server compute the unique keys of the rows that a write is about to store.
 //!
 //! The statement's text gives a key only if it has a plain value for each of the key's columns. It does not give an index on
-//! `lower(email)` or on a generated column, nor a key of which an UPDATE assigns one part.
+//! `lower(email)` or on a generated column, a key such as `CURRENT_DATE`, or a key of which an UPDATE assigns one part.
 
 use super::{
+    constant::is_conversion,
     fragments::numbered_markers,
     key::canonical,
     query::{image_of, name_of, splice},
@@ -46,7 +47,7 @@ impl ProposedKeys {
             Vec::from_iter(whole.derived.iter().filter(|index| index.locked == Locked::WithRow).cloned());
         let is_input = |name: &str| derived.iter().any(|index| index.from.contains(&name.to_lowercase()));
         let is_needed = match write.verb {
-            Verb::Insert => !derived.is_empty(),
+            Verb::Insert => !derived.is_empty() || computes_key(sql, mode, write, whole),
             Verb::Update => {
                 write.assigned.iter().any(|name| is_input(name))
                     || whole.uniques.iter().any(|key| is_incomplete(whole, key, write))
@@ -64,7 +65,7 @@ impl ProposedKeys {
         let used = Vec::from_iter(BTreeSet::from_iter(in_keys.chain(inputs)));
         let generated = Vec::from_iter(generated.iter().filter(|(name, _)| is_input(name)));
         let table = Table { derived, referenced: Vec::new(), parents: Vec::new(), ..whole.project(&used) };
-        let rows = RestrictedQuery::of(&values_query(sql, mode, write, &table)?, mode)?;
+        let rows = RestrictedQuery::of(&values_query(sql, mode, write, &table)?, mode, table.builtins)?;
         let around = wrapping(&table, &generated);
         Some(Self { table, rows, around })
     }
@@ -89,6 +90,20 @@ impl ProposedKeys {
         keys.extend(table.derived.iter().filter_map(|index| index.canonical(&mut weights)));
         keys
     }
+}
+
+/// Whether an INSERT gives a unique key an expression that only the server can evaluate. A key with a generated number is new.
+fn computes_key(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> bool {
+    let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
+    let keys = Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques);
+    let given = keys.filter(|key| key.parts.iter().all(|part| table.auto_increment != Some(part.column)));
+    let columns = Vec::from_iter(given.flat_map(|key| &key.parts).map(|part| part.column));
+    write.rows.iter(sql.as_bytes(), mode).take(MAX_ROWS).any(|row| {
+        let mut values = columns.iter().filter_map(|column| value_for(table, *column, names, &row));
+        values.any(|value| {
+            value.kind == ValueKind::Expression && !is_conversion(&sql[value.span.clone()], mode)
+        })
+    })
 }
 
 /// Whether an UPDATE changes a key without giving a plain value for each of its columns.

@@ -12,6 +12,7 @@ use crate::{
         analyze::name,
         sql::{SqlMode, content, hex, identifier, quoted, stream},
     },
+    table::Builtins,
     token::{Kind, Token},
 };
 use std::borrow::Cow;
@@ -29,7 +30,8 @@ const KEYWORDS: &str = "DATE DAY END ESCAPE HOUR MICROSECOND MINUTE MONTH OFFSET
 /// Built-in functions without side effects, in every supported server.
 const FUNCTIONS: &str = "ABS AVG CAST CEIL CHAR_LENGTH COALESCE CONCAT COUNT CURDATE DATE DATE_ADD DATE_SUB FIND_IN_SET \
     FLOOR GREATEST HEX IFNULL ISNULL JSON_CONTAINS JSON_EXTRACT JSON_UNQUOTE LEAST LENGTH LOWER MAX MIN MONTH NOW NULLIF \
-    ROUND SUBSTR SUBSTRING SUM TRIM UNHEX UNIX_TIMESTAMP UPPER UTC_TIMESTAMP WEIGHT_STRING YEAR";
+    ROUND SUBSTR SUBSTRING SUM TRIM UNHEX UNIX_TIMESTAMP UPPER UTC_TIMESTAMP WEIGHT_STRING YEAR \
+    CONCAT_WS CRC32 INET_ATON INET6_ATON LPAD REPLACE SHA2 UTC_DATE";
 
 /// A query that was written anew once, with holes for a statement's values. Each value is written anew for each run.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,8 +43,11 @@ pub struct RestrictedQuery {
 
 impl RestrictedQuery {
     /// `sql` has numbered markers. `None` if it has anything that is not allowed.
-    pub(super) fn of(sql: &str, mode: SqlMode) -> Option<Self> {
-        Some(Self { fragments: Fragments::of(restricted_with_markers(sql, mode)?, SqlMode::default()), mode })
+    pub(super) fn of(sql: &str, mode: SqlMode, builtins: Builtins) -> Option<Self> {
+        Some(Self {
+            fragments: Fragments::of(restricted_with_markers(sql, mode, builtins)?, SqlMode::default()),
+            mode,
+        })
     }
 
     /// The query for a run with these values. `None` if one of them is not allowed.
@@ -65,21 +70,26 @@ pub(super) fn restricted_literal(literal: &str, is_introduced: bool, mode: SqlMo
         return Some(Cow::Borrowed(literal));
     }
     let introducer = if is_introduced { "_binary " } else { "" };
-    let rewritten = restricted(&format!("{introducer}{literal}"), mode)?;
+    let rewritten = restricted(&format!("{introducer}{literal}"), mode, Builtins::Common)?;
     Some(Cow::Owned(rewritten.strip_prefix(introducer)?.to_owned()))
 }
 
 /// `None` if the text has anything else.
-pub(super) fn restricted(sql: &str, mode: SqlMode) -> Option<String> {
-    rewrite(sql, mode, |_| false)
+pub(super) fn restricted(sql: &str, mode: SqlMode, builtins: Builtins) -> Option<String> {
+    rewrite(sql, mode, builtins, |_| false)
 }
 
 /// Like [`restricted`], for a text that may have numbered markers.
-pub(super) fn restricted_with_markers(sql: &str, mode: SqlMode) -> Option<String> {
-    rewrite(sql, mode, |parameter| marker_number(parameter).is_some())
+pub(super) fn restricted_with_markers(sql: &str, mode: SqlMode, builtins: Builtins) -> Option<String> {
+    rewrite(sql, mode, builtins, |parameter| marker_number(parameter).is_some())
 }
 
-fn rewrite(sql: &str, mode: SqlMode, is_marker: impl Fn(&[u8]) -> bool) -> Option<String> {
+fn rewrite(
+    sql: &str,
+    mode: SqlMode,
+    builtins: Builtins,
+    is_marker: impl Fn(&[u8]) -> bool,
+) -> Option<String> {
     let sql = Some(sql.as_bytes()).filter(|sql| sql.len() <= MAX_LENGTH)?;
     let tokens: Vec<Token> = stream(sql, mode).collect::<Result<_, _>>().ok()?;
     let mut out = String::with_capacity(sql.len() * 2);
@@ -96,6 +106,7 @@ fn rewrite(sql: &str, mode: SqlMode, is_marker: impl Fn(&[u8]) -> bool) -> Optio
             Kind::Word if listed(RESERVED) || listed(if called { FUNCTIONS } else { KEYWORDS }) => {
                 out += text
             }
+            Kind::Word if called && listed(builtins.names()) => out += text,
             Kind::Word | Kind::Quoted if !called => {
                 out += &identifier(&name(sql, token).filter(|name| name.is_ascii())?)
             }
@@ -124,6 +135,12 @@ fn rewrite(sql: &str, mode: SqlMode, is_marker: impl Fn(&[u8]) -> bool) -> Optio
     Some(out)
 }
 
+/// Whether a query that was written anew may read the clock in its session's time zone.
+pub fn reads_local_time(query: &str) -> bool {
+    const CLOCKS: [&str; 4] = ["CURDATE", "CURRENT_DATE", "CURRENT_TIMESTAMP", "NOW"];
+    query.split([' ', '(']).any(|word| CLOCKS.iter().any(|clock| word.eq_ignore_ascii_case(clock)))
+}
+
 fn is_number(text: &str) -> bool {
     let digits = text
         .strip_prefix("0x")
@@ -140,7 +157,7 @@ mod tests {
 
     #[test]
     fn only_plain_conditions_pass() {
-        let of = |sql| restricted(sql, SqlMode::default());
+        let of = |sql| restricted(sql, SqlMode::default(), Builtins::MariaDb);
         assert_eq!(
             of("t.a<=lower ('it''s') /* c */ AND b--1").unwrap(),
             "`t` . `a` <= lower( _utf8mb4 x'69742773' ) AND `b` - - 1 "
@@ -148,6 +165,8 @@ mod tests {
         assert_eq!(of("1 INTO OUTFILE 'f' FOR UPDATE").unwrap(), "1 `INTO` `OUTFILE` 'f' `FOR` `UPDATE` ");
         for sql in [
             "f(1)",
+            "UUID_TO_BIN(1)",
+            "s.MD5(1)",
             "`abs`(1)",
             "s.abs(1)",
             "s.if(1)",

@@ -30,6 +30,7 @@ fn table() -> (Table, Layout) {
         defaults: Vec::new(),
         storage: Vec::new(),
         only: true,
+        builtins: Default::default(),
     };
     let field = |(column, kind)| Field { kind, column: Some(column), generated: None, array: false };
     let layout = Layout {

@@ -76,6 +76,8 @@ pub struct PostgresEntry {
     pub bytes: Option<u64>,
     /// Set if row-level security is enabled.
     pub row_security: Option<RowSecurity>,
+    /// The columns under whose collation different strings may be equal.
+    pub nondeterministic_columns: Vec<String>,
     /// What its triggers' functions search for.
     pub trigger_bodies: Vec<TriggerBody>,
     /// A write to it has no side effects. It has no triggers, no cascading foreign keys, and no user functions in its

@@ -17,7 +17,8 @@ use atone_proxy_base::config::WritableSchemas;
 use atone_undo_log::{
     mysql::sql::{hex, identifier, without_escapes},
     table::{
-        Column, ColumnDefault, ColumnKind, Key, KeyPart, Moment, Parent, Storage, Table, referenced_key,
+        Builtins, Column, ColumnDefault, ColumnKind, Key, KeyPart, Moment, Parent, Storage, Table,
+        referenced_key,
     },
 };
 use mysql_async::{Conn, prelude::Queryable};
@@ -199,7 +200,8 @@ pub(super) async fn read(
     let name = format!("{schema}.{table}");
     let non_transactional = kind == "BASE TABLE" && engine.as_deref() != Some("InnoDB");
     let mut table = match (kind.as_str(), engine.as_deref()) {
-        ("BASE TABLE", Some("InnoDB")) => describe(&schema, &table, &columns, &keys, mariadb),
+        ("BASE TABLE", Some("InnoDB")) => describe(&schema, &table, &columns, &keys, mariadb)
+            .map(|table| Table { builtins: builtins_of(conn, mariadb), ..table }),
         ("BASE TABLE", engine) => {
             Err(format!("its engine {} is not transactional (use ENGINE=InnoDB)", engine.unwrap_or("(none)")))
         }
@@ -366,7 +368,17 @@ fn describe(
         defaults,
         storage,
         only: false,
+        builtins: Default::default(),
     })
+}
+
+fn builtins_of(conn: &Conn, mariadb: bool) -> Builtins {
+    match conn.server_version() {
+        _ if mariadb => Builtins::MariaDb,
+        version if version >= (9, 6, 0) => Builtins::MySql96,
+        version if version >= (8, 0, 0) => Builtins::MySql8,
+        _ => Builtins::Common,
+    }
 }
 
 /// The generated columns, each with its expression as SQL that is valid in any `sql_mode`.

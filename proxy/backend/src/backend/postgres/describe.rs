@@ -72,7 +72,9 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
     WHEN w.polcmd IN ('w', 'd') AND w.polpermissive THEN NOT EXISTS (SELECT FROM pg_policy r WHERE r.polrelid = c.oid \
     AND r.polcmd IN ('r', '*') AND r.polpermissive AND (r.polroles = '{0}' OR r.polroles @> w.polroles) \
     AND pg_get_expr(r.polqual, c.oid) IN ('true', pg_get_expr(w.polqual, c.oid))) ELSE false END), \
-    current_user::text \
+    current_user::text, \
+    ARRAY(SELECT a.attname::text FROM pg_attribute a JOIN pg_collation l ON l.oid = a.attcollation \
+        WHERE a.attrelid = c.oid AND NOT l.collisdeterministic) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     JOIN pg_class rc ON rc.oid = coalesce(pg_partition_root(c.oid), c.oid) \
     JOIN pg_namespace rn ON rn.oid = rc.relnamespace WHERE c.oid = $1";
@@ -205,6 +207,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
             trigger_remedy,
             bytes: None,
             row_security,
+            nondeterministic_columns: row.try_get(23)?,
             self_contained: has_code_only_in_triggers && !has_triggers && !across.cascades,
             has_code_only_in_triggers,
             trigger_bodies: trigger_bodies.into_iter().filter_map(trigger_body).collect(),
@@ -245,6 +248,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
                 defaults: Vec::new(),
                 storage: Vec::new(),
                 only: kind == "r",
+                builtins: Default::default(),
             });
             let stored = described.iter().filter(|column| column.stored.is_some());
             entry.postgres.defaults =

@@ -92,6 +92,10 @@ pub async fn check(
                 .await
             }
             MissedRows::Hidden(check) => hidden_rows::check(link, txn, &execution, &check).await,
+            MissedRows::Named(rows, verb) => {
+                txn.writes.named.add(*rows, verb, completion.rows.unwrap_or(0));
+                Ok(())
+            }
             MissedRows::IndirectReads => indirect_reads::check(link, txn, &execution.statement).await,
             MissedRows::Unconfirmed(table) => {
                 confirm_afterwards(link, txn, &execution.statement, table).await
