@@ -16,6 +16,8 @@ const MODIFIERS: [&str; 8] =
     ["INTO", "FROM", "TABLE", "ONLY", "IGNORE", "LOW_PRIORITY", "HIGH_PRIORITY", "DELAYED"];
 /// The first words of other statements that may write.
 const MAY_WRITE: [&str; 4] = ["CALL", "DO", "EXECUTE", "COPY"];
+/// The start of the names of the functions that the proxy executes itself.
+const CONTROL_PREFIX: &[u8] = b"atone_";
 
 /// A statement without its literals, parameters and comments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,6 +28,8 @@ pub struct Shape {
     pub table: String,
     /// It may write or lock rows.
     pub writes: bool,
+    /// It is a query that the server runs, or fetches the rows of one.
+    pub reads: bool,
     /// It asks for an error instead of a lock wait.
     pub is_nowait: bool,
     /// A hash of the text.
@@ -64,11 +68,17 @@ impl Shape {
             Some(String::from_utf8_lossy(name.text(sql)).trim_matches(['`', '"']).to_lowercase())
         });
         let locks = |at| is(at, &["FOR", "LOCK"]) && is(at + 1, &["UPDATE", "SHARE", "NO", "KEY", "IN"]);
+        let is_control_call = (1..tokens.len()).any(|at| {
+            let prefix = tokens[at].text(sql).get(..CONTROL_PREFIX.len());
+            prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(CONTROL_PREFIX)) && is_punct(at + 1, b'(')
+        });
         Self {
             id: crc32fast::hash(text.as_bytes()),
             text,
             table: table.unwrap_or_default(),
             writes: verb.is_some() || is(0, &MAY_WRITE) || (0..tokens.len()).any(locks),
+            reads: is(0, &["FETCH", "TABLE"])
+                || (is(0, &["SELECT", "WITH"]) || is_punct(0, b'(')) && !is_control_call,
             is_nowait: tokens.iter().any(|token| token.is_word(sql, "NOWAIT")),
         }
     }

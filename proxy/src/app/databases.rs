@@ -455,6 +455,7 @@ impl Databases {
             coordinator: connection.client.clone(),
 
             rollback_signals: shared.rollback_signals.clone(),
+            failed_reads: Default::default(),
 
             max_rows: shared.max_rows,
             checks_writes: ready.config.checks_writes(),

@@ -1,5 +1,6 @@
 //! One database as client sessions see it.
 
+use crate::FailedReads;
 use crate::isolation::{
     ddl_queue::DdlWatch, deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite,
     lock_check::LockCheck, reservations::Reservations, undecided::UndecidedRows,
@@ -26,6 +27,7 @@ pub struct Resource {
     pub lock_wait: Duration,
     pub undecided: UndecidedRows,
     pub enlistment: Arc<Enlistment>,
+    pub failed_reads: FailedReads,
     pub ddl: DdlWatch,
     pub monitor: Arc<DeadlockMonitor>,
 }

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     error,
     global::own_writes,
-    link::{Command, End, pin_row_counts, reply_from_diagnostics},
+    link::{Command, End, Link, pin_row_counts, reply_from_diagnostics},
     plan::{Role, Scope, Sql},
     reserve::await_ddl,
     speculative,
@@ -67,6 +67,7 @@ impl Session {
         let mut statement = Statement { command, body, sql };
         self.tx.binding.activity().set_running(statement.sql.plan.clone());
         self.announce(&statement);
+        self.tx.binding.write_log.before_run(|| values_of(&mut self.link, &statement));
         match self.before_statement(&statement).await {
             Ok(role) => {
                 match self.before_route(&statement).await {
@@ -79,6 +80,7 @@ impl Session {
             Err(stop) => self.link.stop(stop).await?,
         }
 
+        self.tx.binding.write_log.after_run(|| values_of(&mut self.link, &statement));
         let command = &statement.command;
         if let Some(execution) = execution {
             self.link.end_execution(execution, command).await?;
@@ -177,4 +179,13 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// What two runs of a statement have in common if their values are the same.
+fn values_of<'s>(link: &mut Link, statement: &'s Statement) -> (&'s [u8], Vec<String>) {
+    let params = link.params_of(&statement.command).unwrap_or_default();
+    (
+        &statement.sql.text()[statement.sql.body()],
+        params.iter().map(|param| param.literal("binary")).collect(),
+    )
 }

@@ -74,8 +74,12 @@ impl Session {
         if !execution.is_simple() {
             link.execute_received(!matches!(statement.class(), Class::Control(_)));
         }
+        let values = || (statement.text.get(statement.values().lexed.body.clone()), &execution.bind.values);
+        self.txn.binding.write_log.before_run(values);
         let ran = self.drive(execution, is_new).await;
-        self.conclude(ran).await
+        self.conclude(ran).await?;
+        self.txn.binding.write_log.after_run(values);
+        Ok(())
     }
 
     /// Gives the client the error with which a stage has stopped.

@@ -3,6 +3,8 @@
 //!
 //! An error may cost the local transaction its earlier writes too, so they are reported with it. If they survive, their
 //! commit withdraws them again.
+//!
+//! A plain read with a lock error is reported too, because an application may take that error for an empty result.
 
 use super::{ClientError, ErrorKind, counter_updates::COUNTER_MARK, untagged::count_untagged};
 use crate::resource::Resource;
@@ -16,6 +18,7 @@ use atone_proxy_base::{activity::Activity, net::WriteHook, tasks, write_counts::
 use atone_undo_log::shape::Shape;
 use futures_util::future::BoxFuture;
 use std::{
+    hash::Hash,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -43,12 +46,22 @@ struct State {
     running: Option<Arc<dyn HasShape>>,
     /// The statement's shape, if it has begun to write in a global transaction.
     writing: Option<Arc<Shape>>,
+    read: Read,
     /// What the coordinator must know before the client gets its error.
     unreported: Option<WritesFailed>,
     /// The distinct writes and locking reads of the local transaction.
     writes: Vec<Arc<Shape>>,
     /// The local transaction was rolled back. The proxy may still run its current statement again.
     is_rolled_back: bool,
+}
+
+/// Whether the current statement is a plain read of a strict transaction.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Read {
+    #[default]
+    None,
+    Running(Xid, WriteId),
+    Failed(Xid, WriteId),
 }
 
 impl State {
@@ -108,6 +121,39 @@ impl WriteLog {
         state.xid = xid;
         state.running = Some(statement);
         state.writing = None;
+        state.read = Read::None;
+    }
+
+    /// The current statement is about to run. If it repeats a failed read with the same `values`, that failure is withdrawn. A second
+    /// failure is reported anew.
+    pub fn before_run<V: Hash>(&self, values: impl FnOnce() -> V) {
+        let mut state = self.state();
+        let (Some(xid), Some(running)) = (state.xid.filter(|xid| xid.is_strict()), &state.running) else {
+            return;
+        };
+        let shape = running.shape();
+        if shape.writes || !shape.reads {
+            return;
+        }
+        let id = shape.id;
+        state.read = Read::Running(xid, id);
+        if self.resource.failed_reads.repeat(xid, id, values) {
+            let resource = self.resource.backend.name().to_owned();
+            self.resource.coordinator.report_writes(WritesCommitted {
+                xid,
+                branch: None,
+                resource,
+                writes: vec![id],
+            });
+        }
+    }
+
+    /// The current statement has run. If it is a read that has failed, its `values` are kept for [`Self::before_run`].
+    pub fn after_run<V: Hash>(&self, values: impl FnOnce() -> V) {
+        let read = std::mem::take(&mut self.state().read);
+        if let Read::Failed(xid, id) = read {
+            self.resource.failed_reads.add(xid, id, values());
+        }
     }
 
     /// The current statement has been read again, now that the session's settings are known.
@@ -169,8 +215,15 @@ impl WriteLog {
     /// The client is to get this error. It gets nothing more before the coordinator knows.
     pub fn failed(&self, error: &ClientError) {
         let (Some(cause), mut state) = (cause_of(error.kind()), self.state()) else { return };
+        if let Read::Running(xid, id) = state.read
+            && (cause.is_contention() || error.kind() == ErrorKind::Unavailable)
+        {
+            state.read = Read::Failed(xid, id);
+        }
+        let is_failed_read = matches!(state.read, Read::Failed(..));
         // A read is refused as unsupported if it may write.
-        let counts = |shape: &Arc<Shape>| shape.writes || error.kind() == ErrorKind::Unsupported;
+        let counts =
+            |shape: &Arc<Shape>| shape.writes || is_failed_read || error.kind() == ErrorKind::Unsupported;
         let shape = state.running.as_ref().map(|running| running.shape().clone()).filter(counts);
         if let Some(shape) = &shape {
             state.writes.retain(|write| write.id != shape.id);
@@ -196,6 +249,9 @@ impl WriteLog {
     pub fn retrying(&self) {
         let mut state = self.state();
         state.unreported = None;
+        if let Read::Failed(xid, id) = state.read {
+            state.read = Read::Running(xid, id);
+        }
         state.add_running();
     }
 
