@@ -12,11 +12,15 @@ use atone_proxy_txn::isolation::read_set::ReadSet;
 use atone_undo_log::{condition::TableUse, postgres::Class};
 
 /// Returns whether the transaction has an id, whether a cursor WITH HOLD exists, and each accessed table or view: its kind,
-/// lock name, whether rows were locked, and its OID unless a read of it may reach other tables.
+/// lock name, whether rows were locked, and its OID unless a read of it may reach other tables. A policy may do so if it has a
+/// subquery, or uses another object such as a user's function.
 pub const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
     CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable) THEN 'h' END, t.kind, t.name, t.locks, t.plain FROM (VALUES (1)) one \
     LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \
-    CASE WHEN r.relkind IN ('r', 'p') AND NOT (r.relrowsecurity OR r.relkind = 'r' AND r.relhassubclass) THEN r.oid END AS plain, \
+    CASE WHEN r.relkind IN ('r', 'p') AND NOT (r.relkind = 'r' AND r.relhassubclass) \
+        AND NOT (r.relrowsecurity AND EXISTS (SELECT FROM pg_catalog.pg_policy p WHERE p.polrelid = r.oid \
+            AND (p.polqual::pg_catalog.text LIKE '%{SUBLINK%' OR EXISTS (SELECT FROM pg_catalog.pg_depend d \
+                WHERE d.classid = p.tableoid AND d.objid = p.oid AND d.refobjid <> r.oid)))) THEN r.oid END AS plain, \
     CASE WHEN pg_catalog.bool_or(l.mode = 'RowShareLock') THEN 'l' END AS locks \
     FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = l.relation \
     JOIN pg_catalog.pg_class r ON r.oid = coalesce(pg_catalog.pg_partition_root(c.oid), c.oid) \
