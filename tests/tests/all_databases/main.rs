@@ -12,6 +12,7 @@ mod large_statements;
 mod late_tags;
 mod lock_waits;
 mod migrations;
+mod named_rows;
 mod ordinary_schemas;
 mod orms;
 mod requests;

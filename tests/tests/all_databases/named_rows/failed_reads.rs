@@ -1,0 +1,48 @@
+//! An application takes a read's lock error for an empty result, and then commits.
+
+use crate::lock_waits::Tagged;
+use crate::shop::{Shop, kinds, run};
+
+const HELD: &str = "SELECT v FROM t WHERE id = 1";
+
+async fn reader(shop: &Shop) -> Tagged {
+    let mut reader = Tagged::open(shop, false).await;
+    let settings = if shop.kind.is_postgres() {
+        "SET atone.lock_wait = 100; SET atone.isolation = 'read_committed'"
+    } else {
+        "SET @atone_lock_wait_ms = 100; SET @atone_isolation = 'read_committed'"
+    };
+    run(&mut reader.session, settings).await;
+    reader
+}
+
+#[tokio::test]
+async fn a_failed_read_prevents_a_strict_commit_until_it_is_repeated() {
+    const REFUSED: &str = "not repeated: SELECT v FROM t WHERE id = ?";
+    for kind in kinds() {
+        let shop = Shop::start(kind).await;
+        // The option of `atone_create`, how often the read fails, what another connection runs then, and the commit's answer.
+        for (option, failures, next, answer) in [
+            (", 'strict'", 1, "UPDATE t SET v = 0 WHERE id = 2", REFUSED),
+            (", 'strict'", 1, "SELECT v FROM t WHERE id = 2", REFUSED),
+            (", 'strict'", 2, "SELECT 1", REFUSED),
+            (", 'strict'", 2, HELD, "committed"),
+            ("", 1, "SELECT 1", "committed"),
+        ] {
+            let mut holder = Tagged::holding(&shop, "UPDATE t SET v = 0 WHERE id = 1").await;
+            let mut first = reader(&shop).await;
+            first.xid =
+                run(&mut first.session, &format!("SELECT atone_create('read', 600000{option})")).await;
+            for _ in 0..failures {
+                let (code, _) = first.run(HELD).await.unwrap_err();
+                assert_eq!(code, if kind.is_postgres() { "55P03" } else { "1205" });
+            }
+            holder.decide("rollback").await;
+            let mut second = Tagged { xid: first.xid.clone(), ..reader(&shop).await };
+            second.run(next).await.unwrap();
+            let committed = second.session.query(&format!("SELECT atone_commit('{}')", first.xid)).await;
+            let committed = committed.map_or_else(|(_, message)| message, |rows| rows.concat().concat());
+            assert!(committed.contains(answer), "{kind:?}, {failures} failures, {next}: {committed}");
+        }
+    }
+}
