@@ -155,6 +155,9 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
         }
         Request::WritesFailed(failed) => Body::WritesFailed(failed.into()),
         Request::Depend(reads) => Body::Depend(reads.into()),
+        Request::DependFirmly(reads, wait_ms) => {
+            Body::Depend(wire::Dependencies { firm_wait_ms: Some(wait_ms), ..reads.into() })
+        }
         Request::AwaitDecisions(request) => Body::AwaitDecisions(request.into()),
         Request::IsRetryable { xid } => Body::IsRetryable(wire::StatusOf { xid: xid.to_string() }),
         Request::HasBranches { xid } => Body::HasBranches(wire::StatusOf { xid: xid.to_string() }),
@@ -359,7 +362,10 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::FeedRequest(request) => Request::Feed(feed::request(request)?),
         Body::Failed(f) => Request::Failed { xid: xid(&f.xid)?, branch: BranchId::new(f.branch) },
         Body::WritesFailed(failed) => Request::WritesFailed(failed_writes::failed(failed)?),
-        Body::Depend(reads) => Request::Depend(dependencies::dependencies(reads)?),
+        Body::Depend(reads) => match reads.firm_wait_ms {
+            Some(wait_ms) => Request::DependFirmly(dependencies::dependencies(reads)?, wait_ms),
+            None => Request::Depend(dependencies::dependencies(reads)?),
+        },
         Body::AwaitDecisions(request) => Request::AwaitDecisions(dependencies::await_decisions(request)?),
         Body::IsRetryable(s) => Request::IsRetryable { xid: xid(&s.xid)? },
         Body::HasBranches(s) => Request::HasBranches { xid: xid(&s.xid)? },

@@ -11,10 +11,21 @@ use crate::Xid;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The longest that a commit waits for the transactions that it depends on. After that it commits, and a metric counts it.
+/// The longest that a commit waits for a [yielding](Strength::Yielding) dependency. After that it commits, and a metric counts it.
 pub const COMMIT_WAIT: Duration = Duration::from_secs(3);
 /// The most transactions in one request.
 pub const MAX_DEPENDENCIES: usize = 10_000;
+/// The longest that a global commit waits for a [firm](Strength::Firm) dependency. Its caller must still get the answer in time.
+pub const MAX_FIRM_COMMIT_WAIT: Duration = Duration::from_secs(10);
+
+/// What a commit does about a writer that stays undecided, or that itself waits for the reader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Strength {
+    /// The reader commits without the decision.
+    Yielding,
+    /// The reader fails. A load at `read_checked` makes such a dependency.
+    Firm,
+}
 
 /// A read that has met another transaction's undecided row. The Raft log stores it, so the order of the fields must not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,19 +39,29 @@ pub struct Dependency {
 }
 
 impl Dependency {
-    /// Says why the reader must fail, once the writer has rolled back. The text omits the end of the writer's xid, which would let
-    /// its reader join that transaction.
-    pub fn failure(&self) -> String {
+    /// Says why the reader must fail, if the writer's rollback is blocked.
+    pub fn blocked_failure(&self) -> String {
+        self.describe("whose rollback is blocked; no retry helps until an operator resolves it (see `atone tx list --status blocked`)")
+    }
+
+    /// Names the read and its writer. `state` is a relative clause about the writer. The text omits the end of the writer's xid,
+    /// which would let its reader join that transaction.
+    pub fn describe(&self, state: &str) -> String {
         let Self { writer, resource, statement } = self;
         match writer {
             Some(writer) => format!(
-                "a read on {resource} saw a change of global transaction {}, which has rolled back. The read was: {statement}",
+                "a read on {resource} saw a change of global transaction {}, {state}. The read was: {statement}",
                 writer.prefix()
             ),
             None => format!(
                 "a read on {resource} may have seen a change that was rolled back, and could not be checked. The read was: {statement}"
             ),
         }
+    }
+
+    /// Says why the reader must fail, once the writer has rolled back.
+    pub fn failure(&self) -> String {
+        self.describe("which has rolled back")
     }
 }
 
@@ -75,10 +96,19 @@ pub struct AwaitDecisions {
 pub enum NextStep {
     /// It commits. The first rollback ends the wait, since the commit must then fail.
     Commit,
+    /// Like `Commit`, but it needs every decision. So a cycle through one writer ends the whole wait.
+    FirmCommit,
     /// It reads the writers' rows, so it also waits until a rollback has been undone.
     Read,
     /// Like `Read`, but the undo may need a row that the session has locked. So it waits only briefly for an undo.
     ReadWithRowLocks,
+}
+
+impl NextStep {
+    /// Whether the session commits next.
+    pub fn is_commit(self) -> bool {
+        matches!(self, Self::Commit | Self::FirmCommit)
+    }
 }
 
 /// The answer to [`AwaitDecisions`]. A writer that is in no list has committed.

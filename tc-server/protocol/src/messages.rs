@@ -260,6 +260,8 @@ pub enum Request {
     WritesFailed(WritesFailed),
     /// Records the undecided transactions whose rows a global transaction has read.
     Depend(Dependencies),
+    /// Like `Depend`, for firm dependencies. The commit waits this many milliseconds for them.
+    DependFirmly(Dependencies, u64),
     /// Waits for the decisions of other transactions.
     AwaitDecisions(AwaitDecisions),
     /// Queries whether the transaction's work may succeed in a new one.

@@ -80,7 +80,7 @@ pub enum Refusal {
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The transaction has read a change that was rolled back, so it can commit no write. A new transaction may succeed.
+    /// The transaction has read a change that was rolled back or stays undecided, so it can commit no write. A new transaction may succeed.
     #[error("{reason}")]
     ReadUndone {
         /// Which read, and whose change.

@@ -46,10 +46,12 @@ pub enum CommitWaitOutcome {
     Cycle,
     /// The commit goes on without a decision, because the wait has lasted too long.
     Timeout,
+    /// The commit fails, because a firm dependency has met a cycle or the timeout.
+    Refused,
 }
 
 /// Values of the `outcome` label, in the order of [`CommitWaitOutcome`].
-const COMMIT_WAIT_OUTCOMES: [&str; 4] = ["committed", "undone", "cycle", "timeout"];
+const COMMIT_WAIT_OUTCOMES: [&str; 5] = ["committed", "undone", "cycle", "timeout", "refused"];
 
 /// This node's metrics. They are kept across changes of leader.
 #[derive(Debug, Default)]

@@ -32,7 +32,9 @@ mod view;
 mod view_leases;
 
 pub use callbacks::{Callback, CallbackData, Kind, NewSaga, SagaId, Step, StoredKinds};
-pub use dependencies::{AllDependencies, DEPENDENCIES_FORMAT, WriterState};
+pub use dependencies::{
+    AllDependencies, DEPENDENCIES_FORMAT, FIRM_DEPENDENCIES_FORMAT, FirmDependencies, WriterState,
+};
 pub use enlistment::{EnlistedTable, Enlistment, EnlistmentChange, Enlistments};
 pub use entry::{Command, Effects, Entry, Reply, Resolution};
 pub use failed_writes::{FAILED_WRITES_FORMAT, FailedWrites};
@@ -58,7 +60,7 @@ use std::sync::Arc;
 pub type Millis = u64;
 
 /// The newest format of log and snapshot.
-pub const FORMAT: u8 = 8;
+pub const FORMAT: u8 = 9;
 /// The first format that is switched on by [`Entry::Upgrade`].
 pub const FIRST_UPGRADE: u8 = 5;
 
@@ -132,6 +134,8 @@ pub struct State {
     /// Snapshots store them after the view leases.
     #[serde(skip_serializing)]
     dependencies: AllDependencies,
+    #[serde(skip)]
+    firm_dependencies: BTreeMap<Xid, FirmDependencies>,
     /// Snapshots store this field and the following ones in [`AdditionsV8`].
     #[serde(skip_serializing)]
     retention: retention::Retention,
@@ -217,6 +221,7 @@ impl State {
             losses: self.losses.clone(),
             view_leases: self.view_leases.clone(),
             dependencies: self.dependencies.clone(),
+            firm_dependencies: self.firm_dependencies.clone(),
             retention: self.retention.clone(),
             restores: self.restores.clone(),
             creators: self.creators.clone(),
@@ -253,6 +258,9 @@ impl State {
         }
         if let Some(additions) = self.additions_v8() {
             bytes = postcard::to_extend(&additions, bytes).unwrap_or_default();
+        }
+        if !self.firm_dependencies.is_empty() {
+            bytes = postcard::to_extend(&self.firm_dependencies, bytes).unwrap_or_default();
         }
         crc32fast::hash(&bytes)
     }

@@ -177,7 +177,10 @@ impl Leader {
                 answer
             }
             Request::WritesFailed(failed) => self.writes_failed(failed).await,
-            Request::Depend(dependencies) => Box::pin(self.depend(dependencies)).await,
+            Request::Depend(dependencies) => Box::pin(self.depend(dependencies, None)).await,
+            Request::DependFirmly(dependencies, wait_ms) => {
+                Box::pin(self.depend(dependencies, Some(wait_ms))).await
+            }
             Request::AwaitDecisions(request) => Box::pin(self.await_decisions(request)).await,
             Request::IsRetryable { xid } => {
                 Answer::Retryable(self.node.read(|state| state.is_retryable(xid)))

@@ -74,3 +74,41 @@ fn dependencies_in_version_8_are_read_for_ever() {
     assert_eq!(image.state.dependencies(reader()).len(), 2);
     is_read(&golden("snapshot-v8-dependencies.hex", &image.encode().unwrap()), &image);
 }
+
+fn depend_firmly() -> Vec<Entry> {
+    let Entry::Depend(reads) = depend(Some(writer())) else { unreachable!() };
+    vec![Entry::Upgrade { format: 9 }, Entry::DependFirmly(reads, 10_000)]
+}
+
+#[test]
+fn a_firm_dependency_lets_no_write_commit_before_its_writer() {
+    let commit_writer = Entry::Commit { xid: writer(), branches: Vec::new() };
+    for (what, earlier, later, commits) in [
+        ("an undecided writer", vec![], vec![register()], false),
+        ("an earlier yielding dependency", vec![depend(Some(writer()))], vec![register()], false),
+        ("a committed writer", vec![], vec![register(), commit_writer], true),
+        ("no write", vec![], vec![], true),
+    ] {
+        let mut state = state_after([earlier, depend_firmly(), later].concat());
+        let branches = state.transaction(reader()).unwrap().registered().map(|(id, _)| id).collect();
+        match state.apply(T0, Entry::Commit { xid: reader(), branches }).0 {
+            Reply::Status(TxStatus::Committed, _) if commits => {}
+            Reply::Refused(Refusal::ReadUndone { .. }) if !commits => {
+                state.apply(T0, Entry::Done { xid: reader(), branches: vec![BranchId::new(1)] });
+                assert!(state.is_retryable(reader()), "{what}");
+            }
+            other => panic!("{what}: {other:?}"),
+        }
+        assert!(state.firm_dependencies().is_empty(), "{what}");
+    }
+}
+
+#[test]
+fn firm_dependencies_in_version_9_are_read_for_ever() {
+    let entries = [begin(), depend_firmly()].concat();
+    let sample = golden("entries-v9-dependencies.hex", &postcard::to_stdvec(&entries).unwrap());
+    assert_eq!(postcard::from_bytes::<Vec<Entry>>(&sample).unwrap(), entries);
+    let image = image(&[Command { at: T0, entries }]);
+    assert_eq!(image.state.undecided_firm_dependencies(reader()).count(), 1);
+    is_read(&golden("snapshot-v9-dependencies.hex", &image.encode().unwrap()), &image);
+}

@@ -262,7 +262,7 @@ fn log_version_4_is_read_for_ever() {
 }
 
 #[test]
-fn log_versions_5_to_7_are_read_for_ever() {
+fn log_versions_5_to_9_are_read_for_ever() {
     let directory = tempfile::tempdir().unwrap();
     let (mut log, _) = Segments::open(directory.path()).unwrap();
     append(&mut log, &Record::Vote(Vote::new_committed(1, 1)));
@@ -279,9 +279,15 @@ fn log_versions_5_to_7_are_read_for_ever() {
     // Reopening cuts off the zero fill.
     Segments::open(directory.path()).unwrap();
     let file = only_file(directory.path());
-    let sample = golden("log-v8.hex", &fs::read(&file).unwrap());
+    let sample = golden("log-v9.hex", &fs::read(&file).unwrap());
     assert_eq!(hex(&fs::read(&file).unwrap()), hex(&sample), "the format has changed without a new version");
-    for sample in [golden("log-v5.hex", &[]), golden("log-v6.hex", &[]), golden("log-v7.hex", &[]), sample] {
+    for sample in [
+        golden("log-v5.hex", &[]),
+        golden("log-v6.hex", &[]),
+        golden("log-v7.hex", &[]),
+        golden("log-v8.hex", &[]),
+        sample,
+    ] {
         let (_directory, recovered) = read_log(&sample);
         assert_eq!((recovered.vote, recovered.purged), (Some(Vote::new_committed(1, 1)), Some(id(1))));
         assert!(recovered.entries.len() == 5 && says(&recovered, 6, &signed()));

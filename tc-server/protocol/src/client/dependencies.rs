@@ -10,6 +10,16 @@ impl Client {
         self.call(Request::Depend(reads), TIMEOUT).await.map(drop)
     }
 
+    /// Like [`Self::depend`], for firm dependencies. The commit waits up to `wait` for their writers.
+    pub async fn depend_firmly(
+        &self,
+        reads: Dependencies,
+        wait: std::time::Duration,
+    ) -> Result<(), CallError> {
+        let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+        self.call(Request::DependFirmly(reads, wait_ms), TIMEOUT).await.map(drop)
+    }
+
     /// Like [`Self::depend`], but it outlasts an outage of several minutes. By then the transaction has timed out.
     pub async fn depend_eventually(&self, reads: Dependencies) {
         let xid = reads.xid;

@@ -33,7 +33,7 @@ impl From<Dependencies> for wire::Dependencies {
             resource,
             statement,
         };
-        Self { xid: xid.to_string(), reads: reads.into_iter().map(read).collect() }
+        Self { xid: xid.to_string(), reads: reads.into_iter().map(read).collect(), firm_wait_ms: None }
     }
 }
 
@@ -55,6 +55,7 @@ impl From<AwaitDecisions> for wire::AwaitDecisions {
     fn from(request: AwaitDecisions) -> Self {
         let before = match request.before {
             NextStep::Commit => WireStep::Commit,
+            NextStep::FirmCommit => WireStep::FirmCommit,
             NextStep::Read => WireStep::Read,
             NextStep::ReadWithRowLocks => WireStep::ReadWithRowLocks,
         };
@@ -72,6 +73,7 @@ impl From<AwaitDecisions> for wire::AwaitDecisions {
 pub(super) fn await_decisions(message: wire::AwaitDecisions) -> Result<AwaitDecisions, WireError> {
     let before = match WireStep::try_from(message.before).map_err(|_| missing("a known next step"))? {
         WireStep::Commit => NextStep::Commit,
+        WireStep::FirmCommit => NextStep::FirmCommit,
         WireStep::Read => NextStep::Read,
         WireStep::ReadWithRowLocks => NextStep::ReadWithRowLocks,
     };

@@ -207,6 +207,7 @@ fn message() -> impl Strategy<Value = FromProxy> {
         ids().prop_map(|(xid, _)| Request::StatusOf { xid }),
         list_undecided().prop_map(Request::ListUndecided),
         dependencies().prop_map(Request::Depend),
+        (dependencies(), any::<u64>()).prop_map(|(reads, wait_ms)| Request::DependFirmly(reads, wait_ms)),
         await_decisions().prop_map(Request::AwaitDecisions),
     ];
     prop_oneof![

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 /// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records,
 /// the kinds of branches and the enlisted tables. Version 6 added the pivot of a saga, the topology, headers and
 /// the ids of forgotten sagas, version 7 failed writes and losses, and version 8 the leases on views, the counts of released branches,
-/// dependencies, the archive, the progress of databases and the creators of transactions.
+/// dependencies, the archive, the progress of databases and the creators of transactions. Version 9 added firm dependencies.
 const VERSION: u8 = FORMAT;
 /// The format that is written until the cluster is upgraded, because a snapshot may be sent to an older node.
 const PREVIOUS: u8 = 4;
@@ -71,9 +71,9 @@ impl Image {
             additions.map_or((PREVIOUS, Vec::new()), |bytes| (self.state.format(), bytes));
         // Empty sections at the end are left out.
         let (origins, kinds) = (self.state.origins(), self.state.kinds());
-        let last = self.state.additions_v8();
-        let dependencies =
-            Some(self.state.all_dependencies()).filter(|all| last.is_some() || !all.is_empty());
+        let firm = Some(self.state.firm_dependencies()).filter(|all| !all.is_empty());
+        let v8 = self.state.additions_v8().or_else(|| firm.map(|_| Default::default()));
+        let dependencies = Some(self.state.all_dependencies()).filter(|all| v8.is_some() || !all.is_empty());
         let releases = self.state.releases().filter(|all| dependencies.is_some() || !all.is_empty());
         let view_leases = Some(self.state.view_leases()).filter(|all| releases.is_some() || !all.is_empty());
         let losses = Some(self.state.losses())
@@ -112,15 +112,18 @@ impl Image {
         }
         // Compute the size first: a growing buffer would need twice the memory.
         let size = postcard::serialize_with_flavor::<Self, Size, usize>(self, Size::default())?;
-        let last_size: usize = postcard::serialize_with_flavor(&last, Size::default())?;
+        let last_size: usize = postcard::serialize_with_flavor(&(&v8, firm), Size::default())?;
         let mut bytes = Vec::with_capacity(HEAD + size + additions.len() + last_size);
         bytes.resize(HEAD, 0);
         bytes[0] = version;
         bytes[1..8].copy_from_slice(MAGIC);
         let mut bytes = postcard::to_extend(self, bytes)?;
         bytes.extend(additions);
-        if let Some(last) = &last {
-            bytes = postcard::to_extend(last, bytes)?;
+        if let Some(v8) = &v8 {
+            bytes = postcard::to_extend(v8, bytes)?;
+        }
+        if let Some(all) = firm {
+            bytes = postcard::to_extend(all, bytes)?;
         }
         let length = ((bytes.len() - HEAD) as u64).to_le_bytes();
         let crc = checksum(version, &bytes[HEAD..]).to_le_bytes();
@@ -150,6 +153,7 @@ impl Image {
                     image.state.add_releases(section(&mut rest)?);
                     image.state.add_dependencies(section(&mut rest)?);
                     image.state.add_v8(section(&mut rest)?);
+                    image.state.add_firm_dependencies(section(&mut rest)?);
                     Ok(image)
                 },
             ),

@@ -129,6 +129,7 @@ impl State {
             Entry::AcknowledgeLoss(number, by) => self.acknowledge_loss(number, by),
             Entry::ViewLease { holder, is_held } => self.change_view_lease(holder, is_held),
             Entry::Depend(reads) => self.depend(reads),
+            Entry::DependFirmly(reads, wait_ms) => self.depend_firmly(reads, wait_ms),
             Entry::Topology(change) => self.change_topology(change),
             Entry::RollbackOnly { xid, reason } => self.set_rollback_only(xid, reason),
             Entry::SeataRegister(xid, branch, new) => {

@@ -2,13 +2,24 @@
 //!
 //! Nothing is updated when a writer is decided. A reader's Register and commit look up the status of its writers instead.
 
-use super::{Decision, Reply, State};
+use super::{Decision, Effects, Reply, State};
 use atone_protocol::dependencies::{Dependencies, Dependency, MAX_DEPENDENCIES};
 use atone_protocol::{Refusal, Xid};
-use std::collections::BTreeMap;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The first format with dependencies.
 pub const DEPENDENCIES_FORMAT: u8 = 8;
+/// The first format with firm dependencies.
+pub const FIRM_DEPENDENCIES_FORMAT: u8 = 9;
+
+/// Which dependencies of an undecided transaction are firm. Snapshots store it, so the order of the fields must not change.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FirmDependencies {
+    writers: BTreeSet<Xid>,
+    /// How long the commit waits for them: the longest lock wait among the sessions that have read.
+    pub wait_ms: u64,
+}
 
 /// By reader. No list is empty, and none has a writer twice.
 pub type AllDependencies = BTreeMap<Xid, Vec<Dependency>>;
@@ -65,7 +76,60 @@ impl State {
     pub(super) fn read_undone(&self, xid: Xid) -> Option<Refusal> {
         let failed =
             self.dependencies(xid).iter().find(|read| self.writer_state(read.writer).fails_readers())?;
-        Some(Refusal::ReadUndone { reason: failed.failure() })
+        let is_blocked =
+            failed.writer.and_then(|writer| self.transaction(writer)).is_some_and(|tx| tx.is_blocked());
+        // The reason becomes part of the state, so it must not differ from that of a node with an older format.
+        let names_blocked = is_blocked && self.format >= FIRM_DEPENDENCIES_FORMAT;
+        Some(Refusal::ReadUndone {
+            reason: if names_blocked { failed.blocked_failure() } else { failed.failure() },
+        })
+    }
+
+    /// The firm dependencies, by reader.
+    pub fn firm_dependencies(&self) -> &BTreeMap<Xid, FirmDependencies> {
+        &self.firm_dependencies
+    }
+
+    /// Completes a state that was read from a snapshot.
+    pub fn add_firm_dependencies(&mut self, all: BTreeMap<Xid, FirmDependencies>) {
+        self.firm_dependencies = all;
+    }
+
+    /// The dependencies that keep a transaction from committing a write now.
+    pub fn undecided_firm_dependencies(&self, xid: Xid) -> impl Iterator<Item = &Dependency> {
+        let firm = self.firm_dependencies.get(&xid);
+        self.dependencies(xid).iter().filter(move |read| {
+            let is_firm = firm.zip(read.writer).is_some_and(|(firm, writer)| firm.writers.contains(&writer));
+            is_firm && self.writer_state(read.writer) == WriterState::Undecided
+        })
+    }
+
+    /// Rolls back a transaction whose commit has stopped waiting for a firm dependency.
+    pub(super) fn refuse_undecided_read(
+        &mut self,
+        xid: Xid,
+        read: Dependency,
+        effects: &mut Effects,
+    ) -> Reply {
+        let reason = read.describe("which is still undecided after a lock wait timeout or a deadlock");
+        self.decide_rollback(xid, reason.clone(), "", effects);
+        // A retained dependency makes the transaction retryable.
+        self.dependencies.insert(xid, vec![read]);
+        Reply::Refused(Refusal::ReadUndone { reason })
+    }
+
+    pub(super) fn depend_firmly(&mut self, new: Dependencies, wait_ms: u64) -> Reply {
+        let xid = new.xid;
+        let mut firm = self.firm_dependencies.remove(&xid).unwrap_or_default();
+        firm.writers.extend(new.reads.iter().filter_map(|read| read.writer));
+        firm.wait_ms = firm.wait_ms.max(wait_ms);
+        let reply = self.depend(new);
+        let accepted = BTreeSet::from_iter(self.dependencies(xid).iter().filter_map(|read| read.writer));
+        firm.writers.retain(|writer| accepted.contains(writer));
+        if !firm.writers.is_empty() && self.transaction(xid).is_some_and(|tx| tx.decision.is_none()) {
+            self.firm_dependencies.insert(xid, firm);
+        }
+        reply
     }
 
     pub(super) fn depend(&mut self, Dependencies { xid, reads }: Dependencies) -> Reply {
@@ -94,6 +158,7 @@ impl State {
 
     /// Keeps the first dependency that has failed a transaction which is rolling back, because a new attempt may then succeed.
     pub(super) fn keep_failed_dependency(&mut self, xid: Xid) {
+        self.firm_dependencies.remove(&xid);
         let Some(all) = self.dependencies.remove(&xid) else { return };
         if let Some(failed) = all.into_iter().find(|read| self.writer_state(read.writer).fails_readers()) {
             self.dependencies.insert(xid, vec![failed]);

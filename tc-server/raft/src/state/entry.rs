@@ -316,6 +316,8 @@ pub enum Entry {
     },
     /// `Succession` for a database that has gone back in time while its server kept running.
     Restore(Option<Lineage>, atone_protocol::primaries::Contents),
+    /// `Depend` for firm dependencies, with the milliseconds that the commit waits for them.
+    DependFirmly(atone_protocol::dependencies::Dependencies, u64),
 }
 
 /// How an operator ends a branch that cannot finish by itself.

@@ -21,6 +21,7 @@ impl State {
         }
         let unrepeated = self.unrepeated(xid);
         let read_undone = self.read_undone(xid);
+        let read_undecided = self.undecided_firm_dependencies(xid).next().cloned();
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         match &tx.decision {
             None => {}
@@ -42,6 +43,9 @@ impl State {
         if !tx.registered().map(|(id, _)| id).eq(branches.iter().copied()) {
             return Reply::BranchesChanged;
         }
+        if let Some(read) = read_undecided.filter(|_| !tx.branches.is_empty()) {
+            return self.refuse_undecided_read(xid, read, effects);
+        }
         let tx = Arc::make_mut(tx);
         tx.decision = Some(Decision::Commit);
         tx.close_steps();
@@ -49,6 +53,7 @@ impl State {
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.totals.committed += 1;
         self.dependencies.remove(&xid);
+        self.firm_dependencies.remove(&xid);
         self.creators.remove(&xid);
         if self.format >= super::ARCHIVE_FORMAT {
             self.retention.keep_rows(xid, tx);

@@ -139,6 +139,7 @@ impl From<StateV4> for State {
             losses: super::Losses::default(),
             view_leases: super::ViewLeases::default(),
             dependencies: BTreeMap::new(),
+            firm_dependencies: BTreeMap::new(),
             retention: Retention::default(),
             restores: Restores::default(),
             creators: BTreeMap::new(),

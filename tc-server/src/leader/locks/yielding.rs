@@ -1,8 +1,8 @@
-//! Waits for other transactions that give way in a cycle, so that nobody becomes a deadlock victim because of them.
+//! Waits for other transactions that give way in a cycle, so that nobody else becomes a deadlock victim because of them.
 //!
 //! A commit waits in this way for the transactions whose rows it has read. So does a read that the application has guarded, as
 //! with an advisory lock. If a cycle runs through such a wait, only its edge in that cycle is removed. It goes on waiting for its
-//! other transactions.
+//! other transactions. A commit with a firm dependency fails instead.
 
 use super::wait::{Party, Wakeup};
 use atone_protocol::Xid;

@@ -4,13 +4,15 @@
 use crate::leader::Leader;
 use crate::leader::locks::wait::{Connection, LockRequest, Party, WaitKind, Wakeup};
 use crate::leader::memory::open_branches::LATE_BEGIN;
-use atone_protocol::dependencies::{AwaitDecisions, COMMIT_WAIT, Decisions, Dependencies, NextStep};
+use atone_protocol::dependencies::{
+    AwaitDecisions, COMMIT_WAIT, Decisions, Dependencies, MAX_FIRM_COMMIT_WAIT, NextStep,
+};
 use atone_protocol::messages::Answer;
 use atone_protocol::reservations::MAX_WAIT;
 use atone_protocol::{Refusal, TxStatus, Xid};
 use atone_tc_server_raft::{
     metrics::CommitWaitOutcome,
-    state::{DEPENDENCIES_FORMAT, Entry, Lock, State, WriterState},
+    state::{DEPENDENCIES_FORMAT, Entry, FIRM_DEPENDENCIES_FORMAT, Lock, State, WriterState},
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,8 +55,7 @@ impl Wait {
         match state.writer_state(Some(writer)) {
             WriterState::Undecided => true,
             WriterState::RollingBack => {
-                self.before != NextStep::Commit
-                    && state.transaction(writer).is_some_and(|tx| !tx.is_blocked())
+                !self.before.is_commit() && state.transaction(writer).is_some_and(|tx| !tx.is_blocked())
             }
             WriterState::Committed | WriterState::Undone => false,
         }
@@ -90,8 +91,8 @@ fn has_rollback(decisions: &Decisions) -> bool {
 }
 
 impl Leader {
-    /// Logs dependencies ahead of any later Register or commit of their transaction.
-    pub(super) async fn depend(&self, mut dependencies: Dependencies) -> Answer {
+    /// Logs dependencies ahead of any later Register or commit of their transaction. `firm_wait_ms` is set for firm ones.
+    pub(super) async fn depend(&self, mut dependencies: Dependencies, firm_wait_ms: Option<u64>) -> Answer {
         let xid = dependencies.xid;
         let (status, is_accepted) = self.node.read(|state| {
             dependencies.reads.retain(|read| state.writer_state(read.writer) != WriterState::Committed);
@@ -108,7 +109,12 @@ impl Leader {
             }
             None => return Answer::Done,
         }
-        self.propose_in(DEPENDENCIES_FORMAT, Entry::Depend(dependencies)).await
+        match firm_wait_ms {
+            Some(wait_ms) => {
+                self.propose_in(FIRM_DEPENDENCIES_FORMAT, Entry::DependFirmly(dependencies, wait_ms)).await
+            }
+            None => self.propose_in(DEPENDENCIES_FORMAT, Entry::Depend(dependencies)).await,
+        }
     }
 
     /// Answers a session that waits before a guarded read, or before its local commit.
@@ -132,25 +138,40 @@ impl Leader {
         Answer::Decisions(self.wait_for_writers(&wait).await)
     }
 
-    /// Makes a global commit wait for the transactions whose rows it has read. The state then refuses it if one has rolled back.
+    /// Makes a global commit wait for the transactions whose rows it has read. The state then refuses it if one has rolled back, or
+    /// if the writer of a firm dependency is still undecided.
     pub(super) async fn await_dependencies(&self, xid: Xid) {
-        let wait = self.node.read(|state| {
-            let writers: BTreeSet<Xid> =
-                state.dependencies(xid).iter().filter_map(|read| read.writer).collect();
-            let tx = state.transaction(xid).filter(|tx| tx.decision.is_none() && !writers.is_empty())?;
+        let waits = self.node.read(|state| {
+            let tx = state.transaction(xid).filter(|tx| tx.decision.is_none())?;
             let time_left =
                 Duration::from_millis(tx.deadline_at.saturating_sub(self.now() + DEADLINE_MARGIN_MS));
-            let deadline = Instant::now() + time_left.min(COMMIT_WAIT);
-            Some(Wait {
+            let wait = |writers, limit, before| Wait {
                 who: Party::Global(xid),
                 connection: None,
                 writers,
-                deadline,
-                before: NextStep::Commit,
-            })
+                deadline: Instant::now() + time_left.min(limit),
+                before,
+            };
+            let all = BTreeSet::from_iter(state.dependencies(xid).iter().filter_map(|read| read.writer));
+            if state.dependencies(xid).iter().any(|read| state.writer_state(read.writer).fails_readers()) {
+                return Some(vec![wait(all, Duration::ZERO, NextStep::Commit)]);
+            }
+            let firm =
+                BTreeSet::from_iter(state.undecided_firm_dependencies(xid).filter_map(|read| read.writer));
+            let yielding = &all - &firm;
+            let firm_wait_ms = state.firm_dependencies().get(&xid).map_or(0, |firm| firm.wait_ms);
+            let firm_limit = Duration::from_millis(firm_wait_ms).min(MAX_FIRM_COMMIT_WAIT);
+            Some(vec![
+                wait(firm, firm_limit, NextStep::FirmCommit),
+                wait(yielding, COMMIT_WAIT, NextStep::Commit),
+            ])
         });
-        if let Some(wait) = wait {
-            Box::pin(self.wait_for_writers(&wait)).await;
+        for wait in waits.unwrap_or_default() {
+            if !wait.writers.is_empty()
+                && Box::pin(self.wait_for_writers(&wait)).await != Decisions::default()
+            {
+                return;
+            }
         }
     }
 
@@ -183,7 +204,7 @@ impl Leader {
             (id, shown_key)
         });
         let _entered = Entered { leader: self, wait, id };
-        let kind = if wait.before == NextStep::Commit { WaitKind::Commit } else { WaitKind::Read };
+        let kind = if wait.before.is_commit() { WaitKind::Commit } else { WaitKind::Read };
         let xid = if let Party::Global(xid) = wait.who { Some(xid) } else { None };
         let _shown = shown_key.map(|key| self.show_wait(kind, xid, wait.connection.as_ref(), key, None));
 
@@ -196,9 +217,11 @@ impl Leader {
                 (memory.waiters.graph.yielding.remaining(&wait.who, id, is_awaited), wait.decisions(state))
             });
             has_timed_out &= !remaining.is_empty();
+            let is_in_cycle = decisions.undecided.iter().any(|writer| !remaining.contains(writer));
             if has_timed_out
                 || remaining.is_empty()
-                || wait.before == NextStep::Commit && has_rollback(&decisions)
+                || wait.before == NextStep::FirmCommit && is_in_cycle
+                || wait.before.is_commit() && has_rollback(&decisions)
             {
                 break decisions;
             }
@@ -210,9 +233,11 @@ impl Leader {
             has_timed_out = timeout_at(deadline, wakeup.woken()).await.is_err();
         };
 
-        if wait.before == NextStep::Commit {
+        if wait.before.is_commit() {
             self.node.metrics.count_commit_wait(if has_rollback(&decisions) {
                 CommitWaitOutcome::Undone
+            } else if wait.before == NextStep::FirmCommit && !decisions.undecided.is_empty() {
+                CommitWaitOutcome::Refused
             } else if has_timed_out {
                 CommitWaitOutcome::Timeout
             } else if decisions.undecided.is_empty() {

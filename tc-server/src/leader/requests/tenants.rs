@@ -117,7 +117,7 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         Request::CheckRead(check) => check.xid,
         Request::ListUndecided(request) => request.xid,
         Request::WritesFailed(failed) => Some(failed.xid),
-        Request::Depend(dependencies) => Some(dependencies.xid),
+        Request::Depend(dependencies) | Request::DependFirmly(dependencies, _) => Some(dependencies.xid),
         Request::AwaitDecisions(request) => request.xid,
         Request::Enlistment(_) | Request::Feed(_) => None,
         // An open branch counts only in a transaction of its proxy's tenant.
