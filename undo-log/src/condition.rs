@@ -6,6 +6,7 @@
 
 mod blocks;
 mod constants;
+mod keys;
 mod searches;
 
 use crate::{
@@ -16,6 +17,7 @@ use blocks::Block;
 use std::ops::Range;
 
 pub use constants::ColumnValues;
+pub use keys::Naming;
 pub use searches::{Routine, Search};
 
 /// The reserved words in a condition.

@@ -10,9 +10,10 @@ mod moment;
 #[cfg(test)]
 mod tests;
 
-use crate::UndoMark;
 use crate::feed::{Event, EventKind, LEASE, Position};
-pub use database::{Database, KeyHolders, KeyWatch, ReadState, Seen, SeenBranch};
+pub use database::{
+    ANY_TABLE, BranchState, Changes, Database, KeyHolders, KeyWatch, ReadState, Seen, SeenBranch, TableRows,
+};
 pub use moment::{Moment, Window};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ pub struct View {
     had_peers: bool,
     clock: Moment,
     databases: BTreeMap<Arc<str>, Database>,
-    /// Until the snapshot is complete: the databases as the last stream has left them. They give only marks and advice.
+    /// Until the snapshot is complete: the databases as the last stream has left them. They give only advice.
     previous: BTreeMap<Arc<str>, Database>,
 }
 
@@ -97,7 +98,7 @@ impl View {
             }
             EventKind::AckRequest => return Reaction::Acknowledge(Position { feed, number: event.number }),
             EventKind::Changed(resource, change) => {
-                let database = self.databases.entry(resource).or_insert_with(|| Database::new(feed));
+                let database = self.databases.entry(resource).or_default();
                 database.apply(change, self.clock.tick());
             }
         }
@@ -164,8 +165,8 @@ impl View {
 
     /// What the view has of one database, whether or not that is current. `None`: there is no complete snapshot.
     pub fn database(&mut self, resource: &Arc<str>) -> Option<&Database> {
-        let Stage::Synced(feed) = self.stage else { return None };
-        Some(self.databases.entry(Arc::clone(resource)).or_insert_with(|| Database::new(feed)))
+        let Stage::Synced(_) = self.stage else { return None };
+        Some(self.databases.entry(Arc::clone(resource)).or_default())
     }
 
     /// The latest that is known of one database, even between two streams. `None`: there has been no complete snapshot.
@@ -175,10 +176,5 @@ impl View {
         } else {
             self.previous.get(resource)
         }
-    }
-
-    /// A mark from before any statement that starts after this call. `None`: there has been no complete snapshot.
-    pub fn mark(&mut self, resource: &Arc<str>) -> Option<UndoMark> {
-        self.last_known(resource).map(Database::mark)
     }
 }

@@ -100,6 +100,11 @@ impl ProxyView {
         self.view().database(&resource.into()).map(look)
     }
 
+    /// A moment before any read that starts after this call.
+    pub fn now(&self) -> atone_protocol::view::Moment {
+        self.view().now()
+    }
+
     /// Whether the view is current without a question.
     pub fn is_leased(&self) -> bool {
         self.view().is_leased(Instant::now()) || self.env.has(Bug::ViewWithoutLease)

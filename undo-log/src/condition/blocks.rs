@@ -22,6 +22,10 @@ pub(super) struct Block {
     pub is_single: bool,
     /// WHERE, and the ON conditions of inner joins.
     filters: Vec<Range<usize>>,
+    /// The conjuncts of WHERE that equate a column with constants. They also reject the row of NULLs that an outer join makes.
+    equalities: Vec<Range<usize>>,
+    /// What follows FOR or LOCK in each locking clause.
+    pub locking: Vec<Range<usize>>,
     /// It has a right or full join.
     is_opaque: bool,
     /// The list after ORDER BY.
@@ -44,12 +48,12 @@ pub(super) struct Source {
 }
 
 impl Block {
-    /// The conditions that a row must meet to affect the result. WHERE does not count for the right side of a LEFT JOIN,
+    /// The conditions that a row must meet to affect the result. Most of WHERE does not count for the right side of a LEFT JOIN,
     /// where a row that fails it still keeps a row of NULLs out.
     pub fn conditions_on(&self, source: &Source) -> impl Iterator<Item = Range<usize>> {
         match &source.outer {
-            _ if self.is_opaque => Vec::new(),
-            Some(on) => Vec::from_iter(on.clone()),
+            _ if self.is_opaque => self.equalities.clone(),
+            Some(on) => on.iter().chain(&self.equalities).cloned().collect(),
             None => self.filters.clone(),
         }
         .into_iter()
@@ -112,6 +116,15 @@ fn block(words: Words<'_>, verb: usize) -> Option<Block> {
                 !body.clone().any(|at| words.is_punct(at, b'(') || words.is(at, "DISTINCT DISTINCTROW"));
         } else if words.is(clause, "WHERE") {
             block.filters.push(body.clone());
+            // With USING, an unqualified name may stand for the other table's column.
+            let is_equality = |conjunct: &Range<usize>| {
+                words
+                    .compared_columns(conjunct.clone())
+                    .is_some_and(|(names, _)| names.iter().all(|name| words.follows(*name, b'.')))
+            };
+            block.equalities.extend(words.conjuncts(body.clone()).into_iter().filter(is_equality));
+        } else if words.is(clause, "FOR LOCK") {
+            block.locking.push(body.clone());
         } else if words.is(clause, "ORDER") {
             let list = body.start + 1..body.end;
             let is_position =

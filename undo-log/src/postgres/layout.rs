@@ -14,6 +14,8 @@ use std::{borrow::Cow, collections::BTreeSet};
 /// A column of a row in binary form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Field {
+    /// Its `attnum`, by which the description of a result names it.
+    pub number: i16,
     /// Its type's OID.
     pub kind: u32,
     /// Its index in [`Table::columns`]. None for a generated column.

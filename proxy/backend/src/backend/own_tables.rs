@@ -22,8 +22,11 @@ pub enum Writability {
 /// An undo record's status and its parts, each with the expected part count and its bytes.
 pub type Stored = (String, Vec<(u16, Vec<u8>)>);
 
-/// Part 0 of an undo record: xid, branch id, status, part count and bytes.
-pub type FirstPart = (String, u64, String, u16, Vec<u8>);
+/// One part of an undo record: xid, branch id, status, part count and bytes.
+pub type RecordPart = (String, u64, String, u16, Vec<u8>);
+
+/// A statement reads the undo record of another transaction only if that has at most this many parts.
+pub const MAX_PEEKED_PARTS: u16 = 4;
 
 /// The row of `atone.coordinators` expires after this long without an update. Proxies update it every few seconds.
 pub const EXPIRY: Duration = Duration::from_secs(10);

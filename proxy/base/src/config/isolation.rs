@@ -8,7 +8,9 @@ use serde::Deserialize;
 pub enum Isolation {
     /// It sees the change, and nothing follows from that.
     ReadUncommitted,
-    /// It sees the change. Its transaction can then commit a write only if that change commits.
+    /// It sees the change. If it has loaded the row, its transaction can commit a write only after that change has committed.
+    ReadChecked,
+    /// Like `ReadChecked`, but searches count too, and the commit goes on if the decision is late.
     #[default]
     ReadSpeculative,
     /// It waits for the decision.
@@ -16,16 +18,22 @@ pub enum Isolation {
 }
 
 impl Isolation {
+    /// Whether a read can make its transaction depend on another.
+    pub fn makes_dependencies(self) -> bool {
+        matches!(self, Self::ReadChecked | Self::ReadSpeculative)
+    }
+
     /// Parses the session's setting with this name. `None`: it is not set, so the database's default applies.
     pub fn parse(name: &str, text: Option<&str>) -> Result<Option<Self>, String> {
         let text = text.map(str::trim).unwrap_or_default();
         match text.to_ascii_lowercase().as_str() {
             "" => Ok(None),
             "read_uncommitted" => Ok(Some(Self::ReadUncommitted)),
+            "read_checked" => Ok(Some(Self::ReadChecked)),
             "read_speculative" => Ok(Some(Self::ReadSpeculative)),
             "read_committed" => Ok(Some(Self::ReadCommitted)),
             _ => Err(format!(
-                "{name} is '{text}'; set it to 'read_speculative', 'read_committed' or 'read_uncommitted'"
+                "{name} is '{text}'; set it to 'read_checked', 'read_speculative', 'read_committed' or 'read_uncommitted'"
             )),
         }
     }
@@ -36,12 +44,13 @@ mod tests {
     use super::Isolation;
 
     #[test]
-    fn there_are_three_levels() {
+    fn there_are_four_levels() {
         for text in [None, Some(""), Some(" ")] {
             assert_eq!(Isolation::parse("x", text), Ok(None), "{text:?}");
         }
         for (text, level) in [
             ("READ_UNCOMMITTED", Isolation::ReadUncommitted),
+            ("read_checked", Isolation::ReadChecked),
             ("read_speculative", Isolation::ReadSpeculative),
             (" Read_Committed ", Isolation::ReadCommitted),
         ] {

@@ -50,6 +50,10 @@ pub struct Packets {
     hook: Option<Arc<dyn WriteHook>>,
     /// If it is set, each write is kept here until the next one.
     tail: Option<Vec<u8>>,
+    /// If it is set, writes are copied there, up to that many bytes.
+    recording: Option<(super::Recording, usize)>,
+    /// Counts the writes that were not held.
+    writes: u64,
 }
 
 /// Work that must be done before the peer gets any further bytes.
@@ -95,6 +99,8 @@ impl Packets {
             gates: VecDeque::new(),
             hook: None,
             tail: None,
+            recording: None,
+            writes: 0,
         }
     }
 
@@ -247,6 +253,10 @@ impl Packets {
             held.add(bytes);
             return Ok(());
         }
+        self.writes += 1;
+        if let Some((recording, limit)) = &mut self.recording {
+            recording.add(bytes, || *limit);
+        }
         let earlier = self.tail.as_mut().map(|tail| std::mem::replace(tail, bytes.to_vec()));
         if earlier.as_ref().is_some_and(Vec::is_empty) {
             return Ok(());
@@ -265,6 +275,21 @@ impl Packets {
     /// Ends [`Self::keep_tail`], and returns the bytes that the peer has not got.
     pub fn take_tail(&mut self) -> Vec<u8> {
         self.tail.take().unwrap_or_default()
+    }
+
+    /// Copies the next writes to a recording, up to `limit` bytes.
+    pub fn record(&mut self, recording: super::Recording, limit: usize) {
+        self.recording = Some((recording, limit));
+    }
+
+    /// Ends [`Self::record`].
+    pub fn take_recording(&mut self) -> Option<super::Recording> {
+        self.recording.take().map(|(recording, _)| recording)
+    }
+
+    /// A number that changes with each [`Self::write`] that is not held.
+    pub fn writes(&self) -> u64 {
+        self.writes
     }
 
     async fn write_now(&mut self, bytes: &[u8]) -> io::Result<()> {

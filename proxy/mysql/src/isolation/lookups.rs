@@ -76,7 +76,7 @@ impl Lookups {
         for (branch, images) in branches.iter().zip(undecided.images(branches).await) {
             let added = match images {
                 // A branch without a record has not released its row locks yet, or has finished.
-                Images::Absent | Images::Undone => Some(()),
+                Images::Absent | Images::NeverCommitted | Images::Undone(_) => Some(()),
                 Images::Known(record) => lookups.add_branch(mysql, branch, &record, is_written).await,
                 Images::Unreadable => None,
             };

@@ -6,8 +6,8 @@
 //! | Reason | Limit |
 //! |---|---|
 //! | The run has met a global lock that it had not reserved | The session's lock wait timeout, since the next run waits for the key |
-//! | A claim has taken a row that a global transaction holds, or a read of a queue has met a row lock | Half of [`MAX_REPEATS`]. Then it waits, as other statements do |
-//! | The run has missed rows, or has read rows that were undone | [`MAX_REPEATS`] |
+//! | A claim has taken a row that a global transaction holds, or a read of a queue has met a row lock | Half of its [`Repeats`]. Then it waits, as other statements do |
+//! | The run has missed rows, or has read rows that were undone | Its [`Repeats`] |
 //!
 //! InnoDB keeps row locks after ROLLBACK TO SAVEPOINT, so the statement must be the whole of its transaction: it
 //! autocommits, or is the first one. The proxy rolls back before the client has seen anything, waits for the key without
@@ -23,12 +23,12 @@ use atone_proxy_backend::Hold;
 use atone_proxy_base::wire::mysql::capability::{AUTOCOMMIT, IN_TRANS};
 use atone_proxy_txn::{
     CommitError, Retry,
-    isolation::{lock_check::CheckError, missed_rows::MissError, skip_locked::SkipAttempts},
+    isolation::{
+        lock_check::CheckError, missed_rows::MissError, repeats::Repeats, skip_locked::SkipAttempts,
+    },
 };
 use std::time::{Duration, Instant};
 
-/// How often a statement runs again without having waited for a key, for all reasons together.
-const MAX_REPEATS: u32 = 32;
 /// For how long after its start a statement with SKIP LOCKED runs again at once. Then it waits, as others do.
 const SKIPPING: Duration = Duration::from_secs(2);
 
@@ -109,8 +109,7 @@ pub struct Rerun {
     retry: Retry,
     /// How the statement skips locked rows, and when it began to.
     skips: Option<(Skips, Instant)>,
-    /// How much of [`MAX_REPEATS`] it has used.
-    repeats: u32,
+    repeats: Repeats,
     /// The statement's last run has stopped at a row lock, without waiting.
     has_met_row_lock: bool,
     /// The rows that the service account holds, so that the next run of a read with SKIP LOCKED passes them.
@@ -188,13 +187,12 @@ impl Rerun {
 
     /// Takes one run from the budget. Returns false if none is left.
     pub fn spend(&mut self) -> bool {
-        self.repeats += 1;
-        self.repeats <= MAX_REPEATS
+        self.repeats.spend()
     }
 
     /// Whether a run may still try to avoid a wait.
     fn may_avoid_waits(&self) -> bool {
-        self.repeats < MAX_REPEATS / 2
+        self.repeats.may_avoid_waits()
     }
 
     /// Whether a read should stop at a row lock, to reserve that row before it waits for it. After one such stop, a

@@ -24,7 +24,6 @@ pub struct ProtocolState {
     is_tracked: bool,
     unverified_error: Option<u16>,
     aborted: Option<ClientError>,
-    has_relayed_result: bool,
 }
 
 impl ProtocolState {
@@ -36,7 +35,6 @@ impl ProtocolState {
             is_tracked: false,
             unverified_error: None,
             aborted: None,
-            has_relayed_result: false,
         }
     }
 
@@ -68,11 +66,6 @@ impl ProtocolState {
         self.reply_sequence
     }
 
-    /// Whether the server's reply to the current command has been relayed, and was no error.
-    pub fn has_relayed_result(&self) -> bool {
-        self.has_relayed_result
-    }
-
     /// Whether LOCK TABLES is in effect.
     pub fn tables_locked(&self) -> bool {
         self.tables_locked
@@ -96,7 +89,6 @@ impl ProtocolState {
     /// The client's command has ended with the frame before this sequence id.
     pub(super) fn command_received(&mut self, next_sequence: u8) {
         self.reply_sequence = next_sequence;
-        self.has_relayed_result = false;
     }
 
     /// The server has answered with these status flags.
@@ -111,7 +103,6 @@ impl ProtocolState {
         if let Some(status) = outcome.status {
             (self.status, self.unverified_error) = (status, None);
         }
-        self.has_relayed_result = outcome.error.is_none();
         outcome.error.into_iter().for_each(|code| self.statement_failed(code));
     }
 

@@ -63,7 +63,7 @@ async fn read_and_await_holders(
     if !relayed.failed() {
         let reach = reading.rows.reach();
         let wait = reading.lock_wait(link);
-        match link.lock_check(None).await_holders(reach, Writers::ANY, since, wait).await {
+        match link.lock_check(None).await_holders(reach, Writers::Any, since, wait).await {
             Ok(()) => {}
             Err(CheckError::ClientGone) => return Err(End::Done),
             Err(error) => return stop_checked(link, tx, ClientError::lock_check(None, &error), false).await,

@@ -14,7 +14,7 @@ use crate::{
     statement::{Body, Statement},
     transaction::{Reading, RowsRead},
 };
-use atone_protocol::{UndoMark, Xid};
+use atone_protocol::{Xid, view::Moment};
 use atone_proxy_base::{
     config::Isolation,
     wire::mysql::{command, params},
@@ -72,8 +72,8 @@ impl Reads {
         }
     }
 
-    /// Remembers the undo mark before a transaction's first statement. Any session may turn `read_committed` on within it.
-    pub async fn note_mark(&self, link: &Link, mark: &mut Option<UndoMark>) {
+    /// Remembers the moment before a transaction's first statement. Any session may turn `read_committed` on within it.
+    pub async fn note_mark(&self, link: &Link, mark: &mut Moment) {
         if !link.state.in_transaction() || link.transaction_start.is_first(true) {
             let undecided = &link.resource.undecided;
             *mark = if self.enabled { undecided.await_mark().await } else { undecided.mark() };
@@ -122,7 +122,9 @@ pub async fn plan_check(
         }
     }
     let invalid_setting = match wanted_isolation(link, reads).await {
-        Ok(Isolation::ReadUncommitted | Isolation::ReadSpeculative) => return Ok(None),
+        Ok(Isolation::ReadUncommitted | Isolation::ReadChecked | Isolation::ReadSpeculative) => {
+            return Ok(None);
+        }
         Ok(Isolation::ReadCommitted) => None,
         Err(Stop::Refused(failure)) => Some(failure),
         Err(Stop::End(end)) => return Err(end.into()),

@@ -1,11 +1,9 @@
 //! Speculative reads on MySQL and MariaDB. [`atone_proxy_txn::isolation::speculative`] explains the mechanism.
 //!
-//! `steps` has what the session does around each statement, and `guards` the waits of the statements that ask for protection.
-//! Both examine statements through `reader`.
+//! `steps` decides which of the shared steps each statement needs. They use the session through `reader`.
 
-mod guards;
 mod reader;
+mod returned;
 mod steps;
 
-pub use guards::await_children;
-pub use steps::{after_statement, before_commit, before_statement, before_write};
+pub use steps::{after_statement, await_children, before_commit, before_statement, before_write};

@@ -1,16 +1,28 @@
-//! Evaluates the conditions of a session's logged statements, with the service account.
+//! A MySQL session as the shared steps for reads use it. The service account evaluates its conditions.
 
+use super::returned::returned;
 use crate::{
-    link::{End, Link},
-    plan::{NoPlan, Plan, Scope, Values},
+    error::ACCESS_DENIED,
+    link::{End, Link, code_of, syntax_error},
+    plan::{Keyed, NoPlan, Plan, Scope, Values},
+    reserve::{WaitError, timeouts},
     service_reads::ImageReads,
     settings::Settings,
     statement::Statement,
-    transaction::{LoggedStatement, PreparedStatement, SessionVariables, SpeculativeReads},
+    transaction::{LoggedStatement, PreparedStatement, SessionVariables, Transaction},
 };
-use atone_proxy_txn::isolation::{
-    matching::{Evaluator, Restricted},
-    speculative::{Reader, SnapshotRule, TableUses},
+use atone_protocol::dependencies::NextStep;
+use atone_proxy_backend::Entry;
+use atone_proxy_base::{net::Recorded, wire::mysql::result_rows::RowFormat};
+use atone_proxy_txn::{
+    Binding,
+    isolation::{
+        lock_check::LockCheck,
+        matching::{Evaluator, Restricted},
+        returned::Returned,
+        speculative::{Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses},
+    },
+    resource::Resource,
 };
 use atone_undo_log::{
     condition::Equality,
@@ -21,49 +33,78 @@ use atone_undo_log::{
     table::{Datum, Row},
 };
 use std::{
-    io,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 /// A session, for the examination of its reads.
 pub struct SessionReader<'a> {
-    pub link: &'a mut Link,
-    pub variables: &'a mut Option<SessionVariables>,
-    pub first_read: Option<&'a Plan>,
+    link: &'a mut Link,
+    tx: &'a mut Transaction,
+    /// The session waits only if it has a right on these tables.
+    tables: &'a [Keyed],
     /// A statement of the client follows. After one, a query in the session would replace its warnings and counts.
-    pub may_query: bool,
+    may_query: bool,
 }
 
-/// A copy of a statement for the log. `None` if its parameters cannot be decoded.
-pub fn logged(link: &mut Link, statement: &Statement) -> Option<LoggedStatement> {
-    Some(LoggedStatement {
+/// A copy of a statement for the log.
+pub fn logged(link: &mut Link, statement: &Statement) -> LoggedStatement {
+    LoggedStatement {
         sql: statement.sql.clone(),
-        params: link.params_of(&statement.command)?,
+        params: link.params_of(&statement.command),
+        format: if statement.command.is_query() { RowFormat::Text } else { RowFormat::Binary },
+        described: None,
         settings: link.settings.current().cloned(),
         prepared: OnceLock::new(),
-    })
+    }
 }
 
 impl<'a> SessionReader<'a> {
-    /// A reader for examining statements that are not in the log.
-    pub fn before_statement(link: &'a mut Link, reads: &'a mut SpeculativeReads) -> Self {
-        Self { link, variables: &mut reads.variables, first_read: None, may_query: true }
+    pub fn before_statement(link: &'a mut Link, tx: &'a mut Transaction) -> Self {
+        Self::before_lock(link, tx, &[])
+    }
+
+    /// Before a statement that locks rows of these tables.
+    pub fn before_lock(link: &'a mut Link, tx: &'a mut Transaction, tables: &'a [Keyed]) -> Self {
+        Self { link, tx, tables, may_query: true }
+    }
+
+    pub fn after_statement(link: &'a mut Link, tx: &'a mut Transaction) -> Self {
+        Self { link, tx, tables: &[], may_query: false }
+    }
+
+    /// Whether no statement of the transaction has reached the server yet.
+    fn is_at_start(&self) -> bool {
+        self.link.transaction_start.is_first(self.link.state.in_transaction())
+    }
+
+    async fn table(&self, settings: &Settings, name: &TableName) -> Resolved {
+        match self.link.frontend.planner(settings, Scope::Global).entry(name).await {
+            Ok(entry) if !entry.is_view() => Resolved::Table(entry),
+            // For example, the table has names that the session's character set garbles.
+            Err(NoPlan::Backend(_) | NoPlan::Table(..)) => Resolved::Unknown,
+            // The name may belong to a common table expression or a temporary table.
+            Ok(_) | Err(_) => Resolved::NoTable,
+        }
     }
 
     /// The session's variables. `None` if they are not known, and cannot be queried now.
     pub async fn variables(&mut self) -> Result<Option<&SessionVariables>, End> {
         let current = self.link.settings.current();
-        self.variables.take_if(|known| current.is_none_or(|current| !Arc::ptr_eq(current, &known.settings)));
-        if self.variables.is_none() && self.may_query() {
+        self.tx
+            .reads
+            .variables
+            .take_if(|known| current.is_none_or(|current| !Arc::ptr_eq(current, &known.settings)));
+        if self.tx.reads.variables.is_none() && self.may_query() {
             let settings = self.link.settings().await?;
             let level =
                 if self.link.mysql.is_mariadb() { "@@tx_isolation" } else { "@@transaction_isolation" };
             let query = format!("SELECT CAST({level} AS BINARY), CAST(@@time_zone AS BINARY) LIMIT 1");
             let result = self.link.server.query_one(&query).await?;
-            *self.variables =
+            self.tx.reads.variables =
                 result.text(0).map(|level| SessionVariables { settings, level, time_zone: result.text(1) });
         }
-        Ok(self.variables.as_ref())
+        Ok(self.tx.reads.variables.as_ref())
     }
 
     /// Whether the open transaction's plain reads lock their rows.
@@ -93,7 +134,7 @@ impl<'a> SessionReader<'a> {
             return false;
         };
         // The template of `WHERE 1 = 0` has no column.
-        if read.says(b"? = ?") || read.says(b"?=?") {
+        if read.may_lock() || !read.may_read_table() || read.says(b"? = ?") || read.says(b"?=?") {
             return false;
         }
         for table in tables {
@@ -108,9 +149,88 @@ impl<'a> SessionReader<'a> {
 
 impl Reader for SessionReader<'_> {
     type Statement = LoggedStatement;
-    type Stop = End;
+    type Stop = WaitError;
 
-    async fn uses(&mut self, statement: &LoggedStatement) -> Result<Arc<TableUses>, End> {
+    fn resource(&self) -> Arc<Resource> {
+        self.link.resource.clone()
+    }
+
+    fn log(&mut self) -> &mut ReadLog<LoggedStatement> {
+        &mut self.tx.reads.log
+    }
+
+    fn binding(&self) -> &Binding {
+        &self.tx.binding
+    }
+
+    fn lock_check(&mut self) -> LockCheck<'_> {
+        self.link.lock_check(self.tx.binding.joined())
+    }
+
+    fn lock_wait(&self) -> Duration {
+        self.link.lock_wait()
+    }
+
+    async fn guard_wait(&mut self) -> Result<Option<(Duration, NextStep)>, WaitError> {
+        let timeouts = timeouts(self.link, self.tables).await?;
+        let before = if self.is_at_start() { NextStep::Read } else { NextStep::ReadWithRowLocks };
+        Ok(timeouts.map(|timeouts| (timeouts.shortest(), before)))
+    }
+
+    /// The server checks privileges when it prepares a statement.
+    async fn access(&mut self, statement: &LoggedStatement) -> Result<Access, WaitError> {
+        if statement.format == RowFormat::Text
+            && let Some(reply) = syntax_error(&mut self.link.server, statement.sql.text()).await?
+        {
+            let is_denied = code_of(&reply).is_some_and(|code| ACCESS_DENIED.contains(&code));
+            return Ok(if is_denied { Access::Denied } else { Access::Unknown });
+        }
+        Ok(Access::Granted)
+    }
+
+    async fn renew_snapshot(&mut self) -> Result<(), WaitError> {
+        if self.is_at_start() {
+            self.tx.snapshot_mark = self.link.resource.undecided.mark();
+        }
+        Ok(())
+    }
+
+    async fn resolve(
+        &mut self,
+        statement: &LoggedStatement,
+        schema: Option<&str>,
+        name: &str,
+    ) -> Result<Resolved, WaitError> {
+        let Some(settings) = self.settings_of(statement).await? else { return Ok(Resolved::Unknown) };
+        if !name.is_ascii() || !schema.or(settings.schema.as_deref()).is_none_or(str::is_ascii) {
+            return Ok(Resolved::Unknown);
+        }
+        Ok(self
+            .table(&settings, &TableName { name: name.to_owned(), schema: schema.map(str::to_owned) })
+            .await)
+    }
+
+    async fn returned(
+        &mut self,
+        statement: &LoggedStatement,
+        reply: Recorded<'_>,
+        _: &KnownUses,
+        entry: &Entry,
+    ) -> Result<Returned, WaitError> {
+        // The missing part of a procedure's reply may have further results.
+        let has_all_descriptions = reply.is_whole() || statement.described.is_none();
+        Ok(match &entry.table {
+            Ok(table) if has_all_descriptions => {
+                returned(reply, self.link.server.capabilities(), statement.format, table)
+            }
+            Ok(_) | Err(_) => Returned::Unknown,
+        })
+    }
+
+    async fn uses(&mut self, statement: &LoggedStatement, _: &[u8]) -> Result<Arc<TableUses>, WaitError> {
+        let (Some(params), None) = (&statement.params, &statement.described) else {
+            return Ok(TableUses::opaque());
+        };
         let Some(settings) =
             self.settings_of(statement).await?.filter(|settings| settings.unreadable.is_none())
         else {
@@ -121,7 +241,7 @@ impl Reader for SessionReader<'_> {
             return Ok(TableUses::opaque());
         }
         if statement.prepared.get().is_none() {
-            let Ok(values) = Values::of(&sql, statement.params.clone(), 0..0, &settings) else {
+            let Ok(values) = Values::of(&sql, params.clone(), 0..0, &settings) else {
                 return Ok(TableUses::opaque());
             };
             statement.prepared.get_or_init(|| PreparedStatement { settings: settings.clone(), values });
@@ -135,19 +255,11 @@ impl Reader for SessionReader<'_> {
         for place in conditions.uses() {
             let mut path = place.path();
             let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
-            let entry = match self.link.frontend.planner(&settings, Scope::Global).entry(&name).await {
-                Ok(entry) => Some(entry),
-                // The read may have met an undecided row, so its session must not go on to commit.
-                Err(NoPlan::Backend(error)) => {
-                    let why = format!("cannot check a read of {name} for undecided rows: {error}");
-                    return Err(End::Broken(io::Error::other(why)));
-                }
-                // For example, the table has names that the session's character set garbles.
-                Err(NoPlan::Table(..)) => return Ok(TableUses::opaque()),
-                // The name may belong to a common table expression or a temporary table.
-                Err(_) => None,
-            };
-            entries.push(entry.filter(|entry| !entry.is_view()));
+            entries.push(match self.table(&settings, &name).await {
+                Resolved::Table(entry) => Some(entry),
+                Resolved::NoTable => None,
+                Resolved::Unknown => return Ok(TableUses::opaque()),
+            });
         }
         Ok(sql.plan.table_uses(values, &conditions, entries))
     }
@@ -168,7 +280,7 @@ impl Reader for SessionReader<'_> {
         statement: &LoggedStatement,
         table: &Restricted,
         images: &[Row],
-    ) -> Result<Option<Vec<usize>>, End> {
+    ) -> Result<Option<Vec<usize>>, WaitError> {
         let Some(PreparedStatement { settings, values }) = statement.prepared.get() else { return Ok(None) };
         let mut table = table.clone();
         for text in table.by.texts_mut() {
@@ -186,14 +298,14 @@ impl Reader for SessionReader<'_> {
         Ok(chosen)
     }
 
-    async fn snapshot_rule(&mut self) -> Result<SnapshotRule, End> {
+    async fn snapshot_rule(&mut self) -> Result<SnapshotRule, WaitError> {
         if self.link.levels().is_lowered() {
             return Ok(SnapshotRule::Unknown);
         }
         let is_overridden = self.link.levels().is_overridden();
         Ok(match self.variables().await?.map(|variables| variables.level.as_str()) {
             Some("READ-COMMITTED" | "READ-UNCOMMITTED") if !is_overridden => SnapshotRule::PerStatement,
-            Some("REPEATABLE-READ") if !is_overridden => match self.first_read {
+            Some("REPEATABLE-READ") if !is_overridden => match &self.tx.reads.first_read {
                 Some(read) if self.has_taken_snapshot(read).await => SnapshotRule::OfFirstRead,
                 Some(_) | None => SnapshotRule::Unknown,
             },

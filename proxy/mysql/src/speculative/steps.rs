@@ -1,22 +1,25 @@
 //! What a session does for its speculative reads before and after each statement.
 
 use super::{
-    guards::{Access, await_writers},
     reader::{SessionReader, logged},
+    returned::described,
 };
 use crate::{
     link::{Check, End, Link},
-    plan::{Kind, Plan, Role},
-    reserve::{WaitError, fail_wait},
+    plan::{Keyed, Kind, Plan, Role},
+    reserve::{WaitError, fail_wait, may_reserve},
     statement::Statement,
-    transaction::{SpeculativeReads, Transaction},
+    transaction::{LoggedStatement, SpeculativeReads, Transaction},
 };
-use atone_proxy_base::config::Isolation;
+use atone_proxy_base::{config::Isolation, net::Recording, wire::mysql::packet::HEADER};
 use atone_proxy_txn::{
-    ClientError,
-    isolation::speculative::{CommitCheck, Coverage, Failure, StartedRead, Unexamined},
+    ClientError, HasShape,
+    isolation::speculative::{
+        Access, Coverage, ReadOutput, StartedRead, child_writers,
+        steps::{self, CommitCheck, Halt},
+    },
 };
-use std::ops::ControlFlow;
+use std::{cell::LazyCell, collections::BTreeSet, ops::ControlFlow};
 
 /// A plain read that is about to run.
 pub struct RunningRead {
@@ -28,6 +31,11 @@ pub struct RunningRead {
 fn is_plain_read(plan: &Plan) -> bool {
     let is_locking = || plan.may_lock() && plan.facts().locks_rows;
     plan.may_read_table() && !plan.is_write() && plan.role() == Role::Read && !is_locking()
+}
+
+/// Whether a statement returns rows of queries that are not in its text.
+fn runs_other_text(plan: &Plan) -> bool {
+    plan.role() == Role::Write && !plan.is_write() && plan.starts_with(&["CALL", "EXECUTE"])
 }
 
 /// Whether a statement other than a plain read may take InnoDB's snapshot. Writes and locking reads see the latest rows instead.
@@ -44,7 +52,7 @@ fn may_take_snapshot(plan: &Plan) -> bool {
 
 /// Whether the session's plain reads are logged now.
 fn logs_reads(link: &Link, tx: &Transaction) -> bool {
-    tx.reads.isolation == Isolation::ReadSpeculative
+    tx.reads.isolation.makes_dependencies()
         && (link.resource.checks_writes || tx.binding.joined().is_some())
         && link.resource.has_speculative_reads()
 }
@@ -79,11 +87,14 @@ pub async fn before_statement(
         && matches!(plan.facts().kind, Kind::Commits(_) | Kind::Ddl(_) | Kind::Unparsed | Kind::XaEnd)
         && (tx.reads.may_have_written || tx.recorded() > 0)
         && link.state.aborted().is_none()
-        && let Check::Failed(failure) = Box::pin(check(link, tx, CommitCheck::Final, true)).await?
+        && let Check::Failed(failure) =
+            Box::pin(check_commit(SessionReader::before_statement(link, tx))).await?
     {
         // A COMMIT that fails ends its transaction.
         let has_ended = matches!(role, Role::Commit | Role::Begin);
-        return Box::pin(fail(link, tx, failure, has_ended)).await.map(ControlFlow::Break);
+        return Box::pin(fail(link, tx, failure.for_whole_transaction(), has_ended))
+            .await
+            .map(ControlFlow::Break);
     }
     if matches!(role, Role::Begin | Role::Commit | Role::Rollback) {
         tx.reads.transaction_ended();
@@ -91,7 +102,29 @@ pub async fn before_statement(
     if !tx.reads.log.has_snapshot() && may_take_snapshot(plan) {
         tx.reads.log.snapshot_begins(link.resource.undecided.view());
     }
-    Ok(ControlFlow::Continue(None))
+
+    // A locking read may also return rows of tables that it does not lock.
+    let is_locking_read = role == Role::Read && plan.may_read_table() && !plan.is_write();
+    let mut read = None;
+    if (is_locking_read && plan.reads_more() || runs_other_text(plan))
+        && logs_reads(link, tx)
+        && !has_parts(statement)
+    {
+        if tx.binding.joined().is_some() && link.settings.current().is_none() {
+            Box::pin(link.settings()).await?;
+        }
+        read = Some(record_read(link, tx, Coverage::Loads, true));
+    }
+    if is_locking_read {
+        tx.reads.log.guard_taken();
+    }
+    Ok(ControlFlow::Continue(read))
+}
+
+/// Whether a query has several statements.
+fn has_parts(statement: &Statement) -> bool {
+    statement.plan().may_be_multi_statement()
+        && statement.sql.parts().is_some_and(|parts| parts.ranges.len() > 1)
 }
 
 async fn begin_read(
@@ -101,38 +134,50 @@ async fn begin_read(
 ) -> Result<ControlFlow<(), Option<RunningRead>>, End> {
     let xid = tx.binding.joined();
     let is_autocommit = link.state.autocommits();
-    let mut coverage = Coverage::RestrictedTables;
+    if xid.is_some() && link.settings.current().is_none() {
+        Box::pin(link.settings()).await?;
+    }
+    let view = link.resource.undecided.view();
+    let since = tx.reads.log.snapshot_start().unwrap_or_else(|| view.now());
+    let may_meet_undecided =
+        view.peek(|view| view.may_have_shown(since, xid, || statement.plan().table_names())) == Some(true);
 
     // An untagged read in autocommit needs nothing from the session before a later UPDATE.
-    if xid.is_some() || !is_autocommit {
-        if xid.is_some() && link.settings.current().is_none() {
-            Box::pin(link.settings()).await?;
+    let mut coverage = Coverage::Loads;
+    if may_meet_undecided && (xid.is_some() || !is_autocommit) {
+        match Box::pin(prepare_for_undecided_rows(link, tx, statement)).await {
+            Ok(wanted) => coverage = wanted,
+            Err(halt) => return Box::pin(halt_statement(link, tx, halt)).await.map(ControlFlow::Break),
         }
-        let view = link.resource.undecided.view();
-        let since = tx.reads.log.snapshot_start().unwrap_or_else(|| view.now());
-        if view.peek(|view| view.may_have_shown(since, xid, || statement.plan().table_names())) == Some(true)
-        {
-            match Box::pin(prepare_for_undecided_rows(link, tx, statement)).await {
-                Ok(wanted) => coverage = wanted,
-                Err(error) => return Box::pin(fail_wait(link, tx, error)).await.map(ControlFlow::Break),
-            }
-        } else if !is_autocommit && is_known_serializable(link, &tx.reads) {
-            coverage = Coverage::AllTables;
-        }
+    } else if !is_autocommit && is_known_serializable(link, &tx.reads) {
+        coverage = Coverage::AllTables;
     }
+    Ok(ControlFlow::Continue(Some(record_read(link, tx, coverage, may_meet_undecided))))
+}
 
+/// Begins the window of a read, and the recording of its reply.
+fn record_read(
+    link: &mut Link,
+    tx: &mut Transaction,
+    coverage: Coverage,
+    may_meet_undecided: bool,
+) -> RunningRead {
+    let xid = tx.binding.joined();
+    let is_autocommit = link.state.autocommits();
     // At SERIALIZABLE a read locks its rows, and so sees the latest ones.
     let view = link.resource.undecided.view();
-    let uses_snapshot = !is_autocommit && coverage == Coverage::RestrictedTables;
+    let uses_snapshot = !is_autocommit && coverage != Coverage::AllTables;
     if uses_snapshot && !tx.reads.log.has_snapshot() {
         tx.reads.log.snapshot_begins(view);
     }
     let started = tx.reads.log.read_begins(view, xid, coverage, uses_snapshot);
+    let limit = if may_meet_undecided { Recording::LONG } else { Recording::SHORT };
+    link.client.record(std::mem::take(&mut tx.reads.recording), limit);
     // The client of a global transaction may go on with another connection as soon as it has this reply.
-    if xid.is_some() && is_autocommit {
+    if xid.is_some() && (is_autocommit || may_meet_undecided) {
         link.client.keep_tail();
     }
-    Ok(ControlFlow::Continue(Some(RunningRead { started, is_autocommit })))
+    RunningRead { started, is_autocommit }
 }
 
 /// Whether the transaction is known to be SERIALIZABLE, without a query.
@@ -146,19 +191,57 @@ async fn prepare_for_undecided_rows(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
-) -> Result<Coverage, WaitError> {
-    if tx.reads.log.is_full() {
-        // Without a leader the reads stay in the log, and the commit tries again.
-        if let Err(Unexamined::Stop(end)) = examine(link, &mut tx.reads, true).await {
-            return Err(end.into());
-        }
-    }
+) -> Result<Coverage, Halt<WaitError>> {
     let is_autocommit = link.state.autocommits();
-    if !SessionReader::before_statement(link, &mut tx.reads).is_serializable().await? || is_autocommit {
-        return Ok(Coverage::RestrictedTables);
+    let mut session = SessionReader::before_statement(link, tx);
+    steps::make_room(&mut session).await.map_err(Halt::Stop)?;
+    if !session.is_serializable().await.map_err(|end| Halt::Stop(end.into()))? || is_autocommit {
+        return Ok(Coverage::Loads);
     }
     await_writers(link, tx, statement).await?;
     Ok(Coverage::AllTables)
+}
+
+async fn await_writers(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<Access, Halt<WaitError>> {
+    if !may_reserve(link, tx) {
+        return Ok(Access::Unknown);
+    }
+    let logged = logged(link, statement);
+    steps::await_writers(&mut SessionReader::before_statement(link, tx), logged).await
+}
+
+/// Waits for the undecided children of the rows that a read has reserved, and is about to lock FOR UPDATE.
+pub async fn await_children(
+    link: &mut Link,
+    tx: &mut Transaction,
+    read: &Plan,
+    tables: &[Keyed],
+) -> Result<(), WaitError> {
+    if tx.reads.isolation == Isolation::ReadUncommitted {
+        return Ok(());
+    }
+    let undecided = &link.resource.undecided;
+    let since = undecided.mark();
+    let mut writers = BTreeSet::new();
+    for (entry, _) in tables {
+        writers.append(&mut child_writers(
+            undecided,
+            entry,
+            tx.reservations.expected().exclusive.iter(),
+            tx.xid(),
+        ));
+    }
+    if writers.is_empty() {
+        return Ok(());
+    }
+    let mut session = SessionReader::before_lock(link, tx, tables);
+    Box::pin(steps::await_children(&mut session, writers, &read.shape().text, since))
+        .await
+        .map_err(wait_error)
 }
 
 /// Logs a read that has run, or the sources of a write. The dependencies of a global transaction are reported at once.
@@ -170,25 +253,22 @@ pub async fn after_statement(
 ) -> Result<(), End> {
     log_running_write(link, tx);
     let mut tail = Vec::new();
-    if let Some(RunningRead { started, is_autocommit }) = read {
+    if let Some(read) = read {
         tail = link.client.take_tail();
-        if link.state.has_relayed_result() {
-            if !is_autocommit && tx.reads.first_read.is_none() {
-                tx.reads.first_read = Some(statement.sql.plan.clone());
-            }
-            let resource = link.resource.clone();
-            let names = || statement.plan().table_names();
-            tx.reads.log.read_ended(resource.undecided.view(), started, is_autocommit, names, || {
-                logged(link, statement)
-            });
+        // If the query was split, each of its reads has had a recording of its own.
+        if let Some(mut recording) = link.client.take_recording() {
+            log_read(link, tx, statement, &read, &recording);
+            recording.clear();
+            tx.reads.recording = recording;
         }
     }
     if tx.reads.log.has_unreported() {
-        let resource = link.resource.clone();
-        let SpeculativeReads { log, variables, first_read, .. } = &mut tx.reads;
-        let mut reader =
-            SessionReader { link, variables, first_read: first_read.as_deref(), may_query: false };
-        Box::pin(log.report(&resource.undecided, &mut reader)).await?;
+        // After any other error, the reads have been reported as unchecked.
+        if let Err(WaitError::End(end)) =
+            Box::pin(steps::report(&mut SessionReader::after_statement(link, tx))).await.map_err(wait_error)
+        {
+            return Err(end);
+        }
     }
     if !tail.is_empty() {
         link.client.write(&tail).await?;
@@ -196,13 +276,46 @@ pub async fn after_statement(
     Ok(())
 }
 
+fn log_read(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    read: &RunningRead,
+    recording: &Recording,
+) {
+    let plan = statement.plan();
+    let reply = recording.recorded();
+    // After an error, the client may have had no right to the rows that it names.
+    if reply.bytes().get(HEADER).is_none_or(|first| *first == 0xff) {
+        return;
+    }
+    if !read.is_autocommit && tx.reads.first_read.is_none() {
+        tx.reads.first_read = Some(statement.sql.plan.clone());
+    }
+    let resource = link.resource.clone();
+    let capabilities = link.server.capabilities();
+    let described = LazyCell::new(|| runs_other_text(plan).then(|| described(reply, capabilities)));
+    let names = || described.as_ref().map_or_else(|| plan.table_names(), |described| &described.tables);
+    let keep = || Some(LoggedStatement { described: described.clone(), ..logged(link, statement) });
+    tx.reads.log.read_ended(
+        resource.undecided.view(),
+        read.started,
+        tx.reads.isolation,
+        ReadOutput::Reply(reply),
+        names,
+        keep,
+    );
+}
+
 fn log_running_write(link: &Link, tx: &mut Transaction) {
     if let Some((started, statement)) = tx.reads.running_write.take() {
         let plan = statement.sql.plan.clone();
+        let view = link.resource.undecided.view();
         tx.reads.log.read_ended(
-            link.resource.undecided.view(),
+            view,
             started,
-            false,
+            tx.reads.isolation,
+            ReadOutput::Write,
             || plan.table_names(),
             || Some(statement),
         );
@@ -218,49 +331,39 @@ pub async fn before_write(
 ) -> Result<ControlFlow<()>, End> {
     let plan = statement.plan();
     let has_sources = plan.has_sources() && logs_reads(link, tx);
-    if !has_sources && !tx.reads.log.concerns_write() {
+    let may_save = tx.reads.log.has_recent_reads()
+        && plan.starts_with(&["UPDATE"])
+        && tx.reads.log.may_be_saved(plan.table_names());
+    if !has_sources && !may_save && !tx.reads.log.concerns_commit() {
         return Ok(ControlFlow::Continue(()));
     }
-    Box::pin(prepare_write(link, tx, statement, has_sources)).await
+    let update = may_save.then(|| logged(link, statement));
+    match Box::pin(prepare_write(link, tx, statement, update, has_sources)).await {
+        Ok(()) => Ok(ControlFlow::Continue(())),
+        Err(halt) => Box::pin(halt_statement(link, tx, halt)).await.map(ControlFlow::Break),
+    }
 }
 
 async fn prepare_write(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
+    update: Option<LoggedStatement>,
     has_sources: bool,
-) -> Result<ControlFlow<()>, End> {
-    let plan = statement.plan();
-    let resource = link.resource.clone();
-    if has_sources {
-        match await_writers(link, tx, statement).await {
-            Ok(Access::Assumed) => {}
-            // The statement will fail without reading anything.
-            Ok(Access::Denied) => return Ok(ControlFlow::Continue(())),
-            Err(error) => return fail_wait(link, tx, error).await.map(ControlFlow::Break),
-        }
+) -> Result<(), Halt<WaitError>> {
+    // A denied statement will fail without reading anything.
+    if has_sources && await_writers(link, tx, statement).await? == Access::Denied {
+        return Ok(());
     }
-
-    if plan.starts_with(&["UPDATE"])
-        && tx.reads.log.may_be_saved(plan.table_names())
-        && let Some(update) = logged(link, statement)
-    {
-        let SpeculativeReads { log, variables, .. } = &mut tx.reads;
-        let mut reader = SessionReader { link, variables, first_read: None, may_query: true };
-        log.note_save(&resource.undecided, &mut reader, &update, tx.binding.xid()).await?;
-    }
-    if let Check::Failed(failure) = check(link, tx, CommitCheck::Early, true).await? {
-        let is_autocommit = link.state.autocommits();
-        return fail(link, tx, failure, is_autocommit).await.map(ControlFlow::Break);
-    }
+    steps::prepare_write(&mut SessionReader::before_statement(link, tx), update).await?;
 
     // InnoDB reads the other rows of a write with locks, and so sees the latest ones.
     if has_sources {
         let started =
-            tx.reads.log.read_begins(resource.undecided.view(), tx.xid(), Coverage::AllTables, false);
-        tx.reads.running_write = logged(link, statement).map(|statement| (started, statement));
+            tx.reads.log.read_begins(link.resource.undecided.view(), tx.xid(), Coverage::AllTables, false);
+        tx.reads.running_write = Some((started, logged(link, statement)));
     }
-    Ok(ControlFlow::Continue(()))
+    Ok(())
 }
 
 /// Checks an autocommit write that has run. If the check fails, it must be rolled back.
@@ -269,38 +372,35 @@ pub async fn before_commit(link: &mut Link, tx: &mut Transaction) -> Result<Chec
     if !tx.reads.log.concerns_commit() {
         return Ok(Check::Passed);
     }
-    Box::pin(check(link, tx, CommitCheck::Final, false)).await
+    Box::pin(check_commit(SessionReader::after_statement(link, tx))).await
 }
 
-/// Finds the undecided transactions whose changes the logged reads may have seen.
-async fn examine(
-    link: &mut Link,
-    reads: &mut SpeculativeReads,
-    may_query: bool,
-) -> Result<(), Unexamined<End>> {
-    let resource = link.resource.clone();
-    let SpeculativeReads { log, variables, first_read, .. } = reads;
-    let mut reader = SessionReader { link, variables, first_read: first_read.as_deref(), may_query };
-    log.examine(&resource.undecided, &mut reader).await
+async fn check_commit(mut session: SessionReader<'_>) -> Result<Check, End> {
+    match steps::check(&mut session, CommitCheck::Final).await.map_err(wait_error) {
+        Ok(()) => Ok(Check::Passed),
+        Err(WaitError::Stopped(failure)) => Ok(Check::Failed(failure)),
+        Err(WaitError::Refused(refusal)) => Ok(Check::Failed(ClientError::reservation(None, &refusal))),
+        Err(WaitError::End(end)) => Err(end),
+    }
 }
 
-/// Examines the logged reads, and then checks the transactions that they depend on.
-async fn check(
-    link: &mut Link,
-    tx: &mut Transaction,
-    when: CommitCheck,
-    may_query: bool,
-) -> Result<Check, End> {
-    let xid = tx.xid();
-    let checked = match examine(link, &mut tx.reads, may_query).await {
-        Ok(()) => tx.reads.log.check(&mut link.lock_check(xid), when).await,
-        Err(Unexamined::NoLeader(error)) => Err(Failure::Unchecked(error.into())),
-        Err(Unexamined::Stop(end)) => return Err(end),
-    };
-    Ok(match checked {
-        Ok(()) => Check::Passed,
-        Err(failure) => Check::Failed(ClientError::dependency(xid, &failure)),
-    })
+fn wait_error(halt: Halt<WaitError>) -> WaitError {
+    match halt {
+        Halt::Stop(error) => error,
+        Halt::Cancelled => WaitError::Stopped(ClientError::cancelled()),
+        Halt::RollBack(failure) => WaitError::Stopped(failure),
+        Halt::ClientGone => End::Done.into(),
+        Halt::Disconnect(error) => End::Broken(error).into(),
+    }
+}
+
+/// Gives the client the error of a statement that must not run.
+async fn halt_statement(link: &mut Link, tx: &mut Transaction, halt: Halt<WaitError>) -> Result<(), End> {
+    if let Halt::RollBack(failure) = halt {
+        let is_autocommit = link.state.autocommits();
+        return fail(link, tx, failure, is_autocommit).await;
+    }
+    fail_wait(link, tx, wait_error(halt)).await
 }
 
 /// Rolls the local transaction back, and sends the error. Unless the client takes it as `ended`, its later statements in a global

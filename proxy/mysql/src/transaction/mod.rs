@@ -14,6 +14,8 @@ mod write_set;
 pub use beginning::Beginning;
 pub use rows_read::{ReadVerdict, Reading, RowsRead, Sources, check_read, is_being_undone};
 pub use sources::{check_sources, renew_sources};
-pub use speculative_reads::{LoggedStatement, PreparedStatement, SessionVariables, SpeculativeReads};
+pub use speculative_reads::{
+    Described, LoggedStatement, PreparedStatement, SessionVariables, SpeculativeReads,
+};
 pub use state::Transaction;
 pub use write_set::{Trace, WriteEntry, described};

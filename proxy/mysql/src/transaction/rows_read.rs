@@ -1,6 +1,6 @@
 //! The rows that a statement reads at `read_committed`, and the wait for their writers.
 //!
-//! A result counts only once every global transaction that has written those rows is decided. An undo mark, taken before the
+//! A result counts only once every global transaction that has written those rows is decided. A moment from before the
 //! read, shows whether one of them was rolled back in the meantime.
 
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     settings::{SETTING, Settings},
     statement::Statement,
 };
-use atone_protocol::{CallError, Refusal, TxStatus, UndoMark, Xid};
+use atone_protocol::{CallError, Refusal, TxStatus, Xid, view::Moment};
 use atone_proxy_backend::Reach;
 use atone_proxy_txn::{
     ClientError,
@@ -86,7 +86,7 @@ impl RowsRead {
         &self,
         link: &mut Link,
         xid: Option<Xid>,
-        since: Option<UndoMark>,
+        since: Moment,
         holds_rows: bool,
         wait: Duration,
     ) -> Result<ReadVerdict, End> {
@@ -94,7 +94,7 @@ impl RowsRead {
             Some(mut images) => {
                 Box::pin(self.rows.writers(&link.resource.undecided, xid, since, &mut images)).await
             }
-            None => Ok(Writers::ANY),
+            None => Ok(Writers::Any),
         };
         let check = ReadCheck { reach: self.reach(), since, holds_rows, writers };
         match link.lock_check(xid).read(check, wait).await {
@@ -112,7 +112,7 @@ pub enum ReadVerdict {
     /// No writer was undone, so the result may be sent.
     Stands,
     /// A writer was undone. The check of the statement's next run needs this mark.
-    Undone(UndoMark),
+    Undone(Moment),
     /// The wait has failed, for example with a timeout.
     Failed(CallError),
 }
@@ -162,7 +162,7 @@ impl Reading {
 pub async fn check_read(
     link: &mut Link,
     reading: &Reading,
-    since: Option<UndoMark>,
+    since: Moment,
     holds_rows: bool,
 ) -> Result<ReadVerdict, End> {
     let wait = reading.lock_wait(link);
@@ -171,7 +171,7 @@ pub async fn check_read(
 
 /// What the running write reads. If it autocommits, that is checked before its commit.
 pub enum Sources {
-    Unchecked(Box<RowsRead>, Option<UndoMark>),
+    Unchecked(Box<RowsRead>, Moment),
     /// The check has failed, because a writer of the rows that were read was rolled back.
     Undone,
 }

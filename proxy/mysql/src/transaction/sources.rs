@@ -19,7 +19,7 @@ pub async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Result<Read
     // A check that reports an earlier undo has not waited for anybody.
     for _ in 0..2 {
         match rows.await_writers(link, xid, since, false, link.lock_wait()).await? {
-            ReadVerdict::Undone(mark) => since = Some(mark),
+            ReadVerdict::Undone(mark) => since = mark,
             other => {
                 waited = other;
                 break;

@@ -5,7 +5,11 @@ use crate::{
     settings::Settings,
 };
 use atone_protocol::activity::truncate;
-use atone_proxy_base::{config::Isolation, wire::mysql::params::Param};
+use atone_proxy_base::{
+    config::Isolation,
+    net::Recording,
+    wire::mysql::{params::Param, result_rows::RowFormat},
+};
 use atone_proxy_txn::{
     HasShape,
     isolation::speculative::{ReadLog, ReadStatement, StartedRead},
@@ -25,6 +29,8 @@ pub struct SpeculativeReads {
     /// The running write reads other rows. It is logged once it has run.
     pub running_write: Option<(StartedRead, LoggedStatement)>,
     pub variables: Option<SessionVariables>,
+    /// The buffer for the reply to the next read.
+    pub recording: Recording,
 }
 
 /// The variables that an examination needs. A query for them after a statement would replace its warnings, so they are read before.
@@ -39,11 +45,22 @@ pub struct SessionVariables {
 /// A statement that has run, with all that its conditions depend on.
 pub struct LoggedStatement {
     pub sql: Sql,
-    pub params: Vec<Param>,
+    /// `None` if they cannot be decoded.
+    pub params: Option<Vec<Param>>,
+    pub format: RowFormat,
+    /// For a CALL or EXECUTE, whose text names no table: the tables in the description of its results.
+    pub described: Option<Described>,
     /// The session's settings at that time, if they were known.
     pub settings: Option<Arc<Settings>>,
     /// The first examination sets this.
     pub prepared: OnceLock<PreparedStatement>,
+}
+
+/// The origins of a reply's columns, in lower case.
+#[derive(Clone, Default)]
+pub struct Described {
+    pub schemas: Vec<String>,
+    pub tables: Vec<String>,
 }
 
 /// A logged statement as the session's settings read it.
@@ -54,7 +71,14 @@ pub struct PreparedStatement {
 
 impl ReadStatement for LoggedStatement {
     fn table_names(&self) -> &[String] {
-        self.sql.plan.table_names()
+        self.described.as_ref().map_or_else(|| self.sql.plan.table_names(), |described| &described.tables)
+    }
+
+    fn may_say(&self, word: &str) -> bool {
+        match &self.described {
+            Some(described) => word == "WHERE" || described.schemas.contains(&word.to_lowercase()),
+            None => self.sql.plan.says(word.as_bytes()),
+        }
     }
 
     fn shown(&self) -> String {

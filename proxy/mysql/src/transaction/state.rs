@@ -8,7 +8,7 @@ use crate::{
     plan::{Plan, Savepoint, Scope},
     service_reads::ImageReads,
 };
-use atone_protocol::{UndoMark, Xid};
+use atone_protocol::{Xid, view::Moment};
 use atone_proxy_base::wire::mysql::packet;
 use atone_proxy_txn::{
     Binding, Branch, ClientError, ServerError,
@@ -33,10 +33,10 @@ pub struct Transaction {
     pub sources: Option<Sources>,
     /// The check for rows that the running statement misses, with the means to evaluate its conditions.
     pub miss_check: Option<(MissCheck, ImageReads)>,
-    /// The undo mark from before its snapshot.
-    pub snapshot_mark: Option<UndoMark>,
-    /// The undo mark from before the running write, for the check of a duplicate-key error.
-    pub write_mark: Option<UndoMark>,
+    /// The moment before its snapshot.
+    pub snapshot_mark: Moment,
+    /// The moment before the running write, for the check of a duplicate-key error.
+    pub write_mark: Moment,
     /// Keeps global transactions from the tables of its LOCK TABLES … WRITE.
     pub table_lock: Option<Box<QueuedDdl>>,
 }
@@ -57,8 +57,8 @@ impl Transaction {
             reads: SpeculativeReads::new(resource.rules.isolation),
             sources: None,
             miss_check: None,
-            snapshot_mark: None,
-            write_mark: None,
+            snapshot_mark: Default::default(),
+            write_mark: Default::default(),
             table_lock: None,
         }
     }

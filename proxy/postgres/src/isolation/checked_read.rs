@@ -19,7 +19,7 @@ use crate::{
     statement::{Execution, ISOLATION, ReadCheckKind},
     transaction::{Budget, Transaction, Verdict},
 };
-use atone_protocol::UndoMark;
+use atone_protocol::view::Moment;
 use atone_proxy_base::{config::Isolation, wire::postgres::text_at};
 use atone_proxy_txn::{ClientError, isolation::lock_check::LockRequest};
 use std::{sync::Arc, time::Duration};
@@ -33,15 +33,15 @@ pub struct CheckedRead {
     /// `None`: a portal that only the server knows, such as an SQL cursor.
     execution: Option<Execution>,
     kind: ReadCheckKind,
-    /// The undo mark from before its snapshot.
-    since: Option<UndoMark>,
+    /// The moment before its snapshot.
+    since: Moment,
     /// The read can be bound again.
     may_repeat: bool,
 }
 
 /// A read whose rows may have been undone.
 struct Undone {
-    mark: UndoMark,
+    mark: Moment,
     /// The read may be repeated in the same transaction.
     repeats: bool,
 }
@@ -65,7 +65,7 @@ impl CheckedRead {
 
     /// Like [`Self::begin`], for a portal that only the server knows.
     pub fn of_cursor(link: &mut Link, kind: ReadCheckKind) -> Self {
-        let read = Self { execution: None, kind, since: None, may_repeat: false };
+        let read = Self { execution: None, kind, since: Moment::default(), may_repeat: false };
         read.queue_gate(link);
         read
     }
@@ -112,15 +112,15 @@ impl CheckedRead {
         if !(self.may_repeat && undone.repeats && budget.spend_on_undone_read()) {
             return Err(ClientError::undone(ISOLATION, undone.repeats).into());
         }
-        self.since = Some(undone.mark);
+        self.since = undone.mark;
         Ok(Verdict::RunAgain)
     }
 
     /// Queues the next run, after [`Verdict::RunAgain`].
     pub fn queue_again(&self, link: &mut Link) {
         // Only a read whose portal the proxy knows gets that verdict.
-        let (Some(execution), Some(since)) = (&self.execution, self.since) else { return };
-        link.portals.reread(&execution.bind.portal, since);
+        let Some(execution) = &self.execution else { return };
+        link.portals.reread(&execution.bind.portal, self.since);
         link.pipeline.rebind(&execution.bind);
         if execution.is_simple() && execution.statement.runs_before_describing() {
             link.pipeline.describe("", ReplyAction::Withhold);
@@ -197,7 +197,8 @@ impl CheckedRead {
         }
         let is_fresh = text_at(settings, 2).is_some_and(has_snapshot_per_statement);
         let since = match is_cursor {
-            true => reads.since().filter(|_| link.block.is_explicit()),
+            true if link.block.is_explicit() => reads.since(),
+            true => Moment::default(),
             false => reads.mark_of_snapshot(self.since, is_fresh),
         };
         let check = RowsRead {

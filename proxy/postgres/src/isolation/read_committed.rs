@@ -10,7 +10,7 @@ use crate::{
     statement::{ISOLATION, Statement, Subject},
     transaction::Transaction,
 };
-use atone_protocol::UndoMark;
+use atone_protocol::view::Moment;
 use atone_proxy_base::{
     config::Isolation,
     wire::{
@@ -37,8 +37,8 @@ pub fn settings_query(link: &Link) -> &'static str {
 pub struct Reads {
     /// The session has mentioned the setting.
     enabled: bool,
-    /// The undo mark from before the transaction began, if it is known.
-    since: Option<UndoMark>,
+    /// The moment before the transaction began.
+    since: Moment,
     /// The last message that was inspected has ended a batch.
     between_batches: bool,
 }
@@ -48,7 +48,7 @@ impl Reads {
     pub fn new(startup: &Startup, given: bool) -> Self {
         let names = |text: &str| text.to_ascii_lowercase().contains(ISOLATION);
         let enabled = given || startup.parameters.iter().any(|(name, value)| names(name) || names(value));
-        Self { enabled, since: None, between_batches: true }
+        Self { enabled, since: Moment::default(), between_batches: true }
     }
 
     /// Whether the session may use `read_committed`.
@@ -60,21 +60,17 @@ impl Reads {
         self.between_batches
     }
 
-    /// The undo mark from before the transaction began.
-    pub fn since(&self) -> Option<UndoMark> {
+    /// The moment before the transaction began.
+    pub fn since(&self) -> Moment {
         self.since
     }
 
-    /// The undo mark from before a statement's snapshot, given the one from before the statement.
-    pub fn mark_of_snapshot(
-        &self,
-        since: Option<UndoMark>,
-        snapshot_per_statement: bool,
-    ) -> Option<UndoMark> {
-        if snapshot_per_statement { since } else { older(since, self.since) }
+    /// The moment before a statement's snapshot, given the one from before the statement.
+    pub fn mark_of_snapshot(&self, since: Moment, snapshot_per_statement: bool) -> Moment {
+        if snapshot_per_statement { since } else { since.min(self.since) }
     }
 
-    /// Follows the `atone` settings in a message, and remembers the undo mark before a transaction begins.
+    /// Follows the `atone` settings in a message, and remembers the moment before a transaction begins.
     pub async fn inspect(
         &mut self,
         link: &mut Link,
@@ -134,24 +130,4 @@ impl Reads {
 /// Whether each statement takes its own snapshot at this isolation level.
 pub fn has_snapshot_per_statement(level: &str) -> bool {
     matches!(level, "read committed" | "read uncommitted")
-}
-
-/// The older of two marks. Marks from different coordinator runs cannot be compared.
-fn older(one: Option<UndoMark>, other: Option<UndoMark>) -> Option<UndoMark> {
-    let one = one?;
-    let other = other?;
-    (one.run == other.run).then_some(if one.count < other.count { one } else { other })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_older_mark_counts_and_runs_are_not_compared() {
-        let mark = |run, count| Some(UndoMark { run, count });
-        assert_eq!(older(mark(1, 2), mark(1, 3)), mark(1, 2));
-        assert_eq!(older(mark(1, 2), mark(2, 1)), None);
-        assert_eq!(older(None, mark(1, 1)), None);
-    }
 }

@@ -6,7 +6,7 @@ use crate::{
     statement::{Execution, ISOLATION},
     transaction::Transaction,
 };
-use atone_protocol::UndoMark;
+use atone_protocol::view::Moment;
 use atone_proxy_txn::{
     ClientError,
     isolation::{
@@ -21,8 +21,8 @@ pub struct RowsRead<'a> {
     /// The statement, if its conditions may be evaluated.
     pub execution: Option<&'a Execution>,
     pub place: Place,
-    /// The undo mark from before its snapshot.
-    pub since: Option<UndoMark>,
+    /// The moment before its snapshot.
+    pub since: Moment,
     /// The session holds row locks, so it must not wait for an undo.
     pub holds_rows: bool,
 }
@@ -33,7 +33,7 @@ impl RowsRead<'_> {
         &self,
         link: &mut Link,
         txn: &mut Transaction,
-    ) -> Result<Option<UndoMark>, Stop> {
+    ) -> Result<Option<Moment>, Stop> {
         let Self { rows, execution, place, since, holds_rows } = *self;
         let resource = link.resource.clone();
         let xid = txn.binding.xid();
@@ -43,7 +43,7 @@ impl RowsRead<'_> {
                 rows.writers(&resource.undecided, xid, since, &mut InSession { link, txn, execution, place })
                     .await?
             }
-            None => Writers::ANY,
+            None => Writers::Any,
         };
         match txn
             .lock_check(link)

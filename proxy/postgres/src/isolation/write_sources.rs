@@ -16,15 +16,15 @@ use crate::{
     statement::{Execution, ISOLATION},
     transaction::Transaction,
 };
-use atone_protocol::UndoMark;
+use atone_protocol::view::Moment;
 use atone_proxy_base::{config::Isolation, wire::postgres::text_at};
 use atone_proxy_txn::{ClientError, isolation::read_set::ReadSet};
 use atone_undo_log::postgres::{Class, Counted};
 
 /// A write whose sources must be checked once it has run.
 pub struct Sources {
-    /// The undo mark from before its snapshot.
-    since: Option<UndoMark>,
+    /// The moment before its snapshot.
+    since: Moment,
 }
 
 /// Waits for the writers of the rows that a write will read. `None`: there is nothing to check.
@@ -68,7 +68,7 @@ pub async fn await_sources(
             break;
         }
         let Some(mark) = check.await_writers(link, txn).await? else { break };
-        check.since = Some(mark);
+        check.since = mark;
     }
     let since = link.resource.undecided.mark();
     let is_fresh = setting(2).is_some_and(has_snapshot_per_statement) || renew_snapshot(link, txn).await?;

@@ -4,7 +4,7 @@
 //! the client has not fetched yet.
 
 use crate::statement::{Execution, Statement};
-use atone_protocol::UndoMark;
+use atone_protocol::view::Moment;
 use atone_proxy_backend::Entry;
 use atone_proxy_base::wire::postgres::Bind;
 use atone_undo_log::postgres::Class;
@@ -37,8 +37,8 @@ struct Portal {
     statement: Arc<Statement>,
     bind: Arc<Bind>,
     delivery: Delivery,
-    /// The undo mark from before the Bind, which takes the snapshot.
-    since: Option<UndoMark>,
+    /// The moment before the Bind, which takes the snapshot.
+    since: Moment,
     /// The portal has been executed as a checked read.
     is_read: bool,
     /// Set once it has run with capture: the messages that the client has not fetched yet.
@@ -63,7 +63,7 @@ impl Portals {
         bind: Bind,
         statement: Option<Arc<Statement>>,
         delivery: Delivery,
-        since: Option<UndoMark>,
+        since: Moment,
     ) {
         self.closed(&bind.portal);
         if let Some(statement) = statement {
@@ -162,15 +162,15 @@ impl Portals {
         std::mem::take(&mut self.stale)
     }
 
-    /// The portal runs as a checked read. Returns the undo mark from before its snapshot, and whether this is its first Execute.
-    pub fn read(&mut self, name: &[u8]) -> Option<(Option<UndoMark>, bool)> {
+    /// The portal runs as a checked read. Returns the moment before its snapshot, and whether this is its first Execute.
+    pub fn read(&mut self, name: &[u8]) -> Option<(Moment, bool)> {
         self.portals.get_mut(name).map(|portal| (portal.since, !std::mem::replace(&mut portal.is_read, true)))
     }
 
     /// Records that a portal's checked read is repeated, with a snapshot from after this mark.
-    pub fn reread(&mut self, name: &[u8], since: UndoMark) {
+    pub fn reread(&mut self, name: &[u8], since: Moment) {
         if let Some(portal) = self.portals.get_mut(name) {
-            portal.since = Some(since);
+            portal.since = since;
         }
     }
 

@@ -3,11 +3,14 @@
 
 use super::sending::send_statements;
 use crate::{
-    link::{Link, Pipeline, ReplyAction, Rewind, Stop},
-    statement::{Execution, Param, equated_value, matched_images, matching_query},
+    link::{Link, Pipeline, ReplyAction, Rewind, RunResult, Stop, own_name},
+    statement::{Execution, Param, Statement, equated_value, matched_images, matching_query},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::postgres::{Fault, Rows};
+use atone_proxy_base::wire::postgres::{
+    Fault, HEADER, Rows, messages,
+    result_rows::{ResultColumn, result_columns},
+};
 use atone_proxy_txn::isolation::matching::{Evaluator, Restricted};
 use atone_undo_log::condition::Equality;
 use atone_undo_log::table::{Datum, Row};
@@ -63,10 +66,41 @@ pub async fn side_query(
     params: &[Param],
     limit: usize,
 ) -> Result<Rows, Stop> {
+    let ran = run_aside(link, txn, place, &|pipeline| pipeline.query(sql, params, limit, ReplyAction::Keep))
+        .await?;
+    Ok(ran.map(|(ran, _)| ran.kept.concat()).unwrap_or_default())
+}
+
+/// The columns of a statement's result, without running it. `None` if it has none, or cannot be prepared.
+pub async fn describe(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    statement: &Statement,
+) -> Result<Option<Vec<ResultColumn>>, Stop> {
+    let name = own_name();
+    let queue = |pipeline: &mut Pipeline| {
+        pipeline.parse(&name, statement.sent(), &statement.types, ReplyAction::Drop);
+        pipeline.describe_statement(&name, ReplyAction::DropNoData);
+        pipeline.close(b'S', &name);
+    };
+    let Some((_, replies)) = run_aside(link, txn, place, &queue).await? else { return Ok(None) };
+    Ok(messages(&replies)
+        .find(|(tag, _)| *tag == b'T')
+        .and_then(|(_, frame)| result_columns(&frame[HEADER..])))
+}
+
+/// Runs the messages that `queue` adds. Returns their result and the replies that their actions forward, or `None` if one fails.
+async fn run_aside(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    queue: &(dyn Fn(&mut Pipeline) + Sync),
+) -> Result<Option<(RunResult, Vec<u8>)>, Stop> {
     if place != Place::Idle {
         send_statements(link, txn).await?;
         if link.skips() {
-            return Ok(Vec::new());
+            return Ok(None);
         }
     }
     let mut pipeline = link.pipeline.beside();
@@ -77,14 +111,16 @@ pub async fn side_query(
     if place == Place::Block {
         SAVEPOINT.mark(&mut pipeline);
     }
-    pipeline.query(sql, params, limit, ReplyAction::Keep);
+    queue(&mut pipeline);
     match place {
         Place::Idle => pipeline.sync(),
         Place::Block => leave_no_trace(&mut pipeline),
         Place::Implicit => {}
     }
-    let ran = link.run_own(&mut pipeline).await?;
-    let Some((error, _)) = ran.error else { return Ok(ran.kept.concat()) };
+    let mut replies = Vec::new();
+    let mut ran = link.run_into(&mut pipeline, &mut replies).await?;
+    link.reply.keep_async(&replies);
+    let Some((error, _)) = ran.error.take() else { return Ok(Some((ran, replies))) };
     let mut recovered = place == Place::Idle;
     if !recovered {
         pipeline.sync();
@@ -96,7 +132,7 @@ pub async fn side_query(
     }
     let state = Fault::read(error.body()).state;
     if recovered && !CLIENT_ERRORS.iter().any(|class| state.starts_with(class)) {
-        return Ok(Vec::new());
+        return Ok(None);
     }
     Err(Stop::Server(error.frame))
 }

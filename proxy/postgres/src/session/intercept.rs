@@ -17,10 +17,7 @@ use crate::{
     link::{End, Expected, Link, MALFORMED, Stop},
     round_trip::{check_counters, expects_counts, report, send},
     statement::{Scope, Subject},
-    transaction::{
-        BatchEnd,
-        large_objects::{self, LargeObjectCall},
-    },
+    transaction::large_objects::{self, LargeObjectCall},
 };
 use atone_protocol::Xid;
 use atone_proxy_base::{
@@ -229,7 +226,7 @@ impl Session {
                 txn.announce_branch(&mut link.client, false);
                 send(link, txn).await?;
                 if !link.skips() {
-                    txn.reads.batch_answered(link.resource.undecided.view(), BatchEnd::InTransaction);
+                    txn.reads.batch_answered(link);
                 }
                 link.flush_reply().await?;
             }

@@ -64,7 +64,7 @@ impl Session {
             targets: Targets::new(&startup, names),
             unchecked: UncheckedWrites::default(),
             reads: SpeculativeReads::new(isolation, &given.level),
-            snapshot_mark: None,
+            snapshot_mark: Default::default(),
         };
         txn.binding.activity().set_account(account.as_bytes());
         let fit = fit(resource.backend.database(), &startup);
@@ -141,7 +141,7 @@ impl Session {
         }
         if self.scan_client()? && self.relay.free() == (0, 0) {
             self.drain_relay().await?;
-            self.txn.reads.relay_drained(self.link.resource.undecided.view());
+            self.txn.reads.relay_drained(&self.link);
             boxed(|| self.intercept(stop)).await?;
             // Relayed statements are not counted.
             self.txn.writes.counters.forget();

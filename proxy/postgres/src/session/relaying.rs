@@ -6,12 +6,11 @@ use crate::{
     isolation::{Passage, Reads, may_have_side_effects, passage_of},
     link::{Block, End, IDLE, Link, Relay, Statements, invalid},
     round_trip::send,
-    speculative::{logs_reads, needs_interception, report_reads},
+    speculative::{executed_read, logs_reads, needs_interception, report_reads},
     statement::Subject,
     transaction::Transaction,
 };
 use atone_proxy_base::{
-    config::Isolation,
     net::{Event, duplex},
     wire::postgres::{Bind, HEADER, Message, header, parameter},
 };
@@ -112,6 +111,7 @@ impl Session {
     fn scan_server(&mut self) -> Result<(), End> {
         let Self { link, txn, relay, .. } = self;
         link.server.packets.want(0);
+        let mut recorded = relay.server.free();
         while relay.server.advance(link.server.packets.arrived().len()) {
             let arrived = &link.server.packets.arrived()[relay.server.free()..];
             let Some(head) = header(arrived) else { break };
@@ -124,6 +124,12 @@ impl Session {
                 (b'S', Some(body)) => link.record_parameters(parameter(body)),
                 (b'Z', Some(body)) => {
                     link.block.reported(Some(body.first().copied().unwrap_or(IDLE)));
+                    txn.reads.reply_relayed(
+                        link,
+                        &link.server.packets.arrived()[recorded..relay.server.free()],
+                        true,
+                    );
+                    recorded = relay.server.free();
                     txn.relayed_ready(link);
                     if link.block.is_idle() {
                         link.portals.transaction_ended();
@@ -157,6 +163,9 @@ impl Session {
                 break;
             }
         }
+        let arrived = link.server.packets.arrived();
+        let ends_message = relay.server.advance(arrived.len());
+        txn.reads.reply_relayed(link, &arrived[recorded..relay.server.free()], ends_message);
         Ok(())
     }
 
@@ -337,17 +346,16 @@ fn note_relayed_reads(
     let bind = (tag == b'B').then_some(body);
     for statement in about.statements() {
         txn.reads.statement_sent(statement, bind.unwrap_or_default());
-        if statement.plan.traits.is_plain_read
-            && txn.reads.isolation() == Isolation::ReadSpeculative
+        let read = if statement.plan.traits.is_plain_read {
+            Some(statement)
+        } else {
+            executed_read(link, statement)
+        };
+        if let Some(read) = read
+            && txn.reads.isolation().makes_dependencies()
             && logs_reads(link, txn)
         {
-            txn.reads.read_relayed(
-                link.resource.undecided.view(),
-                txn.binding.joined(),
-                statement,
-                bind,
-                batches_ahead,
-            );
+            txn.reads.read_relayed(link, txn.read_context(), read, bind, batches_ahead);
         }
     }
 }

@@ -1,38 +1,28 @@
 //! The statements that wait for undecided transactions before the client reads, because in one database they would: reads at
 //! SERIALIZABLE, the subqueries of a write, FOR UPDATE of a parent row, and advisory locks.
 
-use super::reader::SessionReader;
+use super::reader::{SessionReader, logged, stop_of};
 use crate::{
-    link::{End, Link, Stop},
-    reserve::{renew_snapshot, table_named, timeouts},
+    link::{Link, Stop},
+    reserve::table_named,
     round_trip::{Place, side_query},
-    statement::{Execution, Param},
+    statement::Execution,
     transaction::Transaction,
 };
-use atone_protocol::{
-    Xid,
-    dependencies::{Decisions, NextStep},
-    view::Moment,
-};
+use atone_protocol::{Xid, view::Moment};
 use atone_proxy_base::{
     config::{Isolation, Mode},
     wire::postgres::text_at,
 };
 use atone_proxy_txn::{
     ClientError,
-    isolation::{
-        lock_check::CheckError,
-        speculative::{AdvisoryLock, ReadStatement, Reader, SnapshotRule, child_writers, undecided_writers},
+    isolation::speculative::{
+        Access, AdvisoryLock, ReadStatement, Reader, SnapshotRule, child_writers, steps,
     },
 };
-use atone_undo_log::condition::Conditions;
-use std::{collections::BTreeSet, time::Instant};
+use std::collections::BTreeSet;
 
 const ISOLATION: &str = "SELECT pg_catalog.current_setting('atone.isolation', true)";
-
-/// Returns a row if the session may not read the table with this name.
-const LACKS_RIGHT: &str =
-    "SELECT 1 WHERE NOT pg_catalog.has_any_column_privilege(pg_catalog.to_regclass($1), 'SELECT')";
 
 /// The advisory locks that the session holds: each key as the application gives it, and whether it is exclusive. The marks of XA
 /// branches are taken only at the commit.
@@ -67,39 +57,11 @@ pub async fn await_writers(
     if place == Place::Implicit {
         return Ok(());
     }
-    let resource = link.resource.clone();
-    let xid = txn.binding.joined();
-    let writers = undecided_writers(
-        &resource.undecided,
-        &mut SessionReader::new(link, txn, place),
-        execution.clone(),
-        xid,
-    )
-    .await?;
-    if !writers.is_empty() && may_read_all(link, txn, execution, place).await? {
-        wait(link, txn, writers, place).await?;
-        // If this is the block's first statement, its snapshot can still be taken after the wait.
-        if txn.reads.may_keep_snapshot() {
-            renew_snapshot(link, txn).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Whether the session may read each of a statement's tables. A wait tells it something of their rows.
-async fn may_read_all(
-    link: &mut Link,
-    txn: &mut Transaction,
-    execution: &Execution,
-    place: Place,
-) -> Result<bool, Stop> {
-    let uses = execution.statement.plan.conditions().into_iter().flat_map(Conditions::uses);
-    for name in BTreeSet::from_iter(uses.filter(|one| one.is_only_read()).map(|one| one.text())) {
-        if !side_query(link, txn, place, LACKS_RIGHT, &[Param::of_type_text(name)], 1).await?.is_empty() {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+    let statement = logged(link, txn, execution);
+    steps::await_writers(&mut SessionReader::new(link, txn, place), statement)
+        .await
+        .map(drop)
+        .map_err(stop_of)
 }
 
 /// Waits for the undecided children of the rows that a read has reserved, and is about to lock FOR UPDATE.
@@ -139,17 +101,15 @@ async fn await_child_writers(
     may_have_set: bool,
 ) -> Result<(), Stop> {
     let place = Place::before_statement(link);
-    if isolation(link, txn, place, may_have_set).await? == Isolation::ReadUncommitted
-        || !may_read_all(link, txn, execution, place).await?
-    {
+    if isolation(link, txn, place, may_have_set).await? == Isolation::ReadUncommitted {
         return Ok(());
     }
-    let left = wait(link, txn, writers, place).await?;
-    txn.reads.log.depend_on(left.undecided.into_iter().chain(left.rolling_back), &execution.shown(), since);
-    if txn.reads.may_keep_snapshot() {
-        renew_snapshot(link, txn).await?;
+    let read = logged(link, txn, execution);
+    let mut session = SessionReader::new(link, txn, place);
+    if session.access(&read).await? != Access::Granted {
+        return Ok(());
     }
-    Ok(())
+    steps::await_children(&mut session, writers, &read.shown(), since).await.map_err(stop_of)
 }
 
 /// The advisory locks that the session holds.
@@ -186,6 +146,7 @@ pub async fn await_advisory_locks(
     if taken.is_empty() || isolation(link, txn, place, may_have_set).await? == Isolation::ReadUncommitted {
         return Ok(());
     }
+    txn.reads.log.guard_taken();
     let xid = txn.binding.xid();
     if xid.is_some() && resource.backend.mode() != Mode::Xa {
         resource.enlist(AdvisoryLock::TABLE).await;
@@ -200,7 +161,8 @@ pub async fn await_advisory_locks(
     if holders.is_empty() {
         return Ok(());
     }
-    let mut left = wait(link, txn, holders, place).await?;
+    let mut left =
+        steps::await_guard(&mut SessionReader::new(link, txn, place), holders).await.map_err(stop_of)?;
 
     // A snapshot from before the wait still has the changes that were undone during it.
     let has_old_snapshot = !left.undone.is_empty()
@@ -209,41 +171,7 @@ pub async fn await_advisory_locks(
     if has_old_snapshot {
         left.undecided.append(&mut left.undone);
     }
-    txn.reads.log.depend_on(left.undecided.into_iter().chain(left.rolling_back), &execution.shown(), since);
+    let shown = logged(link, txn, execution).shown();
+    txn.reads.log.depend_on(left.undecided.into_iter().chain(left.rolling_back), &shown, since);
     Ok(())
-}
-
-/// Waits as long as for a row lock.
-async fn wait(
-    link: &mut Link,
-    txn: &mut Transaction,
-    writers: BTreeSet<Xid>,
-    place: Place,
-) -> Result<Decisions, Stop> {
-    let begun = Instant::now();
-    let (lock_wait, statement_timeout) = timeouts(link, txn, place).await?;
-    link.proceed()?;
-    let writers = Vec::from_iter(writers);
-    let before = if txn.writes.may_have_changed_rows() || link.block.is_open() && !txn.is_at_start(link) {
-        NextStep::ReadWithRowLocks
-    } else {
-        NextStep::Read
-    };
-
-    let resource = link.resource.clone();
-    let cancelled = resource.monitor.cancels.cancelled(link.server.id, begun);
-    let mut locks = resource.lock_check(txn.binding.joined(), link.server.id, &mut link.client);
-    let decisions = tokio::select! {
-        biased;
-        () = cancelled => return Err(ClientError::cancelled().into()),
-        decisions = locks.await_decisions(writers.clone(), before, lock_wait.min(statement_timeout)) => decisions,
-    };
-    match decisions {
-        Ok(decisions) => Ok(decisions),
-        Err(CheckError::ClientGone) => Err(End::Done.into()),
-        // The commit needs a leader too, and then checks these writers.
-        Err(CheckError::Call(_) | CheckError::Unskippable(_)) => {
-            Ok(Decisions { undecided: writers, ..Decisions::default() })
-        }
-    }
 }

@@ -1,23 +1,48 @@
-//! Evaluates the conditions of a session's logged statements, by side queries in that session.
+//! A PostgreSQL session as the shared steps for reads use it. Side queries in that session evaluate its conditions.
 
+use super::returned::key_columns;
 use crate::{
-    link::{Link, Stop},
-    reserve::table_named,
-    round_trip::{InSession, Place, side_query},
-    statement::{Execution, equated_value},
-    transaction::{Transaction, may_be_plain},
+    catalog::entry_of,
+    link::{End, Link, Stop},
+    reserve::{renew_snapshot, timeouts},
+    round_trip::{InSession, Place, describe, side_query},
+    statement::{Execution, Param, equated_value},
+    transaction::{LoggedStatement, Transaction, may_be_plain},
 };
-use atone_proxy_base::wire::postgres::text_at;
-use atone_proxy_txn::isolation::{
-    matching::{Evaluator, Restricted},
-    speculative::{Reader, SnapshotRule, TableUses},
+use atone_protocol::dependencies::NextStep;
+use atone_proxy_backend::Entry;
+use atone_proxy_base::{
+    net::Recorded,
+    wire::postgres::{
+        result_rows::{ResultColumn, result_sets},
+        text_at,
+    },
+};
+use atone_proxy_txn::{
+    Binding, ClientError,
+    isolation::{
+        lock_check::LockCheck,
+        matching::{Evaluator, Restricted},
+        returned::Returned,
+        speculative::{Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses, steps::Halt},
+    },
+    resource::Resource,
 };
 use atone_undo_log::{
     condition::{Conditions, Equality},
+    postgres::quote,
     table::{Datum, Row},
 };
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+/// Returns one row: the OID of the table with this name or NULL, and whether the session may read all its columns. No row means that
+/// the query has failed.
+const TABLE: &str = "SELECT c.oid, pg_catalog.has_table_privilege(c.oid, 'SELECT') FROM (VALUES (1)) one \
+    LEFT JOIN pg_catalog.pg_class c ON c.oid = pg_catalog.to_regclass($1) AND c.relkind IN ('r', 'p') \
+    AND c.relpersistence <> 't' AND pg_catalog.has_any_column_privilege(c.oid, 'SELECT')";
+/// Returns a row if the session may not read the table with this name.
+const LACKS_RIGHT: &str =
+    "SELECT 1 WHERE NOT pg_catalog.has_any_column_privilege(pg_catalog.to_regclass($1), 'SELECT')";
 const LEVEL: &str = "SELECT pg_catalog.current_setting('transaction_isolation')";
 
 /// A session, for the examination of its reads.
@@ -26,12 +51,38 @@ pub struct SessionReader<'a> {
     txn: &'a mut Transaction,
     place: Place,
     /// The examination may have sent a query.
-    pub has_queried: bool,
+    has_queried: bool,
+}
+
+/// A copy of a statement that is about to run.
+pub fn logged(link: &Link, txn: &Transaction, execution: &Execution) -> LoggedStatement {
+    LoggedStatement::new(link, execution.clone(), txn.targets.name_context())
+}
+
+/// What stops a statement whose step has not passed. Any error fails its transaction.
+pub fn stop_of(halt: Halt<Stop>) -> Stop {
+    match halt {
+        Halt::Stop(stop) => stop,
+        Halt::Cancelled => ClientError::cancelled().into(),
+        Halt::RollBack(failure) => failure.into(),
+        Halt::ClientGone => End::Done.into(),
+        Halt::Disconnect(error) => End::from(error).into(),
+    }
+}
+
+/// Whether the log has the statement that SQL's EXECUTE has run, and so lacks its values.
+fn lacks_values(Execution { statement, bind, .. }: &Execution) -> bool {
+    statement.starts_with(&["PREPARE"]) || bind.values.is_empty() && statement.text.contains("$1")
 }
 
 impl<'a> SessionReader<'a> {
     pub fn new(link: &'a mut Link, txn: &'a mut Transaction, place: Place) -> Self {
         Self { link, txn, place, has_queried: false }
+    }
+
+    /// Whether the examination may have sent a query.
+    pub fn has_queried(&self) -> bool {
+        self.has_queried
     }
 
     /// The isolation level of the open transaction, or else that of the next.
@@ -40,37 +91,236 @@ impl<'a> SessionReader<'a> {
         let rows = Box::pin(side_query(self.link, self.txn, self.place, LEVEL, &[], 1)).await?;
         Ok(rows.first().and_then(|row| text_at(row, 0)).map(str::to_owned))
     }
+
+    /// Whether names still mean what they did when a statement ran.
+    fn has_names_of(&self, statement: &LoggedStatement) -> bool {
+        statement.name_context == self.txn.targets.name_context()
+    }
+
+    /// The entry of a table. `None` if the catalog cannot give it now, which each caller takes for "unknown".
+    async fn entry(&mut self, oid: u32) -> Option<Arc<Entry>> {
+        entry_of(&self.link.resource, Some(oid)).await.ok().flatten()
+    }
+
+    /// What a name means now, as the statement spells it.
+    async fn table(&mut self, name: &str) -> Result<Resolved, Stop> {
+        match self.txn.targets.guess(name) {
+            Some(None) => return Ok(Resolved::NoTable),
+            Some(Some(oid)) => {
+                if let Some(entry) = self.entry(oid).await {
+                    return Ok(Resolved::Table(entry));
+                }
+            }
+            None => {}
+        }
+        // The service account would wait for the locks of the transaction's own DDL.
+        if self.txn.targets.has_ddl() {
+            return Ok(Resolved::Unknown);
+        }
+        self.has_queried = true;
+        let rows =
+            Box::pin(side_query(self.link, self.txn, self.place, TABLE, &[Param::text(name)], 1)).await?;
+        let Some(row) = rows.first() else { return Ok(Resolved::Unknown) };
+        let oid = text_at(row, 0).and_then(|oid| oid.parse().ok());
+        if let (Some(oid), Some("f")) = (oid, text_at(row, 1)) {
+            self.txn.targets.note_column_grants(oid);
+        }
+        self.txn.targets.guessed(name, oid);
+        Ok(match oid {
+            Some(oid) => self.entry(oid).await.map_or(Resolved::Unknown, Resolved::Table),
+            None => Resolved::NoTable,
+        })
+    }
+
+    /// The only table of this name in the descriptions of a reply.
+    async fn described_table(&mut self, reply: &[u8], name: &str) -> Resolved {
+        let oids = BTreeSet::from_iter(
+            result_sets(reply)
+                .into_iter()
+                .filter_map(|set| set.columns)
+                .flatten()
+                .map(|column| column.table)
+                .filter(|oid| *oid != 0),
+        );
+        let mut entries = Vec::new();
+        for oid in oids {
+            entries.extend(
+                self.entry(oid)
+                    .await
+                    .filter(|entry| entry.table.as_ref().is_ok_and(|table| table.name == name)),
+            );
+        }
+        match &entries[..] {
+            [entry] => Resolved::Table(entry.clone()),
+            _ => Resolved::Unknown,
+        }
+    }
+
+    /// The columns of a statement's result, in the formats of this execution. The server describes each plan only once.
+    async fn description(
+        &mut self,
+        logged: &LoggedStatement,
+        uses: &KnownUses,
+    ) -> Result<Option<Vec<ResultColumn>>, Stop> {
+        let Execution { statement, bind, .. } = &logged.execution;
+        if uses.description.get().is_none() && self.has_names_of(logged) && statement.is_utf8() {
+            self.has_queried = true;
+            if let Some(columns) = Box::pin(describe(self.link, self.txn, self.place, statement)).await? {
+                uses.description.get_or_init(|| columns);
+            }
+        }
+        let formatted = |(at, column): (usize, &ResultColumn)| ResultColumn {
+            format: bind.results.get(at).or(bind.results.first()).copied().unwrap_or(0),
+            ..*column
+        };
+        Ok(uses.description.get().map(|columns| columns.iter().enumerate().map(formatted).collect()))
+    }
 }
 
 impl Reader for SessionReader<'_> {
-    type Statement = Execution;
+    type Statement = LoggedStatement;
     type Stop = Stop;
 
-    async fn uses(&mut self, execution: &Execution) -> Result<Arc<TableUses>, Stop> {
-        let plan = &execution.statement.plan;
-        let places = plan.conditions().into_iter().flat_map(Conditions::uses);
-        let names = Vec::from_iter(places.map(|place| place.text()));
-        if !execution.statement.is_utf8() || !names.iter().all(|name| may_be_plain(self.link, name)) {
+    fn resource(&self) -> Arc<Resource> {
+        self.link.resource.clone()
+    }
+
+    fn log(&mut self) -> &mut ReadLog<LoggedStatement> {
+        &mut self.txn.reads.log
+    }
+
+    fn binding(&self) -> &Binding {
+        &self.txn.binding
+    }
+
+    fn lock_check(&mut self) -> LockCheck<'_> {
+        self.link.resource.lock_check(self.txn.binding.joined(), self.link.server.id, &mut self.link.client)
+    }
+
+    fn lock_wait(&self) -> Duration {
+        self.link.lock_wait()
+    }
+
+    async fn guard_wait(&mut self) -> Result<Option<(Duration, NextStep)>, Stop> {
+        let Self { link, txn, place, .. } = self;
+        let (lock_wait, statement_timeout) = timeouts(link, txn, *place).await?;
+        link.proceed()?;
+        let may_hold_rows =
+            txn.writes.may_have_changed_rows() || link.block.is_open() && !txn.is_at_start(link);
+        Ok(Some((
+            lock_wait.min(statement_timeout),
+            if may_hold_rows { NextStep::ReadWithRowLocks } else { NextStep::Read },
+        )))
+    }
+
+    async fn access(&mut self, logged: &LoggedStatement) -> Result<Access, Stop> {
+        let uses = logged.execution.statement.plan.conditions().into_iter().flat_map(Conditions::uses);
+        for name in BTreeSet::from_iter(uses.filter(|one| one.is_only_read()).map(|one| one.text())) {
+            if !side_query(self.link, self.txn, self.place, LACKS_RIGHT, &[Param::of_type_text(name)], 1)
+                .await?
+                .is_empty()
+            {
+                return Ok(Access::Denied);
+            }
+        }
+        Ok(Access::Granted)
+    }
+
+    async fn renew_snapshot(&mut self) -> Result<(), Stop> {
+        if self.txn.reads.may_keep_snapshot() {
+            renew_snapshot(self.link, self.txn).await?;
+        }
+        Ok(())
+    }
+
+    async fn resolve(
+        &mut self,
+        logged: &LoggedStatement,
+        schema: Option<&str>,
+        name: &str,
+    ) -> Result<Resolved, Stop> {
+        let spelled = Vec::from_iter(schema.into_iter().chain([name]).map(quote)).join(".");
+        // The lookup fails for a schema that the session may not use, and an implicit transaction would fail with it.
+        let may_fail = schema.is_some() && self.place == Place::Implicit;
+        if may_fail || !self.has_names_of(logged) || !spelled.is_ascii() && !self.link.uses_utf8() {
+            return Ok(Resolved::Unknown);
+        }
+        self.table(&spelled).await
+    }
+
+    /// The results of a batch are not told apart. Those of its other statements can only add keys.
+    async fn returned(
+        &mut self,
+        logged: &LoggedStatement,
+        reply: Recorded<'_>,
+        uses: &KnownUses,
+        entry: &Entry,
+    ) -> Result<Returned, Stop> {
+        if logged.execution.statement.starts_with(&["DECLARE", "COPY"]) {
+            return Ok(Returned::Unknown);
+        }
+        let sets = result_sets(reply.bytes());
+        // The client may have bound the statement, and execute it in a later batch.
+        let may_lack_result = !reply.is_whole() || sets.is_empty();
+        let mut own = Vec::new();
+        if may_lack_result || sets.iter().any(|set| set.columns.is_none()) {
+            let Some(columns) = self.description(logged, uses).await? else { return Ok(Returned::Unknown) };
+            own = columns;
+        }
+        let is_utf8 = self.link.uses_utf8();
+        if may_lack_result {
+            return Ok(Returned::Results(vec![key_columns(&own, None, entry, is_utf8)]));
+        }
+        Ok(Returned::Results(
+            sets.iter()
+                .map(|set| {
+                    key_columns(set.columns.as_ref().unwrap_or(&own), set.rows.as_deref(), entry, is_utf8)
+                })
+                .collect(),
+        ))
+    }
+
+    async fn uses(&mut self, logged: &LoggedStatement, reply: &[u8]) -> Result<Arc<TableUses>, Stop> {
+        let statement = &logged.execution.statement;
+        let places = Vec::from_iter(statement.plan.conditions().into_iter().flat_map(Conditions::uses));
+        if !statement.is_utf8() || !places.iter().all(|place| may_be_plain(self.link, place.text())) {
             return Ok(TableUses::opaque());
         }
         let mut entries = Vec::new();
-        for name in names {
-            self.has_queried |= self.txn.targets.guess(name).is_none();
-            entries.push(table_named(self.link, self.txn, name).await?);
+        for place in places {
+            let resolved = if self.has_names_of(logged) {
+                self.table(place.text()).await?
+            } else {
+                Box::pin(self.described_table(reply, &place.path().pop().unwrap_or_default())).await
+            };
+            entries.push(match resolved {
+                Resolved::Table(entry) => Some(entry),
+                Resolved::NoTable => None,
+                Resolved::Unknown => return Ok(TableUses::opaque()),
+            });
         }
-        Ok(plan.table_uses(entries))
+        Ok(statement.plan.table_uses(entries))
     }
 
-    fn image_value(&self, execution: &Execution, table: &Restricted, equality: &Equality) -> Option<Datum> {
-        equated_value(table, equality, execution)
+    fn image_value(
+        &self,
+        logged: &LoggedStatement,
+        table: &Restricted,
+        equality: &Equality,
+    ) -> Option<Datum> {
+        equated_value(table, equality, &logged.execution)
     }
 
     async fn choose(
         &mut self,
-        execution: &Execution,
+        logged: &LoggedStatement,
         table: &Restricted,
         images: &[Row],
     ) -> Result<Option<Vec<usize>>, Stop> {
+        let execution = &logged.execution;
+        if lacks_values(execution) {
+            return Ok(None);
+        }
         self.has_queried = true;
         let mut session = InSession { link: self.link, txn: self.txn, execution, place: self.place };
         Box::pin(session.choose(table, images)).await

@@ -2,22 +2,22 @@
 
 use super::{
     guards::{await_children, await_writers, isolation},
-    reader::SessionReader,
+    reader::{SessionReader, logged, stop_of},
 };
 use crate::{
     link::{End, Link, Stop},
     round_trip::{Place, send_statements},
     statement::{Execution, Statement},
-    transaction::{BatchEnd, Transaction},
+    transaction::{LoggedStatement, Transaction, lock_names},
 };
-use atone_proxy_base::config::Isolation;
-use atone_proxy_txn::{
-    ClientError,
-    isolation::speculative::{CommitCheck, Coverage, Failure, Unexamined},
+use atone_proxy_txn::isolation::speculative::{
+    Coverage,
+    steps::{self, CommitCheck},
 };
-use atone_undo_log::postgres::Class;
+use atone_undo_log::postgres::{Class, Counted};
+use std::sync::Arc;
 
-/// Whether the session's plain reads are logged at `read_speculative`.
+/// Whether the session's plain reads are logged, if its isolation makes dependencies.
 pub fn logs_reads(link: &Link, txn: &Transaction) -> bool {
     let is_checked =
         link.settings.checks_writes || txn.binding.joined().is_some() && link.settings.fit.is_ok();
@@ -28,8 +28,14 @@ pub fn logs_reads(link: &Link, txn: &Transaction) -> bool {
 fn may_meet_undecided(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     let view = link.resource.undecided.view();
     let now = view.now();
-    view.peek(|view| view.may_have_shown(now, txn.binding.joined(), || statement.plan.table_names()))
+    view.peek(|view| view.may_have_shown(now, txn.binding.joined(), || lock_names(link, statement)))
         == Some(true)
+}
+
+/// The read that a statement runs, if it is SQL's EXECUTE of one.
+pub fn executed_read<'l>(link: &'l Link, statement: &Statement) -> Option<&'l Arc<Statement>> {
+    let Class::Counted(Counted::Execute(name)) = statement.class() else { return None };
+    link.statements.find(name.as_bytes()).filter(|_| link.statements.reads(name))
 }
 
 /// Whether a statement that could otherwise be relayed needs one of the steps here.
@@ -37,7 +43,7 @@ pub fn needs_interception(link: &Link, txn: &Transaction, statement: &Statement)
     let traits = &statement.plan.traits;
     if traits.is_plain_read {
         let may_wait = txn.reads.may_be_serializable()
-            && txn.reads.isolation() == Isolation::ReadSpeculative
+            && txn.reads.isolation().makes_dependencies()
             && may_meet_undecided(link, txn, statement);
         return may_wait || txn.reads.log.is_full() || traits.takes_transaction_locks;
     }
@@ -58,31 +64,55 @@ pub async fn before_statement(
         return Ok(());
     }
     // A session that may have set the isolation reads it with each read, and before each write that has sources.
-    let is_speculative = txn.reads.isolation() == Isolation::ReadSpeculative;
+    let is_speculative = txn.reads.isolation().makes_dependencies();
     match statement.class() {
         _ if statement.plan.traits.is_plain_read => {
             if !is_speculative && !may_have_set {
                 return link.proceed();
             }
-            let mut coverage = Coverage::RestrictedTables;
+            let mut coverage = Coverage::Loads;
             if txn.reads.may_be_serializable() || txn.reads.log.is_full() {
                 coverage = Box::pin(prepare_read(link, txn, execution, may_have_set)).await?;
             }
-            txn.reads.read_queued(link.resource.undecided.view(), txn.binding.joined(), execution, coverage);
+            txn.reads.read_queued(link, txn.read_context(), execution, coverage);
         }
-        Class::Locking(Some(locking))
-            if locking.exclusive && !locking.weak && locking.waits && !locking.skips =>
-        {
-            let has_others =
-                link.resource.undecided.view().peek(|view| view.has_other_branches(txn.binding.xid()));
-            if has_others == Some(true) {
+        Class::Locking(locking) => {
+            let locks_parents = locking
+                .as_ref()
+                .is_some_and(|locking| locking.exclusive && !locking.weak && locking.waits && !locking.skips);
+            if locks_parents
+                && link.resource.undecided.view().peek(|view| view.has_other_branches(txn.binding.xid()))
+                    == Some(true)
+            {
                 Box::pin(await_children(link, txn, execution, may_have_set)).await?;
             }
+            if is_speculative
+                && statement.plan.traits.reads_unlocked_tables
+                && statement.starts_with(&["SELECT"])
+            {
+                txn.reads.read_queued(link, txn.read_context(), execution, Coverage::Loads);
+            }
+            txn.reads.log.guard_taken();
         }
         Class::Write(_) | Class::Counted(_) => {
+            if let Some(read) = executed_read(link, statement) {
+                if is_speculative {
+                    txn.reads.read_queued(
+                        link,
+                        txn.read_context(),
+                        &Execution::simple(read.clone()),
+                        Coverage::Loads,
+                    );
+                }
+                return link.proceed();
+            }
             let has_sources = is_speculative && statement.plan.has_sources();
-            if has_sources || txn.reads.log.concerns_write() {
-                Box::pin(prepare_write(link, txn, execution, has_sources)).await?;
+            let may_save = txn.reads.log.has_recent_reads()
+                && statement.starts_with(&["UPDATE"])
+                && txn.reads.log.may_be_saved(lock_names(link, statement));
+            if has_sources || may_save || txn.reads.log.concerns_commit() {
+                let update = may_save.then(|| logged(link, txn, execution));
+                Box::pin(prepare_write(link, txn, execution, update, has_sources)).await?;
             }
         }
         _ => {}
@@ -98,22 +128,17 @@ async fn prepare_read(
     may_have_set: bool,
 ) -> Result<Coverage, Stop> {
     let place = Place::before_statement(link);
-    if txn.reads.log.is_full() {
-        // Without a leader the reads stay in the log, and the commit tries again.
-        if let Err(Unexamined::Stop(stop)) = examine(link, txn, place).await {
-            return Err(stop);
-        }
-    }
+    steps::make_room(&mut SessionReader::new(link, txn, place)).await?;
     if !txn.reads.may_be_serializable() {
-        return Ok(Coverage::RestrictedTables);
+        return Ok(Coverage::Loads);
     }
     if !may_meet_undecided(link, txn, &execution.statement) {
         return Ok(Coverage::AllTables);
     }
     if SessionReader::new(link, txn, place).level().await?.as_deref() != Some("serializable") {
-        return Ok(Coverage::RestrictedTables);
+        return Ok(Coverage::Loads);
     }
-    if isolation(link, txn, place, may_have_set).await? == Isolation::ReadSpeculative {
+    if isolation(link, txn, place, may_have_set).await?.makes_dependencies() {
         await_writers(link, txn, execution).await?;
     }
     Ok(Coverage::AllTables)
@@ -123,28 +148,16 @@ async fn prepare_write(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
+    update: Option<LoggedStatement>,
     has_sources: bool,
 ) -> Result<(), Stop> {
-    let resource = link.resource.clone();
-    let statement = &execution.statement;
-    if has_sources && may_meet_undecided(link, txn, statement) {
+    if has_sources && may_meet_undecided(link, txn, &execution.statement) {
         await_writers(link, txn, execution).await?;
     }
-
     let place = Place::before_statement(link);
-    let xid = txn.binding.xid();
-    if statement.starts_with(&["UPDATE"]) && txn.reads.log.may_be_saved(statement.plan.table_names()) {
-        let mut log = std::mem::take(&mut txn.reads.log);
-        let noted = log
-            .note_save(&resource.undecided, &mut SessionReader::new(link, txn, place), execution, xid)
-            .await;
-        txn.reads.log = log;
-        noted?;
-    }
-    check(link, txn, place, CommitCheck::Early).await?;
-
+    steps::prepare_write(&mut SessionReader::new(link, txn, place), update).await.map_err(stop_of)?;
     if has_sources {
-        txn.reads.read_queued(resource.undecided.view(), xid, execution, Coverage::AllTables);
+        txn.reads.read_queued(link, txn.read_context(), execution, Coverage::AllTables);
     }
     Ok(())
 }
@@ -162,21 +175,20 @@ pub async fn before_commit(link: &mut Link, txn: &mut Transaction) -> Result<(),
         if link.skips() {
             return Ok(());
         }
-        txn.reads.batch_answered(link.resource.undecided.view(), BatchEnd::InTransaction);
-        check(link, txn, Place::after_statement(link), CommitCheck::Final).await
+        txn.reads.batch_answered(link);
+        let place = Place::after_statement(link);
+        steps::check(&mut SessionReader::new(link, txn, place), CommitCheck::Final).await.map_err(stop_of)
     })
     .await
 }
 
 /// Tells the coordinator of the undecided rows that a global transaction has read. The client must not have its ReadyForQuery yet.
 pub async fn report_reads(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
-    let resource = link.resource.clone();
-    let place = Place::before_statement(link);
-    let mut log = std::mem::take(&mut txn.reads.log);
+    let has_ended = !link.block.is_open() && !link.batch.survives_query() && !link.pipeline.is_unsynced();
+    let place = if has_ended { Place::Idle } else { Place::before_statement(link) };
     let mut reader = SessionReader::new(link, txn, place);
-    let reported = log.report(&resource.undecided, &mut reader).await;
-    let has_queried = reader.has_queried;
-    txn.reads.log = log;
+    let reported = steps::report(&mut reader).await.map_err(stop_of);
+    let has_queried = reader.has_queried();
     // After any other error, the reads have been reported as unchecked.
     if let Err(Stop::End(end)) = reported {
         return Err(end);
@@ -188,26 +200,4 @@ pub async fn report_reads(link: &mut Link, txn: &mut Transaction) -> Result<(), 
         Box::pin(link.run_own(&mut pipeline)).await?;
     }
     Ok(())
-}
-
-/// Finds the undecided transactions whose changes the logged reads may have seen.
-async fn examine(link: &mut Link, txn: &mut Transaction, place: Place) -> Result<(), Unexamined<Stop>> {
-    let resource = link.resource.clone();
-    let mut log = std::mem::take(&mut txn.reads.log);
-    let examined = log.examine(&resource.undecided, &mut SessionReader::new(link, txn, place)).await;
-    txn.reads.log = log;
-    examined
-}
-
-/// Examines the logged reads, and then checks the transactions that they depend on.
-async fn check(link: &mut Link, txn: &mut Transaction, place: Place, when: CommitCheck) -> Result<(), Stop> {
-    let checked = match examine(link, txn, place).await {
-        Ok(()) => {
-            let mut locks = txn.lock_check(link);
-            txn.reads.log.check(&mut locks, when).await
-        }
-        Err(Unexamined::NoLeader(error)) => Err(Failure::Unchecked(error.into())),
-        Err(Unexamined::Stop(stop)) => return Err(stop),
-    };
-    checked.map_err(|failure| ClientError::dependency(txn.binding.xid(), &failure).into())
 }

@@ -153,7 +153,13 @@ fn random_entry(random: &mut StdRng) -> Entry {
         only: true,
         builtins: Default::default(),
     };
-    let field = |at: usize| Field { kind: columns[at].1.1, column: Some(at), generated: None, array: false };
+    let field = |at: usize| Field {
+        number: 0,
+        kind: columns[at].1.1,
+        column: Some(at),
+        generated: None,
+        array: false,
+    };
     let layout = Layout {
         oid: 20_000,
         fields: (0..columns.len()).map(field).collect(),

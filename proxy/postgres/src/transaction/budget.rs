@@ -1,7 +1,7 @@
 //! How often one statement may run again after a check has rejected its result.
 
 use atone_protocol::LockKey;
-use atone_proxy_txn::isolation::{read_committed::MAX_READS, skip_locked::SkipAttempts};
+use atone_proxy_txn::isolation::{repeats::Repeats, skip_locked::SkipAttempts};
 
 /// What the check of one run has decided. A check that fails the statement returns an error instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct Budget {
     /// All runs, and how often each row has been in the way.
     attempts: SkipAttempts,
     /// The runs that have read rows which were then undone.
-    undone_reads: usize,
+    undone_reads: Repeats,
 }
 
 impl Budget {
@@ -29,7 +29,6 @@ impl Budget {
 
     /// A run has read rows that were undone meanwhile. Returns whether there may be another.
     pub fn spend_on_undone_read(&mut self) -> bool {
-        self.undone_reads += 1;
-        self.undone_reads < MAX_READS && self.attempts.with([]).is_ok()
+        self.undone_reads.spend() && self.attempts.with([]).is_ok()
     }
 }

@@ -21,7 +21,7 @@ use super::{
     statement::{Scope, Statement},
 };
 use crate::{error, statement::BlockRole};
-use atone_protocol::{UndoMark, Xid};
+use atone_protocol::{Xid, view::Moment};
 use atone_proxy_backend::Reach;
 use atone_proxy_base::net::Packets;
 use atone_proxy_txn::{
@@ -41,7 +41,7 @@ pub use counters::{
 pub use marks::{MARK, MARK_BASELINE, Marks, mark_class};
 pub use name_cache::NameCache;
 pub use named_rows::NamedRows;
-pub use speculative_reads::{BatchEnd, SpeculativeReads};
+pub use speculative_reads::{LoggedStatement, ReadContext, SpeculativeReads, lock_names};
 use std::time::Duration;
 pub use targets::{Prediction, Target, Targets, may_be_plain};
 pub use unchecked::UncheckedWrites;
@@ -67,8 +67,8 @@ pub struct Transaction {
     pub targets: Targets,
     pub unchecked: UncheckedWrites,
     pub reads: SpeculativeReads,
-    /// The undo mark from before the snapshot of the client's block. It matters at REPEATABLE READ and SERIALIZABLE.
-    pub snapshot_mark: Option<UndoMark>,
+    /// The moment before the snapshot of the client's block. It matters at REPEATABLE READ and SERIALIZABLE.
+    pub snapshot_mark: Moment,
 }
 
 impl Transaction {
@@ -106,6 +106,10 @@ impl Transaction {
     pub fn snapshot_begins(&mut self, resource: &Resource) {
         self.snapshot_mark = resource.undecided.mark();
         self.reads.log.snapshot_begins(resource.undecided.view());
+    }
+
+    pub fn read_context(&self) -> ReadContext {
+        ReadContext { xid: self.binding.joined(), name_context: self.targets.name_context() }
     }
 
     /// A statement has arrived, perhaps with a tag.
@@ -174,7 +178,7 @@ impl Transaction {
     ) -> Result<(), CheckError> {
         let reach = Reach::only(tables.into_iter().collect());
         let since = link.resource.undecided.mark();
-        self.lock_check(link).await_holders(&reach, Writers::ANY, since, wait).await
+        self.lock_check(link).await_holders(&reach, Writers::Any, since, wait).await
     }
 
     /// Sends the queued messages and reads their replies, without recording them.
@@ -284,8 +288,7 @@ impl Transaction {
 
     /// Logs the reads of a batch that has been answered. `has_ended`: its transaction has ended with it.
     fn reads_answered(&mut self, link: &Link, has_ended: bool) {
-        let end = if has_ended { BatchEnd::Idle } else { BatchEnd::InTransaction };
-        self.reads.batch_answered(link.resource.undecided.view(), end);
+        self.reads.batch_answered(link);
         if has_ended {
             self.reads.log.transaction_ended();
         }

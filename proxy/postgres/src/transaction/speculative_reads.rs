@@ -3,15 +3,20 @@
 //! A read is *running* from its Bind or Query until the ReadyForQuery of its batch. It then goes to the [`ReadLog`], which drops it
 //! unless its tables have had undecided rows meanwhile.
 
-use crate::statement::{Execution, ISOLATION, Statement};
-use atone_protocol::{Xid, activity::truncate, client::DatabaseView};
+use crate::{
+    catalog::backend_of,
+    link::Link,
+    statement::{Execution, ISOLATION, Statement},
+};
+use atone_protocol::{Xid, activity::truncate, view::Database};
 use atone_proxy_base::{
     config::Isolation,
+    net::{Recorded, Recording},
     wire::{postgres::Bind, text::mentions},
 };
 use atone_proxy_txn::{
     ClientError, HasShape,
-    isolation::speculative::{Coverage, ReadLog, ReadStatement, StartedRead},
+    isolation::speculative::{Coverage, ReadLog, ReadOutput, ReadStatement, StartedRead, any_table},
 };
 use std::{ops::Range, sync::Arc};
 
@@ -20,7 +25,7 @@ const KEPT_CAPACITY: usize = 16 << 10;
 
 /// A session's state for speculative reads.
 pub struct SpeculativeReads {
-    pub log: ReadLog<Execution>,
+    pub log: ReadLog<LoggedStatement>,
     /// The last known value of `atone.isolation`.
     isolation: Isolation,
     /// The session has mentioned REPEATABLE READ or SERIALIZABLE, or has one of them as its default.
@@ -31,6 +36,8 @@ pub struct SpeculativeReads {
     running: Vec<Running>,
     /// The bodies of the relayed Bind messages in `running`.
     binds: Vec<u8>,
+    /// The relayed replies to the oldest unanswered batch.
+    relayed: Recording,
 }
 
 struct Running {
@@ -38,8 +45,55 @@ struct Running {
     values: BoundValues,
     started: StartedRead,
     is_global: bool,
-    /// For a relayed read: how many batches before its own are not answered yet.
-    batches_ahead: Option<usize>,
+    name_context: u64,
+    reply: ReplyPlace,
+}
+
+/// Where the reply to a running read will be.
+#[derive(Clone, Copy)]
+enum ReplyPlace {
+    /// In the relay, after the replies to this many earlier batches.
+    Relayed { batches_ahead: usize },
+    /// In the link's buffer, unless the client's count of writes is no longer this one.
+    Buffered { writes: u64 },
+}
+
+impl Running {
+    fn is_in_oldest_batch(&self) -> bool {
+        !matches!(self.reply, ReplyPlace::Relayed { batches_ahead: 1.. })
+    }
+}
+
+/// A statement that has run, with all that its examination needs.
+pub struct LoggedStatement {
+    /// For SQL's EXECUTE, this has the prepared statement, without its values.
+    pub execution: Execution,
+    /// See [`super::Targets::name_context`].
+    pub name_context: u64,
+    names_partition: bool,
+}
+
+impl LoggedStatement {
+    pub fn new(link: &Link, execution: Execution, name_context: u64) -> Self {
+        Self {
+            names_partition: lock_names(link, &execution.statement) == any_table(),
+            execution,
+            name_context,
+        }
+    }
+}
+
+/// The names that a statement's tables may have in lock keys. The rows of a partition are locked under the name of its root.
+pub fn lock_names<'s>(link: &Link, statement: &'s Statement) -> &'s [String] {
+    let names = statement.plan.table_names();
+    if backend_of(&link.resource).may_name_partition(names) { any_table() } else { names }
+}
+
+/// The session's state when a read is sent.
+#[derive(Clone, Copy)]
+pub struct ReadContext {
+    pub xid: Option<Xid>,
+    pub name_context: u64,
 }
 
 enum BoundValues {
@@ -50,22 +104,17 @@ enum BoundValues {
     Intercepted(Arc<Bind>),
 }
 
-/// How a batch has ended.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum BatchEnd {
-    /// The batch's transaction goes on.
-    InTransaction,
-    /// The batch's transaction has ended with it.
-    Idle,
-}
-
-impl ReadStatement for Execution {
+impl ReadStatement for LoggedStatement {
     fn table_names(&self) -> &[String] {
-        self.statement.plan.table_names()
+        if self.names_partition { any_table() } else { self.execution.statement.plan.table_names() }
+    }
+
+    fn may_say(&self, word: &str) -> bool {
+        mentions(self.execution.statement.text.as_bytes(), word.as_bytes())
     }
 
     fn shown(&self) -> String {
-        truncate(self.statement.plan.shape().text.clone())
+        truncate(self.execution.statement.plan.shape().text.clone())
     }
 }
 
@@ -80,6 +129,7 @@ impl SpeculativeReads {
             may_hold_session_locks: false,
             running: Vec::new(),
             binds: Vec::new(),
+            relayed: Recording::default(),
         }
     }
 
@@ -104,7 +154,7 @@ impl SpeculativeReads {
         self.isolation = Isolation::parse(ISOLATION, value)
             .map_err(|why| ClientError::invalid_value(&why))?
             .unwrap_or(default);
-        if self.isolation != Isolation::ReadSpeculative {
+        if !self.isolation.makes_dependencies() {
             self.running.clear();
         }
         Ok(())
@@ -135,8 +185,8 @@ impl SpeculativeReads {
     /// The relay forwards a read. `bind` is the body of its Bind message, unless it came in a simple Query.
     pub fn read_relayed(
         &mut self,
-        view: &DatabaseView,
-        xid: Option<Xid>,
+        link: &Link,
+        ReadContext { xid, name_context }: ReadContext,
         statement: &Arc<Statement>,
         bind: Option<&[u8]>,
         batches_ahead: usize,
@@ -145,73 +195,119 @@ impl SpeculativeReads {
             self.binds.extend_from_slice(body);
             BoundValues::Relayed(self.binds.len() - body.len()..self.binds.len())
         });
-        let coverage =
-            if self.may_be_serializable { Coverage::AllTables } else { Coverage::RestrictedTables };
-        let started = self.log.read_begins(view, xid, coverage, self.may_keep_snapshot);
+        let coverage = if self.may_be_serializable { Coverage::AllTables } else { Coverage::Loads };
+        let started =
+            self.log.read_begins(link.resource.undecided.view(), xid, coverage, self.may_keep_snapshot);
         self.running.push(Running {
             statement: statement.clone(),
             values,
             started,
             is_global: xid.is_some(),
-            batches_ahead: Some(batches_ahead),
+            name_context,
+            reply: ReplyPlace::Relayed { batches_ahead },
         });
     }
 
     /// An intercepted read, or a write that reads other rows, is about to be queued.
     pub fn read_queued(
         &mut self,
-        view: &DatabaseView,
-        xid: Option<Xid>,
+        link: &Link,
+        ReadContext { xid, name_context }: ReadContext,
         execution: &Execution,
         coverage: Coverage,
     ) {
         self.running.push(Running {
             statement: execution.statement.clone(),
             values: BoundValues::Intercepted(execution.bind.clone()),
-            started: self.log.read_begins(view, xid, coverage, self.may_keep_snapshot),
+            started: self.log.read_begins(
+                link.resource.undecided.view(),
+                xid,
+                coverage,
+                self.may_keep_snapshot,
+            ),
             is_global: xid.is_some(),
-            batches_ahead: None,
+            name_context,
+            reply: ReplyPlace::Buffered { writes: link.client.writes() },
         });
     }
 
     /// A statement of the oldest unanswered batch has failed. Its client may have had no right to the rows that it names.
     pub fn batch_failed(&mut self) {
-        self.running.retain(|read| read.batches_ahead.is_some_and(|ahead| ahead > 0));
+        self.running.retain(|read| !read.is_in_oldest_batch());
+    }
+
+    /// The relay passes these bytes of the server on. `ends_message`: they end with a whole message.
+    pub fn reply_relayed(&mut self, link: &Link, bytes: &[u8], ends_message: bool) {
+        if self.running.is_empty() {
+            self.relayed.clear();
+            if !ends_message {
+                self.relayed.cut();
+            }
+            return;
+        }
+        let view = link.resource.undecided.view();
+        let may_have_shown = |view: &Database| {
+            self.running
+                .iter()
+                .any(|read| read.started.may_have_shown(view, || lock_names(link, &read.statement)))
+        };
+        self.relayed.add(bytes, || {
+            if view.peek(may_have_shown) == Some(false) { Recording::SHORT } else { Recording::LONG }
+        });
     }
 
     /// The server has answered the oldest batch, or all of it that it has got so far.
-    pub fn batch_answered(&mut self, view: &DatabaseView, end: BatchEnd) {
-        self.log_answered(view, end, |read| read.batches_ahead.is_none_or(|ahead| ahead == 0));
+    pub fn batch_answered(&mut self, link: &Link) {
+        self.log_answered(link, Running::is_in_oldest_batch);
         for read in &mut self.running {
-            read.batches_ahead = read.batches_ahead.map(|ahead| ahead - 1);
+            if let ReplyPlace::Relayed { batches_ahead } = &mut read.reply {
+                *batches_ahead -= 1;
+            }
         }
     }
 
     /// The session leaves the relay, which has had all its replies.
-    pub fn relay_drained(&mut self, view: &DatabaseView) {
-        self.log_answered(view, BatchEnd::InTransaction, |read| read.batches_ahead.is_some());
+    pub fn relay_drained(&mut self, link: &Link) {
+        self.log_answered(link, |read| matches!(read.reply, ReplyPlace::Relayed { .. }));
     }
 
-    fn log_answered(&mut self, view: &DatabaseView, end: BatchEnd, is_answered: impl Fn(&Running) -> bool) {
+    fn log_answered(&mut self, link: &Link, is_answered: impl Fn(&Running) -> bool) {
         if self.running.is_empty() {
             return;
         }
-        for Running { statement, values, started, .. } in
+        for Running { statement, values, started, name_context, reply, .. } in
             self.running.extract_if(.., |read| is_answered(read))
         {
             let keep = || {
                 let simple = Execution::simple(statement.clone());
-                Some(match values {
+                let execution = match values {
                     BoundValues::None => simple,
+                    // The server rejects a malformed Bind, so its read has not run.
                     BoundValues::Relayed(place) => {
                         Execution { bind: Arc::new(Bind::read(&self.binds[place])?), ..simple }
                     }
                     BoundValues::Intercepted(bind) => Execution { bind, ..simple },
-                })
+                };
+                Some(LoggedStatement::new(link, execution, name_context))
             };
-            let is_autocommit = end == BatchEnd::Idle && statement.plan.traits.is_plain_read;
-            self.log.read_ended(view, started, is_autocommit, || statement.plan.table_names(), keep);
+            let output = match reply {
+                _ if statement.plan.traits.may_have_sources => ReadOutput::Write,
+                ReplyPlace::Relayed { .. } => ReadOutput::Reply(self.relayed.recorded()),
+                ReplyPlace::Buffered { writes } if writes == link.client.writes() => {
+                    ReadOutput::Reply(Recorded::Whole(&link.reply.bytes))
+                }
+                ReplyPlace::Buffered { .. } => ReadOutput::Reply(Recorded::Start(&[])),
+            };
+            self.log.read_ended(
+                link.resource.undecided.view(),
+                started,
+                self.isolation,
+                output,
+                || lock_names(link, &statement),
+                keep,
+            );
         }
+        self.relayed.clear();
         if self.running.is_empty() {
             self.binds.clear();
             self.binds.shrink_to(KEPT_CAPACITY);

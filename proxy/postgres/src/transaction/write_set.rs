@@ -6,7 +6,7 @@ use super::{
     named_rows::{NamedRows, NamedWrites},
 };
 use crate::statement::Execution;
-use atone_protocol::{BranchId, UndoMark};
+use atone_protocol::{BranchId, view::Moment};
 use atone_proxy_backend::Entry;
 use atone_proxy_base::ids;
 use atone_proxy_txn::{
@@ -62,8 +62,8 @@ pub struct PendingCheck {
 /// The rows that it may have missed.
 pub enum MissedRows {
     SkippedInserts {
-        /// The undo mark from before it ran.
-        mark: Option<UndoMark>,
+        /// The moment before it ran.
+        mark: Moment,
         /// The statement's rows, if a query computes them and that query has just run without an error.
         selected: Option<Arc<ProposedRows>>,
     },
@@ -80,8 +80,8 @@ pub enum MissedRows {
 pub struct WriteSet {
     pub running: Vec<Running>,
     pub to_check: Vec<PendingCheck>,
-    /// If a statement in the queue may store rows: the undo mark from before the first, for the check of a duplicate-key error.
-    pub before_queue: Option<Option<UndoMark>>,
+    /// If a statement in the queue may store rows: the moment before the first, for the check of a duplicate-key error.
+    pub before_queue: Option<Moment>,
     /// What the branch marks if it is prepared.
     pub marks: Marks,
     /// The captured rows. Outside a global transaction only their keys are kept.

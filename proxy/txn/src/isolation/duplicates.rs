@@ -119,7 +119,7 @@ impl Duplicate {
 
         // Without the list, the caller waits for the holders.
         let scope = Scope::Keys(held.shared.iter().cloned().collect());
-        let Ok(listed) = undecided.list(xid, scope, None, 1).await else { return false };
+        let Ok(listed) = undecided.list(xid, scope, 1).await else { return false };
         let keeps_values = |images: &Images| {
             let Images::Known(record) = images else { return false };
             record.effects().all(|effect| {
@@ -128,8 +128,8 @@ impl Duplicate {
             })
         };
         // If one has ended meanwhile, the caller finds out how.
-        let has_all = held.shared.len() == 1 && !listed.branches.is_empty();
-        has_all && undecided.images(&listed.branches).await.iter().all(keeps_values)
+        let has_all = held.shared.len() == 1 && !listed.is_empty();
+        has_all && undecided.images(&listed).await.iter().all(keeps_values)
     }
 
     /// Whether this key of the table may be the duplicate.

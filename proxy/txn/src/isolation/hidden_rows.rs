@@ -2,36 +2,53 @@
 //! changed or deleted them. One database would still show those rows, and make the statement wait for them.
 
 use super::{
+    examine::{Evidence, Met, MetRow, Part, Question, examine},
     key_set::KeySet,
-    locks::lock_key,
     matching::{Evaluator, Match, Restricted},
     undecided::{Images, UndecidedRows},
 };
 use atone_protocol::{
-    BranchId, CallError, LockKey, UndoMark, Xid,
+    BranchId, TxStatus, Xid,
     planted::{Bug, planted},
-    undecided::{Scope, TableColumns, Undecided, UndecidedBranch},
+    undecided::{Scope, TableColumns},
+    view::{BranchState, Changes, Moment, Window},
 };
 use atone_proxy_backend::Entry;
 use atone_undo_log::{
     condition::{Conditions, Restriction},
-    record::UndoRecord,
-    table::{Canonical, Table},
+    table::Table,
 };
 use std::{collections::BTreeSet, sync::Arc};
 
 /// The hidden rows that a statement must wait for.
 #[derive(Default)]
-pub struct Hidden {
+pub(crate) struct Hidden {
     pub keys: KeySet,
     /// The transactions that hide rows which certainly match.
     pub holders: BTreeSet<Xid>,
-    /// The branches that hide none.
-    pub harmless: BTreeSet<BranchId>,
+
     /// The branches that hide the rows in `keys`.
     pub hiders: BTreeSet<BranchId>,
     /// The branches that have just been undone.
     pub undone: Vec<BranchId>,
+}
+
+impl Hidden {
+    /// The rows that match, or with `least` [`Match::Perhaps`] may match.
+    pub fn among(rows: Vec<MetRow>, least: Match) -> Self {
+        let mut hidden = Self::default();
+        for row in rows {
+            let is_certain = row.evidence == Evidence::Certain;
+            if row.state != BranchState::Undecided {
+                hidden.undone.push(row.branch);
+            } else if is_certain || least == Match::Perhaps {
+                hidden.keys.insert(row.key);
+                hidden.hiders.insert(row.branch);
+                hidden.holders.extend(is_certain.then_some(row.writer));
+            }
+        }
+        hidden
+    }
 }
 
 /// How a statement chooses its rows.
@@ -113,19 +130,6 @@ impl Chosen {
         &self.depends_on
     }
 
-    /// The branches that have deleted rows of its tables, or changed a column of its conditions. `None` if it has no such table.
-    pub async fn changes(
-        &self,
-        undecided: &UndecidedRows,
-        xid: Option<Xid>,
-        since: Option<UndoMark>,
-    ) -> Result<Option<Undecided>, CallError> {
-        if self.tables.is_empty() || planted(Bug::IgnoreHiddenRows) {
-            return Ok(None);
-        }
-        undecided.list(xid, Scope::Changed(self.depends_on.clone()), since, 1).await.map(Some)
-    }
-
     /// Whether an undecided row of its tables may meet its conditions as that row is now. `None` if there is no such row.
     pub(crate) async fn meet_undecided<E: Evaluator>(
         &self,
@@ -134,8 +138,8 @@ impl Chosen {
     ) -> Result<Option<bool>, E::Stop> {
         let tables = self.tables.iter().map(|table| table.entry.name.clone()).collect();
         // The answer only decides whether a large write closes its tables first.
-        let Ok(listed) = undecided.list(None, Scope::Tables(tables), None, 1).await else { return Ok(None) };
-        let records = undecided.images(&listed.branches).await;
+        let Ok(listed) = undecided.list(None, Scope::Tables(tables), 1).await else { return Ok(None) };
+        let records = undecided.images(&listed).await;
         let mut matches = Vec::new();
         for table in &self.tables {
             let mut images = Vec::new();
@@ -152,97 +156,33 @@ impl Chosen {
         Ok((!matches.is_empty()).then(|| matches.iter().any(|found| *found != Match::No)))
     }
 
-    /// The hidden rows of these branches that match, or with `least` [`Match::Perhaps`] may match.
-    pub async fn hidden<E: Evaluator>(
+    /// The rows that transactions other than `xid` have hidden from the statement at any time since a moment.
+    pub(crate) async fn hidden<E: Evaluator>(
         &self,
         undecided: &UndecidedRows,
         evaluator: &mut E,
-        branches: &[UndecidedBranch],
-        least: Match,
-    ) -> Result<Hidden, E::Stop> {
-        if branches.is_empty() {
-            return Ok(Hidden::default());
+        xid: Option<Xid>,
+        since: Moment,
+        harmless: &mut BTreeSet<BranchId>,
+    ) -> Result<Met, E::Stop> {
+        if planted(Bug::IgnoreHiddenRows) {
+            return Ok(Met::Nobody);
         }
-        let mut hidden = Hidden::default();
-        let mut records = Vec::new();
-        for (branch, images) in branches.iter().zip(undecided.images(branches).await) {
-            match images {
-                Images::Known(record) => records.push((branch, record)),
-                Images::Unreadable if least == Match::Perhaps => {
-                    hidden.keys.extend(branch.keys.iter().cloned());
-                    hidden.hiders.insert(branch.id);
-                }
-                Images::Undone => hidden.undone.push(branch.id),
-                // Without a record its rows are still visible, or it has committed.
-                Images::Absent | Images::Unreadable => {}
-            }
-        }
-        hidden.harmless.extend(records.iter().map(|(branch, _)| branch.id));
-        for HiddenRow { owner: branch, key, found } in self.judge(evaluator, &records).await? {
-            hidden.harmless.remove(&branch.id);
-            if found == Match::Yes || found == least {
-                hidden.keys.insert(key);
-                hidden.hiders.insert(branch.id);
-                hidden.holders.extend((found == Match::Yes).then_some(branch.xid));
-            }
-        }
-        Ok(hidden)
+        let parts = Vec::from_iter(
+            self.tables
+                .iter()
+                .zip(self.columns())
+                .map(|(table, wanted)| Part::matching(table, wanted.columns.as_deref())),
+        );
+        let question =
+            Question { xid, window: Window::since(since), changes: Changes::Hiding, parts: &parts };
+        examine(undecided, evaluator, &question, harmless).await
     }
 
-    /// Whether one of these undone branches may have hidden a matching row. Its record is deleted soon after an undo, so only a cached one can
-    /// show that it has not.
-    pub(crate) async fn may_have_been_hidden<E: Evaluator>(
-        &self,
-        undecided: &UndecidedRows,
-        evaluator: &mut E,
-        undone: &[BranchId],
-    ) -> Result<bool, E::Stop> {
-        let records = undone.iter().map(|branch| Some(((), undecided.cached(*branch)?)));
-        let Some(records) = records.collect::<Option<Vec<_>>>() else { return Ok(true) };
-        Ok(!self.judge(evaluator, &records).await?.is_empty())
+    /// Whether a transaction other than `xid` seems to be undoing a change to a column of the conditions.
+    pub(crate) fn is_being_undone(&self, undecided: &UndecidedRows, xid: Option<Xid>) -> bool {
+        let listed =
+            undecided.view().peek(|view| view.list(xid, &Scope::Changed(self.depends_on.clone()), 1));
+        listed.iter().flatten().any(|branch| branch.status == TxStatus::RollingBack)
     }
-
-    /// The rows whose before image in these records may meet the conditions.
-    async fn judge<T: Copy, E: Evaluator>(
-        &self,
-        evaluator: &mut E,
-        records: &[(T, Arc<UndoRecord>)],
-    ) -> Result<Vec<HiddenRow<T>>, E::Stop> {
-        let mut hidden = Vec::new();
-        for (table, depends_on) in self.tables.iter().zip(self.depends_on.iter()) {
-            let Some(index) = table.table().map(|table| &table.key.name) else { continue };
-            let mut rows = Vec::new();
-            let mut images = Vec::new();
-            for (owner, record) in records {
-                for effect in record.effects() {
-                    let shape = &*record.tables[effect.row.table as usize];
-                    let concerns =
-                        table.entry.is(shape) && effect.changes(shape, depends_on.columns.as_deref());
-                    if let Some(before) = effect.hidden().filter(|_| concerns) {
-                        rows.push((*owner, effect.row));
-                        images.push((shape, before));
-                    }
-                }
-            }
-            for ((owner, row), found) in rows.into_iter().zip(table.matches(evaluator, &images).await?) {
-                if found != Match::No {
-                    let key = Canonical {
-                        index: index.into(),
-                        bytes: row.canonical.clone(),
-                        shown: row.shown.clone(),
-                    };
-                    hidden.push(HiddenRow { owner, key: lock_key(&table.entry.name, &key), found });
-                }
-            }
-        }
-        Ok(hidden)
-    }
-}
-
-/// A row whose before image matches, or may.
-struct HiddenRow<T> {
-    /// The label of its record.
-    owner: T,
-    key: LockKey,
-    found: Match,
 }

@@ -9,11 +9,11 @@ use super::{
     undecided::UndecidedRows,
 };
 use atone_protocol::{
-    CallError, Check, CheckRead, Client, LockKey, Refusal, UndoMark, Xid,
+    CallError, Check, CheckRead, Client, LockKey, Refusal, Xid,
     dependencies::{AwaitDecisions, Decisions, NextStep},
     failpoint,
     undecided::{MAX_LISTED_KEYS, Scope, UndecidedBranch},
-    view::{Database, ReadState},
+    view::{Database, Moment, ReadState},
 };
 use atone_proxy_backend::{Backend, Reach, Tables};
 use atone_proxy_base::net::Packets;
@@ -111,8 +111,8 @@ impl LockRequest {
 pub struct ReadCheck<'a> {
     /// The tables that it may have read.
     pub reach: &'a Reach,
-    /// The undo mark from before the read's snapshot.
-    pub since: Option<UndoMark>,
+    /// The moment before the read's snapshot.
+    pub since: Moment,
     /// The session holds row locks, so it must not wait for an undo.
     pub holds_rows: bool,
     pub writers: Writers,
@@ -212,15 +212,12 @@ impl LockCheck<'_> {
     }
 
     /// Waits until the current writers of a read's tables are decided. `Some`: rows were undone, so read again with this mark.
-    pub async fn read(
-        &mut self,
-        read: ReadCheck<'_>,
-        wait: Duration,
-    ) -> Result<Option<UndoMark>, CheckError> {
+    pub async fn read(&mut self, read: ReadCheck<'_>, wait: Duration) -> Result<Option<Moment>, CheckError> {
         let only = match read.writers {
             Writers::Nobody => return Ok(None),
             Writers::Undone(mark) => return Ok(Some(mark)),
             Writers::Undecided(only) => only,
+            Writers::Any => Vec::new(),
         };
         let (tables, everything) = match read.reach {
             Reach::Tables(tables) => (tables.written.iter().cloned().collect(), false),
@@ -232,14 +229,18 @@ impl LockCheck<'_> {
             resource: self.backend.name().to_owned(),
             tables,
             everything,
-            since: read.since,
+            since: None,
             wait,
             session: self.connection,
             holds_rows: read.holds_rows,
             only,
         };
         failpoint::reach("proxy.before_check_read").await;
-        Box::pin(unless_gone(self.client, await_writers(self.coordinator, self.undecided, request))).await
+        Box::pin(unless_gone(
+            self.client,
+            await_writers(self.coordinator, self.undecided, request, read.since),
+        ))
+        .await
     }
 
     /// Waits up to `wait` for the decisions of these transactions. A cycle or the end of the wait is no error.
@@ -258,8 +259,8 @@ impl LockCheck<'_> {
     /// The other transactions' undecided branches in the tables of `scope`, with their keys there. It does not wait for them.
     pub async fn undecided(&mut self, scope: &LockRequest) -> Result<Vec<UndecidedBranch>, CheckError> {
         self.refuse_on_replica()?;
-        let list = self.undecided.list(self.xid, scope.scope(), None, MAX_LISTED_KEYS as u32);
-        Ok(unless_gone(self.client, list).await?.branches)
+        let list = self.undecided.list(self.xid, scope.scope(), MAX_LISTED_KEYS as u32);
+        unless_gone(self.client, list).await
     }
 
     /// A replica's name has no locks, so every check would pass.
@@ -274,7 +275,7 @@ impl LockCheck<'_> {
         &mut self,
         reach: &Reach,
         writers: Writers,
-        mut since: Option<UndoMark>,
+        mut since: Moment,
         wait: Duration,
     ) -> Result<(), CheckError> {
         if reach.is_nothing() {
@@ -284,7 +285,7 @@ impl LockCheck<'_> {
         while let Some(mark) =
             self.read(ReadCheck { reach, since, holds_rows: true, writers: writers.clone() }, wait).await?
         {
-            since = Some(mark);
+            since = mark;
         }
         Ok(())
     }
@@ -331,12 +332,14 @@ async fn await_writers(
     coordinator: &Client,
     undecided: &UndecidedRows,
     mut read: CheckRead,
-) -> Result<Option<UndoMark>, CallError> {
+    since: Moment,
+) -> Result<Option<Moment>, CallError> {
     let deadline = Instant::now() + read.wait;
     let tables = (!read.everything).then(|| read.tables.clone());
     loop {
-        let look =
-            |view: &Database| (view.read_state(&read), read.xid.filter(|own| view.is_rolled_back(*own)));
+        let look = |view: &Database| {
+            (view.read_state(&read, since), read.xid.filter(|own| view.is_rolled_back(*own)))
+        };
         let Some((state, rolled_back)) = undecided.look(|| tables.clone(), look).await? else {
             return Ok(None);
         };
@@ -344,7 +347,7 @@ async fn await_writers(
             // The reader's own changes may have been undone. The leader refuses its check with the reason.
             (_, Some(own)) => vec![own],
             (ReadState::Committed, None) => return Ok(None),
-            (ReadState::Void(mark), None) => return Ok(Some(mark)),
+            (ReadState::Void, None) => return Ok(Some(undecided.mark())),
             // Later writers cannot have changed what it has read.
             (ReadState::Undecided(writers), None) => writers,
         };
@@ -357,7 +360,7 @@ async fn await_writers(
             return Ok(None);
         }
         if rolled_back.is_some() {
-            return Ok(undecided.mark());
+            return Ok(Some(undecided.mark()));
         }
     }
 }

@@ -15,7 +15,8 @@
 
 use super::{
     duplicates::Duplicate,
-    hidden_rows::Chosen,
+    examine::{Met, Unknown},
+    hidden_rows::{Chosen, Hidden},
     key_set::KeySet,
     lock_check::{CheckError, LockCheck, LockRequest},
     locks::Locks,
@@ -24,9 +25,9 @@ use super::{
     undecided::UndecidedRows,
 };
 use atone_protocol::{
-    BranchId, CallError, EXISTENCE, LockKey, UndoMark, Xid,
+    BranchId, CallError, EXISTENCE, LockKey, Xid,
     planted::{Bug, planted},
-    view::{Database, KeyHolders, KeyWatch},
+    view::{BranchState, Changes, Database, KeyHolders, KeyWatch, Moment, Seen, TableRows, Window},
 };
 use atone_undo_log::table::Table;
 use std::{collections::BTreeSet, time::Duration};
@@ -40,7 +41,7 @@ const EVENT_DELAY: Duration = Duration::from_millis(1);
 pub struct MissCheck {
     xid: Option<Xid>,
     /// The mark from before the statement's snapshot.
-    since: Option<UndoMark>,
+    since: Moment,
     rows: Rows,
     /// The statement's conditions. They are empty if it names its rows.
     chosen: Chosen,
@@ -79,8 +80,6 @@ pub struct Suspects {
     locks: Locks,
     /// For [`Rows::Unknown`]: the branches that hold those keys.
     hiders: BTreeSet<BranchId>,
-    /// The `hiders`, and the branches whose records were not there.
-    all: Vec<BranchId>,
 }
 
 /// Why a statement's result does not stand.
@@ -129,11 +128,11 @@ impl MissCheck {
 
     /// The check for a statement whose rows cannot be read beforehand. Call [`Self::hidden_now`] before it runs.
     pub fn of_conditions(chosen: Chosen, xid: Option<Xid>) -> Self {
-        Self { xid, since: None, rows: Rows::Unknown, chosen, harmless: BTreeSet::new() }
+        Self { xid, since: Moment::default(), rows: Rows::Unknown, chosen, harmless: BTreeSet::new() }
     }
 
     /// The check for a write that has failed with a duplicate-key error. `since` is a mark from before it ran.
-    pub fn of_duplicate(duplicate: Duplicate, xid: Option<Xid>, since: Option<UndoMark>) -> Self {
+    pub fn of_duplicate(duplicate: Duplicate, xid: Option<Xid>, since: Moment) -> Self {
         Self {
             xid,
             since,
@@ -154,13 +153,18 @@ impl MissCheck {
         undecided: &UndecidedRows,
         evaluator: &mut E,
     ) -> Result<Locks, E::Stop> {
-        // This wait is only advice. Without a mark, the check afterwards lets no result stand.
-        let Ok(Some(listed)) = self.chosen.changes(undecided, self.xid, None).await else {
-            return Ok(Locks::default());
-        };
-        let hidden = self.chosen.hidden(undecided, evaluator, &listed.branches, Match::Perhaps).await?;
-        self.since = Some(listed.mark);
-        self.harmless.extend(hidden.harmless.into_iter().chain(hidden.undone));
+        self.since = undecided.mark();
+        let hidden =
+            match self.chosen.hidden(undecided, evaluator, self.xid, self.since, &mut self.harmless).await? {
+                Met::Nobody => Hidden::default(),
+                Met::Writers(rows) | Met::Undone(rows) => Hidden::among(rows, Match::Perhaps),
+                // This wait is only advice, and the check afterwards decides. A gap that has ended does not concern that check.
+                Met::Unknown(_) => {
+                    self.since = undecided.mark();
+                    Hidden::default()
+                }
+            };
+        self.harmless.extend(hidden.undone);
         Ok(without_values(hidden.keys))
     }
 
@@ -177,7 +181,7 @@ impl MissCheck {
 
     /// Whether an undo since this older mark may concern the statement. The view is not confirmed, since the check afterwards
     /// covers every undo that it does not have yet.
-    pub fn may_concern_undo_since(&self, undecided: &UndecidedRows, mark: Option<UndoMark>) -> bool {
+    pub fn may_concern_undo_since(&self, undecided: &UndecidedRows, mark: Moment) -> bool {
         let view = undecided.view();
         mark != self.since
             && view.peek(|view| view.has_undone(mark, self.keys(), self.chosen.columns())).unwrap_or(true)
@@ -189,21 +193,16 @@ impl MissCheck {
         &mut self,
         undecided: &UndecidedRows,
         evaluator: &mut E,
-        mark: Option<UndoMark>,
+        mark: Moment,
     ) -> Result<bool, E::Stop> {
         if self.chosen.is_empty() {
             self.since = mark;
             return Ok(false);
         }
-        match self.chosen.changes(undecided, self.xid, mark).await {
-            Ok(None) => Ok(false),
-            Ok(Some(listed)) => match listed.undone {
-                Some(undone) => self.chosen.may_have_been_hidden(undecided, evaluator, &undone).await,
-                None => Ok(!undecided.are_unenlisted(Some(&self.tables())).await),
-            },
-            // Without a leader the proxy cannot tell, so the row counts as hidden.
-            Err(_) => Ok(true),
-        }
+        Ok(match self.chosen.hidden(undecided, evaluator, self.xid, mark, &mut BTreeSet::new()).await? {
+            Met::Nobody | Met::Writers(_) => false,
+            Met::Undone(_) | Met::Unknown(_) => true,
+        })
     }
 
     /// Whether a statement with this many rows in its result needs no check.
@@ -281,7 +280,7 @@ impl MissCheck {
             Ok(None | Some(KeyHolders::Nobody)) => Finding::Clear,
             Ok(Some(KeyHolders::Undecided(keys))) => {
                 let locks = Locks { shared: keys.into_iter().collect(), ..Locks::default() };
-                Finding::Suspects(Suspects { locks, hiders: BTreeSet::new(), all: Vec::new() })
+                Finding::Suspects(Suspects { locks, hiders: BTreeSet::new() })
             }
             Ok(Some(KeyHolders::Undone)) => Finding::Missed,
             Ok(Some(KeyHolders::Unknown)) => Box::pin(self.beyond_the_view(undecided)).await,
@@ -294,31 +293,21 @@ impl MissCheck {
         undecided: &UndecidedRows,
         evaluator: &mut E,
     ) -> Result<Finding, E::Stop> {
-        let mut listed = match self.chosen.changes(undecided, self.xid, self.since).await {
-            Ok(Some(listed)) => listed,
-            Ok(None) => return Ok(Finding::Clear),
-            Err(error) => return Ok(Finding::Unchecked(error)),
-        };
-
-        // The branches that were undone while the statement ran.
-        let Some(mut undone) = listed.undone else { return Ok(self.beyond_the_view(undecided).await) };
-        undone.retain(|branch| !self.harmless.contains(branch));
-        if self.chosen.may_have_been_hidden(undecided, evaluator, &undone).await? {
-            return Ok(Finding::Missed);
-        }
-
-        // Those that are still undecided.
-        listed.branches.retain(|branch| !self.harmless.contains(&branch.id));
-        let hidden = self.chosen.hidden(undecided, evaluator, &listed.branches, Match::Perhaps).await?;
-        if !hidden.undone.is_empty() {
-            return Ok(Finding::Missed);
-        }
-        let all: Vec<_> =
-            listed.branches.iter().map(|one| one.id).filter(|id| !hidden.harmless.contains(id)).collect();
-        if all.is_empty() {
-            return Ok(Finding::Clear);
-        }
-        Ok(Finding::Suspects(Suspects { locks: without_values(hidden.keys), hiders: hidden.hiders, all }))
+        Ok(
+            match self
+                .chosen
+                .hidden(undecided, evaluator, self.xid, self.since, &mut self.harmless.clone())
+                .await?
+            {
+                Met::Nobody => Finding::Clear,
+                Met::Writers(rows) => {
+                    let hidden = Hidden::among(rows, Match::Perhaps);
+                    Finding::Suspects(Suspects { locks: without_values(hidden.keys), hiders: hidden.hiders })
+                }
+                Met::Undone(_) | Met::Unknown(Unknown::Gap) => Finding::Missed,
+                Met::Unknown(Unknown::NoLeader(error)) => Finding::Unchecked(error),
+            },
+        )
     }
 
     /// The view does not reach back to the statement's snapshot, as after an election. Anything may have been undone, but only in
@@ -332,17 +321,27 @@ impl MissCheck {
         if !matches!(self.rows, Rows::Unknown) {
             return self.find_among(undecided, Some(&suspects.locks)).await;
         }
-        let listed = match self.chosen.changes(undecided, self.xid, self.since).await {
-            Ok(Some(listed)) => listed,
+        let rows = Vec::from_iter(self.chosen.columns().iter().map(|one| TableRows {
+            table: &one.table,
+            row: None,
+            columns: one.columns.as_deref(),
+        }));
+        let look = |view: &Database| {
+            view.seen_in(Window::since(self.since), self.xid, Changes::Hiding, &rows.iter().copied())
+        };
+        let mut hiders = match undecided.look(|| Some(self.tables()), look).await {
+            Ok(Some(Seen::Branches(branches))) => branches,
+            Ok(Some(Seen::Incomplete)) => return Finding::Missed,
             Ok(None) => return Finding::Clear,
             Err(error) => return Finding::Unchecked(error),
         };
-        if listed.undone.is_none_or(|undone| undone.iter().any(|branch| suspects.all.contains(branch))) {
+        hiders.retain(|seen| suspects.hiders.contains(&seen.branch.id));
+        if hiders.iter().any(|seen| seen.state == BranchState::Undone) {
             Finding::Missed
-        } else if listed.branches.iter().any(|branch| suspects.hiders.contains(&branch.id)) {
-            Finding::Suspects(suspects)
-        } else {
+        } else if hiders.is_empty() {
             Finding::Clear
+        } else {
+            Finding::Suspects(suspects)
         }
     }
 }

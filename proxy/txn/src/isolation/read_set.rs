@@ -4,15 +4,16 @@
 //! waits for those writers alone.
 
 use super::{
-    matching::{Evaluator, Match, Restricted},
-    undecided::{Images, UndecidedRows},
+    examine::{Met, Part, Question, Unknown, examine},
+    matching::{Evaluator, Restricted},
+    undecided::UndecidedRows,
 };
-use atone_protocol::{UndoMark, Xid, undecided::Scope};
+use atone_protocol::{
+    Xid,
+    view::{Changes, Moment, Window},
+};
 use atone_proxy_backend::{Entry, Reach};
-use atone_undo_log::{
-    condition::{Restriction, TableUse},
-    record::UndoRecord,
-};
+use atone_undo_log::condition::{Restriction, TableUse};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// The tables that a statement reads, and its conditions on them.
@@ -28,14 +29,11 @@ pub struct ReadSet {
 pub enum Writers {
     Nobody,
     /// A change of those rows was undone. The read must be repeated with this mark.
-    Undone(UndoMark),
-    /// These undecided transactions. If the list is empty, any that holds rows of the tables.
+    Undone(Moment),
+    /// These undecided transactions.
     Undecided(Vec<Xid>),
-}
-
-impl Writers {
     /// Any transaction that holds rows of the tables.
-    pub const ANY: Self = Self::Undecided(Vec::new());
+    Any,
 }
 
 impl ReadSet {
@@ -69,84 +67,24 @@ impl ReadSet {
         &self,
         undecided: &UndecidedRows,
         xid: Option<Xid>,
-        since: Option<UndoMark>,
+        since: Moment,
         evaluator: &mut E,
     ) -> Result<Writers, E::Stop> {
-        let any = Ok(Writers::ANY);
         if self.uses.iter().all(|one| one.by.filter.is_none()) || !undecided.can_list() {
-            return any;
+            return Ok(Writers::Any);
         }
-        // A read by key meets only the holders of that key, however many branches its table has.
-        let keys: Option<Vec<_>> = self.uses.iter().map(|one| one.only_row(evaluator)).collect();
-        let scope = keys.map(Scope::Keys).unwrap_or_else(|| {
-            let tables: BTreeSet<_> = self.uses.iter().map(|one| one.entry.name.clone()).collect();
-            Scope::Tables(tables.into_iter().collect())
-        });
-        let list = async |since| undecided.list(xid, scope.clone(), since, 1).await;
-        // The caller's check by tables then waits for a leader, or fails.
-        let Ok(mut listed) = list(since).await else { return any };
-        listed.branches.retain(|branch| !branch.keys.is_empty());
-        let repeat = Ok(Writers::Undone(listed.mark));
-        // A record is deleted soon after its undo, so only one that was cached can prove that it did not matter.
-        let undone = listed.undone.iter().flatten().map(|branch| Some((None, undecided.cached(*branch)?)));
-        let Some(mut records) = undone.collect::<Option<Vec<_>>>().filter(|_| listed.undone.is_some()) else {
-            return repeat;
-        };
-        let mut writers = BTreeSet::new();
-        let mut absent = Vec::new();
-        for (branch, images) in listed.branches.iter().zip(undecided.images(&listed.branches).await) {
-            match images {
-                Images::Known(record) => records.push((Some(branch.xid), record)),
-                Images::Absent => absent.push(branch.id),
-                Images::Undone | Images::Unreadable => drop(writers.insert(branch.xid)),
+        let parts = Vec::from_iter(
+            self.uses.iter().map(|one| Part { row: one.only_row(evaluator), ..Part::matching(one, None) }),
+        );
+        let question = Question { xid, window: Window::since(since), changes: Changes::All, parts: &parts };
+        Ok(match examine(undecided, evaluator, &question, &mut BTreeSet::new()).await? {
+            Met::Nobody => Writers::Nobody,
+            Met::Writers(rows) => {
+                Writers::Undecided(Vec::from_iter(BTreeSet::from_iter(rows.iter().map(|row| row.writer))))
             }
-        }
-        // Such a branch had not committed locally, unless it has finished since it was listed.
-        if !absent.is_empty() {
-            let Ok(later) = list(Some(listed.mark)).await else { return any };
-            if later.undone.is_none_or(|undone| undone.iter().any(|branch| absent.contains(branch))) {
-                return repeat;
-            }
-        }
-        for writer in self.matching(&records, evaluator).await? {
-            let Some(writer) = writer else { return repeat };
-            writers.insert(writer);
-        }
-        Ok(if writers.is_empty() {
-            Writers::Nobody
-        } else {
-            Writers::Undecided(writers.into_iter().collect())
+            Met::Undone(_) | Met::Unknown(Unknown::Gap) => Writers::Undone(undecided.mark()),
+            // The caller's check by tables then waits for a leader, or fails.
+            Met::Unknown(Unknown::NoLeader(_)) => Writers::Any,
         })
-    }
-
-    /// The labels of the records with an image that may meet a condition.
-    async fn matching<E: Evaluator>(
-        &self,
-        records: &[(Option<Xid>, Arc<UndoRecord>)],
-        evaluator: &mut E,
-    ) -> Result<BTreeSet<Option<Xid>>, E::Stop> {
-        let mut found = BTreeSet::new();
-        for table in &self.uses {
-            let mut labels = Vec::new();
-            let mut images = Vec::new();
-            for (label, record) in records {
-                for effect in record.effects() {
-                    let shape = &*record.tables[effect.row.table as usize];
-                    for image in
-                        effect.before.into_iter().chain(&effect.row.after).filter(|_| table.entry.is(shape))
-                    {
-                        // Others may have added to the same counter, so the row need not equal either image.
-                        if effect.is_counter_update && effect.changes(shape, table.by.depends_on.as_deref()) {
-                            found.insert(*label);
-                        }
-                        labels.push(*label);
-                        images.push((shape, image));
-                    }
-                }
-            }
-            let matches = labels.into_iter().zip(table.matches(evaluator, &images).await?);
-            found.extend(matches.filter(|(_, found)| *found != Match::No).map(|(label, _)| label));
-        }
-        Ok(found)
     }
 }

@@ -14,14 +14,15 @@
 //! A reservation can be lost or passed. So the wait ends with the keys that `missed_rows` must check after the statement.
 
 use super::{
-    hidden_rows::Chosen,
+    examine::{Met, Unknown},
+    hidden_rows::{Chosen, Hidden},
     locks::Locks,
     matching::{Evaluator, Match},
     missed_rows::{MissCheck, row_keys},
     reservations::{MAX_KEYS, Reservations},
     undecided::UndecidedRows,
 };
-use atone_protocol::{CallError, TxStatus, UndoMark, Xid, failpoint, undecided::Scope};
+use atone_protocol::{CallError, Xid, failpoint, undecided::Scope, view::Moment};
 use atone_undo_log::table::Intent;
 use std::{collections::BTreeSet, time::Duration};
 
@@ -142,8 +143,8 @@ impl RowWait<'_> {
         let Some(xid) = self.xid else { return false };
         let tables = Scope::Tables(self.given.tables().into_iter().map(str::to_owned).collect());
         // Without a list it asks for the exclusive lock, which is always safe.
-        let listed = Box::pin(self.undecided.list(None, tables, None, MAX_COUNTER_KEYS)).await;
-        let mut own = listed.iter().flat_map(|listed| &listed.branches).filter(|branch| branch.xid == xid);
+        let listed = Box::pin(self.undecided.list(None, tables, MAX_COUNTER_KEYS)).await;
+        let mut own = listed.iter().flatten().filter(|branch| branch.xid == xid);
         own.any(|branch| branch.shared.iter().any(|key| keys.contains(key)))
     }
 
@@ -164,7 +165,7 @@ impl RowWait<'_> {
 
     /// Whether the statement has a limit, and a row that it has chosen was undone before its reservation. An undone insert hides
     /// nothing, but the next row takes its place within the limit, and that row is not reserved.
-    async fn has_lost_first_rows(&self, reserved: &Locks, since: Option<UndoMark>) -> bool {
+    async fn has_lost_first_rows(&self, reserved: &Locks, since: Moment) -> bool {
         self.conditions.has_limit()
             && !reserved.is_empty()
             && self.undecided.was_undone_before_grant(self.xid, &row_keys(reserved), since).await
@@ -219,18 +220,27 @@ impl RowWait<'_> {
                     continue;
                 }
             }
-            let listed = self.conditions.changes(self.undecided, self.xid, since).await;
-            let Some(listed) = listed.map_err(|error| waiter.unavailable(&error))? else { break };
+            if self.conditions.is_empty() {
+                break;
+            }
 
             // Step 3: find the hidden rows, and wait for them.
-            let hidden = self.conditions.hidden(self.undecided, waiter, &listed.branches, least).await?;
-            harmless = hidden.harmless;
+            harmless.clear();
+            let now = self.undecided.mark();
+            let hidden =
+                match self.conditions.hidden(self.undecided, waiter, self.xid, now, &mut harmless).await? {
+                    // A gap counts as an undo below, which begins the next round.
+                    Met::Nobody | Met::Unknown(Unknown::Gap) => Hidden::default(),
+                    Met::Writers(rows) | Met::Undone(rows) => Hidden::among(rows, least),
+                    Met::Unknown(Unknown::NoLeader(error)) => return Err(waiter.unavailable(&error)),
+                };
             // A row that an undo is just restoring competes with its own before image for a place within the limit.
             let is_undoing = self.conditions.has_limit()
                 && restarts == 0
-                && listed.branches.iter().any(|branch| branch.status == TxStatus::RollingBack);
-            let was_undone =
-                !hidden.undone.is_empty() || listed.undone.is_none_or(|undone| !undone.is_empty());
+                && self.conditions.is_being_undone(self.undecided, self.xid);
+            let was_undone = !hidden.undone.is_empty()
+                || self.undecided.view().peek(|view| view.has_undone(since, &[], self.conditions.columns()))
+                    == Some(true);
             // The view may learn of these undos only after the statement has begun, although they are complete.
             harmless.extend(hidden.undone);
             if hidden.keys.is_empty() && !is_undoing && !was_undone {

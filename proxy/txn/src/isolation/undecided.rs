@@ -5,10 +5,10 @@
 //! proxy's view of the global locks lists the branches, and their undo records have the images.
 
 use atone_protocol::{
-    BranchId, CallError, Client, LockKey, UndoMark, Xid,
+    BranchId, CallError, Client, LockKey, Xid,
     client::DatabaseView,
-    undecided::{ListUndecided, Scope, Undecided, UndecidedBranch},
-    view::Database,
+    undecided::{Scope, UndecidedBranch},
+    view::{Database, Moment},
 };
 use atone_proxy_backend::{
     Backend, BackendError, Entry, Stored,
@@ -16,7 +16,7 @@ use atone_proxy_backend::{
 };
 use atone_undo_log::record::UndoRecord;
 use atone_undo_log::table::Datum;
-use quick_cache::{Weighter, sync::Cache};
+use quick_cache::{OptionsBuilder, Weighter, sync::Cache};
 use std::{
     collections::VecDeque,
     pin::pin,
@@ -27,6 +27,8 @@ use tokio::sync::broadcast::error::RecvError;
 
 /// The approximate size of all cached records.
 const CACHE_BYTES: u64 = 64 << 20;
+/// The size of the largest record that is cached.
+const MAX_RECORD_BYTES: u64 = CACHE_BYTES / 8 * 7;
 const EXPECTED_RECORDS: usize = 1_000;
 /// How often a request without an answer looks whether the coordinator is gone.
 const OUTAGE_POLL: Duration = Duration::from_millis(250);
@@ -38,8 +40,10 @@ pub enum Images {
     Known(Arc<UndoRecord>),
     /// The branch has not committed locally, or has finished since it was listed.
     Absent,
-    /// The branch has just been undone.
-    Undone,
+    /// A guard row has kept the branch from committing locally.
+    NeverCommitted,
+    /// The branch has just been undone. A small record outlasts that for a moment.
+    Undone(Option<Arc<UndoRecord>>),
     /// The record is too large, damaged or another tenant's, or the query has failed. Only its keys are known.
     Unreadable,
 }
@@ -49,7 +53,7 @@ impl Images {
     pub fn present_keys(&self, entry: &Entry) -> Option<Vec<Vec<Datum>>> {
         let record = match self {
             Self::Known(record) => record,
-            Self::Absent | Self::Undone => return Some(Vec::new()),
+            Self::Absent | Self::NeverCommitted | Self::Undone(_) => return Some(Vec::new()),
             Self::Unreadable => return None,
         };
         let rows = record.rows.iter().filter(|row| entry.is(&record.tables[row.table as usize]));
@@ -81,6 +85,8 @@ pub struct UndecidedRows {
     view: DatabaseView,
     /// A record never changes, so an entry stays valid until it is evicted.
     records: Cache<BranchId, Arc<UndoRecord>, RecordSize>,
+    /// The branches whose records are too large for that cache. They are not read again for each statement.
+    oversized: Cache<BranchId, ()>,
     /// This proxy's own branches in that cache, oldest first.
     own: Mutex<VecDeque<(Xid, BranchId)>>,
 }
@@ -95,18 +101,21 @@ fn tables_of(scope: &Scope) -> Option<Vec<String>> {
     }
 }
 
-/// The list for tables that have never had a global lock.
-fn no_branches() -> Undecided {
-    Undecided { branches: Vec::new(), mark: UndoMark { run: 0, count: 0 }, undone: Some(Vec::new()) }
-}
-
 impl UndecidedRows {
     pub fn new(backend: Arc<Backend>, coordinator: Client) -> Self {
+        // A record must fit into its shard.
+        let options = OptionsBuilder::new()
+            .shards(1)
+            .estimated_items_capacity(EXPECTED_RECORDS)
+            .weight_capacity(CACHE_BYTES)
+            .build()
+            .expect("both capacities are set");
         Self {
             view: coordinator.view(backend.name()),
             backend,
             coordinator,
-            records: Cache::with_weighter(EXPECTED_RECORDS, CACHE_BYTES, RecordSize),
+            records: Cache::with_options(options, RecordSize, Default::default(), Default::default()),
+            oversized: Cache::new(EXPECTED_RECORDS),
             own: Mutex::default(),
         }
     }
@@ -129,9 +138,9 @@ impl UndecidedRows {
         self.coordinator.connected() && !self.backend.is_read_only()
     }
 
-    /// A mark from before any statement that starts after this call. `None` while no leader feeds the view.
-    pub fn mark(&self) -> Option<UndoMark> {
-        self.view.mark()
+    /// A moment before any statement that starts after this call.
+    pub fn mark(&self) -> Moment {
+        self.view.now()
     }
 
     /// Whether a transaction other than `xid` seems to have global locks in this table. That is only advice.
@@ -139,14 +148,12 @@ impl UndecidedRows {
         self.view.peek(|view| view.has_holders(table, xid)).unwrap_or(false)
     }
 
-    /// Like [`Self::mark`], but during an election it waits for the new leader. If none comes, the statement's check fails.
-    pub async fn await_mark(&self) -> Option<UndoMark> {
-        match self.mark() {
-            None if !self.backend.is_read_only() => {
-                Box::pin(self.view.read_confirmed(Database::mark)).await.ok()
-            }
-            mark => mark,
+    /// Like [`Self::mark`], but a proxy that has just started waits for its first leader.
+    pub async fn await_mark(&self) -> Moment {
+        if self.view.peek(|_| ()).is_none() && !self.backend.is_read_only() {
+            self.catch_up().await;
         }
+        self.mark()
     }
 
     /// Waits until the view has every undo that is complete now. The leader's grant of a key can overtake the event of its release.
@@ -161,7 +168,7 @@ impl UndecidedRows {
         &self,
         xid: Option<Xid>,
         keys: &[LockKey],
-        since: Option<UndoMark>,
+        since: Moment,
     ) -> bool {
         // The leader's grant can arrive before the view learns that the previous writer has ended. Wait for that news, which
         // tells a commit from an undo.
@@ -220,19 +227,19 @@ impl UndecidedRows {
         &self,
         xid: Option<Xid>,
         scope: Scope,
-        since: Option<UndoMark>,
         max_keys: u32,
-    ) -> Result<Undecided, CallError> {
-        let request = ListUndecided { xid, resource: String::new(), scope, since, max_keys };
-        let listed = self.look(|| tables_of(&request.scope), |view| view.list(&request)).await?;
-        Ok(listed.unwrap_or_else(no_branches))
+    ) -> Result<Vec<UndecidedBranch>, CallError> {
+        Ok(self
+            .look(|| tables_of(&scope), |view| view.list(xid, &scope, max_keys))
+            .await?
+            .unwrap_or_default())
     }
 
     /// Whether the undecided branches are known to have only inserted rows into these tables. False if that cannot be checked.
     pub async fn are_all_inserts(&self, tables: &std::collections::BTreeSet<String>) -> bool {
         let scope = Scope::Tables(tables.iter().cloned().collect());
-        let Ok(listed) = self.list(None, scope, None, 1).await else { return false };
-        self.images(&listed.branches).await.iter().all(|images| {
+        let Ok(listed) = self.list(None, scope, 1).await else { return false };
+        self.images(&listed).await.iter().all(|images| {
             let Images::Known(record) = images else { return false };
             let mut overwritten = record.changes.iter().filter(|change| change.before.is_some());
             !overwritten.any(|change| {
@@ -250,13 +257,12 @@ impl UndecidedRows {
         scope: Scope,
         max_keys: u32,
     ) -> Result<Vec<UndecidedBranch>, CallError> {
-        let request = ListUndecided { xid, resource: String::new(), scope, since: None, max_keys };
-        let list = |view: &Database| view.list(&request).branches;
+        let list = |view: &Database| view.list(xid, &scope, max_keys);
         if self.backend.is_read_only() || self.view.read_leased(list).is_some_and(|listed| listed.is_empty())
         {
             return Ok(Vec::new());
         }
-        let tables = tables_of(&request.scope);
+        let tables = tables_of(&scope);
         let listed =
             Box::pin(self.unless_unenlisted(tables.as_deref(), self.view.read_confirmed(list))).await?;
         Ok(listed.unwrap_or_default())
@@ -284,14 +290,20 @@ impl UndecidedRows {
     pub async fn images(&self, branches: &[UndecidedBranch]) -> Vec<Images> {
         let id = |branch: &UndecidedBranch| (branch.xid, branch.id);
         let cached: Vec<_> = branches.iter().map(|branch| self.cached(branch.id)).collect();
-        let missing = branches.iter().zip(&cached).filter(|(_, record)| record.is_none());
+        let oversized = Vec::from_iter(
+            branches.iter().map(|branch| branch.id).filter(|id| self.oversized.contains_key(id)),
+        );
+        let is_oversized = |branch: &UndecidedBranch| oversized.contains(&branch.id);
+        let missing =
+            branches.iter().zip(&cached).filter(|(branch, record)| record.is_none() && !is_oversized(branch));
         let missing: Vec<_> = missing.map(|(branch, _)| id(branch)).collect();
         let mut stored =
-            Box::pin(self.backend.first_parts(&missing)).await.inspect_err(|error: &BackendError| {
+            Box::pin(self.backend.peek_records(&missing)).await.inspect_err(|error: &BackendError| {
                 tracing::debug!(%error, "cannot read the undo records of undecided branches");
             });
         let images = branches.iter().zip(cached).map(|(branch, cached)| match (cached, &mut stored) {
             (Some(record), _) => Images::Known(record),
+            (None, _) if is_oversized(branch) => Images::Unreadable,
             (None, Ok(stored)) => {
                 stored.remove(&id(branch)).map_or(Images::Absent, |stored| self.decode(branch, stored))
             }
@@ -323,7 +335,7 @@ impl UndecidedRows {
     }
 
     /// The record of a branch, if it was read earlier. The branch may have finished since.
-    pub(crate) fn cached(&self, branch: BranchId) -> Option<Arc<UndoRecord>> {
+    fn cached(&self, branch: BranchId) -> Option<Arc<UndoRecord>> {
         self.records.get(&branch)
     }
 
@@ -331,11 +343,21 @@ impl UndecidedRows {
         let key = branch.undo_key.map_or(SigningKey::Unsigned, SigningKey::Known);
         let signer = Signer { xid: branch.xid, branch: branch.id, resource: self.backend.name(), key };
         if status == "GUARD" {
-            return Images::Absent;
+            return Images::NeverCommitted;
         }
         // An undo keeps a record of one part. Releases before 0.5.0 erase it.
         let record = signer.decode(parts).ok().map(Arc::new);
-        record.iter().for_each(|record| self.records.insert(branch.id, record.clone()));
-        if status == "UNDONE" { Images::Undone } else { record.map_or(Images::Unreadable, Images::Known) }
+        match &record {
+            Some(record) if RecordSize.weight(&branch.id, record) > MAX_RECORD_BYTES => {
+                self.oversized.insert(branch.id, ())
+            }
+            Some(record) => self.records.insert(branch.id, record.clone()),
+            None => {}
+        }
+        if status == "UNDONE" {
+            Images::Undone(record)
+        } else {
+            record.map_or(Images::Unreadable, Images::Known)
+        }
     }
 }

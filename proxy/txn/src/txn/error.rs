@@ -298,21 +298,29 @@ impl ClientError {
         Self::new(ErrorKind::Retry, message)
     }
 
-    /// A local transaction, in the global transaction `xid` or outside any, cannot commit because of what it has read.
-    pub fn dependency(xid: Option<Xid>, failure: &speculative::Failure) -> Self {
-        match failure {
-            speculative::Failure::Undone(read) => {
-                Self::new(ErrorKind::Retry, format!("{}; {RETRY}", read.failure()))
-            }
-            speculative::Failure::Unchecked(CheckError::Call(error))
-                if matches!(**error, CallError::Unavailable(_)) =>
-            {
+    /// A local transaction cannot commit because of what it has read.
+    pub(crate) fn dependency(kind: ErrorKind, reason: &str) -> Self {
+        Self::new(kind, format!("{reason}; {RETRY}"))
+    }
+
+    /// A local transaction has read a change whose rollback is blocked.
+    pub(crate) fn blocked_dependency(read: &atone_protocol::dependencies::Dependency) -> Self {
+        Self::new(
+            ErrorKind::Retry,
+            format!("{}; the local transaction was rolled back", read.blocked_failure()),
+        )
+    }
+
+    /// The coordinator has not said what became of the rows that a local transaction has read.
+    pub(crate) fn unchecked_reads(error: &CallError) -> Self {
+        match error {
+            CallError::Unavailable(_) => {
                 let message = format!(
                     "cannot check whether the rows read were rolled back: {error}. The local transaction was rolled back"
                 );
                 Self::new(ErrorKind::Unavailable, message)
             }
-            speculative::Failure::Unchecked(error) => Self::lock_check(xid, error),
+            CallError::Refused(refusal) => Self::refused(None, refusal),
         }
     }
 

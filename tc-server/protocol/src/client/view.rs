@@ -6,7 +6,7 @@ use crate::feed::{Change, Event, EventKind, FeedRequest, LEASE, Position, Sink, 
 use crate::messages::{Answer, FromProxy, Request};
 use crate::reservations::Reserve;
 use crate::view::{Database, Moment, Reaction, View};
-use crate::{BranchId, TxStatus, UndoMark, Xid};
+use crate::{BranchId, TxStatus, Xid};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -317,11 +317,6 @@ enum UnseenRivals {
 }
 
 impl DatabaseView {
-    /// A mark from before any statement that starts after this call. `None` before the first stream.
-    pub fn mark(&self) -> Option<UndoMark> {
-        self.client.shared.view.state().view.mark(&self.resource)
-    }
-
     /// A moment before any statement that starts after this call.
     pub fn now(&self) -> Moment {
         Moment(self.client.shared.view.clock.load(Ordering::Acquire))

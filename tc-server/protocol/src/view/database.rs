@@ -2,15 +2,15 @@
 
 mod reads;
 
-pub use reads::{Seen, SeenBranch};
+pub use reads::{ANY_TABLE, BranchState, Changes, Seen, SeenBranch, TableRows};
 
-use super::Moment;
 use super::history::History;
 use super::key_index::{KeyIndex, Mode, with_modes};
+use super::{Moment, Window};
 use crate::feed::{Change, Outcome, Releases, Reservation};
 use crate::reservations::Reserve;
-use crate::undecided::{ListUndecided, MAX_LISTED_KEYS, Scope, TableColumns, Undecided, UndecidedBranch};
-use crate::{BranchId, Check, CheckRead, EXISTENCE, LockKey, TxStatus, UndoKey, UndoMark, Xid};
+use crate::undecided::{MAX_LISTED_KEYS, Scope, TableColumns, UndecidedBranch};
+use crate::{BranchId, Check, CheckRead, EXISTENCE, LockKey, TxStatus, UndoKey, Xid};
 use foldhash::fast::RandomState;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -25,9 +25,8 @@ const MAX_IDLE_COLUMN_SETS: usize = 16;
 const MAX_GAPS: usize = 64;
 
 /// The undecided branches of one database, and the keys that other proxies have reserved there.
+#[derive(Default)]
 pub struct Database {
-    /// The id of the feed with which its history begins. Marks of another feed mean nothing here.
-    feed: u64,
     /// The leader's counts as of the last event. `None` if the leader keeps none yet.
     releases: Option<Releases>,
     branches: BTreeMap<BranchKey, Branch>,
@@ -35,13 +34,16 @@ pub struct Database {
     tables: HashMap<String, TableIndex, RandomState>,
     reservations: BTreeMap<u64, Reservation>,
     reserved: KeyIndex<(u64, Option<Xid>)>,
-    /// How many branches have entered the two histories.
-    count: u64,
+
     undone: History,
     /// The committed branches of transactions that had several here. A read may have seen only some of them.
     committed: History,
-    /// The ends of the gaps between streams in which a branch may have been registered and undone unseen.
+    /// The ends of the gaps between streams in which a branch may have been registered and undone unseen, newest first.
     gaps: VecDeque<Moment>,
+    /// The end of the newest gap that `gaps` has had no room for.
+    forgotten_gap: Moment,
+    /// The end of the newest gap in which any branch may have ended unseen, if only by a commit.
+    unseen_end: Moment,
     /// The keys of `tables`, by their name in lower case and without its schema.
     table_names: HashMap<String, Vec<String>, RandomState>,
 }
@@ -76,8 +78,8 @@ struct TableIndex {
 pub struct KeyWatch<'a> {
     /// The statement's own transaction.
     pub xid: Option<Xid>,
-    /// The mark from before the statement's snapshot.
-    pub since: Option<UndoMark>,
+    /// A moment before the statement's snapshot.
+    pub since: Moment,
     /// The keys of the rows.
     pub keys: &'a [LockKey],
     /// The columns of its conditions. If the list is empty, any column counts.
@@ -93,9 +95,9 @@ pub enum KeyHolders {
     Nobody,
     /// Undecided branches hold these keys.
     Undecided(Vec<LockKey>),
-    /// Such a branch was undone after the mark.
+    /// Such a branch was undone during the watch.
     Undone,
-    /// The view does not reach back to the mark.
+    /// The view does not reach back to the start of the watch.
     Unknown,
 }
 
@@ -106,8 +108,8 @@ pub enum ReadState {
     Committed,
     /// It must wait for the decision of these transactions.
     Undecided(Vec<Xid>),
-    /// It may have seen rows that were undone, or only some branches of a transaction. It must run again with this mark.
-    Void(UndoMark),
+    /// It may have seen rows that were undone, or only some branches of a transaction. It must run again.
+    Void,
 }
 
 /// The keys of one table, out of sorted ones.
@@ -193,7 +195,7 @@ impl TableIndex {
     }
 
     /// The branches that may have deleted rows or changed one of these columns. `None` stands for all columns.
-    fn changers<'s>(&'s self, wanted: Option<&'s Vec<String>>) -> impl Iterator<Item = BranchKey> + 's {
+    fn changers<'s>(&'s self, wanted: Option<&'s [String]>) -> impl Iterator<Item = BranchKey> + 's {
         let groups = self.by_columns.iter().filter(move |(changed, _)| match (changed, wanted) {
             (Some(changed), Some(wanted)) => changed.iter().any(|column| wanted.contains(column)),
             (None, _) | (_, None) => true,
@@ -204,23 +206,6 @@ impl TableIndex {
 
 /// Following the feed.
 impl Database {
-    pub(super) fn new(feed: u64) -> Self {
-        Self {
-            feed,
-            releases: None,
-            branches: BTreeMap::new(),
-            locks: KeyIndex::default(),
-            tables: HashMap::default(),
-            reservations: BTreeMap::new(),
-            reserved: KeyIndex::default(),
-            count: 0,
-            undone: History::default(),
-            committed: History::default(),
-            gaps: VecDeque::new(),
-            table_names: HashMap::default(),
-        }
-    }
-
     pub(super) fn apply(&mut self, change: Change, now: Moment) {
         match change {
             Change::Registered(branch) => self.register(branch, now),
@@ -242,10 +227,11 @@ impl Database {
         }
     }
 
-    /// Takes over the history of the previous stream. If the counts prove that it lacks no branch, the marks of running statements
-    /// and transactions stay valid, so an election alone fails none of them. Call it when the snapshot is complete.
+    /// Takes over the history of the previous stream. If the counts prove that it lacks no branch, running statements and
+    /// transactions can still be checked, so an election alone fails none of them. Call it when the snapshot is complete.
     pub(super) fn continue_from(&mut self, previous: Option<Self>, now: Moment) {
         let Some(mut previous) = previous else {
+            self.unseen_end = now;
             if self.releases.is_none_or(|releases| releases.undone > 0) {
                 self.gaps.push_back(now);
             }
@@ -268,18 +254,24 @@ impl Database {
         for id in &ended {
             previous.release(*id, if has_undos { Outcome::Undone } else { Outcome::Committed }, now);
         }
-        self.count = previous.count;
+
         self.undone = previous.undone;
         self.committed = previous.committed;
         self.gaps = previous.gaps;
+        self.forgotten_gap = previous.forgotten_gap;
+        self.unseen_end = previous.unseen_end;
 
         // A branch may also have come and gone between the two streams.
         let released = counts.and_then(|(before, after)| after.all.checked_sub(before.all));
         if released == Some(ended.len() as u64) {
-            self.feed = previous.feed;
-        } else if has_undos {
-            self.gaps.truncate(MAX_GAPS - 1);
+            return;
+        }
+        self.unseen_end = now;
+        if has_undos {
             self.gaps.push_front(now);
+        }
+        if self.gaps.len() > MAX_GAPS {
+            self.forgotten_gap = self.gaps.pop_back().unwrap_or(now);
         }
     }
 
@@ -362,23 +354,12 @@ impl Database {
             Outcome::Committed if has_siblings() => &mut self.committed,
             Outcome::Committed | Outcome::Failed => return,
         };
-        self.count += 1;
-        history.push(self.count, branch);
+        history.push(branch);
     }
 }
 
 /// Answering questions. Only the answers of a current view may decide anything.
 impl Database {
-    /// A mark from before any statement that starts after this call.
-    pub fn mark(&self) -> UndoMark {
-        UndoMark { run: self.feed, count: self.count }
-    }
-
-    /// The count of a mark. `None` if it is missing or from an earlier stream, so that anything may have happened since.
-    fn count_at(&self, mark: Option<UndoMark>) -> Option<u64> {
-        mark.filter(|mark| mark.run == self.feed).map(|mark| mark.count)
-    }
-
     fn branches_of(&self, xid: Xid) -> impl Iterator<Item = &Branch> {
         let all = (xid, BranchId::new(0))..=(xid, BranchId::new(u64::MAX));
         self.branches.range(all).map(|(_, branch)| branch)
@@ -410,7 +391,7 @@ impl Database {
         table: &str,
         is_meant: impl Fn(&LockKey) -> bool,
         xid: Option<Xid>,
-        since: Option<UndoMark>,
+        since: Moment,
     ) -> KeyHolders {
         let Some(undone) = self.undone_since(since, Some(&[table])) else { return KeyHolders::Unknown };
         if undone
@@ -462,15 +443,13 @@ impl Database {
             || request.xid.is_some_and(|xid| self.is_rolled_back(xid))
     }
 
-    /// Whether a branch that was undecided at any moment since the watch's mark may have hidden one of its rows.
+    /// Whether a branch that was undecided at any moment of the watch may have hidden one of its rows.
     pub fn holders_of(&self, watch: &KeyWatch<'_>) -> KeyHolders {
         let has_table = |table: &str| watch.keys.iter().any(|key| key.table() == table);
-        let Some(count) =
-            self.count_at(watch.since).filter(|count| self.undone.is_complete(*count, has_table))
-        else {
+        if !self.has_undos_of(Window::since(watch.since), has_table) {
             return KeyHolders::Unknown;
-        };
-        for branch in self.undone.since(count) {
+        }
+        for branch in self.undone.ended_after(watch.since) {
             let has_hidden =
                 |key: &LockKey| branch.keys.binary_search(key).is_ok() && branch.may_hide(key, watch);
             if watch.keys.iter().any(has_hidden) {
@@ -486,8 +465,13 @@ impl Database {
         if held.is_empty() { KeyHolders::Nobody } else { KeyHolders::Undecided(held) }
     }
 
-    /// Whether a branch may have been undone after a mark that has held one of these keys, or changed one of these columns.
-    pub fn has_undone(&self, since: Option<UndoMark>, keys: &[LockKey], columns: &[TableColumns]) -> bool {
+    /// Whether a branch may have been undone after a moment that has held one of these keys, or changed one of these columns.
+    pub fn has_undone(&self, since: Moment, keys: &[LockKey], columns: &[TableColumns]) -> bool {
+        if self.undone.ended_after(since).next().is_none()
+            && self.has_undos_of(Window::since(since), |_| true)
+        {
+            return false;
+        }
         let of_columns = columns.iter().map(|one| one.table.as_str());
         let tables: Vec<_> = keys.iter().map(LockKey::table).chain(of_columns).collect();
         let concerns = |branch: &&Branch| {
@@ -497,40 +481,42 @@ impl Database {
         self.undone_since(since, Some(&tables)).is_none_or(|undone| undone.iter().any(concerns))
     }
 
-    /// The branches that have written these tables and were undone after a mark. `None` if some may have been forgotten.
-    fn undone_since(&self, since: Option<UndoMark>, tables: Option<&[&str]>) -> Option<Vec<&Branch>> {
+    /// The branches that have written these tables and were undone after a moment. `None` if some may have been forgotten.
+    fn undone_since(&self, since: Moment, tables: Option<&[&str]>) -> Option<Vec<&Branch>> {
         let is_meant = |table: &str| tables.is_none_or(|tables| tables.contains(&table));
-        let count = self.count_at(since).filter(|count| self.undone.is_complete(*count, is_meant))?;
-        Some(self.undone.since(count).filter(|branch| branch.writes(tables)).collect())
+        self.has_undos_of(Window::since(since), is_meant)
+            .then(|| self.undone.ended_after(since).filter(|branch| branch.writes(tables)).collect())
     }
 
-    /// The branches of the transactions that have committed after a mark, and have several branches that
+    /// Whether the view has every undone branch that a snapshot from this window may include, in the tables for which `is_meant` holds.
+    fn has_undos_of(&self, window: Window, is_meant: impl Fn(&str) -> bool) -> bool {
+        let mut later_gaps = self.gaps.iter().take_while(|gap| **gap > window.since);
+        let has_gap = self.forgotten_gap > window.since || later_gaps.any(|gap| *gap <= window.until);
+        !has_gap && self.undone.has_all_after(window.since, is_meant)
+    }
+
+    /// The branches of the transactions that have committed after a moment, and have several branches that
     /// `concern` a read. That read may have seen the first branch, and missed the second.
-    fn split_commits_since(
-        &self,
-        since: Option<UndoMark>,
-        concern: impl Fn(&Branch) -> bool,
-    ) -> Vec<&Branch> {
-        let Some(count) = self.count_at(since) else { return Vec::new() };
-        let writers: Vec<_> = self.committed.since(count).filter(|branch| concern(branch)).collect();
+    fn split_commits_since(&self, since: Moment, concern: impl Fn(&Branch) -> bool) -> Vec<&Branch> {
+        let writers: Vec<_> = self.committed.ended_after(since).filter(|branch| concern(branch)).collect();
         // One log entry releases all branches of a transaction, so they are neighbors.
         let transactions = writers.chunk_by(|one, next| one.xid == next.xid);
         transactions.filter(|branches| branches.len() > 1).flatten().copied().collect()
     }
 
-    /// What a read of the check's tables must do next.
-    pub fn read_state(&self, check: &CheckRead) -> ReadState {
+    /// What a read of the check's tables must do next. `since` is a moment before its snapshot.
+    pub fn read_state(&self, check: &CheckRead, since: Moment) -> ReadState {
         let names = Vec::from_iter(check.tables.iter().map(String::as_str));
         let tables = (!check.everything).then_some(&names[..]);
         let concerns =
             |xid: Xid| Some(xid) != check.xid && (check.only.is_empty() || check.only.contains(&xid));
 
-        let Some(mut ended) = self.undone_since(check.since, tables) else {
-            return ReadState::Void(self.mark());
+        let Some(mut ended) = self.undone_since(since, tables).filter(|_| self.unseen_end <= since) else {
+            return ReadState::Void;
         };
-        ended.extend(self.split_commits_since(check.since, |branch| branch.writes(tables)));
+        ended.extend(self.split_commits_since(since, |branch| branch.writes(tables)));
         if ended.iter().any(|branch| concerns(branch.xid)) {
-            return ReadState::Void(self.mark());
+            return ReadState::Void;
         }
 
         let candidates: Vec<&Branch> = match tables {
@@ -544,12 +530,12 @@ impl Database {
         if writers.is_empty() { ReadState::Committed } else { ReadState::Undecided(Vec::from_iter(writers)) }
     }
 
-    /// Lists the undecided branches of other transactions.
-    pub fn list(&self, request: &ListUndecided) -> Undecided {
+    /// Lists the undecided branches of transactions other than `xid`, each with at most `max_keys` of its keys.
+    pub fn list(&self, xid: Option<Xid>, scope: &Scope, max_keys: u32) -> Vec<UndecidedBranch> {
         // Find the branches in the indexes.
         let mut found = BTreeSet::new();
         let mut names: Vec<&str> = Vec::new();
-        match &request.scope {
+        match scope {
             Scope::Everything => found.extend(self.branches.keys()),
             Scope::Tables(tables) => {
                 names.extend(tables.iter().map(String::as_str));
@@ -565,25 +551,24 @@ impl Database {
                 for TableColumns { table, columns } in wanted.iter() {
                     names.push(table);
                     found.extend(
-                        self.tables.get(table).into_iter().flat_map(|one| one.changers(columns.as_ref())),
+                        self.tables.get(table).into_iter().flat_map(|one| one.changers(columns.as_deref())),
                     );
                 }
             }
         }
         names.sort_unstable();
         names.dedup();
-        let tables = (request.scope != Scope::Everything).then_some(&names[..]);
-        let changed = if let Scope::Changed(wanted) = &request.scope { Some(&wanted[..]) } else { None };
+        let tables = (*scope != Scope::Everything).then_some(&names[..]);
 
         // Copy them, with as many keys as were asked for.
         let mut branches = Vec::new();
         let mut budget = MAX_LISTED_KEYS;
         for branch in
-            found.iter().filter(|(xid, _)| Some(*xid) != request.xid).filter_map(|id| self.branches.get(id))
+            found.iter().filter(|(holder, _)| Some(*holder) != xid).filter_map(|id| self.branches.get(id))
         {
-            let limit = budget.min(request.max_keys as usize).max(1);
+            let limit = budget.min(max_keys as usize).max(1);
             let (keys, has_more_exclusive) = first_keys(&branch.keys, tables, limit);
-            let shared_keys = if changed.is_some() { &[][..] } else { &branch.shared };
+            let shared_keys = if matches!(scope, Scope::Changed(_)) { &[][..] } else { &branch.shared };
             let (shared, has_more_shared) = first_keys(shared_keys, tables, limit - keys.len());
             budget = budget.saturating_sub(keys.len() + shared.len());
             let Branch { xid, id, status, undo_key, session, .. } = *branch;
@@ -600,20 +585,6 @@ impl Database {
             });
         }
 
-        // Add those that have ended since the mark.
-        let concerns = |branch: &Branch| match &request.scope {
-            Scope::Changed(wanted) => branch.may_overlap(wanted),
-            Scope::Keys(keys) => keys.iter().any(|key| branch.holds(key)),
-            Scope::Tables(_) | Scope::Everything => branch.writes(tables),
-        };
-        let undone = self.undone_since(request.since, tables).map(|mut ended| {
-            ended.retain(|branch| concerns(branch));
-            // A commit brings no hidden row back.
-            if changed.is_none() {
-                ended.extend(self.split_commits_since(request.since, concerns));
-            }
-            ended.iter().map(|branch| branch.id).collect()
-        });
-        Undecided { branches, mark: self.mark(), undone }
+        branches
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::feed::{Change, Outcome, Reservation};
 use crate::reservations::{Reserve, Ticket};
-use crate::undecided::{ListUndecided, Scope, TableColumns, UndecidedBranch};
+use crate::undecided::{Scope, TableColumns, UndecidedBranch};
 use crate::{BranchId, CheckRead, LockKey, TxStatus, Xid};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,29 +52,26 @@ fn register(database: &mut Database, number: u128, id: u64, keys: &[LockKey]) ->
     (xid(number), BranchId::new(id))
 }
 
-fn holders(database: &Database, since: UndoMark, key: LockKey) -> KeyHolders {
+fn holders(database: &Database, since: Moment, key: LockKey) -> KeyHolders {
     let harmless = BTreeSet::new();
-    database.holders_of(&KeyWatch {
-        xid: None,
-        since: Some(since),
-        keys: &[key],
-        columns: &[],
-        harmless: &harmless,
-    })
+    database.holders_of(&KeyWatch { xid: None, since, keys: &[key], columns: &[], harmless: &harmless })
 }
 
-fn read(database: &Database, since: UndoMark, table: &str) -> ReadState {
-    database.read_state(&CheckRead {
-        xid: None,
-        resource: String::new(),
-        tables: vec![table.to_owned()],
-        everything: false,
-        since: Some(since),
-        wait: Duration::ZERO,
-        session: 0,
-        holds_rows: false,
-        only: Vec::new(),
-    })
+fn read(database: &Database, since: Moment, table: &str) -> ReadState {
+    database.read_state(
+        &CheckRead {
+            xid: None,
+            resource: String::new(),
+            tables: vec![table.to_owned()],
+            everything: false,
+            since: None,
+            wait: Duration::ZERO,
+            session: 0,
+            holds_rows: false,
+            only: Vec::new(),
+        },
+        since,
+    )
 }
 
 fn synced(feed: u64) -> View {
@@ -111,8 +108,8 @@ fn a_grant_is_void_if_it_is_for_another_stream_or_the_lease_was_dropped_meanwhil
 
 #[test]
 fn a_hidden_row_is_remembered_after_its_undo_but_not_after_its_commit() {
-    let mut database = Database::new(FEED);
-    let before = database.mark();
+    let mut database = Database::default();
+    let before = tick();
     let undone = register(&mut database, 1, 1, &[key("s.t", 1)]);
     let committed = register(&mut database, 2, 2, &[key("s.t", 2)]);
     assert_eq!(holders(&database, before, key("s.t", 1)), KeyHolders::Undecided(vec![key("s.t", 1)]));
@@ -120,15 +117,13 @@ fn a_hidden_row_is_remembered_after_its_undo_but_not_after_its_commit() {
     apply(&mut database, Change::Released(committed, Outcome::Committed));
     assert_eq!(holders(&database, before, key("s.t", 1)), KeyHolders::Undone);
     assert_eq!(holders(&database, before, key("s.t", 2)), KeyHolders::Nobody);
-    assert_eq!(holders(&database, database.mark(), key("s.t", 1)), KeyHolders::Nobody);
+    assert_eq!(holders(&database, tick(), key("s.t", 1)), KeyHolders::Nobody);
 }
 
 #[test]
 fn what_the_view_cannot_know_is_never_answered_with_no() {
-    let mut database = Database::new(FEED);
-    let before = database.mark();
-    let of_earlier_stream = UndoMark { run: FEED - 1, count: 0 };
-    assert_eq!(holders(&database, of_earlier_stream, key("s.t", 1)), KeyHolders::Unknown);
+    let mut database = Database::default();
+    let before = tick();
     for number in 0..5_000 {
         let branch = register(&mut database, number.into(), 1, &[key("s.t", number)]);
         apply(&mut database, Change::Released(branch, Outcome::Undone));
@@ -139,22 +134,21 @@ fn what_the_view_cannot_know_is_never_answered_with_no() {
 
 #[test]
 fn a_condition_meets_only_the_branches_that_may_have_changed_its_columns() {
-    let mut database = Database::new(FEED);
+    let mut database = Database::default();
     let [_unreported, other_column, same_column, inserter] = [1, 2, 3, 4]
         .map(|number: u32| register(&mut database, number.into(), number.into(), &[key("s.t", number)]));
     apply(&mut database, Change::Reported(other_column, vec![columns("s.t", &["note"])]));
     apply(&mut database, Change::Reported(same_column, vec![columns("s.t", &["note", "state"])]));
     apply(&mut database, Change::Reported(inserter, Vec::new()));
     let scope = Scope::Changed([columns("s.t", &["state"])].into());
-    let request = ListUndecided { xid: None, resource: String::new(), scope, since: None, max_keys: 1 };
-    let listed = Vec::from_iter(database.list(&request).branches.iter().map(|branch| branch.xid));
+    let listed = Vec::from_iter(database.list(None, &scope, 1).iter().map(|branch| branch.xid));
     assert_eq!(listed, [xid(1), xid(3)]);
 }
 
 #[test]
 fn a_commit_voids_a_read_only_if_two_of_its_branches_wrote_the_tables_read() {
-    let mut database = Database::new(FEED);
-    let before = database.mark();
+    let mut database = Database::default();
+    let before = tick();
     let keys = [key("s.stock", 1), key("s.account", 1), key("s.account", 2)];
     let branches =
         Vec::from_iter(keys.into_iter().zip(1..).map(|(key, id)| register(&mut database, 1, id, &[key])));
@@ -163,12 +157,12 @@ fn a_commit_voids_a_read_only_if_two_of_its_branches_wrote_the_tables_read() {
         apply(&mut database, Change::Released(branch, Outcome::Committed));
     }
     assert_eq!(read(&database, before, "s.stock"), ReadState::Committed);
-    assert_eq!(read(&database, before, "s.account"), ReadState::Void(database.mark()));
+    assert_eq!(read(&database, before, "s.account"), ReadState::Void);
 }
 
 #[test]
 fn a_key_is_contended_while_another_transaction_has_locked_or_reserved_it() {
-    let mut database = Database::new(FEED);
+    let mut database = Database::default();
     let is_contended = |database: &Database, owner: Option<Xid>, row| {
         database.is_contended(&Reserve {
             ticket: Ticket(1),
@@ -191,9 +185,9 @@ fn a_key_is_contended_while_another_transaction_has_locked_or_reserved_it() {
 }
 
 #[test]
-fn a_mark_outlasts_its_stream_unless_a_branch_has_ended_unseen() {
-    let counted = |feed, all, undone| {
-        let mut database = Database::new(feed);
+fn a_statement_outlasts_its_stream_unless_a_branch_has_ended_unseen() {
+    let counted = |all, undone| {
+        let mut database = Database::default();
         apply(&mut database, Change::Counted(crate::feed::Releases { all, undone }));
         database
     };
@@ -201,33 +195,38 @@ fn a_mark_outlasts_its_stream_unless_a_branch_has_ended_unseen() {
     for (all, undone, expected) in [
         (6, 2, KeyHolders::Nobody),
         (6, 3, KeyHolders::Undone),
-        (7, 2, KeyHolders::Unknown),
+        (7, 2, KeyHolders::Nobody),
         (7, 3, KeyHolders::Unknown),
     ] {
-        let mut old = counted(FEED, 5, 2);
+        let mut old = counted(5, 2);
         register(&mut old, 1, 1, &[key("t", 1)]);
-        let mark = old.mark();
-        let mut new = counted(FEED + 1, all, undone);
+        let mark = tick();
+        let mut new = counted(all, undone);
         new.continue_from(Some(old), tick());
         assert_eq!(holders(&new, mark, key("t", 1)), expected, "{all} released, {undone} undone");
+        // An unseen commit brings no row back, but a read may have seen only some of its branches.
+        assert_eq!(read(&new, mark, "t") == ReadState::Committed, (all, undone) == (6, 2));
     }
 
     // A leader of a cluster that is not upgraded yet keeps no counts.
-    let (old, mut new) = (Database::new(FEED), Database::new(FEED + 1));
-    let mark = old.mark();
+    let (old, mut new) = (Database::default(), Database::default());
+    let mark = tick();
     new.continue_from(Some(old), tick());
     assert_eq!(holders(&new, mark, key("t", 1)), KeyHolders::Unknown);
 }
 
-/// The transactions whose changes to `s.t` a read may have seen, and whether that list is complete.
-fn seen(database: &Database, since: Moment, until: Moment) -> (BTreeSet<Xid>, bool) {
-    let seen = database.seen_in(Window { since, until }, None, "s.t", None);
-    (seen.branches.iter().map(|one| one.branch.xid).collect(), !seen.is_incomplete)
+/// The transactions whose changes to `s.t` a read may have seen. `None` if the view cannot tell.
+fn seen(database: &Database, since: Moment, until: Moment) -> Option<BTreeSet<Xid>> {
+    let rows = [TableRows { table: "s.t", row: None, columns: None }].into_iter();
+    match database.seen_in(Window { since, until }, None, Changes::Storable, &rows) {
+        Seen::Branches(all) => Some(all.iter().map(|one| one.branch.xid).collect()),
+        Seen::Incomplete => None,
+    }
 }
 
 #[test]
 fn a_read_has_seen_only_the_branches_that_were_undecided_while_it_ran() {
-    let mut database = Database::new(FEED);
+    let mut database = Database::default();
     let [earlier, undone, committed, _undecided] =
         [1, 2, 3, 4].map(|number: u32| register(&mut database, number.into(), 1, &[key("s.t", number)]));
     apply(&mut database, Change::Released(earlier, Outcome::Undone));
@@ -237,7 +236,7 @@ fn a_read_has_seen_only_the_branches_that_were_undecided_while_it_ran() {
     apply(&mut database, Change::Released(later, Outcome::Undone));
     apply(&mut database, Change::Released(undone, Outcome::Undone));
     apply(&mut database, Change::Released(committed, Outcome::Committed));
-    assert_eq!(seen(&database, since, until), ([xid(2), xid(4)].into(), true));
+    assert_eq!(seen(&database, since, until), Some([xid(2), xid(4)].into()));
 
     let names = ["t".to_owned(), "other".to_owned()];
     assert!(database.may_have_shown(since, Some(xid(4)), || &names[..1]));
@@ -248,16 +247,16 @@ fn a_read_has_seen_only_the_branches_that_were_undecided_while_it_ran() {
 #[test]
 fn only_a_read_during_a_gap_with_an_unseen_undo_cannot_be_checked() {
     for (undone, is_complete) in [(2, true), (3, false)] {
-        let mut old = Database::new(FEED);
+        let mut old = Database::default();
         apply(&mut old, Change::Counted(crate::feed::Releases { all: 5, undone: 2 }));
         register(&mut old, 1, 1, &[key("s.t", 1)]);
         let before_gap = tick();
-        let mut new = Database::new(FEED + 1);
+        let mut new = Database::default();
         apply(&mut new, Change::Counted(crate::feed::Releases { all: 6, undone }));
         register(&mut new, 1, 1, &[key("s.t", 1)]);
         new.continue_from(Some(old), tick());
 
-        assert_eq!(seen(&new, before_gap, before_gap), ([xid(1)].into(), true));
-        assert_eq!(seen(&new, before_gap, tick()), ([xid(1)].into(), is_complete));
+        assert_eq!(seen(&new, before_gap, before_gap), Some([xid(1)].into()));
+        assert_eq!(seen(&new, before_gap, tick()), is_complete.then(|| [xid(1)].into()));
     }
 }

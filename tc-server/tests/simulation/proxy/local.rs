@@ -124,11 +124,12 @@ impl Proxy {
         }
     }
 
-    /// Like [`Self::read`], with the view's marks. Only the wait for undecided writers involves the leader.
+    /// Like [`Self::read`], with the view's clock. Only the wait for undecided writers involves the leader.
     async fn read_with_view(&self, database: usize) {
         let resource = self.databases[database].name();
         for _ in 0..READ_ATTEMPTS {
-            let mut check = self.check_of_read(database, self.client.view.peek(&resource, Database::mark));
+            let mut check = self.check_of_read(database, None);
+            let mut since = self.client.view.now();
             let Ok(connection) = self.databases[database].begin(self.number).await else { return };
             let read = connection.read().await;
             connection.roll_back().await;
@@ -136,15 +137,15 @@ impl Proxy {
             // The result may be long.
             sleep(self.env.ms(0..200)).await;
             if self.env.has(Bug::ViewMarkAfterRead) {
-                check.since = self.client.view.peek(&resource, Database::mark);
+                since = self.client.view.now();
             }
             loop {
-                match self.client.look(&resource, |view| view.read_state(&check)).await {
+                match self.client.look(&resource, |view| view.read_state(&check, since)).await {
                     Some(ReadState::Committed) => {
                         return rows.iter().for_each(|value| self.checker.read("a checked read", value));
                     }
                     Some(ReadState::Undecided(writers)) => check.only = writers,
-                    Some(ReadState::Void(_)) => break,
+                    Some(ReadState::Void) => break,
                     None => return,
                 }
                 let waited = self.call(Request::CheckRead(check.clone()), BUDGET).await;

@@ -32,7 +32,8 @@ fn table() -> (Table, Layout) {
         only: true,
         builtins: Default::default(),
     };
-    let field = |(column, kind)| Field { kind, column: Some(column), generated: None, array: false };
+    let field =
+        |(column, kind)| Field { number: 0, kind, column: Some(column), generated: None, array: false };
     let layout = Layout {
         oid: 17_000,
         fields: [INT, CITEXT, CITEXT].into_iter().enumerate().map(field).collect(),

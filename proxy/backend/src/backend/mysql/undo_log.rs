@@ -3,7 +3,7 @@
 use super::MySql;
 use crate::backend::{
     BackendError,
-    own_tables::{BRANCHES_PER_DELETE, FirstPart, UNDO_LOG, Writability},
+    own_tables::{BRANCHES_PER_DELETE, MAX_PEEKED_PARTS, RecordPart, UNDO_LOG, Writability},
 };
 use atone_protocol::{BranchId, Xid, dyn_future};
 use atone_proxy_base::metrics::database::UndoTableStats;
@@ -124,9 +124,10 @@ impl MySql {
         })
     }
 
-    pub async fn first_parts(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<FirstPart>, BackendError> {
+    pub async fn peek_records(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<RecordPart>, BackendError> {
         let query = format!(
-            "SELECT xid, branch_id, status, parts, IF(parts = 1, record, '') FROM {UNDO_LOG} WHERE part = 0 AND ({})",
+            "SELECT xid, branch_id, status, parts, IF(parts <= {MAX_PEEKED_PARTS}, record, '') FROM {UNDO_LOG} \
+             WHERE part < {MAX_PEEKED_PARTS} AND ({}) ORDER BY xid, branch_id, part",
             any_of(branches)
         );
         self.query_connection().await?.0.query(query).await.map_err(|e| self.wrap(e))

@@ -87,7 +87,7 @@ const COLUMNS: &str = "SELECT a.attname, a.atttypid, a.attgenerated <> '', a.att
         OR 'tsquery'::regtype IN (t.oid, coalesce(e.oid, 0)), t.typsend = 'array_send'::regproc, \
     CASE WHEN a.attidentity <> '' THEN 'identity' WHEN a.attgenerated = '' THEN coalesce( \
         (SELECT pg_get_expr(d.adbin, 0) FROM pg_attrdef d WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum), \
-        pg_get_expr(t.typdefaultbin, 0)) END \
+        pg_get_expr(t.typdefaultbin, 0)) END, a.attnum \
     FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid JOIN pg_namespace n ON n.oid = t.typnamespace \
     LEFT JOIN pg_type e ON e.oid = CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.typelem END \
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
@@ -345,6 +345,7 @@ fn columns_of(rows: &[Row]) -> Result<Result<Columns, String>, Error> {
             always = stored;
         }
         fields.push(Field {
+            number: row.try_get("attnum")?,
             kind,
             column: stored,
             generated: generated.then(|| name.clone()),

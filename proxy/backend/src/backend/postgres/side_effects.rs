@@ -1,10 +1,11 @@
-//! Loads the database's [`SideEffects`] in the background, so that no application read waits for them.
+//! Loads the database's [`SideEffects`] and the names of its partitions in the background, so that no application read waits for them.
 
 use super::Postgres;
 use crate::backend::BackendError;
 use atone_protocol::dyn_future;
 use atone_undo_log::postgres::{Object, Role, SideEffects};
 use std::{
+    collections::HashSet,
     sync::{Arc, PoisonError},
     time::Instant,
 };
@@ -19,12 +20,13 @@ const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
         FROM checked, LATERAL (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid = checked.oid \
             AND classid IN ('pg_type'::regclass, 'pg_class'::regclass) OFFSET 0) users)";
 
-/// A fingerprint of [`OBJECTS`] that is much cheaper to compute.
+/// A fingerprint of [`OBJECTS`] and [`PARTITIONS`] that is much cheaper to compute.
 const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)) FROM ( \
     SELECT xmin FROM pg_proc WHERE oid >= 16384 UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384 \
     UNION ALL SELECT xmin FROM pg_cast WHERE oid >= 16384 \
     UNION ALL SELECT unnest(ARRAY[w.xmin, c.xmin]) FROM pg_rewrite w JOIN pg_class c ON c.oid = w.ev_class WHERE w.oid >= 16384 \
     UNION ALL SELECT unnest(ARRAY[p.xmin, c.xmin]) FROM pg_policy p JOIN pg_class c ON c.oid = p.polrelid \
+    UNION ALL SELECT unnest(ARRAY[i.xmin, c.xmin]) FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid \
     UNION ALL SELECT xmin FROM pg_constraint WHERE contypid >= 16384 \
     UNION ALL SELECT (SELECT xmin FROM pg_type WHERE oid = checked.oid) FROM checked) things (made)";
 
@@ -50,17 +52,27 @@ const OBJECTS: &str = "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
     UNION ALL SELECT oid, typname, 'domain', false, '', class, part FROM checked JOIN pg_type USING (oid) \
     ) o (oid, name, role, flag, body, class, part) WHERE o.oid >= 16384";
 
+const PARTITIONS: &str = "SELECT relname::text FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid WHERE relispartition AND relkind IN ('r', 'p')";
+
 /// The result of the last load.
 #[derive(Default)]
 pub(super) struct Snapshot {
     asked: Option<Instant>,
     version: String,
     all: Arc<SideEffects>,
+    /// The names of partitions, in lower case and without their schemas.
+    partitions: HashSet<String>,
 }
 
 impl Postgres {
     pub fn side_effects(&self) -> Arc<SideEffects> {
         self.side_effects.read().unwrap_or_else(PoisonError::into_inner).all.clone()
+    }
+
+    /// Whether one of these names, which are in lower case and have no schema, may mean a partition. Its locks have another name.
+    pub fn may_name_partition(&self, names: &[String]) -> bool {
+        let snapshot = self.side_effects.read().unwrap_or_else(PoisonError::into_inner);
+        names.iter().any(|name| snapshot.partitions.contains(name))
     }
 
     /// Reloads them if anything has changed.
@@ -76,9 +88,12 @@ impl Postgres {
         let rows = session.query(&format!("{CHECKED} {OBJECTS}"), &[]).await?;
         let objects: Vec<Object> = session.finish(rows.iter().map(object).collect())?;
         let all = Arc::new(SideEffects::among(&objects));
+        let rows = session.query(PARTITIONS, &[]).await?;
+        let partitions = session
+            .finish(rows.iter().map(|row| row.try_get::<_, &str>(0).map(str::to_lowercase)).collect())?;
         let mut snapshot = self.side_effects.write().unwrap_or_else(PoisonError::into_inner);
         if snapshot.asked < asked {
-            *snapshot = Snapshot { asked, version, all };
+            *snapshot = Snapshot { asked, version, all, partitions };
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Undo table maintenance and lock wait queries on PostgreSQL.
 
 use super::{BackendError, Postgres, tx::signed};
-use crate::backend::own_tables::{BRANCHES_PER_DELETE, FirstPart, UNDO_LOG};
+use crate::backend::own_tables::{BRANCHES_PER_DELETE, MAX_PEEKED_PARTS, RecordPart, UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
 use atone_proxy_base::metrics::database::UndoTableStats;
 use std::{sync::Arc, time::Duration};
@@ -50,11 +50,11 @@ impl Postgres {
         Ok(waits.filter_map(|(waiter, holder)| Some((number(waiter)?, number(holder)?))).collect())
     }
 
-    pub async fn first_parts(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<FirstPart>, BackendError> {
+    pub async fn peek_records(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<RecordPart>, BackendError> {
         let (xids, numbers) = columns(branches);
         let query = format!(
-            "SELECT xid, branch_id, status, parts, CASE WHEN parts = 1 THEN record ELSE '' END FROM {UNDO_LOG} \
-             WHERE part = 0 AND (xid, branch_id) IN (SELECT * FROM unnest($1::text[], $2::int8[]))"
+            "SELECT xid, branch_id, status, parts, CASE WHEN parts <= {MAX_PEEKED_PARTS} THEN record ELSE '' END FROM {UNDO_LOG} \
+             WHERE part < {MAX_PEEKED_PARTS} AND (xid, branch_id) IN (SELECT * FROM unnest($1::text[], $2::int8[])) ORDER BY part"
         );
         let (mut session, _) = self.query_connection().await?;
         let rows = session.query(&query, &[(&xids, Type::TEXT_ARRAY), (&numbers, Type::INT8_ARRAY)]).await?;

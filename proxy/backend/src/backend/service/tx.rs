@@ -6,7 +6,7 @@ use crate::backend::{
     BackendError, Entry, Reference,
     catalog::entry::{Found, KeyedRows},
     mysql,
-    own_tables::{FirstPart, Stored, Writability},
+    own_tables::{Stored, Writability},
     postgres,
 };
 use atone_protocol::{BranchId, Xid, dyn_future};
@@ -299,21 +299,28 @@ impl Tx {
 }
 
 impl Backend {
-    /// Reads the undo records of these branches without locking them. Of a record with several parts, only the status is read.
+    /// Reads the undo records of these branches without locking them. Of a record with many parts, only the status is read.
     #[dyn_future]
-    pub async fn first_parts(
+    pub async fn peek_records(
         &self,
         branches: &[(Xid, BranchId)],
     ) -> Result<HashMap<(Xid, BranchId), Stored>, BackendError> {
         let parts = match &self.side {
             _ if branches.is_empty() => Vec::new(),
-            Side::MySql(mysql) => mysql.first_parts(branches).await?,
-            Side::Postgres(postgres) => postgres.first_parts(branches).await?,
+            Side::MySql(mysql) => mysql.peek_records(branches).await?,
+            Side::Postgres(postgres) => postgres.peek_records(branches).await?,
         };
-        let stored = |(xid, branch, status, count, bytes): FirstPart| {
-            Some(((xid.parse().ok()?, BranchId::new(branch)), (status, vec![(count, bytes)])))
-        };
-        Ok(parts.into_iter().filter_map(stored).collect())
+        let mut records: HashMap<_, Stored> = HashMap::new();
+        for (xid, branch, status, count, bytes) in parts {
+            // The query returns only the xids that it was given.
+            let Ok(xid) = xid.parse() else { continue };
+            records
+                .entry((xid, BranchId::new(branch)))
+                .or_insert((status, Vec::new()))
+                .1
+                .push((count, bytes));
+        }
+        Ok(records)
     }
 
     /// A table's entry from the cache that phase one uses.

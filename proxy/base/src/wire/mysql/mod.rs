@@ -14,6 +14,7 @@ pub mod packet;
 pub mod params;
 
 pub mod reply;
+pub mod result_rows;
 pub mod scan;
 
 #[cfg(test)]

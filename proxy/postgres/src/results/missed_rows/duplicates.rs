@@ -1,7 +1,7 @@
 //! Checks whether a duplicate-key error depends on an undecided row. See [`atone_proxy_txn::isolation::duplicates`].
 
 use crate::{catalog::backend_of, link::Link, transaction::Transaction};
-use atone_protocol::UndoMark;
+use atone_protocol::view::Moment;
 use atone_proxy_base::wire::postgres::Fault;
 use atone_proxy_txn::{
     ClientError,
@@ -17,7 +17,7 @@ pub async fn check_duplicate(
     link: &mut Link,
     txn: &mut Transaction,
     fault: &Fault,
-    since: Option<UndoMark>,
+    since: Moment,
 ) -> Result<(), ClientError> {
     let resource = link.resource.clone();
     if !DUPLICATES.contains(&fault.state.as_str()) || fault.table.is_empty() {

@@ -13,7 +13,7 @@ use crate::{
     statement::{Execution, Param, Statement},
     transaction::{Transaction, may_be_plain, plain},
 };
-use atone_protocol::{CallError, Refusal, UndoMark, undecided::Scope};
+use atone_protocol::{CallError, Refusal, undecided::Scope, view::Moment};
 use atone_proxy_backend::{Entry, Hold, Reach};
 use atone_proxy_base::wire::postgres::{Row, text_at};
 use atone_proxy_txn::{
@@ -21,8 +21,8 @@ use atone_proxy_txn::{
     isolation::{
         lock_check::{CheckError, LockRequest, ReadCheck},
         locks::lock_key,
-        read_committed::MAX_READS,
         read_set::Writers,
+        repeats::MAX_REPEATS,
     },
 };
 use atone_undo_log::decode_hex;
@@ -36,13 +36,13 @@ const RESOLVE: &str = concat!(
      WHERE c.oid = pg_catalog.to_regclass($1)"
 );
 
-/// The current undo mark. With an older one, an undo from before the statement could fail it.
-pub async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Option<UndoMark> {
+/// The current moment. With an older one, an undo from before the statement could fail it.
+pub async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
     if let [insert] = statement.plan.skipping_inserts()
         && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
         && link.resource.rules.excludes(&entry.name)
     {
-        return None;
+        return link.resource.undecided.mark();
     }
     link.resource.undecided.await_mark().await
 }
@@ -54,7 +54,7 @@ pub async fn check(
     execution: &Execution,
     selected: Option<&ProposedRows>,
     count: Option<u64>,
-    mark: Option<UndoMark>,
+    mark: Moment,
 ) -> Result<(), Stop> {
     let statement = &execution.statement;
     for insert in statement
@@ -117,7 +117,7 @@ enum TableState {
     /// The table has holders, but nothing was undone.
     Held,
     /// Rows may have been undone. With the current mark.
-    Undone(UndoMark),
+    Undone(Moment),
 }
 
 /// The check of one insert.
@@ -130,8 +130,8 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    async fn table_state(&mut self, since: Option<UndoMark>) -> Result<TableState, Stop> {
-        let read = ReadCheck { reach: &self.reach, since, holds_rows: true, writers: Writers::ANY };
+    async fn table_state(&mut self, since: Moment) -> Result<TableState, Stop> {
+        let read = ReadCheck { reach: &self.reach, since, holds_rows: true, writers: Writers::Any };
         match self.txn.lock_check(self.link).read(read, Duration::ZERO).await {
             Ok(again) => Ok(again.map_or(TableState::Free, TableState::Undone)),
             Err(CheckError::Call(error))
@@ -144,14 +144,9 @@ impl Check<'_> {
     }
 
     /// Returns false if the conflicting rows cannot be found, or cannot be shown to have outlasted an undo.
-    async fn by_row(
-        &mut self,
-        sql: &str,
-        params: &[Param],
-        mut mark: Option<UndoMark>,
-    ) -> Result<bool, Stop> {
+    async fn by_row(&mut self, sql: &str, params: &[Param], mut mark: Moment) -> Result<bool, Stop> {
         let mut checked = None;
-        for _ in 0..MAX_READS {
+        for _ in 0..MAX_REPEATS {
             let rows: BTreeSet<Row> = queries::run(self.link, sql, params).await?.into_iter().collect();
             match checked {
                 Some(_) if rows.iter().any(|row| text_at(row, 1).is_none()) => break,
@@ -196,13 +191,13 @@ impl Check<'_> {
         let resource = &self.link.resource;
         let scope = Scope::Tables(vec![self.entry.name.clone()]);
         // After any failure here, the check waits for every writer of the table.
-        let Ok(listed) = resource.undecided.list(self.txn.binding.xid(), scope, None, 1).await else {
-            return Writers::ANY;
+        let Ok(listed) = resource.undecided.list(self.txn.binding.xid(), scope, 1).await else {
+            return Writers::Any;
         };
-        let images = resource.undecided.images(&listed.branches).await;
-        let Ok(mut hold) = Hold::begin(&resource.backend).await else { return Writers::ANY };
+        let images = resource.undecided.images(&listed).await;
+        let Ok(mut hold) = Hold::begin(&resource.backend).await else { return Writers::Any };
         let mut holders = BTreeSet::new();
-        for (branch, images) in listed.branches.iter().zip(images) {
+        for (branch, images) in listed.iter().zip(images) {
             match images.present_keys(self.entry) {
                 Some(keys) if keys.is_empty() || hold.share(self.entry, &keys).await => {}
                 Some(_) | None => drop(holders.insert(branch.xid)),
@@ -212,8 +207,8 @@ impl Check<'_> {
         if holders.is_empty() { Writers::Nobody } else { Writers::Undecided(holders.into_iter().collect()) }
     }
 
-    async fn by_table(&mut self, since: Option<UndoMark>) -> Result<(), Stop> {
-        let writers = if self.insert.locks { self.holders_of_locked_rows().await } else { Writers::ANY };
+    async fn by_table(&mut self, since: Moment) -> Result<(), Stop> {
+        let writers = if self.insert.locks { self.holders_of_locked_rows().await } else { Writers::Any };
         let wait = self.link.lock_wait();
         let reach = &self.reach;
         let mut locks = self.txn.lock_check(self.link);

@@ -1,23 +1,30 @@
 //! [`ReadLog`]: the speculative reads of one session, and the dependencies of its open local transaction.
 
 use super::{
-    examine::writers_met,
-    reader::{Coverage, Read, ReadStatement, Reader, Snapshot, Unexamined},
+    dependencies::DependencySet,
+    read::{Coverage, KeptReply, Read, Snapshot},
+    reader::{ReadStatement, Reader, SnapshotRule},
     saves::RecentReads,
-};
-use crate::isolation::{
-    lock_check::{CheckError, LockCheck},
-    undecided::UndecidedRows,
+    writers::{Unexamined, Writer, writers_met},
 };
 use atone_protocol::{
-    Xid,
+    CallError, Xid,
     client::{DatabaseView, ReadEnd},
-    dependencies::{COMMIT_WAIT, Dependencies, Dependency, NextStep},
+    dependencies::Strength,
     view::{Database, Moment},
 };
-use atone_proxy_base::tasks;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use atone_proxy_base::{
+    config::Isolation,
+    net::{Recorded, Recording},
+    tasks,
+};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::{Arc, Weak},
+};
 
+/// The most bytes of long replies that a session keeps. Beyond that, the oldest are cut.
+const MAX_REPLY_BYTES: usize = 2 * Recording::LONG;
 /// A transaction with this many unexamined reads has them examined before its next statement.
 const MAX_UNEXAMINED: usize = 1_000;
 
@@ -27,28 +34,23 @@ pub struct ReadLog<S> {
     unexamined: Vec<Arc<Read<S>>>,
     /// The reads of global transactions that the coordinator has not heard of.
     unreported: Vec<Arc<Read<S>>>,
-    /// The writers that the open local transaction depends on, and that had not committed at the last look.
-    dependencies: Vec<Pending>,
+    pub(super) dependencies: DependencySet,
     /// The writers that the coordinator knows as dependencies of the last global transaction.
-    reported: Option<(Xid, BTreeSet<Option<Xid>>)>,
+    reported: Option<(Xid, BTreeSet<(Writer, Strength)>)>,
     recent: RecentReads<S>,
     snapshot: Option<OpenSnapshot>,
     /// Counts the snapshots.
     snapshots: u64,
+    /// The least coverage of the open transaction's reads.
+    coverage: Coverage,
+    /// The reads with long replies, oldest first, each with that length.
+    long_replies: VecDeque<(Weak<Read<S>>, usize)>,
 }
 
 /// The snapshot of the open local transaction.
 struct OpenSnapshot {
     since: Moment,
     first_read_end: Option<ReadEnd>,
-}
-
-/// A dependency of the open local transaction.
-struct Pending {
-    writer: Option<Xid>,
-    statement: String,
-    /// A moment at which the writer had not been undone.
-    since: Moment,
 }
 
 /// A read that is about to run. Pass it to [`ReadLog::read_ended`].
@@ -61,21 +63,20 @@ pub struct StartedRead {
     coverage: Coverage,
 }
 
-/// Why a local transaction must be rolled back.
-pub enum Failure {
-    /// The transaction has read a change that was rolled back.
-    Undone(Dependency),
-    /// There is no leader, or the client has gone.
-    Unchecked(CheckError),
+impl StartedRead {
+    /// Whether the read may have seen an undecided change in the tables with these names.
+    pub fn may_have_shown<'n>(&self, view: &Database, names: impl FnOnce() -> &'n [String]) -> bool {
+        view.may_have_shown(self.snapshot.map_or(self.since, |(_, since)| since), self.xid, names)
+    }
 }
 
-/// When the dependencies are checked.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum CommitCheck {
-    /// Before a write, only a rollback matters.
-    Early,
-    /// At the local commit, the transaction also waits for the undecided writers. A global one leaves that to the coordinator.
-    Final,
+/// Where the rows of a read have gone.
+#[derive(Clone, Copy)]
+pub enum ReadOutput<'a> {
+    /// To the client, in this reply.
+    Reply(Recorded<'a>),
+    /// Into the rows that the same statement writes.
+    Write,
 }
 
 impl<S> Default for ReadLog<S> {
@@ -83,7 +84,9 @@ impl<S> Default for ReadLog<S> {
         Self {
             unexamined: Vec::new(),
             unreported: Vec::new(),
-            dependencies: Vec::new(),
+            dependencies: DependencySet::default(),
+            coverage: Coverage::Loads,
+            long_replies: VecDeque::new(),
             reported: None,
             recent: RecentReads::default(),
             snapshot: None,
@@ -94,22 +97,22 @@ impl<S> Default for ReadLog<S> {
 
 /// Following the session's statements. None of this waits.
 impl<S: ReadStatement> ReadLog<S> {
-    /// Whether a commit must call [`Self::examine`] and [`Self::check`].
+    /// Whether a write or commit must call [`super::steps::check`].
     pub fn concerns_commit(&self) -> bool {
         !self.unexamined.is_empty() || !self.unreported.is_empty() || !self.dependencies.is_empty()
     }
 
-    /// Whether a write must call those, and [`Self::note_save`].
-    pub fn concerns_write(&self) -> bool {
-        self.concerns_commit() || !self.recent.is_empty()
+    /// If this is false, so is [`Self::may_be_saved`] for all tables.
+    pub fn has_recent_reads(&self) -> bool {
+        !self.recent.is_empty()
     }
 
-    /// Whether [`Self::report`] must be called before the client gets the end of its reply.
+    /// Whether [`super::steps::report`] must be called before the client gets the end of its reply.
     pub fn has_unreported(&self) -> bool {
         !self.unreported.is_empty()
     }
 
-    /// Whether [`Self::examine`] should be called before the next statement.
+    /// Whether [`super::steps::make_room`] should be called before the next statement.
     pub fn is_full(&self) -> bool {
         self.unexamined.len() >= MAX_UNEXAMINED
     }
@@ -139,8 +142,15 @@ impl<S: ReadStatement> ReadLog<S> {
     /// The local transaction has committed or rolled back.
     pub fn transaction_ended(&mut self) {
         self.unexamined.clear();
-        self.dependencies.clear();
+        self.dependencies = DependencySet::default();
+        self.recent.transaction_ended();
         self.snapshot = None;
+        self.coverage = Coverage::Loads;
+    }
+
+    /// The transaction takes a lock by which applications guard a check, so its later searches count too.
+    pub fn guard_taken(&mut self) {
+        self.coverage = Coverage::RestrictedTables;
     }
 
     /// A read is about to run, for the global transaction `xid` if any. `uses_snapshot`: it may use that of its transaction.
@@ -153,7 +163,7 @@ impl<S: ReadStatement> ReadLog<S> {
     ) -> StartedRead {
         let snapshot =
             self.snapshot.as_ref().filter(|_| uses_snapshot).map(|snapshot| (self.snapshots, snapshot.since));
-        StartedRead { xid, since: view.now(), snapshot, coverage }
+        StartedRead { xid, since: view.now(), snapshot, coverage: coverage.max(self.coverage) }
     }
 
     /// The server has answered a read. `names` gives its tables, and `keep` a copy of it. Both are called only if necessary.
@@ -161,13 +171,14 @@ impl<S: ReadStatement> ReadLog<S> {
         &mut self,
         view: &DatabaseView,
         started: StartedRead,
-        is_autocommit: bool,
+        isolation: Isolation,
+        output: ReadOutput<'_>,
         names: impl Fn() -> &'n [String],
         keep: impl FnOnce() -> Option<S>,
     ) {
         let StartedRead { xid, since, snapshot, coverage } = started;
-        let earliest = snapshot.map_or(since, |(_, since)| since);
-        let after = view.after_read(|view| view.may_have_shown(earliest, xid, &names));
+
+        let after = view.after_read(|view| started.may_have_shown(view, &names));
 
         // The first read bounds the snapshot of all later ones. In a pipeline, a later transaction may have begun by now.
         let mut first_read_end = &after.end;
@@ -184,191 +195,157 @@ impl<S: ReadStatement> ReadLog<S> {
         }
         let snapshot = snapshot.map(|(_, since)| Snapshot { since, first_read_end: first_read_end.clone() });
         let Some(statement) = keep().filter(|statement| !statement.table_names().is_empty()) else { return };
-        let read =
-            Arc::new(Read { statement, xid, since, end: after.end, snapshot, coverage, is_autocommit });
-        if may_replace || is_autocommit {
-            self.recent.add(read.clone());
+        let reply = match output {
+            ReadOutput::Reply(reply) => Some(KeptReply::of(reply, Recording::LONG)),
+            ReadOutput::Write => None,
+        };
+        let mut read = Read::new(statement, xid, since, after.end, reply);
+        read.snapshot = snapshot;
+        if isolation == Isolation::ReadChecked {
+            read.coverage = coverage;
+            read.loads = Strength::Firm;
+        } else {
+            read.coverage = coverage.max(Coverage::RestrictedTables);
         }
-        if after.may_be_speculative && xid.is_some() {
+
+        let read = Arc::new(read);
+        if let ReadOutput::Reply(reply) = output {
+            self.recent.add(read.clone());
+            self.limit_replies(&read, reply.bytes().len().min(Recording::LONG));
+        }
+        if !after.may_be_speculative {
+            read.settle();
+        } else if xid.is_some() {
             self.unreported.push(read);
-        } else if after.may_be_speculative && !is_autocommit {
+        } else {
             self.unexamined.push(read);
         }
+    }
+
+    fn limit_replies(&mut self, newest: &Arc<Read<S>>, length: usize) {
+        if length <= Recording::SHORT {
+            return;
+        }
+        self.long_replies.push_back((Arc::downgrade(newest), length));
+        self.long_replies.retain(|(read, _)| read.strong_count() > 0);
+        while self.long_replies.iter().map(|(_, length)| length).sum::<usize>() > MAX_REPLY_BYTES {
+            if let Some(oldest) = self.long_replies.pop_front().and_then(|(read, _)| read.upgrade()) {
+                oldest.cut_reply(Recording::SHORT);
+            }
+        }
+    }
+
+    /// Whether an UPDATE of these tables may save what one of the session's reads has returned.
+    pub fn may_be_saved(&mut self, names: &[String]) -> bool {
+        self.recent.has_table(names)
     }
 
     /// A guarded statement goes on without the decisions of these writers, or with a snapshot from before their undo.
     pub fn depend_on(&mut self, writers: impl IntoIterator<Item = Xid>, statement: &str, since: Moment) {
         for writer in writers {
-            self.add(Some(writer), || statement.to_owned(), since);
+            self.dependencies.add(Writer::Known(writer), Strength::Yielding, since, || statement.to_owned());
         }
     }
 
-    fn add(&mut self, writer: Option<Xid>, statement: impl FnOnce() -> String, since: Moment) {
-        if self.dependencies.iter().all(|known| known.writer != writer) {
-            self.dependencies.push(Pending { writer, statement: statement(), since });
-        }
+    /// This writer's rollback has failed one of the session's statements.
+    pub(super) fn failed_by(&mut self, writer: Xid) {
+        self.recent.failed_by(writer);
     }
 }
 
-/// Finding and checking dependencies.
+/// Adds the dependency of a read on a writer.
+fn add<S: ReadStatement>(set: &mut DependencySet, read: &Read<S>, writer: Writer, strength: Strength) {
+    set.add(writer, strength, read.window(SnapshotRule::Unknown).since, || read.statement.shown());
+}
+
+/// Finding dependencies. The log is taken out of its session meanwhile.
 impl<S: ReadStatement> ReadLog<S> {
     /// Turns the reads of the open local transaction into dependencies. After an error the remaining reads stay in the log.
-    pub async fn examine<R: Reader<Statement = S>>(
+    pub(super) async fn examine<R: Reader<Statement = S>>(
         &mut self,
-        undecided: &UndecidedRows,
         reader: &mut R,
     ) -> Result<(), Unexamined<R::Stop>> {
         self.unexamined.append(&mut self.unreported);
         while let Some(read) = self.unexamined.last().cloned() {
-            let since = read.snapshot.as_ref().map_or(read.since, |snapshot| snapshot.since);
-            for writer in writers_met(undecided, reader, &read).await? {
-                self.add(writer, || read.statement.shown(), since);
+            let writers = writers_met(reader, &read).await?;
+            // An unknown writer fails this transaction, and no later one.
+            if writers.keys().all(|writer| *writer == Writer::Unknown) {
+                read.settle();
+            }
+            for (writer, strength) in writers {
+                add(&mut self.dependencies, &read, writer, strength);
             }
             self.unexamined.pop();
         }
         Ok(())
     }
 
-    /// Whether an UPDATE of these tables may save what one of the session's autocommit reads has returned.
-    pub fn may_be_saved(&mut self, names: &[String]) -> bool {
-        self.recent.has_table(names)
-    }
-
-    /// Adds the dependencies of such an UPDATE, which is about to run in the global transaction `xid` if any.
-    pub async fn note_save<R: Reader<Statement = S>>(
+    /// Adds the dependencies of an UPDATE that may save what an earlier transaction has read.
+    pub(super) async fn note_save<R: Reader<Statement = S>>(
         &mut self,
-        undecided: &UndecidedRows,
         reader: &mut R,
         update: &S,
-        xid: Option<Xid>,
-    ) -> Result<(), R::Stop> {
-        for saved in self.recent.saved_by(undecided, reader, update, xid).await? {
-            self.add(Some(saved.writer), || saved.read.statement.shown(), saved.read.since);
+    ) -> Result<(), Unexamined<R::Stop>> {
+        for saved in self.recent.saved_by(reader, update).await? {
+            add(&mut self.dependencies, &saved.read, saved.writer, saved.read.loads);
+            if saved.writer == Writer::Unknown {
+                saved.read.settle();
+            }
         }
         Ok(())
     }
 
-    /// Examines the reads of global transactions, and tells the coordinator of their dependencies. A read never fails for that. If
-    /// there is no leader, it counts as having seen an undone row, and the coordinator is told when it is back.
-    pub async fn report<R: Reader<Statement = S>>(
+    /// Examines the reads of global transactions, and tells the coordinator of their dependencies. A read that cannot be examined
+    /// counts as having seen an undone row. `NoLeader`: the coordinator has not heard of a firm dependency.
+    pub(super) async fn report<R: Reader<Statement = S>>(
         &mut self,
-        undecided: &UndecidedRows,
         reader: &mut R,
-    ) -> Result<(), R::Stop> {
-        let mut stopped = None;
+    ) -> Result<(), Unexamined<R::Stop>> {
+        let mut outcome = Ok(());
         for read in std::mem::take(&mut self.unreported) {
             let Some(xid) = read.xid else { continue };
-            let mut writers = BTreeSet::from([None]);
-            if stopped.is_none() {
-                match writers_met(undecided, reader, &read).await {
-                    Ok(found) => writers = found,
+            let mut writers = None;
+            if outcome.is_ok() {
+                match writers_met(reader, &read).await {
+                    Ok(found) => writers = Some(found),
                     Err(Unexamined::NoLeader(_)) => {}
-                    Err(Unexamined::Stop(stop)) => stopped = Some(stop),
+                    Err(stop @ Unexamined::Stop(_)) => outcome = Err(stop),
                 }
             }
-            let reads = self.not_yet_reported(
-                undecided,
-                xid,
-                writers.into_iter().map(|writer| (writer, read.statement.shown())),
-            );
-            if !reads.reads.is_empty() && undecided.coordinator().depend(reads.clone()).await.is_err() {
-                let coordinator = undecided.coordinator().clone();
-                tasks::spawn(
-                    "report dependencies",
-                    async move { coordinator.depend_eventually(reads).await },
-                );
+            let writers = writers.unwrap_or_else(|| [(Writer::Unknown, read.loads)].into());
+            if writers.is_empty() {
+                read.settle();
+                continue;
             }
-        }
-        stopped.map_or(Ok(()), Err)
-    }
 
-    /// The report of these writers, each with the read that has met it. It leaves out those that the session has reported before.
-    fn not_yet_reported(
-        &mut self,
-        undecided: &UndecidedRows,
-        xid: Xid,
-        writers: impl Iterator<Item = (Option<Xid>, String)>,
-    ) -> Dependencies {
-        self.reported.take_if(|(last, _)| *last != xid);
-        let (_, reported) = self.reported.get_or_insert_with(|| (xid, BTreeSet::new()));
-        let new = writers.filter(|(writer, _)| reported.insert(*writer));
-        let resource = undecided.resource();
-        Dependencies {
-            xid,
-            reads: new
-                .map(|(writer, statement)| Dependency { writer, resource: resource.to_owned(), statement })
-                .collect(),
-        }
-    }
-
-    /// Checks the dependencies of the open local transaction, after [`Self::examine`]. After an error it must be rolled back.
-    pub async fn check(&mut self, locks: &mut LockCheck<'_>, when: CommitCheck) -> Result<(), Failure> {
-        // Forget the writers that the view shows as committed.
-        let view = locks.undecided.view();
-        self.dependencies.retain(|pending| {
-            let Some(writer) = pending.writer else { return true };
-            let has_committed =
-                |view: &Database| !view.may_roll_back(writer) && view.has_all_undos_after(pending.since);
-            Some(writer) != locks.xid && view.peek(has_committed) != Some(true)
-        });
-        if let Some(unknown) = self.dependencies.iter().find(|pending| pending.writer.is_none()) {
-            return Err(Failure::Undone(unknown.dependency(locks.undecided)));
-        }
-
-        // Only the leader knows for certain. A local commit waits for all decisions. Otherwise it is asked only about rollbacks.
-        let waits = when == CommitCheck::Final && locks.xid.is_none();
-        let is_asked = |writer: &Xid| waits || view.peek(|view| view.is_rolled_back(*writer)) == Some(true);
-        let writers =
-            Vec::from_iter(self.dependencies.iter().filter_map(|pending| pending.writer).filter(is_asked));
-        if !writers.is_empty() {
-            let wait = if waits { COMMIT_WAIT } else { Duration::ZERO };
-            let decisions = locks
-                .await_decisions(writers.clone(), NextStep::Commit, wait)
-                .await
-                .map_err(Failure::Unchecked)?;
-            let has_rolled_back =
-                |writer: Xid| decisions.undone.contains(&writer) || decisions.rolling_back.contains(&writer);
-            if let Some(failed) =
-                self.dependencies.iter().find(|pending| pending.writer.is_some_and(has_rolled_back))
-            {
-                let failure = Failure::Undone(failed.dependency(locks.undecided));
-                writers
-                    .into_iter()
-                    .filter(|writer| has_rolled_back(*writer))
-                    .for_each(|writer| self.recent.failed_by(writer));
-                if !decisions.rolling_back.is_empty() {
-                    // The client's next attempt should find the rows restored. If this wait fails, that attempt may fail too.
-                    let _ = locks
-                        .await_decisions(decisions.rolling_back, NextStep::ReadWithRowLocks, COMMIT_WAIT)
-                        .await;
+            self.reported.take_if(|(last, _)| *last != xid);
+            let (_, reported) = self.reported.get_or_insert_with(|| (xid, BTreeSet::new()));
+            let mut new = DependencySet::default();
+            for (writer, strength) in writers {
+                if reported.insert((writer, strength)) {
+                    add(&mut new, &read, writer, strength);
                 }
-                // The dependency stays, because the client may go on after ROLLBACK TO.
-                return Err(failure);
             }
-            self.dependencies
-                .retain(|pending| pending.writer.is_none_or(|writer| !writers.contains(&writer)));
+            if let Err(error) = Box::pin(send(reader, xid, &new)).await {
+                outcome = Err(Unexamined::NoLeader(error));
+            }
         }
-
-        // The coordinator refuses the branch, or the global commit, if one of the others rolls back.
-        if let Some(xid) = locks.xid.filter(|_| when == CommitCheck::Final && !self.dependencies.is_empty()) {
-            let reads = self.dependencies.iter().map(|pending| pending.dependency(locks.undecided)).collect();
-            locks
-                .coordinator
-                .depend(Dependencies { xid, reads })
-                .await
-                .map_err(|error| Failure::Unchecked(error.into()))?;
-            self.dependencies.clear();
-        }
-        Ok(())
+        outcome
     }
 }
 
-impl Pending {
-    fn dependency(&self, undecided: &UndecidedRows) -> Dependency {
-        Dependency {
-            writer: self.writer,
-            resource: undecided.resource().to_owned(),
-            statement: self.statement.clone(),
-        }
+/// Reports dependencies. Without a leader, the yielding ones are sent when it is back, and the firm ones are an error.
+async fn send<R: Reader>(reader: &mut R, xid: Xid, dependencies: &DependencySet) -> Result<(), CallError> {
+    let resource = reader.resource();
+    // After a refusal, the transaction is over or belongs to another tenant, so this session can add no write to it.
+    let Err(error @ CallError::Unavailable(_)) =
+        dependencies.send(xid, &resource.undecided, reader.lock_wait()).await
+    else {
+        return Ok(());
+    };
+    if let Some(reads) = dependencies.report(xid, Strength::Yielding, &resource.undecided) {
+        let coordinator = resource.coordinator.clone();
+        tasks::spawn("report dependencies", async move { coordinator.depend_eventually(reads).await });
     }
+    dependencies.report(xid, Strength::Firm, &resource.undecided).map_or(Ok(()), |_| Err(error))
 }

@@ -1,17 +1,26 @@
-//! A logged read, and what its examination needs from a protocol's session.
+//! [`Reader`]: all that the [steps](super::steps) need from a protocol's session.
 
-use super::table_uses::TableUses;
-use crate::isolation::matching::{Evaluator, Restricted};
-use atone_protocol::{
-    CallError, Xid,
-    client::ReadEnd,
-    view::{Moment, Window},
+use super::{
+    log::ReadLog,
+    table_uses::{KnownUses, TableUses},
 };
+use crate::{
+    Binding,
+    isolation::{
+        lock_check::LockCheck,
+        matching::{Evaluator, Restricted},
+        returned::Returned,
+    },
+    resource::Resource,
+};
+use atone_protocol::dependencies::NextStep;
+use atone_proxy_backend::Entry;
+use atone_proxy_base::net::Recorded;
 use atone_undo_log::{
     condition::Equality,
     table::{Datum, Row},
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 /// A statement with its values, as a protocol keeps it for a later examination.
 pub trait ReadStatement: Send + Sync {
@@ -20,18 +29,64 @@ pub trait ReadStatement: Send + Sync {
 
     /// The statement's text without literals.
     fn shown(&self) -> String;
+
+    /// Whether this word may be in the text that the server has run, in any case.
+    fn may_say(&self, word: &str) -> bool;
 }
 
 /// A session that can evaluate the conditions of its earlier statements.
 pub trait Reader: Send {
     type Statement: ReadStatement;
     /// What ends the running statement or the session.
-    type Stop;
+    type Stop: Send;
 
-    /// The tables of a statement. They are [opaque](TableUses::opaque) if the proxy cannot read its conditions.
+    fn resource(&self) -> Arc<Resource>;
+
+    fn log(&mut self) -> &mut ReadLog<Self::Statement>;
+
+    fn binding(&self) -> &Binding;
+
+    /// Lock checks for the session, in the global transaction that it has joined.
+    fn lock_check(&mut self) -> LockCheck<'_>;
+
+    /// The session's lock wait timeout, as far as it is known without a query.
+    fn lock_wait(&self) -> Duration;
+
+    /// How long the next statement may wait, and whether the session may hold row locks meanwhile. `None`: it must not wait.
+    fn guard_wait(&mut self)
+    -> impl Future<Output = Result<Option<(Duration, NextStep)>, Self::Stop>> + Send;
+
+    /// Whether the server will run a statement. A wait for its rows tells the client something of them.
+    fn access(
+        &mut self,
+        statement: &Self::Statement,
+    ) -> impl Future<Output = Result<Access, Self::Stop>> + Send;
+
+    /// Lets the transaction take its snapshot after a wait, if it has not read anything yet.
+    fn renew_snapshot(&mut self) -> impl Future<Output = Result<(), Self::Stop>> + Send;
+
+    /// The table that a name has meant when a statement ran.
+    fn resolve(
+        &mut self,
+        statement: &Self::Statement,
+        schema: Option<&str>,
+        name: &str,
+    ) -> impl Future<Output = Result<Resolved, Self::Stop>> + Send;
+
+    /// The values that a statement's reply has of a table's row key.
+    fn returned(
+        &mut self,
+        statement: &Self::Statement,
+        reply: Recorded<'_>,
+        uses: &KnownUses,
+        entry: &Entry,
+    ) -> impl Future<Output = Result<Returned, Self::Stop>> + Send;
+
+    /// The tables of a statement. They are [opaque](TableUses::opaque) if the proxy cannot read its conditions or resolve a name.
     fn uses(
         &mut self,
         statement: &Self::Statement,
+        reply: &[u8],
     ) -> impl Future<Output = Result<Arc<TableUses>, Self::Stop>> + Send;
 
     /// See [`Evaluator::image_value`]. It is called only after [`Self::uses`].
@@ -65,59 +120,23 @@ pub enum SnapshotRule {
     Unknown,
 }
 
-/// Which of a statement's tables count.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Coverage {
-    /// The tables on whose columns the statement has a condition. A report over a whole table would otherwise depend on every transaction.
-    RestrictedTables,
-    /// All of them, because the application has asked for protection.
-    AllTables,
+/// What a name in a statement means.
+pub enum Resolved {
+    Table(Arc<Entry>),
+    /// A view, a common table expression or a temporary table.
+    NoTable,
+    /// The proxy cannot find out, so the name may mean a table in any schema.
+    Unknown,
 }
 
-/// Why a read could not be examined.
-pub enum Unexamined<Stop> {
-    Stop(Stop),
-    /// No leader has confirmed the view.
-    NoLeader(CallError),
-}
-
-/// The snapshot of a transaction.
-#[derive(Clone)]
-pub(super) struct Snapshot {
-    /// A moment before the first statement that may have taken it.
-    pub since: Moment,
-    pub first_read_end: ReadEnd,
-}
-
-/// A read that may have seen undecided rows.
-pub(super) struct Read<S> {
-    pub statement: S,
-    /// The read's global transaction, whose own changes it may see.
-    pub xid: Option<Xid>,
-    pub since: Moment,
-    pub end: ReadEnd,
-    /// Set if it may have used its transaction's snapshot.
-    pub snapshot: Option<Snapshot>,
-    pub coverage: Coverage,
-    pub is_autocommit: bool,
-}
-
-impl<S> Read<S> {
-    /// When its snapshot was taken.
-    pub fn window(&self, rule: SnapshotRule) -> Window {
-        match (&self.snapshot, rule) {
-            (None, _) | (_, SnapshotRule::PerStatement) => {
-                Window { since: self.since, until: self.end.moment() }
-            }
-            (Some(snapshot), SnapshotRule::OfFirstRead) => Window {
-                since: snapshot.since,
-                until: snapshot.first_read_end.moment().min(self.end.moment()),
-            },
-            (Some(snapshot), SnapshotRule::Unknown) => {
-                Window { since: snapshot.since, until: self.end.moment() }
-            }
-        }
-    }
+/// Whether the server will let a statement read its rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    Granted,
+    /// The account lacks a privilege, so no wait or error may depend on those rows.
+    Denied,
+    /// The session cannot ask now. The statement does not wait, and is examined afterwards.
+    Unknown,
 }
 
 /// Evaluates the conditions of one statement.

@@ -1,30 +1,26 @@
-//! A session's recent autocommit reads, and the UPDATEs that may save what they have returned.
+//! A session's recent reads, and the UPDATEs that may save what they have returned.
 //!
-//! Django and Rails load a row in autocommit, and save it in a later transaction. That transaction has read nothing itself. So an
-//! UPDATE also depends on another transaction if all of this holds for one row:
+//! Django and Rails load a row in one transaction, and save it in a later one that has read nothing itself. So an UPDATE also depends
+//! on another transaction if all of this holds for one row:
 //!
 //! * The other transaction has changed a column that the UPDATE sets to a literal or parameter.
-//! * The session's latest read of that row was in autocommit, within the last minute, and has met that change.
-//!
-//! A read or an UPDATE whose condition the proxy cannot read counts as meeting every row of its tables.
+//! * The session's latest read of that row was within the last minute, and has met that change.
 
 use super::{
-    examine::{ChangedRow, are_met, changed_rows, with_records, writers_met},
-    reader::{Read, ReadStatement, Reader, SnapshotRule, StatementEvaluator, Unexamined},
-    table_uses::TableUses,
+    read::Read,
+    reader::{ReadStatement, Reader, SnapshotRule},
+    table_uses::{TableUses, any_table},
+    writers::{Unexamined, Writer, ask, matching, may_have_met, parts_of, uses_of},
 };
-use crate::isolation::undecided::UndecidedRows;
-use atone_protocol::{
-    Xid,
-    view::{SeenBranch, Window},
-};
+use crate::isolation::examine::{Evidence, Met, MetRow, Part, Unknown};
+use atone_protocol::{Xid, view::Window};
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::{Duration, Instant},
 };
 
-/// How long an autocommit read is remembered.
+/// How long a read is remembered.
 const MEMORY: Duration = Duration::from_secs(60);
 /// The most reads that are remembered. Only those of tables with undecided rows count, and the later reads of those tables.
 const MAX_READS: usize = 256;
@@ -32,31 +28,26 @@ const MAX_READS: usize = 256;
 /// The reads that a later UPDATE may depend on, and the later ones that may have replaced their values.
 pub(super) struct RecentReads<S> {
     oldest_first: VecDeque<(Instant, Arc<Read<S>>)>,
+    /// How many of the newest reads belong to the open transaction, which examines them anyway.
+    open: usize,
     /// The writers whose rollback has failed one of the session's statements, and when. Each fails it only once.
     have_failed: BTreeMap<Xid, Instant>,
 }
 
 /// A writer that an UPDATE depends on, and the read by which it does.
 pub(super) struct SavedRead<S> {
-    pub writer: Xid,
+    pub writer: Writer,
     pub read: Arc<Read<S>>,
 }
 
 impl<S> Default for RecentReads<S> {
     fn default() -> Self {
-        Self { oldest_first: VecDeque::new(), have_failed: BTreeMap::new() }
+        Self { oldest_first: VecDeque::new(), open: 0, have_failed: BTreeMap::new() }
     }
 }
 
-fn share_a_table(one: &impl ReadStatement, other: &impl ReadStatement) -> bool {
-    one.table_names().iter().any(|name| other.table_names().contains(name))
-}
-
-/// Whether this is an autocommit read that can have seen this branch of another transaction.
-fn may_have_loaded<S>(read: &Read<S>, seen: &SeenBranch) -> bool {
-    read.is_autocommit
-        && read.xid != Some(seen.branch.xid)
-        && seen.is_visible_in(read.window(SnapshotRule::PerStatement))
+fn share_a_table(some: &[String], others: &[String]) -> bool {
+    some == any_table() || others == any_table() || some.iter().any(|name| others.contains(name))
 }
 
 impl<S: ReadStatement> RecentReads<S> {
@@ -64,15 +55,14 @@ impl<S: ReadStatement> RecentReads<S> {
         self.oldest_first.is_empty()
     }
 
-    /// Whether a read of one of these tables is remembered.
+    /// Whether a later UPDATE may depend on a read of one of these tables.
     pub fn has_table(&mut self, names: &[String]) -> bool {
-        while self.oldest_first.front().is_some_and(|(at, _)| at.elapsed() > MEMORY) {
+        while self.oldest_first.front().is_some_and(|(at, read)| read.is_settled() || at.elapsed() > MEMORY) {
             self.oldest_first.pop_front();
         }
-        let is_source = |read: &Read<S>| {
-            read.is_autocommit && read.statement.table_names().iter().any(|name| names.contains(name))
-        };
-        self.oldest_first.iter().any(|(_, read)| is_source(read))
+        self.oldest_first
+            .iter()
+            .any(|(_, read)| !read.is_settled() && share_a_table(read.statement.table_names(), names))
     }
 
     pub fn add(&mut self, read: Arc<Read<S>>) {
@@ -80,6 +70,11 @@ impl<S: ReadStatement> RecentReads<S> {
             self.oldest_first.pop_front();
         }
         self.oldest_first.push_back((Instant::now(), read));
+        self.open += 1;
+    }
+
+    pub fn transaction_ended(&mut self) {
+        self.open = 0;
     }
 
     /// This writer's rollback has failed one of the session's statements.
@@ -89,148 +84,184 @@ impl<S: ReadStatement> RecentReads<S> {
         self.have_failed.insert(writer, Instant::now());
     }
 
-    /// The writers other than `xid` that this statement depends on, if it is an UPDATE.
+    /// The reads of an UPDATE's tables, oldest first, each with whether the UPDATE may depend on it.
+    fn reads_of(&self, update: &S) -> Vec<(&Arc<Read<S>>, bool)> {
+        let ended = self.oldest_first.len().saturating_sub(self.open);
+        let all = self
+            .oldest_first
+            .iter()
+            .enumerate()
+            .map(|(at, (_, read))| (read, at < ended && !read.is_settled()));
+        all.filter(|(read, _)| share_a_table(read.statement.table_names(), update.table_names())).collect()
+    }
+
+    /// The writers that an UPDATE depends on.
     pub async fn saved_by<R: Reader<Statement = S>>(
         &self,
-        undecided: &UndecidedRows,
         reader: &mut R,
         update: &S,
-        xid: Option<Xid>,
-    ) -> Result<Vec<SavedRead<S>>, R::Stop> {
-        // Find the time in which the session has read the table, and the branches that were undecided then.
-        let reads = Vec::from_iter(
-            self.oldest_first
-                .iter()
-                .map(|(_, read)| read)
-                .filter(|read| share_a_table(&read.statement, update)),
-        );
-        let windows = reads.iter().map(|read| read.window(SnapshotRule::PerStatement));
-        let span = windows
+    ) -> Result<Vec<SavedRead<S>>, Unexamined<R::Stop>> {
+        // Usually the UPDATE's rows have had no undecided change while the session has read their table.
+        let xid = reader.binding().xid();
+        let reads = self.reads_of(update);
+        let span = reads
+            .iter()
+            .filter(|(_, is_source)| *is_source)
+            .map(|(read, _)| read.window(SnapshotRule::Unknown))
             .reduce(|all, one| Window { since: all.since.min(one.since), until: all.until.max(one.until) });
-        let Some(span) = span else { return Ok(Vec::new()) };
-        if undecided.view().peek(|view| view.may_have_shown(span.since, xid, || update.table_names()))
-            != Some(true)
-        {
+        let Some(span) = span.filter(|span| may_have_met(reader, update, xid, *span)) else {
             return Ok(Vec::new());
-        }
-        let uses = reader.uses(update).await?;
-        let TableUses::Known(uses) = &*uses else {
-            return Box::pin(self.saved_by_opaque(undecided, reader, &reads, update, xid)).await;
         };
-        let Some(saved) = &uses.saved else { return Ok(Vec::new()) };
-        let row = saved.rows.only_row(&StatementEvaluator { reader, statement: update });
-        let seen =
-            undecided.view().peek(|view| view.seen_in(span, xid, &saved.rows.entry.name, row.as_ref()));
-        let mut branches = seen.unwrap_or_default().branches;
-        branches.retain(|seen| {
-            let was_loaded = |read: &&Arc<Read<S>>| {
-                read.is_autocommit && seen.is_visible_in(read.window(SnapshotRule::PerStatement))
-            };
-            !self.have_failed.contains_key(&seen.branch.xid) && reads.iter().any(was_loaded)
-        });
-        if branches.is_empty() {
+        let uses = uses_of(reader, update, None, span).await?;
+        let mut save = Save { parts: Vec::new() };
+        let mut harmless = BTreeSet::new();
+        let mut in_span = Changed::Unknown;
+        if let TableUses::Known(uses) = &*uses {
+            save.parts.extend(uses.saved.iter().map(|part| matching(reader, update, part)));
+            save.parts.extend(uses.unresolved.iter().map(|table| Part::whole(table)));
+            in_span = Changed::of(ask(reader, update, xid, span, &save.parts, &mut harmless).await?)?;
+        }
+        if in_span.is_empty() {
             return Ok(Vec::new());
         }
 
-        // Keep their rows that the UPDATE writes. Of a branch without images, only a row that is named by its key is known.
-        let suspects = with_records(undecided, branches).await;
-        let changed = changed_rows(&suspects, saved);
-        let is_written =
-            are_met(&mut StatementEvaluator { reader, statement: update }, saved, &changed).await?;
-        let mut rows: Vec<ChangedRow<'_>> = changed
-            .into_iter()
-            .zip(is_written)
-            .filter_map(|(row, is_written)| is_written.then_some(row))
-            .collect();
-        let mut without_images =
-            Vec::from_iter(suspects.iter().filter(|suspect| suspect.record.is_none() && row.is_some()));
-
-        // For each of those rows, the latest read that has met it decides.
         let mut found = Vec::new();
-        for read in reads.into_iter().rev() {
-            if rows.is_empty() && without_images.is_empty() {
-                break;
-            }
-            let uses = reader.uses(&read.statement).await?;
-            let TableUses::Known(uses) = &*uses else {
-                // This read may have loaded any of the rows, but is not known to have replaced an earlier read.
-                let suspects = rows.iter().map(|row| row.suspect).chain(without_images.iter().copied());
-                let loaded = suspects.filter(|suspect| may_have_loaded(read, &suspect.seen));
-                found.extend(
-                    loaded.map(|suspect| SavedRead { writer: suspect.seen.branch.xid, read: read.clone() }),
-                );
+        for (at, (read, is_source)) in reads.iter().enumerate() {
+            if !is_source {
                 continue;
-            };
-            for part in uses.read.iter().filter(|part| part.rows.entry.name == saved.rows.entry.name) {
-                let mut evaluator = StatementEvaluator { reader: &mut *reader, statement: &read.statement };
-                let mut decided = Vec::new();
-                if part.rows.only_row(&evaluator).is_none_or(|key| Some(key) == row) {
-                    decided.append(&mut without_images);
+            }
+            // Keep the changes that both statements have met. A gap in the span need not be in this read's window.
+            let window = read.window(SnapshotRule::Unknown);
+            let (mut saved, _) = save.met_by(reader, read, window).await?;
+            if saved.is_empty() {
+                continue;
+            }
+            if matches!(in_span, Changed::Unknown) && !save.parts.is_empty() {
+                saved.keep_common(&Changed::of(
+                    ask(reader, update, xid, window, &save.parts, &mut harmless).await?,
+                )?);
+            }
+            saved.keep_common(&in_span);
+
+            // A later read of a row replaces the values of this one.
+            for (later, _) in reads[at + 1..].iter().rev() {
+                if saved.is_empty() {
+                    break;
                 }
-                let mut is_met = are_met(&mut evaluator, part, &rows).await?.into_iter();
-                rows.retain(|row| {
-                    let is_decided = is_met.next() == Some(true) && row.concerns(part);
-                    if is_decided {
-                        decided.push(row.suspect);
-                    }
-                    !is_decided
-                });
-                let loaded = decided
+                match save.met_by(reader, later, window).await? {
+                    (_, Overlap::SameRow) => saved = Changed::Rows(Vec::new()),
+                    (again, Overlap::Possible) => saved.remove(&again),
+                    (_, Overlap::Unread) => {}
+                }
+            }
+            let is_new =
+                |writer: &Writer| writer.xid().is_none_or(|xid| !self.have_failed.contains_key(&xid));
+            found.extend(
+                saved
+                    .writers()
                     .into_iter()
-                    .filter(|suspect| part.is_restricted() && may_have_loaded(read, &suspect.seen));
-                found.extend(
-                    loaded.map(|suspect| SavedRead { writer: suspect.seen.branch.xid, read: read.clone() }),
-                );
-            }
+                    .filter(is_new)
+                    .map(|writer| SavedRead { writer, read: Arc::clone(read) }),
+            );
         }
         Ok(found)
     }
+}
 
-    /// Like [`Self::saved_by`], for an UPDATE that may write any row. It depends on each writer whose row one of `reads` has met.
-    async fn saved_by_opaque<R: Reader<Statement = S>>(
+/// The rows and columns that an UPDATE sets. The list is empty if they are not known.
+struct Save<'u> {
+    parts: Vec<Part<'u>>,
+}
+
+/// How a read relates to the rows of an UPDATE.
+enum Overlap {
+    /// Both name the same row by its key.
+    SameRow,
+    Possible,
+    /// The proxy cannot read the read's condition.
+    Unread,
+}
+
+impl Save<'_> {
+    /// The changes in this window that a read would have met, leaving out rows and columns that the UPDATE cannot write.
+    async fn met_by<R: Reader>(
         &self,
-        undecided: &UndecidedRows,
         reader: &mut R,
-        reads: &[&Arc<Read<S>>],
-        update: &S,
-        xid: Option<Xid>,
-    ) -> Result<Vec<SavedRead<S>>, R::Stop> {
-        let mut found = Vec::new();
-        for read in reads {
-            let mut seen = self.all_seen_by(undecided, read, update, xid);
-            if seen.is_empty() {
-                continue;
-            }
-            match writers_met(undecided, reader, read).await {
-                Ok(met) => seen.retain(|saved| met.contains(&Some(saved.writer))),
-                // The rows cannot be compared, so all the writers count.
-                Err(Unexamined::NoLeader(_)) => {}
-                Err(Unexamined::Stop(stop)) => return Err(stop),
-            }
-            found.append(&mut seen);
+        read: &Read<R::Statement>,
+        window: Window,
+    ) -> Result<(Changed, Overlap), Unexamined<R::Stop>> {
+        let uses = uses_of(reader, &read.statement, read.reply(), window).await?;
+        let TableUses::Known(uses) = &*uses else { return Ok((Changed::Unknown, Overlap::Unread)) };
+        let mut parts = parts_of(reader, read, uses, read.coverage).await?;
+        parts.retain(|part| self.parts.is_empty() || self.parts.iter().any(|saved| may_overlap(saved, part)));
+        let overlap = if matches!(&self.parts[..], [saved] if saved.row.is_some() && parts.iter().any(|part| part.row == saved.row))
+        {
+            Overlap::SameRow
+        } else if uses.read.iter().any(|part| part.naming.is_none()) {
+            Overlap::Unread
+        } else {
+            Overlap::Possible
+        };
+        let met = ask(reader, &read.statement, read.xid, window, &parts, &mut BTreeSet::new()).await?;
+        Ok((Changed::of(met)?, overlap))
+    }
+}
+
+fn may_overlap(one: &Part<'_>, other: &Part<'_>) -> bool {
+    one.table == other.table
+        && one.row.as_ref().zip(other.row.as_ref()).is_none_or(|(one, other)| one == other)
+        && one
+            .columns
+            .zip(other.columns)
+            .is_none_or(|(some, others)| some.iter().any(|column| others.contains(column)))
+}
+
+/// The changes that a statement has met.
+enum Changed {
+    Rows(Vec<MetRow>),
+    /// The view has a gap, in which any row may have changed.
+    Unknown,
+}
+
+impl Changed {
+    fn of<Stop>(met: Met) -> Result<Self, Unexamined<Stop>> {
+        match met {
+            Met::Nobody => Ok(Self::Rows(Vec::new())),
+            Met::Writers(rows) | Met::Undone(rows) => Ok(Self::Rows(rows)),
+            Met::Unknown(Unknown::Gap) => Ok(Self::Unknown),
+            Met::Unknown(Unknown::NoLeader(error)) => Err(Unexamined::NoLeader(error)),
         }
-        Ok(found)
     }
 
-    /// The writers other than `xid` that an autocommit read can have seen in the tables of an UPDATE, whatever their rows.
-    fn all_seen_by(
-        &self,
-        undecided: &UndecidedRows,
-        read: &Arc<Read<S>>,
-        update: &S,
-        xid: Option<Xid>,
-    ) -> Vec<SavedRead<S>> {
-        if !read.is_autocommit {
-            return Vec::new();
+    fn is_empty(&self) -> bool {
+        matches!(self, Self::Rows(rows) if rows.is_empty())
+    }
+
+    /// Keeps the changes that may also be among the others.
+    fn keep_common(&mut self, others: &Self) {
+        let (Self::Rows(rows), Self::Rows(others)) = (self, others) else { return };
+        rows.retain(|row| {
+            others.iter().any(|other| {
+                row.branch == other.branch
+                    && (row.key == other.key || [row.evidence, other.evidence].contains(&Evidence::NoImages))
+            })
+        });
+    }
+
+    /// Removes the changes that are known to be among the others.
+    fn remove(&mut self, others: &Self) {
+        let (Self::Rows(rows), Self::Rows(others)) = (self, others) else { return };
+        rows.retain(|row| {
+            !others.iter().any(|other| {
+                row.branch == other.branch && row.key == other.key && other.evidence != Evidence::NoImages
+            })
+        });
+    }
+
+    fn writers(&self) -> BTreeSet<Writer> {
+        match self {
+            Self::Rows(rows) => rows.iter().map(|row| Writer::Known(row.writer)).collect(),
+            Self::Unknown => [Writer::Unknown].into(),
         }
-        let mut names = read.statement.table_names().to_vec();
-        names.retain(|name| update.table_names().contains(name));
-        let window = read.window(SnapshotRule::PerStatement);
-        let seen = undecided.view().peek(|view| view.writers_seen_by_name(window, read.xid, &names));
-        let writers = seen.unwrap_or_default().into_iter().flatten();
-        writers
-            .filter(|writer| Some(*writer) != xid && !self.have_failed.contains_key(writer))
-            .map(|writer| SavedRead { writer, read: read.clone() })
-            .collect()
     }
 }

@@ -1,31 +1,37 @@
 //! What a statement reads of each table, and which columns it saves. This is worked out once for each plan.
 
 use crate::isolation::matching::Restricted;
+use atone_protocol::view::ANY_TABLE;
 use atone_proxy_backend::Entry;
+use atone_proxy_base::wire::postgres::result_rows::ResultColumn;
 use atone_undo_log::{
-    condition::{Conditions, Restriction, TableUse},
+    condition::{Conditions, Naming, Restriction, TableUse},
     counter::SetItem,
 };
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 
 /// For each use of a table in a statement, its catalog entry. `None` for a view, a common table expression or a temporary table.
 type Entries = Vec<Option<Arc<Entry>>>;
 
 /// Some rows and columns of one table.
 #[derive(Debug)]
-pub struct TablePart {
+pub(super) struct TablePart {
     /// The conditions have markers in place of the statement's values.
     pub rows: Restricted,
     /// `None` stands for all.
     pub columns: Option<Vec<String>>,
+    /// How the condition names rows. `None` if there is a condition that the proxy cannot read.
+    pub naming: Option<Naming>,
+    /// The columns that the condition fixes.
+    pub fixed: Vec<usize>,
 }
 
 /// The tables of one statement.
 #[derive(Debug)]
 pub enum TableUses {
     Known(Box<KnownUses>),
-    /// The proxy cannot read the statement's conditions. The statement then counts as using all rows of the tables that it names.
+    /// The proxy cannot read the statement's conditions or names. The statement may then use any row of the tables that it names.
     Opaque,
 }
 
@@ -33,34 +39,56 @@ pub enum TableUses {
 #[derive(Debug, Default)]
 pub struct KnownUses {
     /// What the statement reads besides the rows that it writes.
-    pub read: Vec<TablePart>,
+    pub(super) read: Vec<TablePart>,
     /// For an UPDATE: its rows, and the columns that it sets to a literal or parameter.
-    pub saved: Option<TablePart>,
+    pub(super) saved: Vec<TablePart>,
+    /// The tables that a name in the statement may mean, and of which nothing else is known.
+    pub(super) unresolved: Vec<String>,
+    /// PostgreSQL: the description of the result, once a session has had to ask for it.
+    pub description: OnceLock<Vec<ResultColumn>>,
 }
 
 impl TablePart {
-    /// Whether the statement has a condition on a column of this table that the proxy can evaluate.
+    /// Whether the statement has a condition on a column of this table, or may have.
     pub(crate) fn is_restricted(&self) -> bool {
-        self.rows.by.filter.is_some() && !self.rows.by.columns.is_empty()
+        self.naming.is_none() || self.rows.by.filter.is_some() && !self.rows.by.columns.is_empty()
+    }
+
+    /// Any row and column of a table.
+    pub fn whole(entry: Arc<Entry>, naming: Option<Naming>) -> Self {
+        Self {
+            rows: Restricted { entry, by: Restriction::default() },
+            columns: None,
+            naming,
+            fixed: Vec::new(),
+        }
     }
 
     fn of(place: TableUse<'_>, entry: &Arc<Entry>, columns: Option<Vec<String>>) -> Option<Self> {
+        let table = entry.table.as_ref().ok()?;
         // An after image would compete with its own row for a place within a limit.
-        let by = Restriction { first: None, ..place.restriction(entry.table.as_ref().ok()?) };
-        Some(Self { rows: Restricted { entry: entry.clone(), by }, columns })
+        let by = Restriction { first: None, ..place.restriction(table) };
+        Some(Self {
+            rows: Restricted { entry: entry.clone(), by },
+            columns,
+            naming: Some(place.naming(table)),
+            fixed: place.fixed_columns(table),
+        })
     }
 }
 
 /// The possible table names of a statement whose conditions the proxy cannot read: its words and quoted names, in lower case.
-/// A statement without WHERE or ON has none, because a read of a whole table makes no dependency.
 pub fn possible_table_names(text: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(text).to_lowercase();
     let ends_word = |c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_' && c != '$';
     let names = BTreeSet::from_iter(text.split(ends_word).chain(text.split(['`', '"'])));
-    if !names.contains("where") && !names.contains("on") {
-        return Vec::new();
-    }
-    names.into_iter().map(str::to_owned).collect()
+    names.into_iter().filter(|name| *name != ANY_TABLE).map(str::to_owned).collect()
+}
+
+/// The table names of a statement that may read any table.
+pub fn any_table() -> &'static [String] {
+    static ANY: LazyLock<[String; 1]> = LazyLock::new(|| [ANY_TABLE.to_owned()]);
+    &*ANY
 }
 
 impl TableUses {
@@ -80,9 +108,9 @@ impl TableUses {
                     names.filter_map(|name| Some(table.columns[table.column(name)?].name.clone())),
                 );
                 if !columns.is_empty() {
-                    uses.saved = TablePart::of(place, entry, Some(columns));
+                    uses.saved.extend(TablePart::of(place, entry, Some(columns)));
                 }
-            } else if !place.skips_locked() {
+            } else if !(place.skips_locked() || conditions.is_query() && place.is_locked()) {
                 uses.read.extend(TablePart::of(place, entry, place.used_columns(table)));
             }
         }

@@ -1,225 +1,226 @@
-//! Finds the transactions whose undecided rows a read has met.
-//!
-//! A read has met a changed row if the row's before or after image meets the read's condition on that table, and the change
-//! concerns a column that the read uses. An inserted or deleted row concerns all. Counter updates concern nobody, because their
-//! readers expect the value to move.
+//! The policy for plain reads: which of a read's rows are loads or searches, and on which writers they make it depend.
 
 use super::{
-    reader::{Coverage, Read, ReadStatement, Reader, SnapshotRule, StatementEvaluator, Unexamined},
-    table_uses::{TablePart, TableUses},
+    read::{Coverage, KeptReply, Read},
+    reader::{ReadStatement, Reader, Resolved, SnapshotRule, StatementEvaluator},
+    table_uses::{KnownUses, TablePart, TableUses, any_table},
 };
 use crate::isolation::{
-    matching::Evaluator,
-    undecided::{Images, UndecidedRows},
+    examine::{Met, Part, Question, Unknown, examine},
+    returned::{Returned, ReturnedKeys},
 };
 use atone_protocol::{
     CallError, Xid,
-    client::ReadEnd,
+    dependencies::Strength,
     planted::{Bug, planted},
-    view::{Database, Moment, SeenBranch},
+    view::{Changes, Database, Moment, Window},
 };
-use atone_undo_log::record::{Effect, Shape, UndoRecord};
-use std::{collections::BTreeSet, sync::Arc};
+use atone_undo_log::condition::Naming;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-/// A branch that a read may have seen.
-pub(super) struct Suspect {
-    pub seen: SeenBranch,
-    /// `None` if its images cannot be read. Any of its rows may then meet the read's condition.
-    pub record: Option<Arc<UndoRecord>>,
+/// A transaction whose row a read has met.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Writer {
+    /// The view has missed it, if there was one. It counts as undone.
+    Unknown,
+    Known(Xid),
 }
 
-/// A row that a suspect has changed.
-#[derive(Clone, Copy)]
-pub(super) struct ChangedRow<'a> {
-    pub suspect: &'a Suspect,
-    shape: &'a Shape,
-    effect: Effect<'a>,
-}
-
-impl ChangedRow<'_> {
-    /// Whether the row is in this table, and has changed in one of these columns.
-    pub fn concerns(&self, part: &TablePart) -> bool {
-        part.rows.entry.is(self.shape) && self.effect.changes(self.shape, part.columns.as_deref())
-    }
-}
-
-/// Adds their records to these branches, and leaves out those that had not committed locally.
-pub(super) async fn with_records(undecided: &UndecidedRows, mut branches: Vec<SeenBranch>) -> Vec<Suspect> {
-    if planted(Bug::ForgetUndoneReads) {
-        branches.retain(|seen| !seen.is_undone());
-    }
-    let listed = Vec::from_iter(branches.iter().map(|seen| seen.branch.clone()));
-    let mut suspects = Vec::new();
-    for (seen, images) in branches.into_iter().zip(undecided.images(&listed).await) {
-        let has_rolled_back =
-            || undecided.view().peek(|view| view.is_rolled_back(seen.branch.xid)) != Some(false);
-        let record = match images {
-            Images::Known(record) => Some(record),
-            Images::Undone => undecided.cached(seen.branch.id),
-            Images::Unreadable => None,
-            // The record is deleted soon after its undo.
-            Images::Absent if seen.is_undone() || has_rolled_back() => None,
-            Images::Absent => continue,
-        };
-        suspects.push(Suspect { seen, record });
-    }
-    suspects
-}
-
-/// The rows of these suspects that concern a part of a table.
-pub(super) fn changed_rows<'a>(suspects: &'a [Suspect], part: &TablePart) -> Vec<ChangedRow<'a>> {
-    let mut rows = Vec::new();
-    for suspect in suspects {
-        let Some(record) = &suspect.record else { continue };
-        let changes = record
-            .effects()
-            .filter(|effect| !effect.is_counter_update && effect.before != effect.row.after.as_ref());
-        let all = changes.map(|effect| ChangedRow {
-            suspect,
-            shape: &record.tables[effect.row.table as usize],
-            effect,
-        });
-        rows.extend(all.filter(|row| row.concerns(part)));
-    }
-    rows
-}
-
-/// For each of these rows, whether it meets a statement's condition before or after its change.
-pub(super) async fn are_met<E: Evaluator>(
-    evaluator: &mut E,
-    part: &TablePart,
-    rows: &[ChangedRow<'_>],
-) -> Result<Vec<bool>, E::Stop> {
-    let mut places = Vec::new();
-    let mut images = Vec::new();
-    for (place, row) in rows.iter().enumerate() {
-        for image in row.effect.before.into_iter().chain(&row.effect.row.after) {
-            places.push(place);
-            images.push((row.shape, image));
+impl Writer {
+    pub fn xid(self) -> Option<Xid> {
+        match self {
+            Self::Unknown => None,
+            Self::Known(xid) => Some(xid),
         }
     }
-    let mut met = vec![false; rows.len()];
-    for (place, may_match) in places.into_iter().zip(part.rows.may_match(evaluator, &images).await?) {
-        met[place] |= may_match;
-    }
-    Ok(met)
 }
 
-/// The writers whose rows a read has met, and that have not committed. `None` stands for one that the view does not know.
+/// Why a read could not be examined.
+pub(super) enum Unexamined<Stop> {
+    Stop(Stop),
+    /// No leader has confirmed the view.
+    NoLeader(CallError),
+}
+
+impl<Stop> From<Stop> for Unexamined<Stop> {
+    fn from(stop: Stop) -> Self {
+        Self::Stop(stop)
+    }
+}
+
+/// The writers whose rows a read has met, and that have not committed.
 pub(super) async fn writers_met<R: Reader>(
-    undecided: &UndecidedRows,
     reader: &mut R,
     read: &Read<R::Statement>,
-) -> Result<BTreeSet<Option<Xid>>, Unexamined<R::Stop>> {
-    // The view has all that the read can have seen if it has been current since. Most of those branches have committed by now.
-    let widest = read.window(SnapshotRule::Unknown);
-    let was_current = widest.until != Moment::FUTURE;
-    let may_have_shown =
-        |view: &Database| view.may_have_shown(widest.since, read.xid, || read.statement.table_names());
-    if was_current && undecided.view().peek(may_have_shown) == Some(false) {
-        return Ok(BTreeSet::new());
+) -> Result<BTreeMap<Writer, Strength>, Unexamined<R::Stop>> {
+    let mut writers = BTreeMap::new();
+    let mut window = read.window(SnapshotRule::Unknown);
+    if !may_have_met(reader, &read.statement, read.xid, window) {
+        return Ok(writers);
     }
+    let uses = uses_of(reader, &read.statement, read.reply(), window).await?;
+    let TableUses::Known(uses) = &*uses else { return Ok([(Writer::Unknown, read.loads)].into()) };
 
-    let uses = reader.uses(&read.statement).await.map_err(Unexamined::Stop)?;
-    let TableUses::Known(uses) = &*uses else {
-        return Box::pin(writers_of_named_tables(undecided, read)).await.map_err(Unexamined::NoLeader);
-    };
-    let parts = Vec::from_iter(
-        uses.read.iter().filter(|part| read.coverage == Coverage::AllTables || part.is_restricted()),
-    );
-    if !was_current && !parts.is_empty() {
-        let tables = || Some(parts.iter().map(|part| part.rows.entry.name.clone()).collect());
-        if undecided.look(tables, may_have_shown).await.map_err(Unexamined::NoLeader)? != Some(true) {
-            return Ok(BTreeSet::new());
+    // If loads and searches are equally strong, one question covers both.
+    let mut questions = vec![(read.coverage, Strength::Yielding), (Coverage::Loads, Strength::Firm)];
+    questions.retain(|(coverage, strength)| *strength == read.loads || *coverage != Coverage::Loads);
+    for (coverage, strength) in questions {
+        let parts = parts_of(reader, read, uses, coverage).await?;
+        let mut harmless = BTreeSet::new();
+        let mut met = ask(reader, &read.statement, read.xid, window, &parts, &mut harmless).await?;
+        // The session may have to ask the server for its isolation level, so that comes only now.
+        if read.snapshot.is_some() && !matches!(met, Met::Nobody | Met::Unknown(Unknown::NoLeader(_))) {
+            let exact = read.window(reader.snapshot_rule().await?);
+            if std::mem::replace(&mut window, exact) != exact {
+                met = ask(reader, &read.statement, read.xid, window, &parts, &mut harmless).await?;
+            }
+        }
+        match met {
+            Met::Nobody => {}
+            Met::Undone(_) if planted(Bug::ForgetUndoneReads) => {}
+            Met::Writers(rows) | Met::Undone(rows) => {
+                writers.extend(rows.iter().map(|row| (Writer::Known(row.writer), strength)))
+            }
+            Met::Unknown(Unknown::Gap) => drop(writers.insert(Writer::Unknown, strength)),
+            Met::Unknown(Unknown::NoLeader(error)) => return Err(Unexamined::NoLeader(error)),
         }
     }
-
-    let mut writers = BTreeSet::new();
-    for part in parts {
-        writers.extend(
-            Box::pin(writers_of_part(undecided, reader, read, part)).await.map_err(Unexamined::Stop)?,
-        );
-    }
     Ok(writers)
 }
 
-/// All writers that a read may have seen in the tables that it names, whatever their rows.
-async fn writers_of_named_tables<S: ReadStatement>(
-    undecided: &UndecidedRows,
-    read: &Read<S>,
-) -> Result<BTreeSet<Option<Xid>>, CallError> {
-    let names = read.statement.table_names();
-    if names.is_empty() {
-        return Ok(BTreeSet::new());
-    }
-    let window = read.window(SnapshotRule::Unknown);
-    let writers = undecided.look(|| None, |view| view.writers_seen_by_name(window, read.xid, names)).await?;
-    Ok(writers.unwrap_or_default())
+/// False if all branches of a statement's tables in this window are known to have committed, as most have by now.
+pub(super) fn may_have_met<R: Reader>(
+    reader: &R,
+    statement: &R::Statement,
+    xid: Option<Xid>,
+    window: Window,
+) -> bool {
+    let may_have_shown = |view: &Database| view.may_have_shown(window.since, xid, || statement.table_names());
+    window.until == Moment::FUTURE || reader.resource().undecided.view().peek(may_have_shown) != Some(false)
 }
 
-async fn writers_of_part<R: Reader>(
-    undecided: &UndecidedRows,
+/// Asks which storable changes a statement has met.
+pub(super) async fn ask<R: Reader>(
+    reader: &mut R,
+    statement: &R::Statement,
+    xid: Option<Xid>,
+    window: Window,
+    parts: &[Part<'_>],
+    harmless: &mut BTreeSet<atone_protocol::BranchId>,
+) -> Result<Met, R::Stop> {
+    let resource = reader.resource();
+    let question = Question { xid, window, changes: Changes::Storable, parts };
+    examine(&resource.undecided, &mut StatementEvaluator { reader, statement }, &question, harmless).await
+}
+
+/// The tables of a statement. For an opaque one, they are those with changes in this window that its words may name. They stay
+/// opaque only if the view has a gap there.
+pub(super) async fn uses_of<R: Reader>(
+    reader: &mut R,
+    statement: &R::Statement,
+    reply: Option<KeptReply>,
+    window: Window,
+) -> Result<Arc<TableUses>, Unexamined<R::Stop>> {
+    let uses = reader.uses(statement, reply.as_ref().map_or(&[], |reply| reply.recorded().bytes())).await?;
+    match &*uses {
+        TableUses::Known(_) => Ok(uses),
+        TableUses::Opaque => Box::pin(uses_by_words(reader, statement, window)).await,
+    }
+}
+
+async fn uses_by_words<R: Reader>(
+    reader: &mut R,
+    statement: &R::Statement,
+    window: Window,
+) -> Result<Arc<TableUses>, Unexamined<R::Stop>> {
+    let resource = reader.resource();
+    let names = statement.table_names();
+    let listed = resource.undecided.look(|| None, |view| view.written_tables_named(window, names)).await;
+    let tables = match listed.map_err(Unexamined::NoLeader)? {
+        Some(Some(tables)) => tables,
+        Some(None) => return Ok(TableUses::opaque()),
+        // The database has no enlisted table.
+        None => BTreeSet::new(),
+    };
+
+    let has_condition = statement.may_say("WHERE") || statement.may_say("JOIN");
+    let naming = (!has_condition).then_some(Naming::Search);
+    let mut uses = KnownUses::default();
+    for table in tables {
+        let (schema, name) = table.split_once('.').unwrap_or(("", &table));
+        let may_be_qualified = !schema.is_ascii() || statement.may_say(schema) || names == any_table();
+        match reader.resolve(statement, may_be_qualified.then_some(schema), name).await? {
+            Resolved::Table(entry) if entry.name == table => {
+                uses.read.push(TablePart::whole(entry.clone(), naming));
+                uses.saved.push(TablePart::whole(entry, naming));
+            }
+            // The changes are those of a namesake in another schema.
+            Resolved::Table(_) | Resolved::NoTable => {}
+            Resolved::Unknown => uses.unresolved.push(table),
+        }
+    }
+    Ok(Arc::new(TableUses::Known(Box::new(uses))))
+}
+
+/// The rows of a table that meet a statement's condition.
+pub(super) fn matching<'u, R: Reader>(
+    reader: &mut R,
+    statement: &R::Statement,
+    part: &'u TablePart,
+) -> Part<'u> {
+    let row = part.rows.only_row(&StatementEvaluator { reader, statement });
+    Part { row, ..Part::matching(&part.rows, part.columns.as_deref()) }
+}
+
+/// The rows of a read that count under this coverage.
+pub(super) async fn parts_of<'u, R: Reader>(
     reader: &mut R,
     read: &Read<R::Statement>,
-    part: &TablePart,
-) -> Result<Vec<Option<Xid>>, R::Stop> {
-    // List the branches. A read by key meets only the writers of that key, however many branches its table has.
-    let table = &part.rows.entry.name;
-    let row = part.rows.only_row(&StatementEvaluator { reader, statement: &read.statement });
-    let seen_in = |window| {
-        undecided.view().peek(|view| view.seen_in(window, read.xid, table, row.as_ref())).unwrap_or_default()
-    };
-    let mut seen = seen_in(read.window(SnapshotRule::Unknown));
-    if seen.branches.is_empty() && !seen.is_incomplete {
-        return Ok(Vec::new());
+    uses: &'u KnownUses,
+    coverage: Coverage,
+) -> Result<Vec<Part<'u>>, R::Stop> {
+    let mut parts = Vec::from_iter(uses.unresolved.iter().map(|table| Part::whole(table)));
+    for table in &uses.read {
+        let part = matching(reader, &read.statement, table);
+        let is_by_key = matches!(table.naming, Some(Naming::OneRow | Naming::Rows));
+        let counts_search = coverage == Coverage::AllTables
+            || coverage == Coverage::RestrictedTables && table.is_restricted();
+        if part.row.is_some() || counts_search && !is_by_key {
+            parts.push(part);
+            continue;
+        }
+        let returned = match read.reply() {
+            Some(reply) => {
+                reader.returned(&read.statement, reply.recorded(), uses, &table.rows.entry).await?
+            }
+            None => Returned::Results(Vec::new()),
+        };
+        parts.extend(loaded(part, table, uses, returned));
     }
-    // The session may have to ask the server for its isolation level, so that comes only now.
-    if read.snapshot.is_some() {
-        seen = seen_in(read.window(reader.snapshot_rule().await?));
-    }
-    let mut writers = Vec::new();
-    if seen.is_incomplete && !undecided.are_unenlisted(Some(std::slice::from_ref(table))).await {
-        writers.push(None);
-    }
-
-    // Compare their rows with the read.
-    let suspects = with_records(undecided, seen.branches).await;
-    writers.extend(
-        suspects
-            .iter()
-            .filter(|suspect| suspect.record.is_none())
-            .map(|suspect| Some(suspect.seen.branch.xid)),
-    );
-    let rows = changed_rows(&suspects, part);
-    let met = are_met(&mut StatementEvaluator { reader, statement: &read.statement }, part, &rows).await?;
-    writers.extend(
-        rows.iter().zip(met).filter(|(_, is_met)| *is_met).map(|(row, _)| Some(row.suspect.seen.branch.xid)),
-    );
-    Ok(writers)
+    Ok(parts)
 }
 
-/// The transactions other than `xid` whose undecided rows a statement would meet if it ran now, in any of the tables that it reads.
-/// This is only advice, since the view may lack the newest branches.
-pub async fn undecided_writers<R: Reader>(
-    undecided: &UndecidedRows,
-    reader: &mut R,
-    statement: R::Statement,
-    xid: Option<Xid>,
-) -> Result<BTreeSet<Xid>, R::Stop> {
-    let now = undecided.view().now();
-    let read = Read {
-        statement,
-        xid,
-        since: now,
-        end: ReadEnd::At(now),
-        snapshot: None,
-        coverage: Coverage::AllTables,
-        is_autocommit: false,
+/// Narrows the matching rows of a table to those that a read has loaded. `None` if it has loaded none.
+fn loaded<'u>(
+    matching: Part<'u>,
+    table: &TablePart,
+    uses: &KnownUses,
+    returned: Returned,
+) -> Option<Part<'u>> {
+    let Returned::Results(results) = returned else { return Some(matching) };
+    let keys = ReturnedKeys::of(&table.rows.entry, &table.fixed, &results);
+    // A row that is named by its key is loaded even if another statement of the batch, or another alias, has returned the keys.
+    let are_its_own = results.len() == 1
+        && uses.read.iter().filter(|other| other.rows.entry.name == matching.table).count() == 1;
+    let returned = match table.naming {
+        Some(Naming::Search) => Some(keys?),
+        _ if !are_its_own => None,
+        Some(Naming::OneRow) if keys.as_ref().is_some_and(ReturnedKeys::has_row) => keys,
+        Some(Naming::OneRow | Naming::Rows) => keys.map(ReturnedKeys::with_missed_rows),
+        None => keys,
     };
-    match writers_met(undecided, reader, &read).await {
-        Ok(writers) => Ok(writers.into_iter().flatten().collect()),
-        Err(Unexamined::Stop(stop)) => Err(stop),
-        // The examination after the statement needs a leader too.
-        Err(Unexamined::NoLeader(_)) => Ok(BTreeSet::new()),
-    }
+    Some(Part { returned, ..matching })
 }

@@ -1,40 +1,64 @@
-//! What the view can say about plain reads: which branches one may have seen, and whom a session should wait for before one.
+//! Which branches a statement may have seen, and whom a session should wait for before a read.
 
 use super::{Branch, BranchKey, Database, keys_in};
-use crate::undecided::UndecidedBranch;
+use crate::undecided::{TableColumns, UndecidedBranch};
 use crate::view::key_index::Mode;
 use crate::view::{Moment, Window};
 use crate::{LockKey, TxStatus, Xid};
 use std::collections::BTreeSet;
 
-/// The branches whose changes to one table a read may have seen, and that have not committed.
-#[derive(Debug, Default)]
-pub struct Seen {
-    /// The branches.
-    pub branches: Vec<SeenBranch>,
-    /// An undone branch may be missing, because the view has forgotten it or has never had it.
-    pub is_incomplete: bool,
+/// Among a statement's table names, this stands for any table.
+pub const ANY_TABLE: &str = "";
+
+/// The changes that matter to a statement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Changes {
+    /// Those that have deleted or overwritten a row, and so may hide it from a write or locking read.
+    Hiding,
+    /// Those whose values a reader may store. Counter updates are left out, because their readers expect the value to move.
+    Storable,
+    /// All, for `read_committed`. That includes [split commits](BranchState::SplitCommit).
+    All,
+}
+
+/// The rows of one table that a statement may have met.
+#[derive(Debug, Clone, Copy)]
+pub struct TableRows<'a> {
+    /// The table, as lock keys name it.
+    pub table: &'a str,
+    /// The key of the only row, if the statement names one.
+    pub row: Option<&'a LockKey>,
+    /// The columns that matter. `None` stands for all.
+    pub columns: Option<&'a [String]>,
+}
+
+/// The branches that a statement may have seen.
+#[derive(Debug)]
+pub enum Seen {
+    /// These, and no others.
+    Branches(Vec<SeenBranch>),
+    /// The view has forgotten a branch that may matter, or has never had it.
+    Incomplete,
 }
 
 /// One of those branches.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct SeenBranch {
-    /// The branch, without its keys.
+    /// The branch, with one of its keys among the statement's rows.
     pub branch: UndecidedBranch,
-    registered_at: Moment,
-    ended_at: Moment,
+    /// What has become of it.
+    pub state: BranchState,
 }
 
-impl SeenBranch {
-    /// Whether a snapshot from this window may include its changes.
-    pub fn is_visible_in(&self, window: Window) -> bool {
-        self.registered_at <= window.until && self.ended_at > window.since
-    }
-
-    /// Whether its undo is complete.
-    pub fn is_undone(&self) -> bool {
-        self.ended_at != Moment::FUTURE
-    }
+/// What has become of a branch that a statement may have seen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BranchState {
+    /// The branch still holds its locks.
+    Undecided,
+    /// The branch's undo is complete.
+    Undone,
+    /// The branch has committed together with another one, and the statement may have seen only one of them.
+    SplitCommit,
 }
 
 /// The name of `schema.table` without its schema.
@@ -43,6 +67,24 @@ pub(super) fn plain_name(table: &str) -> &str {
 }
 
 impl Branch {
+    /// One of its keys among these rows, if it may have changed them in a way that matters.
+    fn key_among<'k>(&'k self, rows: TableRows<'k>, changes: Changes) -> Option<&'k LockKey> {
+        let first = keys_in(&self.keys, rows.table).first()?;
+        let overlaps = |changed: &TableColumns| {
+            let both = changed.columns.as_ref().zip(rows.columns);
+            changed.table == rows.table
+                && both.is_none_or(|(changed, wanted)| changed.iter().any(|one| wanted.contains(one)))
+        };
+        if changes == Changes::Hiding && self.changes.as_ref().is_some_and(|all| !all.iter().any(overlaps)) {
+            return None;
+        }
+        match rows.row {
+            Some(row) if changes == Changes::All => self.holds(row).then_some(row),
+            Some(row) => self.keys.binary_search(row).is_ok().then_some(row),
+            None => Some(first),
+        }
+    }
+
     fn without_keys(&self) -> UndecidedBranch {
         let Self { xid, id, status, undo_key, session, .. } = *self;
         UndecidedBranch {
@@ -66,7 +108,7 @@ fn is_garbled(name: &str) -> bool {
 /// Whether one of a statement's `names`, which are in lower case and have no schema, may mean this table.
 fn may_name(names: &[String], table: &str) -> bool {
     let table = plain_name(table).to_lowercase();
-    names.iter().any(|name| *name == table || !table.is_ascii() && is_garbled(name))
+    names.iter().any(|name| *name == table || name == ANY_TABLE || !table.is_ascii() && is_garbled(name))
 }
 
 impl Database {
@@ -86,70 +128,89 @@ impl Database {
     ) -> bool {
         let has_gap = self.gaps.front().is_some_and(|gap| *gap > since);
         let mut undone = self.undone.ended_after(since).peekable();
-        if !has_gap && undone.peek().is_none() && !self.has_other_branches(xid) {
+        if !has_gap
+            && undone.peek().is_none()
+            && self.has_all_undos_after(since)
+            && !self.has_other_branches(xid)
+        {
             return false;
         }
         let names = names();
         let is_named = |table: &str| may_name(names, table);
         let mut tables = names.iter().filter_map(|name| self.table_names.get(name)).flatten();
         has_gap && !names.is_empty()
-            || names.iter().any(|name| is_garbled(name))
+            || names.iter().any(|name| name == ANY_TABLE || is_garbled(name))
             || tables.any(|table| self.has_holders(table, xid))
             || undone.any(|branch| Some(branch.xid) != xid && branch.written_tables().any(is_named))
             || !self.undone.has_all_after(since, is_named)
     }
 
-    /// The branches of transactions other than `xid` that have written this table, and that a snapshot from this window may
-    /// include. With `row`, only those that have written that row.
-    pub fn seen_in(&self, window: Window, xid: Option<Xid>, table: &str, row: Option<&LockKey>) -> Seen {
-        let undecided: Vec<&Branch> = match row {
-            Some(row) => {
-                self.locks.conflicting(row, Mode::Shared).filter_map(|id| self.branches.get(&id)).collect()
-            }
-            None => self.holders_in(table, xid).collect(),
-        };
-        let has_written = |branch: &Branch| match row {
-            Some(row) => branch.keys.binary_search(row).is_ok(),
-            None => !keys_in(&branch.keys, table).is_empty(),
-        };
-        let branches = undecided
-            .into_iter()
-            .chain(self.undone.ended_after(window.since))
-            .filter(|branch| {
-                Some(branch.xid) != xid && branch.registered_at <= window.until && has_written(branch)
-            })
-            .map(|branch| SeenBranch {
-                branch: branch.without_keys(),
-                registered_at: branch.registered_at,
-                ended_at: branch.ended_at,
-            });
-        let has_all = self.undone.has_all_after(window.since, |forgotten| forgotten == table);
-        Seen { branches: branches.collect(), is_incomplete: self.has_gap_in(window) || !has_all }
-    }
-
-    /// The transactions other than `xid` that have written any table of these `names`, and that a snapshot from this window may
-    /// include. `None` stands for an undone one that the view does not know.
-    pub fn writers_seen_by_name(
+    /// The branches of transactions other than `xid` that may have made such changes to these rows, and that a snapshot from this
+    /// window may include.
+    pub fn seen_in<'r>(
         &self,
         window: Window,
         xid: Option<Xid>,
-        names: &[String],
-    ) -> BTreeSet<Option<Xid>> {
-        let is_named = |table: &str| may_name(names, table);
-        let seen = self.branches.values().chain(self.undone.ended_after(window.since)).filter(|branch| {
-            Some(branch.xid) != xid
-                && branch.registered_at <= window.until
-                && branch.written_tables().any(is_named)
-        });
-        let mut writers = BTreeSet::from_iter(seen.map(|branch| Some(branch.xid)));
-        if self.has_gap_in(window) || !self.undone.has_all_after(window.since, is_named) {
-            writers.insert(None);
+        changes: Changes,
+        rows: &(impl Iterator<Item = TableRows<'r>> + Clone),
+    ) -> Seen {
+        let may_lack_commit = changes == Changes::All && self.unseen_end > window.since;
+        if may_lack_commit || !self.has_undos_of(window, |table| rows.clone().any(|one| one.table == table)) {
+            return Seen::Incomplete;
         }
-        writers
+
+        // The indexes give the undecided branches. A statement by key meets only that key's holders, however many its table has.
+        let mode = if changes == Changes::All { Mode::Exclusive } else { Mode::Shared };
+        let mut undecided = BTreeSet::new();
+        for one in rows.clone() {
+            let Some(table) = self.tables.get(one.table) else { continue };
+            match one.row {
+                Some(row) => undecided.extend(self.locks.conflicting(row, mode)),
+                None if changes == Changes::Hiding => undecided.extend(table.changers(one.columns)),
+                None => undecided.extend(&table.holders),
+            }
+        }
+
+        let key_of = |branch: &Branch| {
+            if Some(branch.xid) == xid || branch.registered_at > window.until {
+                return None;
+            }
+            rows.clone().find_map(|one| branch.key_among(one, changes).cloned())
+        };
+        let seen = |branch: &Branch, state| {
+            Some(SeenBranch {
+                branch: UndecidedBranch { keys: Vec::from([key_of(branch)?]), ..branch.without_keys() },
+                state,
+            })
+        };
+        let mut all = Vec::from_iter(
+            undecided.iter().filter_map(|id| seen(self.branches.get(id)?, BranchState::Undecided)),
+        );
+        all.extend(
+            self.undone.ended_after(window.since).filter_map(|branch| seen(branch, BranchState::Undone)),
+        );
+        if changes == Changes::All {
+            let split = self.split_commits_since(window.since, |branch| key_of(branch).is_some());
+            all.extend(split.into_iter().filter_map(|branch| seen(branch, BranchState::SplitCommit)));
+        }
+        Seen::Branches(all)
     }
 
-    fn has_gap_in(&self, window: Window) -> bool {
-        self.gaps.iter().any(|gap| window.since < *gap && *gap <= window.until)
+    /// The tables of these `names`, in any schema, that an undecided or undone branch in this window has written. `None` if the view
+    /// may lack such a branch.
+    pub fn written_tables_named(&self, window: Window, names: &[String]) -> Option<BTreeSet<String>> {
+        let is_named = |table: &str| may_name(names, table);
+        let branches = self.branches.values().chain(self.undone.ended_after(window.since));
+        let tables = BTreeSet::from_iter(
+            branches.filter(|branch| branch.registered_at <= window.until).flat_map(Branch::written_tables),
+        );
+        self.has_undos_of(window, is_named)
+            .then(|| tables.into_iter().filter(|table| is_named(table)).map(str::to_owned).collect())
+    }
+
+    /// Whether this transaction's rollback waits for an operator.
+    pub fn is_blocked(&self, xid: Xid) -> bool {
+        self.branches_of(xid).any(|branch| branch.status == TxStatus::Blocked)
     }
 
     /// Whether this transaction has an undecided branch here, or has had one that is undone. Otherwise it has committed.

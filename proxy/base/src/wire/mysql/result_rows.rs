@@ -1,0 +1,185 @@
+//! Decodes the result sets in a reply: which table column each value comes from, and the values themselves.
+
+use super::{
+    capability::{CURSOR_EXISTS, DEPRECATE_EOF},
+    packet::{HEADER, Reader, header},
+    reply::OkPacket,
+};
+use std::borrow::Cow;
+
+/// The flag of an unsigned column.
+const UNSIGNED: u64 = 0x20;
+const ZEROFILL: u64 = 0x40;
+/// The collation of binary strings and numbers.
+pub const BINARY_COLLATION: u64 = 63;
+
+/// How a command's rows are encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RowFormat {
+    Text,
+    /// As for a prepared statement.
+    Binary,
+}
+
+/// A column definition. The names are those of the table, not the statement's aliases, and are empty for a computed value.
+#[derive(Debug)]
+pub struct ResultColumn<'a> {
+    pub schema: &'a [u8],
+    pub table: &'a [u8],
+    pub name: &'a [u8],
+    pub collation: u64,
+    kind: u8,
+    flags: u64,
+}
+
+/// One result set.
+#[derive(Debug)]
+pub struct ResultSet<'a> {
+    pub columns: Vec<ResultColumn<'a>>,
+    /// The payload of each row. `None` if the bytes end early, or a cursor has the rows.
+    pub rows: Option<Vec<&'a [u8]>>,
+}
+
+/// The result sets in a reply, or in its start. `None` if a description is incomplete or malformed.
+pub fn result_sets(mut bytes: &[u8], capabilities: u32) -> Option<Vec<ResultSet<'_>>> {
+    let mut payloads = std::iter::from_fn(|| bytes.split_off(..HEADER + header(bytes)?.0)?.get(HEADER..));
+    let mut sets = Vec::new();
+    while let Some(first) = payloads.next() {
+        if matches!(first.first()?, 0x00 | 0xff) {
+            continue;
+        }
+        let count = Reader(first).lenenc()?;
+        let columns = (0..count).map(|_| ResultColumn::read(payloads.next()?)).collect::<Option<_>>()?;
+        sets.push(ResultSet { columns, rows: rows(&mut payloads, capabilities) });
+    }
+    Some(sets)
+}
+
+/// Reads from the end of the column definitions to the end of their result set.
+fn rows<'a>(payloads: &mut impl Iterator<Item = &'a [u8]>, capabilities: u32) -> Option<Vec<&'a [u8]>> {
+    let has_eof = capabilities & DEPRECATE_EOF == 0;
+    if has_eof {
+        payloads.next()?;
+    }
+    let mut rows = Vec::new();
+    loop {
+        let payload = payloads.next()?;
+        match payload.first()? {
+            0xfe if !has_eof && OkPacket::read(payload)?.status & CURSOR_EXISTS != 0 => return None,
+            0xfe | 0xff => return Some(rows),
+            _ => rows.push(payload),
+        }
+    }
+}
+
+impl<'a> ResultColumn<'a> {
+    fn read(payload: &'a [u8]) -> Option<Self> {
+        let mut reader = Reader(payload);
+        let [_catalog, schema, _table_alias, table, _alias, name] =
+            std::array::from_fn(|_| reader.lenenc_bytes());
+        // The fields of fixed length come last.
+        let mut fixed = Reader(reader.0.last_chunk::<12>()?);
+        let collation = fixed.number(2)?;
+        let _length = fixed.take(4)?;
+        Some(Self {
+            schema: schema?,
+            table: table?,
+            name: name?,
+            collation,
+            kind: fixed.byte()?,
+            flags: fixed.number(2)?,
+        })
+    }
+
+    pub fn is_zero_filled(&self) -> bool {
+        self.flags & ZEROFILL != 0
+    }
+
+    /// The size of its values in a binary row, if they are integers.
+    pub fn integer_size(&self) -> Option<usize> {
+        match self.kind {
+            0x01 => Some(1),
+            0x02 | 0x0d => Some(2),
+            0x03 | 0x09 => Some(4),
+            0x08 => Some(8),
+            _ => None,
+        }
+    }
+
+    /// Reads a value of a binary row. An integer becomes its digits.
+    fn binary_value<'r>(&self, reader: &mut Reader<'r>) -> Option<Cow<'r, [u8]>> {
+        const FLOAT: u8 = 0x04;
+        const DOUBLE: u8 = 0x05;
+        let Some(size) = self.integer_size() else {
+            return match self.kind {
+                FLOAT => reader.take(4),
+                DOUBLE => reader.take(8),
+                _ => reader.lenenc_bytes(),
+            }
+            .map(Cow::Borrowed);
+        };
+        let number = reader.number(size)?;
+        let unused_bits = 64 - 8 * size;
+        let digits = if self.flags & UNSIGNED == 0 {
+            ((number << unused_bits).cast_signed() >> unused_bits).to_string()
+        } else {
+            number.to_string()
+        };
+        Some(digits.into_bytes().into())
+    }
+}
+
+impl ResultSet<'_> {
+    /// The values of a row. `None` if it is malformed.
+    pub fn values<'r>(&self, row: &'r [u8], format: RowFormat) -> Option<Vec<Option<Cow<'r, [u8]>>>> {
+        let mut reader = Reader(row);
+        // A binary row has a header byte, and a bitmap of NULLs whose first two bits are unused.
+        let nulls = match format {
+            RowFormat::Text => &[],
+            RowFormat::Binary => &reader.take(1 + (self.columns.len() + 2).div_ceil(8))?[1..],
+        };
+        let value = |(bit, column): (usize, &ResultColumn<'_>)| match format {
+            RowFormat::Text if reader.0.first() == Some(&0xfb) => reader.byte().map(|_| None),
+            RowFormat::Text => Some(Some(reader.lenenc_bytes()?.into())),
+            RowFormat::Binary if nulls[bit / 8] & (1 << (bit % 8)) != 0 => Some(None),
+            RowFormat::Binary => column.binary_value(&mut reader).map(Some),
+        };
+        (2..).zip(&self.columns).map(value).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::packet::frames, *};
+
+    const ID: &[u8] = b"\x03def\x01s\x01a\x01t\x01x\x02id\x0c\x3f\0\x0b\0\0\0\x03\0\0\0\0\0";
+
+    fn reply(row: &[u8], status: u8) -> Vec<u8> {
+        [b"\x02", ID, ID, row, &[0xfe, 0, 0, status, 0, 0, 0]]
+            .iter()
+            .flat_map(|payload| frames(payload, 0).0)
+            .collect()
+    }
+
+    #[test]
+    fn both_formats_give_an_integer_as_digits() {
+        for (format, row) in
+            [(RowFormat::Text, &b"\xfb\x02-2"[..]), (RowFormat::Binary, b"\0\x04\xfe\xff\xff\xff")]
+        {
+            let reply = reply(row, 0);
+            let set = result_sets(&reply, DEPRECATE_EOF).unwrap().remove(0);
+            assert_eq!([set.columns[0].table, set.columns[0].name], [&b"t"[..], b"id"]);
+            assert_eq!(set.rows, Some(vec![row]));
+            assert_eq!(set.values(row, format), Some(vec![None, Some(b"-2".into())]));
+        }
+    }
+
+    #[test]
+    fn a_cut_reply_and_a_cursor_have_unknown_rows() {
+        let has_rows =
+            |bytes: &[u8]| result_sets(bytes, DEPRECATE_EOF).iter().flatten().any(|set| set.rows.is_some());
+        let whole = reply(b"\xfb\xfb", 0);
+        assert!(has_rows(&whole) && !(0..whole.len()).any(|length| has_rows(&whole[..length])));
+        assert!(!has_rows(&reply(b"\xfb\xfb", CURSOR_EXISTS as u8)));
+    }
+}

@@ -1,0 +1,74 @@
+//! Finds the results in a batch's replies, and reads which table column each value comes from.
+
+use super::message::{HEADER, Reader, messages};
+
+/// One column of a RowDescription.
+#[derive(Debug, Clone, Copy)]
+pub struct ResultColumn {
+    /// The OID of its table, or 0 for a computed value.
+    pub table: u32,
+    /// Its `attnum` in that table.
+    pub number: i16,
+    /// The OID of its type.
+    pub kind: u32,
+    /// 0 for text, and 1 for binary.
+    pub format: u16,
+}
+
+/// The result of one query.
+#[derive(Debug)]
+pub struct ResultSet<'a> {
+    /// `None` if the client has not asked for a description of the portal.
+    pub columns: Option<Vec<ResultColumn>>,
+    /// The body of each DataRow. `None` if the portal has more, or the bytes end early.
+    pub rows: Option<Vec<&'a [u8]>>,
+}
+
+/// The columns in the body of a RowDescription.
+pub fn result_columns(body: &[u8]) -> Option<Vec<ResultColumn>> {
+    let short = |reader: &mut Reader<'_>| reader.take(2)?.try_into().ok().map(u16::from_be_bytes);
+    let mut reader = Reader(body);
+    let count = short(&mut reader)?;
+    let column = |_| {
+        let _name = reader.text()?;
+        let table = reader.int()?.cast_unsigned();
+        let number = short(&mut reader)?.cast_signed();
+        let kind = reader.int()?.cast_unsigned();
+        let _size_and_modifier = reader.take(6)?;
+        Some(ResultColumn { table, number, kind, format: short(&mut reader)? })
+    };
+    (0..count).map(column).collect()
+}
+
+/// The results of the queries among these replies.
+pub fn result_sets(bytes: &[u8]) -> Vec<ResultSet<'_>> {
+    let mut sets = Vec::new();
+    let mut columns = None;
+    let mut rows = Vec::new();
+    let mut previous = 0;
+    for (tag, frame) in messages(bytes) {
+        let body = &frame[HEADER..];
+        match tag {
+            // After a ParameterDescription it describes a statement, which need not be the one that runs next.
+            b'T' if previous != b't' => columns = result_columns(body),
+            b'D' => rows.push(body),
+            b'C' if body.starts_with(b"SELECT") => {
+                sets.push(ResultSet { columns: columns.take(), rows: Some(std::mem::take(&mut rows)) })
+            }
+            b's' => {
+                rows.clear();
+                sets.push(ResultSet { columns: columns.take(), rows: None });
+            }
+            b'N' | b'A' | b'S' => {}
+            _ => {
+                columns = None;
+                rows.clear();
+            }
+        }
+        previous = tag;
+    }
+    if columns.is_some() || !rows.is_empty() {
+        sets.push(ResultSet { columns, rows: None });
+    }
+    sets
+}

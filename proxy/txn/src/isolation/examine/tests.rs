@@ -1,0 +1,272 @@
+//! The engine's answers for `WHERE state = 1` on a table `s.t (id, state, note)`, without a server.
+
+use super::*;
+use crate::isolation::returned::KeyColumn;
+use atone_proxy_backend::Entry;
+use atone_undo_log::{
+    condition::{Equality, Naming, Restriction},
+    postgres::conditions,
+    record::{Change, RowEntry},
+    table::{Column, ColumnKind, Datum, Key, KeyPart, Table},
+};
+use futures_util::FutureExt;
+use std::convert::Infallible;
+
+const BRANCH: BranchId = BranchId::new(1);
+
+fn table() -> Table {
+    let columns = ["id", "state", "note"];
+    let key = |name: &str, columns: &[usize]| Key {
+        name: name.into(),
+        parts: columns.iter().map(|column| KeyPart { column: *column, prefix: None }).collect(),
+    };
+    Table {
+        schema: "s".into(),
+        name: "t".into(),
+        columns: columns.map(|name| Column { name: name.into(), kind: ColumnKind::Number }).into(),
+        key: key("PRIMARY", &[0]),
+        uniques: vec![key("pair", &[1, 2])],
+        derived: Vec::new(),
+        referenced: Vec::new(),
+        parents: Vec::new(),
+        auto_increment: None,
+        insert_order: columns.map(str::to_owned).into(),
+        defaults: Vec::new(),
+        storage: Vec::new(),
+        only: true,
+    }
+}
+
+fn in_state_one() -> Restricted {
+    let entry = Entry {
+        name: "s.t".into(),
+        table: Ok(table()),
+        non_transactional: false,
+        triggers: Vec::new(),
+        suppressible_foreign_keys: None,
+        cascades: Vec::new(),
+        parents: Vec::new(),
+        related_by_check: Vec::new(),
+        confirmed: Default::default(),
+        shape: Default::default(),
+        mysql: Default::default(),
+        postgres: Default::default(),
+    };
+    let by = Restriction {
+        filter: Some("state = 1".into()),
+        columns: vec![1],
+        is_exact: true,
+        depends_on: Some(vec!["state".into()]),
+        ..Restriction::default()
+    };
+    Restricted { entry: Arc::new(entry), by }
+}
+
+/// A record of one change to row 7. Each image has a digit for each column, and is empty if the row does not exist.
+fn record(before: &str, after: &str) -> Images {
+    let image = |digits: &str| {
+        (!digits.is_empty()).then(|| Row(digits.bytes().map(|digit| Some([digit].into())).collect()))
+    };
+    Images::Known(Arc::new(UndoRecord {
+        tables: vec![Arc::new(Shape {
+            schema: "s".into(),
+            name: "t".into(),
+            columns: table().columns,
+            key: vec![0],
+        })],
+        rows: vec![RowEntry {
+            table: 0,
+            key: vec!["7".into()],
+            canonical: "7".into(),
+            shown: "7".into(),
+            after: image(after),
+        }],
+        changes: vec![Change { row: 0, before: image(before), moved_to: None }],
+        orphans: Vec::new(),
+        counters: Vec::new(),
+        large_objects: Vec::new(),
+        time_zone: None,
+    }))
+}
+
+/// What the view shows of the one branch.
+#[derive(Debug, Clone, Copy)]
+enum Shown {
+    Active,
+    RollingBack,
+    Undone,
+    Committed,
+    Gap,
+    NoLeader,
+}
+
+struct OneBranch {
+    at_first: Shown,
+    /// After its record was read.
+    at_last: Shown,
+    images: Images,
+}
+
+impl Branches for OneBranch {
+    async fn seen(&self, _: &Question<'_>, freshness: Freshness) -> Result<Seen, CallError> {
+        let (status, state) = match if freshness == Freshness::Window { self.at_first } else { self.at_last }
+        {
+            Shown::Active => (TxStatus::Active, BranchState::Undecided),
+            Shown::RollingBack => (TxStatus::RollingBack, BranchState::Undecided),
+            Shown::Undone => (TxStatus::RollingBack, BranchState::Undone),
+            Shown::Committed => return Ok(Seen::Branches(Vec::new())),
+            Shown::Gap => return Ok(Seen::Incomplete),
+            Shown::NoLeader => return Err(CallError::Unavailable(String::new())),
+        };
+        let branch = UndecidedBranch {
+            xid: Xid::new(1, 1),
+            id: BRANCH,
+            status,
+            undo_key: None,
+            keys: vec![LockKey::new("s.t", "PRIMARY", b"7", "7")],
+            shared: Vec::new(),
+            has_more_keys: false,
+            session: 0,
+        };
+        Ok(Seen::Branches(vec![SeenBranch { branch, state }]))
+    }
+
+    async fn images(&self, _: &[UndecidedBranch]) -> Vec<Images> {
+        vec![self.images.clone()]
+    }
+}
+
+struct StateIsOne;
+
+impl Evaluator for StateIsOne {
+    type Stop = Infallible;
+
+    fn image_value(&self, _: &Restricted, _: &Equality) -> Option<Datum> {
+        None
+    }
+
+    async fn choose(&mut self, _: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, Infallible> {
+        Ok(Some((0..images.len()).filter(|at| images[*at].0[0] == Some("1".into())).collect()))
+    }
+}
+
+/// The name of the answer. It is "harmless" if the images have proved that the statement has met nobody.
+fn answer(source: &OneBranch, changes: Changes, part: Part<'_>) -> &'static str {
+    let question = Question { xid: None, window: Window::since(Moment::default()), changes, parts: &[part] };
+    let mut harmless = BTreeSet::new();
+    let Ok(met) = examine(source, &mut StateIsOne, &question, &mut harmless).now_or_never().unwrap();
+    match met {
+        Met::Nobody if harmless.contains(&BRANCH) => "harmless",
+        Met::Nobody => "nobody",
+        Met::Writers(_) => "writers",
+        Met::Undone(_) => "undone",
+        Met::Unknown(Unknown::Gap) => "gap",
+        Met::Unknown(Unknown::NoLeader(_)) => "no leader",
+    }
+}
+
+fn active(before: &str, after: &str) -> OneBranch {
+    OneBranch { at_first: Shown::Active, at_last: Shown::Active, images: record(before, after) }
+}
+
+#[test]
+fn only_a_before_image_hides_a_row_and_a_read_meets_both_images() {
+    let rows = in_state_one();
+    let used = ["state".to_owned()];
+    for (before, after, hiding, storable) in [
+        ("710", "720", "writers", "writers"),
+        ("710", "", "writers", "writers"),
+        ("720", "710", "harmless", "writers"),
+        ("", "710", "harmless", "writers"),
+        ("720", "730", "harmless", "harmless"),
+        ("710", "715", "harmless", "harmless"),
+    ] {
+        let answers = [Changes::Hiding, Changes::Storable]
+            .map(|changes| answer(&active(before, after), changes, Part::matching(&rows, Some(&used))));
+        assert_eq!(answers, [hiding, storable], "{before} to {after}");
+    }
+}
+
+#[test]
+fn all_policies_have_one_rule_for_missing_records_and_gaps() {
+    let rows = in_state_one();
+    for (at_first, images, at_last, expected) in [
+        (Shown::Active, Images::Absent, Shown::Active, "nobody"),
+        (Shown::Active, Images::Absent, Shown::Committed, "nobody"),
+        (Shown::Active, Images::Absent, Shown::RollingBack, "writers"),
+        (Shown::Active, Images::Absent, Shown::Undone, "undone"),
+        (Shown::Active, Images::Absent, Shown::Gap, "gap"),
+        (Shown::Active, Images::Absent, Shown::NoLeader, "no leader"),
+        (Shown::Active, Images::Unreadable, Shown::Active, "writers"),
+        (Shown::Active, Images::Undone(None), Shown::Active, "undone"),
+        (Shown::Undone, Images::Absent, Shown::Undone, "undone"),
+        (Shown::Undone, Images::NeverCommitted, Shown::Undone, "nobody"),
+        (Shown::Undone, record("710", "720"), Shown::Undone, "undone"),
+        (Shown::Undone, record("720", "730"), Shown::Undone, "harmless"),
+        (Shown::Gap, Images::Absent, Shown::Gap, "gap"),
+        (Shown::NoLeader, Images::Absent, Shown::NoLeader, "no leader"),
+    ] {
+        let source = OneBranch { at_first, at_last, images };
+        for changes in [Changes::Hiding, Changes::Storable, Changes::All] {
+            assert_eq!(
+                answer(&source, changes, Part::matching(&rows, None)),
+                expected,
+                "{at_first:?}, {:?}, {at_last:?}",
+                source.images
+            );
+        }
+    }
+}
+
+#[test]
+fn a_table_without_a_definition_counts_whole_but_its_namesake_does_not() {
+    assert_eq!(answer(&active("720", "730"), Changes::Storable, Part::whole("s.t")), "writers");
+    assert_eq!(answer(&active("720", "730"), Changes::Storable, Part::whole("other.t")), "harmless");
+}
+
+#[test]
+fn returned_keys_decide_which_rows_are_loaded() {
+    let rows = in_state_one();
+    let keys = |id: Option<&str>| {
+        ReturnedKeys::of(
+            &rows.entry,
+            &[],
+            &[vec![KeyColumn { column: 0, values: id.map(|id| vec![Some(id.into())]) }]],
+        )
+        .unwrap()
+    };
+    for (what, returned, before, after, expected) in [
+        ("returned, whatever the condition says now", keys(Some("7")), "720", "730", "writers"),
+        ("beyond the limit", keys(Some("8")), "720", "710", "harmless"),
+        ("missing from a list", keys(Some("8")), "710", "", "harmless"),
+        ("named but missing", keys(Some("8")).with_missed_rows(), "710", "", "writers"),
+        ("unknown rows, and a match", keys(None), "720", "710", "writers"),
+        ("unknown rows, and no match", keys(None), "720", "730", "harmless"),
+    ] {
+        let part = Part { returned: Some(returned), ..Part::matching(&rows, None) };
+        assert_eq!(answer(&active(before, after), Changes::Storable, part), expected, "{what}");
+    }
+    assert!(ReturnedKeys::of(&rows.entry, &[], &[Vec::new()]).is_none(), "a count loads nothing");
+}
+
+#[test]
+fn a_condition_names_rows_only_by_a_whole_key() {
+    for (rest, expected) in [
+        ("t WHERE id = $1::uuid AND note > 2", Naming::OneRow),
+        ("t a WHERE md5('x') = a.id", Naming::OneRow),
+        ("t WHERE state = 1 AND (note = -2)", Naming::OneRow),
+        ("u LEFT JOIN t ON t.note = u.id WHERE t.id = 1", Naming::OneRow),
+        ("t WHERE id = ANY($1)", Naming::Rows),
+        ("t WHERE (state, note) IN ((1, 2), (1, 3))", Naming::Rows),
+        ("t WHERE state = 1 AND (note = 2 OR id = 3)", Naming::Rows),
+        ("t WHERE state = 1", Naming::Search),
+        ("t WHERE id >= 1", Naming::Search),
+        ("t WHERE id NOT IN (1)", Naming::Search),
+        ("t WHERE id = 1 OR state = 2", Naming::Search),
+        ("t WHERE id IN (SELECT 1)", Naming::Search),
+        ("u JOIN t ON t.id = u.id WHERE u.id = 1", Naming::Search),
+    ] {
+        let all = conditions(&format!("SELECT 1 FROM {rest}"), true).unwrap();
+        assert_eq!(all.uses().last().unwrap().naming(&table()), expected, "{rest}");
+    }
+}
