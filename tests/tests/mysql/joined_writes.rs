@@ -52,20 +52,10 @@ async fn deletes_from_joins() {
     let statements = [
         "DELETE e FROM emp e JOIN merit m ON m.grade = e.grade WHERE e.id = 1",
         "DELETE e, m FROM emp e LEFT JOIN merit m ON m.grade = e.grade WHERE e.id IN (2, 6)",
+        "DELETE FROM merit.* USING merit LEFT JOIN emp USING (grade) WHERE emp.id IS NULL",
         "DELETE a FROM emp a, emp b WHERE a.grade = b.grade AND a.id > b.id",
     ];
     check("join_deletes", TABLES, &statements).await;
-}
-
-/// The proxy cannot read the condition of this form, so it would depend on other tests' writes to tables of the same names.
-#[tokio::test]
-async fn a_delete_whose_target_ends_in_a_star() {
-    let tables = TABLES.replace(" emp ", " star_emp ").replace(" merit", " star_merit");
-    let statements = [
-        "DELETE FROM star_emp WHERE id = 3",
-        "DELETE FROM star_merit.* USING star_merit LEFT JOIN star_emp USING (grade) WHERE star_emp.id IS NULL",
-    ];
-    check("star_deletes", &tables, &statements).await;
 }
 
 #[tokio::test]

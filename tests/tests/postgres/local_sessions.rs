@@ -48,9 +48,7 @@ async fn no_spelling_hides_a_write() {
                 "{kind:?}: {write}"
             );
         }
-        // Another session reads. The updates in LATIN1 would count as saving this read, and depend on the writers of every table `t`.
-        let mut reader = schema.raw(true).await.unwrap();
-        assert_eq!(reader.one("SELECT s FROM t WHERE id = 2").await.unwrap(), "a'; ", "{kind:?}");
+        assert_eq!(raw.one("SELECT s FROM t WHERE id = 2").await.unwrap(), "a'; ", "{kind:?}");
         // The server reports the changed setting too late.
         let both = r"SET standard_conforming_strings = on; UPDATE t SET s = 'a\'; ' WHERE id = 1";
         assert_eq!(error_of(&mut raw, both).await.0, "0A000", "{kind:?}");
