@@ -4,7 +4,7 @@
 use super::{discovery, embedded, listener::Listeners};
 use atone_protocol::client::{Probed, probe};
 use atone_proxy_backend::{Finding, examine, examine_accounts};
-use atone_proxy_base::config::{CommitBy, Config, Gateway};
+use atone_proxy_base::config::{CommitBy, Config, Gateway, Isolation};
 use std::{net::SocketAddr, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -72,6 +72,13 @@ fn weak_settings(config: &Config) -> Vec<Finding> {
         // The check of the database reports an invalid account.
         let weak = database.account().map(|account| account.weak_settings()).unwrap_or_default();
         notes.extend(weak.iter().map(|note| format!("database '{}': {note}", database.name)));
+        if database.write_rules().isolation == Isolation::ReadSpeculative {
+            notes.push(format!(
+                "database '{}': at read_speculative, a transaction can commit a value that is rolled back later, \
+                 and a rollback fails those that have only counted its rows; set isolation = \"read_checked\"",
+                database.name
+            ));
+        }
     }
     notes.into_iter().map(Finding::Note).collect()
 }

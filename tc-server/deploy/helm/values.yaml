@@ -31,7 +31,9 @@ proxy:
   # Each database's URL is the key NAME-url of that secret. `config` holds further keys of its section in proxy.toml.
   #   - name: shop
   #     port: 5432
-  #     config: always_run_as_owner = true
+  #     config: |
+  #       isolation = "read_checked"
+  #       always_run_as_owner = true
   databases: []
   commitBy: creator
   # How long a stopping proxy waits for its clients to leave. Keep it above the maximum lifetime of a connection in their pools.

@@ -46,7 +46,7 @@ impl Servers {
             (&mariadb, "mode = \"auto\""),
             (&postgres, &format!("outbox = true\n{}", super::flash_sale::DECLARATION)),
         ]
-        .map(|(database, keys)| Section::new(database.kind().resource(), &database.url(), keys));
+        .map(|(database, keys)| Section::read_checked(database, keys));
         let proxy = Proxy::launch(profile, Some(&coordinator.grpc()), &databases, &section)?;
         for (installation, database) in installations.iter().zip([&mariadb, &postgres]) {
             let ports = format!("port {}, proxied on port {}", database.port(), proxy.port(database.kind()));

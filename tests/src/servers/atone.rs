@@ -294,6 +294,9 @@ impl Listeners {
     }
 }
 
+/// The line of a `[[database]]` section for the isolation that `atone init` chooses.
+pub const READ_CHECKED: &str = "isolation = \"read_checked\"";
+
 /// A `[[database]]` section, without its `listen`.
 pub struct Section {
     name: String,
@@ -305,6 +308,11 @@ impl Section {
     /// `keys` holds further lines.
     pub fn new(name: &str, url: &str, keys: &str) -> Self {
         Self { name: name.to_owned(), url: url.to_owned(), keys: keys.to_owned() }
+    }
+
+    /// The section of this server at `read_checked`. `keys` holds further lines.
+    pub fn read_checked(database: &Database, keys: &str) -> Self {
+        Self::new(database.kind().resource(), &database.url(), &format!("{READ_CHECKED}\n{keys}"))
     }
 }
 

@@ -1,7 +1,8 @@
-//! Real applications, unchanged, behind the gateway with default settings. See `tests/applications/README.md`.
+//! Real applications, unchanged, behind the gateway at `read_checked`. See `tests/applications/README.md`.
 
 use crate::deployment::{admin, run};
 use atone_tests::install::examples;
+use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::{Profile, workspace};
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
@@ -47,7 +48,8 @@ impl Application<'_> {
             "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{server}\"\nroutes = [\"{}\"]",
             self.route
         );
-        let proxy = Proxy::start_with(Profile::Debug, None, &[&database], &more).unwrap();
+        let proxy =
+            Proxy::launch(Profile::Debug, None, &[Section::read_checked(&database, "")], &more).unwrap();
         let through_atone = [proxy.port(kind), server, gateway];
         assert_eq!(self.play("commits", kind, through_atone), 0, "errors without rollbacks");
         let errors = self.play("atone", kind, through_atone);

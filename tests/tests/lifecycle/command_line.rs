@@ -2,6 +2,7 @@
 
 use crate::deployment::{self, admin, url_as};
 use atone_tests::install::run;
+use atone_tests::servers::atone::READ_CHECKED;
 use atone_tests::servers::binaries::{Profile, binaries};
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::process::Process;
@@ -151,11 +152,14 @@ async fn init_limits_the_service_account_to_the_schema_of_an_applications_url() 
             .replace(":15432", ":0");
         std::fs::write(dir.join("free.toml"), format!("http = 0\ncoordinator_http = 0\n{text}")).unwrap();
         let report = atone(&dir, &["doctor", "--config", "free.toml"]).unwrap();
-        for word in ["GRANT", "pg_hba_file_rules", "commit_by", "tokens_file", "always_run_as_owner"] {
+        for word in
+            ["GRANT", "pg_hba_file_rules", "commit_by", "tokens_file", "always_run_as_owner", "isolation"]
+        {
             assert!(!report.contains(word), "{report}");
         }
         let section = &text[text.find("[[database]]").unwrap()..];
         deployment::doctor(section).has("note", "commit_by").has("note", "coordinator_tokens_file");
+        deployment::doctor(&section.replace(READ_CHECKED, "")).has("note", READ_CHECKED);
 
         // The account cannot write the other schema, so no global transaction may.
         let proxy = deployment::start(section).unwrap();

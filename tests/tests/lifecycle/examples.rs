@@ -3,6 +3,7 @@
 use crate::deployment::{admin, run};
 use atone_tests::api::Api;
 use atone_tests::install::examples::{self, folder};
+use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
@@ -64,8 +65,8 @@ async fn check(kinds: &[Kind], headers: &[&str], services: Vec<Command>) {
          timeout_ms = 60000",
         service_ports[0]
     );
-    let proxy =
-        Proxy::start_with(Profile::Debug, None, &databases.iter().collect::<Vec<_>>(), &more).unwrap();
+    let sections = Vec::from_iter(databases.iter().map(|database| Section::read_checked(database, "")));
+    let proxy = Proxy::launch(Profile::Debug, None, &sections, &more).unwrap();
 
     let logs = TempDir::new("example").unwrap();
     let mut running = Vec::new();

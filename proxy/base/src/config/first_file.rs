@@ -41,7 +41,9 @@ const SECTION_KEYS: [(&str, &str); 6] = [
     ),
 ];
 
-const SECTION_END: &str = r#"# "at", "xa" or "auto": see docs/choosing-a-mode.md.
+const SECTION_END: &str = r#"# A transaction that has loaded a row cannot commit a write if that version of the row is rolled back.
+isolation = "read_checked"
+# "at", "xa" or "auto": see docs/choosing-a-mode.md.
 # mode = "at"
 # Tables that are never locked or undone. `atone check` suggests some.
 # exclude_tables = ["sessions"]
