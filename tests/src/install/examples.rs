@@ -1,7 +1,7 @@
 //! Builds the applications in `examples/`. Each is copied into the cache, so that the repository stays clean.
 
 use super::drivers::make_venv;
-use super::{cache, once, program, run, step};
+use super::{apt, cache, once, program, run, step};
 use crate::servers::binaries::workspace;
 use crate::{Context, Result};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -112,6 +112,19 @@ pub fn php(example: &str) -> Result<Command> {
     let mut command = Command::new("sh");
     command.args(["-c", "exec \"$0\" -q -S \"127.0.0.1:$PORT\" index.php"]).arg(php);
     command.current_dir(folder(example));
+    Ok(command)
+}
+
+/// The command that runs the script in this directory, which serves Debian's WordPress with nginx and PHP-FPM.
+pub fn wordpress(dir: &str) -> Result<Command> {
+    let nginx = program("nginx", &["nginx"])?;
+    let fpm = program("php-fpm8.2", &["php8.2-fpm"])?;
+    if !Path::new("/usr/share/wordpress").exists() {
+        let php = ["php", "php8.2-cli", "php8.2-mysql", "php8.2-xml", "php8.2-mbstring"];
+        apt::install(&[&["wordpress", "wordpress-theme-twentytwentythree"], &php[..]].concat())?;
+    }
+    let mut command = Command::new(program("python3", &["python3"])?);
+    command.arg("-B").arg(folder(dir).join("app.py")).env("NGINX", nginx).env("PHP_FPM", fpm);
     Ok(command)
 }
 

@@ -17,10 +17,13 @@ const WAITS_PER_RUN: usize = 5;
 const PURCHASES: u32 = 32;
 /// Per run, by all users of Flowable.
 const PROCESSES: u32 = 40;
+/// Per run, by all editors of WordPress. Each publishes one post, and half of those end in the trash.
+const WORKFLOWS: u32 = 24;
 
 struct Application<'a> {
     command: &'a dyn Fn() -> Command,
-    route: &'a str,
+    /// The gateway's routes and further keys.
+    gateway: &'a str,
     /// Queries, and what one run adds to the result of each.
     books: &'a [(&'a str, u32)],
     /// Whether jobs write under the trace of a committed request.
@@ -45,8 +48,8 @@ impl Application<'_> {
 
         let (gateway, server) = (ports::free(), ports::free());
         let more = format!(
-            "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{server}\"\nroutes = [\"{}\"]",
-            self.route
+            "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{server}\"\n{}",
+            self.gateway
         );
         let proxy =
             Proxy::launch(Profile::Debug, None, &[Section::read_checked(&database, "")], &more).unwrap();
@@ -116,7 +119,9 @@ async fn oscar(kind: Kind) {
         ("SELECT SUM(num_purchases) FROM analytics_productrecord", 2 * PURCHASES),
         ("SELECT ROUND(SUM(total_spent)) FROM analytics_userrecord", 20 * PURCHASES),
     ];
-    Application { command: &command, route: "* /*", books, writes_late: false }.check(kind).await;
+    Application { command: &command, gateway: "routes = ['* /*']", books, writes_late: false }
+        .check(kind)
+        .await;
 }
 
 async fn flowable(kind: Kind) {
@@ -134,7 +139,9 @@ async fn flowable(kind: Kind) {
         ("SELECT COUNT(*) FROM ACT_RU_TIMER_JOB", 0),
         ("SELECT COUNT(*) FROM ACT_RU_DEADLETTER_JOB", 0),
     ];
-    Application { command: &command, route: "POST /*", books, writes_late: true }.check(kind).await;
+    Application { command: &command, gateway: "routes = ['POST /*']", books, writes_late: true }
+        .check(kind)
+        .await;
 }
 
 #[tokio::test]
@@ -159,4 +166,33 @@ async fn flowable_on_postgres() {
 #[ignore = "full tier"]
 async fn flowable_on_mysql() {
     flowable(Kind::MySql).await;
+}
+
+/// WordPress stores counts of posts and comments. Those are searches, which `read_checked` does not cover, so the books omit them.
+#[tokio::test]
+#[ignore = "full tier"]
+async fn wordpress_on_mariadb() {
+    let site = TempDir::new("wordpress").unwrap();
+    let command = || {
+        let mut command = examples::wordpress(&folder("wordpress")).unwrap();
+        command.current_dir(site.path());
+        command
+    };
+    let books = &[
+        (
+            "SELECT COUNT(*) FROM wp_posts WHERE post_type = 'post' AND post_title LIKE 'Post %'",
+            WORKFLOWS / 2,
+        ),
+        (
+            "SELECT COUNT(*) FROM wp_posts WHERE post_status = 'trash' AND post_content = 'edited kept'",
+            WORKFLOWS / 2,
+        ),
+        ("SELECT COUNT(*) FROM wp_posts WHERE post_status = 'future'", WORKFLOWS),
+        ("SELECT COUNT(*) FROM wp_comments WHERE comment_content LIKE 'Comment %'", WORKFLOWS),
+        ("SELECT COUNT(*) FROM wp_posts WHERE CONCAT(post_title, post_content) LIKE '%doomed%'", 0),
+        ("SELECT COUNT(*) FROM wp_comments WHERE comment_content LIKE '%doomed%'", 0),
+        ("SELECT COUNT(*) FROM wp_term_relationships WHERE object_id NOT IN (SELECT ID FROM wp_posts)", 0),
+    ];
+    let gateway = "routes = ['POST /wp-json/*', 'DELETE /wp-json/*']\nretries = 6";
+    Application { command: &command, gateway, books, writes_late: false }.check(Kind::Maria).await;
 }
