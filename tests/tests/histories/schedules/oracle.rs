@@ -11,7 +11,7 @@ use super::schedule::{Action, Reads, Schedule, Scope, Step};
 use super::trace::{Answer, Event, Trace};
 use atone_tests::servers::Kind;
 
-/// A difference that a race in the server can explain counts if it shows in this many runs.
+/// A needless lock error or wait that a race can explain counts if it shows in this many runs. Different rows count at once.
 const RACY_RUNS: usize = 3;
 /// The position of the column `w`.
 const WRITER: usize = 2;
@@ -34,7 +34,7 @@ pub enum Verdict {
     /// The replay ran into a deadlock that the proxy's order of locks avoided. Only the decisions and the rows' writers
     /// were checked.
     DirectDeadlock,
-    /// It failed in a run with a race in the server or between the proxies, and not when it was repeated.
+    /// Equal but for a needless lock error or wait in a run with a race, which a repetition did not have.
     Raced,
     /// With the report.
     Failed(Failure, String),
@@ -214,11 +214,9 @@ async fn find_replay(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) 
     if direct.events.iter().any(|event| event.answer.is_deadlock()) {
         return Ok(Verdict::DirectDeadlock);
     }
-    // InnoDB's gap locks depend on when it purges deleted rows, so a step may wait in one run only.
-    let racy = out_of_order || has_rival_waiters(trace);
     Err(Finding {
         failure: Failure::Different,
-        racy,
+        racy: false,
         detail: format!("-- The committed transactions, directly:\n{direct}"),
     })
 }
