@@ -2,13 +2,16 @@
 
 use super::schedule::Statement;
 use super::trace::Answer;
-use atone_tests::Result;
 use atone_tests::servers::Kind;
 use atone_tests::session::{self, Rows, Session};
+use atone_tests::{Result, wait};
 use futures_util::TryStreamExt;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Params, Row, Value};
 use tokio_postgres::SimpleQueryMessage;
+
+/// The executor ends every wait. No timeout should do so on a busy machine.
+pub const LONG_LOCK_WAIT_MS: u32 = 30_000;
 
 pub struct Client {
     session: Session,
@@ -16,6 +19,7 @@ pub struct Client {
     pub id: u64,
     level: &'static str,
     read_committed: bool,
+    lock_wait_ms: u32,
 }
 
 impl Client {
@@ -25,16 +29,21 @@ impl Client {
             2 => Session::open(kind, port, schema).await?,
             _ => Session::open_like_driver(kind, port, schema).await?,
         };
-        let mut client = Self { session, id: 0, level: "", read_committed: false };
-        // The executor ends every wait. No timeout should do so on a busy machine.
-        let (id, timeouts) = if kind.is_postgres() {
-            ("SELECT pg_backend_pid()", "SET atone.lock_wait = '30s'")
-        } else {
-            ("SELECT CONNECTION_ID()", "SET @atone_lock_wait_ms = 30000")
-        };
+        let mut client = Self { session, id: 0, level: "", read_committed: false, lock_wait_ms: 0 };
+        let id = if kind.is_postgres() { "SELECT pg_backend_pid()" } else { "SELECT CONNECTION_ID()" };
         client.id = client.must(id).await[0][0].parse().expect("an id is a number");
-        client.must(timeouts).await;
+        client.set_lock_wait(LONG_LOCK_WAIT_MS).await;
         Ok(client)
+    }
+
+    pub async fn set_lock_wait(&mut self, milliseconds: u32) {
+        if std::mem::replace(&mut self.lock_wait_ms, milliseconds) != milliseconds {
+            let setting = match self.session {
+                Session::MySql(_) => "@atone_lock_wait_ms",
+                Session::Postgres(_) => "atone.lock_wait",
+            };
+            self.must(&format!("SET {setting} = {milliseconds}")).await;
+        }
     }
 
     pub async fn set_level(&mut self, level: &'static str) {
@@ -61,6 +70,15 @@ impl Client {
     /// Runs a statement that may not fail.
     pub async fn must(&mut self, sql: &str) -> Rows {
         self.session.query(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"))
+    }
+
+    /// Returns once all is undone.
+    pub async fn roll_back_globally(&mut self, xid: &str) {
+        wait::until("the undo ends", async || {
+            let status = self.must(&format!("SELECT atone_rollback('{xid}')")).await;
+            if status == [["rolled_back"]] { Ok(()) } else { Err(status) }
+        })
+        .await;
     }
 
     pub async fn run(&mut self, statement: &Statement) -> Answer {

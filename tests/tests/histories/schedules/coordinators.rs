@@ -39,7 +39,7 @@ impl Coordinators {
     }
 
     /// The index of the leader. `None` during an election.
-    fn leader(&self) -> Option<usize> {
+    pub fn leader(&self) -> Option<usize> {
         if self.nodes.len() == 1 {
             return Some(0);
         }

@@ -31,7 +31,7 @@ impl Fixture {
     pub async fn start(kind: Kind, profile: Profile, nodes: usize) -> Result<Self> {
         let database = Database::lease(kind)?;
         let port = database.port();
-        create_schema(kind, port).await?;
+        create_schema(kind, port, SCHEMA).await?;
         let mut owner = Client::open(kind, port, SCHEMA, 0).await?;
         for sql in TABLES.into_iter().flat_map(|table| definition(kind, table)) {
             owner.must(&sql).await;
@@ -82,15 +82,15 @@ impl Fixture {
     }
 }
 
-pub async fn create_schema(kind: Kind, port: u16) -> Result<()> {
+pub async fn create_schema(kind: Kind, port: u16, schema: &str) -> Result<()> {
     if kind.is_postgres() {
         let app = APP.0;
         let sql = format!(
-            "CREATE SCHEMA {SCHEMA} AUTHORIZATION {app}; ALTER ROLE {app} SET deadlock_timeout = '50ms'"
+            "CREATE SCHEMA {schema} AUTHORIZATION {app}; ALTER ROLE {app} SET deadlock_timeout = '50ms'"
         );
         postgres::sql::connect(port, SERVICE, None).await?.batch_execute(&sql).await?;
     } else {
-        sql::connect(port, SERVICE, None).await?.query_drop(format!("CREATE DATABASE {SCHEMA}")).await?;
+        sql::connect(port, SERVICE, None).await?.query_drop(format!("CREATE DATABASE {schema}")).await?;
     }
     Ok(())
 }

@@ -124,7 +124,7 @@ impl Schedule<'_> {
 async fn run(kind: Kind) {
     let _programs = crate::programs(Profile::Debug).await;
     let database = Database::lease(kind).unwrap();
-    create_schema(kind, database.port()).await.unwrap();
+    create_schema(kind, database.port(), SCHEMA).await.unwrap();
     let coordinator = Coordinator::start(Profile::Debug).unwrap();
     let section = [Section::new(kind.resource(), &database.url(), "mode = \"xa\"")];
     let proxies =

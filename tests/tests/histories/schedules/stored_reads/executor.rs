@@ -2,10 +2,11 @@
 //!
 //! The oracle holds for every order of the steps. So a step that does not end soon is simply left running, whatever it waits for.
 
-use super::super::client::Client;
+use super::super::client::{Client, LONG_LOCK_WAIT_MS};
 use super::super::schedule::Statement;
 use super::super::trace::Answer;
-use super::generate::{Action, Read, Schedule, Step, Transaction, Write};
+use super::generate::{Action, Isolation, Read, Schedule, Step, Transaction, Write};
+use atone_tests::wait::{Deadline, SHORT_LOCK_WAIT_MS};
 use futures_util::future::join_all;
 use std::cell::RefCell;
 use std::time::Duration;
@@ -13,12 +14,19 @@ use tokio::sync::{Semaphore, watch};
 
 /// How long the next turn waits for the end of a step.
 const STEP_WAIT: Duration = Duration::from_millis(40);
+/// How long a slow writer keeps others waiting. At `read_speculative`, they would commit after 3 s.
+const SLOW_WRITER_DELAY: Duration = Duration::from_millis(3500);
+/// The errors of a decision that has reached no leader, or has got no reply. The client repeats it.
+const NO_DECISION: [&str; 3] = ["1105", "08006", "08007"];
+/// The errors for a transaction that is over, or whose begin a crash of the leader has lost.
+const NOT_ACTIVE: [&str; 2] = ["1792", "25006"];
 
 /// What a transaction has done. Times are line numbers of the log.
 #[derive(Default)]
 pub struct Outcome {
     pub number: i32,
     pub xid: Option<String>,
+    pub is_impatient: bool,
     pub committed: bool,
     pub reads: Vec<Read>,
     pub writes: Vec<Write>,
@@ -26,6 +34,8 @@ pub struct Outcome {
     pub seen: Vec<i32>,
     /// The message of the error that has ended it.
     pub error: Option<String>,
+    /// Whether it got an error that only the loss of a leader explains.
+    pub met_outage: bool,
     pub began_at: usize,
     pub ended_at: usize,
 }
@@ -37,6 +47,12 @@ struct Turns {
     taken: watch::Sender<usize>,
 }
 
+impl Turns {
+    async fn await_steps(&self, count: usize) {
+        self.taken.subscribe().wait_for(|taken| *taken >= count).await.expect("the sender lives");
+    }
+}
+
 /// Returns the outcomes, and a log of all statements in the order in which they ended.
 pub async fn run(schedule: &Schedule, connections: &mut [[Client; 2]]) -> (Vec<Outcome>, Vec<String>) {
     let log = RefCell::new(Vec::new());
@@ -44,18 +60,26 @@ pub async fn run(schedule: &Schedule, connections: &mut [[Client; 2]]) -> (Vec<O
     let turns = Vec::from_iter(schedule.transactions.iter().map(new_turns));
     let sessions =
         schedule.transactions.iter().zip(connections).zip(&turns).map(|((transaction, clients), turns)| {
-            let outcome = Outcome { number: transaction.number, ..Outcome::default() };
+            let outcome = Outcome {
+                number: transaction.number,
+                is_impatient: transaction.is_impatient,
+                ..Outcome::default()
+            };
             let value = 1 << transaction.number;
-            Session { transaction, offset: schedule.offset, clients, log: &log, value, outcome }.run(turns)
+            Session { transaction, schedule, clients, log: &log, value, outcome }.run(turns)
         });
     let give_turns = async {
         let mut given = vec![0; turns.len()];
-        for &index in &schedule.turns {
+        for (position, &index) in schedule.turns.iter().enumerate() {
+            if schedule.has_slow_writer && position + 1 == schedule.turns.len() {
+                let others_end = join_all(turns[1..].iter().map(|other| other.await_steps(usize::MAX)));
+                // After the timeout, the writer's decision ends the waits of the others.
+                let _ = tokio::time::timeout(SLOW_WRITER_DELAY, others_end).await;
+            }
             given[index] += 1;
             turns[index].given.add_permits(1);
-            let mut taken = turns[index].taken.subscribe();
             // After the timeout, the step goes on beside the next ones.
-            let _ = tokio::time::timeout(STEP_WAIT, taken.wait_for(|taken| *taken >= given[index])).await;
+            let _ = tokio::time::timeout(STEP_WAIT, turns[index].await_steps(given[index])).await;
         }
     };
     let (outcomes, ()) = tokio::join!(join_all(sessions), give_turns);
@@ -64,7 +88,7 @@ pub async fn run(schedule: &Schedule, connections: &mut [[Client; 2]]) -> (Vec<O
 
 struct Session<'a> {
     transaction: &'a Transaction,
-    offset: i32,
+    schedule: &'a Schedule,
     clients: &'a mut [Client; 2],
     log: &'a RefCell<Vec<String>>,
     /// What its next write stores.
@@ -76,6 +100,13 @@ impl Session<'_> {
     async fn run(mut self, turns: &Turns) -> Outcome {
         for client in self.clients.iter_mut() {
             client.set_level(self.transaction.level).await;
+            client
+                .set_lock_wait(if self.transaction.is_impatient {
+                    SHORT_LOCK_WAIT_MS
+                } else {
+                    LONG_LOCK_WAIT_MS
+                })
+                .await;
         }
         if self.transaction.is_global {
             let xid = self.clients[0].must("SELECT atone_create('schedule', 600000)").await;
@@ -100,7 +131,7 @@ impl Session<'_> {
         self.outcome
     }
 
-    /// Fails with the message of a lock error or serialization failure.
+    /// Fails with the message of an error after which an application retries its transaction.
     async fn step(&mut self, Step { proxy, action }: Step) -> Result<(), String> {
         match action {
             Action::Begin => self.send(proxy, Statement::plain("BEGIN")).await.map(drop),
@@ -108,14 +139,12 @@ impl Session<'_> {
             Action::Read(read) => self.read(proxy, read).await,
             Action::Write(write) => {
                 self.outcome.writes.push(write);
-                let template = write.template(self.offset, self.transaction.number, self.value);
+                let template = write.template(self.schedule.offset, self.transaction.number, self.value);
                 self.send(proxy, self.tagged(&template)).await.map(drop)
             }
             Action::Decide { commits: true } => {
-                let xid = self.outcome.xid.as_ref().expect("it is global");
-                let rows =
-                    self.send(proxy, Statement::plain(format!("SELECT atone_commit('{xid}')"))).await?;
-                assert_eq!(rows, [["committed"]]);
+                let answer = self.decide(proxy, "commit").await;
+                assert_eq!(self.rows(answer)?, [["committed"]]);
                 Ok(())
             }
             Action::Decide { commits: false } => {
@@ -127,14 +156,17 @@ impl Session<'_> {
 
     async fn read(&mut self, proxy: usize, read: Read) -> Result<(), String> {
         self.outcome.reads.push(read);
-        let rows = self.send(proxy, self.tagged(&read.template(self.offset))).await?;
+        let rows = self.send(proxy, self.tagged(&read.template(self.schedule.offset))).await?;
         let column =
             |at: usize| Vec::from_iter(rows.iter().map(|row| row[at].parse::<i32>().expect("a number")));
-        let found = Vec::from_iter(column(0).into_iter().map(|id| id - self.offset));
+        let found = Vec::from_iter(column(0).into_iter().map(|id| id - self.schedule.offset));
         for value in column(1) {
             self.value |= value;
         }
-        for writer in column(2).into_iter().chain(read.removers(&found)) {
+        // That a list lacks a row is the result of a search.
+        let covers_missing_rows = read.names_key() || self.schedule.isolation == Isolation::Speculative;
+        let removers = if covers_missing_rows { read.removers(&found) } else { Vec::new() };
+        for writer in column(2).into_iter().chain(removers) {
             if writer != 0 && writer != self.transaction.number {
                 self.outcome.seen.push(writer);
                 self.value |= 1 << writer;
@@ -146,9 +178,28 @@ impl Session<'_> {
     /// Returns once all is undone. A local transaction is only marked as not committed.
     async fn roll_back_globally(&mut self, proxy: usize) {
         self.outcome.committed = false;
-        let Some(xid) = &self.outcome.xid else { return };
-        let call = Statement::plain(format!("SELECT atone_rollback('{xid}')"));
-        while self.send(proxy, call.clone()).await.expect("a rollback succeeds") != [["rolled_back"]] {}
+        if self.outcome.xid.is_some() {
+            let answer = self.decide(proxy, "rollback").await;
+            assert!(
+                answer.is_value("rolled_back") || answer.has_code(&NOT_ACTIVE),
+                "{}",
+                self.log.borrow().join("\n")
+            );
+        }
+    }
+
+    /// Calls `atone_commit` or `atone_rollback` until its answer is final.
+    async fn decide(&mut self, proxy: usize, decision: &str) -> Answer {
+        let xid = self.outcome.xid.as_ref().expect("it is global");
+        let call = Statement::plain(format!("SELECT atone_{decision}('{xid}')"));
+        let deadline = Deadline::new();
+        loop {
+            let answer = self.answer(proxy, &call).await;
+            if !answer.has_code(&NO_DECISION) && !answer.is_value("rolling_back") {
+                return answer;
+            }
+            assert!(!deadline.is_over(), "a decision does not end:\n{}", self.log.borrow().join("\n"));
+        }
     }
 
     fn tagged(&self, template: &str) -> Statement {
@@ -157,21 +208,38 @@ impl Session<'_> {
     }
 
     async fn send(&mut self, proxy: usize, statement: Statement) -> Result<Vec<Vec<String>>, String> {
+        let answer = self.answer(proxy, &statement).await;
+        self.rows(answer)
+    }
+
+    /// Runs and logs a statement.
+    async fn answer(&mut self, proxy: usize, statement: &Statement) -> Answer {
         let sent_at = self.log.borrow().len();
-        let answer = self.clients[proxy].run(&statement).await;
+        let answer = self.clients[proxy].run(statement).await;
         let Transaction { number, level, prepared, .. } = self.transaction;
         let line = format!(
             "/* t{number}, proxy {proxy}, {level}, prepared: {prepared}, sent at line {sent_at} */ {}; -- {answer}",
             statement.text()
         );
         self.log.borrow_mut().push(line);
-        let is_lock_error = answer.is_lock_error();
+        self.outcome.met_outage |= shows_outage(&answer);
+        answer
+    }
+
+    fn rows(&self, answer: Answer) -> Result<Vec<Vec<String>>, String> {
+        let is_retryable = answer.is_lock_error() || shows_outage(&answer);
         match answer {
             Answer::Done { rows, .. } => Ok(rows),
-            Answer::Error { message, .. } if is_lock_error => Err(message),
+            Answer::Error { message, .. } if is_retryable => Err(message),
             Answer::Error { .. } => {
                 panic!("an error that no client retries:\n{}", self.log.borrow().join("\n"))
             }
         }
     }
+}
+
+fn shows_outage(answer: &Answer) -> bool {
+    let is_unchecked_read =
+        matches!(answer, Answer::Error { message, .. } if message.contains("could not be checked"));
+    is_unchecked_read || answer.has_code(&NO_DECISION) || answer.has_code(&NOT_ACTIVE)
 }

@@ -17,7 +17,18 @@ const OTHER_GROUP: i32 = 4;
 const FIRST_REMOVABLE: i32 = 10;
 const FIRST_INSERTED: i32 = 20;
 
+/// Atone's isolation of plain reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Isolation {
+    Speculative,
+    Checked,
+}
+
 pub struct Schedule {
+    pub seed: u64,
+    pub isolation: Isolation,
+    /// Whether the last turn comes late. It is then the decision of the first transaction.
+    pub has_slow_writer: bool,
     /// Is added to every id and group. A session remembers its reads, so no two schedules share a key.
     pub offset: i32,
     pub transactions: Vec<Transaction>,
@@ -31,6 +42,8 @@ pub struct Transaction {
     pub is_global: bool,
     pub level: &'static str,
     pub prepared: bool,
+    /// Whether its lock wait ends before a slow writer decides.
+    pub is_impatient: bool,
     pub steps: Vec<Step>,
 }
 
@@ -92,8 +105,51 @@ enum Shape {
 }
 
 impl Schedule {
-    pub fn generate(seed: u64) -> Self {
+    pub fn speculative(seed: u64) -> Self {
+        Self::generate(&mut StdRng::seed_from_u64(seed), seed, Isolation::Speculative)
+    }
+
+    /// In a third of these the first transaction is slow, and in another third it may close a cycle.
+    pub fn checked(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
+        let mut schedule = Self::generate(rng, seed, Isolation::Checked);
+        match seed % 3 {
+            0 => schedule.make_writer_slow(rng),
+            1 => schedule.add_late_step(rng),
+            _ => {}
+        }
+        schedule
+    }
+
+    fn make_writer_slow(&mut self, rng: &mut StdRng) {
+        self.postpone_first_decision();
+        self.has_slow_writer = true;
+        for transaction in &mut self.transactions[1..] {
+            transaction.is_impatient = rng.random_bool(0.5);
+        }
+    }
+
+    /// Once the others wait at their commits, the first transaction writes or loads rows that they may have written.
+    fn add_late_step(&mut self, rng: &mut StdRng) {
+        self.postpone_first_decision();
+        let table = table(rng);
+        let action = if rng.random_bool(0.7) {
+            Action::Write(Write { table, change: Change::Update(shared_row(rng)) })
+        } else {
+            Action::Read(Read { table, rows: Rows::ByGroup(INSERTED_GROUP) })
+        };
+        let steps = &mut self.transactions[0].steps;
+        steps.insert(steps.len() - 1, Step { proxy: rng.random_range(0..2), action });
+        self.turns.push(0);
+    }
+
+    fn postpone_first_decision(&mut self) {
+        let decision =
+            self.turns.iter().rposition(|index| *index == 0).expect("every transaction has a step");
+        self.turns[decision..].rotate_left(1);
+    }
+
+    fn generate(rng: &mut StdRng, seed: u64, isolation: Isolation) -> Self {
         let count = rng.random_range(3..=MAX_TRANSACTIONS);
         let transactions = Vec::from_iter((1..=count as i32).map(|number| transaction(rng, number)));
         let mut turns = Vec::new();
@@ -106,7 +162,14 @@ impl Schedule {
             let first = turns.iter().position(|index| *index == 0).expect("every transaction has a step");
             turns[..=first].rotate_right(1);
         }
-        Self { offset: (seed % 1_000_000) as i32 * 100, transactions, turns }
+        Self {
+            seed,
+            isolation,
+            has_slow_writer: false,
+            offset: (seed % 1_000_000) as i32 * 100,
+            transactions,
+            turns,
+        }
     }
 
     /// The statement that fills a table.
@@ -160,7 +223,7 @@ fn transaction(rng: &mut StdRng, number: i32) -> Transaction {
     }
     let levels = ["READ COMMITTED", "READ COMMITTED", "REPEATABLE READ", "REPEATABLE READ", "SERIALIZABLE"];
     let level = levels.choose(rng).expect("there are levels");
-    Transaction { number, is_global, level, prepared: rng.random_bool(0.5), steps }
+    Transaction { number, is_global, level, prepared: rng.random_bool(0.5), is_impatient: false, steps }
 }
 
 fn table(rng: &mut StdRng) -> &'static str {
@@ -211,6 +274,11 @@ impl Read {
         };
         let is_missing = |number: &i32| !found.contains(&(FIRST_REMOVABLE + number));
         (1..=MAX_TRANSACTIONS as i32).filter(expects).filter(is_missing).collect()
+    }
+
+    /// Whether it loads a row even if it does not return it.
+    pub fn names_key(self) -> bool {
+        matches!(self.rows, Rows::ByKey(_))
     }
 
     /// Whether this write of the transaction `writer` changes the read's result.

@@ -4,6 +4,36 @@ use super::executor::Outcome;
 
 /// The words before the xid in the error of a transaction that has read an undone change.
 const BEFORE_WRITER: &str = "saw a change of global transaction ";
+/// The words after that xid.
+const UNDONE: &str = "which has rolled back";
+
+/// Why a commit at `read_checked` has given up its wait for a writer.
+pub enum CommitError {
+    Timeout,
+    Cycle,
+}
+
+impl CommitError {
+    pub fn of(outcome: &Outcome) -> Option<Self> {
+        let message = outcome.error.as_ref().filter(|message| message.contains("The read was"))?;
+        // The error of a global commit names both causes. Only an impatient transaction reaches its timeout.
+        if message.contains("timeout") && (outcome.xid.is_none() || outcome.is_impatient) {
+            Some(Self::Timeout)
+        } else if message.contains("deadlock") {
+            Some(Self::Cycle)
+        } else {
+            None
+        }
+    }
+}
+
+/// While the leader stays, every read can be checked and every decision is answered.
+pub fn check_no_sign_of_an_outage(outcomes: &[Outcome]) -> Result<(), String> {
+    match outcomes.iter().find(|outcome| outcome.met_outage) {
+        Some(outcome) => Err(format!("transaction {} failed as if the leader had been lost", outcome.number)),
+        None => Ok(()),
+    }
+}
 
 /// `stored` has the column `v` of every row at the end. `counted` is how many commits the coordinator has let go on without a
 /// decision that they waited for.
@@ -32,12 +62,10 @@ pub fn check_errors(outcomes: &[Outcome]) -> Result<u64, String> {
     let mut failed = 0;
     for reader in outcomes {
         let Some(message) = &reader.error else { continue };
-        let Some((_, rest)) = message.split_once(BEFORE_WRITER) else {
-            if message.contains("The read was") {
-                return Err(format!("transaction {} failed for a read that was not checked", reader.number));
-            }
+        if !message.contains(UNDONE) {
             continue;
-        };
+        }
+        let (_, rest) = message.split_once(BEFORE_WRITER).expect("the error names the writer");
         let prefix = String::from_iter(rest.chars().take_while(char::is_ascii_alphanumeric));
         let is_named = |writer: &&Outcome| writer.xid.as_ref().is_some_and(|xid| xid.starts_with(&prefix));
         let explains = |writer: &Outcome| {
