@@ -30,11 +30,21 @@ impl Session {
 
     /// Connects as the application, on MySQL and MariaDB with the capability flags of common drivers.
     pub async fn open_like_driver(kind: Kind, port: u16, schema: &str) -> Result<Self> {
+        Self::open_like_driver_as(APP, kind, port, schema).await
+    }
+
+    /// Like [`Self::open_like_driver`], as this account.
+    pub async fn open_like_driver_as(
+        user: (&str, &str),
+        kind: Kind,
+        port: u16,
+        schema: &str,
+    ) -> Result<Self> {
         match kind {
             Kind::Maria | Kind::MySql => {
-                Ok(Self::MySql(Box::new(driver_flags::connect(port, APP, schema).await?)))
+                Ok(Self::MySql(Box::new(driver_flags::connect(port, user, schema).await?)))
             }
-            Kind::Pg15 | Kind::Pg18 => Self::open(kind, port, schema).await,
+            Kind::Pg15 | Kind::Pg18 => Self::open_as(user, kind, port, schema).await,
         }
     }
 

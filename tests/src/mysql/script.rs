@@ -21,7 +21,8 @@ const NO_CURSOR: [u8; 3] = [0xff, 0x8d, 0x05];
 /// The id used for a statement that the server did not prepare.
 const NOT_PREPARED: u32 = 999_999;
 
-struct Session {
+/// A connection that runs scripts.
+pub struct Session {
     raw: Raw,
     /// The ids of prepared statements.
     statements: HashMap<String, u32>,
@@ -41,7 +42,7 @@ pub async fn play(script: &str, connect: impl AsyncFn() -> Result<Raw>) -> Resul
         while sessions.len() < number {
             let raw = connect().await?;
             log.extend(raw.greeting.iter().map(|packet| format!("  {packet}")));
-            sessions.push(Session { raw, statements: HashMap::new(), file_wanted: false });
+            sessions.push(Session::new(raw));
         }
         log.push(format!("{number} {line}"));
         let session = &mut sessions[number - 1];
@@ -53,6 +54,11 @@ pub async fn play(script: &str, connect: impl AsyncFn() -> Result<Raw>) -> Resul
 }
 
 impl Session {
+    /// A session without prepared statements.
+    pub fn new(raw: Raw) -> Self {
+        Self { raw, statements: HashMap::new(), file_wanted: false }
+    }
+
     /// A packet as text. Statement ids are masked, also in errors: MariaDB numbers them across sessions, and the
     /// proxy's own prepared statements take numbers too.
     fn masked(line: &str, packet: &Packet) -> Packet {
@@ -68,7 +74,8 @@ impl Session {
         packet
     }
 
-    async fn say(&mut self, line: &str) -> Result<Vec<Packet>> {
+    /// Sends one line of a script, and returns the response.
+    pub async fn say(&mut self, line: &str) -> Result<Vec<Packet>> {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         match word {
             "<" => self.wait(rest).await,

@@ -42,7 +42,8 @@ pub async fn play_in(session: &mut Raw, script: &str) -> Result<Vec<String>> {
     Ok(log)
 }
 
-async fn say(session: &mut Raw, line: &str) -> Result<Vec<Message>> {
+/// Sends one line of a script, and returns the response.
+pub async fn say(session: &mut Raw, line: &str) -> Result<Vec<Message>> {
     let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
     if word == "<" {
         return match rest.as_bytes().first() {

@@ -9,7 +9,7 @@ use futures_util::TryStreamExt;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Params, Row, Value};
 use tokio_postgres::SimpleQueryMessage;
-use tokio_postgres::types::ToSql;
+use tokio_postgres::types::{IsNull, ToSql, Type, private::BytesMut, to_sql_checked};
 
 /// How a statement is sent.
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,7 +47,10 @@ pub struct Client {
 
 impl Client {
     pub async fn open(kind: Kind, port: u16) -> Self {
-        let session = Session::open_like_driver(kind, port, "shop").await.unwrap();
+        Self::over(Session::open_like_driver(kind, port, "shop").await.unwrap())
+    }
+
+    pub fn over(session: Session) -> Self {
         Self { session, prepared: false, xid: None }
     }
 
@@ -59,6 +62,12 @@ impl Client {
     pub async fn set_level(&mut self, level: &str) {
         let scope = if let Session::Postgres(_) = self.session { "CHARACTERISTICS AS" } else { "" };
         self.must(&format!("SET SESSION {scope} TRANSACTION ISOLATION LEVEL {level}")).await;
+    }
+
+    pub async fn set_lock_wait(&mut self, milliseconds: u32) {
+        let setting =
+            if let Session::Postgres(_) = self.session { "atone.lock_wait" } else { "@atone_lock_wait_ms" };
+        self.must(&format!("SET {setting} = {milliseconds}")).await;
     }
 
     pub async fn begin_global(&mut self) {
@@ -142,6 +151,30 @@ async fn mysql(conn: &mut Conn, text: &str, values: Option<&[&str]>) -> mysql_as
     Ok(Answer { count: conn.affected_rows().max(rows.len() as u64), rows })
 }
 
+/// A parameter that is text or a UUID, whichever the server expects.
+#[derive(Debug)]
+struct Quoted<'a>(&'a str);
+
+impl ToSql for Quoted<'_> {
+    fn to_sql(
+        &self,
+        expected: &Type,
+        out: &mut BytesMut,
+    ) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
+        if *expected != Type::UUID {
+            return self.0.to_sql(expected, out);
+        }
+        out.extend_from_slice(&u128::from_str_radix(&self.0.replace('-', ""), 16)?.to_be_bytes());
+        Ok(IsNull::No)
+    }
+
+    fn accepts(expected: &Type) -> bool {
+        *expected == Type::UUID || <&str>::accepts(expected)
+    }
+
+    to_sql_checked!();
+}
+
 /// Prepared, it reads only columns of type `int`.
 async fn postgres(
     client: &tokio_postgres::Client,
@@ -153,7 +186,7 @@ async fn postgres(
         let values = values.iter().map(|text| -> Box<dyn ToSql + Sync> {
             match text.parse::<i32>() {
                 Ok(number) => Box::new(number),
-                Err(_) => Box::new(text.trim_matches('\'')),
+                Err(_) => Box::new(Quoted(text.trim_matches('\''))),
             }
         });
         let mut stream = std::pin::pin!(client.query_raw(text, values).await?);

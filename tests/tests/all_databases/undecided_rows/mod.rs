@@ -15,6 +15,7 @@ mod missed_rows;
 mod opaque_reads;
 mod queues;
 mod races;
+mod read_checked;
 mod round_trips;
 mod row_locks;
 mod traffic;

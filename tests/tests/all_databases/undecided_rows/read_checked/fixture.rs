@@ -1,0 +1,122 @@
+//! A server, a coordinator and two proxies at `read_checked`, and the errors of that level.
+
+use crate::undecided_rows::client::Client;
+use crate::undecided_rows::cluster::create_schema;
+use crate::undecided_rows::{Checked, same};
+use atone_tests::servers::atone::Section;
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use std::fmt::Debug;
+
+pub struct Fixture {
+    pub kind: Kind,
+    pub proxies: [Proxy; 2],
+    pub coordinator: Coordinator,
+    pub database: Database,
+}
+
+impl Fixture {
+    /// Runs the definitions in the schema `shop`. Also returns a direct connection.
+    pub async fn start(kind: Kind, definitions: &[&str]) -> (Self, Client) {
+        let database = Database::lease(kind).unwrap();
+        let direct = create_schema(&database, definitions).await;
+        let coordinator = Coordinator::start(Profile::Debug).unwrap();
+        let proxy = || Proxy::serving(Some(&coordinator), &[Section::read_checked(&database, "")]).unwrap();
+        (Self { kind, proxies: [proxy(), proxy()], coordinator, database }, direct)
+    }
+
+    pub fn port(&self, proxy: usize) -> u16 {
+        self.proxies[proxy].port(self.kind)
+    }
+
+    pub async fn client(&self, proxy: usize) -> Client {
+        Client::open(self.kind, self.port(proxy)).await
+    }
+
+    /// An undecided global transaction that has run this script through the first proxy.
+    pub async fn writer(&self, script: &str) -> Client {
+        let mut writer = self.client(0).await;
+        writer.begin_global().await;
+        writer.run(script).await.unwrap();
+        writer
+    }
+
+    /// Runs the work until it waits for the writer, and then the writer's `reaction`. Fails if the work ends without that wait.
+    pub async fn once_waiting<T: Debug>(
+        &self,
+        writer: &mut Client,
+        work: impl Future<Output = T>,
+        reaction: impl AsyncFnOnce(&mut Client) -> Checked,
+    ) -> Checked<T> {
+        let mut work = Box::pin(work);
+        tokio::select! {
+            result = &mut work => return Err(format!("it did not wait, and ended with {result:?}")),
+            () = self.is_awaited(writer) => {}
+        }
+        let (result, reacted) = tokio::join!(work, Box::pin(reaction(writer)));
+        reacted.map_err(|why| format!("the writer failed: {why}"))?;
+        Ok(result)
+    }
+
+    /// Runs the work, and fails if it waits for the writer.
+    pub async fn without_wait<T>(
+        &self,
+        writer: &Client,
+        work: impl Future<Output = Checked<T>>,
+    ) -> Checked<T> {
+        let mut work = Box::pin(work);
+        tokio::select! {
+            result = &mut work => return result,
+            () = self.is_awaited(writer) => {}
+        }
+        work.await.and(Err("it waited".to_owned()))
+    }
+
+    async fn is_awaited(&self, writer: &Client) {
+        self.coordinator.api().await_waiters(writer.xid.as_ref().expect("the writer is global"), 1).await;
+    }
+}
+
+/// Commits the client's global transaction, if it has one. After an error the client keeps its xid.
+pub async fn commit_globally(client: &mut Client) -> Checked {
+    let Some(xid) = client.xid.take() else { return Ok(()) };
+    let answer = client.run(&format!("SELECT atone_commit('{xid}')")).await;
+    if answer.is_err() {
+        client.xid = Some(xid);
+    }
+    same("the rows of the commit", answer?.count, 1)
+}
+
+/// Why a reader cannot commit.
+#[derive(Clone, Copy, Debug)]
+pub enum ReaderError {
+    /// The loaded version was rolled back.
+    Undone,
+    /// The proxy cannot tell whether it was.
+    Unchecked,
+    /// The writer's rollback is blocked.
+    Blocked,
+    Timeout,
+    Deadlock,
+    /// A global commit has reached its timeout, or was in a cycle.
+    StillUndecided,
+}
+
+impl ReaderError {
+    /// Checks that the result is this error. Several share a code, so their words are compared too.
+    pub fn check<T: Debug>(self, kind: Kind, result: Checked<T>) -> Checked {
+        let (mysql, postgres, words) = match self {
+            Self::Undone => ("1213", "40001", "which has rolled back"),
+            Self::Unchecked => ("1213", "40001", "could not be checked"),
+            Self::Blocked => ("1213", "40001", "whose rollback is blocked"),
+            Self::Timeout => ("1205", "55P03", "still undecided"),
+            Self::Deadlock => ("1213", "40P01", "has ended in a deadlock"),
+            Self::StillUndecided => ("1213", "40001", "still undecided"),
+        };
+        let code = if kind.is_postgres() { postgres } else { mysql };
+        match result {
+            Err(why) if why.starts_with(&format!("error {code}:")) && why.contains(words) => Ok(()),
+            other => Err(format!("expected {self:?} ({code}), got {other:?}")),
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! The ways in which rows reach a client. No read here names a key, so only its result shows which rows it has loaded.
+//!
+//! Each read returns row 2 of its table, and not row 3. It runs beside an undecided change of row 2, whose rollback must fail
+//! the reader, and beside one of row 3, whose rollback must not. The scripts are those of `atone_tests::{mysql, postgres}::script`.
+
+use super::fixture::{Fixture, ReaderError, commit_globally};
+use crate::undecided_rows::client::Client;
+use crate::undecided_rows::{Checked, Failures, same};
+use atone_tests::form::Form;
+use atone_tests::mysql::raw::Capabilities;
+use atone_tests::servers::Kind;
+use atone_tests::servers::database::APP;
+use atone_tests::servers::postgres::SHOP;
+use atone_tests::{mysql, postgres, tier};
+
+const TABLES: [&str; 6] = [
+    "CREATE TABLE product (id INT PRIMARY KEY, shelf INT, label VARCHAR(20), successor INT)",
+    "INSERT INTO product VALUES (1, 1, 'old', 2), (2, 1, 'old', NULL), (3, 2, 'old', NULL)",
+    // Row 3 shares each part of its key with a returned row.
+    "CREATE TABLE stock (depot SMALLINT, article BIGINT, id INT, shelf INT, label VARCHAR(20), PRIMARY KEY (depot, article))",
+    "INSERT INTO stock VALUES (1, -5, 1, 1, 'old'), (2, -6, 2, 1, 'old'), (1, -6, 3, 2, 'old')",
+    "CREATE TABLE report (id INT PRIMARY KEY, total INT)",
+    "INSERT INTO report VALUES (1, 0)",
+];
+const MYSQL_OBJECTS: [&str; 3] = [
+    "CREATE TABLE parted (id INT PRIMARY KEY, shelf INT, label VARCHAR(20)) PARTITION BY HASH (id) PARTITIONS 2",
+    "CREATE PROCEDURE on_shelf(wanted INT) BEGIN SELECT 1; SELECT * FROM product WHERE shelf = wanted; END",
+    FILL_PARTITIONS,
+];
+const POSTGRES_OBJECTS: [&str; 5] = [
+    "CREATE TABLE parted (id INT PRIMARY KEY, shelf INT, label VARCHAR(20)) PARTITION BY RANGE (id)",
+    "CREATE TABLE low PARTITION OF parted FOR VALUES FROM (0) TO (2)",
+    // Its columns have other numbers than the parent's.
+    "CREATE TABLE high (label VARCHAR(20), shelf INT, id INT NOT NULL)",
+    "ALTER TABLE parted ATTACH PARTITION high DEFAULT",
+    FILL_PARTITIONS,
+];
+const FILL_PARTITIONS: &str = "INSERT INTO parted SELECT id, shelf, label FROM product";
+/// The label that the writer sets. It has the same bytes in text and binary rows.
+const NEW_LABEL: &str = "undecided";
+
+#[derive(Clone, Copy, Debug)]
+struct Read {
+    /// The table that the writer names.
+    table: &'static str,
+    /// The script that runs before the writer's change.
+    before: &'static str,
+    script: &'static str,
+    /// Whether a global transaction may run it.
+    may_be_global: bool,
+}
+
+impl Read {
+    const fn of(table: &'static str, script: &'static str) -> Self {
+        Self { table, before: "", script, may_be_global: true }
+    }
+
+    const fn after(self, before: &'static str) -> Self {
+        Self { before, ..self }
+    }
+
+    const fn only_local(self) -> Self {
+        Self { may_be_global: false, ..self }
+    }
+}
+
+const COMMON_READS: &[Read] = &[
+    Read::of("parted", "Q SELECT * FROM parted WHERE shelf = 1"),
+    // Self-joins, with the changed row on either side.
+    Read::of(
+        "product",
+        "Q SELECT a.id, a.label, b.id, b.label FROM product a JOIN product b ON b.id = a.successor",
+    ),
+    Read::of("product", "Q SELECT b.*, a.* FROM product a JOIN product b ON b.id = a.successor"),
+    // Composite keys: returned, partly fixed by the condition, and in a self-join.
+    Read::of("stock", "Q SELECT label, article, depot FROM stock WHERE shelf = 1"),
+    Read::of("stock", "Q SELECT article, label FROM stock WHERE depot = 2"),
+    Read::of("stock", "Q SELECT a.*, b.* FROM stock a JOIN stock b ON b.id = a.id + 1 AND b.shelf = a.shelf"),
+    // The changed row's key comes after more than 1 MiB.
+    Read::of("product", "Q SELECT REPEAT('x', 700000), id, label FROM product WHERE shelf = 1 ORDER BY id"),
+    Read::of("product", "Q SELECT 1; SELECT * FROM product WHERE shelf = 1").only_local(),
+];
+/// MariaDB lacks this clause.
+const UNLOCKED_TABLE: Read = Read::of(
+    "product",
+    "Q SELECT r.id, p.id, p.label FROM report r JOIN product p ON p.shelf = r.id FOR UPDATE OF r",
+);
+
+const MYSQL_PREPARE: &str =
+    "P s SELECT successor, label, id FROM product WHERE shelf = ? ORDER BY id \n E s 9";
+const MYSQL_READS: &[Read] = &[
+    Read::of("product", "A s 9 \n A s 1 \n A s 9").after(MYSQL_PREPARE),
+    Read::of(
+        "stock",
+        "P s SELECT NULL, NOW(), 1.5e0, label, article, depot FROM stock WHERE shelf = ? \n E s 1",
+    ),
+    Read::of("product", "O s 1 \n F s 1 \n Q SELECT 1 \n F s 1").after(MYSQL_PREPARE),
+    Read::of("product", "Q SELECT * FROM product ORDER BY id LIMIT 2"),
+    Read::of("product", "Q CALL on_shelf(1)"),
+    Read::of("product", "P s CALL on_shelf(?) \n E s 1"),
+    Read::of("product", "Q EXECUTE s")
+        .after("Q PREPARE s FROM 'SELECT * FROM product WHERE shelf = 1'")
+        .only_local(),
+];
+
+const NEVER_DESCRIBED: &str =
+    "P s SELECT successor, label, id FROM product WHERE shelf = $1 ORDER BY id \n B - s 9 \n E - \n S";
+const ONCE_DESCRIBED: &str =
+    "P s SELECT * FROM product WHERE shelf = $1 ORDER BY id \n D S s \n B - s 9 \n E - \n S";
+const POSTGRES_READS: &[Read] = &[
+    Read::of("product", "B - s 9 \n E - \n S \n B - s 1 \n E - \n S").after(NEVER_DESCRIBED),
+    Read::of("product", "B - s 9 \n E - \n B - s 1 > 1 \n E - \n B - s 9 \n E - \n S").after(ONCE_DESCRIBED),
+    Read::of(
+        "stock",
+        "P - SELECT label, article, depot FROM stock WHERE shelf = $1 \n B - - 1 > 0 1 0 \n E - \n S",
+    ),
+    // The name of a described statement gets another text.
+    Read::of(
+        "product",
+        "C S s \n P s SELECT shelf, label, id FROM product WHERE shelf = 1 \n B - s \n E - \n S",
+    )
+    .after(ONCE_DESCRIBED),
+    // Row limits and cursors.
+    Read::of("product", "B p s 1 \n E p 1 \n S \n Q SELECT 1 \n E p 1 \n S").after(NEVER_DESCRIBED),
+    Read::of("product", "P - SELECT * FROM product ORDER BY id \n B - - \n D P - \n E - 2 \n S"),
+    Read::of(
+        "product",
+        "Q DECLARE c CURSOR FOR SELECT * FROM product WHERE shelf = 1 ORDER BY id \n Q FETCH 1 FROM c \n Q FETCH 1 FROM c",
+    ),
+    Read::of(
+        "product",
+        "Q DECLARE c BINARY CURSOR FOR SELECT * FROM product WHERE shelf = 1 ORDER BY id \n Q FETCH 2 FROM c",
+    ),
+    Read::of(
+        "product",
+        "Q DECLARE c CURSOR FOR SELECT * FROM product WHERE shelf = 1 ORDER BY id \n P - FETCH 2 FROM c \n B - - \n E - \n S",
+    ),
+    Read::of("product", "Q EXECUTE s(1)").after("Q PREPARE s(int) AS SELECT * FROM product WHERE shelf = $1"),
+    // One names the partition, and the other its parent.
+    Read::of("parted", "Q SELECT * FROM high WHERE shelf = 1"),
+    Read::of("high", "Q SELECT * FROM parted WHERE shelf = 1"),
+];
+
+pub async fn a_returned_row_is_loaded_however_it_arrives(kind: Kind) {
+    let objects: &[&str] = if kind.is_postgres() { &POSTGRES_OBJECTS } else { &MYSQL_OBJECTS };
+    let (fixture, mut direct) = Fixture::start(kind, &[&TABLES[..], objects].concat()).await;
+    let mut reads = [COMMON_READS, if kind.is_postgres() { POSTGRES_READS } else { MYSQL_READS }].concat();
+    if kind != Kind::Maria {
+        reads.push(UNLOCKED_TABLE);
+    }
+    let mut failures = Failures::default();
+    for (number, read) in reads.into_iter().enumerate() {
+        let scopes: &[bool] = if read.may_be_global { &[false, true] } else { &[false] };
+        for is_global in tier::sample(&[number % 2 == 1], scopes) {
+            for is_returned in [true, false] {
+                let case = Case { read, is_global, is_returned };
+                failures.record(format!("{case:?}"), Box::pin(case.check(&fixture, &mut direct)).await);
+            }
+        }
+    }
+    failures.assert_none();
+}
+
+#[derive(Debug)]
+struct Case {
+    read: Read,
+    is_global: bool,
+    /// Whether the read returns the changed row.
+    is_returned: bool,
+}
+
+impl Case {
+    async fn check(&self, fixture: &Fixture, direct: &mut Client) -> Checked {
+        direct.must("UPDATE report SET total = 0").await;
+        // This connection begins and decides the reader's global transaction.
+        let mut initiator = fixture.client(1).await;
+        if self.is_global {
+            initiator.begin_global().await;
+        }
+        let xid = initiator.xid.clone();
+        let capabilities = if self.is_global { Capabilities::New } else { Capabilities::Old };
+        let mut reader = Connection::open(fixture, capabilities).await;
+        reader.play(self.read.before, xid.as_deref()).await?;
+
+        let row = if self.is_returned { 2 } else { 3 };
+        let mut writer = fixture
+            .writer(&format!("UPDATE {} SET label = '{NEW_LABEL}' WHERE id = {row}", self.read.table))
+            .await;
+        let received = reader.play(&format!("Q BEGIN \n {}", self.read.script), xid.as_deref()).await;
+        writer.decide(false).await?;
+        let stored =
+            match reader.play("Q UPDATE report SET total = 1 WHERE id = 1 \n Q COMMIT", xid.as_deref()).await
+            {
+                Ok(_) => commit_globally(&mut initiator).await,
+                Err(why) => Err(why),
+            };
+        reader.play("Q ROLLBACK", None).await?;
+        initiator.decide(false).await?;
+
+        same("the read shows the change", received?.contains(NEW_LABEL), self.is_returned)?;
+        if self.is_returned {
+            ReaderError::Undone.check(fixture.kind, stored)?;
+        } else {
+            stored?;
+        }
+        same(
+            "the stored reports",
+            direct.must("SELECT id FROM report WHERE total = 1").await.len(),
+            usize::from(!self.is_returned),
+        )
+    }
+}
+
+/// A raw connection to the second proxy.
+enum Connection {
+    MySql(mysql::script::Session),
+    Postgres(postgres::Raw),
+}
+
+impl Connection {
+    async fn open(fixture: &Fixture, capabilities: Capabilities) -> Self {
+        let port = fixture.port(1);
+        if fixture.kind.is_postgres() {
+            Self::Postgres(
+                postgres::Raw::connect(port, APP, SHOP, &[("search_path", "shop")])
+                    .await
+                    .unwrap()
+                    .gathering(),
+            )
+        } else {
+            let raw = mysql::Raw::connect(port, APP, "shop", capabilities).await.unwrap();
+            Self::MySql(mysql::script::Session::new(raw))
+        }
+    }
+
+    /// Runs a script with this tag, up to its first error. Returns all that the server has sent.
+    async fn play(&mut self, script: &str, xid: Option<&str>) -> Checked<String> {
+        let mut received = Vec::new();
+        for line in script.lines().map(str::trim) {
+            let line = match (line.split_once(' '), xid) {
+                (Some((command @ ("Q" | "P"), sql)), Some(xid)) => {
+                    format!("{command} {}", Form::Tags.statement(sql, xid))
+                }
+                _ => line.to_owned(),
+            };
+            received.extend(self.send(&line).await.map_err(|why| format!("{why} ({line})"))?);
+        }
+        Ok(String::from_utf8_lossy(&received).into_owned())
+    }
+
+    async fn send(&mut self, line: &str) -> Checked<Vec<u8>> {
+        let mut received = Vec::new();
+        match self {
+            Self::MySql(session) => {
+                for packet in session.say(line).await.expect(line) {
+                    if let [0xff, low, high, message @ ..] = &packet.body[..] {
+                        return Err(format!(
+                            "error {}: {}",
+                            u16::from_le_bytes([*low, *high]),
+                            message.escape_ascii()
+                        ));
+                    }
+                    received.extend(packet.body);
+                }
+            }
+            Self::Postgres(raw) => {
+                for message in postgres::script::say(raw, line).await.expect(line) {
+                    if message.kind == b'E' {
+                        return Err(format!("error {}: {}", message.field('C'), message.field('M')));
+                    }
+                    received.extend(message.body);
+                }
+            }
+        }
+        Ok(received)
+    }
+}

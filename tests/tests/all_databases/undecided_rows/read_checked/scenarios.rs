@@ -1,0 +1,245 @@
+//! The table of isolation scenarios. In each, a writer leaves a change undecided, and a local or global reader runs a statement.
+//!
+//! The full tier runs each scenario in all of [`Form::pairwise`], and the others in one. `ATONE_SCENARIO` runs all forms of the
+//! scenarios whose description contains its text.
+
+use super::case::{Case, Reader, prepare_server};
+use super::fixture::{Fixture, ReaderError};
+use super::forms::Form;
+use crate::undecided_rows::client::Client;
+use crate::undecided_rows::{Checked, Failures, same};
+use Course::*;
+use atone_tests::servers::Kind;
+use atone_tests::{tier, wait};
+use futures_util::{StreamExt, stream};
+
+/// The cases overlap, so each has namesakes with undecided and undone rows.
+const CONCURRENT_CASES: usize = 4;
+/// Shorter than the reader's wait, so that a cycle which nobody finds fails the writer.
+const WRITER_LOCK_WAIT_MS: u32 = 8_000;
+
+// Three products cost 10. The first two are on shelf 1, and each has an item.
+const REPRICE: &str = "UPDATE product SET price = 77 WHERE id = #1";
+const ADD: &str = "INSERT INTO product VALUES (#4, 'd', 1, 1, 77, 0)";
+const REMOVE: &str = "DELETE FROM product WHERE id = #1";
+
+const BY_KEY: &str = "SELECT price FROM product WHERE id = #1";
+const BY_UNIQUE_KEY: &str = "SELECT price FROM product WHERE sku = {'a'}";
+const BY_JOIN: &str =
+    "SELECT p.id, p.price FROM item i JOIN product p ON p.id = i.product_id WHERE i.nr = {1}";
+const BY_SUBQUERY: &str = "SELECT * FROM product WHERE id = (SELECT product_id FROM item WHERE nr = {1})";
+const BY_LEFT_JOIN: &str =
+    "SELECT i.nr, p.id AS p_id, p.price AS p_price FROM item i LEFT JOIN product p ON p.id = i.product_id";
+const LIST: &str = "SELECT * FROM product WHERE shelf = {1} ORDER BY sku";
+
+const STORE: &str = "INSERT INTO report VALUES ({1}, {77})";
+const SAVE: &str = "UPDATE product SET price = {77}, note = {5} WHERE id = #1";
+
+/// The writer's change, the reader's statement, and what may follow.
+const SCENARIOS: &[(&str, &str, &[Course])] = &[
+    // Loads.
+    (REPRICE, BY_KEY, &[Committed, UndoneAtCommit, UndoneBeforeWrite, SavedLater, SlowWriter, Cycle]),
+    (REPRICE, BY_UNIQUE_KEY, &[UndoneAtCommit, SavedLater]),
+    (REPRICE, BY_JOIN, &[UndoneAtCommit, SavedLater, Cycle]),
+    (REPRICE, BY_SUBQUERY, &[UndoneBeforeWrite, SavedLater]),
+    (REPRICE, BY_LEFT_JOIN, &[UndoneAtCommit, SavedLater]),
+    (REPRICE, LIST, &[Committed, UndoneBeforeWrite, SavedLater, SlowWriter]),
+    (REPRICE, "SELECT * FROM product", &[UndoneAtCommit]),
+    (ADD, LIST, &[UndoneAtCommit]),
+    (REMOVE, BY_KEY, &[UndoneAtCommit]),
+    // Searches.
+    (ADD, "SELECT COUNT(*) FROM product WHERE shelf = {1}", &[Passes, PassesAfterUndo]),
+    (REPRICE, "SELECT * FROM product WHERE price = {10}", &[Passes, PassesAfterUndo]),
+    // Other columns, and a neighbour's row.
+    (REPRICE, "SELECT id, note FROM product WHERE id = #1", &[Passes]),
+    (REPRICE, "SELECT * FROM product WHERE id = #2", &[Passes, PassesAfterUndo]),
+    (REPRICE, "SELECT price FROM product WHERE sku = {'b'}", &[Passes]),
+    (REPRICE, "SELECT * FROM product WHERE id = #2 FOR UPDATE", &[Passes]),
+    (REPRICE, "UPDATE product SET note = {5} WHERE id = #2 AND price = {10}", &[Passes]),
+    // Hidden rows.
+    (REPRICE, "UPDATE product SET note = {5} WHERE shelf = {1} AND price = {10}", &[FindsHidden { rows: 2 }]),
+    (REMOVE, "UPDATE product SET note = {5} WHERE id = #1", &[FindsHidden { rows: 1 }]),
+    (REMOVE, "SELECT price FROM product WHERE sku = {'a'} FOR UPDATE", &[FindsHidden { rows: 1 }]),
+];
+
+/// What follows the reader's statement.
+#[derive(Clone, Copy, Debug)]
+enum Course {
+    /// The reader stores the value. Its commit waits, and succeeds after the writer's.
+    Committed,
+    /// The reader's commit waits, and fails after the writer's rollback.
+    UndoneAtCommit,
+    /// The writer rolls back. The reader then cannot store the value.
+    UndoneBeforeWrite,
+    /// The load's transaction ends, and the writer rolls back. The connection's next transaction cannot save the row.
+    SavedLater,
+    /// The writer stays undecided, so the reader's commit fails at its timeout.
+    SlowWriter,
+    /// The writer wants a row of the reader, whose commit waits. The reader is the victim.
+    Cycle,
+    /// The reader commits a write without a wait, while the writer is undecided.
+    Passes,
+    /// The reader commits a write after the writer's rollback.
+    PassesAfterUndo,
+    /// The statement itself waits, and finds this many rows after the writer's rollback.
+    FindsHidden { rows: u64 },
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Scenario {
+    change: &'static str,
+    statement: &'static str,
+    course: Course,
+    is_global: bool,
+}
+
+pub async fn each_scenario_ends_alike_in_all_forms(kind: Kind) {
+    let (fixture, mut direct) = Fixture::start(kind, &[]).await;
+    prepare_server(&fixture, &mut direct).await;
+    let run = async |(number, (scenario, form)): (usize, (Scenario, Form))| {
+        let mut case = Box::pin(Case::create(&fixture, number, form)).await;
+        let played = Box::pin(scenario.play(&fixture, &mut case, form)).await;
+        let ended = case.roll_back().await;
+        let stored = scenario.check_tables(&mut case.owner).await;
+        (format!("{scenario:?}\n    {form:?}"), played.and(ended).and(stored))
+    };
+    let mut results = stream::iter(cases(kind)).enumerate().map(&run).buffer_unordered(CONCURRENT_CASES);
+    let mut failures = Failures::default();
+    while let Some((case, result)) = results.next().await {
+        failures.record(case, result);
+    }
+    failures.assert_none();
+}
+
+fn cases(kind: Kind) -> Vec<(Scenario, Form)> {
+    let scenarios = SCENARIOS.iter().flat_map(|&(change, statement, courses)| {
+        courses.iter().flat_map(move |&course| {
+            [false, true].map(|is_global| Scenario { change, statement, course, is_global })
+        })
+    });
+    let forms = Form::pairwise(kind);
+    let wanted = std::env::var("ATONE_SCENARIO").ok();
+    let mut cases = Vec::new();
+    for (number, scenario) in scenarios.enumerate() {
+        if wanted.is_none() && !tier::is_full() {
+            // Each pass through the forms starts one later, so that a form gets both local and global readers.
+            cases.push((scenario, forms[(number + number / forms.len()) % forms.len()]));
+        } else if format!("{scenario:?}").contains(wanted.as_deref().unwrap_or_default()) {
+            cases.extend(forms.iter().map(|form| (scenario, *form)));
+        }
+    }
+    assert!(!cases.is_empty(), "no scenario matches {wanted:?}");
+    cases
+}
+
+impl Scenario {
+    /// Makes the writer's change, and starts the reader's transaction.
+    async fn start(self, case: &mut Case, form: Form) -> Checked {
+        let Case { names, writer, reader, .. } = case;
+        if form.warm {
+            reader.start(true).await?;
+            reader.run(self.statement).await?;
+            reader.client.must("ROLLBACK").await;
+        }
+        writer.begin_global().await;
+        writer.run(&names.with_keys(self.change)).await?;
+        if self.is_global && !matches!(self.course, SavedLater) {
+            reader.client.begin_global().await;
+        }
+        if let SlowWriter = self.course {
+            reader.client.set_lock_wait(wait::SHORT_LOCK_WAIT_MS).await;
+        }
+        // Without an xid, only BEGIN puts a load and a write of another row into one transaction.
+        let needs_block = !self.is_global
+            && matches!(self.course, Committed | UndoneAtCommit | UndoneBeforeWrite | SlowWriter | Cycle);
+        reader.start(form.block || needs_block).await
+    }
+
+    async fn play(self, fixture: &Fixture, case: &mut Case, form: Form) -> Checked {
+        self.start(case, form).await?;
+        let Case { names, writer, reader, .. } = case;
+        let kind = fixture.kind;
+        let roll_back = async |writer: &mut Client| writer.decide(false).await;
+        match self.course {
+            Committed => {
+                self.load(reader).await?;
+                let commit = async |writer: &mut Client| writer.decide(true).await;
+                fixture.once_waiting(writer, reader.finish(STORE), commit).await?.map(drop)
+            }
+            UndoneAtCommit => {
+                self.load(reader).await?;
+                ReaderError::Undone
+                    .check(kind, fixture.once_waiting(writer, reader.finish(STORE), roll_back).await?)
+            }
+            UndoneBeforeWrite => {
+                self.load(reader).await?;
+                roll_back(writer).await?;
+                ReaderError::Undone.check(kind, reader.finish(STORE).await)
+            }
+            SavedLater => {
+                // Only the save has a tag, so nothing but the connection links it to the load.
+                self.load(reader).await?;
+                reader.commit_locally().await?;
+                roll_back(writer).await?;
+                if self.is_global {
+                    reader.client.begin_global().await;
+                }
+                reader.start(form.block).await?;
+                ReaderError::Undone.check(kind, reader.finish(SAVE).await)
+            }
+            SlowWriter => {
+                self.load(reader).await?;
+                let error = if self.is_global { ReaderError::StillUndecided } else { ReaderError::Timeout };
+                error.check(kind, reader.finish(STORE).await)
+            }
+            Cycle => {
+                self.load(reader).await?;
+                writer.set_lock_wait(WRITER_LOCK_WAIT_MS).await;
+                let copy = reader.finish("UPDATE product SET price = {77} WHERE id = #2");
+                let write = names.with_keys("UPDATE product SET note = 1 WHERE id = #2");
+                let close_cycle = async |writer: &mut Client| writer.run(&write).await.map(drop);
+                let error = if self.is_global { ReaderError::StillUndecided } else { ReaderError::Deadlock };
+                error.check(kind, fixture.once_waiting(writer, copy, close_cycle).await?)
+            }
+            Passes => {
+                self.pass(fixture, writer, reader).await?;
+                fixture.without_wait(writer, reader.finish(STORE)).await.map(drop)
+            }
+            PassesAfterUndo => {
+                self.pass(fixture, writer, reader).await?;
+                roll_back(writer).await?;
+                reader.finish(STORE).await.map(drop)
+            }
+            FindsHidden { rows } => {
+                let answer = fixture.once_waiting(writer, reader.finish(self.statement), roll_back).await?;
+                same("the rows found", answer?.count, rows)
+            }
+        }
+    }
+
+    /// Runs the statement, which must show the change.
+    async fn load(self, reader: &mut Reader) -> Checked {
+        let values = reader.run(self.statement).await?.rows.concat();
+        let shows_change =
+            if self.change == REMOVE { values.is_empty() } else { values.iter().any(|value| value == "77") };
+        same("the load shows the change", shows_change, true)
+    }
+
+    /// Runs the statement, which must find a row without a wait.
+    async fn pass(self, fixture: &Fixture, writer: &Client, reader: &mut Reader) -> Checked {
+        let answer = fixture.without_wait(writer, reader.run(self.statement)).await?;
+        same("it finds a row", answer.count > 0, true)
+    }
+
+    /// Checks what is left once all transactions have ended.
+    async fn check_tables(self, owner: &mut Client) -> Checked {
+        let prices = owner.must("SELECT price FROM product ORDER BY sku").await.concat().join(" ");
+        same(
+            "the prices",
+            prices.as_str(),
+            if let Committed = self.course { "77 10 10" } else { "10 10 10" },
+        )?;
+        let has_stored = matches!(self.course, Committed | Passes | PassesAfterUndo);
+        same("the reports", owner.must("SELECT nr FROM report").await.len(), usize::from(has_stored))
+    }
+}
