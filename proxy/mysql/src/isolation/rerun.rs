@@ -204,7 +204,7 @@ impl Rerun {
     /// A read has stopped at a row lock, and runs again.
     pub(super) fn met_row_lock(&mut self) {
         self.has_met_row_lock = true;
-        self.repeats += 1;
+        self.repeats.spend();
     }
 
     /// How the next run skips undecided rows, if it does.
@@ -232,7 +232,7 @@ impl Rerun {
         let due = self.retry.due(link.lock_wait());
         let is_conflict = matches!(**error, CallError::Refused(Refusal::Conflict { .. }));
         if is_conflict && (self.skips().is_some() || waited < link.lock_wait()) {
-            self.repeats += 1;
+            self.repeats.spend();
             return restart.run(link).await;
         }
         let Some((key, begun)) = due else { return Ok(false) };

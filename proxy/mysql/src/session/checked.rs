@@ -58,7 +58,7 @@ impl Session {
 
         // A write first waits for the writers of the rows that it reads.
         if reading.writes {
-            self.tx.sources = Some(Sources::Unchecked(Box::new(reading.rows.clone()), None));
+            self.tx.sources = Some(Sources::Unchecked(Box::new(reading.rows.clone()), Default::default()));
             if let ReadVerdict::Failed(error) = renew_sources(&mut self.link, &mut self.tx).await? {
                 return self.fail_checked(reading.failure(&error), autocommit).await;
             }

@@ -39,7 +39,7 @@ use atone_undo_log::{
 };
 pub use enlist::enlist_targets;
 use keys::{ExpectedKeys, Named};
-pub use keys::{resolve_name, rows_named_by, table_named};
+pub use keys::{compares_unreadable_column, resolve_name, rows_named_by, table_named};
 use snapshot::check_old_snapshot;
 pub use snapshot::renew_snapshot;
 use std::{

@@ -4,7 +4,7 @@ use super::returned::key_columns;
 use crate::{
     catalog::entry_of,
     link::{End, Link, Stop},
-    reserve::{renew_snapshot, timeouts},
+    reserve::{compares_unreadable_column, renew_snapshot, timeouts},
     round_trip::{InSession, Place, describe, side_query},
     statement::{Execution, Param, equated_value},
     transaction::{LoggedStatement, Transaction, may_be_plain},
@@ -219,6 +219,11 @@ impl Reader for SessionReader<'_> {
             if !side_query(self.link, self.txn, self.place, LACKS_RIGHT, &[Param::of_type_text(name)], 1)
                 .await?
                 .is_empty()
+            {
+                return Ok(Access::Denied);
+            }
+            if let Resolved::Table(entry) = self.table(name).await?
+                && compares_unreadable_column(self.link, self.txn, &logged.execution, &entry).await?
             {
                 return Ok(Access::Denied);
             }

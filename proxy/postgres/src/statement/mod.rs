@@ -34,7 +34,7 @@ mod text;
 
 pub use counter_update::is_counter_update;
 pub use execution::{Execution, Param, QUERY};
-pub use first_word::{first_word, moves_block, starts_with};
+pub use first_word::{moves_block, starts_with};
 pub use matching::{equated_value, matched_images, matching_query};
 pub use plan::{
     BlockRole, ENCODING, Effects, ISOLATION, LOCK_WAIT, Need, Plans, Prepares, STRINGS, Strings, TablePlan,

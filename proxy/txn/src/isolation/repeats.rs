@@ -4,7 +4,7 @@
 pub const MAX_REPEATS: u32 = 32;
 
 /// The repeats of one statement so far.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct Repeats(u32);
 
 impl Repeats {

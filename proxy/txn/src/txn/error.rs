@@ -4,7 +4,6 @@
 
 use super::CommitError;
 use crate::isolation::missed_rows::MissError;
-use crate::isolation::speculative;
 use crate::isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT};
 use atone_protocol::{CallError, LockKey, Refusal, TxStatus, Xid};
 use atone_proxy_backend::BackendError;

@@ -162,7 +162,7 @@ impl Check<'_> {
                 return Ok(true);
             }
             let TableState::Undone(now) = self.table_state(mark).await? else { return Ok(true) };
-            (mark, checked) = (Some(now), Some(rows));
+            (mark, checked) = (now, Some(rows));
         }
         Ok(false)
     }

@@ -34,6 +34,7 @@ fn table() -> Table {
         defaults: Vec::new(),
         storage: Vec::new(),
         only: true,
+        builtins: Default::default(),
     }
 }
 
