@@ -15,7 +15,7 @@ use atone_proxy_txn::isolation::{
     matching::{Evaluator, Restricted},
     reservations::MAX_KEYS,
 };
-use atone_undo_log::{condition::Equality, mysql::capture::image_of_number};
+use atone_undo_log::{condition::Equality, mysql::capture::image_of_constant};
 use atone_undo_log::{
     mysql::{
         capture::MatchingImages,
@@ -149,7 +149,7 @@ impl Evaluator for ImageReads {
     type Stop = Infallible;
 
     fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum> {
-        image_of_number(table.table()?, equality.column, &equality.value)
+        image_of_constant(table.table()?, equality.column, &equality.value)
     }
 
     async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, Infallible> {

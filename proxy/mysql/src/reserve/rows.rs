@@ -26,7 +26,7 @@ use atone_proxy_txn::{
     },
 };
 use atone_undo_log::table::{Datum, Intent, Row};
-use atone_undo_log::{condition::Equality, mysql::capture::image_of_number};
+use atone_undo_log::{condition::Equality, mysql::capture::image_of_constant};
 use std::time::{Duration, Instant};
 
 /// How the wait for a statement's rows has ended.
@@ -191,7 +191,7 @@ impl Evaluator for Waiting<'_> {
     type Stop = WaitError;
 
     fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum> {
-        image_of_number(table.table()?, equality.column, &equality.value)
+        image_of_constant(table.table()?, equality.column, &equality.value)
     }
 
     async fn choose(&mut self, table: &Restricted, images: &[Row]) -> Result<Option<Vec<usize>>, WaitError> {

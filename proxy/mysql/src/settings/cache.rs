@@ -4,6 +4,7 @@
 //! planned with the prediction and confirms it in its own round trip. Nothing else relies on it.
 
 use super::Settings;
+use atone_proxy_base::wire::{mysql::command::INIT_DB, text::mentions};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 
@@ -27,21 +28,24 @@ pub struct ChangeLog {
     before: Option<Arc<Settings>>,
     /// The statements that may have changed them. `None`: unknown.
     history: Option<Vec<u8>>,
+    /// One of those statements may have chosen another schema.
+    may_have_moved: bool,
 }
 
 impl ChangeLog {
     /// The log of a new session, with the handshake fields that decide its defaults.
     pub fn for_account(result: Vec<u8>) -> Self {
-        Self { before: None, history: Some(result) }
+        Self { before: None, history: Some(result), may_have_moved: false }
     }
 
     /// An empty log after these settings.
     pub fn known(before: Arc<Settings>) -> Self {
-        Self { before: Some(before), history: Some(Vec::new()) }
+        Self { before: Some(before), history: Some(Vec::new()), may_have_moved: false }
     }
 
     /// Appends a statement. `None`: an unknown one.
     pub fn record(&mut self, text: Option<&[u8]>) {
+        self.may_have_moved |= text.is_some_and(|text| text.contains(&INIT_DB) || mentions(text, b"USE"));
         self.history = joined(self.history.take(), text);
     }
 
@@ -54,7 +58,8 @@ impl ChangeLog {
 
     pub fn predicted(&self, settings_cache: &SettingsCache) -> Option<Arc<Settings>> {
         let found = self.key().and_then(|key| settings_cache.0.get(&key));
-        found.or_else(|| self.before.clone())
+        // With the former schema, a write would look for hidden rows in another tenant's table.
+        found.or_else(|| self.before.clone().filter(|_| !self.may_have_moved))
     }
 
     /// Caches the confirmed settings for the next session with the same log.

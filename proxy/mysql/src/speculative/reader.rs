@@ -28,7 +28,7 @@ use atone_undo_log::{
     condition::Equality,
     mysql::{
         analyze::TableName,
-        capture::{Fragments, MatchingImages, image_of_number},
+        capture::{Fragments, MatchingImages, image_of_constant},
     },
     table::{Datum, Row},
 };
@@ -272,7 +272,7 @@ impl Reader for SessionReader<'_> {
     ) -> Option<Datum> {
         let PreparedStatement { settings, values } = statement.prepared.get()?;
         let value = Fragments::of(equality.value.clone(), settings.mode).fill(values.literals());
-        image_of_number(table.table()?, equality.column, &value)
+        image_of_constant(table.table()?, equality.column, &value)
     }
 
     async fn choose(

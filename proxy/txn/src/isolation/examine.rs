@@ -281,7 +281,19 @@ impl<'a> Part<'a> {
         TableRows { table: self.table, row: self.row.as_ref(), columns: self.columns }
     }
 
+    /// Whether a table of an undo record may be this one. A record has the name that its statement gave, so on PostgreSQL any table
+    /// with the same columns may be a partition of this one.
     fn is(&self, shape: &Shape) -> bool {
+        if let Some(Restricted { entry, .. }) = self.conditions
+            && let Ok(table) = &entry.table
+            && entry.postgres.layout.is_some()
+            && !entry.postgres.stands_alone
+            && (0..table.columns.len()).filter_map(|column| shape.place_of(table, column)).count()
+                == shape.columns.len()
+        {
+            return true;
+        }
+
         self.table.strip_prefix(&shape.schema).and_then(|rest| rest.strip_prefix('.')) == Some(&shape.name)
     }
 

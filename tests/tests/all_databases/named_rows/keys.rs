@@ -93,8 +93,8 @@ async fn a_write_waits_for_the_row_of_its_key_and_for_no_other() {
 
 #[tokio::test]
 async fn a_read_rules_out_other_keys_without_a_query() {
-    /// Background queries can only raise a count, so the lowest of several is exact.
-    const RUNS: usize = 8;
+    /// Background queries can only raise a count, so the lowest of several is exact. The catalog sends a burst of them after DDL.
+    const RUNS: usize = 40;
     for kind in KINDS {
         let mut shop = Shop::start(kind).await;
         let counter = RoundTripCounter::to(shop.database().port()).unwrap();

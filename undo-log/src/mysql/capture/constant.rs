@@ -35,7 +35,7 @@ enum Constant {
 }
 
 /// The image of the only value of a column that can equal this constant, for [`ColumnKind::equals`]. `None` if only the server can tell.
-pub fn image_of_number(table: &Table, column: usize, sql: &str) -> Option<Datum> {
+pub fn image_of_constant(table: &Table, column: usize, sql: &str) -> Option<Datum> {
     let kind = &table.columns[column].kind;
     let storage = table.storage(column);
 
@@ -75,7 +75,7 @@ pub fn image_of_number(table: &Table, column: usize, sql: &str) -> Option<Datum>
     }
 }
 
-/// Whether an expression uses no other functions than those that [`image_of_number`] evaluates.
+/// Whether an expression uses no other functions than those that [`image_of_constant`] evaluates.
 pub(super) fn is_conversion(sql: &str, mode: SqlMode) -> bool {
     const WORDS: [&str; 6] = ["UNHEX", "UUID_TO_BIN", "REPLACE", "TRUE", "FALSE", "_binary"];
     let sql = sql.as_bytes();

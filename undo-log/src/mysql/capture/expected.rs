@@ -2,7 +2,7 @@
 
 use super::{
     Literal, LockingRead,
-    constant::{image_of_number, is_conversion},
+    constant::{image_of_constant, is_conversion},
     fragments::{Fragments, numbered_markers},
     key::canonical,
     query::{ALL_ROWS, image_of, name_of, splice, splice_at},
@@ -377,7 +377,7 @@ fn exact_image(table: &Table, column: usize, sql: &str) -> Option<Datum> {
     if matches!(table.columns[column].kind, ColumnKind::Char(_) | ColumnKind::Text(_)) {
         return None;
     }
-    image_of_number(table, column, sql)
+    image_of_constant(table, column, sql)
 }
 
 /// Whether `column = literal` compares as the column's index does, and the key of that value can be computed.

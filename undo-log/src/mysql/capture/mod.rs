@@ -23,7 +23,7 @@ pub mod touched;
 pub mod trigger_check;
 mod whole_row;
 
-pub use constant::image_of_number;
+pub use constant::image_of_constant;
 pub use expected::{ExpectedRows, GivenRow, images_of_query, matching_rows};
 pub use fragments::{Fragments, Literal, numbered_markers};
 pub use joined::{identifying, join_on_rows, keys_of_join};

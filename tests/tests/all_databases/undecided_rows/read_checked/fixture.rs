@@ -109,7 +109,8 @@ impl ReaderError {
             Self::Undone => ("1213", "40001", "which has rolled back"),
             Self::Unchecked => ("1213", "40001", "could not be checked"),
             Self::Blocked => ("1213", "40001", "whose rollback is blocked"),
-            Self::Timeout => ("1205", "55P03", "still undecided"),
+            // After 1205, a MySQL client would take its transaction for still open.
+            Self::Timeout => ("1213", "55P03", "still undecided at the lock wait timeout"),
             Self::Deadlock => ("1213", "40P01", "has ended in a deadlock"),
             Self::StillUndecided => ("1213", "40001", "still undecided"),
         };

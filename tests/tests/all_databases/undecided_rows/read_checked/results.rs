@@ -48,15 +48,21 @@ struct Read {
     script: &'static str,
     /// Whether a global transaction may run it.
     may_be_global: bool,
+    /// Whether the manual says that row 3 counts too, because the proxy cannot tell the returned keys.
+    counts_other_row: bool,
 }
 
 impl Read {
     const fn of(table: &'static str, script: &'static str) -> Self {
-        Self { table, before: "", script, may_be_global: true }
+        Self { table, before: "", script, may_be_global: true, counts_other_row: false }
     }
 
     const fn after(self, before: &'static str) -> Self {
         Self { before, ..self }
+    }
+
+    const fn with_unknown_keys(self) -> Self {
+        Self { counts_other_row: true, ..self }
     }
 
     const fn only_local(self) -> Self {
@@ -75,7 +81,8 @@ const COMMON_READS: &[Read] = &[
     // Composite keys: returned, partly fixed by the condition, and in a self-join.
     Read::of("stock", "Q SELECT label, article, depot FROM stock WHERE shelf = 1"),
     Read::of("stock", "Q SELECT article, label FROM stock WHERE depot = 2"),
-    Read::of("stock", "Q SELECT a.*, b.* FROM stock a JOIN stock b ON b.id = a.id + 1 AND b.shelf = a.shelf"),
+    Read::of("stock", "Q SELECT a.*, b.* FROM stock a JOIN stock b ON b.id = a.id + 1 AND b.shelf = a.shelf")
+        .with_unknown_keys(),
     // The changed row's key comes after more than 1 MiB.
     Read::of("product", "Q SELECT REPEAT('x', 700000), id, label FROM product WHERE shelf = 1 ORDER BY id"),
     Read::of("product", "Q SELECT 1; SELECT * FROM product WHERE shelf = 1").only_local(),
@@ -96,8 +103,8 @@ const MYSQL_READS: &[Read] = &[
     ),
     Read::of("product", "O s 1 \n F s 1 \n Q SELECT 1 \n F s 1").after(MYSQL_PREPARE),
     Read::of("product", "Q SELECT * FROM product ORDER BY id LIMIT 2"),
-    Read::of("product", "Q CALL on_shelf(1)"),
-    Read::of("product", "P s CALL on_shelf(?) \n E s 1"),
+    Read::of("product", "Q CALL on_shelf(1)").with_unknown_keys(),
+    Read::of("product", "P s CALL on_shelf(?) \n E s 1").with_unknown_keys(),
     Read::of("product", "Q EXECUTE s")
         .after("Q PREPARE s FROM 'SELECT * FROM product WHERE shelf = 1'")
         .only_local(),
@@ -122,7 +129,8 @@ const POSTGRES_READS: &[Read] = &[
     .after(ONCE_DESCRIBED),
     // Row limits and cursors.
     Read::of("product", "B p s 1 \n E p 1 \n S \n Q SELECT 1 \n E p 1 \n S").after(NEVER_DESCRIBED),
-    Read::of("product", "P - SELECT * FROM product ORDER BY id \n B - - \n D P - \n E - 2 \n S"),
+    Read::of("product", "P - SELECT * FROM product ORDER BY id \n B - - \n D P - \n E - 2 \n S")
+        .with_unknown_keys(),
     Read::of(
         "product",
         "Q DECLARE c CURSOR FOR SELECT * FROM product WHERE shelf = 1 ORDER BY id \n Q FETCH 1 FROM c \n Q FETCH 1 FROM c",
@@ -198,7 +206,8 @@ impl Case {
         initiator.decide(false).await?;
 
         same("the read shows the change", received?.contains(NEW_LABEL), self.is_returned)?;
-        if self.is_returned {
+        let fails = self.is_returned || self.read.counts_other_row;
+        if fails {
             ReaderError::Undone.check(fixture.kind, stored)?;
         } else {
             stored?;
@@ -206,7 +215,7 @@ impl Case {
         same(
             "the stored reports",
             direct.must("SELECT id FROM report WHERE total = 1").await.len(),
-            usize::from(!self.is_returned),
+            usize::from(!fails),
         )
     }
 }
