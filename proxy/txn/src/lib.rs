@@ -12,6 +12,7 @@
 
 pub mod isolation;
 pub mod resource;
+pub mod speculative;
 mod txn;
 
 pub use txn::*;

@@ -462,11 +462,11 @@ fn a_log_of_another_version_is_refused() {
     drop(Segments::open(directory.path()).unwrap());
     let file = only_file(directory.path());
     let mut bytes = fs::read(&file).unwrap();
-    bytes[0] = 9;
+    bytes[0] = 10;
     let crc = crc32fast::hash(&bytes[..16]).to_le_bytes();
     bytes[16..20].copy_from_slice(&crc);
     fs::write(&file, &bytes).unwrap();
-    assert!(matches!(Segments::open(directory.path()), Err(LogError::Version { version: 9, .. })));
+    assert!(matches!(Segments::open(directory.path()), Err(LogError::Version { version: 10, .. })));
 }
 
 #[test]

@@ -24,7 +24,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("tc-server/raft/src", &["raft", "metrics", "state clock"]),
-    ("proxy/txn/src", &["txn", "resource", "isolation"]),
+    ("proxy/txn/src", &["speculative", "txn", "resource", "isolation"]),
     ("proxy/backend/src", &["outbox", "phase_two", "backend"]),
     ("proxy/base/src", &["net metrics activity write_counts", "plan_cache", "wire config ids tasks boxed"]),
     (
@@ -108,8 +108,9 @@ impl Crate {
                     module.imports.extend(paths(tree).into_iter().map(absolute));
                 } else {
                     let starts = ["crate::", "super::"].iter().flat_map(|root| line.match_indices(root));
-                    let starts = starts
-                        .filter(|(at, _)| !["::", "(in "].iter().any(|before| line[..*at].ends_with(before)));
+                    let starts = starts.filter(|(at, _)| {
+                        !["::", "(in ", "$"].iter().any(|before| line[..*at].ends_with(before))
+                    });
                     module.imports.extend(starts.flat_map(|(at, _)| paths(&line[at..])).map(absolute));
                 }
             }

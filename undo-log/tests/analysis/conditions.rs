@@ -74,7 +74,7 @@ fn a_table_gets_the_conjuncts_that_concern_it_alone() {
         ),
         ("SELECT 1 FROM u LEFT JOIN t ON t.a = 1 AND t.b = u.b WHERE t.id IS NULL", "(a = 1) ~"),
         ("SELECT 1 FROM t LEFT JOIN u ON t.a = 1 WHERE t.b = 2", "(b = 2) ~"),
-        ("SELECT 1 FROM t RIGHT JOIN u ON t.a = 1 WHERE t.b = 2", "~"),
+        ("SELECT 1 FROM t RIGHT JOIN u ON t.a = 1 WHERE t.b = 2", "(b = 2) ~"),
         ("SELECT 1 FROM t x, t y WHERE x.a = 1 AND y.b = 2", "(a = 1) ~; (b = 2) ~"),
         (
             "DELETE FROM t WHERE b = 1 AND id IN (SELECT id FROM t WHERE a = 1 LIMIT 5)",

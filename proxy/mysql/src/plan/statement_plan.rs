@@ -19,7 +19,7 @@ use atone_proxy_base::{
 };
 use atone_proxy_txn::{
     HasShape,
-    isolation::speculative::{TableUses, UsesCache, possible_table_names},
+    speculative::{TableUses, UsesCache, possible_table_names},
 };
 use atone_undo_log::{
     Unsupported, carrier,

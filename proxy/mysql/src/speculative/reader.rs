@@ -14,13 +14,13 @@ use crate::{
 use atone_protocol::dependencies::NextStep;
 use atone_proxy_backend::Entry;
 use atone_proxy_base::{net::Recorded, wire::mysql::result_rows::RowFormat};
+use atone_proxy_txn::speculative::{Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses};
 use atone_proxy_txn::{
     Binding,
     isolation::{
         lock_check::LockCheck,
         matching::{Evaluator, Restricted},
         returned::Returned,
-        speculative::{Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses},
     },
     resource::Resource,
 };

@@ -5,10 +5,8 @@ use atone_proxy_base::{
     net::Recorded,
     wire::mysql::result_rows::{BINARY_COLLATION, ResultColumn, ResultSet, RowFormat, result_sets},
 };
-use atone_proxy_txn::isolation::{
-    returned::{KeyColumn, Returned},
-    speculative::any_table,
-};
+use atone_proxy_txn::isolation::returned::{KeyColumn, Returned};
+use atone_proxy_txn::speculative::any_table;
 use atone_undo_log::table::{ColumnKind, Datum, Table};
 
 /// The tables from which a reply has columns.

@@ -14,7 +14,7 @@ use crate::{
 use atone_proxy_base::{config::Isolation, net::Recording, wire::mysql::packet::HEADER};
 use atone_proxy_txn::{
     ClientError, HasShape,
-    isolation::speculative::{
+    speculative::{
         Access, Coverage, ReadOutput, StartedRead, child_writers,
         steps::{self, CommitCheck, Halt},
     },

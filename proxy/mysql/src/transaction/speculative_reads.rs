@@ -12,7 +12,7 @@ use atone_proxy_base::{
 };
 use atone_proxy_txn::{
     HasShape,
-    isolation::speculative::{ReadLog, ReadStatement, StartedRead},
+    speculative::{ReadLog, ReadStatement, StartedRead},
 };
 use std::sync::{Arc, OnceLock};
 

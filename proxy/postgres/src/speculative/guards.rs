@@ -16,9 +16,7 @@ use atone_proxy_base::{
 };
 use atone_proxy_txn::{
     ClientError,
-    isolation::speculative::{
-        Access, AdvisoryLock, ReadStatement, Reader, SnapshotRule, child_writers, steps,
-    },
+    speculative::{Access, AdvisoryLock, ReadStatement, Reader, SnapshotRule, child_writers, steps},
 };
 use std::collections::BTreeSet;
 

@@ -18,13 +18,15 @@ use atone_proxy_base::{
         text_at,
     },
 };
+use atone_proxy_txn::speculative::{
+    Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses, steps::Halt,
+};
 use atone_proxy_txn::{
     Binding, ClientError,
     isolation::{
         lock_check::LockCheck,
         matching::{Evaluator, Restricted},
         returned::Returned,
-        speculative::{Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses, steps::Halt},
     },
     resource::Resource,
 };

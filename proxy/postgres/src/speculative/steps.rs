@@ -10,7 +10,7 @@ use crate::{
     statement::{Execution, Statement},
     transaction::{LoggedStatement, Transaction, lock_names},
 };
-use atone_proxy_txn::isolation::speculative::{
+use atone_proxy_txn::speculative::{
     Coverage,
     steps::{self, CommitCheck},
 };

@@ -76,12 +76,12 @@ impl State {
         };
         let before = *self;
         self.current = number();
-        if lifetime == Lifetime::Session {
+        if lifetime == Lifetime::Connection {
             // An unknown value gets a second number, because it may end with the transaction after all.
             self.after_commit = number();
         }
         if self.after_commit != before.after_commit {
-            self.revertible = Some(Lifetime::Session);
+            self.revertible = Some(Lifetime::Connection);
         } else if self.current != before.current {
             self.revertible.get_or_insert(Lifetime::Transaction);
         }

@@ -50,7 +50,7 @@ pub enum Value {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lifetime {
     Transaction,
-    Session,
+    Connection,
 }
 
 /// One assignment.
@@ -71,7 +71,7 @@ pub fn hashed(what: impl Hash) -> u64 {
 }
 
 fn for_session(settings: &[Setting], value: Value) -> Vec<Change> {
-    settings.iter().map(|&setting| Change { setting, value, lifetime: Lifetime::Session }).collect()
+    settings.iter().map(|&setting| Change { setting, value, lifetime: Lifetime::Connection }).collect()
 }
 
 /// The changes of a statement that may assign anything.
@@ -141,7 +141,7 @@ impl Words<'_> {
         } else {
             Value::Given(hashed(("SET", &self.sql[self.tokens[last].end..self.tokens.last()?.end])))
         };
-        let lifetime = if self.is(1, "LOCAL") { Lifetime::Transaction } else { Lifetime::Session };
+        let lifetime = if self.is(1, "LOCAL") { Lifetime::Transaction } else { Lifetime::Connection };
         Some(vec![Change { setting, value, lifetime }])
     }
 
@@ -165,7 +165,7 @@ impl Words<'_> {
                 Some(value) if is_list && depth == 0 && lifetime.is_some() => Value::Given(hashed(value)),
                 Some(_) | None => Value::Unknown,
             };
-            changes.push(Change { setting, value, lifetime: lifetime.unwrap_or(Lifetime::Session) });
+            changes.push(Change { setting, value, lifetime: lifetime.unwrap_or(Lifetime::Connection) });
         }
         Some(changes)
     }
@@ -225,10 +225,10 @@ impl Words<'_> {
     fn lifetime(&self, is_local: &[Token]) -> Option<Lifetime> {
         match is_local {
             [word] if word.is_word(self.sql, "TRUE") => Some(Lifetime::Transaction),
-            [word] if word.is_word(self.sql, "FALSE") => Some(Lifetime::Session),
+            [word] if word.is_word(self.sql, "FALSE") => Some(Lifetime::Connection),
             _ => match self.constant(is_local)? {
                 [1 | b'1' | b't' | b'T', ..] => Some(Lifetime::Transaction),
-                [0 | b'0' | b'f' | b'F', ..] => Some(Lifetime::Session),
+                [0 | b'0' | b'f' | b'F', ..] => Some(Lifetime::Connection),
                 _ => None,
             },
         }

@@ -16,7 +16,7 @@ use atone_proxy_base::{
 };
 use atone_proxy_txn::{
     ClientError, HasShape,
-    isolation::speculative::{Coverage, ReadLog, ReadOutput, ReadStatement, StartedRead, any_table},
+    speculative::{Coverage, ReadLog, ReadOutput, ReadStatement, StartedRead, any_table},
 };
 use std::{ops::Range, sync::Arc};
 

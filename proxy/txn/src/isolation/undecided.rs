@@ -124,12 +124,12 @@ impl UndecidedRows {
         &self.view
     }
 
-    pub(super) fn coordinator(&self) -> &Client {
+    pub(crate) fn coordinator(&self) -> &Client {
         &self.coordinator
     }
 
     /// The name of the database's resource.
-    pub(super) fn resource(&self) -> &str {
+    pub(crate) fn resource(&self) -> &str {
         self.backend.name()
     }
 

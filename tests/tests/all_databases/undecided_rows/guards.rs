@@ -18,8 +18,8 @@ const TABLES: [&str; 7] = [
 ];
 const ADD_ENTRY: &str = "INSERT INTO entry VALUES (1, 1, 'a')";
 const STORE_OTHER: &str = "INSERT INTO other VALUES (1)";
-/// A read of a whole table makes no dependency, so only the guard protects it.
-const READ_ALL: &str = "SELECT id FROM entry";
+/// A read of a whole table without its key makes no dependency, so only the guard protects it.
+const READ_ALL: &str = "SELECT account FROM entry";
 
 struct Case {
     /// What the undecided transaction has run before it added its entry.
