@@ -56,7 +56,7 @@ fn as_in_image(value: &[u8], origin: &ResultColumn, is_utf8: bool) -> Option<Dat
         INT2 => text.parse::<i16>().ok()?.to_be_bytes().into(),
         INT4 => text.parse::<i32>().ok()?.to_be_bytes().into(),
         INT8 => text.parse::<i64>().ok()?.to_be_bytes().into(),
-        UUID => decode_hex(&text.replace('-', ""))?.into(),
+        UUID => decode_hex(text.replace('-', ""))?.into(),
         _ => return None,
     })
 }
