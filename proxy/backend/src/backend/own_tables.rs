@@ -26,7 +26,7 @@ pub type Stored = (String, Vec<(u16, Vec<u8>)>);
 pub type RecordPart = (String, u64, String, u16, Vec<u8>);
 
 /// A statement reads the undo record of another transaction only if that has at most this many parts.
-pub const MAX_PEEKED_PARTS: u16 = 4;
+pub const MAX_PEEKED_PARTS: u16 = 8;
 
 /// The row of `atone.coordinators` expires after this long without an update. Proxies update it every few seconds.
 pub const EXPIRY: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@ use crate::checker::key;
 use crate::client::BUDGET;
 use crate::database::{ROWS, Refused, Writer, table};
 use atone_protocol::messages::{Answer, Request};
-use atone_protocol::view::{Database, ReadState};
+use atone_protocol::view::ReadState;
 use atone_protocol::{Check, CheckRead, UndoMark, Xid};
 use std::sync::PoisonError;
 use tokio::time::sleep;
