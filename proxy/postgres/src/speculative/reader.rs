@@ -146,11 +146,11 @@ impl<'a> SessionReader<'a> {
         );
         let mut entries = Vec::new();
         for oid in oids {
-            entries.extend(
-                self.entry(oid)
-                    .await
-                    .filter(|entry| entry.table.as_ref().is_ok_and(|table| table.name == name)),
-            );
+            // A table without an entry may be the one with this name.
+            let Some(entry) = self.entry(oid).await else { return Resolved::Unknown };
+            if entry.table.as_ref().is_ok_and(|table| table.name == name) {
+                entries.push(entry);
+            }
         }
         match &entries[..] {
             [entry] => Resolved::Table(entry.clone()),
