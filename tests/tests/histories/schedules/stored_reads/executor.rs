@@ -14,6 +14,8 @@ use tokio::sync::{Semaphore, watch};
 
 /// How long the next turn waits for the end of a step.
 const STEP_WAIT: Duration = Duration::from_millis(40);
+/// The same for the schedules at `read_checked`, whose steps take longer because many run at once.
+const BATCHED_STEP_WAIT: Duration = Duration::from_millis(300);
 /// How long a slow writer keeps others waiting. At `read_speculative`, they would commit after 3 s.
 const SLOW_WRITER_DELAY: Duration = Duration::from_millis(3500);
 /// The errors of a decision that has reached no leader, or has got no reply. The client repeats it.
@@ -78,8 +80,13 @@ pub async fn run(schedule: &Schedule, connections: &mut [[Client; 2]]) -> (Vec<O
             }
             given[index] += 1;
             turns[index].given.add_permits(1);
+            let wait = match schedule.isolation {
+                _ if position < schedule.ordered_turns => Duration::MAX,
+                Isolation::Checked if *turns[index].taken.borrow() >= given[index] - 1 => BATCHED_STEP_WAIT,
+                Isolation::Checked | Isolation::Speculative => STEP_WAIT,
+            };
             // After the timeout, the step goes on beside the next ones.
-            let _ = tokio::time::timeout(STEP_WAIT, turns[index].await_steps(given[index])).await;
+            let _ = tokio::time::timeout(wait, turns[index].await_steps(given[index])).await;
         }
     };
     let (outcomes, ()) = tokio::join!(join_all(sessions), give_turns);

@@ -34,6 +34,8 @@ pub struct Schedule {
     pub transactions: Vec<Transaction>,
     /// Whose turn it is, as indexes of `transactions`.
     pub turns: Vec<usize>,
+    /// How many of the first turns cannot wait for a lock, and so keep their order on a busy machine too.
+    pub ordered_turns: usize,
 }
 
 pub struct Transaction {
@@ -109,16 +111,48 @@ impl Schedule {
         Self::generate(&mut StdRng::seed_from_u64(seed), seed, Isolation::Speculative)
     }
 
-    /// In a third of these the first transaction is slow, and in another third it may close a cycle.
+    /// Most of these start with a load of an undecided row. In a third the first transaction is slow, and in another third it may
+    /// close a cycle.
     pub fn checked(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
         let mut schedule = Self::generate(rng, seed, Isolation::Checked);
+        if rng.random_bool(0.8) {
+            schedule.start_with_load(rng);
+        }
         match seed % 3 {
             0 => schedule.make_writer_slow(rng),
             1 => schedule.add_late_step(rng),
             _ => {}
         }
         schedule
+    }
+
+    /// The first transaction writes, and then another loads one of those rows, before any other step.
+    fn start_with_load(&mut self, rng: &mut StdRng) {
+        // At SERIALIZABLE the read would wait. A save in a later transaction must keep the row of its load.
+        let can_load = |one: &Transaction| {
+            one.level != "SERIALIZABLE" && (one.is_global || matches!(one.steps[0].action, Action::Begin))
+        };
+        let first_read =
+            |one: &Transaction| one.steps.iter().position(|step| matches!(step.action, Action::Read(_)));
+        let mut candidates = self.transactions.iter().enumerate().filter(|(_, one)| can_load(one));
+        let Some((reader, at)) = candidates.find_map(|(index, one)| Some((index, first_read(one)?))) else {
+            return;
+        };
+
+        let write = self.transactions[0].writes().next().expect("every transaction writes");
+        let (id, group) = write.row(1);
+        let is_listed = group != REMOVABLE_GROUP && rng.random_bool(0.4);
+        let rows = if is_listed { Rows::ByGroup(group) } else { Rows::ByKey(id) };
+        self.transactions[reader].steps[at].action = Action::Read(Read { table: write.table, rows });
+
+        let writer_turns = std::iter::repeat_n(0, self.transactions[0].steps.len() - 1);
+        for index in writer_turns.chain(std::iter::repeat_n(reader, at + 1)) {
+            let rest = &mut self.turns[self.ordered_turns..];
+            let next = rest.iter().position(|turn| *turn == index).expect("every step has a turn");
+            rest[..=next].rotate_right(1);
+            self.ordered_turns += 1;
+        }
     }
 
     fn make_writer_slow(&mut self, rng: &mut StdRng) {
@@ -129,14 +163,17 @@ impl Schedule {
         }
     }
 
-    /// Once the others wait at their commits, the first transaction writes or loads rows that they may have written.
+    /// Once the others wait at their commits, the first transaction writes or loads a row that one of them has written.
     fn add_late_step(&mut self, rng: &mut StdRng) {
         self.postpone_first_decision();
-        let table = table(rng);
-        let action = if rng.random_bool(0.7) {
-            Action::Write(Write { table, change: Change::Update(shared_row(rng)) })
-        } else {
-            Action::Read(Read { table, rows: Rows::ByGroup(INSERTED_GROUP) })
+        let reader = self.turns[..self.ordered_turns].last().copied().unwrap_or(1);
+        let write = self.transactions[reader].writes().last().expect("every transaction writes");
+        let action = match write.change {
+            Change::Update(_) => Action::Write(write),
+            Change::Insert | Change::Delete | Change::Move => {
+                let (id, _) = write.row(self.transactions[reader].number);
+                Action::Read(Read { table: write.table, rows: Rows::ByKey(id) })
+            }
         };
         let steps = &mut self.transactions[0].steps;
         steps.insert(steps.len() - 1, Step { proxy: rng.random_range(0..2), action });
@@ -169,6 +206,7 @@ impl Schedule {
             offset: (seed % 1_000_000) as i32 * 100,
             transactions,
             turns,
+            ordered_turns: 0,
         }
     }
 
@@ -283,11 +321,7 @@ impl Read {
 
     /// Whether this write of the transaction `writer` changes the read's result.
     pub fn meets(self, write: Write, writer: i32) -> bool {
-        let (id, group) = match write.change {
-            Change::Update(id) => (id, SHARED_GROUP),
-            Change::Insert => (FIRST_INSERTED + writer, INSERTED_GROUP),
-            Change::Delete | Change::Move => (FIRST_REMOVABLE + writer, REMOVABLE_GROUP),
-        };
+        let (id, group) = write.row(writer);
         let meets_row = match self.rows {
             Rows::ByKey(read) => read == id,
             Rows::ByGroup(read) => read == group,
@@ -296,7 +330,24 @@ impl Read {
     }
 }
 
+impl Transaction {
+    fn writes(&self) -> impl Iterator<Item = Write> {
+        self.steps
+            .iter()
+            .filter_map(|step| if let Action::Write(write) = step.action { Some(write) } else { None })
+    }
+}
+
 impl Write {
+    /// The id and the group of the row that the transaction `writer` changes with it.
+    fn row(self, writer: i32) -> (i32, i32) {
+        match self.change {
+            Change::Update(id) => (id, SHARED_GROUP),
+            Change::Insert => (FIRST_INSERTED + writer, INSERTED_GROUP),
+            Change::Delete | Change::Move => (FIRST_REMOVABLE + writer, REMOVABLE_GROUP),
+        }
+    }
+
     /// The statement by which the transaction `number` stores `value`, with its parameters in square brackets.
     pub fn template(self, offset: i32, number: i32, value: i32) -> String {
         let table = self.table;
