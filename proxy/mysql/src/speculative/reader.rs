@@ -11,7 +11,7 @@ use crate::{
     statement::Statement,
     transaction::{LoggedStatement, PreparedStatement, SessionVariables, Transaction},
 };
-use atone_protocol::dependencies::NextStep;
+use atone_protocol::{dependencies::NextStep, view::Moment};
 use atone_proxy_backend::Entry;
 use atone_proxy_base::{net::Recorded, wire::mysql::result_rows::RowFormat};
 use atone_proxy_txn::speculative::{Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses};
@@ -227,7 +227,12 @@ impl Reader for SessionReader<'_> {
         })
     }
 
-    async fn uses(&mut self, statement: &LoggedStatement, _: &[u8]) -> Result<Arc<TableUses>, WaitError> {
+    async fn uses(
+        &mut self,
+        statement: &LoggedStatement,
+        _: &[u8],
+        _: Moment,
+    ) -> Result<Arc<TableUses>, WaitError> {
         let (Some(params), None) = (&statement.params, &statement.described) else {
             return Ok(TableUses::opaque());
         };

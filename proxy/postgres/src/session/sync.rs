@@ -190,7 +190,7 @@ impl Session {
             Err(Stop::End(end)) => return Err(end),
         }
         txn.binding.write_log.retrying();
-        txn.reads.batch_failed();
+        txn.reads.batch_discarded();
         link.synchronized(status);
         txn.synchronized(link);
         Ok(true)

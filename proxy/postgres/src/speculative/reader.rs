@@ -9,7 +9,7 @@ use crate::{
     statement::{Execution, Param, equated_value},
     transaction::{LoggedStatement, Transaction, may_be_plain},
 };
-use atone_protocol::dependencies::NextStep;
+use atone_protocol::{dependencies::NextStep, view::Moment};
 use atone_proxy_backend::Entry;
 use atone_proxy_base::{
     net::Recorded,
@@ -77,6 +77,12 @@ fn lacks_values(Execution { statement, bind, .. }: &Execution) -> bool {
     statement.starts_with(&["PREPARE"]) || bind.values.is_empty() && statement.text.contains("$1")
 }
 
+/// The tables and views from which the described columns of a reply come.
+fn described_oids(reply: &[u8]) -> BTreeSet<u32> {
+    let columns = result_sets(reply).into_iter().filter_map(|set| set.columns).flatten();
+    columns.map(|column| column.table).filter(|oid| *oid != 0).collect()
+}
+
 impl<'a> SessionReader<'a> {
     pub fn new(link: &'a mut Link, txn: &'a mut Transaction, place: Place) -> Self {
         Self { link, txn, place, has_queried: false }
@@ -115,8 +121,13 @@ impl<'a> SessionReader<'a> {
             }
             None => {}
         }
+        self.look_up(name).await
+    }
+
+    /// Asks the server what a name means now.
+    async fn look_up(&mut self, name: &str) -> Result<Resolved, Stop> {
         // The service account would wait for the locks of the transaction's own DDL.
-        if self.txn.targets.has_ddl() {
+        if self.txn.targets.has_ddl() || self.link.block.has_failed() {
             return Ok(Resolved::Unknown);
         }
         self.has_queried = true;
@@ -134,18 +145,28 @@ impl<'a> SessionReader<'a> {
         })
     }
 
+    /// Whether the server confirms that a name has meant this table, or no table. The caches follow only the client's statements,
+    /// and a trigger or a view can change the `search_path` too.
+    async fn confirms(&mut self, name: &str, entry: Option<&Entry>, reply: &[u8]) -> Result<bool, Stop> {
+        let oid = entry.and_then(|entry| entry.postgres.layout.as_ref()).map(|layout| layout.oid);
+        if oid.is_some_and(|oid| described_oids(reply).contains(&oid)) {
+            return Ok(true);
+        }
+        let is_right = match self.look_up(name).await? {
+            Resolved::Table(found) => entry.is_some_and(|entry| entry.name == found.name),
+            Resolved::NoTable => entry.is_none(),
+            Resolved::Unknown => return Ok(false),
+        };
+        if !is_right {
+            self.txn.targets.guess_was_wrong(name);
+        }
+        Ok(is_right)
+    }
+
     /// The only table of this name in the descriptions of a reply.
     async fn described_table(&mut self, reply: &[u8], name: &str) -> Resolved {
-        let oids = BTreeSet::from_iter(
-            result_sets(reply)
-                .into_iter()
-                .filter_map(|set| set.columns)
-                .flatten()
-                .map(|column| column.table)
-                .filter(|oid| *oid != 0),
-        );
         let mut entries = Vec::new();
-        for oid in oids {
+        for oid in described_oids(reply) {
             // A table without an entry may be the one with this name.
             let Some(entry) = self.entry(oid).await else { return Resolved::Unknown };
             if entry.table.as_ref().is_ok_and(|table| table.name == name) {
@@ -249,10 +270,15 @@ impl Reader for SessionReader<'_> {
         let spelled = Vec::from_iter(schema.into_iter().chain([name]).map(quote)).join(".");
         // The lookup fails for a schema that the session may not use, and an implicit transaction would fail with it.
         let may_fail = schema.is_some() && self.place == Place::Implicit;
-        if may_fail || !self.has_names_of(logged) || !spelled.is_ascii() && !self.link.uses_utf8() {
+        if may_fail
+            || logged.may_have_failed()
+            || !self.has_names_of(logged)
+            || !spelled.is_ascii() && !self.link.uses_utf8()
+        {
             return Ok(Resolved::Unknown);
         }
-        self.table(&spelled).await
+        // Only the server can rule out that a name without a schema means the changed table.
+        if schema.is_some() { self.table(&spelled).await } else { self.look_up(&spelled).await }
     }
 
     /// The results of a batch are not told apart. Those of its other statements can only add keys.
@@ -287,14 +313,26 @@ impl Reader for SessionReader<'_> {
         ))
     }
 
-    async fn uses(&mut self, logged: &LoggedStatement, reply: &[u8]) -> Result<Arc<TableUses>, Stop> {
+    async fn narrow_names(&mut self, logged: &LoggedStatement) -> bool {
+        logged.check_partitions(&self.link.resource).await
+    }
+
+    async fn uses(
+        &mut self,
+        logged: &LoggedStatement,
+        reply: &[u8],
+        since: Moment,
+    ) -> Result<Arc<TableUses>, Stop> {
         let statement = &logged.execution.statement;
         let places = Vec::from_iter(statement.plan.conditions().into_iter().flat_map(Conditions::uses));
-        if !statement.is_utf8() || !places.iter().all(|place| may_be_plain(self.link, place.text())) {
+        if logged.may_have_failed()
+            || !statement.is_utf8()
+            || !places.iter().all(|place| may_be_plain(self.link, place.text()))
+        {
             return Ok(TableUses::opaque());
         }
         let mut entries = Vec::new();
-        for place in places {
+        for place in &places {
             let resolved = if self.has_names_of(logged) {
                 self.table(place.text()).await?
             } else {
@@ -305,6 +343,19 @@ impl Reader for SessionReader<'_> {
                 Resolved::NoTable => None,
                 Resolved::Unknown => return Ok(TableUses::opaque()),
             });
+        }
+
+        // A wrong entry can hide a change only if a table of the same name has one.
+        let is_known = |table: &str| entries.iter().flatten().any(|entry| entry.name == table);
+        let view = self.link.resource.undecided.view();
+        let has_namesake =
+            view.peek(|view| view.has_changed_namesake(since, statement.plan.table_names(), is_known));
+        if has_namesake != Some(false) && self.has_names_of(logged) {
+            for (place, entry) in places.iter().zip(&entries).filter(|(place, _)| place.path().len() == 1) {
+                if !Box::pin(self.confirms(place.text(), entry.as_deref(), reply)).await? {
+                    return Ok(TableUses::opaque());
+                }
+            }
         }
         Ok(statement.plan.table_uses(entries))
     }
@@ -334,7 +385,7 @@ impl Reader for SessionReader<'_> {
     }
 
     async fn snapshot_rule(&mut self) -> Result<SnapshotRule, Stop> {
-        if self.place != Place::Block {
+        if self.place != Place::Block || self.link.block.has_failed() {
             return Ok(SnapshotRule::Unknown);
         }
         Ok(match self.level().await?.as_deref() {

@@ -12,13 +12,20 @@ use atone_protocol::{Xid, activity::truncate, view::Database};
 use atone_proxy_base::{
     config::Isolation,
     net::{Recorded, Recording},
-    wire::{postgres::Bind, text::mentions},
+    wire::{
+        postgres::{Bind, result_rows::has_result},
+        text::mentions,
+    },
 };
 use atone_proxy_txn::{
     ClientError, HasShape,
+    resource::Resource,
     speculative::{Coverage, ReadLog, ReadOutput, ReadStatement, StartedRead, any_table},
 };
-use std::{ops::Range, sync::Arc};
+use std::{
+    ops::Range,
+    sync::{Arc, OnceLock},
+};
 
 /// The buffer for the Bind messages of running reads is freed if it has grown beyond this.
 const KEPT_CAPACITY: usize = 16 << 10;
@@ -47,6 +54,7 @@ struct Running {
     is_global: bool,
     name_context: u64,
     reply: ReplyPlace,
+    may_have_failed: bool,
 }
 
 /// Where the reply to a running read will be.
@@ -70,23 +78,49 @@ pub struct LoggedStatement {
     pub execution: Execution,
     /// See [`super::Targets::name_context`].
     pub name_context: u64,
-    names_partition: bool,
+    /// Empty until the catalog has been checked for its names.
+    names_partition: OnceLock<bool>,
+    may_have_failed: bool,
 }
 
 impl LoggedStatement {
+    /// A statement that is about to run.
     pub fn new(link: &Link, execution: Execution, name_context: u64) -> Self {
         Self {
-            names_partition: lock_names(link, &execution.statement) == any_table(),
+            names_partition: (lock_names(link, &execution.statement) == any_table()).into(),
             execution,
             name_context,
+            may_have_failed: false,
         }
     }
+
+    /// Whether its batch has failed. Its client may then have had no right to the rows that it names.
+    pub fn may_have_failed(&self) -> bool {
+        self.may_have_failed
+    }
+
+    /// Finds out whether it has named a partition, if that is still open. Returns whether it was.
+    pub async fn check_partitions(&self, resource: &Resource) -> bool {
+        if self.names_partition.get().is_some() {
+            return false;
+        }
+        let known = || has_used_partition(resource, &self.execution.statement);
+        if known().is_none() {
+            resource.backend.refresh_side_effects().await;
+        }
+        self.names_partition.get_or_init(|| known().unwrap_or(true));
+        true
+    }
+}
+
+fn has_used_partition(resource: &Resource, statement: &Statement) -> Option<bool> {
+    backend_of(resource).partition_names().were_used(statement.plan.table_names())
 }
 
 /// The names that a statement's tables may have in lock keys. The rows of a partition are locked under the name of its root.
 pub fn lock_names<'s>(link: &Link, statement: &'s Statement) -> &'s [String] {
     let names = statement.plan.table_names();
-    if backend_of(&link.resource).may_name_partition(names) { any_table() } else { names }
+    if backend_of(&link.resource).partition_names().has_any(names) { any_table() } else { names }
 }
 
 /// The session's state when a read is sent.
@@ -106,7 +140,10 @@ enum BoundValues {
 
 impl ReadStatement for LoggedStatement {
     fn table_names(&self) -> &[String] {
-        if self.names_partition { any_table() } else { self.execution.statement.plan.table_names() }
+        match self.names_partition.get() {
+            Some(false) => self.execution.statement.plan.table_names(),
+            Some(true) | None => any_table(),
+        }
     }
 
     fn may_say(&self, word: &str) -> bool {
@@ -205,6 +242,7 @@ impl SpeculativeReads {
             is_global: xid.is_some(),
             name_context,
             reply: ReplyPlace::Relayed { batches_ahead },
+            may_have_failed: false,
         });
     }
 
@@ -228,11 +266,19 @@ impl SpeculativeReads {
             is_global: xid.is_some(),
             name_context,
             reply: ReplyPlace::Buffered { writes: link.client.writes() },
+            may_have_failed: false,
         });
     }
 
-    /// A statement of the oldest unanswered batch has failed. Its client may have had no right to the rows that it names.
+    /// A statement of the oldest unanswered batch has failed.
     pub fn batch_failed(&mut self) {
+        for read in self.running.iter_mut().filter(|read| read.is_in_oldest_batch()) {
+            read.may_have_failed = true;
+        }
+    }
+
+    /// The oldest unanswered batch will run again, and its client gets none of this reply.
+    pub fn batch_discarded(&mut self) {
         self.running.retain(|read| !read.is_in_oldest_batch());
     }
 
@@ -275,7 +321,7 @@ impl SpeculativeReads {
         if self.running.is_empty() {
             return;
         }
-        for Running { statement, values, started, name_context, reply, .. } in
+        for Running { statement, values, started, name_context, reply, may_have_failed, .. } in
             self.running.extract_if(.., |read| is_answered(read))
         {
             let keep = || {
@@ -288,7 +334,9 @@ impl SpeculativeReads {
                     }
                     BoundValues::Intercepted(bind) => Execution { bind, ..simple },
                 };
-                Some(LoggedStatement::new(link, execution, name_context))
+                let names_partition =
+                    has_used_partition(&link.resource, &statement).map_or_else(OnceLock::new, OnceLock::from);
+                Some(LoggedStatement { execution, name_context, names_partition, may_have_failed })
             };
             let output = match reply {
                 _ if statement.plan.traits.may_have_sources => ReadOutput::Write,
@@ -298,12 +346,21 @@ impl SpeculativeReads {
                 }
                 ReplyPlace::Buffered { .. } => ReadOutput::Reply(Recorded::Start(&[])),
             };
+            // A failed batch may have returned rows before its error, and the transaction can go on from a savepoint.
+            if may_have_failed
+                && !matches!(output, ReadOutput::Reply(reply) if !reply.is_whole() || has_result(reply.bytes()))
+            {
+                continue;
+            }
             self.log.read_ended(
                 link.resource.undecided.view(),
                 started,
                 self.isolation,
                 output,
-                || lock_names(link, &statement),
+                || match has_used_partition(&link.resource, &statement) {
+                    Some(false) => statement.plan.table_names(),
+                    Some(true) | None => any_table(),
+                },
                 keep,
             );
         }

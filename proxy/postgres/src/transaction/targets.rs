@@ -273,6 +273,12 @@ impl Targets {
         self.change_context(|context| context.assign(&changes));
     }
 
+    /// A name has not meant what the caches say. Perhaps a trigger has changed the `search_path`.
+    pub fn guess_was_wrong(&mut self, name: &str) {
+        self.shared.guesses.remove(&self.key(name));
+        self.change_context(|context| context.assign(&unknown_changes()));
+    }
+
     /// A statement has failed, or was rolled back.
     pub fn failed(&mut self) {
         self.change_context(NameContext::may_have_reverted);

@@ -13,7 +13,7 @@ use crate::{
     },
     resource::Resource,
 };
-use atone_protocol::dependencies::NextStep;
+use atone_protocol::{dependencies::NextStep, view::Moment};
 use atone_proxy_backend::Entry;
 use atone_proxy_base::net::Recorded;
 use atone_undo_log::{
@@ -82,11 +82,18 @@ pub trait Reader: Send {
         entry: &Entry,
     ) -> impl Future<Output = Result<Returned, Self::Stop>> + Send;
 
-    /// The tables of a statement. They are [opaque](TableUses::opaque) if the proxy cannot read its conditions or resolve a name.
+    /// Narrows a statement's [names](ReadStatement::table_names), if that needs the catalog. Returns whether they may have changed.
+    fn narrow_names(&mut self, _statement: &Self::Statement) -> impl Future<Output = bool> + Send {
+        std::future::ready(false)
+    }
+
+    /// The tables of a statement whose snapshot is from after `since`.
+    /// They are [opaque](TableUses::opaque) if the proxy cannot read its conditions or resolve a name.
     fn uses(
         &mut self,
         statement: &Self::Statement,
         reply: &[u8],
+        since: Moment,
     ) -> impl Future<Output = Result<Arc<TableUses>, Self::Stop>> + Send;
 
     /// See [`Evaluator::image_value`]. It is called only after [`Self::uses`].

@@ -178,7 +178,7 @@ enum Overlap {
     /// Both name the same row by its key.
     SameRow,
     Possible,
-    /// The proxy cannot read the read's condition.
+    /// The proxy cannot read the read's condition, or resolve one of its names.
     Unread,
 }
 
@@ -197,7 +197,7 @@ impl Save<'_> {
         let overlap = if matches!(&self.parts[..], [saved] if saved.row.is_some() && parts.iter().any(|part| part.row == saved.row))
         {
             Overlap::SameRow
-        } else if uses.read.iter().any(|part| part.naming.is_none()) {
+        } else if !uses.unresolved.is_empty() || uses.read.iter().any(|part| part.naming.is_none()) {
             Overlap::Unread
         } else {
             Overlap::Possible

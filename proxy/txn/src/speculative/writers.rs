@@ -61,6 +61,10 @@ pub(super) async fn writers_met<R: Reader>(
     if !may_have_met(reader, &read.statement, read.xid, window) {
         return Ok(writers);
     }
+    if reader.narrow_names(&read.statement).await && !may_have_met(reader, &read.statement, read.xid, window)
+    {
+        return Ok(writers);
+    }
     let uses = uses_of(reader, &read.statement, read.reply(), window).await?;
     let TableUses::Known(uses) = &*uses else { return Ok([(Writer::Unknown, read.loads)].into()) };
 
@@ -124,7 +128,9 @@ pub(super) async fn uses_of<R: Reader>(
     reply: Option<KeptReply>,
     window: Window,
 ) -> Result<Arc<TableUses>, Unexamined<R::Stop>> {
-    let uses = reader.uses(statement, reply.as_ref().map_or(&[], |reply| reply.recorded().bytes())).await?;
+    reader.narrow_names(statement).await;
+    let reply = reply.as_ref().map_or(&[][..], |reply| reply.recorded().bytes());
+    let uses = reader.uses(statement, reply, window.since).await?;
     match &*uses {
         TableUses::Known(_) => Ok(uses),
         TableUses::Opaque => Box::pin(uses_by_words(reader, statement, window)).await,

@@ -24,6 +24,7 @@ mod knock_on;
 mod neighborhoods;
 mod outbox;
 mod owners;
+mod partition_names;
 mod pool;
 mod references;
 mod requirements;
@@ -84,6 +85,7 @@ pub struct Postgres {
     identity_query: IdentityQuery,
     catalog: Catalog,
     side_effects: RwLock<side_effects::Snapshot>,
+    partition_names: partition_names::PartitionNames,
     primary: Primary<Pools>,
     lineage: Lineage,
 
@@ -140,6 +142,7 @@ impl Postgres {
             identity_query,
             catalog: Catalog::new(),
             side_effects: RwLock::default(),
+            partition_names: Default::default(),
             primary: Primary::new(primary_info, pools),
             owners: account.owners.clone().into(),
             schemas: account.schemas.clone(),

@@ -1,11 +1,10 @@
 //! Loads the database's [`SideEffects`] and the names of its partitions in the background, so that no application read waits for them.
 
-use super::Postgres;
+use super::{Postgres, partition_names::PartitionNames};
 use crate::backend::BackendError;
 use atone_protocol::dyn_future;
 use atone_undo_log::postgres::{Object, Role, SideEffects};
 use std::{
-    collections::HashSet,
     sync::{Arc, PoisonError},
     time::Instant,
 };
@@ -60,8 +59,6 @@ pub(super) struct Snapshot {
     asked: Option<Instant>,
     version: String,
     all: Arc<SideEffects>,
-    /// The names of partitions, in lower case and without their schemas.
-    partitions: HashSet<String>,
 }
 
 impl Postgres {
@@ -69,19 +66,19 @@ impl Postgres {
         self.side_effects.read().unwrap_or_else(PoisonError::into_inner).all.clone()
     }
 
-    /// Whether one of these names, which are in lower case and have no schema, may mean a partition. Its locks have another name.
-    pub fn may_name_partition(&self, names: &[String]) -> bool {
-        let snapshot = self.side_effects.read().unwrap_or_else(PoisonError::into_inner);
-        names.iter().any(|name| snapshot.partitions.contains(name))
+    pub fn partition_names(&self) -> &PartitionNames {
+        &self.partition_names
     }
 
     /// Reloads them if anything has changed.
     #[dyn_future]
     pub async fn refresh_side_effects(&self) -> Result<(), BackendError> {
+        let begun = Instant::now();
         let (mut session, _) = self.query_connection().await?;
         let rows = session.query(&format!("{CHECKED} {VERSION}"), &[]).await?;
         let version: String = session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
         if self.side_effects.read().unwrap_or_else(PoisonError::into_inner).version == version {
+            self.partition_names.checked(begun);
             return Ok(());
         }
         let asked = Some(Instant::now());
@@ -93,8 +90,10 @@ impl Postgres {
             .finish(rows.iter().map(|row| row.try_get::<_, &str>(0).map(str::to_lowercase)).collect())?;
         let mut snapshot = self.side_effects.write().unwrap_or_else(PoisonError::into_inner);
         if snapshot.asked < asked {
-            *snapshot = Snapshot { asked, version, all, partitions };
+            *snapshot = Snapshot { asked, version, all };
+            self.partition_names.replace(partitions);
         }
+        self.partition_names.checked(begun);
         Ok(())
     }
 }

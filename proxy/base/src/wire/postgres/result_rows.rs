@@ -40,6 +40,15 @@ pub fn result_columns(body: &[u8]) -> Option<Vec<ResultColumn>> {
     (0..count).map(column).collect()
 }
 
+/// Whether these replies have a row, an empty result or a new cursor.
+pub fn has_result(bytes: &[u8]) -> bool {
+    messages(bytes).any(|(tag, frame)| match tag {
+        b'D' | b'd' => true,
+        b'C' => [&b"SELECT"[..], b"DECLARE"].iter().any(|command| frame[HEADER..].starts_with(command)),
+        _ => false,
+    })
+}
+
 /// The results of the queries among these replies.
 pub fn result_sets(bytes: &[u8]) -> Vec<ResultSet<'_>> {
     let mut sets = Vec::new();

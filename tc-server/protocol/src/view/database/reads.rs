@@ -145,6 +145,25 @@ impl Database {
             || !self.undone.has_all_after(since, is_named)
     }
 
+    /// Whether a table that is not among the `known` ones has one of these names, and may have had uncommitted changes after `since`.
+    pub fn has_changed_namesake(
+        &self,
+        since: Moment,
+        names: &[String],
+        known: impl Fn(&str) -> bool,
+    ) -> bool {
+        // This runs for most examined reads, so it allocates only for names that are not ASCII.
+        let has_name = |table: &str| match plain_name(table) {
+            plain if plain.is_ascii() => names.iter().any(|name| name.eq_ignore_ascii_case(plain)),
+            _ => may_name(names, table),
+        };
+        let is_namesake = |table: &str| !known(table) && has_name(table);
+        let mut tables = names.iter().filter_map(|name| self.table_names.get(name)).flatten();
+        tables.any(|table| !known(table) && self.has_holders(table, None))
+            || self.undone.ended_after(since).flat_map(Branch::written_tables).any(is_namesake)
+            || !self.undone.has_all_after(since, is_namesake)
+    }
+
     /// The branches of transactions other than `xid` that may have made such changes to these rows, and that a snapshot from this
     /// window may include.
     pub fn seen_in<'r>(

@@ -2,12 +2,14 @@
 //!
 //! `scenarios` is one table of cases, which runs in the `forms` that must not matter. `results` has the ways in which rows reach a
 //! client. `faults` takes the leader away and blocks a rollback. `batches` loads rows beside thousands of undecided ones.
+//! `names` has the cases that only PostgreSQL has.
 
 mod batches;
 mod case;
 mod faults;
 mod fixture;
 mod forms;
+mod names;
 mod results;
 mod scenarios;
 
