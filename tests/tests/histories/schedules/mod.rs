@@ -3,6 +3,7 @@
 //!
 //! The tests in `mixed` cover many statement forms. Those in `undecided` keep transactions undecided while others search
 //! for their rows, and accept no needless lock error. Those in `faults` do the same through an election among three coordinators.
+//! `written` has the schedules with a documented lock error or wait.
 //! `stored_reads` has its own schedules and oracle, for transactions that store what they have read. So has `xa`, for XA branches.
 //!
 //! `ATONE_SCHEDULES` sets the number of schedules per test, and `ATONE_SCHEDULE_FROM` the first seed (default 1).
@@ -23,6 +24,7 @@ mod shrink;
 mod statements;
 mod stored_reads;
 mod trace;
+mod written;
 mod xa;
 
 use atone_tests::servers::Kind;
@@ -40,38 +42,6 @@ const MAX_RACED_PERCENT: u64 = 1;
 const MAX_UNRESERVED_PERCENT: u64 = 1;
 /// A shorter run is too small a sample for a percentage. It gets the allowance of this many schedules.
 const MIN_SAMPLE: u64 = 100;
-
-/// The schedules of `faults` that have a needless lock error or wait, each with its cause. Any other such schedule fails the test.
-/// Version 0.4.0 is known to have the first six.
-const KNOWN_NEEDLESS: [(Kind, u64); 11] = [
-    // `INSERT IGNORE` checks the whole row that it has met, and so its commit closes a cycle.
-    (Kind::Maria, 349),
-    // The query for a write's keys locks rows in another order than the write, and InnoDB finds a deadlock.
-    (Kind::Maria, 444),
-    // A local write keeps the locks of its subquery while it waits for the rows that they cover.
-    (Kind::Maria, 525),
-    // A claim that joins its own table waits for a row that is only locked.
-    (Kind::Maria, 566),
-    // NOWAIT fails on a row that matches only since an undecided change.
-    (Kind::Pg15, 538),
-    (Kind::Pg15, 761),
-    // A duplicate in an index on an expression fails with the undo of its row, although that has kept the value.
-    (Kind::Pg15, 674),
-    // A locking read loses its place in the queue in an election.
-    (Kind::Pg15, 957),
-    // `INSERT IGNORE` checks the values of an index on an expression, and so its commit closes a cycle.
-    (Kind::MySql, 349),
-    // The next two are races that go wrong often enough to fail every repetition of some runs.
-    // A waiting write reaches the new leader before the holder's proxy does, and so takes its row lock too early.
-    (Kind::Pg15, 24),
-    // `ON CONFLICT DO NOTHING` checks its conflicting row in a partial index, while the next writer of that row moves the value.
-    (Kind::Pg15, 971),
-];
-
-/// Both releases of PostgreSQL get the same schedules.
-fn is_known_needless(kind: Kind, seed: u64) -> bool {
-    KNOWN_NEEDLESS.contains(&(if kind.is_postgres() { Kind::Pg15 } else { kind }, seed))
-}
 
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -112,9 +82,12 @@ async fn check_seeds(
     let mut failed = Vec::new();
     for seed in seeds {
         let schedule = generate(kind, seed);
+        if single.is_none() && written::has(&schedule) {
+            continue;
+        }
         let (trace, verdict) = oracle::check(&mut fixture, &schedule).await;
         if single.is_some() {
-            println!("{}\n{trace}", schedule.preamble());
+            println!("{}\n{trace}\n{}", schedule.preamble(), written::text_of(&schedule));
         }
         let has_waited = trace.events.iter().any(trace::Event::waited);
         let name = verdict.name();
@@ -128,11 +101,6 @@ async fn check_seeds(
                 println!("{kind:?}, seed {seed}: {name}");
             }
             Verdict::Refused(why) => println!("{kind:?}, seed {seed}: refused: {why}"),
-            Verdict::Failed(Failure::LockError | Failure::Wait, _)
-                if nodes > 1 && is_known_needless(kind, seed) =>
-            {
-                println!("{kind:?}, seed {seed}: {name}, of a known cause");
-            }
             Verdict::Failed(failure, report) => {
                 failed.push(seed);
                 let shrunk = if failed.len() as u64 <= max_shrunk {

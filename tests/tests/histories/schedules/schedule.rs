@@ -89,7 +89,7 @@ pub struct Transaction {
     pub held: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     Local,
     GlobalCommit,
@@ -135,7 +135,7 @@ pub struct Statement {
 }
 
 /// How a statement reads.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reads {
     /// It writes or locks all the rows that decide its result.
     Locked,
