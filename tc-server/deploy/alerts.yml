@@ -22,6 +22,13 @@ groups:
         annotations:
           summary: "Commits or rollbacks have been waiting for a database."
           description: "Run atone health. It names the session in their way."
+      - alert: AtoneProxyUnhealthy
+        expr: max by (proxy, cause) (atone_proxies_unhealthy) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Proxy {{ $labels.proxy }} is unhealthy ({{ $labels.cause }}), so the other proxies do its background work."
+          description: "Run atone health, and check that proxy's CPU and network. Its own clients are still affected."
       - alert: AtoneNoLeader
         expr: absent(atone_raft_leader == 1)
         for: 1m

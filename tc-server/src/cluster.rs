@@ -241,6 +241,8 @@ impl Cluster {
                 async move { driven.sweep_open_branches().await },
             );
             let driven = Arc::clone(&leader);
+            while_leading(&spawner, "liveness", &leader, async move { driven.watch_liveness().await });
+            let driven = Arc::clone(&leader);
             while_leading(&spawner, "view leases", &leader, async move { driven.end_view_leases().await });
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "primaries", &leader, async move { driven.maintain_primaries().await });

@@ -6,7 +6,7 @@
 //! # Floors
 //!
 //! 1. `driver`, `requests`: the background tasks, and the handlers of requests that change or wait for transactions.
-//! 2. `feed_requests`, `operators`, `primaries`, `streams`, `upgrade`: the other handlers.
+//! 2. `feed_requests`, `liveness`, `operators`, `primaries`, `streams`, `upgrade`: the other handlers.
 //! 3. `mod`: [`Leader`], which owns the parts below.
 //! 4. `memory`, `observations`: the parts behind the two large locks.
 //! 5. `locks`: the wait queues and the wait-for graph.
@@ -17,6 +17,7 @@ mod driver;
 mod failing_calls;
 mod feed_requests;
 mod leases;
+mod liveness;
 mod locks;
 mod memory;
 mod observations;

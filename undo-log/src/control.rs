@@ -19,6 +19,7 @@ impl Control {
             Function::Tcc => "token",
             Function::Barrier => "barrier",
             Function::Publish => "id",
+            Function::Own => "owner",
             Function::Begin
             | Function::Create
             | Function::Xid
@@ -49,6 +50,8 @@ pub enum Function {
     Commit,
     /// `atone_rollback([xid])`
     Rollback,
+    /// `atone_own(id)`
+    Own,
     /// `atone_status(xid)`
     Status,
     /// `atone_tcc(target, confirm_path, cancel_path[, payload[, headers]])`
@@ -62,7 +65,7 @@ pub enum Function {
 }
 
 /// The functions that have a name.
-const NAMES: [(&str, Function); 12] = [
+const NAMES: [(&str, Function); 13] = [
     ("atone_begin", Function::Begin),
     ("atone_create", Function::Create),
     ("atone_join_local", Function::JoinLocal),
@@ -71,6 +74,7 @@ const NAMES: [(&str, Function); 12] = [
     ("atone_leave", Function::Leave),
     ("atone_commit", Function::Commit),
     ("atone_rollback", Function::Rollback),
+    ("atone_own", Function::Own),
     ("atone_status", Function::Status),
     ("atone_tcc", Function::Tcc),
     ("atone_barrier", Function::Barrier),
@@ -104,7 +108,9 @@ impl Function {
         match self {
             Self::Begin | Self::Create => arguments <= 3,
             Self::Xid | Self::Leave => arguments == 0,
-            Self::Join | Self::JoinLocal | Self::SetXid | Self::Barrier | Self::Status => arguments == 1,
+            Self::Join | Self::JoinLocal | Self::SetXid | Self::Barrier | Self::Status | Self::Own => {
+                arguments == 1
+            }
             Self::Tcc => matches!(arguments, 3..=5),
             Self::Publish => matches!(arguments, 3 | 4),
             Self::Commit | Self::Rollback => arguments <= 1,

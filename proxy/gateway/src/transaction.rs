@@ -162,7 +162,8 @@ async fn transact(
     let timeout = Duration::from_millis(gateway.config.timeout_ms);
     let deadline = tokio::time::Instant::now() + timeout;
     carriers::put_xid(request.headers_mut(), xid);
-    if let Err(error) = gateway.coordinator.begin_as(DECIDER, xid, name, timeout).await {
+    let owner = Some(gateway.coordinator.gateway_owner());
+    if let Err(error) = gateway.coordinator.begin_as(DECIDER, owner, xid, name, timeout).await {
         tracing::warn!(%error, "the gateway cannot begin a global transaction");
         let text = "cannot begin a global transaction; the request was not forwarded";
         return not_begun(StatusCode::SERVICE_UNAVAILABLE, text, xid);

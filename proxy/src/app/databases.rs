@@ -10,7 +10,7 @@ use super::{
     discovery::expand,
     http::Status,
     listener::{Listener, Listeners},
-    monitor::{watch, watch_catalog, watch_progress},
+    monitor::{watch, watch_catalog, watch_peers, watch_progress},
     waiting::{self, Arrival, WaitingDatabase},
 };
 use atone_protocol::tls::Tls;
@@ -481,6 +481,9 @@ impl Databases {
         let served = backend.clone();
         let client = connection.client.clone();
         keep_running("restore monitor", &stop, move || watch_progress(served.clone(), client.clone()));
+        let served = backend.clone();
+        let client = connection.client.clone();
+        keep_running("peer monitor", &stop, move || watch_peers(served.clone(), client.clone()));
         if ready.config.also_serve.is_some() {
             let served = backend.clone();
             let discovery = shared.listeners.discovery.clone();

@@ -112,7 +112,8 @@ async fn contain(request: Request, next: Next) -> Response {
 }
 
 /// For load balancers. Unlike [`health`] it ignores an outage of the coordinator, which reads and many writes do not need. But a
-/// proxy that has never reached one is probably misconfigured, and must not replace one that works.
+/// proxy that has never reached one is probably misconfigured, and must not replace one that works. And one that alone has lost
+/// the leader leaves its clients to the others.
 async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
     let (code, status) = if page.shutdown.is_cancelled() {
         (StatusCode::SERVICE_UNAVAILABLE, "ending")
@@ -120,6 +121,8 @@ async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
         (StatusCode::SERVICE_UNAVAILABLE, "starting")
     } else if !page.status_view.borrow().has_reached_coordinator() {
         (StatusCode::SERVICE_UNAVAILABLE, "no coordinator")
+    } else if page.status_view.borrow().backends.iter().any(|(backend, _)| backend.has_lost_leader_alone()) {
+        (StatusCode::SERVICE_UNAVAILABLE, "only other proxies reach the coordinator")
     } else if page.status_view.borrow().reaches_no_database() {
         (StatusCode::SERVICE_UNAVAILABLE, NO_DATABASE)
     } else {

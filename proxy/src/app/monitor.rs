@@ -51,6 +51,15 @@ pub async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
     }
 }
 
+/// Finds out whether this proxy alone has lost the leader, forever.
+pub async fn watch_peers(backend: Arc<Backend>, coordinator: Client) {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        backend.look_for_peers(&coordinator).await;
+        backend.await_wake().await;
+    }
+}
+
 /// Keeps an unused database dormant until it is needed, or until its heartbeat finds work or fails.
 async fn stay_dormant(backend: &Backend, coordinator: &Client, round: u64, claims: bool) {
     let mut connection = None;
@@ -95,7 +104,9 @@ pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<Dea
                 () = coordinator.next_probe_round(backend.name(), round) => {}
             }
         };
-        if tokio::time::timeout(PROBE_INTERVAL, requested).await.is_ok() {
+        let is_requested = tokio::time::timeout(PROBE_INTERVAL, requested).await.is_ok();
+        coordinator.probe_begins(backend.name(), &backend.address());
+        if is_requested {
             tokio::time::sleep(DEBOUNCE).await;
         } else if last.elapsed() < IDLE_PROBE_INTERVAL
             && !matches!(coordinator.standing(backend.name()), Some(Standing::Undecided(_)))
@@ -104,6 +115,7 @@ pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<Dea
             && backend.skip_probe().await
         {
             backend.metrics().reached(true);
+            coordinator.probe_answered(backend.name());
             if last_activity.elapsed() >= backend.account().idle_timeout {
                 Box::pin(stay_dormant(&backend, &coordinator, round, claims)).await;
                 last_activity = Instant::now();
@@ -114,6 +126,9 @@ pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<Dea
         let failure = backend.probe().await.err();
         if let Some(error) = failure.as_ref().filter(|_| backend.probe_failure().is_none()) {
             tracing::warn!(resource = backend.name(), %error, "the service account cannot connect");
+        }
+        if failure.is_none() {
+            coordinator.probe_answered(backend.name());
         }
         backend.set_probe_failure(failure);
         if backend.probe_failure().is_some() {

@@ -50,6 +50,7 @@ const PROBLEM = [
 const ALARM_NAMES = {
   lost_commits: "Lost commits",
   stalled: "Stalled",
+  unhealthy_proxy: "Unhealthy proxy",
   clock_skew: "Clock skew",
   audit_log: "Audit log",
 };

@@ -130,6 +130,7 @@ export default function transaction(xid) {
       ["Begun", time(tx.begun_at)],
       ["Begun by", begunBy],
       ["Duration", duration(tx.duration_ms)],
+      ["Owner", tx.owner],
       ["Times out", tx.status === "active" && time(tx.deadline_at)],
       ["Tenant", tx.tenant],
       ["Reason", tx.status !== "blocked" && tx.reason],

@@ -16,6 +16,7 @@ mod failed_writes;
 mod holds;
 mod log_position;
 mod open_branches;
+mod owners;
 mod primaries;
 mod probe;
 mod pushed;
@@ -147,6 +148,7 @@ struct Shared {
     learned: cluster::Learned,
     closed_tables: closed_tables::Registry,
     open_branches: open_branches::Registry,
+    owners: owners::Owners,
     view: Arc<view::SharedView>,
     holds: holds::Holds,
     /// Signalled when the stream must be reopened with a new hello.
@@ -227,6 +229,7 @@ impl Client {
             calls: Semaphore::new(CALLS),
             primaries: Primaries::new(&options.resources),
             open_branches: open_branches::Registry::new(),
+            owners: owners::Owners::new(&options.proxy),
             view: Arc::new(view::SharedView::new()),
             holds: holds::Holds::default(),
             reconnect: Notify::new(),
@@ -267,20 +270,23 @@ impl Client {
     /// Like [`Self::begin`], but returns as soon as the leader knows the transaction. If that leader fails within a few
     /// milliseconds, the xid is unknown until this client has reached the next.
     pub async fn begin_pipelined(&self, xid: Xid, name: &str, timeout: Duration) -> Result<(), CallError> {
-        self.begin_as("", xid, name, timeout).await
+        self.begin_as("", None, xid, name, timeout).await
     }
 
     /// Like [`Self::begin_pipelined`], and names the account that begins. That matters only after [`Self::restrict_commits`].
+    /// The transaction ends with its [owner](crate::owners), if it has one.
     pub async fn begin_as(
         &self,
         account: &str,
+        owner: Option<&str>,
         xid: Xid,
         name: &str,
         timeout: Duration,
     ) -> Result<(), CallError> {
         let creator = if self.restricts_commits() { account.to_owned() } else { String::new() };
+        let owner = owner.unwrap_or_default().to_owned();
         match self
-            .call(Request::PipelinedBegin { xid, name: name.to_owned(), timeout, creator }, TIMEOUT)
+            .call(Request::PipelinedBegin { xid, name: name.to_owned(), timeout, creator, owner }, TIMEOUT)
             .await?
         {
             Answer::Accepted | Answer::Done => Ok(()),
@@ -475,6 +481,11 @@ impl Client {
     /// Whether a coordinator is connected now.
     pub fn connected(&self) -> bool {
         self.shared.connected.load(Ordering::Acquire)
+    }
+
+    /// How long this proxy has had no leader; `None` while it has one.
+    pub fn outage(&self) -> Option<Duration> {
+        (!self.connected()).then(|| self.shared.disconnected_at().elapsed())
     }
 
     /// Why the last connection attempt failed; `None` while connected or before the first attempt.

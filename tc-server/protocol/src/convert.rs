@@ -6,6 +6,7 @@ use crate::messages::{
     Answer, Bound, CancelledSession, Check, CheckRead, DeadlockRequest, FromProxy, Interrupt, Register,
     Request, RowLockWait, Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
 };
+use crate::owners::Presence;
 use crate::reservations::Ticket;
 use crate::wire::{self, answer, coordinator_message, proxy_message, refusal, task_report};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, VERSION, Xid};
@@ -107,10 +108,15 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
             name,
             timeout_ms: ms(timeout),
             creator: String::new(),
+            owner: String::new(),
         }),
-        Request::PipelinedBegin { xid, name, timeout, creator } => {
-            Body::PipelinedBegin(wire::Begin { xid: xid.to_string(), name, timeout_ms: ms(timeout), creator })
-        }
+        Request::PipelinedBegin { xid, name, timeout, creator, owner } => Body::PipelinedBegin(wire::Begin {
+            xid: xid.to_string(),
+            name,
+            timeout_ms: ms(timeout),
+            creator,
+            owner,
+        }),
         Request::Enlistment(request) => request.into(),
         Request::Open(branch) => Body::Open(branch.into()),
         Request::Close { key, lost } => Body::Close(wire::CloseBranch { key: Some(key.into()), lost }),
@@ -189,6 +195,18 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
         FromProxy::WritesCommitted(committed) => (0, Body::WritesCommitted(committed.into())),
         FromProxy::Progress(report) => (0, Body::Progress(report.into())),
         FromProxy::Contents(contents) => (0, Body::Contents(contents.into())),
+        FromProxy::Pong(pong) => (0, Body::Pong(pong)),
+        FromProxy::Owner(id, presence) => {
+            let is_announced = presence == Presence::Announced;
+            (
+                0,
+                Body::Owner(wire::Owner {
+                    id,
+                    is_announced,
+                    client_ended: presence == Presence::ClientEnded,
+                }),
+            )
+        }
         FromProxy::Coverage(list) => (0, Body::CoverageList(list)),
         FromProxy::Hold(reserve) => (0, Body::Hold(reserve.into())),
         FromProxy::Release(tickets) => {
@@ -275,6 +293,15 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::OutboxList(list) => return Ok(FromProxy::Outbox(list)),
         Body::Progress(report) => return Ok(FromProxy::Progress(report.into())),
         Body::Contents(contents) => return Ok(FromProxy::Contents(contents.into())),
+        Body::Pong(pong) => return Ok(FromProxy::Pong(pong)),
+        Body::Owner(wire::Owner { id, is_announced, client_ended }) => {
+            let presence = match (is_announced, client_ended) {
+                (true, _) => Presence::Announced,
+                (false, true) => Presence::ClientEnded,
+                (false, false) => Presence::Unknown,
+            };
+            return Ok(FromProxy::Owner(id, presence));
+        }
         Body::CoverageList(list) => return Ok(FromProxy::Coverage(list)),
         Body::WritesCommitted(writes) => {
             return failed_writes::committed(writes).map(FromProxy::WritesCommitted);
@@ -312,11 +339,12 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::Begin(b) => {
             Request::Begin { xid: xid(&b.xid)?, name: b.name, timeout: Duration::from_millis(b.timeout_ms) }
         }
-        Body::PipelinedBegin(wire::Begin { xid: text, name, timeout_ms, creator }) => {
+        Body::PipelinedBegin(wire::Begin { xid: text, name, timeout_ms, creator, owner }) => {
             Request::PipelinedBegin {
                 xid: xid(&text)?,
                 name,
                 creator,
+                owner,
                 timeout: Duration::from_millis(timeout_ms),
             }
         }
@@ -495,6 +523,7 @@ pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
         ToProxy::DdlNotice(resource, tables) => {
             coordinator_message::Body::DdlNotice(wire::DdlNotice { resource, tables })
         }
+        ToProxy::Ping(number) => coordinator_message::Body::Ping(number),
         ToProxy::Coverage(request) => coordinator_message::Body::CoverageRequest(request),
         ToProxy::Verdict(verdict) => coordinator_message::Body::Verdict(verdict.into()),
         ToProxy::Outbox(request) => coordinator_message::Body::OutboxRequest(request.into()),
@@ -554,6 +583,7 @@ pub fn coordinator_from_wire(message: wire::CoordinatorMessage) -> Result<FromCo
         }
         Body::Interrupt(victim) => ToProxy::DeadlockRequest(interrupt_from_wire(victim)?),
         Body::SessionRequest(request) => ToProxy::Sessions(request.into()),
+        Body::Ping(number) => ToProxy::Ping(number),
         Body::CoverageRequest(request) => ToProxy::Coverage(request),
         Body::OutboxRequest(request) => ToProxy::Outbox(request.into()),
         Body::DdlNotice(notice) => ToProxy::DdlNotice(notice.resource, notice.tables),

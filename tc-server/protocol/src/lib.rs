@@ -21,6 +21,7 @@ pub mod log;
 pub mod messages;
 pub mod metrics;
 pub mod open_branches;
+pub mod owners;
 pub mod planted;
 pub mod primaries;
 pub mod reservations;
@@ -67,6 +68,9 @@ pub const VERSION: u32 = 14;
 
 /// The first protocol version whose proxies read undo record 9, and compare the columns that triggers set after an undo.
 pub const CHECKED_UNDO: u32 = 14;
+
+/// The first protocol version whose proxies answer pings.
+pub const PINGS: u32 = 14;
 
 /// The first protocol version whose proxies subscribe to the [`feed`].
 pub const FEED: u32 = 13;

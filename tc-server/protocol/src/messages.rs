@@ -7,12 +7,15 @@ use crate::enlistment::{EnlistmentRequest, Lease};
 use crate::failed_writes::{WritesCommitted, WritesFailed};
 use crate::feed::{FeedRequest, Position, Subscription};
 use crate::open_branches::{OpenBranch, OpenBranches, OpenKey};
+use crate::owners::Presence;
 use crate::primaries::{Evidence, Verdict};
 use crate::reservations::{Reserve, Ticket};
 use crate::targets::{Failure, OutboxList, OutboxRequest, Policy, TargetRequest};
 use crate::undecided::{BranchChanges, ListUndecided, Undecided};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::time::Duration;
+
+pub use crate::wire::Pong;
 
 /// A database as a proxy currently sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -195,6 +198,8 @@ pub enum ToProxy {
     Verdict(Verdict),
     /// A resource, and all its tables that DDL has closed.
     DdlNotice(String, Vec<String>),
+    /// Asks for a [`Pong`] with this number, by which the leader judges the proxy's health.
+    Ping(u64),
 }
 
 impl From<Task> for ToProxy {
@@ -225,6 +230,8 @@ pub enum Request {
         timeout: Duration,
         /// The only account that may commit it, or empty. An operator always may.
         creator: String,
+        /// The id of its [owner](crate::owners), or empty.
+        owner: String,
     },
     /// Concerns the enlisted tables.
     Enlistment(EnlistmentRequest),
@@ -382,6 +389,10 @@ pub enum FromProxy {
     Acknowledged(Position),
     /// A client has cancelled the statement of another session, which may wait at any proxy.
     Cancel(CancelledSession),
+    /// What the proxy now knows of the owner with this id.
+    Owner(String, Presence),
+    /// The reply to [`ToProxy::Ping`].
+    Pong(Pong),
     /// Cancels the request with this id.
     GiveUp(u64),
     /// The outcome of a task.

@@ -1,7 +1,7 @@
 //! Socket options and the open-file limit, for both programs.
 
-use socket2::SockRef;
-use std::{io, net::SocketAddr};
+use socket2::{SockRef, TcpKeepalive};
+use std::{io, net::SocketAddr, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 
 /// The most connections that wait to be accepted. Linux lowers it to `net.core.somaxconn`.
@@ -21,6 +21,14 @@ pub async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 pub fn configure(socket: &TcpStream) {
     let _ = socket.set_nodelay(true);
     let _ = SockRef::from(socket).set_keepalive(true);
+}
+
+/// Makes keepalive find a vanished peer after about 14 s, with the usual nine probes. A paused process still answers them.
+pub fn shorten_keepalive(socket: &TcpStream) {
+    let keepalive =
+        TcpKeepalive::new().with_time(Duration::from_secs(5)).with_interval(Duration::from_secs(1));
+    // On failure the system's times stay.
+    let _ = SockRef::from(socket).set_tcp_keepalive(&keepalive);
 }
 
 /// Raises the soft limit of open files to the hard limit. Each connection uses a descriptor, and a process

@@ -14,10 +14,12 @@ pub enum RetryReason {
     NoReport,
     /// The proxy disconnected.
     ProxyGone,
+    /// The proxy became unhealthy.
+    ProxyUnhealthy,
 }
 
 /// Values of the `reason` label, in the order of [`RetryReason`].
-const RETRY_REASONS: [&str; 3] = ["put off", "no report", "proxy gone"];
+const RETRY_REASONS: [&str; 4] = ["put off", "no report", "proxy gone", "proxy unhealthy"];
 
 /// How a call to a target has ended.
 #[derive(Debug, Clone, Copy)]

@@ -70,6 +70,8 @@ pub const MAX_TIMEOUT_MS: u64 = 600_000;
 pub const MAX_SAGA_TIMEOUT_MS: u64 = 30 * 86_400_000;
 /// The first format with long sagas, the ids of forgotten ones, and headers.
 pub const CALLBACK_FORMAT: u8 = 6;
+/// The first format in which a begin names an owner.
+pub const OWNERS_FORMAT: u8 = 9;
 /// The default timeout of a transaction.
 pub const DEFAULT_TIMEOUT_MS: u64 = 60_000;
 /// An xid older than this can have no live branch, so it may be forgotten.

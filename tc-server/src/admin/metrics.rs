@@ -9,7 +9,7 @@ use axum::Extension;
 use axum::extract::State as Shared;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// Only the leader exports cluster-wide gauges, so that a sum over all nodes is right. Every node exports the cluster-wide
 /// counters: a counter that moved to another node with each election would look like an increase.
@@ -110,4 +110,17 @@ fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
     ] {
         scrape.gauge(name, help, value as u64);
     }
+
+    // One series always exists, so that a dashboard shows 0.
+    let mut unhealthy = BTreeMap::from([(labels(&[("proxy", ""), ("cause", "")]), 0)]);
+    for (proxy, cause) in
+        problems.iter().filter_map(|problem| problem.proxy.as_ref().zip(problem.cause.as_ref()))
+    {
+        unhealthy.insert(labels(&[("proxy", proxy), ("cause", cause)]), 1);
+    }
+    scrape.gauges(
+        "atone_proxies_unhealthy",
+        "1 for each proxy that the leader passes over, by cause",
+        unhealthy,
+    );
 }

@@ -81,6 +81,7 @@ pub(super) fn details(
         timeline: timeline.collect(),
         waits: waits.collect(),
         begun_by: record.begun_by.as_deref().map(origin),
+        owner: tx.owner().map(str::to_owned),
         open_branches: None,
         dependencies: Vec::new(),
     }

@@ -102,6 +102,9 @@ pub struct TransactionDetails {
     pub waits: Vec<PastWait>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub begun_by: Option<Origin>,
+    /// The process with which it ends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     /// Present while it is active.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_branches: Option<Vec<OpenBranch>>,
@@ -428,8 +431,14 @@ pub struct Overview {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Problem {
-    /// `lost_commits`, `stalled`, `clock_skew` or `audit_log`.
+    /// `lost_commits`, `stalled`, `unhealthy_proxy`, `clock_skew` or `audit_log`.
     pub kind: String,
+    /// Why a proxy is unhealthy: `silent`, `slow` or `no database`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// The name of that proxy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
     pub resource: Option<String>,
     pub xid: Option<String>,
     /// What is wrong, and what to do.

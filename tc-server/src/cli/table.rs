@@ -88,6 +88,9 @@ pub(super) fn transaction(answer: &api::TransactionDetails, fetched: &rows::Fetc
     for (field, value) in fields.iter().filter(|(_, value)| !value.is_empty()) {
         text += &format!("{field:<12} {}\n", cell(value));
     }
+    if let Some(owner) = &answer.owner {
+        text += &format!("{:<12} {}\n", "owner", cell(owner));
+    }
     if let Some(origin) = &answer.begun_by {
         text += &format!("{:<12} {}\n", "begun_by", session(origin));
     }

@@ -8,20 +8,22 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The state may refuse an xid whose time is further from the leader's clock, so its begin waits for the log.
 pub(super) const MAX_SKEW_MS: u64 = 60_000;
 
-/// Whom a transaction belongs to.
+/// Who begins a transaction.
 #[derive(Clone, Default)]
-pub(super) struct Owner {
+pub(super) struct Initiator {
     pub tenant: String,
     /// The only account that may commit it, or empty.
     pub creator: String,
+    /// The id of its owner, or empty.
+    pub owner: String,
 }
 
-/// The owners of the accepted begins. Logged ones are removed as others are accepted. It is locked after the state.
+/// The initiators of the accepted begins. Logged ones are removed as others are accepted. It is locked after the state.
 #[derive(Default)]
-pub(super) struct Accepted(Mutex<BTreeMap<Xid, Owner>>);
+pub(super) struct Accepted(Mutex<BTreeMap<Xid, Initiator>>);
 
 impl Accepted {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Xid, Owner>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Xid, Initiator>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -35,7 +37,7 @@ impl Accepted {
         Some(self.lock().get(&xid)?.creator.clone())
     }
 
-    pub fn unlogged(&self, state: &State) -> MutexGuard<'_, BTreeMap<Xid, Owner>> {
+    pub fn unlogged(&self, state: &State) -> MutexGuard<'_, BTreeMap<Xid, Initiator>> {
         let mut accepted = self.lock();
         let is_over =
             |xid: Xid| state.status(xid).is_some() || xid.begun_ms() + 2 * MAX_SKEW_MS < state.clock();

@@ -118,6 +118,9 @@ impl Leader {
                 if state.format() < VIEW_LEASES_FORMAT {
                     return Err("the log has no place for leases yet");
                 }
+                if !memory.proxies.may_lease(stream) {
+                    return Err("the proxy is unhealthy, and would delay the commits of the others");
+                }
                 memory.view_leases.renew(&memory.feed, stream, Instant::now())?;
             }
             Ok((subscriber.subscription, subscriber.delivery))

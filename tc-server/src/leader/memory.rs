@@ -5,6 +5,7 @@ pub(super) mod feed;
 pub(super) mod inspections;
 pub(super) mod jobs;
 pub(super) mod open_branches;
+mod owners;
 #[cfg(feature = "planted-bugs")]
 pub(super) mod planted;
 pub(super) mod readers;
@@ -44,6 +45,7 @@ const MAX_SEARCHED: usize = 10_000;
 pub(super) struct Memory {
     pub proxies: Proxies,
     pub open: OpenTable,
+    pub owners: owners::Owners,
     pub waiters: Waiters,
     pub checks: Checks,
     pub readers: Readers,
@@ -128,6 +130,7 @@ impl Memory {
         Self {
             proxies: Proxies::default(),
             open: OpenTable::default(),
+            owners: Default::default(),
             waiters: Waiters::default(),
             checks: Checks::default(),
             readers: Readers::default(),
@@ -265,12 +268,13 @@ impl Memory {
         self.waiters.graph.forget(id);
         self.inspections.disconnect(id);
         self.open.disconnect(id);
+        self.owners.disconnect(id);
         self.notify_all();
-        let Some(session) = self.proxies.disconnect(id) else { return 0 };
+        let Some(outstanding) = self.proxies.disconnect(id) else { return 0 };
         self.feed.update_peers(&self.proxies);
         self.view_leases.disconnect(id);
         let mut left = 0;
-        for task in session.outstanding.iter() {
+        for task in outstanding.iter() {
             if let Some(key) = self.jobs.find(task)
                 && self.jobs.table.get(&key).is_some_and(|job| job.phase == Phase::Sent(id))
             {
@@ -279,6 +283,23 @@ impl Memory {
             }
         }
         left
+    }
+
+    /// Requeues the tasks of unhealthy proxies, and returns their number. Tasks are idempotent, and the first report counts.
+    pub fn recall_tasks(&mut self) -> usize {
+        let mut recalled = Vec::new();
+        for (key, job) in &self.jobs.table {
+            if let Phase::Sent(proxy) = job.phase
+                && self.proxies.should_give_up(proxy, &job.target, job.kind)
+            {
+                recalled.push((*key, proxy, job.id));
+            }
+        }
+        for (key, proxy, task) in &recalled {
+            self.release(*proxy, *task);
+            self.jobs.requeue(*key);
+        }
+        recalled.len()
     }
 
     /// Wakes the watchers of a transaction.

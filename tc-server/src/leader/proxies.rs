@@ -1,6 +1,8 @@
 //! The connected proxies, the primaries they report, and the branches they report as locally committed.
 
+pub(super) mod health;
 pub(super) mod progress;
+pub(super) mod ranking;
 pub(super) mod succession;
 
 use atone_protocol::messages::ToProxy;
@@ -10,6 +12,7 @@ use atone_protocol::{
     BranchId, CHECKED_UNDO, Lineage, Resource, SIGNED_UNDO, TaskId, TaskKind, VERDICTS, WRITE_REPORTS, Xid,
 };
 use atone_tc_server_raft::state::{Branch, Topology, Transaction};
+use health::{Fitness, Health};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use succession::Succession;
@@ -35,6 +38,7 @@ pub(super) struct Session {
     pub resources: BTreeMap<String, Served>,
     pub outbox: mpsc::Sender<ToProxy>,
     pub outstanding: Outstanding,
+    pub health: Health,
 }
 
 /// The tasks that a proxy has been sent and has not reported.
@@ -128,6 +132,7 @@ impl Session {
 pub(super) struct Proxies {
     next: u64,
     pub sessions: BTreeMap<SessionId, Session>,
+    departed: ranking::Departed,
     /// By resource name. Kept after its proxies disconnect.
     pub databases: BTreeMap<String, Succession>,
     /// Branches reported as locally committed, with their database's round. A later round voids them even if the same
@@ -177,7 +182,9 @@ impl Proxies {
             served.insert(name, Served { lineage, address, verdict: None, outbox: None });
         }
         let outstanding = Outstanding::default();
-        self.sessions.insert(id, Session { name, tenant, version, resources: served, outbox, outstanding });
+        let health = self.departed.take(&name);
+        self.sessions
+            .insert(id, Session { name, tenant, version, resources: served, outbox, outstanding, health });
         Ok(id)
     }
 
@@ -239,10 +246,13 @@ impl Proxies {
         changed
     }
 
-    pub fn disconnect(&mut self, id: SessionId) -> Option<Session> {
+    /// Removes a proxy, and returns its tasks.
+    pub fn disconnect(&mut self, id: SessionId) -> Option<Outstanding> {
         self.databases.values_mut().for_each(|database| drop(database.views.remove(&id)));
         self.in_phase_one.retain(|_, stream| *stream != id);
-        self.sessions.remove(&id)
+        let session = self.sessions.remove(&id)?;
+        self.departed.add(session.name, session.health);
+        Some(session.outstanding)
     }
 
     /// Whether a proxy is at this resource's primary, as far as is known.
@@ -301,13 +311,12 @@ impl Proxies {
         }
     }
 
-    /// Chooses the proxy for a task: the least busy one, avoiding `last`, which had it before. Retries rotate
-    /// through the proxies, because a session on any one of them may be blocking the task.
-    pub fn choose(&self, target: &TaskTarget, kind: TaskKind, last: Option<SessionId>) -> Option<SessionId> {
-        // No outcome counts during a round.
-        if self.databases.get(&target.resource).is_some_and(|database| !database.is_settled()) {
-            return None;
-        }
+    /// The healthiest of the proxies that can run a task.
+    fn candidates(
+        &self,
+        target: &TaskTarget,
+        kind: TaskKind,
+    ) -> impl Iterator<Item = (&SessionId, &Session)> {
         let serving = self
             .sessions
             .iter()
@@ -316,8 +325,26 @@ impl Proxies {
         let reads_record = matches!(kind, TaskKind::RollBack | TaskKind::Restore | TaskKind::Inspect { .. });
         let needs_upgraded =
             reads_record && serving.clone().any(|(_, session)| session.version >= CHECKED_UNDO);
-        serving
-            .filter(|(_, session)| !needs_upgraded || session.version >= CHECKED_UNDO)
+        let able = serving.filter(move |(_, session)| !needs_upgraded || session.version >= CHECKED_UNDO);
+        let best = able.clone().map(|(_, session)| session.health.fitness(&target.resource)).min();
+        able.filter(move |(_, session)| Some(session.health.fitness(&target.resource)) == best)
+    }
+
+    /// Whether a task that this proxy runs should go to a healthier one.
+    pub fn should_give_up(&self, id: SessionId, target: &TaskTarget, kind: TaskKind) -> bool {
+        let fitness = |session: &Session| session.health.fitness(&target.resource);
+        let Some(own) = self.sessions.get(&id).map(fitness) else { return false };
+        own >= Fitness::Slow && self.candidates(target, kind).any(|(_, other)| fitness(other) < own)
+    }
+
+    /// Chooses the proxy for a task: the least busy of the healthiest, avoiding `last`, which had it before. Retries rotate
+    /// through the proxies, because a session on any one of them may be blocking the task.
+    pub fn choose(&self, target: &TaskTarget, kind: TaskKind, last: Option<SessionId>) -> Option<SessionId> {
+        // No outcome counts during a round.
+        if self.databases.get(&target.resource).is_some_and(|database| !database.is_settled()) {
+            return None;
+        }
+        self.candidates(target, kind)
             .filter(|(_, session)| session.outstanding.has_room_for(kind) && !session.outbox.is_closed())
             .min_by_key(|(id, session)| {
                 (Some(**id) == last, session.outstanding.len(), last.is_some_and(|last| **id < last))

@@ -29,7 +29,7 @@ use super::{
     },
     observations::Place,
 };
-use crate::leader::accepted::Owner;
+use crate::leader::accepted::Initiator;
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::reservations::MAX_WAIT_WITH_ROW_LOCKS;
 use atone_protocol::{Check, LockKey, Refusal, Register, TxStatus, Xid, failpoint};
@@ -146,9 +146,11 @@ impl Leader {
     /// applied.
     pub async fn answer(self: &Arc<Self>, request: Request) -> Answer {
         match request {
-            Request::Begin { xid, name, timeout } => self.begin(xid, name, timeout, Owner::default()).await,
-            Request::PipelinedBegin { xid, name, timeout, creator } => {
-                self.begin(xid, name, timeout, Owner { tenant: String::new(), creator }).await
+            Request::Begin { xid, name, timeout } => {
+                self.begin(xid, name, timeout, Initiator::default()).await
+            }
+            Request::PipelinedBegin { xid, name, timeout, creator, owner } => {
+                self.begin(xid, name, timeout, Initiator { tenant: String::new(), creator, owner }).await
             }
             Request::Enlistment(request) => self.answer_enlistment(request).await,
             Request::Open(branch) => self.confirm_open(branch.key).await,

@@ -93,6 +93,8 @@ impl ProxyStream {
             FromProxy::Progress(report) => leader.report_progress(self.id, &report),
             FromProxy::Contents(contents) => leader.report_contents(self.id, contents),
             FromProxy::Coverage(list) => leader.report_coverage(self.id, list),
+            FromProxy::Pong(pong) => leader.report_pong(self.id, pong),
+            FromProxy::Owner(id, presence) => leader.report_owner(self.id, id, presence),
             FromProxy::Hold(reserve) => leader.hold(self.id, &reserve),
             FromProxy::Release(tickets) => leader.release(self.id, &tickets),
             FromProxy::Unconfirmed((xid, branch)) => leader.report_unconfirmed(xid, branch),

@@ -16,6 +16,7 @@ mod lineages;
 mod lock_waits;
 mod long_sagas;
 mod losses;
+mod owners;
 mod phases;
 mod process;
 mod read_checks;

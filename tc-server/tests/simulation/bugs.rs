@@ -85,6 +85,14 @@ pub enum Bug {
     LeaseUsedAfterReturn,
     /// A read asks the view only about the undos after it has ended.
     ViewMarkAfterRead,
+    /// A local writer that has sent a hold skips the lock check.
+    HoldTrusted,
+    /// A proxy that has ended an owner's session itself reports that the client has.
+    LostSessionEndsOwner,
+    /// A load depends only on the writers that are still undecided when it is examined.
+    UndoneLoadForgotten,
+    /// A load makes a dependency that gives way after a time, or in a cycle.
+    LoadYields,
 }
 
 /// What a run does besides AT branches. Each part slows the others down, so most seeds leave some out.
@@ -131,6 +139,9 @@ impl Mix {
                     | AcknowledgeBeforeApplied
                     | LeaseUsedAfterReturn
                     | ViewMarkAfterRead
+                    | HoldTrusted
+                    | UndoneLoadForgotten
+                    | LoadYields
             ),
             xa: matches!(bug, XaWithoutCheck | SweepUndecided),
             targets: matches!(
@@ -192,4 +203,8 @@ pub const BUGS: &[(&str, Bug)] = &[
     ("acknowledge_before_applied", Bug::AcknowledgeBeforeApplied),
     ("lease_used_after_return", Bug::LeaseUsedAfterReturn),
     ("view_mark_after_read", Bug::ViewMarkAfterRead),
+    ("hold_trusted", Bug::HoldTrusted),
+    ("lost_session_ends_owner", Bug::LostSessionEndsOwner),
+    ("undone_load_forgotten", Bug::UndoneLoadForgotten),
+    ("load_yields", Bug::LoadYields),
 ];

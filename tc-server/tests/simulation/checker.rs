@@ -4,7 +4,8 @@
 //! It checks atomicity, that decisions are final, that no write overwrites undecided data, that no undo blocks, that
 //! undo restores exactly, that undecided writes hold their locks, that checked reads see only committed data, that
 //! replies to clients are true, that a guard stops its branch, that undo records match the writes, that replicas agree,
-//! that no strict transaction commits without a failed write, and that all work finishes.
+//! that no strict transaction commits without a failed write, that no write commits after a load of uncommitted data, and that all
+//! work finishes.
 //! The checks of TCC branches, sagas and messages are in `targets`.
 
 use crate::begins::Begins;
@@ -41,6 +42,8 @@ struct Memory {
     failed: BTreeSet<Branch>,
     /// The databases in which a strict transaction's last write has failed.
     unrepeated: BTreeSet<(Xid, usize)>,
+    /// The row that each transaction has loaded.
+    loads: BTreeMap<Xid, Value>,
     /// A guard was committed for these branches.
     guarded: BTreeSet<Branch>,
     /// The XA branches that were prepared.
@@ -218,6 +221,12 @@ impl Checker {
         }
     }
 
+    /// A transaction has loaded this row. The promise about loads leaves out counter updates.
+    pub fn loaded(&self, xid: Xid, row: usize, mut value: Value) {
+        value.retain(|by| !self.env.mix.is_counter_update(*by, row));
+        self.memory().loads.insert(xid, value);
+    }
+
     /// Checks that a read returned only committed data.
     pub fn read(&self, what: &str, value: &Value) {
         for by in value {
@@ -300,6 +309,10 @@ impl Checker {
         self.env.log(|| format!("{} is committed, {} branches", brief(xid), branches.len()));
         if self.memory().unrepeated.iter().any(|(failed, _)| *failed == xid) {
             self.env.violate(|| format!("{} is committed without a failed write", brief(xid)));
+        }
+        let loaded = self.memory().loads.remove(&xid);
+        if let Some(value) = loaded.filter(|_| !branches.is_empty()) {
+            self.read(&format!("a load of the committed {}", brief(xid)), &value);
         }
         for (xid, branch) in branches {
             let by = Writer::Branch(*xid, *branch);

@@ -7,8 +7,9 @@ use crate::environment::{Env, Place, while_alive};
 use crate::view::{InFlight, ProxyView};
 use atone_protocol::Xid;
 use atone_protocol::feed::{FeedRequest, LEASE, Position, Subscription};
-use atone_protocol::messages::{Answer, Request, Resource, ToProxy};
+use atone_protocol::messages::{Answer, Pong, Request, Resource, ToProxy};
 use atone_protocol::open_branches::{BranchEnd, OpenBranch, OpenBranches, OpenKey};
+use atone_protocol::owners::Presence;
 use atone_protocol::view::Database;
 use atone_tc_server::parts::{Delivery, LeaderRef, SessionId};
 use atone_tc_server::state::State;
@@ -57,6 +58,7 @@ struct Listed {
     branches: BTreeMap<OpenKey, OpenBranch>,
     /// The begins that have no answer yet.
     begins: BTreeSet<Xid>,
+    owners: BTreeSet<String>,
 }
 
 /// One stream to one leader.
@@ -179,6 +181,10 @@ impl CoordinatorClient {
             drop(self.request(&stream, begin.clone()));
         }
         self.stream.send_replace(Some(Arc::clone(&stream)));
+        for owner in self.listed().owners.clone() {
+            self.send(move |leader, id| leader.report_owner(id, owner, Presence::Announced));
+        }
+        let mut keep_alive = tokio::time::interval(Duration::from_millis(200));
         let mut silent: Option<Instant> = None;
         loop {
             tokio::select! {
@@ -195,10 +201,15 @@ impl CoordinatorClient {
                             self.view.drop_lease();
                         }
                     }
+                    Some(ToProxy::Ping(number)) => {
+                        if !self.env.is_cut(there, self.here()) {
+                            self.send(move |leader, id| leader.report_pong(id, Pong { number, unreached: Vec::new() }));
+                        }
+                    }
                     Some(ToProxy::DeadlockRequest(_) | ToProxy::Sessions(_) | ToProxy::Coverage(_) | ToProxy::Outbox(_) | ToProxy::DdlNotice(..)) => {}
                     None => break,
                 },
-                () = sleep(Duration::from_millis(200)) => {
+                _ = keep_alive.tick() => {
                     let cut = self.env.is_cut(there, self.here()) || self.env.is_cut(self.here(), there);
                     silent = if cut { silent.or_else(|| Some(Instant::now())) } else { None };
                     if silent.is_some_and(|since| since.elapsed() > KEEP_ALIVE) {
@@ -251,6 +262,16 @@ impl CoordinatorClient {
             listed.branches.values().filter(|_| !self.env.has(Bug::OpenBranchForgotten)).cloned().collect();
         let begins = self.unlogged.lock().keys().chain(&listed.begins).copied().collect();
         OpenBranches { reporter: self.reporter, stream: listed.streams, branches, begins }
+    }
+
+    /// An owner's only session on this proxy begins or ends.
+    pub fn report_owner(&self, owner: String, presence: Presence) {
+        if presence == Presence::Announced {
+            self.listed().owners.insert(owner.clone());
+        } else {
+            self.listed().owners.remove(&owner);
+        }
+        self.send(move |leader, id| leader.report_owner(id, owner, presence));
     }
 
     /// Returns whether a commit will wait for the branch.

@@ -3,6 +3,7 @@
 
 mod enlistment;
 mod failed_writes;
+mod loads;
 mod local;
 mod open_branch;
 mod outbox;
@@ -18,6 +19,7 @@ use crate::coordinators::Coordinators;
 use crate::database::{Branch, Connection, Database, Image, Refused, Undo, Writer, table};
 use crate::environment::{Env, while_alive};
 use atone_protocol::messages::{Answer, Request, ToProxy};
+use atone_protocol::owners::Presence;
 use atone_protocol::{BranchId, Lineage, LockKey, Register, TxStatus, UndoMark, Xid};
 use enlistment::Enlistment;
 use primaries::Seen;
@@ -112,6 +114,7 @@ impl Proxy {
                     }
                     ToProxy::DeadlockRequest(_)
                     | ToProxy::Sessions(_)
+                    | ToProxy::Ping(_)
                     | ToProxy::Coverage(_)
                     | ToProxy::Outbox(_)
                     | ToProxy::DdlNotice(..) => {}
@@ -177,11 +180,25 @@ impl Proxy {
         self.client.call(request, budget).await
     }
 
+    /// An owner's session begins or ends.
+    pub fn report_owner(&self, owner: &str, mut presence: Presence) {
+        if presence == Presence::Unknown && self.env.has(Bug::LostSessionEndsOwner) {
+            presence = Presence::ClientEnded;
+        }
+        self.client.report_owner(owner.to_owned(), presence);
+    }
+
     /// Begins a global transaction. Returns whether the application gets the xid.
-    pub async fn begin(self: &Arc<Self>, xid: Xid, timeout: Duration) -> bool {
+    pub async fn begin(self: &Arc<Self>, xid: Xid, timeout: Duration, owner: &str) -> bool {
         let name = String::new();
-        let request = match self.env.with_percent(80) {
-            true => Request::PipelinedBegin { xid, name, timeout, creator: String::new() },
+        let request = match !owner.is_empty() || self.env.with_percent(80) {
+            true => Request::PipelinedBegin {
+                xid,
+                name,
+                timeout,
+                creator: String::new(),
+                owner: owner.to_owned(),
+            },
             false => Request::Begin { xid, name, timeout },
         };
         if let Some(leader) = self.client.leader().filter(|_| self.env.has(Bug::XidBeforeAccepted)) {

@@ -1,6 +1,7 @@
 //! One run from start to finish: its coordinators, proxies, databases and clients.
 
 mod callbacks;
+mod owners;
 
 use crate::bugs::Bug;
 use crate::checker::Checker;
@@ -61,11 +62,12 @@ pub struct Work {
     pub tcc_branches: usize,
     pub sagas: usize,
     pub messages: usize,
+    pub dead_owners: usize,
 }
 
 impl Work {
     /// Each count with its name.
-    pub fn counts(&self) -> [(usize, &'static str); 6] {
+    pub fn counts(&self) -> [(usize, &'static str); 7] {
         [
             (self.committed, "commits"),
             (self.rolled_back, "rollbacks"),
@@ -73,6 +75,7 @@ impl Work {
             (self.tcc_branches, "TCC branches"),
             (self.sagas, "sagas"),
             (self.messages, "messages"),
+            (self.dead_owners, "rollbacks for dead owners"),
         ]
     }
 }
@@ -123,7 +126,7 @@ impl Scenario {
             closed,
             members: tokio::sync::Mutex::default(),
         });
-        scenario.clone().drive(fault_mode).await;
+        let dead_owners = scenario.clone().drive(fault_mode).await;
         let (committed, rolled_back, xa_branches) = scenario.checker.final_check();
         let (tcc_branches, sagas) = scenario.targets.participant.final_check();
         Work {
@@ -132,11 +135,13 @@ impl Scenario {
             xa_branches,
             tcc_branches,
             sagas,
+            dead_owners,
             messages: scenario.targets.consumer.final_check(),
         }
     }
 
-    async fn drive(self: Arc<Self>, fault_mode: Faults) {
+    /// Returns how many transactions have ended with their owners.
+    async fn drive(self: Arc<Self>, fault_mode: Faults) -> usize {
         let watched = Arc::clone(&self);
         let watch = async move {
             while watched.env.violation().is_none() {
@@ -160,6 +165,7 @@ impl Scenario {
         }
         tokio::spawn(Arc::clone(&self).run_operator());
         tokio::spawn(crate::copy::run(Arc::clone(&self), PROXIES));
+        let owner = tokio::spawn(Arc::clone(&self).run_owner());
         let workload = async {
             let long = match fault_mode {
                 Faults::Any => self.env.ms(FAULT_PERIOD),
@@ -173,13 +179,15 @@ impl Scenario {
             for client in clients {
                 let _ = client.await;
             }
+            let is_abandoned = owner.await.expect("the owner does not panic");
             self.drain().await;
+            usize::from(is_abandoned)
         };
         // Stop at the first violation.
         tokio::select! {
             biased;
-            () = watch => {}
-            () = workload => {}
+            () = watch => 0,
+            dead_owners = workload => dead_owners,
         }
     }
 
@@ -286,7 +294,7 @@ impl Scenario {
         let xid = self.env.new_xid().with_strictness(self.env.with_percent(30));
         let (timeout, proxy) = (self.env.ms(1_000..8_000), self.proxy());
         let beginner = Arc::clone(&proxy);
-        if through(&proxy, async move { beginner.begin(xid, timeout).await }).await != Some(true) {
+        if through(&proxy, async move { beginner.begin(xid, timeout, "").await }).await != Some(true) {
             return;
         }
         // Another session joins. The proxy's client checks the answer.
@@ -297,6 +305,9 @@ impl Scenario {
             // The client does not wait for this local transaction.
             let (proxy, database) = (self.proxy(), self.env.random(0..DATABASES));
             Arc::clone(&proxy).run(async move { proxy.post(database, Some(xid)).await });
+        }
+        if self.env.mix.views && self.env.with_percent(30) {
+            self.load(xid).await;
         }
         let may_commit = !(self.env.mix.targets && self.env.with_percent(30)) || self.run_tcc(xid).await;
         for _ in 0..self.env.random(1..=3) {
@@ -328,10 +339,22 @@ impl Scenario {
         }
     }
 
+    /// Loads a row in a global transaction.
+    async fn load(&self, xid: Xid) {
+        let database = self.env.random(0..DATABASES);
+        let row = self.any_row();
+        let proxy = self.proxy();
+        let reader = Arc::clone(&proxy);
+        if let Some(Some(value)) = through(&proxy, async move { reader.load(xid, database, row).await }).await
+        {
+            self.checker.loaded(xid, row, value);
+        }
+    }
+
     /// Begins and commits a transaction that needs no lock. Returns whether it has committed.
     pub async fn commit_empty(&self) -> bool {
         let (xid, proxy) = (self.env.new_xid(), self.proxy());
-        if !proxy.begin(xid, DECISION).await {
+        if !proxy.begin(xid, DECISION, "").await {
             return false;
         }
         self.checker.requests_commit(xid);

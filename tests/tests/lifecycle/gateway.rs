@@ -396,3 +396,16 @@ async fn only_a_safe_request_is_sent_again_when_its_connection_closes() {
     assert_eq!(Api::new(port).get_text("/plain").unwrap().0, 204);
     assert_eq!(Api::new(port).post_text("/plain", "").unwrap().0, 502);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_ends_with_its_gateway() {
+    let mut setup = Setup::start().await;
+    let _pending = setup.paused_order().await;
+    let xid = setup.api().locks("").unwrap()[0]["xid"].as_str().unwrap().to_owned();
+    let killed = std::time::Instant::now();
+    setup.proxy.restart().unwrap();
+    crate::modes::until_value(&mut setup.direct, "SELECT v FROM shop.t", "10").await;
+    println!("the row was back after {:.1?}", killed.elapsed());
+    let (_, shown) = setup.api().transaction(&xid).unwrap();
+    assert_eq!(shown["reason"], format!("its owner {} is gone", shown["owner"].as_str().unwrap()));
+}

@@ -37,6 +37,7 @@ mod mysql_servers;
 mod observability;
 mod open_branches;
 mod operations;
+mod owners;
 mod panics;
 mod postgres_servers;
 mod rabbitmq;

@@ -30,6 +30,8 @@ pub const MAX_PEEKED_PARTS: u16 = 8;
 
 /// The row of `atone.coordinators` expires after this long without an update. Proxies update it every few seconds.
 pub const EXPIRY: Duration = Duration::from_secs(10);
+/// A proxy without a leader dates that row this many seconds back. So a newer date shows that another proxy has one.
+pub const LEADERLESS_LAG_S: u64 = 2;
 
 /// The row of `atone.coordinators`.
 pub struct Known {

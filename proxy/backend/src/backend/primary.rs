@@ -36,6 +36,11 @@ impl<P: Clone> Primary<P> {
         Self { now: Mutex::new((primary_info, pools)), turn: Semaphore::new(1), coordinator: OnceLock::new() }
     }
 
+    /// Whether the proxy is connected to a leader now.
+    pub(super) fn has_leader(&self) -> bool {
+        self.coordinator.get().is_some_and(|(coordinator, _)| coordinator.connected())
+    }
+
     pub(super) fn announce_to(&self, coordinator: Client, address: String) {
         // Set once, at startup.
         let _ = self.coordinator.set((coordinator, address));

@@ -142,6 +142,26 @@ impl Packets {
         std::future::pending().await
     }
 
+    /// Whether the peer has closed the connection, or does so within a moment. It discards all that has arrived.
+    pub async fn is_closed_by_peer(&mut self) -> bool {
+        const MOMENT: std::time::Duration = std::time::Duration::from_millis(100);
+        let drain = async {
+            while self.fill().await.unwrap_or(false) {
+                self.buffer.clear();
+            }
+        };
+        tokio::time::timeout(MOMENT, drain).await.is_ok()
+    }
+
+    /// Lets the connection end within seconds if the client's host vanishes.
+    pub fn shorten_keepalive(&self) {
+        match &self.stream.socket {
+            Stream::Plain(socket) => atone_protocol::socket::shorten_keepalive(socket),
+            Stream::Client(tls) => atone_protocol::socket::shorten_keepalive(tls.get_ref().0),
+            Stream::Socket(_) | Stream::Database(_) => {}
+        }
+    }
+
     /// Reserves buffer space for a read, and frees the excess left by a large packet.
     pub(super) fn make_room(&mut self) {
         if self.buffer.is_empty() && self.buffer.capacity() > KEEP_SIZE {

@@ -20,6 +20,9 @@ impl Session {
             Ok(arguments) => arguments,
             Err(error) => return self.link.fail(&error).await,
         };
+        if control.function == Function::Own {
+            self.link.client.shorten_keepalive();
+        }
         match atone_proxy_txn::control::execute(self, control.function, &arguments).await {
             Err(stop) => self.link.stop(stop).await,
             // Set the variable on the server too, so that the client can read it back.

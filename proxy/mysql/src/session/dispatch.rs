@@ -41,6 +41,7 @@ impl Session {
         // Handle the commands that run no statement.
         match command.code() {
             command::QUIT => {
+                self.tx.binding.owners.client_quit();
                 self.link.server.send(&command).await?;
                 return Err(End::Done);
             }

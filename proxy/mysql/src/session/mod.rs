@@ -114,6 +114,13 @@ impl Session {
                 self.link.resource.backend.request_probe();
             }
         }
+        // A load balancer may cut the connections of a proxy that drains.
+        if !stop.is_cancelled() {
+            Box::pin(
+                self.tx.binding.owners.session_ended(&mut self.link.client, &mut self.link.server.packets),
+            )
+            .await;
+        }
         // The server rolls back an uncommitted branch when its connection closes.
         self.link.client.close().await;
         self.link.server.packets.close().await;

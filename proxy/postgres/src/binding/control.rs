@@ -142,6 +142,9 @@ pub async fn run_control(
     carrier::traceparent(statement.text.as_bytes())
         .into_iter()
         .for_each(|value| txn.binding.activity().note_trace(value));
+    if function == Function::Own {
+        link.client.shorten_keepalive();
+    }
     let answer = control::execute(&mut ControlCall { link, txn }, function, &arguments).await?;
     if function == Function::SetXid {
         // Set it on the server too, so that the client can read it back.

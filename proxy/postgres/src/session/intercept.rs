@@ -233,6 +233,7 @@ impl Session {
             (b'S', _) => self.on_sync().await?,
             (b'F', _) => self.on_function_call(message).await?,
             (b'X', _) => {
+                txn.binding.owners.client_quit();
                 link.server.packets.write(&message.frame).await?;
                 return Err(End::Done);
             }

@@ -113,6 +113,13 @@ impl Session {
                 tracing::debug!(resource = %self.link.resource.backend.name(), %error, "session ended with an I/O error");
             }
         }
+        // A load balancer may cut the connections of a proxy that drains.
+        if !stop.is_cancelled() {
+            Box::pin(
+                self.txn.binding.owners.session_ended(&mut self.link.client, &mut self.link.server.packets),
+            )
+            .await;
+        }
         // The server rolls back an uncommitted branch when its connection closes.
         let _ = self.link.client.write(&self.link.reply.bytes).await;
         self.link.client.close().await;

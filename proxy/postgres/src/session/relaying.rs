@@ -95,6 +95,8 @@ impl Session {
                     txn.snapshot_begins(&link.resource);
                 }
                 note_relayed_reads(link, txn, &about, tag, body, relay.pending.readies());
+            } else if tag == b'X' {
+                txn.binding.owners.client_quit();
             } else if tag == b'C' {
                 // No remembered statement has a name over the limit.
                 link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));

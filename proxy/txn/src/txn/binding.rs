@@ -1,5 +1,6 @@
 //! The binding of a session, or of its open local transaction, to a global transaction.
 
+use super::announced_owners::AnnouncedOwners;
 use super::reusable_timer::ReusableTimer;
 use super::{ClientError, Retry, WriteLog, open_branch::OpenBranch, tag::Tag};
 use super::{WrittenRows, prepared_writes::PreparedWrites};
@@ -39,6 +40,7 @@ pub struct Binding {
     /// Whether the running autocommit write may run again after a lock conflict.
     pub retry: Retry,
     pub open_branch: OpenBranch,
+    pub owners: AnnouncedOwners,
     pub prepared: PreparedWrites,
     pub write_log: Arc<WriteLog>,
     /// The timer of [`Self::rolled_back`], which begins anew before each statement.
@@ -67,6 +69,7 @@ impl Binding {
         let activity = Activity::new(resource.backend.name(), connection);
         let write_log = WriteLog::new(resource.clone(), activity.clone());
         Self {
+            owners: AnnouncedOwners::new(resource.coordinator.clone()),
             open_branch: OpenBranch::new(resource.clone(), connection, write_log.clone()),
             write_log,
             resource,

@@ -1,7 +1,9 @@
 //! Control operations: begin, create, join, leave, commit and rollback, for both protocols.
 
 use super::{Binding, ClientError, ErrorKind, Scope, messaging, tag::Tag};
-use atone_protocol::{CallError, Refusal, TxStatus, Xid, primaries::Standing, targets::Payload};
+use atone_protocol::{
+    CallError, Refusal, TxStatus, Xid, owners::check_id, primaries::Standing, targets::Payload,
+};
 use atone_undo_log::control::Function;
 use std::time::Duration;
 
@@ -114,6 +116,11 @@ pub async fn execute<S: ControlSession>(
             session.binding().record_tag(Tag { xid, inherited: false });
             Some(xid)
         }
+        Function::Own => {
+            let id = check_id(argument(0).unwrap_or_default()).map_err(ClientError::misuse)?;
+            session.binding().owners.announce(id);
+            return Ok(Some(id.to_owned()));
+        }
         Function::Status => return Ok(Some(status(session.binding(), argument(0)).await?.to_owned())),
         Function::JoinLocal => Some(join(session, argument(0), Scope::LocalTransaction).await?),
         Function::Tcc => {
@@ -179,14 +186,18 @@ async fn create<S: ControlSession>(
     [name, timeout, options]: [Option<&str>; 3],
 ) -> Result<Xid, ControlError<S::End>> {
     let timeout = parse_timeout(timeout)?;
+    let BeginOptions { is_strict, owner } = BeginOptions::parse(options.unwrap_or_default())?;
     let mut creator = String::new();
     if session.binding().resource().coordinator.restricts_commits() {
         creator = Box::pin(qualified_account(session)).await?;
     }
     let binding = session.binding();
-    let xid = binding.resource().coordinator.new_xid(Duration::ZERO, is_strict(options)?);
-    let begun =
-        binding.resource().coordinator.begin_as(&creator, xid, name.unwrap_or_default(), timeout).await;
+    let xid = binding.resource().coordinator.new_xid(Duration::ZERO, is_strict);
+    let begun = binding
+        .resource()
+        .coordinator
+        .begin_as(&creator, owner, xid, name.unwrap_or_default(), timeout)
+        .await;
     begun.map_err(|error| match &error {
         CallError::Unavailable(cause) => ClientError::not_executed(cause),
         CallError::Refused(_) => ClientError::call(xid, &error),
@@ -294,11 +305,30 @@ fn parse_xid(text: Option<&str>) -> Result<Xid, ClientError> {
     text.unwrap_or_default().parse::<Xid>().map_err(|error| ClientError::misuse(error.to_string()))
 }
 
-fn is_strict(options: Option<&str>) -> Result<bool, ClientError> {
-    match options.unwrap_or_default().trim() {
-        "" => Ok(false),
-        option if option.eq_ignore_ascii_case("strict") => Ok(true),
-        _ => Err(ClientError::misuse("the third argument must be 'strict', '' or NULL")),
+/// The third argument of `atone_create` and `atone_begin`.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct BeginOptions<'a> {
+    is_strict: bool,
+    owner: Option<&'a str>,
+}
+
+impl<'a> BeginOptions<'a> {
+    fn parse(text: &'a str) -> Result<Self, ClientError> {
+        let mut options = Self::default();
+        for option in text.split(',').map(str::trim).filter(|option| !option.is_empty()) {
+            match option.split_once('=') {
+                None if option.eq_ignore_ascii_case("strict") => options.is_strict = true,
+                Some((name, id)) if name.trim().eq_ignore_ascii_case("owner") && options.owner.is_none() => {
+                    options.owner = Some(check_id(id.trim()).map_err(ClientError::misuse)?);
+                }
+                _ => {
+                    return Err(ClientError::misuse(
+                        "the options are 'strict', 'owner=ID', or both with a comma",
+                    ));
+                }
+            }
+        }
+        Ok(options)
     }
 }
 
@@ -312,6 +342,18 @@ fn parse_timeout(milliseconds: Option<&str>) -> Result<Duration, ClientError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn options_are_a_list_in_which_nothing_is_ignored() {
+        assert_eq!(BeginOptions::parse(" "), Ok(BeginOptions::default()));
+        assert_eq!(
+            BeginOptions::parse("Owner = 7@web:aB, STRICT"),
+            Ok(BeginOptions { is_strict: true, owner: Some("7@web:aB") })
+        );
+        for text in ["fast", "owner", "owner=", "owner=gateway of x", "owner=a,owner=b", "strict=no"] {
+            assert_eq!(BeginOptions::parse(text).unwrap_err().kind(), ErrorKind::InvalidState, "{text}");
+        }
+    }
 
     #[test]
     fn a_timeout_has_a_default_and_bounds() {

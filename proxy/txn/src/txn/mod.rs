@@ -1,6 +1,7 @@
 //! A session's part in a global transaction, for both dialects: the binding, control operations, the write set of a branch,
 //! phase one, and the errors that clients see.
 
+mod announced_owners;
 mod binding;
 mod branch;
 pub mod control;

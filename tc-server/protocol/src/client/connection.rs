@@ -241,11 +241,12 @@ impl Connection {
             }
         };
         tokio::select! {
-            biased;
-            end = serve => end,
-            // It never ends by itself.
-            () = shared.view.maintain(client) => End::Reconnect,
-        }
+                    biased;
+                    end = serve => end,
+                    // These never end by themselves.
+        () = shared.owners.report(&client) => End::Reconnect,
+                    () = shared.view.maintain(&client) => End::Reconnect,
+                }
     }
 
     /// The resources for a hello. They are current, so this clears any pending request for a new hello.

@@ -13,6 +13,8 @@ use tokio::time::Instant;
 const MAX_AGE: Duration = Duration::from_secs(3);
 /// Minimum interval between reports of an unchanged primary.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// A database counts as unreached once its probes have had no answer for this long.
+const UNREACHED_AFTER: Duration = Duration::from_secs(1);
 /// The most servers in a history.
 const MAX_HISTORY: usize = 16;
 
@@ -21,6 +23,8 @@ struct Served {
     resource: Resource,
     probed_at: Instant,
     reported_at: Instant,
+    /// When the first probe since the last successful one began.
+    unanswered_since: Option<Instant>,
     /// The last round that the leader has started.
     round: u64,
     verdict: Option<Verdict>,
@@ -58,8 +62,15 @@ impl Primaries {
         for mut resource in resources.iter().cloned() {
             let same = before.remove(&resource.name).filter(|old| old.resource.lineage == resource.lineage);
             resource.evidence.history = same.map(|old| old.resource.evidence.history).unwrap_or_default();
-            let mut served =
-                Served { resource, probed_at: now, reported_at: now, round: 0, verdict: None, progress: 0 };
+            let mut served = Served {
+                resource,
+                probed_at: now,
+                reported_at: now,
+                unanswered_since: None,
+                round: 0,
+                verdict: None,
+                progress: 0,
+            };
             served.extend_history();
             all.insert(served.resource.name.clone(), served);
         }
@@ -100,6 +111,17 @@ impl Primaries {
         self.served().values().map(describe).collect()
     }
 
+    /// The resources whose databases do not answer this proxy.
+    pub(super) fn unreached(&self) -> Vec<String> {
+        let is_unreached =
+            |served: &Served| served.unanswered_since.is_some_and(|at| at.elapsed() >= UNREACHED_AFTER);
+        self.served()
+            .iter()
+            .filter(|(_, served)| is_unreached(served))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
     /// Whether a verdict repeats the last one, with a newer time in `atone.progress`. Those arrive all the time under traffic.
     pub(super) fn only_advances_progress(&self, verdict: &Verdict) -> bool {
         let all = self.served();
@@ -134,6 +156,23 @@ impl Client {
             let report = FromProxy::Primary(Resource { address: String::new(), ..probed });
             // Dropped when the queue is full: the next probe follows soon.
             self.send_or_drop(report);
+        }
+    }
+
+    /// A check of the database at this address begins. Unless [`Self::probe_answered`] follows soon, the leader prefers other proxies.
+    pub fn probe_begins(&self, resource: &str, address: &str) {
+        // After a reload, the old address is probed until its sessions have ended.
+        if let Some(served) = self.shared.primaries.served().get_mut(resource)
+            && served.resource.address == address
+        {
+            served.unanswered_since.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// That check has succeeded.
+    pub fn probe_answered(&self, resource: &str) {
+        if let Some(served) = self.shared.primaries.served().get_mut(resource) {
+            served.unanswered_since = None;
         }
     }
 

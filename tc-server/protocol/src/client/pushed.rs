@@ -2,7 +2,7 @@
 
 use super::Shared;
 use crate::coverage::CoverageList;
-use crate::messages::{DeadlockRequest, FromProxy, Task, TaskOutcome, ToProxy};
+use crate::messages::{DeadlockRequest, FromProxy, Pong, Task, TaskOutcome, ToProxy};
 use tokio::sync::mpsc;
 
 /// The queues to the proxy's own tasks.
@@ -32,6 +32,9 @@ impl Queues {
             ToProxy::Coverage(request) => {
                 let entries = shared.coverage.get().map(|handler| handler()).unwrap_or_default();
                 Some(FromProxy::Coverage(CoverageList { request, entries }))
+            }
+            ToProxy::Ping(number) => {
+                Some(FromProxy::Pong(Pong { number, unreached: shared.primaries.unreached() }))
             }
             ToProxy::Outbox(request) => {
                 if let Some(handler) = shared.outbox.get() {

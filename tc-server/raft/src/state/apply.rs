@@ -47,6 +47,16 @@ impl State {
                 }
                 reply
             }
+            Entry::BeginOwned { xid, name, timeout_ms, tenant, creator, owner } => {
+                let reply = self.begin(xid, name, timeout_ms, tenant);
+                if reply == Reply::Done {
+                    self.transactions.entry(xid).and_modify(|tx| Arc::make_mut(tx).set_owner(owner));
+                    if !creator.is_empty() {
+                        self.creators.entry(xid).or_insert(creator);
+                    }
+                }
+                reply
+            }
             Entry::Led { .. } => Reply::Done,
             Entry::Upgrade { format } => self.upgrade(format),
             Entry::Number { above } => {

@@ -318,6 +318,21 @@ pub enum Entry {
     Restore(Option<Lineage>, atone_protocol::primaries::Contents),
     /// `Depend` for firm dependencies, with the milliseconds that the commit waits for them.
     DependFirmly(atone_protocol::dependencies::Dependencies, u64),
+    /// `BeginBy` for a transaction that ends with its owner.
+    BeginOwned {
+        /// The transaction.
+        xid: Xid,
+        /// A label for operators.
+        name: String,
+        /// How long it may stay undecided.
+        timeout_ms: u64,
+        /// Its tenant.
+        tenant: String,
+        /// The only account that may commit it, or empty.
+        creator: String,
+        /// The id of the process that will decide it.
+        owner: String,
+    },
 }
 
 /// How an operator ends a branch that cannot finish by itself.

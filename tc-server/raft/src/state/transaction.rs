@@ -136,7 +136,7 @@ pub struct Event {
     pub kind: EventKind,
     /// The branch concerned, if any.
     pub branch: Option<BranchId>,
-    /// Text for display; often empty.
+    /// For the begin, the id of the owner. Otherwise text for display. It is often empty.
     pub detail: String,
 }
 
@@ -180,6 +180,18 @@ impl Transaction {
     /// One of its branches.
     pub fn branch(&self, id: BranchId) -> Option<&Branch> {
         self.branches.get(&id).map(Box::as_ref)
+    }
+
+    /// The id of its [owner](atone_protocol::owners). It is stored with the begin, so the archive keeps it too.
+    pub fn owner(&self) -> Option<&str> {
+        let begin = self.timeline.first().filter(|event| event.kind == EventKind::Begin)?;
+        Some(begin.detail.as_str()).filter(|id| !id.is_empty())
+    }
+
+    pub(super) fn set_owner(&mut self, id: String) {
+        if let Some(begin) = self.timeline.first_mut() {
+            begin.detail = id;
+        }
     }
 
     /// The externally visible status.

@@ -13,8 +13,6 @@ use tokio::time::Instant;
 
 /// Added to a lease, for clocks that run at different rates.
 const MARGIN: Duration = Duration::from_millis(100);
-/// A proxy gets no lease while an acknowledgement has been outstanding for this long. It would delay every commit.
-const OVERDUE: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(in crate::leader) struct ViewLeases {
@@ -58,9 +56,6 @@ impl ViewLeases {
         let subscriber = feed.subscriber(stream).ok_or("the stream has no feed")?;
         if self.returned.contains(&stream) {
             return Err("the lease was given back");
-        }
-        if subscriber.awaited_since().is_some_and(|since| now - since >= OVERDUE) {
-            return Err("an acknowledgement is overdue");
         }
         let expires = now + LEASE + MARGIN;
         let lease = self.all.entry(subscriber.subscription).or_insert_with(|| Lease {

@@ -1,7 +1,7 @@
 //! What needs an operator's attention, besides blocked rollbacks and deliveries.
 
 use crate::api::Problem;
-use crate::leader::Leader;
+use crate::leader::{Leader, proxies::ranking::Unhealthy};
 use atone_protocol::{BranchId, TaskKind, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,21 +14,26 @@ const MAX_STALLED: usize = 20;
 const MAX_LOGGED: usize = 1000;
 const LOST_COMMITS: &str = "lost_commits";
 
-/// The kind, database and transaction or loss of each problem that is in the log.
+/// The kind, database and transaction, loss or proxy of each problem that is in the log.
 pub(in crate::leader) type Logged = BTreeSet<(String, Option<String>, Option<String>)>;
 
 impl Leader {
     /// All current problems.
     pub fn problems(&self) -> Vec<Problem> {
-        self.losses().into_iter().chain(self.stalled()).chain(self.clock_problem()).collect()
+        self.losses()
+            .into_iter()
+            .chain(self.stalled())
+            .chain(self.unhealthy_proxies())
+            .chain(self.clock_problem())
+            .collect()
     }
 
     /// Logs the problems that have begun since the last call.
     pub(in crate::leader) fn log_problems(&self, logged: &mut Logged) {
         let before = std::mem::take(logged);
-        for Problem { kind, resource, xid, message } in self.problems() {
+        for Problem { kind, resource, xid, proxy, message, .. } in self.problems() {
             // A database may have several losses.
-            let which = if kind == LOST_COMMITS { Some(message.clone()) } else { xid.clone() };
+            let which = if kind == LOST_COMMITS { Some(message.clone()) } else { xid.clone().or(proxy) };
             let key = (kind, resource, which);
             if !before.contains(&key) {
                 tracing::warn!(kind = key.0, resource = key.1, xid, "{message}");
@@ -55,7 +60,7 @@ impl Leader {
             let problems = state.open_losses().map(|(number, loss)| Problem {
                 kind: LOST_COMMITS.to_owned(),
                 resource: Some(loss.resource.clone()),
-                xid: None,
+                xid: None,proxy: None, cause: None,
                 message: format!(
                     "'{}' went back in time: {}{} committed transactions have lost a branch, and {} rolled-back ones came \
                      back; run: atone lost show {number}",
@@ -122,11 +127,28 @@ impl Leader {
                     kind: "stalled".to_owned(),
                     resource,
                     xid: named,
+                    proxy: None,
+                    cause: None,
                     message,
                 });
             }
             found.into_values().take(MAX_STALLED).collect()
         })
+    }
+
+    fn unhealthy_proxies(&self) -> Vec<Problem> {
+        let problem = |Unhealthy { proxy, resource, cause }: Unhealthy<'_>| {
+            let place = resource.map(|name| format!(" for '{name}'")).unwrap_or_default();
+            Problem {
+                kind: "unhealthy_proxy".to_owned(),
+                resource: resource.map(str::to_owned),
+                xid: None,
+                proxy: Some(proxy.to_owned()),
+                cause: Some(cause.as_str().to_owned()),
+                message: format!("proxy {proxy} is unhealthy{place}: {}", cause.describe()),
+            }
+        };
+        self.memory().proxies.unhealthy().into_iter().map(problem).collect()
     }
 
     fn clock_problem(&self) -> Option<Problem> {

@@ -7,13 +7,13 @@
 use super::{plain, unavailable};
 use crate::leader::{
     Leader,
-    accepted::{MAX_SKEW_MS, Owner},
+    accepted::{Initiator, MAX_SKEW_MS},
 };
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::{Refusal, Xid};
 use atone_tc_server_raft::{
     raft::ChangeError,
-    state::{DEFAULT_TIMEOUT_MS, Entry, MAX_TIMEOUT_MS},
+    state::{DEFAULT_TIMEOUT_MS, Entry, MAX_TIMEOUT_MS, OWNERS_FORMAT, State},
 };
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const MAX_NAME: usize = 256;
 /// How long a transfer of the leadership waits for the accepted begins to be logged.
 const FLUSH_WAIT: Duration = Duration::from_secs(1);
 
-fn entry(xid: Xid, name: &str, timeout: Duration, owner: Owner) -> Result<Entry, String> {
+fn entry(xid: Xid, name: &str, timeout: Duration, initiator: Initiator, format: u8) -> Result<Entry, String> {
     let timeout_ms = match u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) {
         0 => DEFAULT_TIMEOUT_MS,
         ms if ms > MAX_TIMEOUT_MS => {
@@ -33,7 +33,11 @@ fn entry(xid: Xid, name: &str, timeout: Duration, owner: Owner) -> Result<Entry,
         return Err(format!("the transaction name exceeds {MAX_NAME} bytes"));
     }
     let name = name.to_owned();
-    let Owner { tenant, creator } = owner;
+    let Initiator { tenant, creator, owner } = initiator;
+    // While an older node is in the cluster, the transaction is left to its timeout.
+    if !owner.is_empty() && format >= OWNERS_FORMAT {
+        return Ok(Entry::BeginOwned { xid, name, timeout_ms, tenant, creator, owner });
+    }
     if creator.is_empty() {
         return Ok(Entry::BeginFor { xid, name, timeout_ms, tenant });
     }
@@ -47,9 +51,9 @@ impl Leader {
         xid: Xid,
         name: String,
         timeout: Duration,
-        owner: Owner,
+        initiator: Initiator,
     ) -> Answer {
-        match entry(xid, &name, timeout, owner) {
+        match entry(xid, &name, timeout, initiator, self.node.read(State::format)) {
             Ok(entry) => self.propose(entry).await,
             Err(why) => Answer::Refused(Refusal::Invalid(why)),
         }
@@ -62,17 +66,20 @@ impl Leader {
         tenant: &str,
         request: &Request,
     ) -> Option<impl Future<Output = Answer> + use<>> {
-        let Request::PipelinedBegin { xid, name, timeout, creator } = request else { return None };
-        let owner = Owner { tenant: tenant.to_owned(), creator: creator.clone() };
+        let Request::PipelinedBegin { xid, name, timeout, creator, owner } = request else { return None };
+        let initiator =
+            Initiator { tenant: tenant.to_owned(), creator: creator.clone(), owner: owner.clone() };
         let usual = xid.begun_ms().abs_diff(self.now()) < MAX_SKEW_MS;
-        let entry = entry(*xid, name, *timeout, owner.clone()).ok().filter(|_| usual)?;
+        let entry = entry(*xid, name, *timeout, initiator.clone(), self.node.read(State::format))
+            .ok()
+            .filter(|_| usual)?;
         let logged = self.node.read(|state| {
             let mut accepted = self.accepted.unlogged(state);
             if self.is_handing_over() || state.status(*xid).is_some() || accepted.contains_key(xid) {
                 return None;
             }
             let logged = self.proposer.propose_later(entry)?;
-            accepted.insert(*xid, owner);
+            accepted.insert(*xid, initiator);
             Some(logged)
         })?;
         Some(async { logged.await.map_or_else(unavailable, plain) })

@@ -87,6 +87,7 @@ impl Leader {
         if self.node.read(|state| state.is_in_doubt(xid)) {
             return Answer::Refused(Refusal::Invalid(atone_tc_server_raft::state::IN_DOUBT.to_owned()));
         }
+        self.memory().owners.commit_requested(xid);
         let mut watch = Watch::new(self, xid);
         let deadline = Instant::now() + RESOLVE;
         let answer = self.decide_commit(xid, by, &mut watch, deadline).await;

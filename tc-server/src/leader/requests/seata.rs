@@ -67,7 +67,7 @@ impl Leader {
                 return self.propose_in(SEATA_FORMAT, Entry::SeataReport(xid, id, report)).await;
             }
             SeataCall::Begin { xid, name, timeout } => {
-                Request::PipelinedBegin { xid, name, timeout, creator: String::new() }
+                Request::PipelinedBegin { xid, name, timeout, creator: String::new(), owner: String::new() }
             }
             SeataCall::Commit { xid, by } => Request::Commit { xid, by, only_own: false },
             SeataCall::Rollback { xid, by } => {

@@ -1,7 +1,7 @@
 //! Tenant isolation. A transaction is visible only to the tenant that began it. For any other tenant, it is
 //! unknown.
 
-use crate::leader::{Leader, accepted::Owner};
+use crate::leader::{Leader, accepted::Initiator};
 use atone_protocol::messages::{Answer, FromProxy, Request};
 use atone_protocol::{Refusal, TxStatus, Xid};
 use std::sync::Arc;
@@ -16,11 +16,16 @@ impl Leader {
         match request {
             request if self.is_foreign(tenant, xid_of_request(&request)) => Answer::Refused(Refusal::Unknown),
             Request::Begin { xid, name, timeout } => {
-                self.begin(xid, name, timeout, Owner { tenant: tenant.to_owned(), creator: String::new() })
-                    .await
+                self.begin(
+                    xid,
+                    name,
+                    timeout,
+                    Initiator { tenant: tenant.to_owned(), ..Initiator::default() },
+                )
+                .await
             }
-            Request::PipelinedBegin { xid, name, timeout, creator } => {
-                self.begin(xid, name, timeout, Owner { tenant: tenant.to_owned(), creator }).await
+            Request::PipelinedBegin { xid, name, timeout, creator, owner } => {
+                self.begin(xid, name, timeout, Initiator { tenant: tenant.to_owned(), creator, owner }).await
             }
             Request::Commit { xid, by, only_own } if !self.may_commit(xid, &by, only_own) => {
                 Answer::Refused(Refusal::NotCreator)
@@ -153,6 +158,8 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
         | FromProxy::GiveUp(_)
         | FromProxy::Release(_)
         | FromProxy::Sessions(..)
+        | FromProxy::Owner(..)
+        | FromProxy::Pong(_)
         | FromProxy::Coverage(_)
         | FromProxy::Contents(_)
         | FromProxy::Progress(_)

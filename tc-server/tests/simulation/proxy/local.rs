@@ -68,6 +68,10 @@ impl Proxy {
             connection.roll_back().await;
             return Ended::Failed;
         }
+        let is_held = !is_awaited && unchecked.is_none() && !is_cut_off && self.env.with_percent(30);
+        if is_held {
+            reservations.hold(Writer::Local(number), database, row);
+        }
         // The statement runs for a while before it reaches the row.
         if (unchecked.is_some() || is_cut_off) && self.env.with_percent(50) {
             sleep(self.env.ms(1..600)).await;
@@ -77,6 +81,7 @@ impl Proxy {
         let is_exempt = early
             || is_unenlisted()
             || was_unenlisted && self.env.has(Bug::EnlistedReadEarly)
+            || is_held && self.env.has(Bug::HoldTrusted)
             || reservations.is_used() && self.env.has(Bug::ReservationTrusted)
             || unchecked.is_some_and(|statement| statement.end());
         value.push(Writer::Local(number));

@@ -22,14 +22,28 @@ impl<'a> Reservations<'a> {
 
     /// Waits for a row's key. Returns whether the statement may run. Half of the statements do not know their keys.
     pub async fn reserve(&mut self, writer: Writer, database: usize, row: usize) -> bool {
-        let Proxy { env, client, databases, .. } = self.proxy;
+        let Proxy { env, client, .. } = self.proxy;
         if client.leader().is_none() || env.with_percent(50) {
             return true;
         }
-        let (ticket, wait) = (Ticket(env.random(0..u64::MAX)), env.ms(100..1_500));
+        let reserve = self.request(writer, database, row);
+        let budget = BUDGET + reserve.wait;
+        !matches!(client.call(Request::Reserve(reserve), budget).await, Some(Answer::Refused(_)))
+    }
+
+    /// Tells the leader of a key that nobody else seems to want, without waiting for it.
+    pub fn hold(&mut self, writer: Writer, database: usize, row: usize) {
+        let reserve = self.request(writer, database, row);
+        self.proxy.client.send(move |leader, stream| leader.hold(stream, &reserve));
+    }
+
+    fn request(&mut self, writer: Writer, database: usize, row: usize) -> Reserve {
+        let Proxy { env, databases, .. } = self.proxy;
+        let ticket = Ticket(env.random(0..u64::MAX));
+        let wait = env.ms(100..1_500);
         self.tickets.push(ticket);
         let [keys, shared] = self.proxy.keys(writer, &[row]);
-        let reserve = Reserve {
+        Reserve {
             parents: Vec::new(),
             ticket,
             xid: self.xid,
@@ -38,8 +52,7 @@ impl<'a> Reservations<'a> {
             keys,
             shared,
             wait,
-        };
-        !matches!(client.call(Request::Reserve(reserve), BUDGET + wait).await, Some(Answer::Refused(_)))
+        }
     }
 
     /// Whether a reservation was requested.

@@ -3,7 +3,7 @@
 use super::MySql;
 use crate::backend::{
     BackendError,
-    own_tables::{EXPIRY, Known, UNDO_LOG, expiry},
+    own_tables::{EXPIRY, Known, LEADERLESS_LAG_S, UNDO_LOG, expiry},
 };
 use atone_protocol::client::LogPosition;
 use mysql_async::prelude::Queryable;
@@ -45,9 +45,18 @@ impl MySql {
 
     pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
         let LogPosition { cluster, entry, run, since, .. } = now;
+        // The row must change in either case, or the server would report no match.
+        let seen = match self.primary.has_leader() {
+            true => "NOW(6)".to_owned(),
+            false => format!(
+                "GREATEST(seen + INTERVAL 1 MICROSECOND, NOW(6) - INTERVAL {LEADERLESS_LAG_S} SECOND)"
+            ),
+        };
         // Each assignment sees the earlier ones. An old leader's position never overwrites a newer leader's.
-        let update = "UPDATE atone.coordinators SET run = IF(entry <= ?, ?, run), entry = IF(run = ?, GREATEST(entry, ?), entry), \
-            seen = NOW(6) WHERE one = 1 AND cluster = ?";
+        let update = format!(
+            "UPDATE atone.coordinators SET run = IF(entry <= ?, ?, run), entry = IF(run = ?, GREATEST(entry, ?), entry), \
+            seen = {seen} WHERE one = 1 AND cluster = ?"
+        );
         let (mut conn, _) = self.write_connection().await?;
         conn.exec_drop(update, (since, run, run, entry, cluster)).await.map_err(|e| self.wrap(e))?;
         Ok(conn.affected_rows() > 0)

@@ -3,7 +3,7 @@
 use super::Postgres;
 use crate::backend::{
     BackendError,
-    own_tables::{EXPIRY, Known, UNDO_LOG, expiry},
+    own_tables::{EXPIRY, Known, LEADERLESS_LAG_S, UNDO_LOG, expiry},
 };
 use atone_protocol::client::LogPosition;
 use tokio_postgres::{Error, Row, types::Type};
@@ -45,9 +45,15 @@ impl Postgres {
     }
 
     pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
+        let seen = match self.primary.has_leader() {
+            true => "now()".to_owned(),
+            false => format!("greatest(seen, now() - interval '{LEADERLESS_LAG_S} s')"),
+        };
         // An old leader's position never overwrites a newer leader's.
-        let update = "UPDATE atone.coordinators SET run = CASE WHEN entry <= $2 THEN $3 ELSE run END, \
-            entry = CASE WHEN entry <= $2 OR run = $3 THEN greatest(entry, $4) ELSE entry END, seen = now() WHERE cluster = $1";
+        let update = format!(
+            "UPDATE atone.coordinators SET run = CASE WHEN entry <= $2 THEN $3 ELSE run END, \
+            entry = CASE WHEN entry <= $2 OR run = $3 THEN greatest(entry, $4) ELSE entry END, seen = {seen} WHERE cluster = $1"
+        );
         let (entry, since) = (entry(now), i64::try_from(now.since).unwrap_or(i64::MAX));
         let (mut session, _) = self.query_connection().await?;
         let params = [
@@ -56,7 +62,7 @@ impl Postgres {
             (&now.run as _, Type::TEXT),
             (&entry as _, Type::INT8),
         ];
-        Ok(session.execute(update, &params).await? > 0)
+        Ok(session.execute(&update, &params).await? > 0)
     }
 }
 

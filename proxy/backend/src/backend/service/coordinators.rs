@@ -3,15 +3,20 @@
 //! Both are stored in the database (`atone.coordinators`), because a proxy keeps no state across restarts.
 //! Without them it would trust a coordinator that was restored from an old backup, was started empty, or
 //! differs from the one that the database's other proxies use.
+//!
+//! The row also shows a proxy that has lost the leader whether the database's other proxies still reach one.
 
 use super::{Backend, Side};
 use crate::backend::{
     BackendError,
-    own_tables::{EXPIRY, Known},
+    own_tables::{EXPIRY, Known, LEADERLESS_LAG_S},
 };
-use atone_protocol::client::LogPosition;
+use atone_protocol::client::{Client, LogPosition};
 use atone_protocol::dyn_future;
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::{Mutex, PoisonError, atomic::Ordering},
+    time::{Duration, Instant},
+};
 
 /// Short, because clients wait for the new leader meanwhile. A slow database is checked again later.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -20,7 +25,45 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Attempts to claim the row, when proxies with different coordinators race for it.
 const MAX_ATTEMPTS: usize = 3;
 
+/// By this time after the leader's failure, all proxies have noticed it, and the dates of their earlier updates have passed.
+const OUTAGE_IS_COMMON: Duration = Duration::from_secs(7);
+/// A proxy with a leader updates the row within this time, even if the database is unused.
+const PEER_SILENCE: Duration = Duration::from_secs(12);
+
+/// When this proxy last found, during its present outage, that another one had a leader.
+#[derive(Default)]
+pub(super) struct Peers(Mutex<Option<Instant>>);
+
 impl Backend {
+    /// During an outage, looks whether another proxy reaches a leader. Call it every second.
+    #[dyn_future]
+    pub async fn look_for_peers(&self, coordinator: &Client) {
+        let note = |seen| *self.peers.0.lock().unwrap_or_else(PoisonError::into_inner) = seen;
+        if self.read_only || coordinator.outage().is_none_or(|outage| outage < OUTAGE_IS_COMMON) {
+            return note(None);
+        }
+        // The margin keeps out the date of a leaderless update that commits while this query starts.
+        let age = LEADERLESS_LAG_S as f64 - 0.5;
+        let query = format!(
+            "SELECT cluster FROM atone.coordinators WHERE seen > CURRENT_TIMESTAMP(6) - INTERVAL '{age}' SECOND"
+        );
+        // If the database does not answer, its probe takes the proxy out of the load balancer.
+        if let Ok(Ok((rows, _))) = tokio::time::timeout(RECORD_TIMEOUT, self.select::<1>(&query)).await
+            && !rows.is_empty()
+        {
+            note(Some(Instant::now()));
+        }
+    }
+
+    /// Whether this proxy has lost the leader, while another proxy of this database has one.
+    pub fn has_lost_leader_alone(&self) -> bool {
+        self.peers
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_some_and(|seen| seen.elapsed() < PEER_SILENCE)
+    }
+
     /// Checks that a cluster with this log may serve the database. An unreachable database does not object.
     #[dyn_future]
     pub async fn check_coordinators(&self, now: &LogPosition) -> Result<(), String> {

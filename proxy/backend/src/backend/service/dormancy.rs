@@ -93,7 +93,10 @@ impl Backend {
         if self.read_only {
             return Ok(connection.is_alive().await);
         }
-        let Some(log) = coordinator.log_position() else { return Ok(false) };
+        // Without a leader the database wakes, so that the proxy finds out whether others still have one.
+        let Some(log) = coordinator.log_position().filter(|_| coordinator.connected()) else {
+            return Ok(false);
+        };
         let statement = self.heartbeat_statement(&log.cluster, coordinator.known_progress(&self.name));
         Ok(connection.change(&self.name, &statement).await? == 1)
     }

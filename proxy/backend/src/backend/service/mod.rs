@@ -60,6 +60,7 @@ pub struct Backend {
     write_counts: WriteCounts,
     /// `atone.coordinators` has not been read successfully yet.
     unverified: AtomicBool,
+    peers: coordinators::Peers,
     messaging: Messaging,
     counters: DeclaredCounters,
     rules: WriteRules,
@@ -101,6 +102,7 @@ impl Backend {
             metrics: DatabaseMetrics::default(),
             write_counts: WriteCounts::default(),
             unverified: AtomicBool::new(false),
+            peers: Default::default(),
             messaging: Messaging::new(config),
             counters: DeclaredCounters::new(config.write_rules()),
             rules: config.write_rules(),

@@ -1,0 +1,58 @@
+//! The [owners](atone_protocol::owners) that one session has announced with `atone_own`.
+
+use atone_protocol::{Client, owners::Presence};
+use atone_proxy_base::net::Packets;
+use std::collections::VecDeque;
+
+/// Behind a pooler, many processes announce themselves on one session. Beyond this many, it forgets the one that was silent longest.
+const MAX_OWNERS: usize = 1_024;
+
+/// Dropping it withdraws the owners without saying that they are gone.
+pub struct AnnouncedOwners {
+    coordinator: Client,
+    /// The most recently announced one is last.
+    ids: VecDeque<String>,
+}
+
+impl AnnouncedOwners {
+    pub(super) fn new(coordinator: Client) -> Self {
+        Self { coordinator, ids: VecDeque::new() }
+    }
+
+    pub(super) fn announce(&mut self, id: &str) {
+        match self.ids.iter().position(|known| known == id) {
+            Some(at) => drop(self.ids.remove(at)),
+            None => self.coordinator.announce_owner(id),
+        }
+        self.ids.push_back(id.to_owned());
+        if self.ids.len() > MAX_OWNERS
+            && let Some(oldest) = self.ids.pop_front()
+        {
+            self.coordinator.withdraw_owner(oldest, Presence::Unknown);
+        }
+    }
+
+    /// The client has said that it ends the session.
+    pub fn client_quit(&mut self) {
+        self.withdraw(Presence::ClientEnded);
+    }
+
+    /// Call it when the session is over, before its connections are closed. A client that has followed the server is not gone.
+    pub async fn session_ended(&mut self, client: &mut Packets, server: &mut Packets) {
+        if !self.ids.is_empty() && client.is_closed_by_peer().await && !server.is_closed_by_peer().await {
+            self.withdraw(Presence::ClientEnded);
+        }
+    }
+
+    fn withdraw(&mut self, then: Presence) {
+        for id in self.ids.drain(..) {
+            self.coordinator.withdraw_owner(id, then);
+        }
+    }
+}
+
+impl Drop for AnnouncedOwners {
+    fn drop(&mut self) {
+        self.withdraw(Presence::Unknown);
+    }
+}

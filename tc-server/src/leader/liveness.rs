@@ -1,0 +1,70 @@
+//! Watches the proxies and the owners of transactions, so that one that is unhealthy or gone does not hold up the others.
+
+use super::memory::Memory;
+use super::proxies::health::PING_INTERVAL;
+use super::{Leader, SessionId};
+use atone_protocol::messages::Pong;
+use atone_protocol::owners::{Presence, rollback_reason};
+use atone_tc_server_raft::{metrics::RetryReason, state::Entry};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How often the transactions of owners that are gone are looked for.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Leader {
+    /// Handles a proxy's reply to a ping.
+    pub fn report_pong(&self, stream: SessionId, mut pong: Pong) {
+        if let Some(session) = self.memory().proxies.sessions.get_mut(&stream) {
+            pong.unreached.retain(|name| session.resources.contains_key(name));
+            session.health.pong(pong, Instant::now());
+        }
+    }
+
+    /// Handles what a proxy knows of an owner in its tenant.
+    pub fn report_owner(&self, stream: SessionId, id: String, presence: Presence) {
+        let Memory { proxies, owners, .. } = &mut *self.memory();
+        if let Some(session) = proxies.sessions.get(&stream) {
+            owners.report(stream, (session.tenant.to_string(), id), presence, Instant::now());
+        }
+    }
+
+    /// Watches proxies and owners, forever.
+    pub async fn watch_liveness(&self) {
+        tokio::join!(self.watch_proxies(), self.watch_owners());
+    }
+
+    async fn watch_proxies(&self) {
+        loop {
+            sleep(PING_INTERVAL).await;
+            let memory = &mut *self.memory();
+            memory
+                .proxies
+                .check_health(Instant::now(), |stream| memory.feed.subscriber(stream)?.awaited_since());
+            let recalled = memory.recall_tasks();
+            if recalled > 0 {
+                self.node.metrics.count_retries(RetryReason::ProxyUnhealthy, recalled);
+                self.inbox.wake.notify_one();
+            }
+        }
+    }
+
+    async fn watch_owners(&self) {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let rollbacks = self.with(|state, memory| {
+                let abandoned = memory.owners.abandoned(state, Instant::now());
+                Vec::from_iter(abandoned.into_iter().map(|(xid, owner)| {
+                    tracing::warn!(%xid, owner, "rolling back a transaction whose owner is gone");
+                    Entry::Rollback { xid, reason: rollback_reason(owner) }
+                }))
+            });
+            // After a failure, the next sweep finds them again.
+            if !rollbacks.is_empty()
+                && let Err(error) = self.proposer.propose_all(rollbacks).await
+            {
+                tracing::debug!("cannot log the rollbacks of an owner that is gone: {error}");
+            }
+        }
+    }
+}

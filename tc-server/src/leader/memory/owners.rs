@@ -1,0 +1,77 @@
+//! Which [owners](atone_protocol::owners) the proxies have announced, and since when others are gone.
+
+use crate::leader::proxies::SessionId;
+use atone_protocol::Xid;
+use atone_protocol::owners::{GRACE, Presence, is_gateway};
+use atone_tc_server_raft::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::time::Instant;
+
+/// An owner's tenant and id.
+type Key = (String, String);
+
+#[derive(Default)]
+pub(in crate::leader) struct Owners {
+    /// The streams that have announced each owner.
+    announced: BTreeMap<Key, BTreeSet<SessionId>>,
+    gone_since: BTreeMap<Key, Instant>,
+    /// These transactions need their owners no longer.
+    asked_to_commit: BTreeSet<Xid>,
+}
+
+impl Owners {
+    pub fn report(&mut self, stream: SessionId, owner: Key, presence: Presence, now: Instant) {
+        let streams = self.announced.entry(owner.clone()).or_default();
+        if presence == Presence::Announced {
+            streams.insert(stream);
+            self.gone_since.remove(&owner);
+            return;
+        }
+        streams.remove(&stream);
+        if streams.is_empty() {
+            self.announced.remove(&owner);
+            if presence == Presence::ClientEnded {
+                self.gone_since.insert(owner, now);
+            }
+        }
+    }
+
+    pub fn commit_requested(&mut self, xid: Xid) {
+        self.asked_to_commit.insert(xid);
+    }
+
+    /// The end of a stream says nothing of the applications behind its proxy.
+    pub fn disconnect(&mut self, stream: SessionId) {
+        self.announced.retain(|_, streams| {
+            streams.remove(&stream);
+            !streams.is_empty()
+        });
+    }
+
+    /// The active transactions whose owners have been gone for the grace period, each with that owner.
+    pub fn abandoned<'s>(&mut self, state: &'s State, now: Instant) -> Vec<(Xid, &'s str)> {
+        self.asked_to_commit.retain(|xid| state.transaction(*xid).is_some_and(|tx| tx.decision.is_none()));
+        let mut transactions = BTreeMap::<_, Vec<Xid>>::new();
+        for (xid, tx) in
+            state.active().filter(|(xid, tx)| !tx.is_in_doubt() && !self.asked_to_commit.contains(xid))
+        {
+            if let Some(id) = tx.owner() {
+                transactions.entry((tx.tenant.as_str(), id)).or_default().push(xid);
+            }
+        }
+        let mut abandoned = Vec::new();
+        for (&(tenant, id), xids) in &transactions {
+            let owner = (tenant.to_owned(), id.to_owned());
+            if is_gateway(id) && !self.announced.contains_key(&owner) {
+                self.gone_since.entry(owner.clone()).or_insert(now);
+            }
+            if self.gone_since.get(&owner).is_some_and(|since| now - *since >= GRACE) {
+                abandoned.extend(xids.iter().map(|xid| (*xid, id)));
+            }
+        }
+        self.gone_since.retain(|(tenant, id), since| {
+            now - *since < GRACE || transactions.contains_key(&(tenant.as_str(), id.as_str()))
+        });
+        abandoned
+    }
+}

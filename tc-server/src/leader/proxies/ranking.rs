@@ -1,0 +1,118 @@
+//! Compares the [health](super::health) of the proxies that serve the same databases.
+
+use super::health::{Fitness, Health, MAX_RECOVERY, Symptom};
+use super::{Proxies, Session, SessionId};
+use atone_protocol::{PINGS, messages::ToProxy};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The health of the proxies whose streams have just ended, by name. A frozen proxy loses its stream again and again.
+#[derive(Default)]
+pub(super) struct Departed(BTreeMap<String, Health>);
+
+impl Departed {
+    pub fn add(&mut self, proxy: String, health: Health) {
+        self.0.insert(proxy, health);
+    }
+
+    /// The health with which a new stream starts.
+    pub fn take(&mut self, proxy: &str) -> Health {
+        self.0.remove(proxy).map_or_else(|| Health::new(Instant::now()), Health::reconnected)
+    }
+}
+
+/// Why a proxy is passed over.
+pub(in crate::leader) struct Unhealthy<'a> {
+    pub proxy: &'a str,
+    /// The database, if the cause concerns only one.
+    pub resource: Option<&'a str>,
+    pub cause: Symptom,
+}
+
+impl Session {
+    fn shares_a_database_with(&self, other: &Self) -> bool {
+        self.resources.keys().any(|name| other.resources.contains_key(name))
+    }
+}
+
+impl Proxies {
+    /// Judges each proxy, and sends its next ping. `awaited_since` tells since when a stream has owed an acknowledgement.
+    pub fn check_health(&mut self, now: Instant, awaited_since: impl Fn(SessionId) -> Option<Instant>) {
+        /// An older proxy counts as silent once an acknowledgement is this late.
+        const OVERDUE: Duration = Duration::from_millis(500);
+
+        self.departed.0.retain(|_, health| now - health.judged_at() < MAX_RECOVERY);
+        let delays =
+            Vec::from_iter(self.sessions.values().map(|session| (session, session.health.delay(now))));
+        let groups = Vec::from_iter(self.sessions.values().map(|session| {
+            let group = delays.iter().filter(|(other, _)| session.shares_a_database_with(other));
+            Vec::from_iter(group.map(|(_, delay)| *delay))
+        }));
+        for ((id, session), group) in self.sessions.iter_mut().zip(groups) {
+            if group.len() < 2 {
+                // Nobody could take its place.
+                session.health = Health::new(now);
+                continue;
+            }
+            // With the lower median, at least half of the proxies count as fast.
+            let mut known = Vec::from_iter(group.into_iter().flatten());
+            known.sort_unstable();
+            let usual = known.get(known.len().saturating_sub(1) / 2).copied();
+            if session.version < PINGS {
+                session.health.judge(
+                    usual,
+                    awaited_since(*id).is_some_and(|since| now - since >= OVERDUE),
+                    now,
+                );
+                continue;
+            }
+            session.health.judge(usual, false, now);
+            // A ping that finds no room counts as unanswered.
+            let _ = session.outbox.try_send(ToProxy::Ping(session.health.ping(now)));
+        }
+    }
+
+    /// Whether a healthier proxy serves this database's primary.
+    fn is_outranked(&self, session: &Session, resource: &str) -> bool {
+        let own = session.health.fitness(resource);
+        own != Fitness::Healthy
+            && self.sessions.iter().any(|(id, other)| {
+                other.resources.contains_key(resource)
+                    && self.is_at_primary(*id, resource)
+                    && other.health.fitness(resource) < own
+            })
+    }
+
+    /// Whether a proxy may have a lease on its view. One lease covers all its databases, so it keeps that if it only lacks some of them.
+    pub fn may_lease(&self, id: SessionId) -> bool {
+        let Some(session) = self.sessions.get(&id) else { return false };
+        let mut is_preferred = session.resources.keys().map(|name| !self.is_outranked(session, name));
+        if session.health.of_stream() == Fitness::Healthy {
+            is_preferred.any(|one| one)
+        } else {
+            is_preferred.all(|one| one)
+        }
+    }
+
+    /// The unhealthy proxies, and those that were silent when their streams ended a moment ago.
+    pub fn unhealthy(&self) -> Vec<Unhealthy<'_>> {
+        let mut all = Vec::new();
+        for session in self.sessions.values() {
+            // If no proxy reaches a database, the fault is not theirs.
+            let causes = session
+                .health
+                .causes()
+                .filter(|(resource, _)| resource.is_none_or(|name| self.is_outranked(session, name)));
+            all.extend(causes.map(|(resource, cause)| Unhealthy { proxy: &session.name, resource, cause }));
+        }
+        for (proxy, health) in &self.departed.0 {
+            if health.of_stream() == Fitness::Unusable
+                && self.sessions.values().all(|session| session.name != *proxy)
+            {
+                all.push(Unhealthy { proxy, resource: None, cause: Symptom::Silent });
+            }
+        }
+        all
+    }
+}
