@@ -179,6 +179,7 @@ impl Cluster {
         if me.founder {
             node.found(&self.addresses.grpc).await?;
         }
+        self.spawn_heartbeats(Arc::clone(&node), spawner);
         let (candidate, rng) = (Arc::clone(&node), Arc::clone(&self.environment.rng));
         spawner.spawn("elections", async move { candidate.run_election_timer(&*rng).await });
         let (this, watched) = (Arc::clone(self), Arc::clone(&node));
@@ -194,6 +195,12 @@ impl Cluster {
         spawner.spawn("acknowledged indexes", async move { this.broadcast_acknowledged(broadcasting).await });
         spawner.spawn("lead", Arc::clone(self).lead(node, spawner.clone()));
         Ok(())
+    }
+
+    fn spawn_heartbeats(&self, node: Arc<Node>, spawner: &Spawner) {
+        let network = self.environment.peers.runtime();
+        let _entered = network.enter();
+        spawner.spawn("heartbeats", async move { node.send_heartbeats().await });
     }
 
     /// The cluster's time, as far as this node knows it.

@@ -1,5 +1,5 @@
-//! The only place that spawns tasks (the log writer is a thread). Every task has a name and ends before
-//! `drain` returns.
+//! The only place that spawns tasks, apart from those of one gRPC call (the log writer is a thread). Every task has a name
+//! and ends before `drain` returns.
 
 use std::future::Future;
 use std::time::Duration;

@@ -1,6 +1,8 @@
 //! Starts and stops a whole coordinator: its listeners and its cluster node. Used by `atone-tc` and by the
 //! proxy's embedded coordinator.
 
+mod network;
+
 use crate::admin::{self, AdminState, Begun};
 use crate::audit::{Audit, FORCED, REQUESTS};
 use crate::cluster::{Addresses, Cluster};
@@ -18,10 +20,12 @@ use atone_protocol::wire::coordinator_server::CoordinatorServer;
 use atone_protocol::wire::peers_server::PeersServer;
 use atone_tc_server_raft::raft::{Environment, LoadedNode, MAX_PEER_MESSAGE, NodeError};
 use atone_tc_server_targets::Targets;
+use network::{NetworkThreads, OnWorkers, PeerDispatcher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tonic::service::interceptor::InterceptedService;
 
 /// The largest frame a proxy may send.
@@ -58,6 +62,9 @@ pub enum StartError {
     /// The key `members` is invalid.
     #[error("{0}")]
     Members(String),
+    /// The operating system refuses a thread or a file descriptor.
+    #[error("cannot start the network threads: {0}")]
+    Network(std::io::Error),
     /// The Raft node cannot start.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -75,6 +82,8 @@ pub struct Running {
     service: Arc<Service>,
     drain: Drain,
     spawner: Spawner,
+    /// An embedded coordinator has none.
+    _network: Option<NetworkThreads>,
 }
 
 /// Starts a coordinator. A single-node cluster returns once it is the leader. Any other node returns once it
@@ -103,7 +112,11 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let exporter = exporter.map_err(|why| StartError::Traces(format!("[{}otlp] {why}", config.prefix())))?;
     let targets = Targets::new(&config.targets).map_err(StartError::Target)?;
     let addresses = addresses(&config, grpc, http);
-    let cluster = Arc::new(Cluster::open(&config, addresses, Environment::real(security.of_peers(&config)))?);
+    let network =
+        if config.embedded { None } else { Some(NetworkThreads::start().map_err(StartError::Network)?) };
+    let peer_runtime = network.as_ref().map_or_else(Handle::current, |network| network.handle.clone());
+    let environment = Environment::real(security.of_peers(&config), peer_runtime);
+    let cluster = Arc::new(Cluster::open(&config, addresses, environment)?);
     cluster.set_targets(targets);
     let (drain, spawner) = drain();
     let seata = Seata::new(&cluster);
@@ -131,12 +144,16 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
             tracing::error!("the HTTP server has stopped: {error}");
         }
     });
-    if let Some(listener) = grpc_listener {
+    if let Some(listener) = grpc_listener
+        && let Some(network) = &network
+    {
+        let listener = network.adopt(listener).map_err(StartError::Network)?;
         let acceptor = Acceptor::new(listener, Audience::Peers, security.of_peers(&config));
         serve_grpc(
             &cluster,
             PeerService::new(Arc::clone(&cluster), api, Arc::clone(&seata)),
             acceptor,
+            network,
             &spawner,
         );
     }
@@ -153,7 +170,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     });
     tracing::info!(%grpc, %http, "coordinator ready");
     let service = Arc::new(Service::new(Arc::clone(&cluster), spawner.clone()));
-    Ok(Running { grpc, http, seata, cluster, service, drain, spawner })
+    Ok(Running { grpc, http, seata, cluster, service, drain, spawner, _network: network })
 }
 
 /// The addresses at which others reach these listeners.
@@ -165,11 +182,20 @@ fn addresses(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Addresses {
     Addresses { grpc, advertised: config.advertise.is_some(), http }
 }
 
-fn serve_grpc(cluster: &Arc<Cluster>, peers: PeerService, acceptor: Acceptor, spawner: &Spawner) {
+fn serve_grpc(
+    cluster: &Arc<Cluster>,
+    peers: PeerService,
+    acceptor: Acceptor,
+    network: &NetworkThreads,
+    spawner: &Spawner,
+) {
+    let workers = Handle::current();
+    let _entered = network.handle.enter();
     let proxies = CoordinatorServer::new(Service::new(Arc::clone(cluster), spawner.clone()))
         .max_decoding_message_size(MAX_FRAME)
         .max_encoding_message_size(MAX_FRAME);
-    let peers = PeersServer::new(peers)
+    let proxies = OnWorkers { service: proxies, workers: workers.clone() };
+    let peers = PeersServer::new(PeerDispatcher { service: Arc::new(peers), workers })
         .max_decoding_message_size(MAX_PEER_MESSAGE)
         .max_encoding_message_size(MAX_PEER_MESSAGE);
     let server = tonic::transport::Server::builder()

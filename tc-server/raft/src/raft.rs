@@ -9,6 +9,7 @@ mod directory;
 mod elections;
 mod environment;
 mod frame;
+mod heartbeats;
 mod identity;
 mod log_store;
 mod machine;
@@ -28,10 +29,11 @@ pub use acknowledged::Acknowledged;
 pub use batcher::{ProposeError, Proposer};
 pub use directory::{Directory, DirectoryError};
 pub use environment::Environment;
+pub use heartbeats::BUSY_LIMIT;
 pub use identity::{ClusterId, Identity};
 pub use members::{ChangeError, Member, Role};
 pub use message::{
-    ApiRequest, ApiResponse, Description, PeerMessage, PeerReply, PeerRequest, decode, encode,
+    ApiRequest, ApiResponse, Description, PeerMessage, PeerReply, PeerRequest, decode, encode, is_heartbeat,
 };
 pub use node::{Node, NodeError, Options};
 pub use peers::{MAX_PEER_MESSAGE, PeerError, Peers};

@@ -30,6 +30,7 @@ impl Cluster {
             request @ (PeerRequest::Append(_)
             | PeerRequest::Vote(_)
             | PeerRequest::Snapshot(_)
+            | PeerRequest::Heartbeat(_)
             | PeerRequest::TimeoutNow) => match self.node() {
                 Some(node) => node.answer(request).await,
                 None => PeerReply::Refused("the node is starting".to_owned()),

@@ -64,22 +64,8 @@ impl Nodes {
         until("a leader", look).await
     }
 
-    /// A node reveals its term when it rejects a leader of an earlier one.
     async fn term(&self, index: usize) -> u64 {
-        let me = Directory::read_identity(&self.directories[index].path().join("data")).unwrap().unwrap();
-        let (vote, entries) = (Vote::new_committed(0, 0), Vec::new());
-        let ask = PeerRequest::Append(AppendEntriesRequest {
-            vote,
-            entries,
-            prev_log_id: None,
-            leader_commit: None,
-        });
-        let body = encode(&PeerMessage { cluster: me.cluster, from: 9, to: me.node, request: ask });
-        let mut peer = PeersClient::connect(format!("http://{}", self.grpc[index])).await.unwrap();
-        match decode(&peer.ask(wire::PeerMessage { body }).await.unwrap().into_inner().body).unwrap() {
-            PeerReply::Append(Ok(AppendEntriesResponse::HigherVote(vote))) => vote.leader_id.term,
-            other => panic!("{other:?}"),
-        }
+        term_of(&self.directories[index].path().join("data"), &self.grpc[index]).await
     }
 
     fn kill(&mut self, index: usize) {
@@ -101,6 +87,20 @@ impl Nodes {
             nodes.iter().all(there).then_some(())
         };
         until("all nodes follow", look).await;
+    }
+}
+
+/// A node reveals its term when it rejects a leader of an earlier one.
+pub async fn term_of(data_dir: &Path, grpc: &str) -> u64 {
+    let me = Directory::read_identity(data_dir).unwrap().unwrap();
+    let (vote, entries) = (Vote::new_committed(0, 0), Vec::new());
+    let ask =
+        PeerRequest::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });
+    let body = encode(&PeerMessage { cluster: me.cluster, from: 9, to: me.node, request: ask });
+    let mut peer = PeersClient::connect(format!("http://{grpc}")).await.unwrap();
+    match decode(&peer.ask(wire::PeerMessage { body }).await.unwrap().into_inner().body).unwrap() {
+        PeerReply::Append(Ok(AppendEntriesResponse::HigherVote(vote))) => vote.leader_id.term,
+        other => panic!("{other:?}"),
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod activity;
 mod blocked_rollbacks;
+mod busy_nodes;
 mod cluster;
 mod common;
 mod dependencies;

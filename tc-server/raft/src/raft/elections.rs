@@ -124,6 +124,7 @@ impl Node {
         let vote = match request {
             PeerRequest::Append(entries) => entries.vote,
             PeerRequest::Snapshot(piece) => piece.vote,
+            PeerRequest::Heartbeat(vote) => *vote,
             _ => return,
         };
         // Ignore a leader of an earlier term.

@@ -8,6 +8,7 @@ use super::{Disk, Peers, Threads};
 use crate::clock::Clock;
 use atone_protocol::tls::Tls;
 use std::sync::Arc;
+use tokio::runtime::Handle;
 
 /// A node's environment.
 pub struct Environment {
@@ -22,11 +23,11 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// The real environment. `tls` authenticates this node to its peers.
-    pub fn real(tls: Option<Arc<Tls>>) -> Self {
+    /// The real environment. `tls` authenticates this node to its peers, and `network` runs the connections to them.
+    pub fn real(tls: Option<Arc<Tls>>, network: Handle) -> Self {
         Self {
             clock: Arc::default(),
-            peers: Arc::new(Peers::new(tls)),
+            peers: Arc::new(Peers::new(tls, network)),
             disk: Arc::new(Threads),
             rng: Arc::new(rand::random),
         }

@@ -21,6 +21,8 @@ const MESSAGE: usize = 1 << 20;
 
 /// Most encoded entries fit into this many bytes.
 const USUAL_RECORD: usize = 2 << 10;
+/// An entry of this many bytes is slow to decode, and far quicker to clone.
+const LARGE_RECORD: usize = 256 << 10;
 
 struct Memory {
     vote: Option<Vote<u64>>,
@@ -28,6 +30,9 @@ struct Memory {
     entries: BTreeMap<u64, StoredEntry>,
     /// The entry that was appended last, as it came. Its first reader takes it, and need not decode it.
     newest: Option<Entry<TypeConfig>>,
+    /// The large entry that was appended or read last. openraft reads an entry again every 250 ms until a follower has stored
+    /// it, and decoding it each time would take all of the leader's CPU.
+    large: Option<Arc<Entry<TypeConfig>>>,
 }
 
 /// An entry in encoded form, which is much smaller than the decoded one.
@@ -82,7 +87,7 @@ impl LogStore {
         };
         let entries = entries.into_iter().map(kept).collect::<Result<BTreeMap<_, _>, postcard::Error>>()?;
         let behind = entries.range(*covered.borrow() + 1..).map(|(_, entry)| entry.record.len() as u64).sum();
-        let memory = Arc::new(Mutex::new(Memory { vote, purged, entries, newest: None }));
+        let memory = Arc::new(Mutex::new(Memory { vote, purged, entries, newest: None, large: None }));
         let (written, applied) = (Arc::new(AtomicU64::new(behind)), Arc::default());
         Ok(Self { memory, jobs, written, applied, covered, directory: directory.into() })
     }
@@ -110,6 +115,19 @@ impl LogStore {
 
     fn memory(&self) -> MutexGuard<'_, Memory> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn decode(&self, stored: &StoredEntry) -> io::Result<Entry<TypeConfig>> {
+        if stored.record.len() < LARGE_RECORD {
+            return stored.entry();
+        }
+        let cached = self.memory().large.clone();
+        if let Some(entry) = cached.filter(|entry| entry.log_id == stored.id) {
+            return Ok(Entry::clone(&entry));
+        }
+        let entry = stored.entry()?;
+        self.memory().large = Some(Arc::new(entry.clone()));
+        Ok(entry)
     }
 
     async fn queue(&self, job: Job) -> io::Result<()> {
@@ -161,7 +179,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             }
             kept
         };
-        let entries = kept.iter().map(StoredEntry::entry);
+        let entries = kept.iter().map(|stored| self.decode(stored));
         let unreadable =
             |error| StorageError::IO { source: StorageIOError::read_logs(openraft::AnyError::new(&error)) };
         entries.collect::<io::Result<_>>().map_err(unreadable)
@@ -207,7 +225,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let mut memory = self.memory();
             memory.entries.insert(id.index, StoredEntry { id, record: records[begins..].into() });
             if let Record::Append(entry) = record {
-                memory.newest = Some(entry);
+                if records.len() - begins < LARGE_RECORD {
+                    memory.newest = Some(entry);
+                } else {
+                    memory.large = Some(Arc::new(entry));
+                }
             }
         }
         let done = Done::Entries(callback);
@@ -237,6 +259,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let mut memory = self.memory();
             memory.entries = memory.entries.split_off(&(upto.index + 1));
             memory.purged = Some(upto);
+            memory.large = None;
         }
         self.durable(Record::Purged(upto)).await
     }

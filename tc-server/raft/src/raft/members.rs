@@ -345,13 +345,13 @@ impl Node {
         else {
             return Err(ChangeError::Raft("timed out waiting for pending proposals; try again".to_owned()));
         };
-        self.raft.runtime_config().heartbeat(false);
+        self.pause_heartbeats(true);
         let winner = tokio::select! {
             biased;
             winner = tokio::time::timeout(TRANSFER_TIMEOUT, self.leader_after(term)) => winner.ok().flatten(),
             never = self.request_elections(&successor, term) => match never {},
         };
-        self.raft.runtime_config().heartbeat(true);
+        self.pause_heartbeats(false);
         match winner {
             Some(winner) if winner == to => Ok(()),
             Some(winner) => Err(ChangeError::OtherNodeElected { to, winner }),

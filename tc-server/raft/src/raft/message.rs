@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 
 /// The format version. A later release must keep writing this one until all nodes are upgraded.
 pub const VERSION: u8 = 1;
+/// No encoded heartbeat has more bytes.
+const MAX_HEARTBEAT: usize = 64;
 
 /// An addressed request. The address lets a wiped node, or another node at the same network address, reject
 /// it.
@@ -54,6 +56,8 @@ pub enum PeerRequest {
     Api(ApiRequest),
     /// A request that concerns Seata's clients. `seata` encodes it.
     Seata(Vec<u8>),
+    /// The leader with this vote is alive. See `heartbeats`.
+    Heartbeat(openraft::Vote<u64>),
 }
 
 /// A request to the HTTP API that a node passes on.
@@ -150,6 +154,12 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     }
 }
 
+/// Whether an encoded request is a heartbeat. It takes no longer for a large request.
+pub fn is_heartbeat(bytes: &[u8]) -> bool {
+    bytes.len() <= MAX_HEARTBEAT
+        && matches!(decode(bytes), Ok(PeerMessage { request: PeerRequest::Heartbeat(_), .. }))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,6 +181,15 @@ mod tests {
         assert_eq!(decode::<PeerMessage>(&bytes).unwrap_err(), DecodeError::Version(9));
         assert_eq!(decode::<PeerMessage>(&[]).unwrap_err(), DecodeError::Damaged);
         assert_eq!(decode::<PeerMessage>(&[VERSION, 1]).unwrap_err(), DecodeError::Damaged);
+    }
+
+    #[test]
+    fn the_longest_heartbeat_is_recognized() {
+        let cluster = ClusterId::try_from("f".repeat(16)).unwrap();
+        let message = |request| encode(&PeerMessage { cluster, from: u64::MAX, to: u64::MAX, request });
+        let vote = openraft::Vote::new_committed(u64::MAX, u64::MAX);
+        assert!(is_heartbeat(&message(PeerRequest::Heartbeat(vote))));
+        assert!(!is_heartbeat(&message(PeerRequest::TimeoutNow)));
     }
 
     /// During a rolling upgrade, nodes of two releases exchange these bytes.
@@ -196,6 +215,7 @@ mod tests {
             encode(&PeerReply::Node(node)),
             encode(&PeerReply::Done),
             encode(&PeerReply::Refused("why".into())),
+            message(PeerRequest::Heartbeat(openraft::Vote::new_committed(5, 1))),
         ];
         let hex = |bytes: &Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let decoded: Vec<String> = bytes.iter().map(hex).collect();

@@ -7,6 +7,7 @@ use super::TypeConfig;
 use super::batcher::{Batcher, Proposal, Proposer};
 use super::directory::{Directory, DirectoryError};
 use super::elections::{LEASE, Signals, lags};
+use super::heartbeats::Heartbeats;
 use super::identity::{ClusterId, Identity};
 use super::log_store::LogStore;
 use super::machine::Machine;
@@ -16,7 +17,7 @@ use super::read_barrier::ReadBarrier;
 use super::recover::{LogError, REPLACE_NODE};
 use super::snapshot::{self, SnapshotError};
 use super::startup::LoadedNode;
-use super::writer::Writer;
+use super::writer::{WriteDeadline, Writer};
 use crate::metrics::NodeMetrics;
 use crate::state::{Effects, State};
 use atone_protocol::dyn_future;
@@ -33,7 +34,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
 /// A leader that has not heard from a majority for this long may have been replaced.
-const QUORUM_TIMEOUT: Duration = Duration::from_millis(900);
+pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_millis(900);
 const QUORUM_GRACE: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(10);
@@ -90,6 +91,8 @@ pub struct Node {
     /// Held while a command is in flight, and during a leadership transfer.
     pub(super) proposal_gate: Arc<Semaphore>,
     pub(super) signals: Signals,
+    pub(super) heartbeats: Heartbeats,
+    pub(super) write_deadline: Arc<WriteDeadline>,
     proposals: mpsc::Sender<Proposal>,
     commands: Arc<AtomicU64>,
     log: LogStore,
@@ -142,6 +145,7 @@ impl Node {
         let raft_error = |error: &dyn std::fmt::Display| NodeError::Raft(error.to_string());
         loaded.resign(identity.node);
         let (writer, jobs) = Writer::new(loaded.segments);
+        let write_deadline = Arc::clone(&writer.deadline);
         let failed = |source| DirectoryError::Io { path: path.clone(), source };
         environment.disk.write(writer).map_err(failed)?;
         let covered = loaded.image.as_ref().and_then(|image| image.meta.last_log_id);
@@ -172,6 +176,8 @@ impl Node {
             peers,
             proposal_gate,
             signals,
+            heartbeats: Heartbeats::default(),
+            write_deadline,
             proposals,
             commands,
             log,
@@ -281,20 +287,21 @@ impl Node {
     }
 
     /// Waits until this node is no longer the leader of this term, has lost the majority, or is stuck on its
-    /// disk. In the last case Raft's metrics stop changing.
+    /// disk. In the last case Raft's metrics stop changing. A node that is only busy stays, because its heartbeats go on.
     #[dyn_future]
     pub async fn deposed(&self, term: u64) {
         let mut metrics = self.raft.metrics();
         let mut no_quorum_since = None;
         while self.leads(term) {
             let silent = tokio::time::timeout(QUORUM_TIMEOUT, metrics.changed()).await.is_err();
-            let (has_others, lacks_quorum) = {
+            let lacks_quorum = {
                 let now = metrics.borrow_and_update();
-                (has_others(&now), lacks_quorum(&now))
+                let is_followed = self.heartbeats.reach_majority(&now);
+                if silent && has_others(&now) && !is_followed {
+                    return;
+                }
+                lacks_quorum(&now) && !is_followed
             };
-            if silent && has_others {
-                return;
-            }
             // Not at once: a new voter counts before its first reply arrives.
             let since = lacks_quorum.then(|| *no_quorum_since.get_or_insert_with(Instant::now));
             if since.is_some_and(|since| since.elapsed() > QUORUM_GRACE) {
@@ -336,6 +343,7 @@ impl Node {
                 PeerReply::Vote(reply)
             }
             PeerRequest::Snapshot(piece) => PeerReply::Snapshot(self.raft.install_snapshot(piece).await),
+            PeerRequest::Heartbeat(vote) => self.answer_heartbeat(vote),
             PeerRequest::TimeoutNow => match self.raft.trigger().elect().await {
                 Ok(()) => PeerReply::Done,
                 Err(error) => PeerReply::Refused(error.to_string()),

@@ -4,7 +4,7 @@
 
 use super::TypeConfig;
 use super::identity::Identity;
-use super::message::{PeerMessage, PeerReply, PeerRequest, decode, encode};
+use super::message::{PeerMessage, PeerReply, PeerRequest, decode, encode, is_heartbeat};
 use atone_protocol::tls::{self, Tls};
 use atone_protocol::wire;
 use atone_protocol::wire::peers_client::PeersClient;
@@ -21,13 +21,15 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 
 /// The maximum size of a peer message: a snapshot chunk, or entries of a few MB each.
 pub const MAX_PEER_MESSAGE: usize = 64 << 20;
 const CONNECT: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// The total timeout of AppendEntries, across openraft's retries.
+/// The total timeout of AppendEntries, across openraft's retries. Each full MiB of entries adds as much again, because
+/// a second copy would only slow down a follower that is still busy with the first.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a request to a node failed.
@@ -53,13 +55,15 @@ type Reply = BoxFuture<'static, Result<Vec<u8>, String>>;
 pub struct Peers {
     /// Sends an encoded message to an address.
     transport: Box<dyn Fn(String, Vec<u8>) -> Reply + Send + Sync>,
+    /// The runtime of the connections. A custom transport has none.
+    network: Option<Handle>,
     /// The unreachable nodes and their last error, so that only changes are logged.
     lost: Mutex<BTreeMap<u64, String>>,
 }
 
 /// Connections to other nodes, by address.
-#[derive(Default)]
 struct Connections {
+    network: Handle,
     /// This node's certificate.
     tls: Option<Arc<Tls>>,
     clients: Mutex<BTreeMap<String, PeersClient<Channel>>>,
@@ -85,6 +89,8 @@ impl Connections {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(16 << 20);
+        // The channel spawns its tasks, and so opens its socket, on the current runtime.
+        let _entered = self.network.enter();
         let client = PeersClient::new(tls::channel(&endpoint, self.tls.clone()))
             .max_decoding_message_size(MAX_PEER_MESSAGE)
             .max_encoding_message_size(MAX_PEER_MESSAGE);
@@ -94,18 +100,29 @@ impl Connections {
 }
 
 impl Peers {
-    /// Peers reached over gRPC, authenticating with `tls` if given.
-    pub fn new(tls: Option<Arc<Tls>>) -> Self {
-        let connections = Arc::new(Connections { tls, ..Connections::default() });
-        Self::by(move |address, body| {
-            let connections = Arc::clone(&connections);
+    /// Peers reached over gRPC, authenticating with `tls` if given. The connections run on `network`.
+    pub fn new(tls: Option<Arc<Tls>>, network: Handle) -> Self {
+        let connections = || {
+            Arc::new(Connections { network: network.clone(), tls: tls.clone(), clients: Mutex::default() })
+        };
+        // On a shared connection, a heartbeat would queue behind megabytes of entries or of a snapshot.
+        let for_heartbeats = connections();
+        let for_requests = connections();
+        let peers = Self::by(move |address, body| {
+            let connections = Arc::clone(if is_heartbeat(&body) { &for_heartbeats } else { &for_requests });
             async move { connections.ask(&address, body).await }.boxed()
-        })
+        });
+        Self { network: Some(network), ..peers }
+    }
+
+    /// The runtime on which the transport runs.
+    pub fn runtime(&self) -> Handle {
+        self.network.clone().unwrap_or_else(Handle::current)
     }
 
     /// Peers reached through a custom transport.
     pub fn by(transport: impl Fn(String, Vec<u8>) -> Reply + Send + Sync + 'static) -> Self {
-        Self { transport: Box::new(transport), lost: Mutex::default() }
+        Self { transport: Box::new(transport), network: None, lost: Mutex::default() }
     }
 
     /// Logs when a node becomes unreachable or reachable, not every failed request.
@@ -132,8 +149,17 @@ impl Peers {
         message: &PeerMessage,
         limit: Duration,
     ) -> Result<PeerReply, PeerError> {
+        self.ask_encoded(address, encode(message), limit).await
+    }
+
+    async fn ask_encoded(
+        &self,
+        address: &str,
+        body: Vec<u8>,
+        limit: Duration,
+    ) -> Result<PeerReply, PeerError> {
         let failed = |why: String| PeerError::Unreachable { address: address.to_owned(), why };
-        let answer = (self.transport)(address.to_owned(), encode(message));
+        let answer = (self.transport)(address.to_owned(), body);
         let answer = match tokio::time::timeout(limit, answer).await {
             Ok(answer) => answer.map_err(failed)?,
             Err(_) => return Err(failed("request timed out".to_owned())),
@@ -194,8 +220,9 @@ impl Peer {
         let entries = (rpc.prev_log_id, rpc.entries.last().map(|entry| entry.log_id));
         if self.sent.as_ref().is_none_or(|sent| sent.entries != entries) {
             let (peers, address) = (Arc::clone(&self.peers), self.address.clone());
-            let message = self.message(PeerRequest::Append(rpc));
-            let answer = async move { peers.ask(&address, &message, APPEND_TIMEOUT).await }.boxed();
+            let body = encode(&self.message(PeerRequest::Append(rpc)));
+            let limit = APPEND_TIMEOUT * (1 + (body.len() >> 20) as u32);
+            let answer = async move { peers.ask_encoded(&address, body, limit).await }.boxed();
             self.sent = Some(Sent { entries, answer: Mutex::new(answer) });
         }
         let reply = match &mut self.sent {

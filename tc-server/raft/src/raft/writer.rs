@@ -9,12 +9,34 @@ use super::{Record, TypeConfig};
 use openraft::storage::LogFlushed;
 use openraft::{LogId, Vote};
 use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 /// Capacity of the job queue. openraft has only a few jobs in flight.
 const QUEUE: usize = 1024;
 /// Approximate maximum bytes in one frame.
 const GATHER: usize = 4 << 20;
+/// A working disk needs less than this for a write, and for each further MiB of it.
+const WRITE_TIME: Duration = Duration::from_millis(500);
+
+/// The time by which the running write should be durable. It tells a stalled disk from a large entry.
+#[derive(Default)]
+pub(super) struct WriteDeadline(Mutex<Option<Instant>>);
+
+impl WriteDeadline {
+    fn set(&self, deadline: Option<Instant>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = deadline;
+    }
+
+    pub(super) fn has_passed(&self) -> bool {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_some_and(|deadline| deadline < Instant::now())
+    }
+}
 
 pub(super) enum Done {
     Entries(LogFlushed<TypeConfig>),
@@ -94,13 +116,14 @@ pub struct Writer {
     queue: mpsc::Receiver<Job>,
     /// The error that stopped all writing.
     failure: Option<(io::ErrorKind, String)>,
+    pub(super) deadline: Arc<WriteDeadline>,
 }
 
 impl Writer {
     /// A writer and the sender for its jobs.
     pub(super) fn new(segments: Segments) -> (Self, mpsc::Sender<Job>) {
         let (jobs, queue) = mpsc::channel(QUEUE);
-        (Self { segments: Some(segments), queue, failure: None }, jobs)
+        (Self { segments: Some(segments), queue, failure: None, deadline: Arc::default() }, jobs)
     }
 
     /// Blocks until there is a batch; `None` when all senders are gone.
@@ -124,6 +147,8 @@ impl Writer {
             records.append(&mut job.records);
             jobs.push(job);
         }
+        let mebibytes = (records.len() >> 20) as u32;
+        self.deadline.set(Some(Instant::now() + WRITE_TIME * (1 + mebibytes)));
         Batch { records, jobs }
     }
 
@@ -150,6 +175,7 @@ impl Writer {
     }
 
     fn notify(&mut self, batch: Batch) -> bool {
+        self.deadline.set(None);
         let mut stopped = None;
         for job in batch.jobs {
             let result = match &self.failure {
