@@ -113,6 +113,14 @@ impl Api {
         value.map_or(Ok(0), |value| value.parse().or_fail(format!("{name} is {value}")))
     }
 
+    /// The messages in which the leader names an unhealthy proxy and the cause.
+    pub fn unhealthy_proxies(&self) -> Result<Vec<String>> {
+        let (_, body) = self.get("/v1/health")?;
+        let problems = body["problems"].as_array().or_fail(format!("no list of problems in {body}"))?;
+        let messages = problems.iter().filter_map(|problem| problem["message"].as_str());
+        Ok(messages.filter(|message| message.contains("is unhealthy")).map(str::to_owned).collect())
+    }
+
     /// Waits until this many sessions wait for the transaction `holder`.
     pub async fn await_waiters(&self, holder: &str, count: usize) {
         crate::wait::until(&format!("{count} sessions wait for {holder}"), async || {

@@ -1,24 +1,39 @@
 //! A loopback TCP forwarder. It can be redirected to another server, like a database address after a failover. It can
-//! also rewrite client packets, to send what no available driver sends.
+//! also rewrite client packets, to send what no available driver sends. As a link between two programs, it can be slow,
+//! silent or cut.
 
 use crate::{Context, Result};
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+/// The most reads that wait in one direction of a connection.
+const IN_TRANSIT: usize = 256;
 
 /// Rewrites one MySQL client packet, including its header.
 pub type Edit = Arc<dyn Fn(Vec<u8>) -> Vec<u8> + Send + Sync>;
 
+/// Where a forwarder leads, and its faults.
+#[derive(Clone, Copy)]
+struct Link {
+    target: SocketAddr,
+    delay: Duration,
+    is_held: bool,
+    is_cut: bool,
+}
+
 /// A listening port. It closes when dropped.
 pub struct Forwarder {
     port: u16,
-    target: Arc<AtomicU16>,
-    cut: watch::Sender<()>,
-    held: watch::Sender<bool>,
+    link: watch::Sender<Link>,
+    /// Breaks the open connections.
+    breaker: watch::Sender<()>,
     /// A separate runtime, so that forwarding continues while the test blocks.
     runtime: Option<Runtime>,
 }
@@ -30,6 +45,11 @@ impl Forwarder {
         Self::between(1, 1, target)
     }
 
+    /// Forwards to this `ip:port`.
+    pub fn to_address(target: &str) -> Result<Self> {
+        Self::start(target.parse::<SocketAddr>().or_fail(target)?, None, 1)
+    }
+
     /// Forwards to `target` from the address `127.0.0.last`, which servers treat as another host.
     pub fn from_address(last: u8, target: u16) -> Result<Self> {
         Self::between(last, 1, target)
@@ -37,42 +57,53 @@ impl Forwarder {
 
     /// Forwards from the address `127.0.0.from` to the port `target` of `127.0.0.to`.
     pub fn between(from: u8, to: u8, target: u16) -> Result<Self> {
-        Self::start(target, None, (from, to))
+        Self::start(([127, 0, 0, to], target).into(), None, from)
     }
 
     /// Forwards to `target`, and rewrites client packets.
     pub fn editing(target: u16, edit: Edit) -> Result<Self> {
-        Self::start(target, Some(edit), (1, 1))
+        Self::start(([127, 0, 0, 1], target).into(), Some(edit), 1)
     }
 
-    fn start(target: u16, edit: Option<Edit>, hosts: (u8, u8)) -> Result<Self> {
+    fn start(target: SocketAddr, edit: Option<Edit>, from: u8) -> Result<Self> {
         let port = super::ports::free();
         let listener = std::net::TcpListener::bind(("127.0.0.1", port)).or_fail("starting a forwarder")?;
         listener.set_nonblocking(true).or_fail("starting a forwarder")?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.or_fail("starting a forwarder")?;
-        let target = Arc::new(AtomicU16::new(target));
-        let (cut, held) = (watch::channel(()).0, watch::channel(false).0);
-        let (now, cuts, holds) = (target.clone(), cut.clone(), held.clone());
+        let (link, current) =
+            watch::channel(Link { target, delay: Duration::ZERO, is_held: false, is_cut: false });
+        let breaker = watch::channel(()).0;
+        let breaks = breaker.clone();
         runtime.spawn(async move {
             let Ok(listener) = TcpListener::from_std(listener) else { return };
             while let Ok((client, _)) = listener.accept().await {
-                let (target, mut cut, edit) = (now.load(Relaxed), cuts.subscribe(), edit.clone());
-                let (there, back) = (holds.subscribe(), holds.subscribe());
+                let mut broken = breaks.subscribe();
+                let Link { target, is_cut, .. } = *current.borrow();
+                if is_cut {
+                    continue;
+                }
+                let edit = edit.clone();
+                let link = current.clone();
                 tokio::spawn(async move {
-                    let Ok(server) = connect(hosts, target).await else { return };
+                    let Ok(server) = connect(from, target).await else { return };
                     let _ = (client.set_nodelay(true), server.set_nodelay(true));
                     let (from_client, to_client) = client.into_split();
                     let (from_server, to_server) = server.into_split();
                     tokio::select! {
-                        _ = cut.changed() => {}
-                        _ = frames(from_client, to_server, edit, there) => {}
-                        _ = bytes(from_server, to_client, back) => {}
+                        _ = broken.changed() => {}
+                        _ = frames(from_client, to_server, edit, link.clone()) => {}
+                        _ = bytes(from_server, to_client, link) => {}
                     }
                 });
             }
         });
-        Ok(Self { port, target, cut, held, runtime: Some(runtime) })
+        Ok(Self { port, link, breaker, runtime: Some(runtime) })
+    }
+
+    /// Its own `ip:port`.
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
     }
 
     /// The port.
@@ -82,20 +113,38 @@ impl Forwarder {
 
     /// Sends new connections to `target`. Open connections stay.
     pub fn redirect(&self, target: u16) {
-        self.target.store(target, Relaxed);
+        self.link.send_modify(|link| link.target.set_port(target));
+    }
+
+    /// Sends new connections to this `ip:port`. Open connections stay.
+    pub fn redirect_to_address(&self, target: &str) -> Result<()> {
+        let target = target.parse::<SocketAddr>().or_fail(target)?;
+        self.link.send_modify(|link| link.target = target);
+        Ok(())
     }
 
     /// Sends new connections to `target`, and breaks the open ones.
     pub fn fail_over(&self, target: u16) {
         self.redirect(target);
-        self.cut.send_replace(());
+        self.breaker.send_replace(());
     }
-}
 
-impl Forwarder {
     /// While held, no data passes and no connection breaks, as in a network that drops all packets.
     pub fn hold(&self, held: bool) {
-        self.held.send_replace(held);
+        self.link.send_modify(|link| link.is_held = held);
+    }
+
+    /// Delays all data by this much in each direction.
+    pub fn delay(&self, delay: Duration) {
+        self.link.send_modify(|link| link.delay = delay);
+    }
+
+    /// A cut breaks the open connections. While it lasts, new ones are closed at once.
+    pub fn cut(&self, is_cut: bool) {
+        self.link.send_modify(|link| link.is_cut = is_cut);
+        if is_cut {
+            self.breaker.send_replace(());
+        }
     }
 }
 
@@ -107,21 +156,21 @@ impl Drop for Forwarder {
     }
 }
 
-async fn connect((from, to): (u8, u8), port: u16) -> std::io::Result<TcpStream> {
+async fn connect(from: u8, target: SocketAddr) -> std::io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     if from != 1 {
         socket.bind(([127, 0, 0, from], 0).into())?;
     }
-    socket.connect(([127, 0, 0, to], port).into()).await
+    socket.connect(target).await
 }
 
 async fn frames(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     edit: Option<Edit>,
-    held: watch::Receiver<bool>,
+    link: watch::Receiver<Link>,
 ) -> std::io::Result<()> {
-    let Some(edit) = edit else { return bytes(from, to, held).await };
+    let Some(edit) = edit else { return bytes(from, to, link).await };
     loop {
         let mut header = [0; 4];
         from.read_exact(&mut header).await?;
@@ -133,19 +182,34 @@ async fn frames(
     }
 }
 
+/// Reads on while earlier bytes are delayed, so that the delays of consecutive packets do not add up.
 async fn bytes(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    mut held: watch::Receiver<bool>,
+    mut link: watch::Receiver<Link>,
 ) -> std::io::Result<()> {
-    let mut buffer = vec![0; 64 << 10];
-    loop {
-        let length = from.read(&mut buffer).await?;
-        // An error means that the forwarder was dropped.
-        let _ = held.wait_for(|held| !held).await;
-        if length == 0 {
-            return to.shutdown().await;
+    let (sender, mut in_transit) = mpsc::channel(IN_TRANSIT);
+    let read = async move {
+        let mut buffer = vec![0; 64 << 10];
+        // An error ends the connection as its close does, after the bytes before it.
+        while let Ok(length @ 1..) = from.read(&mut buffer).await {
+            if sender.send((Instant::now(), buffer[..length].to_vec())).await.is_err() {
+                break;
+            }
         }
-        to.write_all(&buffer[..length]).await?;
-    }
+        Ok(())
+    };
+    let write = async move {
+        loop {
+            let next: Option<(Instant, Vec<u8>)> = in_transit.recv().await;
+            // An error means that the forwarder was dropped.
+            let delay = link.wait_for(|link| !link.is_held).await.map_or(Duration::ZERO, |link| link.delay);
+            let Some((read_at, bytes)) = next else { return to.shutdown().await };
+            if !delay.is_zero() {
+                tokio::time::sleep_until(read_at + delay).await;
+            }
+            to.write_all(&bytes).await?;
+        }
+    };
+    tokio::try_join!(read, write).map(drop)
 }

@@ -9,4 +9,5 @@ mod lost_commits;
 mod quorum_loss;
 mod replication;
 mod self_healing;
+mod sick_proxies;
 mod tellers;
