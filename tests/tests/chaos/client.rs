@@ -109,6 +109,11 @@ impl Workload {
         self.closed.store(true, Relaxed);
     }
 
+    /// The transfers that have committed.
+    pub fn commits(&self) -> u64 {
+        self.commits.load(Relaxed)
+    }
+
     /// Waits for the next commit.
     pub async fn next_commit(&self) {
         let before = self.commits.load(Relaxed);

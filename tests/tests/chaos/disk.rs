@@ -1,8 +1,8 @@
 //! A small loop-mounted disk that can be made full or slow.
 
-use atone_tests::api::atone;
+use atone_tests::api::run_cli;
 use atone_tests::servers::Coordinator;
-use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::binaries::{Profile, binaries};
 use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::{Context, Result, install};
 use std::path::PathBuf;
@@ -38,7 +38,7 @@ pub struct Disk(TempDir);
 pub fn check_durability(profile: Profile) -> Result<()> {
     let Some(disk) = Disk::mount()? else { return Ok(()) };
     let (mut coordinator, _way) = Coordinator::joining(profile, Some(&disk.data()))?;
-    let (code, _, error) = atone(&coordinator.url(), &["cluster", "init"])?;
+    let (code, _, error) = run_cli(&binaries(profile)?.atone, &coordinator.url(), &["cluster", "init"])?;
     (code == 0).then_some(()).or_fail(error)?;
     let api = coordinator.api();
     let begun =

@@ -1,4 +1,4 @@
-//! The faults, and the recovery from each.
+//! The brief faults, and the recovery from each.
 
 use crate::cluster::Cluster;
 use crate::ledger::SCHEMA;
@@ -191,7 +191,7 @@ async fn die(cluster: &mut Cluster, who: &[usize], duration: Duration) -> Result
     who.iter().try_for_each(|index| cluster.coordinators[*index].restart())
 }
 
-async fn hang(pid: u32, duration: Duration) -> Result<()> {
+pub async fn hang(pid: u32, duration: Duration) -> Result<()> {
     signal("STOP", pid)?;
     tokio::time::sleep(duration).await;
     signal("CONT", pid)

@@ -16,8 +16,8 @@ pub const SCHEMA: &str = "shop_chaos";
 pub const ACCOUNTS: u32 = 24;
 const BALANCE: i64 = 100_000;
 
-/// Creates the tables.
-pub async fn open(databases: &[Database]) -> Result<()> {
+/// Creates the tables, and runs the statements in `more`.
+pub async fn open(databases: &[Database], more: &[String]) -> Result<()> {
     let accounts: Vec<String> = (0..ACCOUNTS).map(|id| format!("({id}, {BALANCE})")).collect();
     let tables = [
         "CREATE TABLE account (id INT PRIMARY KEY, balance BIGINT NOT NULL)".to_owned(),
@@ -26,7 +26,7 @@ pub async fn open(databases: &[Database]) -> Result<()> {
             .to_owned(),
         format!("INSERT INTO account VALUES {}", accounts.join(", ")),
     ];
-    let tables = [&tables[..], &crate::stock::tables()].concat();
+    let tables = [&tables[..], &crate::stock::tables(), more].concat();
     for database in databases {
         match database.kind() {
             Kind::Maria | Kind::MySql => {
@@ -188,8 +188,10 @@ pub async fn check_invariants(cluster: &Cluster, attempts: &[Attempt]) -> Result
             _ => {}
         }
     }
+    let of_orders = if cluster.has_sick_proxy() { crate::orders::check(cluster).await? } else { Vec::new() };
     let of_ledger = violations.into_iter().map(|how| Violation(Rule::Ledger, how));
     Ok(of_ledger
+        .chain(of_orders)
         .chain(of_stock)
         .chain(effects::check(attempts, &recorded, |id| ledger.contains_key(id)))
         .collect())

@@ -8,6 +8,10 @@
 //! AT branches only. `--planted TEXT` looks for the planted bugs with this text in their name; the full tier looks for
 //! all. `ATONE_SEED` repeats the random choices, but not their timing.
 //!
+//! A run of a minute or more also has the lasting faults of `sickness`, and a third proxy that suffers them. `--no-crashes`
+//! injects only those. `--sick-proxy` is a bench with only the faults of that proxy, under a light load. `--binaries DIR` runs the
+//! three programs in DIR, and builds nothing.
+//!
 //! Every few minutes and at the end, faults stop and the invariants are checked. All ledgers hold the same
 //! transactions. Acknowledged commits are present and acknowledged rollbacks are absent. No money is created or lost.
 //! Each TCC branch is confirmed or cancelled as decided, and each saga is whole or compensated. Exactly the committed
@@ -21,35 +25,52 @@ mod cluster;
 mod disk;
 mod effects;
 mod faults;
+mod growth;
+mod latency;
 mod ledger;
 mod links;
+mod orders;
 mod planted;
 mod report;
+mod schedule;
 mod service;
+mod sickness;
 mod stock;
 mod upgrade;
 
 use atone_tests::servers::binaries::Profile;
 use atone_tests::{Context, Result, tier};
-use client::Clients;
-use cluster::Cluster;
+use cluster::{Cluster, Proxies};
 use faults::Fault;
+use rand::SeedableRng;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 use report::Report;
-use std::path::absolute;
+use schedule::Schedule;
+use sickness::Sickness;
+use std::path::{Path, absolute};
 use std::time::{Duration, Instant};
 
 /// The duration of a run in the quick and in the full tier.
 const MINUTES: (f64, f64) = (0.25, 3.0);
-/// How long the cluster runs undisturbed before each fault.
-const QUIET_PERIOD: Duration = Duration::from_millis(1500);
+/// The duration of a run with only lasting faults.
+const SICKNESS_MINUTES: f64 = 3.0;
+/// A shorter run has lasting faults only on request, because each takes about 20 s.
+const LONG_RUN_MINUTES: f64 = 1.0;
 /// The time between two checks of the invariants.
 const ROUND: Duration = Duration::from_secs(300);
 
+/// The kinds of faults in a run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Selection {
+    All,
+    NoCrashes,
+    SickProxy,
+}
+
 /// The command-line options.
 struct Options {
-    minutes: f64,
+    minutes: Option<f64>,
+    selection: Selection,
     /// Only faults with this text in their name are injected.
     fault: String,
     /// The binaries to start with.
@@ -58,10 +79,37 @@ struct Options {
     planted: Option<String>,
 }
 
+impl Options {
+    fn minutes(&self) -> f64 {
+        self.minutes.unwrap_or(match self.selection {
+            Selection::All => tier::pick(MINUTES.0, MINUTES.1),
+            Selection::NoCrashes | Selection::SickProxy => SICKNESS_MINUTES,
+        })
+    }
+
+    fn sicknesses(&self) -> Vec<Sickness> {
+        if let Profile::Previous(_) = self.profile {
+            return Vec::new();
+        }
+        let mut selected = match self.selection {
+            Selection::All if self.minutes() < LONG_RUN_MINUTES && self.fault.is_empty() => Vec::new(),
+            Selection::All | Selection::NoCrashes => [Sickness::OF_PROXIES, Sickness::OF_OTHERS].concat(),
+            Selection::SickProxy => Sickness::OF_PROXIES.to_vec(),
+        };
+        selected.retain(|sickness| sickness.to_string().contains(&self.fault));
+        selected
+    }
+}
+
+fn directory(argument: &str) -> &'static Path {
+    Box::leak(absolute(argument).expect("a directory").into_boxed_path())
+}
+
 /// Parses the command line. Returns `None` if it does not select this test.
 fn options(arguments: &[String]) -> Option<Options> {
     let mut options = Options {
-        minutes: tier::pick(MINUTES.0, MINUTES.1),
+        minutes: None,
+        selection: Selection::All,
         fault: String::new(),
         profile: Profile::OWN,
         planted: None,
@@ -71,7 +119,7 @@ fn options(arguments: &[String]) -> Option<Options> {
         match argument.as_str() {
             "--minutes" => {
                 let given = rest.next().and_then(|text| text.parse().ok());
-                options.minutes = given.expect("--minutes takes a number");
+                options.minutes = Some(given.expect("--minutes takes a number"));
             }
             "--fault" => options.fault = rest.next().expect("--fault takes a part of a fault's name").clone(),
             "--planted" => {
@@ -80,9 +128,14 @@ fn options(arguments: &[String]) -> Option<Options> {
             "--upgrade-from" => {
                 let folder =
                     rest.next().expect("--upgrade-from takes the directory of a previous release's programs");
-                let folder = absolute(folder).expect("a folder").into_boxed_path();
-                options.profile = Profile::Previous(Box::leak(folder));
+                options.profile = Profile::Previous(directory(folder));
             }
+            "--binaries" => {
+                let folder = rest.next().expect("--binaries takes the directory of the three programs");
+                options.profile = Profile::Prebuilt(directory(folder));
+            }
+            "--no-crashes" => options.selection = Selection::NoCrashes,
+            "--sick-proxy" => options.selection = Selection::SickProxy,
             "--skip" | "--test-threads" => drop(rest.next()),
             "--list" => {
                 println!("chaos: test");
@@ -121,10 +174,13 @@ fn main() {
 }
 
 async fn run(options: &Options, random: &mut StdRng, own_network: bool) -> Result<Report> {
-    let Options { minutes, ref fault, profile, .. } = *options;
+    let Options { selection, ref fault, profile, .. } = *options;
+    let minutes = options.minutes();
+    let sicknesses = options.sicknesses();
+    let proxies = if sicknesses.is_empty() { Proxies::Direct } else { Proxies::WithSick };
     let time = Duration::from_secs_f64(60.0 * minutes);
     disk::check_durability(profile).or_fail("after a power cut")?;
-    let mut cluster = Cluster::begin(own_network, profile).await.or_fail("starting the cluster")?;
+    let mut cluster = Cluster::begin(own_network, profile, proxies).await.or_fail("starting the cluster")?;
     println!("for {minutes} min; {}", cluster.links);
     if cluster.disk.is_none() {
         println!("no disk faults: this user cannot mount a disk");
@@ -135,37 +191,15 @@ async fn run(options: &Options, random: &mut StdRng, own_network: bool) -> Resul
         report.violations = ledger::check_invariants(&cluster, &report.attempts).await?;
         return Ok(report);
     }
-    let faults = Fault::all(&cluster, fault);
-    assert!(!faults.is_empty(), "no fault available on this machine has {fault:?} in its name");
+    let faults = if selection == Selection::All { Fault::all(&cluster, fault) } else { Vec::new() };
+    let mut schedule = Schedule::new(faults, sicknesses);
+    schedule.has_transfers = selection != Selection::SickProxy;
     let end = Instant::now() + time;
     while Instant::now() < end && report.violations.is_empty() {
         let pause = end.min(Instant::now() + ROUND);
-        round(&mut cluster, random, &faults, pause, &mut report).await?;
+        schedule.round(&mut cluster, random, pause, &mut report).await?;
         report.violations = ledger::check_invariants(&cluster, &report.attempts).await?;
         println!("{} transactions, {} violations", report.attempts.len(), report.violations.len());
     }
     Ok(report)
-}
-
-/// Runs clients and injects faults until `end`.
-async fn round(
-    cluster: &mut Cluster,
-    random: &mut StdRng,
-    faults: &[Fault],
-    end: Instant,
-    report: &mut Report,
-) -> Result<()> {
-    let clients = Clients::enter(cluster, random);
-    while Instant::now() < end {
-        tokio::time::sleep(QUIET_PERIOD).await;
-        clients.workload.longest_gap();
-        let fault = faults[random.random_range(0..faults.len())];
-        let duration = Duration::from_millis(random.random_range(200..3_000));
-        fault.inject(cluster, duration).await.or_fail(fault)?;
-        let recovered = Instant::now();
-        clients.workload.next_commit().await;
-        report.note(fault.to_string(), clients.workload.longest_gap(), recovered.elapsed());
-    }
-    report.attempts.extend(clients.leave().await?);
-    Ok(())
 }

@@ -1,8 +1,9 @@
 //! Planted bugs (`atone_protocol::planted`). A short run must find each one as a violation of the rule that it breaks.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Proxies};
 use crate::faults::Fault;
 use crate::report::{Report, Rule};
+use crate::schedule::Schedule;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::{Context, Failure, Result};
 use rand::rngs::StdRng;
@@ -32,10 +33,13 @@ pub async fn find(name: &str, random: &mut StdRng) -> Result<()> {
 
 async fn find_one(bug: &'static str, rule: Rule, random: &mut StdRng) -> Result<()> {
     // A process can build its network of hosts only once.
-    let mut cluster = Cluster::begin(false, Profile::Planted(bug)).await.or_fail("starting the cluster")?;
-    let (faults, mut report) = (Fault::all(&cluster, ""), Report::default());
+    let mut cluster = Cluster::begin(false, Profile::Planted(bug), Proxies::Direct)
+        .await
+        .or_fail("starting the cluster")?;
+    let mut schedule = Schedule::new(Fault::all(&cluster, ""), Vec::new());
+    let mut report = Report::default();
     for _ in 0..ROUNDS {
-        crate::round(&mut cluster, random, &faults, Instant::now() + ROUND, &mut report).await?;
+        schedule.round(&mut cluster, random, Instant::now() + ROUND, &mut report).await?;
         report.violations = crate::ledger::check_invariants(&cluster, &report.attempts).await?;
         if let Some(found) = report.violations.iter().find(|violation| violation.0 == rule) {
             println!("planted {bug}: found among {} transactions: {found}", report.attempts.len());

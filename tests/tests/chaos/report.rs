@@ -1,6 +1,8 @@
 //! The summary of a chaos run.
 
 use crate::client::{Attempt, Seen, Work};
+use crate::growth::Growth;
+use crate::latency::HealthyTraffic;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
@@ -29,6 +31,8 @@ impl fmt::Display for Violation {
 pub struct Report {
     /// By fault: the longest gap between commits, and the time from recovery to the first commit.
     gaps: BTreeMap<String, Vec<(Duration, Duration)>>,
+    pub healthy: HealthyTraffic,
+    pub growth: Growth,
     pub attempts: Vec<Attempt>,
     pub violations: Vec<Violation>,
 }
@@ -44,8 +48,11 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.growth, self.healthy)?;
         let (gap, recovered) = ("s without a commit", "s after recovery");
-        writeln!(f, "\n{:<42} {:>5} {gap:>22} {recovered:>22}", "what happened", "times")?;
+        if !self.gaps.is_empty() {
+            writeln!(f, "\n{:<42} {:>5} {gap:>22} {recovered:>22}", "what happened", "times")?;
+        }
         for (name, gaps) in &self.gaps {
             let gap = spread(gaps.iter().map(|(gap, _)| gap));
             let recovered = spread(gaps.iter().map(|(_, recovered)| recovered));
