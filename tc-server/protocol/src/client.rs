@@ -63,6 +63,8 @@ pub(crate) const MAX_REQUEST: usize = 16 << 20;
 
 /// Timeout of a call, including retries.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// A Register may take this much longer for each key. The coordinators do its work even if its caller has given up.
+const TIMEOUT_PER_KEY: Duration = Duration::from_micros(200);
 /// Timeout of a commit or rollback, which may have to query databases.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -297,7 +299,8 @@ impl Client {
     /// Registers a branch, takes its locks and returns its sequence number. Dropping the future leaves the
     /// lock queue; it is then unknown whether the branch is registered.
     pub async fn register(&self, register: Register) -> Result<u64, CallError> {
-        let budget = TIMEOUT + register.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
+        let keys = (register.keys.len() + register.shared.len()) as u32;
+        let budget = TIMEOUT + TIMEOUT_PER_KEY * keys + register.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
         match self.call(Request::Register(register), budget).await? {
             Answer::Registered(sequence) => Ok(sequence),
             answer => Err(self.unexpected(&answer)),
