@@ -21,11 +21,15 @@ class Recorder(_control.Database):
             raise self.commit_errors.pop()
         return "rolled_back" if function == "atone_rollback" else XID
 
+    def connect_owner(self):
+        raise NotImplementedError
+
 
 @pytest.fixture
 def database(monkeypatch):
     monkeypatch.setattr(_control, "databases", [recorder := Recorder()])
     monkeypatch.setattr(_control, "REPEAT_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(_settings, "has_ownership", False)
     return recorder
 
 

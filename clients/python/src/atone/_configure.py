@@ -14,6 +14,7 @@ def configure(
     forward_to: Iterable[str] | None = None,
     max_concurrency: int | None = None,
     testing: bool | None = None,
+    ownership: bool | None = None,
 ) -> None:
     """Changes the settings that are given.
 
@@ -21,6 +22,7 @@ def configure(
     `forward_to`: the hosts that get the xid, as `host`, `host:port` or `*.domain`.
     `max_concurrency`: the most global transactions that this process runs at once.
     `testing`: blocks run without a global transaction, so that a test suite needs no proxy.
+    `ownership`: Atone rolls back the open transactions of this process when it ends. It is on by default.
     """
     if max_concurrency is not None:
         if max_concurrency < 1:
@@ -32,4 +34,6 @@ def configure(
         _settings.is_strict = strict
     if testing is not None:
         _settings.is_testing = testing
+    if ownership is not None:
+        _settings.has_ownership = ownership
     instrument_libraries()

@@ -10,8 +10,10 @@ import time
 from collections.abc import Coroutine
 from typing import Any, TypeVar, cast
 
+from . import _owner, _settings
 from ._errors import (
     FINISHED,
+    INVALID_CALL,
     READ_UNDONE,
     UNKNOWN_FUNCTION,
     AtoneError,
@@ -20,12 +22,14 @@ from ._errors import (
     RolledBack,
     has_code,
 )
+from ._owner import Owner, OwnerConnection
 from ._scope import Scope, detached
 
 T = TypeVar("T")
 
 REPEAT_SECONDS = 10.0
 REPEAT_PAUSE_SECONDS = 0.25
+OWNER_POLL_SECONDS = 0.005
 REFUSED = FINISHED | READ_UNDONE
 
 
@@ -38,6 +42,10 @@ class Database(abc.ABC):
 
     async def acall(self, function: str, *arguments: str) -> str:
         return await asyncio.to_thread(self.call, function, *arguments)
+
+    @abc.abstractmethod
+    def connect_owner(self) -> OwnerConnection:
+        """Opens a connection outside all pools. It is called on the owner's thread."""
 
     def is_in_test_case(self) -> bool:
         """Whether a test framework keeps a local transaction open around this code."""
@@ -65,8 +73,29 @@ class Control:
     def __init__(self, *, is_async: bool) -> None:
         self.is_async = is_async
 
-    async def create(self, name: str, timeout: float) -> str:
-        return await self._call("atone_create", name, str(round(timeout * 1000)), "strict")
+    async def acquire_owner(self) -> Owner | None:
+        """The owner that a new transaction may name. Release it after the decision."""
+        if not _settings.has_ownership or not databases:
+            return None
+        owner = _owner.running(databases[0].connect_owner)
+        # Threads and the tasks of any event loop wait here, so they poll.
+        while owner.is_starting():
+            await self.pause(OWNER_POLL_SECONDS)
+        return owner if owner.acquire() else None
+
+    async def create(self, name: str, timeout: float, owner: Owner | None) -> str:
+        timeout_ms = str(round(timeout * 1000))
+        if owner:
+            try:
+                return await self._call("atone_create", name, timeout_ms, f"strict,owner={owner.id}")
+            except Exception as error:
+                if not has_code(error, INVALID_CALL):
+                    raise
+        xid = await self._call("atone_create", name, timeout_ms, "strict")
+        # A wrong timeout has the same code. Only this success shows that the option was the cause.
+        if owner:
+            owner.suspend()
+        return xid
 
     async def commit(self, scope: Scope) -> None:
         try:

@@ -18,7 +18,7 @@ T = TypeVar("T")
 _XID = re.compile(r"[0-7][0-9A-HJKMNP-TV-Za-hjkmnp-tv-z]{25}")
 
 
-def owner() -> object:
+def runner() -> object:
     """The task or else the thread that runs this code."""
     with contextlib.suppress(RuntimeError):
         if task := asyncio.current_task():
@@ -29,7 +29,7 @@ def owner() -> object:
 class Unit(abc.ABC):
     """An ORM's session, which may hold changes that it has not sent yet."""
 
-    owner: object
+    runner: object
 
     @abc.abstractmethod
     def has_pending(self) -> bool: ...
@@ -60,7 +60,7 @@ class Scope:
         self.unanswered: dict[object, str] = {}
         """The calls that have no answer, each with its host."""
         self.open_writers: dict[object, object] = {}
-        """The sessions whose open local transaction has written, each with its `owner`."""
+        """The sessions whose open local transaction has written, each with its `runner`."""
         self.units: dict[object, Unit] = {}
         """The ORM's sessions that were used."""
         self.await_commit: Callable[[Callable[[], object]], None] | None = None

@@ -7,7 +7,7 @@ from typing import Any
 
 from ._control import complete
 from ._errors import CONFLICT, UNKNOWN_FUNCTION, NotAtone, has_code
-from ._scope import Scope, current, detached, owner
+from ._scope import Scope, current, detached, runner
 from ._settings import not_covered
 from ._sql import Kind, kind_of, tagged
 
@@ -75,7 +75,7 @@ class Session:
         scope.count(writes)
         self._uncommitted += writes
         if writes:
-            scope.open_writers[self] = owner()
+            scope.open_writers[self] = runner()
         return text
 
     def end(self, *, undone: bool) -> None:

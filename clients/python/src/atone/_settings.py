@@ -8,6 +8,7 @@ from ._scope import Scope
 
 is_strict = False
 is_testing = False
+has_ownership = True
 turns: threading.Semaphore | None = None
 """The places of `max_concurrency`."""
 

@@ -1,6 +1,7 @@
 """The block that begins and decides a global transaction."""
 
 import concurrent.futures
+import contextlib
 import functools
 import inspect
 import random
@@ -13,7 +14,7 @@ from . import _control, _settings
 from ._control import Control, complete
 from ._errors import AtoneError, OutcomeUnknown, RolledBack
 from ._libraries import instrument_libraries
-from ._scope import Scope, Unit, current, entered, owner, variable
+from ._scope import Scope, Unit, current, entered, runner, variable
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -31,6 +32,8 @@ class _Attempt:
     def __init__(self, control: Control) -> None:
         self._control = control
         self._scope: Scope | None = None
+        self._held = contextlib.ExitStack()
+        """Releases the turn and the owner."""
         self.may_repeat = False
         """It is wholly undone, and has met a deadlock, a lock timeout or a change that was rolled back."""
 
@@ -58,7 +61,7 @@ class _Attempt:
         try:
             await (self._commit(scope) if error is None else self._roll_back(scope))
         finally:
-            self._release_turn()
+            self._held.close()
         if not scope.is_committed:
             return
         if not scope.writes:
@@ -75,11 +78,15 @@ class _Attempt:
             if time.monotonic() >= deadline:
                 raise AtoneError("the transaction did not get its turn within its timeout; see max_concurrency")
             await self._control.pause(_TURN_PAUSE_SECONDS)
-        self._release_turn: Callable[[], None] = turns.release if turns else lambda: None
+        if turns:
+            self._held.callback(turns.release)
         try:
-            return Scope(await self._control.create(self._name, timeout), decides=True)
+            owner = await self._control.acquire_owner()
+            if owner:
+                self._held.callback(owner.release)
+            return Scope(await self._control.create(self._name, timeout, owner), decides=True)
         except BaseException:
-            self._release_turn()
+            self._held.close()
             raise
 
     async def _commit(self, scope: Scope) -> None:
@@ -88,7 +95,7 @@ class _Attempt:
             if obstacle := scope.obstacle():
                 raise RolledBack(str(obstacle)) from obstacle.__cause__
             # The commit would wait for this code's own local transaction, or go on without a part of its work.
-            if owner() in list(scope.open_writers.values()) or any(unit.has_pending() for unit in _own_units(scope)):
+            if runner() in list(scope.open_writers.values()) or any(unit.has_pending() for unit in _own_units(scope)):
                 raise RolledBack(_STILL_OPEN)
             await self._control.commit(scope)
         except OutcomeUnknown:
@@ -112,7 +119,7 @@ class _Attempt:
 
 def _own_units(scope: Scope) -> list[Unit]:
     """The sessions of this task or thread. Others may still be in use."""
-    return [unit for unit in list(scope.units.values()) if unit.owner is owner()]
+    return [unit for unit in list(scope.units.values()) if unit.runner is runner()]
 
 
 def _refuse_in_dependency() -> None:

@@ -9,12 +9,12 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
-from .._scope import Unit, current, owner
+from .._scope import Unit, current, runner
 
 
 class _Unit(Unit):
     def __init__(self, session: Session) -> None:
-        self.owner = owner()
+        self.runner = runner()
         self._session = session
 
     def has_pending(self) -> bool:

@@ -10,12 +10,14 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.creation import BaseDatabaseCreation
 from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
 
 from .._control import Database, databases
 from .._errors import AtoneError, NotAtone
-from .._scope import current, detached, is_active, owner
+from .._owner import OwnerConnection, end_if_unused
+from .._scope import current, detached, is_active, runner
 from .._session import Session, followed
 
 # What a driver's cursor can run without passing Django's execute wrappers.
@@ -44,6 +46,19 @@ def instrument(alias: str, excluded: Collection[str]) -> None:
     for connection in connections.all(initialized_only=True):
         connected(connection)
     databases.append(_Alias(alias))
+    _end_owner_with_test_database()
+
+
+def _end_owner_with_test_database() -> None:
+    """PostgreSQL cannot drop a database while the owner is connected to it."""
+    destroy = BaseDatabaseCreation.destroy_test_db
+
+    @functools.wraps(destroy)
+    def end_and_destroy(*args: Any, **kwargs: Any) -> None:
+        end_if_unused()
+        destroy(*args, **kwargs)
+
+    BaseDatabaseCreation.destroy_test_db = end_and_destroy  # type: ignore[method-assign]
 
 
 def _call(connection: BaseDatabaseWrapper, function: str, *arguments: str) -> str:
@@ -72,7 +87,7 @@ def _on_commit(register: Callable[..., None], func: Callable[[], object], robust
 
     def run_where_django_can() -> object:
         """The block may be asynchronous, and Django's ORM refuses to run on an event loop."""
-        if isinstance(owner(), asyncio.Task):
+        if isinstance(runner(), asyncio.Task):
             return sync_to_async(run)()
         run()
         return None
@@ -152,6 +167,16 @@ class _Alias(Database):
 
     async def acall(self, function: str, *arguments: str) -> str:
         return await sync_to_async(self.call)(function, *arguments)
+
+    def connect_owner(self) -> OwnerConnection:
+        wrapper: Any = connections.create_connection(self._alias)
+        if wrapper.vendor not in ("mysql", "postgresql"):
+            raise NotAtone
+        # The wrapper's own `connect` would borrow from a pool, and so might the receivers of its signal.
+        connection = wrapper.Database.connect(**wrapper.get_connection_params())
+        wrapper.connection = connection
+        wrapper._set_autocommit(True)
+        return OwnerConnection(connection, functools.partial(_call, wrapper, "atone_own"), connection.close)
 
     def is_in_test_case(self) -> bool:
         blocks = (block for one in connections.all(initialized_only=True) for block in one.atomic_blocks)

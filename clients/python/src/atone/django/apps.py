@@ -14,6 +14,7 @@ _DEFAULTS: dict[str, Any] = {
     "EXCLUDE": [],
     "FORWARD_TO": None,
     "MAX_CONCURRENCY": None,
+    "OWNERSHIP": None,
     "STRICT": None,
     "TESTING": None,
 }
@@ -34,5 +35,6 @@ class AtoneConfig(AppConfig):
             forward_to=options["FORWARD_TO"],
             max_concurrency=options["MAX_CONCURRENCY"],
             testing=options["TESTING"],
+            ownership=options["OWNERSHIP"],
         )
         instrument(options["DATABASE"], options["EXCLUDE"])
