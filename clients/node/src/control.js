@@ -2,6 +2,7 @@
 const { setTimeout: sleep } = require("node:timers/promises");
 const {
   FINISHED,
+  INVALID_CALL,
   NotAtoneError,
   OutcomeUnknownError,
   READ_UNDONE,
@@ -32,9 +33,20 @@ class Control {
   /**
    * @param {string} name
    * @param {number} timeoutMs
+   * @param {import("./owner.js").Owner | undefined} owner
    */
-  create(name, timeoutMs) {
-    return this.#call("atone_create", name, String(timeoutMs), "strict");
+  async create(name, timeoutMs, owner) {
+    if (owner) {
+      try {
+        return await this.#call("atone_create", name, String(timeoutMs), `strict,owner=${owner.id}`);
+      } catch (error) {
+        if (!hasCode(error, INVALID_CALL)) throw error;
+      }
+    }
+    const xid = await this.#call("atone_create", name, String(timeoutMs), "strict");
+    // A wrong timeout has the same code. Only this success shows that the option was the cause.
+    owner?.suspend();
+    return xid;
   }
 
   /** @param {import("./scope.js").Scope} scope */

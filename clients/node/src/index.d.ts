@@ -12,6 +12,8 @@ export interface TransactionOptions {
 export interface Options {
   /** The most global transactions that run at once. Keep it below the smallest pool that they use. */
   maxConcurrency?: number;
+  /** Whether Atone rolls back the open transactions of this process when it ends. The default is true. */
+  ownership?: boolean;
 }
 
 /** A pool of `pg`, `mysql2` or `mysql2/promise`. */

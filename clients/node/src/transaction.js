@@ -4,6 +4,7 @@ const { Control } = require("./control.js");
 const { warnOnce } = require("./coverage.js");
 const { OutcomeUnknownError, RolledBackError } = require("./errors.js");
 const { instrumentLibraries } = require("./libraries.js");
+const { Owner } = require("./owner.js");
 const { fail, join, participate } = require("./participant.js");
 const { checkPrisma } = require("./prisma.js");
 const { Scope, current, enter } = require("./scope.js");
@@ -19,6 +20,7 @@ const STILL_OPEN =
 class Atone {
   #control;
   #turns;
+  #acquireOwner;
   /** @type {Promise<void> | undefined} Until the libraries are instrumented. */
   #starting;
 
@@ -26,11 +28,13 @@ class Atone {
    * @param {import("./index.d.ts").Pool} pool
    * @param {import("./index.d.ts").Options} options
    */
-  constructor(pool, { maxConcurrency = Number.MAX_SAFE_INTEGER, ...unknown } = {}) {
+  constructor(pool, { maxConcurrency = Number.MAX_SAFE_INTEGER, ownership = true, ...unknown } = {}) {
     if (Object.keys(unknown).length > 0) throw new TypeError(`unknown option: ${Object.keys(unknown)}`);
     if (!Number.isInteger(maxConcurrency) || maxConcurrency < 1)
       throw new TypeError("maxConcurrency must be at least 1");
+    if (typeof ownership !== "boolean") throw new TypeError("ownership must be true or false");
     this.#control = new Control(pool);
+    this.#acquireOwner = () => (ownership ? Owner.acquire(pool) : undefined);
     this.#turns = new Turns(maxConcurrency);
     this.#starting = instrumentLibraries().then(() => {
       this.#starting = undefined;
@@ -53,7 +57,11 @@ class Atone {
     await this.#starting;
     for (let attempt = 0; ; attempt++) {
       await this.#turns.take(timeoutMs);
-      const outcome = await this.#attempt(name, timeoutMs, work).finally(() => this.#turns.release());
+      const owner = await this.#acquireOwner();
+      const outcome = await this.#attempt(name, timeoutMs, owner, work).finally(() => {
+        owner?.release();
+        this.#turns.release();
+      });
       if (outcome.isCommitted) {
         for (const action of outcome.actions) await action();
         return outcome.result;
@@ -68,12 +76,13 @@ class Atone {
    * @template T
    * @param {string} name
    * @param {number} timeoutMs
+   * @param {Owner | undefined} owner
    * @param {() => T | Promise<T>} work
    * @returns {Promise<{ isCommitted: true, result: T, actions: (() => unknown)[] }
    *   | { isCommitted: false, error: unknown, mayRepeat: boolean }>}
    */
-  async #attempt(name, timeoutMs, work) {
-    const scope = new Scope(await this.#control.create(name, timeoutMs), []);
+  async #attempt(name, timeoutMs, owner, work) {
+    const scope = new Scope(await this.#control.create(name, timeoutMs, owner), []);
     try {
       const uncovered = checkPrisma(scope);
       if (uncovered) throw uncovered;
