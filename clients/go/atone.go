@@ -53,7 +53,14 @@ func New(connector driver.Connector) *Client {
 	client := &Client{DB: sql.OpenDB(Connector(connector)), control: control{db: sql.OpenDB(connector)}}
 	client.control.db.SetMaxOpenConns(decisionPool)
 	client.control.db.SetMaxIdleConns(decisionPool)
+	client.control.owner.db = sql.OpenDB(sharedConnector{connector})
 	return client
+}
+
+// SetOwnership chooses whether Atone rolls back the client's open transactions when this process ends. It is on by
+// default, and takes one further connection. Call it before the first transaction.
+func (c *Client) SetOwnership(isOn bool) {
+	c.control.owner.isOff = !isOn
 }
 
 // SetMaxConcurrency limits how many global transactions run at once. Keep it below the smallest pool that they use.
@@ -67,15 +74,21 @@ func (c *Client) SetMaxConcurrency(limit int) {
 
 // DecideWith makes the client begin and decide through this pool, which it then owns. Behind PgBouncer, give it one that
 // leads straight to the proxy. Call it before the first transaction.
+//
+// The owner's connection comes from this pool too, so a limit on its open connections is raised by one.
 func (c *Client) DecideWith(db *sql.DB) error {
-	old := c.control.db
+	err := errors.Join(c.control.owner.db.Close(), c.control.db.Close())
+	if limit := db.Stats().MaxOpenConnections; limit > 0 {
+		db.SetMaxOpenConns(limit + 1)
+	}
 	c.control.db = db
-	return old.Close()
+	c.control.owner.db = db
+	return err
 }
 
-// Close closes the client's pools.
+// Close closes the client's pools, and the owner's connection.
 func (c *Client) Close() error {
-	return errors.Join(c.DB.Close(), c.control.db.Close())
+	return errors.Join(c.DB.Close(), c.control.owner.close(), c.control.db.Close())
 }
 
 // Options describe a new global transaction.
@@ -125,7 +138,11 @@ func (c *Client) attempt(ctx context.Context, options Options, work func(context
 			return nil, false, errNoTurn
 		}
 	}
-	xid, err := c.control.create(ctx, options.Name, options.Timeout)
+	ownerID := c.control.owner.acquire(ctx)
+	if ownerID != "" {
+		defer c.control.owner.release()
+	}
+	xid, err := c.control.create(ctx, options.Name, options.Timeout, ownerID)
 	if err != nil {
 		return nil, false, fmt.Errorf("atone: cannot begin a global transaction: %w", err)
 	}

@@ -94,9 +94,15 @@ func (r *recorder) QueryContext(_ context.Context, text string, _ []driver.Named
 	return &oneValue{testXid}, nil
 }
 
+func withoutOwner(base *recorder) *Client {
+	client := New(base)
+	client.SetOwnership(false)
+	return client
+}
+
 func TestALocalTransactionJoinsOnceAndIsTaggedAfterAnError(t *testing.T) {
 	base := &recorder{}
-	client, attempts := New(base), 0
+	client, attempts := withoutOwner(base), 0
 	var outlived context.Context
 	err := client.Transaction(context.Background(), Options{Retries: 1}, func(ctx context.Context) error {
 		if outlived, attempts = ctx, attempts+1; attempts == 2 {
@@ -122,7 +128,7 @@ func TestALocalTransactionJoinsOnceAndIsTaggedAfterAnError(t *testing.T) {
 
 func TestACommitThatFailsForAnUndoneReadIsRetried(t *testing.T) {
 	base := &recorder{failingCommits: 1}
-	err := New(base).Transaction(context.Background(), Options{Retries: 1}, func(context.Context) error { return nil })
+	err := withoutOwner(base).Transaction(context.Background(), Options{Retries: 1}, func(context.Context) error { return nil })
 	want := []string{"version", "atone_create", "atone_commit", "atone_rollback", "atone_create", "atone_commit"}
 	if err != nil || !slices.Equal(base.sent, want) {
 		t.Errorf("%v: sent %q", err, base.sent)
@@ -136,5 +142,5 @@ func TestAPanicRollsBack(t *testing.T) {
 			t.Errorf("sent %q", base.sent)
 		}
 	}()
-	_ = New(base).Transaction(context.Background(), Options{}, func(context.Context) error { panic("planned") })
+	_ = withoutOwner(base).Transaction(context.Background(), Options{}, func(context.Context) error { panic("planned") })
 }

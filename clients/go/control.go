@@ -24,10 +24,24 @@ type control struct {
 	db *sql.DB
 	// The server's version, which tells how parameters are written.
 	version atomic.Pointer[string]
+	owner   owner
 }
 
-func (c *control) create(ctx context.Context, name string, timeout time.Duration) (string, error) {
-	return c.call(ctx, "atone_create", name, strconv.FormatInt(timeout.Milliseconds(), 10), "strict")
+// create begins a transaction. It has no owner if the id is empty, or if the proxy knows no owners.
+func (c *control) create(ctx context.Context, name string, timeout time.Duration, ownerID string) (string, error) {
+	milliseconds := strconv.FormatInt(timeout.Milliseconds(), 10)
+	if ownerID != "" {
+		xid, err := c.call(ctx, "atone_create", name, milliseconds, "strict,owner="+ownerID)
+		if !hasCode(err, invalidCall) {
+			return xid, err
+		}
+	}
+	xid, err := c.call(ctx, "atone_create", name, milliseconds, "strict")
+	// A wrong timeout has the same code. Only this success shows that the option was the cause.
+	if ownerID != "" && err == nil {
+		c.owner.suspend()
+	}
+	return xid, err
 }
 
 func (c *control) commit(s *scope) error {
