@@ -23,6 +23,7 @@ public final class Atone {
   public static final String JOINED_HEADER = "Atone-Joined";
 
   private final Control control;
+  private final Ownership ownership;
   private final Semaphore turns;
 
   /** Code with a result. */
@@ -54,7 +55,24 @@ public final class Atone {
       throw new IllegalArgumentException("max-concurrency must be at least 1");
     }
     control = new Control(decisions);
+    ownership = new Ownership(decisions);
     turns = new Semaphore(maxConcurrency, true);
+  }
+
+  /**
+   * Chooses whether Atone rolls back the open transactions of this process when it ends. It is on
+   * by default, and takes one further connection.
+   */
+  public void setOwnership(boolean isOn) {
+    ownership.isOn = isOn;
+  }
+
+  /**
+   * Names the source of the owner's connection, such as the driver's own DataSource. It is needed
+   * if decisions use a pool other than HikariCP. Call it before the first transaction.
+   */
+  public void setOwnerSource(DataSource unpooled) {
+    ownership.dedicated = unpooled;
   }
 
   /**
@@ -99,7 +117,7 @@ public final class Atone {
     var block = new Block<>(work, timeout, rollsBack);
     Scope current = Scope.current();
     if (current == null) {
-      return block.run(control, turns, name, retries);
+      return block.run(control, ownership, turns, name, retries);
     } else if (!Scope.isLeftToSeata()) {
       return block.runNested(current);
     }

@@ -9,7 +9,7 @@ import javax.sql.DataSource;
 
 /** Wraps a pool, and puts all its statements into the global transaction of their thread. */
 public final class AtoneDataSource implements DataSource {
-  private final DataSource pool;
+  final DataSource pool;
 
   public AtoneDataSource(DataSource pool) {
     this.pool = pool;

@@ -46,15 +46,20 @@ final class Block<T, E extends Throwable> {
   }
 
   /** Runs it in a new transaction, and again after each conflict. */
-  T run(Control control, Semaphore turns, String name, int retries) throws E {
+  T run(Control control, Ownership ownership, Semaphore turns, String name, int retries) throws E {
     for (int attempt = 0; ; attempt++) {
       Scope scope;
       boolean mayRepeat;
+      Owner owner = null;
       takeTurn(turns);
       try {
-        scope = new Scope(control.create(name, timeout), new ConcurrentLinkedQueue<>());
+        owner = ownership.acquire();
+        scope = new Scope(control.create(name, timeout, owner), new ConcurrentLinkedQueue<>());
         mayRepeat = attempt(control, scope);
       } finally {
+        if (owner != null) {
+          owner.release();
+        }
         turns.release();
       }
       if (scope.isCommitted) {

@@ -4,6 +4,7 @@ import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.Collections;
+import java.util.Set;
 import java.util.concurrent.Executors;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.TimeUnit;
@@ -33,12 +34,34 @@ record Control(Supplier<DataSource> source) {
   /** A commit's error if the transaction has read a change that was then rolled back. */
   private static final String READ_UNDONE = "40001";
 
-  String create(String name, Duration timeout) {
+  /** A proxy refuses an option that it does not know with these SQLSTATEs. */
+  private static final Set<String> INVALID_CALL = Set.of("25001", "55000");
+
+  /** Begins a transaction. The owner may be null. */
+  String create(String name, Duration timeout, Owner owner) {
+    String milliseconds = String.valueOf(timeout.toMillis());
     try {
-      return call("atone_create", name, String.valueOf(timeout.toMillis()), "strict");
+      if (owner != null) {
+        return createOwned(name, milliseconds, owner);
+      }
+      return call("atone_create", name, milliseconds, "strict");
     } catch (SQLException error) {
       throw new AtoneException("cannot begin a global transaction: " + error.getMessage(), error);
     }
+  }
+
+  private String createOwned(String name, String milliseconds, Owner owner) throws SQLException {
+    try {
+      return call("atone_create", name, milliseconds, "strict,owner=" + owner.id);
+    } catch (SQLException error) {
+      if (error.getSQLState() == null || !INVALID_CALL.contains(error.getSQLState())) {
+        throw error;
+      }
+    }
+    String xid = call("atone_create", name, milliseconds, "strict");
+    // A wrong timeout has the same code. Only this success shows that the option was the cause.
+    owner.suspend();
+    return xid;
   }
 
   void commit(Scope scope) {

@@ -55,7 +55,9 @@ public class AtoneAutoConfiguration {
   @Bean
   @ConditionalOnMissingBean
   Atone atone(DecisionPool pool, AtoneProperties properties) {
-    return new Atone(pool, properties.maxConcurrency());
+    var atone = new Atone(pool, properties.maxConcurrency());
+    atone.setOwnership(properties.ownership());
+    return atone;
   }
 
   /** What depends on which libraries the application has. */
