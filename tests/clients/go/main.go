@@ -62,7 +62,12 @@ func open(port string) *atone.Client {
 	opened.DB.SetMaxOpenConns(number("POOL_SIZE"))
 	opened.DB.SetMaxIdleConns(number("POOL_SIZE"))
 	opened.SetMaxConcurrency(number("MAX_CONCURRENCY"))
-	must(0, opened.DecideWith(must(sql.Open(driver, fmt.Sprintf(source, os.Getenv("DECISION_PORT"))))))
+	if os.Getenv("OWNERSHIP") == "0" {
+		opened.SetOwnership(false)
+	}
+	if os.Getenv("DECISION_PORT") != os.Getenv(port) {
+		must(0, opened.DecideWith(must(sql.Open(driver, fmt.Sprintf(source, os.Getenv("DECISION_PORT"))))))
+	}
 	return opened
 }
 
@@ -150,7 +155,11 @@ func run(ctx context.Context, steps []step, status *int) (err error) {
 		case "add":
 			err = local(ctx, proxy.DB, "UPDATE account SET n = n + 1 WHERE id = "+mark, one.Number, (*sql.Tx).Commit)
 		case "transaction":
-			err = proxy.Transaction(ctx, atone.Options{Name: "it's conformance", Retries: one.Number}, rest)
+			options := atone.Options{Name: "it's conformance", Retries: one.Number}
+			if one.Text == "long" {
+				options.Timeout = 600 * time.Second
+			}
+			err = proxy.Transaction(ctx, options, rest)
 		case "reuse", "unfinished":
 			err = aroundBlocks(ctx, one)
 		case "rejoin":

@@ -28,6 +28,7 @@ function createPool(uri) {
 
 const transactions = new atone.Atone(createPool(url(process.env.DECISION_PORT)), {
   maxConcurrency: Number(process.env.MAX_CONCURRENCY),
+  ownership: process.env.OWNERSHIP === "0" ? false : undefined,
 });
 const pool = createPool(proxyUrl);
 let statement;
@@ -93,9 +94,10 @@ const clients = {
 async function run(steps, database, response) {
   for (const { op, text, number, steps: inner } of steps) {
     const rest = () => run(inner, database, response);
+    const timeoutMs = text === "long" ? 600_000 : undefined;
     const operations = {
       write: () => (text in byDriver ? promisify(byDriver[text])(number) : database.write(text, number)),
-      transaction: () => transactions.transaction({ name: "it's conformance", retries: number }, rest),
+      transaction: () => transactions.transaction({ name: "it's conformance", timeoutMs, retries: number }, rest),
       detached: () => atone.detached(rest),
       on_commit: () => atone.onCommit(rest),
       carried: () => atone.detached(atone.carry(rest)),

@@ -59,7 +59,7 @@ class Script:
             case "transaction" if number:
                 await atone.transaction(retries=number)(self.run)(steps)
             case "transaction":
-                async with atone.transaction("conformance"):
+                async with atone.transaction("conformance", timeout=600 if text == "long" else 60):
                     await self.run(steps)
             case "detached":
                 with atone.detached():

@@ -20,6 +20,8 @@ KINDS = {atone.RolledBack: "rolled_back", atone.OutcomeUnknown: "unknown", atone
 
 atone.requests.instrument(["127.0.0.1"])
 atone.configure(strict=True, max_concurrency=int(os.environ["MAX_CONCURRENCY"]))
+if os.environ.get("OWNERSHIP") == "0":
+    atone.configure(ownership=False)
 clients = {"requests": requests, "httpx": httpx.Client(follow_redirects=True)}
 workers = ThreadPoolExecutor(2)
 
@@ -44,7 +46,7 @@ class Script:
             case "transaction" if number:
                 atone.transaction("conformance", retries=number)(self.run)(steps)
             case "transaction":
-                with atone.transaction("it's conformance", timeout=30):
+                with atone.transaction("it's conformance", timeout=600 if text == "long" else 30):
                     self.run(steps)
             case "after_commit":
                 self.after_commit(lambda: self.run(steps))

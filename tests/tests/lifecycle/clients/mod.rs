@@ -1,6 +1,7 @@
 //! The conformance suite of the client packages. `tests/clients/README.md` describes the services that it drives.
 
 mod full_pools;
+mod owners;
 mod peers;
 mod rules;
 mod service;

@@ -7,11 +7,12 @@ use atone_tests::install::examples;
 use atone_tests::servers::binaries::{Profile, workspace};
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
-use atone_tests::servers::{Database, Kind, Proxy, ports};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy, ports};
 use atone_tests::session::Session;
 use atone_tests::{Result, wait};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::io::Write;
 use std::net::TcpStream;
 use std::process::Command;
 use std::sync::Mutex;
@@ -122,7 +123,7 @@ pub fn call(client: &str, url: &str, steps: Vec<Value>) -> Value {
 pub struct Stack {
     pub api: Api,
     direct: Vec<Session>,
-    proxy: Proxy,
+    pub proxy: Proxy,
     databases: Vec<Database>,
 }
 
@@ -134,6 +135,11 @@ pub struct Books {
 
 impl Stack {
     pub async fn start(kinds: &[Kind]) -> Self {
+        Self::start_with(kinds, None).await
+    }
+
+    /// Starts a proxy that uses this coordinator, or else its embedded one.
+    pub async fn start_with(kinds: &[Kind], coordinator: Option<&Coordinator>) -> Self {
         let databases: Vec<_> = kinds.iter().map(|kind| Database::lease(*kind).unwrap()).collect();
         let accounts = Vec::from_iter((1..=80).map(|id| format!("({id}, 0)"))).join(", ");
         let tables = format!(
@@ -150,8 +156,10 @@ impl Stack {
             run(&mut session, &script).await;
             direct.push(session);
         }
-        let proxy = Proxy::start(Profile::Debug, None, &Vec::from_iter(&databases)).unwrap();
-        Self { api: proxy.coordinator_api(), direct, proxy, databases }
+        let address = coordinator.map(Coordinator::grpc);
+        let proxy = Proxy::start(Profile::Debug, address.as_deref(), &Vec::from_iter(&databases)).unwrap();
+        let api = coordinator.map_or_else(|| proxy.coordinator_api(), Coordinator::api);
+        Self { api, direct, proxy, databases }
     }
 
     fn index(&self, kind: Kind) -> usize {
@@ -243,6 +251,16 @@ impl Service {
         let request = header.into_iter().fold(request, |request, (name, xid)| request.header(name, xid));
         let mut response = request.send(json!(steps).to_string()).unwrap();
         (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
+    }
+
+    /// Sends a request, and does not wait for its response. The caller keeps the connection open.
+    pub fn send_without_waiting(&self, steps: &[Value]) -> TcpStream {
+        let body = json!(steps).to_string();
+        let head = "POST /run HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json";
+        let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let mut connection = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
+        connection.write_all(request.as_bytes()).unwrap();
+        connection
     }
 
     /// Sends requests, each with its xid if it has one, from this many users.

@@ -4,7 +4,11 @@ import atone.Atone;
 import com.baomidou.mybatisplus.extension.plugins.MybatisPlusInterceptor;
 import com.baomidou.mybatisplus.extension.plugins.inner.TenantLineInnerInterceptor;
 import com.zaxxer.hikari.HikariDataSource;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
 import net.sf.jsqlparser.expression.LongValue;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
@@ -23,13 +27,42 @@ import org.springframework.web.client.RestTemplate;
 public class App {
   static final ThreadLocal<String> ROUTE = new ThreadLocal<>();
 
-  public static void main(String[] args) {
+  public static void main(String[] args) throws SQLException {
     if (!System.getenv("DECISION_PORT").equals(System.getenv("PROXY_PORT"))) {
       System.setProperty("atone.datasource.url", pool("DECISION_PORT").getJdbcUrl());
       System.setProperty("atone.datasource.username", "app");
       System.setProperty("atone.datasource.password", "app-password");
     }
-    SpringApplication.run(App.class, args);
+    if ("0".equals(System.getenv("OWNERSHIP"))) {
+      System.setProperty("atone.ownership", "false");
+    }
+    if (List.of(args).contains("abandon")) {
+      abandon();
+    } else {
+      SpringApplication.run(App.class, args);
+    }
+  }
+
+  /** Returns while a daemon thread has an open transaction. It uses atone-core alone. */
+  private static void abandon() throws SQLException {
+    var decisions = pool("PROXY_PORT");
+    // A pool of one shows that the owner takes no slot.
+    decisions.setMaximumPoolSize(1);
+    // Loading the driver could take longer than the first block waits for the announcement.
+    decisions.getConnection().close();
+    var atone = new Atone(() -> decisions);
+    // The owner's thread must not inherit its daemon status, so the main thread starts it.
+    atone.transaction("first", () -> null);
+    var xid = new CompletableFuture<String>();
+    Atone.Work<Object, RuntimeException> work =
+        () -> {
+          xid.complete(Atone.current().orElseThrow());
+          return new CompletableFuture<>();
+        };
+    var thread = new Thread(() -> atone.transaction("abandoned", Duration.ofSeconds(600), 0, work));
+    thread.setDaemon(true);
+    thread.start();
+    System.out.println("began " + ProcessHandle.current().pid() + " " + xid.join());
   }
 
   private static HikariDataSource pool(String port) {

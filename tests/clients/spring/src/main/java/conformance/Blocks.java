@@ -19,6 +19,11 @@ public class Blocks {
     work.run();
   }
 
+  @AtoneTransactional(timeout = "600s")
+  public void longLived(Runnable work) {
+    work.run();
+  }
+
   @Transactional
   public void local(Runnable work) {
     work.run();

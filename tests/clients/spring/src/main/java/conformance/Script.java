@@ -58,7 +58,9 @@ public class Script {
         case "abort" -> database.abort(step.number());
         case "add" -> database.add(step.number());
         case "transaction" -> {
-          if (step.number() == 0) {
+          if (step.text().equals("long")) {
+            blocks.longLived(rest);
+          } else if (step.number() == 0) {
             blocks.global(rest);
           } else {
             blocks.repeated(rest);
