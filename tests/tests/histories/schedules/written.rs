@@ -149,26 +149,3 @@ async fn each_has_its_documented_outcome() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
-
-#[test]
-fn dump() {
-    for (kind, seed) in [
-        (Kind::Maria, 349),
-        (Kind::Maria, 444),
-        (Kind::Maria, 525),
-        (Kind::Maria, 566),
-        (Kind::MySql, 349),
-        (Kind::Pg15, 538),
-        (Kind::Pg15, 761),
-        (Kind::Pg15, 674),
-        (Kind::Pg15, 957),
-        (Kind::Pg15, 24),
-        (Kind::Pg15, 971),
-    ] {
-        std::fs::write(
-            format!("/tmp/m/sched-{kind:?}-{seed}"),
-            text_of(&super::generate::faults(kind, seed)),
-        )
-        .unwrap();
-    }
-}

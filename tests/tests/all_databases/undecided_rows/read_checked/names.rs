@@ -92,7 +92,7 @@ async fn a_load_counts_although_its_batch_fails_later() {
     let mut writer = fixture.writer(REPRICE).await;
     let mut reader = begin(&fixture, false).await;
     reader.must("SAVEPOINT s").await;
-    reader.run("SELECT price / 0 FROM product WHERE id = 1").await.unwrap_err();
+    reader.send("SELECT price / 0 FROM product WHERE id = 1").await.unwrap_err();
     reader.must("ROLLBACK TO s").await;
     writer.decide(false).await.unwrap();
     store(&mut reader).await.unwrap();
