@@ -72,6 +72,8 @@ struct State {
     started: Option<Instant>,
     /// When it last left [`Phase::Idle`].
     busy_since: Option<Instant>,
+    /// Its last statement has announced an owner.
+    has_announced: bool,
 }
 
 impl State {
@@ -108,9 +110,17 @@ impl Activity {
         self.state().origin.account.clone()
     }
 
+    /// The running statement is `atone_own`.
+    pub fn note_announcement(&self) {
+        self.state().has_announced = true;
+    }
+
     /// Records what the session does next, and in which global transaction.
     pub fn set_phase(&self, phase: Phase, xid: Option<Xid>) {
         let mut state = self.state();
+        if state.phase == Phase::Idle && phase != Phase::Idle {
+            state.has_announced = false;
+        }
         (state.phase, state.xid) = (phase, xid);
         state.busy_since = (phase != Phase::Idle).then(|| state.busy_since.unwrap_or_else(Instant::now));
         if phase != Phase::Active {
@@ -222,6 +232,11 @@ impl Drop for Listing<'_> {
 impl Registry {
     fn listed(&self) -> MutexGuard<'_, Listed> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The number of sessions whose last statement has announced an owner.
+    pub fn announcing(&self) -> u64 {
+        self.listed().sessions.values().filter(|session| session.state().has_announced).count() as u64
     }
 
     pub fn add(&self, activity: Arc<Activity>, client: SocketAddr) -> Listing<'_> {

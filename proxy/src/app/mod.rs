@@ -137,7 +137,11 @@ pub async fn run(mut config: Config) -> Result<(), String> {
                 "shutting down: waiting up to {} s for clients to leave",
                 config.client_wait_s
             );
-            metrics.wait_for_sessions(Duration::from_secs(config.client_wait_s)).await;
+            // An owner's connection never leaves by itself, and is opened again after the drain.
+            let deadline = Instant::now() + Duration::from_secs(config.client_wait_s);
+            while metrics.open() > coordinators.sessions.announcing() && Instant::now() < deadline {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
         }
         let limit = Duration::from_secs(config.drain_timeout_s);
         tracing::info!(sessions = metrics.open(), "shutting down: draining sessions (timeout {limit:?})");

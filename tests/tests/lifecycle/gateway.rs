@@ -400,7 +400,12 @@ async fn only_a_safe_request_is_sent_again_when_its_connection_closes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_ends_with_its_gateway() {
     let mut setup = Setup::start().await;
-    let _pending = setup.paused_order().await;
+    let mut client = TcpStream::connect(("127.0.0.1", setup.plain)).await.unwrap();
+    client
+        .write_all(b"POST /orders HTTP/1.1\r\nhost: shop\r\nwrite: 1\r\nthen: pause\r\n\r\n")
+        .await
+        .unwrap();
+    setup.application.paused.notified().await;
     let xid = setup.api().locks("").unwrap()[0]["xid"].as_str().unwrap().to_owned();
     let killed = std::time::Instant::now();
     setup.proxy.restart().unwrap();

@@ -119,6 +119,7 @@ pub async fn execute<S: ControlSession>(
         Function::Own => {
             let id = check_id(argument(0).unwrap_or_default()).map_err(ClientError::misuse)?;
             session.binding().owners.announce(id);
+            session.binding().activity().note_announcement();
             return Ok(Some(id.to_owned()));
         }
         Function::Status => return Ok(Some(status(session.binding(), argument(0)).await?.to_owned())),
