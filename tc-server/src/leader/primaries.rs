@@ -140,6 +140,15 @@ impl Leader {
         }
     }
 
+    /// Whether this proxy's server is the primary, and the check of a restore waits for its contents. Those can be read only after the
+    /// restore's last DDL, so the fences of DDL must not wait for the check.
+    pub(super) fn awaits_end_of_restore(&self, id: SessionId, resource: &str) -> bool {
+        let is_restored = |database: &Succession| {
+            database.progress.check == RestoreCheck::AwaitsContents && database.admits(id)
+        };
+        self.memory().proxies.databases.get(resource).is_some_and(is_restored)
+    }
+
     /// Fails unless this proxy's server is the primary. A branch on any other would never be undone.
     pub(super) async fn require_primary(&self, id: SessionId, resource: &str) -> Result<(), Answer> {
         let decided = self.await_round(|| {

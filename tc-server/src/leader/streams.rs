@@ -76,7 +76,9 @@ impl Leader {
         }
         let locking = branch_with_row_keys(&request);
         let branch = registration(&request);
+        let is_fence = matches!(&request, Request::Register(register) if register.undo_key.is_none() && locking.is_none());
         if let Some(Registration { resource, .. }) = &branch
+            && !(is_fence && self.awaits_end_of_restore(stream, resource))
             && let Err(refusal) = self.require_primary(stream, resource).await
         {
             return refusal;

@@ -143,3 +143,27 @@ async fn an_undone_change_in_a_dump_is_undone_again_or_the_restore_fails() {
     let error = dump.restore(&shop.database, shop.proxies[0].port(Kind::Pg15)).unwrap_err().to_string();
     assert!(error.contains("COPY failed for table \"undo_log\""), "{error}");
 }
+
+/// pg_restore creates the keys last. If it is slow, the coordinator notices the restore before that.
+#[tokio::test]
+async fn a_restore_that_is_noticed_half_way_can_create_its_keys() {
+    let mut shop = Shop::start(Kind::Pg15).await;
+    shop.order(20).await;
+    run(
+        &mut shop.direct,
+        "ALTER TABLE atone.undo_log DROP CONSTRAINT undo_log_pkey; ALTER TABLE shop.t DROP CONSTRAINT t_pkey",
+    )
+    .await;
+    run(&mut shop.direct, "DELETE FROM shop.t WHERE id = 20; DELETE FROM atone.progress").await;
+    wait::until("the restore is noticed", async || {
+        let log = shop.coordinator.log();
+        if log.contains("gone back in time") { Ok(()) } else { Err(log) }
+    })
+    .await;
+
+    let mut restore =
+        Session::open_as(SERVICE, Kind::Pg15, shop.proxies[0].port(Kind::Pg15), "shop").await.unwrap();
+    run(&mut restore, "ALTER TABLE ONLY shop.t ADD PRIMARY KEY (id)").await;
+    run(&mut restore, "ALTER TABLE ONLY atone.undo_log ADD PRIMARY KEY (xid, branch_id, part)").await;
+    assert_eq!(shop.lost_keys(1).await, ["20"]);
+}
