@@ -10,10 +10,12 @@ async fn a_transaction_ends_only_if_its_owners_client_is_gone(kind: Kind) {
     let database = Database::lease(kind).unwrap();
     let mut direct = create_shop(&database).await;
     let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
+    let mut proxies =
+        [(); 2].map(|()| Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap());
     // An owner must not keep its proxy from stopping.
-    let keys = "client_wait_s = 600\n";
-    let mut proxies = [(); 2]
-        .map(|()| Proxy::start_with(Profile::Debug, Some(&coordinator.grpc()), &[&database], keys).unwrap());
+    let config = std::fs::read_to_string(proxies[1].config()).unwrap();
+    std::fs::write(proxies[1].config(), format!("client_wait_s = 600\n{config}")).unwrap();
+    proxies[1].restart().unwrap();
     let [stable, restarted] = [0, 1].map(|at| proxies[at].port(kind));
     let link = Forwarder::to(stable).unwrap();
 
