@@ -9,10 +9,10 @@ use super::{
 use crate::settings::IsolationLevel;
 use atone_undo_log::{
     mysql::{
-        analyze::{Locking, Locks, locks, nested_locks, with_inner_clause},
+        analyze::{Locking, Locks, locks, locks_with, nested_locks, with_inner_clause},
         capture::{ExpectedRows, Fragments, LockingRead, added_columns, numbered_markers},
     },
-    table::{ColumnKind, Table},
+    table::{Builtins, ColumnKind, Table},
 };
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
@@ -63,7 +63,10 @@ impl<C: Catalog> Planner<'_, C> {
     }
 
     async fn build_locking_read(&self, plan: &Plan) -> Result<ReadPlan, NoReadPlan> {
-        let (sql, locking) = self.analyze_locks(plan).ok_or(NoReadPlan::Unclear)?;
+        let (sql, locking) = match self.analyze_locks(plan) {
+            Some(analyzed) => analyzed,
+            None => self.analyze_with_builtins(plan).await.ok_or(NoReadPlan::Unclear)?,
+        };
 
         // Look up the tables.
         let mut tables = Vec::new();
@@ -99,6 +102,19 @@ impl<C: Catalog> Planner<'_, C> {
         read.added = added_to(&read.locking, &tables);
         read.reservation = Some(Reservation::new(tables, rows, markers.len()));
         Ok(read)
+    }
+
+    /// Like [`Self::analyze_locks`], for a read with a function that only some servers have, as in `id = UUID_TO_BIN(?)`.
+    async fn analyze_with_builtins(&self, plan: &Plan) -> Option<(String, Locking)> {
+        let sql = plan.sql().ok().filter(|_| self.settings.select_limit().is_none())?;
+        let analyze = |builtins| match locks_with(sql.as_bytes(), plan.mode(), builtins) {
+            Locks::Of(locking) => Some(locking),
+            Locks::Unclear | Locks::None => None,
+        };
+        // MySQL 8 has all of them. The table's definition says which this server has. Without one, the read stays unclear.
+        let assumed = analyze(Builtins::MySql8)?;
+        let (_, keys) = self.keyed(&assumed.tables.first()?.name).await.ok()?;
+        Some((sql.to_owned(), analyze(keys?.builtins)?))
     }
 
     /// The text whose rows are to be locked, and its analysis.

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     mysql::sql::{SqlMode, tokens},
+    table::Builtins,
     token::{Kind, Token},
 };
 use std::{borrow::Cow, ops::Range};
@@ -115,6 +116,11 @@ const AGGREGATES: &str = "COUNT SUM MIN MAX AVG GROUP_CONCAT BIT_AND BIT_OR BIT_
 
 /// Analyzes one statement.
 pub fn locks(sql: &[u8], mode: SqlMode) -> Locks {
+    locks_with(sql, mode, Builtins::Common)
+}
+
+/// Like [`locks`], for a server that has these further functions built in.
+pub fn locks_with(sql: &[u8], mode: SqlMode, builtins: Builtins) -> Locks {
     let Ok(mut all) = tokens(sql, mode) else { return Locks::Unclear };
     while all.last().is_some_and(|t| t.is_punct(sql, b';')) {
         all.pop();
@@ -124,7 +130,7 @@ pub fn locks(sql: &[u8], mode: SqlMode) -> Locks {
     match clauses.as_slice() {
         [] => Locks::None,
         [clause] if std::str::from_utf8(sql).is_ok() => {
-            words.locking(*clause).map_or(Locks::Unclear, Locks::Of)
+            words.locking(*clause, builtins).map_or(Locks::Unclear, Locks::Of)
         }
         _ => Locks::Unclear,
     }
@@ -157,10 +163,10 @@ impl Tokens<'_> {
             || self.is(at, "LOCK") && self.is(at + 1, "IN") && self.is(at + 2, "SHARE")
     }
 
-    fn locking(&self, clause: usize) -> Option<Locking> {
+    fn locking(&self, clause: usize, builtins: Builtins) -> Option<Locking> {
         let depths = self.depths();
         let conditional = self.tokens.iter().any(|t| t.conditional);
-        if !self.is(0, "SELECT") || depths[clause] != 0 || conditional || self.unstable() {
+        if !self.is(0, "SELECT") || depths[clause] != 0 || conditional || self.unstable(builtins) {
             return None;
         }
         let top = |word: &str| (1..clause).find(|at| self.is(*at, word) && depths[*at] == 0);
@@ -262,14 +268,21 @@ impl Tokens<'_> {
     }
 
     /// Whether two runs may find different rows, for a reason other than the time or a subquery.
-    fn unstable(&self) -> bool {
+    fn unstable(&self, builtins: Builtins) -> bool {
         let unstable = |t: &Token| match t.kind {
             Kind::Variable => true,
             Kind::Word if t.is_word(self.sql, "SELECT") => false,
             Kind::Word | Kind::Quoted => listed_unstable(&self.word(t)) && !is_clock(&self.word(t)),
             Kind::String | Kind::Number | Kind::Param | Kind::Punct => false,
         };
-        self.tokens[1..].iter().any(unstable) || unknown_call(self.sql, self.tokens, "INDEX").is_some()
+        // After a schema or in quotes, the name of a built-in function may mean a stored one.
+        let may_be_stored = |call: &[Token]| {
+            call[2].is_punct(self.sql, b'(')
+                && (call[1].kind == Kind::Quoted || call[0].is_punct(self.sql, b'.'))
+        };
+        let further = if self.tokens.windows(3).any(may_be_stored) { "" } else { builtins.names() };
+        self.tokens[1..].iter().any(unstable)
+            || unknown_call(self.sql, self.tokens, format!("INDEX {further}").trim_end()).is_some()
     }
 
     /// Parses the locking clause: its tables, whether it is FOR UPDATE, and the next token's index.

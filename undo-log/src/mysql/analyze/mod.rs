@@ -40,7 +40,7 @@ pub use control::control_with_values;
 pub use ddl::{Taken, taken, widens_column, write_locked};
 pub use functions::{Names, names_in, variables_in};
 pub use join::{Join, Source};
-pub use locking::{Locked, Locking, Locks, Nested, locks, nested_locks, with_inner_clause};
+pub use locking::{Locked, Locking, Locks, Nested, locks, locks_with, nested_locks, with_inner_clause};
 pub use names::TableName;
 pub use objects::objects_in;
 pub use routines::RoutineEffects;

@@ -2,6 +2,7 @@
 //! `SELECT … FROM (SELECT … LIMIT 1 FOR UPDATE) a LEFT JOIN … [FOR UPDATE]`.
 
 use super::{JOINS, Locking, OTHER, Tokens};
+use crate::table::Builtins;
 use crate::{
     mysql::sql::{SqlMode, tokens},
     token::Kind,
@@ -58,7 +59,8 @@ pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
         _ => return None,
     };
     let inner = Tokens { sql, tokens: &all[from + 2..close] };
-    let mut locking = inner.locking(clause.checked_sub(from + 2).filter(|_| clause < close)?)?;
+    let mut locking =
+        inner.locking(clause.checked_sub(from + 2).filter(|_| clause < close)?, Builtins::Common)?;
     if !locking.plain || locking.skips || locking.by_matches {
         return None;
     }
@@ -80,7 +82,7 @@ pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
             sql[all[clause].start..all[all.len() - 1].end].eq_ignore_ascii_case(&sql[locking.clause.clone()]);
         let subquery = (1..from).chain(close..end).any(|at| outer.is(at, "SELECT"));
         let selective = top(&OTHER).or(top(&["LIMIT", "FETCH", "OFFSET", "OF"])).is_some();
-        if !same || subquery || selective || outer.unstable() {
+        if !same || subquery || selective || outer.unstable(Builtins::Common) {
             return None;
         }
         let joins_end = top(&["WHERE"]).or(order).unwrap_or(end);

@@ -92,3 +92,21 @@ fn ambiguous_reads_are_unclear() {
         assert_eq!(of(sql), Locks::Unclear, "{sql}");
     }
 }
+
+#[test]
+fn a_key_may_use_only_the_functions_that_its_server_has_built_in() {
+    for (call, builtins, is_clear) in [
+        ("UUID_TO_BIN", Builtins::MySql96, true),
+        ("md5", Builtins::MariaDb, true),
+        ("UUID_TO_BIN", Builtins::MariaDb, false),
+        ("shop.UUID_TO_BIN", Builtins::MySql8, false),
+        ("`MD5`", Builtins::MySql8, false),
+    ] {
+        let sql = format!("SELECT * FROM t WHERE id = {call}(?) FOR UPDATE");
+        assert_eq!(
+            matches!(locks_with(sql.as_bytes(), SqlMode::default(), builtins), Locks::Of(_)),
+            is_clear,
+            "{sql} on {builtins:?}"
+        );
+    }
+}
