@@ -1,10 +1,10 @@
 //! `atone-tc --check`: checks a configuration against this machine. It changes nothing, and may run while the
 //! coordinator does. For the other nodes, use `atone cluster status`.
 
-use crate::config::Config;
-use crate::security::Security;
 use crate::traces::Exporter;
 use atone_protocol::dyn_future;
+use atone_tc_server_base::config::Config;
+use atone_tc_server_base::security::Security;
 use atone_tc_server_raft::raft::{Directory, DirectoryError};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
@@ -96,7 +96,12 @@ fn count_blocked(mut http: SocketAddr, tls: bool) -> Option<u64> {
     let agent = agent.timeout_global(Some(HEALTH_TIMEOUT)).build().new_agent();
     let scheme = if tls { "https" } else { "http" };
     let mut response = agent.get(format!("{scheme}://{http}/v1/health")).call().ok()?;
-    response.body_mut().read_json::<crate::api::Health>().ok()?.blocked.map(|count| count as u64)
+    response
+        .body_mut()
+        .read_json::<atone_tc_server_base::api::Health>()
+        .ok()?
+        .blocked
+        .map(|count| count as u64)
 }
 
 /// Checks that an address is free, or in use by the running coordinator.

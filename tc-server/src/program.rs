@@ -1,10 +1,10 @@
 //! The command line of `atone-tc`: its arguments, its runtime and its exit code.
 
-use crate::cli::recovery::{Confirmation, force_new_cluster};
-use crate::config::Config;
 use crate::doctor;
 use crate::server::{Running, start};
 use atone_protocol::{log, socket};
+use atone_tc_server_base::config::Config;
+use atone_tc_server_cli::recovery::{Confirmation, force_new_cluster};
 use clap::Parser;
 use std::io::Write;
 use std::path::{Path, PathBuf};

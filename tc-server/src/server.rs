@@ -1,36 +1,27 @@
 //! Starts and stops a whole coordinator: its listeners and its cluster node. Used by `atone-tc` and by the
 //! proxy's embedded coordinator.
 
-mod network;
-
 use crate::admin::{self, AdminState, Begun};
-use crate::audit::{Audit, FORCED, REQUESTS};
-use crate::cluster::{Addresses, Cluster};
-use crate::config::Config;
-use crate::drain::{Drain, Spawner, drain};
-use crate::listener::{Acceptor, Audience, RemoteAddr};
-use crate::seata::{self, Seata};
-use crate::security::{Security, SecurityError};
-use crate::service::{ApiHandler, PeerService, Service};
 use crate::traces::Exporter;
 use atone_protocol::client::Embedded;
 use atone_protocol::dyn_future;
-use atone_protocol::tls::{only_nodes, only_proxies};
-use atone_protocol::wire::coordinator_server::CoordinatorServer;
-use atone_protocol::wire::peers_server::PeersServer;
-use atone_tc_server_raft::raft::{Environment, LoadedNode, MAX_PEER_MESSAGE, NodeError};
+use atone_tc_server_base::audit::{Audit, FORCED, REQUESTS};
+use atone_tc_server_base::config::Config;
+use atone_tc_server_base::security::{Security, SecurityError};
+use atone_tc_server_node::cluster::{Addresses, Cluster};
+use atone_tc_server_node::drain::{Drain, Spawner, drain};
+use atone_tc_server_node::listener::{Acceptor, Audience, RemoteAddr};
+use atone_tc_server_node::network::{NetworkThreads, serve_grpc};
+use atone_tc_server_node::seata::{self, Seata};
+use atone_tc_server_node::service::{ApiHandler, PeerService, Service};
+use atone_tc_server_raft::raft::{Environment, LoadedNode, NodeError};
 use atone_tc_server_targets::Targets;
-use network::{NetworkThreads, OnWorkers, PeerDispatcher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tonic::service::interceptor::InterceptedService;
 
-/// The largest frame a proxy may send.
-const MAX_FRAME: usize = 64 << 20;
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// How long a single node may go without applying an entry before it must be the leader.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -180,38 +171,6 @@ fn addresses(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Addresses {
     let http = if http.ip().is_unspecified() { format!("{host}:{}", http.port()) } else { http.to_string() };
     let http = if config.tls.is_some() { format!("https://{http}") } else { http };
     Addresses { grpc, advertised: config.advertise.is_some(), http }
-}
-
-fn serve_grpc(
-    cluster: &Arc<Cluster>,
-    peers: PeerService,
-    acceptor: Acceptor,
-    network: &NetworkThreads,
-    spawner: &Spawner,
-) {
-    let workers = Handle::current();
-    let _entered = network.handle.enter();
-    let proxies = CoordinatorServer::new(Service::new(Arc::clone(cluster), spawner.clone()))
-        .max_decoding_message_size(MAX_FRAME)
-        .max_encoding_message_size(MAX_FRAME);
-    let proxies = OnWorkers { service: proxies, workers: workers.clone() };
-    let peers = PeersServer::new(PeerDispatcher { service: Arc::new(peers), workers })
-        .max_decoding_message_size(MAX_PEER_MESSAGE)
-        .max_encoding_message_size(MAX_PEER_MESSAGE);
-    let server = tonic::transport::Server::builder()
-        // Large windows, so that a branch with many keys does not need a round trip per 64 kB.
-        .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(16 << 20)
-        .http2_keepalive_interval(Some(KEEP_ALIVE))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE))
-        .add_service(InterceptedService::new(proxies, only_proxies))
-        .add_service(InterceptedService::new(peers, only_nodes));
-    let serve = server.serve_with_incoming_shutdown(acceptor.connections(), spawner.stopped());
-    spawner.spawn_finishing("grpc", async move {
-        if let Err(error) = serve.await {
-            tracing::error!("the gRPC server has stopped: {error}");
-        }
-    });
 }
 
 /// Starts the node. Errors in its directory are returned here. Waiting for peers continues in the background.

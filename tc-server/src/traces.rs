@@ -3,10 +3,10 @@
 
 mod spans;
 
-use crate::cluster::Cluster;
-use crate::config::Otlp;
-use crate::leader::Finished;
 use atone_protocol::targets::{FailureKind, Policy};
+use atone_tc_server_base::config::Otlp;
+use atone_tc_server_node::cluster::Cluster;
+use atone_tc_server_node::leader::Finished;
 use atone_tc_server_targets::{Failure, retry_after};
 use serde_json::{Value, json};
 use std::sync::Arc;

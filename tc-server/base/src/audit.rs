@@ -19,7 +19,7 @@ const FILES: u32 = 9;
 
 /// A requested action.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct AuditEvent {
+pub struct AuditEvent {
     pub action: String,
     pub xid: String,
     /// Empty for the whole transaction.
@@ -32,12 +32,12 @@ pub(crate) struct AuditEvent {
 }
 
 /// The file for operator actions.
-pub(crate) const FORCED: &str = "audit.log";
+pub const FORCED: &str = "audit.log";
 /// The file for applications' requests.
-pub(crate) const REQUESTS: &str = "requests.log";
+pub const REQUESTS: &str = "requests.log";
 
 /// One rotating log file.
-pub(crate) struct Audit {
+pub struct Audit {
     path: PathBuf,
     most: u64,
     /// Serializes writers.
@@ -47,7 +47,7 @@ pub(crate) struct Audit {
 }
 
 /// A recorded action in progress. Dropping it records that the client did not wait.
-pub(crate) struct PendingEvent {
+pub struct PendingEvent {
     audit: Arc<Audit>,
     line: Value,
     ended: bool,
@@ -203,7 +203,7 @@ fn sync_directory(file: &Path) -> io::Result<()> {
 }
 
 /// RFC 3339 in UTC with milliseconds.
-pub(crate) fn time(at: u64) -> String {
+pub fn time(at: u64) -> String {
     let at = i64::try_from(at).ok().and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
     at.map(|at| format!("{at:.3}")).unwrap_or_default()
 }

@@ -93,7 +93,8 @@ impl Default for SeataConfig {
 }
 
 impl SeataConfig {
-    pub(crate) fn check(&self) -> Result<(), String> {
+    #[doc(hidden)]
+    pub fn check(&self) -> Result<(), String> {
         match &self.allow_from {
             Some(networks) if networks.is_empty() => {
                 Err("[seata] allow_from is empty, so no client could connect".into())
@@ -163,12 +164,14 @@ pub enum ConfigError {
 
 impl Config {
     /// The prefix of these keys in messages. An embedded coordinator's keys are in the proxy's file.
-    pub(crate) fn prefix(&self) -> &'static str {
+    #[doc(hidden)]
+    pub fn prefix(&self) -> &'static str {
         if self.embedded { "coordinator_" } else { "" }
     }
 
     /// Checks that `members`, if it is set, names this node and no node twice.
-    pub(crate) fn check_members(&self) -> Result<(), String> {
+    #[doc(hidden)]
+    pub fn check_members(&self) -> Result<(), String> {
         let own = self.advertise.as_ref().unwrap_or(&self.listen);
         if !self.members.is_empty() && !self.members.contains(own) {
             return Err(format!(

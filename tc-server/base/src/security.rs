@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// The authentication settings.
 #[derive(Debug, Default)]
-pub(crate) struct Security {
+pub struct Security {
     /// TLS for both ports, with client certificates on the gRPC port.
     pub tls: Option<Arc<Tls>>,
     /// The tokens for the HTTP port.
@@ -58,7 +58,7 @@ pub enum SecurityError {
 
 impl Security {
     /// Loads and validates the settings for these listen addresses.
-    pub(crate) fn new(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Result<Self, SecurityError> {
+    pub fn new(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Result<Self, SecurityError> {
         let of = config.prefix();
         let tls = config.tls.as_ref().map(Tls::of_node).transpose();
         let tls = tls.map_err(|source| SecurityError::Tls { of, source })?;
@@ -91,7 +91,7 @@ impl Security {
     }
 
     /// TLS for the gRPC port. An embedded coordinator uses none.
-    pub(crate) fn of_peers(&self, config: &Config) -> Option<Arc<Tls>> {
+    pub fn of_peers(&self, config: &Config) -> Option<Arc<Tls>> {
         if config.embedded { None } else { self.tls.clone() }
     }
 }

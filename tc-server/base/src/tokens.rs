@@ -18,7 +18,7 @@ const FILE: u64 = 1 << 20;
 
 /// What a token's holder may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub(crate) enum Role {
+pub enum Role {
     /// Read the health status and the metrics. It sees no xid and no key.
     Monitor,
     /// Also read transactions, locks, cluster status and the audit log, with whole xids and the keys of rows.
@@ -28,7 +28,7 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    pub(crate) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Monitor => "monitor",
             Self::View => "view",
@@ -39,7 +39,7 @@ impl Role {
 
 /// The name and role of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Holder {
+pub struct Holder {
     pub name: String,
     pub role: Role,
 }
@@ -67,20 +67,20 @@ pub enum TokensError {
 
 /// The tokens file.
 #[derive(Debug)]
-pub(crate) struct Tokens(PathBuf);
+pub struct Tokens(PathBuf);
 
 type Hash = [u8; 32];
 
 impl Tokens {
     /// Opens the file and validates its current contents.
-    pub(crate) fn open(path: &Path) -> Result<Self, TokensError> {
+    pub fn open(path: &Path) -> Result<Self, TokensError> {
         let tokens = Self(path.to_owned());
         tokens.read()?;
         Ok(tokens)
     }
 
     /// Looks a token up in the file's current contents.
-    pub(crate) fn holder(&self, token: &str) -> Result<Option<Holder>, TokensError> {
+    pub fn holder(&self, token: &str) -> Result<Option<Holder>, TokensError> {
         let hash = hash(token);
         // Compare with every hash, in constant time.
         let same = |known: &Hash| bool::from(known.ct_eq(&hash));
@@ -91,7 +91,7 @@ impl Tokens {
     }
 
     /// Whether a token of this name exists.
-    pub(crate) fn has(&self, name: &str) -> Result<bool, TokensError> {
+    pub fn has(&self, name: &str) -> Result<bool, TokensError> {
         Ok(self.read()?.iter().any(|(holder, _)| holder.name == name))
     }
 
@@ -130,7 +130,7 @@ fn parse(line: &str) -> Option<(Holder, Hash)> {
 }
 
 /// Validates a token name, which appears in the file and the audit log.
-pub(crate) fn name(text: &str) -> Result<String, String> {
+pub fn name(text: &str) -> Result<String, String> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'@');
     match text.len() {
         1..=NAME if text.bytes().all(plain) => Ok(text.to_owned()),
@@ -150,21 +150,21 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// A new token, which is shown only once.
-pub(crate) struct Token(String);
+pub struct Token(String);
 
 impl Token {
     /// Generates a token.
-    pub(crate) fn random() -> Self {
+    pub fn random() -> Self {
         Self(format!("{PREFIX}{}", hex(&rand::random::<[u8; RANDOM]>())))
     }
 
     /// The token's text.
-    pub(crate) fn secret(&self) -> &str {
+    pub fn secret(&self) -> &str {
         &self.0
     }
 
     /// Its line in the file.
-    pub(crate) fn line(&self, holder: &Holder) -> String {
+    pub fn line(&self, holder: &Holder) -> String {
         format!("{} {} sha256:{}", holder.name, holder.role.as_str(), hex(&hash(&self.0)))
     }
 }

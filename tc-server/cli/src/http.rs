@@ -2,8 +2,8 @@
 
 use super::Shown;
 use super::trust::{Trust, is_private};
-use crate::api;
 use atone_protocol::tls::explain;
+use atone_tc_server_base::api;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::io;

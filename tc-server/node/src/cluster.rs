@@ -8,9 +8,10 @@ mod formation;
 mod peer_requests;
 mod runs;
 
-use crate::config::Config;
 use crate::drain::Spawner;
 use crate::leader::{Finished, Inbox, Leader, LeaderRef, SeataTransport};
+use atone_protocol::dyn_future;
+use atone_tc_server_base::config::Config;
 use atone_tc_server_raft::raft::{
     Acknowledged, Directory, Environment, Identity, LoadedNode, Member, Node, NodeError, Options, PeerError,
     PeerMessage, PeerRequest,
@@ -135,6 +136,7 @@ impl Cluster {
     }
 
     /// Waits until the directory has an identity, then runs the node.
+    #[dyn_future]
     pub async fn run(self: Arc<Self>, spawner: Spawner) {
         let mut identity = self.identity.subscribe();
         let Ok(me) = identity.wait_for(Option::is_some).await.map(|me| *me) else { return };
@@ -146,6 +148,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::start_node`], but treats an error as fatal to the process.
+    #[dyn_future]
     pub async fn start_or_fail(self: &Arc<Self>, me: Identity, loaded: LoadedNode, spawner: &Spawner) {
         if let Err(error) = self.start_node(me, loaded, spawner).await {
             self.end(error.to_string());
@@ -157,6 +160,7 @@ impl Cluster {
     }
 
     /// Starts the node, once its peers confirm that it has lost no acknowledged entry.
+    #[dyn_future]
     pub async fn start_node(
         self: &Arc<Self>,
         me: Identity,
@@ -307,6 +311,7 @@ impl Cluster {
     }
 
     /// Transfers leadership if possible, so that a shutdown does not cost an election timeout.
+    #[dyn_future]
     pub async fn transfer_leadership(&self) {
         let Some(leader) = self.leader() else { return };
         if let Some(successor) = leader.node().successor()
@@ -317,6 +322,7 @@ impl Cluster {
     }
 
     /// Stops the node and unlocks the data directory.
+    #[dyn_future]
     pub async fn stop(&self) {
         self.reached.store();
         if let Some(node) = self.node() {
@@ -326,6 +332,7 @@ impl Cluster {
     }
 
     /// The leader's HTTP address.
+    #[dyn_future]
     pub async fn leader_http(&self) -> Result<String, PeerError> {
         let none = || PeerError::Refused("the cluster has no leader; try again".to_owned());
         let node = self.node().ok_or_else(none)?;

@@ -4,7 +4,7 @@
 mod connection;
 mod plaintext;
 
-pub(crate) use connection::{Connection, RemoteAddr};
+pub use connection::{Connection, RemoteAddr};
 
 use atone_protocol::socket;
 use atone_protocol::tls::{Peer, Tls, explain};
@@ -36,7 +36,7 @@ const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// The clients that a port serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Audience {
+pub enum Audience {
     /// Proxies and nodes, over gRPC with client certificates.
     Peers,
     /// Operators and monitoring, over HTTP.
@@ -44,7 +44,7 @@ pub(crate) enum Audience {
 }
 
 /// A listening port.
-pub(crate) struct Acceptor {
+pub struct Acceptor {
     listener: TcpListener,
     audience: Audience,
     tls: Option<Arc<Tls>>,
@@ -58,7 +58,7 @@ pub(crate) struct Acceptor {
 type Handshake = (SocketAddr, Result<Connection, Option<String>>);
 
 impl Acceptor {
-    pub(crate) fn new(listener: TcpListener, audience: Audience, tls: Option<Arc<Tls>>) -> Self {
+    pub fn new(listener: TcpListener, audience: Audience, tls: Option<Arc<Tls>>) -> Self {
         let slots =
             if audience == Audience::Operators { MAX_HTTP_CONNECTIONS } else { Semaphore::MAX_PERMITS };
         let (handshakes, slots) = (FuturesUnordered::new(), Arc::new(Semaphore::new(slots)));
@@ -66,7 +66,7 @@ impl Acceptor {
     }
 
     /// Accepts the next connection. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> (Connection, SocketAddr) {
+    pub async fn next(&mut self) -> (Connection, SocketAddr) {
         loop {
             tokio::select! {
                 accepted = self.listener.accept(), if self.handshakes.len() < HANDSHAKES => match accepted {
@@ -113,7 +113,7 @@ impl Acceptor {
     }
 
     /// The accepted connections as a stream, for tonic.
-    pub(crate) fn connections(self) -> impl Stream<Item = io::Result<Connection>> {
+    pub fn connections(self) -> impl Stream<Item = io::Result<Connection>> {
         futures_util::stream::unfold(self, |mut acceptor| async {
             Some((Ok(acceptor.next().await.0), acceptor))
         })

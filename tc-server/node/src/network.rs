@@ -6,9 +6,15 @@
 //!
 //! Code on the network threads must never lock the state or the leader's memory.
 
-use crate::service::PeerService;
+use crate::cluster::Cluster;
+use crate::drain::Spawner;
+use crate::listener::Acceptor;
+use crate::service::{self, PeerService};
+use atone_protocol::tls::{only_nodes, only_proxies};
+use atone_protocol::wire::coordinator_server::CoordinatorServer;
+use atone_protocol::wire::peers_server::PeersServer;
 use atone_protocol::wire::{self, peers_server::Peers};
-use atone_tc_server_raft::raft::{BUSY_LIMIT, is_heartbeat};
+use atone_tc_server_raft::raft::{BUSY_LIMIT, MAX_PEER_MESSAGE, is_heartbeat};
 use axum::body::HttpBody;
 use axum::http;
 use futures_util::StreamExt;
@@ -26,9 +32,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 use tonic::server::NamedService;
+use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
 use tower::{Service, ServiceExt};
 
+/// The largest frame a proxy may send.
+const MAX_FRAME: usize = 64 << 20;
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// There is one network thread for this many workers.
 const WORKERS_PER_THREAD: usize = 4;
 /// Encoded frames of one response that wait for the network threads.
@@ -36,8 +46,41 @@ const FRAMES: usize = 2;
 /// How often a stream checks that the workers still run.
 const WORKER_CHECK: Duration = Duration::from_secs(1);
 
+/// Serves proxies and other nodes on the network threads, until the coordinator stops.
+pub fn serve_grpc(
+    cluster: &Arc<Cluster>,
+    peers: PeerService,
+    acceptor: Acceptor,
+    network: &NetworkThreads,
+    spawner: &Spawner,
+) {
+    let workers = Handle::current();
+    let _entered = network.handle.enter();
+    let proxies = CoordinatorServer::new(service::Service::new(Arc::clone(cluster), spawner.clone()))
+        .max_decoding_message_size(MAX_FRAME)
+        .max_encoding_message_size(MAX_FRAME);
+    let proxies = OnWorkers { service: proxies, workers: workers.clone() };
+    let peers = PeersServer::new(PeerDispatcher { service: Arc::new(peers), workers })
+        .max_decoding_message_size(MAX_PEER_MESSAGE)
+        .max_encoding_message_size(MAX_PEER_MESSAGE);
+    let server = tonic::transport::Server::builder()
+        // Large windows, so that a branch with many keys does not need a round trip per 64 kB.
+        .initial_stream_window_size(4 << 20)
+        .initial_connection_window_size(16 << 20)
+        .http2_keepalive_interval(Some(KEEP_ALIVE))
+        .http2_keepalive_timeout(Some(KEEP_ALIVE))
+        .add_service(InterceptedService::new(proxies, only_proxies))
+        .add_service(InterceptedService::new(peers, only_nodes));
+    let serve = server.serve_with_incoming_shutdown(acceptor.connections(), spawner.stopped());
+    spawner.spawn_finishing("grpc", async move {
+        if let Err(error) = serve.await {
+            tracing::error!("the gRPC server has stopped: {error}");
+        }
+    });
+}
+
 /// The runtime of the gRPC connections. Dropping it closes them.
-pub(super) struct NetworkThreads {
+pub struct NetworkThreads {
     pub handle: Handle,
     /// `None` only while it is dropped.
     runtime: Option<Runtime>,
@@ -80,9 +123,9 @@ async fn run_on<T: Send + 'static>(
 }
 
 /// The service for other nodes. It answers heartbeats in place, and runs other requests on the workers.
-pub(super) struct PeerDispatcher {
-    pub service: Arc<PeerService>,
-    pub workers: Handle,
+struct PeerDispatcher {
+    service: Arc<PeerService>,
+    workers: Handle,
 }
 
 #[tonic::async_trait]
@@ -98,9 +141,9 @@ impl Peers for PeerDispatcher {
 
 /// A streaming gRPC service that runs on the workers.
 #[derive(Clone)]
-pub(super) struct OnWorkers<S> {
-    pub service: S,
-    pub workers: Handle,
+struct OnWorkers<S> {
+    service: S,
+    workers: Handle,
 }
 
 impl<S: NamedService> NamedService for OnWorkers<S> {

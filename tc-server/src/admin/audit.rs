@@ -3,9 +3,9 @@
 use super::access::Principal;
 use super::forward::{Caller, Forwarded};
 use super::{ApiError, SharedAdmin, limit, parameters};
-use crate::api;
-use crate::audit::{Audit, AuditEvent};
 use atone_protocol::Xid;
+use atone_tc_server_base::api;
+use atone_tc_server_base::audit::{Audit, AuditEvent};
 use axum::extract::{RawQuery, State as Shared};
 use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};

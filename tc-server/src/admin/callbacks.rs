@@ -4,12 +4,12 @@ use super::access::Principal;
 use super::audit::{audited, event};
 use super::transactions::{JsonResult, body, xid};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters};
-use crate::api::{self, BranchBody, RetryBody, SagaBody, StepBody};
-use crate::leader::{LeaderRef, Saga};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::targets::{Headers, Operation, OutboxEntry, OutboxRequest, TargetRequest, Tcc};
 use atone_protocol::tls::Peer;
 use atone_protocol::{BranchId, TxStatus, Xid};
+use atone_tc_server_base::api::{self, BranchBody, RetryBody, SagaBody, StepBody};
+use atone_tc_server_node::leader::{LeaderRef, Saga};
 use atone_tc_server_raft::state::{
     CALLBACK_FORMAT, Callback, DEFAULT_TIMEOUT_MS, MAX_SAGA_TIMEOUT_MS, State,
 };
@@ -53,7 +53,7 @@ pub(super) async fn tcc(
     let tenant = leader.node().read(|state| state.transaction(xid).map(|tx| tx.tenant.clone()));
     let request =
         TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload: payload(value), headers });
-    match leader.answer_for(&tenant.unwrap_or_default(), Request::Target(request)).await {
+    match leader.answer_http(Some(&tenant.unwrap_or_default()), Request::Target(request)).await {
         Answer::Registered(_) => {
             let token = Operation::Try.token(xid, branch);
             let page = api::TccBranch { xid: xid.to_string(), branch: branch.to_string(), barrier: token };

@@ -2,9 +2,9 @@
 
 use super::transactions::JsonResult;
 use super::{SharedAdmin, limit, parameters};
-use crate::api;
-use crate::leader::FromProxies;
 use atone_protocol::{activity::truncate, coverage::CoverageEntry, enlistment::enlisted_name};
+use atone_tc_server_base::api;
+use atone_tc_server_node::leader::FromProxies;
 use axum::Json;
 use axum::extract::{RawQuery, State as Shared};
 use std::cmp::Reverse;

@@ -1,8 +1,8 @@
 //! The filters of the transaction list.
 
 use super::ApiError;
-use crate::leader::Record;
 use atone_protocol::Xid;
+use atone_tc_server_node::leader::Record;
 use atone_tc_server_raft::state::{Millis, Transaction};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

@@ -3,8 +3,8 @@
 
 use super::access::Principal;
 use super::{AdminState, ApiError};
-use crate::api;
-use crate::listener::RemoteAddr;
+use atone_tc_server_base::api;
+use atone_tc_server_node::listener::RemoteAddr;
 use atone_tc_server_raft::raft::{ApiRequest, ApiResponse, PeerError};
 use axum::Router;
 use axum::body::{Body, to_bytes};

@@ -3,8 +3,8 @@
 use super::SharedAdmin;
 use super::access::Principal;
 use super::forward::{Caller, Forwarded};
-use crate::api;
-use crate::leader::ProxyInfo;
+use atone_tc_server_base::api;
+use atone_tc_server_node::leader::ProxyInfo;
 use axum::extract::State as Shared;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};

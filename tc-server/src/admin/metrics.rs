@@ -1,9 +1,9 @@
 //! `GET /metrics`: the coordinator's metrics in the Prometheus text format.
 
 use super::SharedAdmin;
-use crate::leader::LeaderRef;
 use atone_protocol::metrics::{self, Scrape, labels};
 use atone_protocol::tls::Tls;
+use atone_tc_server_node::leader::LeaderRef;
 use atone_tc_server_raft::raft::Node;
 use axum::Extension;
 use axum::extract::State as Shared;

@@ -4,10 +4,10 @@ use super::access::Principal;
 use super::audit::{audited, event};
 use super::filter::{self, Filter};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters, show, status};
-use crate::api::{self, BeginBody, DecideBody};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::tls::Peer;
 use atone_protocol::{TxStatus, Xid, XidPrefix};
+use atone_tc_server_base::api::{self, BeginBody, DecideBody};
 use atone_tc_server_raft::state::{DEFAULT_TIMEOUT_MS, Key, LockRow, MAX_TIMEOUT_MS, State, Transaction};
 use axum::Json;
 use axum::body::Bytes;
@@ -63,7 +63,7 @@ pub(super) async fn begin(
     let timeout = Duration::from_millis(timeout_ms);
     let act = async {
         let request = Request::Begin { xid, name: name.clone(), timeout };
-        match leader.answer_for(&tenant, request).await {
+        match leader.answer_http(Some(&tenant), request).await {
             Answer::Done => {
                 admin.begun.add(xid, &principal);
                 Ok(api::Begun {
@@ -193,7 +193,7 @@ pub(super) async fn commit(
         if by.is_empty() && admin.begun.is_of(xid, &principal) { &admin.requests } else { &admin.audit };
     let by = event.who.clone();
     let act = async {
-        match leader.answer(Request::Commit { xid, by, only_own: false }).await {
+        match leader.answer_http(None, Request::Commit { xid, by, only_own: false }).await {
             Answer::Status(status, _) => Ok(outcome(xid, status)),
             answer => {
                 let now = leader.node().read(|state| state.transaction(xid).map(Transaction::status));
@@ -224,7 +224,7 @@ pub(super) async fn rollback(
     let reason = if event.why.is_empty() { default } else { &event.why }.to_owned();
     let by = event.who.clone();
     let act = async {
-        match leader.answer(Request::Rollback { xid, reason, by, wait: ROLLBACK_WAIT }).await {
+        match leader.answer_http(None, Request::Rollback { xid, reason, by, wait: ROLLBACK_WAIT }).await {
             Answer::Status(status @ TxStatus::Blocked, _) => {
                 let reason =
                     leader.node().read(|state| Some(state.transaction(xid)?.explanation().to_owned()));

@@ -2,8 +2,8 @@
 //!
 //! A trace has only the prefix of the xid, as errors do.
 
-use crate::leader::Finished;
 use atone_protocol::activity::{Origin, TraceParent};
+use atone_tc_server_node::leader::Finished;
 use atone_tc_server_raft::state::{Decision, Event, EventKind, Millis};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};

@@ -10,9 +10,9 @@ mod wire;
 mod wire_checks;
 
 #[allow(dead_code)]
-#[path = "../../../tc-server/src/seata/codec.rs"]
+#[path = "../../../tc-server/node/src/seata/codec.rs"]
 mod codec;
-#[path = "../../../tc-server/src/seata/fuzz.rs"]
+#[path = "../../../tc-server/node/src/seata/fuzz.rs"]
 mod seata_checks;
 
 pub use seata_checks::seata_wire;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
-const PACKAGES: [&str; 12] = [
+const PACKAGES: [&str; 13] = [
     "atone-protocol",
     "atone-proxy",
     "atone-proxy-backend",
@@ -15,6 +15,7 @@ const PACKAGES: [&str; 12] = [
     "atone-proxy-postgres",
     "atone-proxy-txn",
     "atone-tc-server",
+    "atone-tc-server-node",
     "atone-tc-server-raft",
     "atone-tc-server-targets",
     "atone-undo-log",

@@ -5,24 +5,10 @@ use super::{Source, none, sources};
 use std::collections::BTreeMap;
 
 /// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
-const LAYERS: [(&str, &[&str]); 6] = [
-    (
-        "tc-server/src",
-        &[
-            "bin",
-            "lib",
-            "program",
-            "server",
-            "cli doctor",
-            "admin service traces",
-            "seata",
-            "cluster",
-            "leader",
-            "security audit",
-            "api",
-            "listener tokens drain config",
-        ],
-    ),
+const LAYERS: [(&str, &[&str]); 8] = [
+    ("tc-server/src", &["bin", "lib", "program", "server", "doctor", "admin traces"]),
+    ("tc-server/node/src", &["network", "service", "seata", "cluster", "leader", "listener drain"]),
+    ("tc-server/base/src", &["security audit", "api tokens config"]),
     ("tc-server/raft/src", &["raft", "metrics", "state clock"]),
     ("proxy/txn/src", &["speculative", "txn", "resource", "isolation"]),
     ("proxy/backend/src", &["outbox", "phase_two", "backend"]),
@@ -44,7 +30,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
 /// The folders whose module comment has a numbered list under `# Floors`, from the top down. Each line starts with the modules of
 /// one floor, which do not import each other. `mod` stands for the folder's own items, and is above all others unless it is listed.
 const WITH_FLOORS: [&str; 4] =
-    ["proxy/mysql/src", "proxy/postgres/src", "proxy/backend/src/backend", "tc-server/src/leader"];
+    ["proxy/mysql/src", "proxy/postgres/src", "proxy/backend/src/backend", "tc-server/node/src/leader"];
 
 type Path = Vec<String>;
 

@@ -110,7 +110,7 @@ fn undo_log_has_no_io_clock_randomness_or_async() {
 #[test]
 fn the_proxys_wire_and_the_coordinators_state_are_pure() {
     none(impurities(&["proxy/base/src/wire", "proxy/base/src/wire.rs"]), "the proxy's wire module is pure");
-    none(impurities(&["tc-server/src/seata/codec.rs"]), "the codec for Seata is pure");
+    none(impurities(&["tc-server/node/src/seata/codec.rs"]), "the codec for Seata is pure");
     let state = ["tc-server/raft/src/state", "tc-server/raft/src/state.rs"];
     none(impurities(&state), "the coordinator's state is a function of its log");
     let hashed = state.iter().flat_map(|path| sources(path));
@@ -195,15 +195,24 @@ fn planted_bugs_are_in_the_named_places_only() {
         "proxy/backend/src/phase_two/batched.rs",
         "proxy/backend/src/phase_two/xa.rs",
         "proxy/txn/src/txn/messaging.rs",
-        "tc-server/src/leader/requests/callbacks.rs",
-        "tc-server/src/leader/requests.rs",
-        "tc-server/src/leader/requests/stale.rs",
+        "tc-server/node/src/leader/requests/callbacks.rs",
+        "tc-server/node/src/leader/requests.rs",
+        "tc-server/node/src/leader/requests/stale.rs",
         "tc-server/raft/src/state/callbacks.rs",
         "tc-server/raft/src/state/phase_two.rs",
     ];
-    let products = ["undo-log/src", "proxy", "tc-server/src", "tc-server/raft", "tc-server/targets"]
-        .iter()
-        .flat_map(|place| sources(place));
+    let products = [
+        "undo-log/src",
+        "proxy",
+        "tc-server/src",
+        "tc-server/base",
+        "tc-server/cli",
+        "tc-server/node",
+        "tc-server/raft",
+        "tc-server/targets",
+    ]
+    .iter()
+    .flat_map(|place| sources(place));
     let outside = products
         .filter(|source| !places.contains(&source.path.as_str()) && !source.path.ends_with("/planted.rs"));
     let words = ["Bug::", "planted(", "planted-bugs"];

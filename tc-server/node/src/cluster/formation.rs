@@ -5,6 +5,7 @@
 
 use super::{Cluster, PEER_TIMEOUT};
 use crate::leader::LeaderRef;
+use atone_protocol::dyn_future;
 use atone_tc_server_raft::raft::{ClusterId, PeerMessage, PeerReply, PeerRequest, Role};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 impl Cluster {
     /// Brings the nodes at these addresses into one cluster, and keeps doing so. It never removes a node.
+    #[dyn_future]
     pub async fn form(self: Arc<Self>, members: Vec<String>) {
         let Some((first, others)) = members.split_first() else { return };
         let mut logged = Vec::new();

@@ -3,10 +3,11 @@
 use super::proxies::progress::RestoreCheck;
 use super::proxies::succession::{ROUND, Succession};
 use super::{Leader, SessionId};
-use crate::api;
+use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::primaries::{Contents, Progress, Standing};
 use atone_protocol::{Refusal, Resource};
+use atone_tc_server_base::api;
 use atone_tc_server_raft::state::{
     Entry, LOSSES_FORMAT, RESTORES_FORMAT, State, TOPOLOGY_FORMAT, TopologyChange,
 };
@@ -170,6 +171,7 @@ impl Leader {
     }
 
     /// Makes the server with this identity or address the primary, and returns its identity.
+    #[dyn_future]
     pub async fn set_primary(&self, resource: &str, wanted: &str) -> Result<String, String> {
         let server = match self.memory().proxies.databases.get_mut(resource) {
             Some(database) => database.nominate(wanted)?,

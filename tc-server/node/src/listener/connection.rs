@@ -21,7 +21,7 @@ use tonic::transport::server::Connected;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An accepted connection.
-pub(crate) struct Connection {
+pub struct Connection {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     peer: Peer,
     _slot: OwnedSemaphorePermit,
@@ -73,7 +73,7 @@ impl Listener for Acceptor {
 
 /// The client address of an HTTP request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RemoteAddr(pub(crate) SocketAddr);
+pub struct RemoteAddr(pub SocketAddr);
 
 impl connect_info::Connected<IncomingStream<'_, Acceptor>> for RemoteAddr {
     fn connect_info(stream: IncomingStream<'_, Acceptor>) -> Self {

@@ -2,8 +2,9 @@
 
 use super::connection;
 use super::relay::Seata;
-use crate::config::SeataConfig;
 use crate::drain::Spawner;
+use atone_protocol::dyn_future;
+use atone_tc_server_base::config::SeataConfig;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -13,6 +14,7 @@ use tokio::sync::Semaphore;
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// Runs forever.
+#[dyn_future]
 pub async fn accept(seata: Arc<Seata>, listener: TcpListener, config: SeataConfig, spawner: Spawner) {
     let places = Arc::new(Semaphore::new(config.max_connections.get() as usize));
     loop {

@@ -1,12 +1,13 @@
 //! Relays between the nodes: requests to the leader, and phase two to a node that has a client.
 
 use super::clients::{Clients, Reach, TASK_TIMEOUT};
-use crate::api;
 use crate::cluster::Cluster;
 use crate::leader::{SeataCall, SeataOutcome, SeataTask};
+use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::metrics::{Counter, Scrape, labels};
 use atone_protocol::{Refusal, TxStatus};
+use atone_tc_server_base::api;
 use atone_tc_server_raft::{
     raft::{decode, encode},
     state::SeataMode,
@@ -195,6 +196,7 @@ impl Seata {
 
     /// Clients queue the deletion of undo records in memory, so a crash leaves some. The leader has them deleted daily,
     /// but none that is as young as an unfinished transaction.
+    #[dyn_future]
     pub async fn purge_daily(self: Arc<Self>) {
         sleep(FIRST_PURGE).await;
         loop {
@@ -215,6 +217,7 @@ impl Seata {
     }
 
     /// The clients of all nodes.
+    #[dyn_future]
     pub async fn list(&self) -> api::SeataClients {
         let (mut clients, mut missing) = (self.clients.list(), Vec::new());
         for reply in

@@ -1,8 +1,8 @@
 //! What operators must know about delivery: calls that keep failing, backlogs, and messages that were given up.
 
-use crate::api::DeliveryProblem;
 use crate::leader::Leader;
 use atone_protocol::targets::Backlog;
+use atone_tc_server_base::api::DeliveryProblem;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A target has a backlog once a message has been ready for this long.

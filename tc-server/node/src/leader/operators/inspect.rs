@@ -2,6 +2,7 @@
 //! result is not stored.
 
 use crate::leader::{Leader, proxies::TaskTarget};
+use atone_protocol::dyn_future;
 use atone_protocol::{BranchId, Inspection, Task, TaskId, TaskKind, TaskOutcome, Xid};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -27,6 +28,7 @@ impl Drop for InspectionGuard<'_> {
 
 impl Leader {
     /// Reads the rows of a branch through a proxy that serves its database.
+    #[dyn_future]
     pub async fn inspect_rows(
         &self,
         xid: Xid,

@@ -2,6 +2,7 @@
 
 use crate::leader::{Leader, proxies::SessionId};
 use atone_protocol::SESSION_REQUESTS;
+use atone_protocol::dyn_future;
 use atone_protocol::messages::ToProxy;
 use atone_protocol::targets::{OutboxList, OutboxRequest};
 use futures_util::future::join_all;
@@ -13,6 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Leader {
     /// Merges the replies of all proxies, oldest message first.
+    #[dyn_future]
     pub async fn outboxes(&self, mut request: OutboxRequest) -> OutboxList {
         let mut replies = Vec::new();
         {

@@ -1,8 +1,8 @@
 //! What needs an operator's attention, besides blocked rollbacks and deliveries.
 
-use crate::api::Problem;
 use crate::leader::{Leader, proxies::ranking::Unhealthy};
 use atone_protocol::{BranchId, TaskKind, Xid};
+use atone_tc_server_base::api::Problem;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

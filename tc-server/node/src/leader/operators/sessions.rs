@@ -7,6 +7,7 @@ use crate::leader::{
 };
 use atone_protocol::activity::{SessionInfo, SessionRequest};
 use atone_protocol::coverage::{CoverageEntry, CoverageList};
+use atone_protocol::dyn_future;
 use atone_protocol::messages::ToProxy;
 use atone_protocol::{SESSION_REQUESTS, WRITE_REPORTS};
 use futures_util::future::join_all;
@@ -58,6 +59,7 @@ fn query<T, R: Fn(u64, &Session) -> Option<ToProxy>>(
 impl Leader {
     /// Lists the sessions of all proxies. With `kill`, ends the one with this resource and connection id, and lists
     /// only that.
+    #[dyn_future]
     pub async fn sessions(&self, kill: Option<(String, u64)>) -> FromProxies<SessionInfo> {
         let request = |id, proxy: &Session| {
             let is_concerned =
@@ -73,6 +75,7 @@ impl Leader {
     }
 
     /// Lists the writes that the proxies have counted.
+    #[dyn_future]
     pub async fn coverage(&self) -> FromProxies<CoverageEntry> {
         let replies = {
             let Memory { proxies, coverage_requests, .. } = &mut *self.memory();

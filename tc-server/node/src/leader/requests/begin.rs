@@ -9,6 +9,7 @@ use crate::leader::{
     Leader,
     accepted::{Initiator, MAX_SKEW_MS},
 };
+use atone_protocol::dyn_future;
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::{Refusal, Xid};
 use atone_tc_server_raft::{
@@ -92,6 +93,7 @@ impl Leader {
 
     /// Hands the leadership to the node `to`. Meanwhile no begin is accepted before it is logged, because the successor would not
     /// know its xid.
+    #[dyn_future]
     pub async fn transfer_leadership(&self, to: u64) -> Result<(), ChangeError> {
         let _handover = self.handover.write().await;
         // Without a quorum the begins stay unlogged, and the proxies send them to the next leader.
@@ -100,6 +102,7 @@ impl Leader {
     }
 
     /// Waits until the accepted begins are in the state.
+    #[dyn_future]
     pub async fn flush_begins(&self) {
         if self.node.read(|state| !self.accepted.unlogged(state).is_empty()) {
             // On failure this node no longer leads, and the proxies send them to the next leader.

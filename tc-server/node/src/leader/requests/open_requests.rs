@@ -1,10 +1,11 @@
 //! Handles what proxies report of open branches, and logs what a failover must not forget of them.
 
-use crate::api;
 use crate::leader::{Leader, memory::open_branches::LATE_BEGIN, proxies::SessionId};
+use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use atone_protocol::{BranchId, Refusal, Xid};
+use atone_tc_server_base::api;
 use atone_tc_server_raft::state::{Entry, Reporter, TOPOLOGY_FORMAT, TopologyChange};
 use futures_util::future::join_all;
 use std::time::Duration;
@@ -153,6 +154,7 @@ impl Leader {
     }
 
     /// Logs which proxies the next leader need not wait for.
+    #[dyn_future]
     pub async fn retire_reporters(&self) {
         let removals: Vec<_> = self.with(|state, memory| {
             let remove =

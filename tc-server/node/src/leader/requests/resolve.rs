@@ -2,6 +2,7 @@
 
 use super::{Watch, plain, rollback::truncate_reason, unavailable};
 use crate::leader::{Leader, proxies::TaskTarget};
+use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
 use atone_tc_server_raft::state::{Branch, BranchStatus, Entry, Kind, Resolution};
@@ -22,12 +23,14 @@ pub struct Resolved {
 
 impl Leader {
     /// Logs an operator's decision on a transaction that is in doubt.
+    #[dyn_future]
     pub async fn decide_in_doubt(&self, xid: Xid, commit: bool, by: String, reason: String) -> Answer {
         self.propose(Entry::Decide { xid, commit, by, reason }).await
     }
 
     /// Logs the resolution and waits until the branch is done or blocked again, or the time is up. The error
     /// is the refusal.
+    #[dyn_future]
     pub async fn resolve(
         self: &Arc<Self>,
         xid: Xid,

@@ -5,6 +5,7 @@ use super::{
     callbacks::{digest, invalid},
 };
 use crate::leader::Leader;
+use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::targets::{Headers, check_payload};
 use atone_protocol::{TxStatus, Xid};
@@ -43,6 +44,7 @@ pub struct Saga {
 impl Leader {
     /// Begins a saga. Returns its xid, which is that of an earlier request with the same id, or `None` if that had
     /// other steps.
+    #[dyn_future]
     pub async fn begin_saga(&self, saga: Saga) -> Result<Option<Xid>, Answer> {
         let Saga { xid, name, timeout_ms, tenant, id, steps, headers } = saga;
         if !(1..=MAX_STEPS).contains(&steps.len()) {
@@ -77,6 +79,7 @@ impl Leader {
     }
 
     /// Waits until a transaction is committed, rolled back or blocked, or the time is up.
+    #[dyn_future]
     pub async fn settled(self: &Arc<Self>, xid: Xid, wait: Duration) {
         let mut watch = Watch::new(self, xid);
         let deadline = Instant::now() + wait;

@@ -2,6 +2,7 @@
 //! unknown.
 
 use crate::leader::{Leader, accepted::Initiator};
+use atone_protocol::dyn_future;
 use atone_protocol::messages::{Answer, FromProxy, Request};
 use atone_protocol::{Refusal, TxStatus, Xid};
 use std::sync::Arc;
@@ -33,6 +34,16 @@ impl Leader {
             Request::Target(request) => self.answer_target(tenant, request).await,
             Request::ListUndecided(request) => self.list_undecided(tenant, request).await,
             request => self.explain_conflict(self.answer(request).await),
+        }
+    }
+
+    /// Answers a request of the HTTP API, for a tenant or else for an operator. Its boxed future keeps the API's crate from compiling
+    /// every handler again.
+    #[dyn_future]
+    pub async fn answer_http(self: &Arc<Self>, tenant: Option<&str>, request: Request) -> Answer {
+        match tenant {
+            Some(tenant) => self.answer_for(tenant, request).await,
+            None => self.answer(request).await,
         }
     }
 
