@@ -13,6 +13,8 @@ use std::sync::Arc;
 
 pub const KINDS: [Kind; 3] = [Kind::MySql, Kind::Maria, Kind::Pg15];
 const COORDINATORS: u8 = 3;
+/// A long run uses up this budget for finished transactions, so that any further growth of a coordinator's memory is a leak.
+const RETENTION_MIB: u32 = 4;
 /// The `mode` of each database, by proxy. AT and XA branches therefore write the same rows.
 pub const MODES: [[&str; 3]; 3] = [["at", "auto", "at"], ["xa"; 3], ["at"; 3]];
 /// The proxy whose traffic is measured while another member is sick.
@@ -78,10 +80,12 @@ impl Cluster {
         let disk = Disk::mount()?;
         let data = disk.as_ref().map(Disk::data);
         let (all_kinds, service_port) = (!matches!(profile, Profile::Previous(_)), ports::free());
-        let target =
-            |host: &str| if all_kinds { service::section(host, service_port) } else { String::new() };
+        let config = |host: &str| {
+            let target = if all_kinds { service::section(host, service_port) } else { String::new() };
+            format!("retention_mib = {RETENTION_MIB}\n{target}")
+        };
         let (links, coordinators) =
-            Links::begin(own_network, profile, COORDINATORS, data.as_deref(), target)?;
+            Links::begin(own_network, profile, COORDINATORS, data.as_deref(), config)?;
         let addresses: Vec<String> = coordinators.iter().map(Coordinator::grpc).collect();
         let mut init = vec!["cluster", "init"];
         init.extend(addresses[1..].iter().map(String::as_str));
