@@ -225,7 +225,10 @@ impl Batcher {
         let replies = tokio::select! {
             biased;
             written = self.raft.client_write(command) => match written {
-                Ok(response) => self.applied(response.data.0).map(|replies| (response.log_id.index, replies)),
+                Ok(response) => {
+                    failpoint::reach("tc.before_effects").await;
+                    self.applied(response.data.0).map(|replies| (response.log_id.index, replies))
+                }
                 Err(error) => Err(propose_error(error)),
             },
             // The caller retries with the new leader, which knows the outcome.

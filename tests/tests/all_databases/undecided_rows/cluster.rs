@@ -6,6 +6,7 @@ use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::session::Session;
+use atone_tests::wait;
 use std::time::Duration;
 
 pub struct Cluster {
@@ -63,6 +64,19 @@ impl Cluster {
     pub fn restart_coordinator(&mut self) {
         self.coordinator.kill9();
         self.coordinator.restart().unwrap();
+    }
+
+    pub fn restart_coordinator_with(&mut self, failpoints: &str) {
+        self.coordinator.restart_with(failpoints).unwrap();
+    }
+
+    /// Completes once the coordinator's state has the end of this transaction's rollback.
+    pub async fn await_undo(&self, xid: &str) {
+        wait::until("the transaction is undone", async || {
+            let status = self.coordinator.api().status(xid).unwrap();
+            if status == "rolled_back" { Ok(()) } else { Err(status) }
+        })
+        .await;
     }
 
     /// The output of the command `atone` with these arguments.

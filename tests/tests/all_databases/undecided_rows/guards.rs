@@ -85,3 +85,26 @@ pub async fn a_guarded_check_waits_for_the_decision(kind: Kind) {
     }
     failures.assert_none();
 }
+
+/// The coordinator's state has an undo a moment before the proxies hear of it. A check in that moment does not see the undone row.
+pub async fn a_check_right_after_an_undo_passes(kind: Kind) {
+    let (mut cluster, mut direct) = Cluster::start(kind, &TABLES).await;
+    cluster.restart_coordinator_with("tc.before_effects=pause:400");
+    let count_entries = "INSERT INTO total SELECT count(*) FROM entry WHERE account = 1";
+    let lock_and_store = "BEGIN | SELECT id FROM account WHERE id = 1 FOR UPDATE \
+                          | INSERT INTO total SELECT count(*) FROM entry | COMMIT";
+    for (check, second_proxy) in [(count_entries, false), (lock_and_store, true)] {
+        let mut checker = cluster.client(Variant { second_proxy, ..Variant::default() }).await;
+        checker.set_level("READ COMMITTED").await;
+        let mut holder = cluster.holding("INSERT INTO entry VALUES (1, 1, NULL)").await;
+        let xid = holder.xid.clone().expect("the holder is global");
+        let check_after_undo = async {
+            cluster.await_undo(&xid).await;
+            checker.run(check).await.map(drop)
+        };
+        let (checked, decided) = tokio::join!(check_after_undo, holder.decide(false));
+        decided.unwrap();
+        assert_eq!(checked, Ok(()), "{check}");
+        assert_eq!(direct.run("DELETE FROM total WHERE n = 0").await.unwrap().count, 1, "{check}");
+    }
+}

@@ -213,8 +213,14 @@ impl Leader {
         let mut has_timed_out = false;
         let decisions = loop {
             let (remaining, decisions) = self.with(|state, memory| {
+                let decisions = wait.decisions(state);
+                // The state has an undo before the feed hears of it. If the answer overtook that event, the session's next
+                // statement would seem to have run before the undo, and would fail.
+                for writer in &decisions.undone {
+                    memory.feed.sync(state, &memory.changes, *writer);
+                }
                 let is_awaited = |writer| wait.awaits(state, writer);
-                (memory.waiters.graph.yielding.remaining(&wait.who, id, is_awaited), wait.decisions(state))
+                (memory.waiters.graph.yielding.remaining(&wait.who, id, is_awaited), decisions)
             });
             has_timed_out &= !remaining.is_empty();
             let is_in_cycle = decisions.undecided.iter().any(|writer| !remaining.contains(writer));
