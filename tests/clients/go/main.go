@@ -180,6 +180,7 @@ func run(ctx context.Context, steps []step, status *int) (err error) {
 		case "call":
 			err = call(ctx, strings.Fields(one.Text)[1], one.Steps)
 		case "sleep":
+			log.Printf("sleeping for %d ms", one.Number)
 			time.Sleep(time.Duration(one.Number) * time.Millisecond)
 		case "status":
 			*status = one.Number

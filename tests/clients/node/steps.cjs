@@ -121,7 +121,10 @@ async function run(steps, database, response) {
         const xid = atone.current();
         return atone.detached(() => transactions.join(xid, rest));
       },
-      sleep: () => sleep(number),
+      sleep: () => {
+        console.log(`sleeping for ${number} ms`);
+        return sleep(number);
+      },
       status: () => response.status(number) && undefined,
       throw: () => Promise.reject(Object.assign(new Error("planned"), { isHandled: text === "handled" })),
     };

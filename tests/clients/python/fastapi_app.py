@@ -94,6 +94,7 @@ class Script:
             case "call":
                 (await client.post(text.split()[1], json=steps)).raise_for_status()
             case "sleep":
+                print(f"sleeping for {number} ms", flush=True)
                 await asyncio.sleep(number / 1000)
             case "status":
                 self.status = number

@@ -70,6 +70,7 @@ class Script:
                 client, url = text.split()
                 clients[client].post(url, json=steps, timeout=60).raise_for_status()
             case "sleep":
+                print(f"sleeping for {number} ms", flush=True)
                 time.sleep(number / 1000)
             case "status":
                 self.status = number

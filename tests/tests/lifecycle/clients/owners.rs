@@ -67,11 +67,13 @@ async fn hold_entry(stack: &mut Stack, service: &Service, entry: usize) -> (Begu
     let steps = [leaf("write", "autocommit", entry), leaf("sleep", "", 600_000)];
     let long_block = json!({ "op": "transaction", "text": "long", "number": 0, "steps": steps });
     let request = service.send_without_waiting(&[long_block]);
-    wait::until("the entry is written", async || {
-        let entries = stack.entries(service.kind).await;
-        if entries.contains(&entry) { Ok(()) } else { Err(service.process.log()) }
+    // The entry is visible before the write has returned. A proxy's restart in between would fail the block.
+    wait::until("the block sleeps", async || {
+        let log = service.process.log();
+        if log.contains("sleeping for 600000 ms") { Ok(()) } else { Err(log) }
     })
     .await;
+    assert!(stack.entries(service.kind).await.contains(&entry));
     let xid = active_xids(&stack.api).into_iter().find(|xid| !earlier.contains(xid)).unwrap();
     (Begun { pid: service.process.pid(), xid }, request)
 }

@@ -114,6 +114,7 @@ public class Script {
   }
 
   private static void sleep(int milliseconds) {
+    System.out.println("sleeping for " + milliseconds + " ms");
     try {
       Thread.sleep(milliseconds);
     } catch (InterruptedException error) {
