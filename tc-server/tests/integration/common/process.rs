@@ -3,6 +3,8 @@
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use tokio::net::TcpSocket;
 
 pub struct Coordinator {
     process: Child,
@@ -16,6 +18,24 @@ fn configuration(directory: &Path, grpc: &str, more: &str) -> PathBuf {
     let text = format!("listen = \"{grpc}\"\nhttp = \"127.0.0.1:0\"\ndata_dir = {data:?}\n{more}\n");
     std::fs::write(&file, text).unwrap();
     file
+}
+
+/// A free address below the system's ephemeral ports. Another socket could get one of those while a node restarts.
+fn stable_address() -> String {
+    const FIRST_PORT: u32 = 30_000;
+    const PORTS: u32 = 2_700;
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    for _ in 0..PORTS {
+        let offset = std::process::id() + TRIED.fetch_add(1, Ordering::Relaxed);
+        let address = format!("127.0.0.1:{}", FIRST_PORT + offset % PORTS);
+        // It does not listen, because a child that another thread is spawning holds a copy of it for a moment.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        if socket.bind(address.parse().unwrap()).is_ok() {
+            return address;
+        }
+    }
+    panic!("no port is free");
 }
 
 impl Coordinator {
@@ -33,9 +53,10 @@ impl Coordinator {
     }
 
     pub fn run(mut command: Command, directory: &Path, (grpc, more): (&str, &str), failpoint: &str) -> Self {
+        let listen = if grpc == "127.0.0.1:0" { stable_address() } else { grpc.to_owned() };
         let mut process = command
             .arg("--config")
-            .arg(configuration(directory, grpc, more))
+            .arg(configuration(directory, &listen, more))
             .env("RUST_LOG", std::env::var("RUST_LOG").unwrap_or_else(|_| "warn,openraft=off".into()))
             .env("ATONE_FAILPOINT", failpoint)
             .stdout(Stdio::piped())
