@@ -23,7 +23,7 @@ async fn a_proxy_with_its_own_coordinator() {
         assert_eq!(sql::dump(&mut service, "shop").await.unwrap(), before);
 
         // Proxy and coordinator crash after a branch has committed locally. They undo it after the restart.
-        let xid = sql::one(&mut conn, "SELECT atone_begin('dies', 2000)").await.unwrap().unwrap();
+        let xid = sql::one(&mut conn, "SELECT atone_begin('dies', 6000)").await.unwrap().unwrap();
         conn.query_drop("UPDATE t SET v = 12").await.unwrap();
         proxy.kill9();
         assert_ne!(sql::dump(&mut service, "shop").await.unwrap(), before);

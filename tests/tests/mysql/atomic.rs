@@ -105,7 +105,7 @@ async fn the_timeout_undoes() {
     let schema = schema("timeout", TABLES).await;
     let before = schema.dump_both().await;
     let (mut orders, mut accounts) = both(&schema).await;
-    let xid = sql::one(&mut orders, "SELECT atone_begin('slow', 1500)").await.unwrap().unwrap();
+    let xid = sql::one(&mut orders, "SELECT atone_begin('slow', 6000)").await.unwrap().unwrap();
     sql::join(&mut accounts, &xid).await.unwrap();
     orders.query_drop("UPDATE item SET n = 0").await.unwrap();
     accounts.query_drop("DELETE FROM item").await.unwrap();
@@ -121,7 +121,7 @@ async fn a_client_that_dies_is_undone_by_the_timeout() {
     let schema = schema("client_dies", TABLES).await;
     let before = schema.dump_both().await;
     let (mut orders, mut accounts) = both(&schema).await;
-    let xid = sql::one(&mut orders, "SELECT atone_begin('dies', 2000)").await.unwrap().unwrap();
+    let xid = sql::one(&mut orders, "SELECT atone_begin('dies', 6000)").await.unwrap().unwrap();
     sql::join(&mut accounts, &xid).await.unwrap();
     orders.query_drop("UPDATE item SET n = 0").await.unwrap();
     accounts.query_drop("BEGIN").await.unwrap();

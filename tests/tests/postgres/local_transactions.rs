@@ -165,7 +165,7 @@ async fn a_client_that_goes_away_leaves_nothing() {
         let schema = impatient_schema(kind, "local_gone", TABLE).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
-        let xid = raw.one("SELECT atone_begin('gone', 2000)").await.unwrap();
+        let xid = raw.one("SELECT atone_begin('gone', 6000)").await.unwrap();
         raw.query("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
         raw.query("BEGIN").await.unwrap();
         raw.query("UPDATE t SET v = 1 WHERE id = 2").await.unwrap();

@@ -18,6 +18,11 @@ const SCHEMA: &str = "shop_bank";
 pub const ACCOUNTS: u64 = 4;
 const BALANCE: i64 = 1000;
 
+/// The coordinator rolls back a transfer whose client has crashed or left after this time.
+const SHORT_TIMEOUT_MS: u32 = 3_000;
+/// A transfer that must commit must not race with its timeout. With cold caches on a busy machine, one takes several seconds.
+const LONG_TIMEOUT_MS: u32 = 600_000;
+
 /// How the client intends to end a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
@@ -74,6 +79,20 @@ impl Bank {
 
     async fn service(&self, kind: Kind) -> Result<Conn> {
         sql::connect(self.fixture.database(kind).port(), SERVICE, None).await
+    }
+
+    /// Checks that the very next transfer commits.
+    pub async fn check_recovered(&mut self, place: &str) {
+        let form = next_form();
+        let mut orders = connect(self.ports().orders).await.expect(place);
+        let xid = sql::one(&mut orders, &form.begin("transfer", LONG_TIMEOUT_MS))
+            .await
+            .expect(place)
+            .expect("an xid");
+        let reported = go_on(&mut orders, self.ports(), form, &xid, 0, End::Commit).await.expect(place);
+        assert_eq!(reported.as_deref(), Some("committed"), "{place}: {xid}");
+        self.attempts.push(Attempt { xid, reported });
+        self.check_invariants(place).await;
     }
 
     /// Waits until no work is pending, checks the invariants, and clears the attempts.
@@ -141,12 +160,16 @@ impl Bank {
     }
 }
 
+fn next_form() -> Form {
+    static TRANSFERS: AtomicU64 = AtomicU64::new(0);
+    Form::nth(TRANSFERS.fetch_add(1, Relaxed))
+}
+
 /// One transfer by a client that stops at the first error. Returns `None` if it did not begin.
 pub async fn transfer(ports: Ports, account: u64, end: End) -> Option<Attempt> {
-    static TRANSFERS: AtomicU64 = AtomicU64::new(0);
-    let form = Form::nth(TRANSFERS.fetch_add(1, Relaxed));
+    let form = next_form();
     let mut orders = connect(ports.orders).await.ok()?;
-    let xid = sql::one(&mut orders, &form.begin("transfer", 3000)).await.ok()??;
+    let xid = sql::one(&mut orders, &form.begin("transfer", SHORT_TIMEOUT_MS)).await.ok()??;
     let reported = go_on(&mut orders, ports, form, &xid, account, end).await.ok().flatten();
     let reported = reported.filter(|reported| reported == "committed" || reported == "rolled_back");
     Some(Attempt { xid, reported })

@@ -32,8 +32,5 @@ async fn database_crashes() {
         }
         bank.check_invariants(&format!("{kind:?} was killed")).await;
     }
-    let after = transfer(bank.ports(), 0, End::Commit).await.expect("transfers begin again");
-    assert_eq!(after.reported.as_deref(), Some("committed"), "{after:?}");
-    bank.attempts.push(after);
-    bank.check_invariants("after the crashes").await;
+    bank.check_recovered("after the crashes").await;
 }

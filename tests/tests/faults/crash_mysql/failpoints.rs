@@ -74,10 +74,7 @@ async fn crash_at(who: Victim, place: &str, ends: &'static [End]) {
             bank.check_invariants(&reported).await;
         }
     }
-    let after = transfer(bank.ports(), 0, End::Commit).await.expect("transfers begin again");
-    assert_eq!(after.reported.as_deref(), Some("committed"), "after {place}: {after:?}");
-    bank.attempts.push(after);
-    bank.check_invariants(place).await;
+    bank.check_recovered(place).await;
 }
 
 macro_rules! crash_tests {

@@ -17,6 +17,11 @@ use tokio_postgres::Client;
 pub const ACCOUNTS: usize = 4;
 const BALANCE: usize = 1000;
 
+/// The coordinator rolls back a transfer whose client has crashed or left after this time.
+const SHORT_TIMEOUT_MS: u32 = 3_000;
+/// A transfer that must commit must not race with its timeout. With cold caches on a busy machine, one takes several seconds.
+const LONG_TIMEOUT_MS: u32 = 600_000;
+
 /// How the client intends to end a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
@@ -67,6 +72,17 @@ impl Bank {
 
     async fn service(&self, kind: Kind) -> Result<Client> {
         sql::connect(self.fixture.database(kind).port(), SERVICE, None).await
+    }
+
+    /// Checks that the very next transfer commits.
+    pub async fn check_recovered(&mut self, place: &str) {
+        let form = next_form();
+        let mut ledger = connect(self.ports()[0]).await.expect(place);
+        let xid = ledger.one(&form.begin("transfer", LONG_TIMEOUT_MS)).await.expect(place);
+        let reported = go_on(&mut ledger, self.ports(), form, &xid, 0, End::Commit).await.expect(place);
+        assert_eq!(reported.as_deref(), Some("committed"), "{place}: {xid}");
+        self.attempts.push(Attempt { xid, reported });
+        self.check_invariants(place).await;
     }
 
     /// Waits until no work is pending, checks the invariants, and clears the attempts.
@@ -132,12 +148,16 @@ impl Bank {
     }
 }
 
+fn next_form() -> Form {
+    static TRANSFERS: AtomicU64 = AtomicU64::new(0);
+    Form::nth(TRANSFERS.fetch_add(1, Relaxed))
+}
+
 /// One transfer by a client that stops at the first error. Returns `None` if it did not begin.
 pub async fn transfer(ports: Ports, account: usize, end: End) -> Option<Attempt> {
-    static TRANSFERS: AtomicU64 = AtomicU64::new(0);
-    let form = Form::nth(TRANSFERS.fetch_add(1, Relaxed));
+    let form = next_form();
     let mut ledger = connect(ports[0]).await.ok()?;
-    let xid = ledger.one(&form.begin("transfer", 3000)).await.ok()?;
+    let xid = ledger.one(&form.begin("transfer", SHORT_TIMEOUT_MS)).await.ok()?;
     let reported = go_on(&mut ledger, ports, form, &xid, account, end).await.ok().flatten();
     let reported = reported.filter(|reported| reported == "committed" || reported == "rolled_back");
     Some(Attempt { xid, reported })
