@@ -71,10 +71,10 @@ impl Resource {
         self.enlistment.enlist(&self.coordinator, self.backend.name(), table).await;
     }
 
-    /// See [`UndecidedRows::keep_records_of_rollbacks`].
+    /// See [`UndecidedRows::maintain_records`].
     #[dyn_future]
     pub async fn keep_records(self: Arc<Self>) {
-        self.undecided.keep_records_of_rollbacks().await;
+        self.undecided.maintain_records().await;
     }
 
     /// Whether statements are compared with the prepared XA branches of their own global transaction.

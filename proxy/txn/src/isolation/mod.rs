@@ -19,6 +19,7 @@ pub mod matching;
 pub mod missed_rows;
 pub mod read_committed;
 pub mod read_set;
+mod record_cache;
 pub mod repeats;
 pub mod reservations;
 pub mod returned;

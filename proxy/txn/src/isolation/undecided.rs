@@ -4,6 +4,7 @@
 //! by their before images. The set is small, so statements can look at it and need not wait for whole tables. The
 //! proxy's view of the global locks lists the branches, and their undo records have the images.
 
+use super::record_cache::RecordCache;
 use atone_protocol::{
     BranchId, CallError, Client, LockKey, Xid,
     client::DatabaseView,
@@ -16,20 +17,11 @@ use atone_proxy_backend::{
 };
 use atone_undo_log::record::UndoRecord;
 use atone_undo_log::table::Datum;
-use quick_cache::{OptionsBuilder, Weighter, sync::Cache};
-use std::{
-    collections::VecDeque,
-    pin::pin,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::sync::broadcast::error::RecvError;
 
-/// The approximate size of all cached records.
-const CACHE_BYTES: u64 = 64 << 20;
-/// The size of the largest record that is cached.
-const MAX_RECORD_BYTES: u64 = CACHE_BYTES / 8 * 7;
-const EXPECTED_RECORDS: usize = 1_000;
+/// How often all cached records are compared with the view.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a request without an answer looks whether the coordinator is gone.
 const OUTAGE_POLL: Duration = Duration::from_millis(250);
 
@@ -63,32 +55,12 @@ impl Images {
     }
 }
 
-#[derive(Clone)]
-struct RecordSize;
-
-impl Weighter<BranchId, Arc<UndoRecord>> for RecordSize {
-    fn weight(&self, _: &BranchId, record: &Arc<UndoRecord>) -> u64 {
-        /// The memory of a value, besides its bytes.
-        const OVERHEAD: usize = 40;
-        let before = record.changes.iter().filter_map(|change| change.before.as_ref());
-        let rows = before.chain(record.rows.iter().filter_map(|row| row.after.as_ref()));
-        let columns: usize = record.tables.iter().map(|table| table.columns.len()).sum();
-        (rows.map(|row| row.size() + row.0.len() * OVERHEAD).sum::<usize>() + (2 * columns + 4) * OVERHEAD)
-            as u64
-    }
-}
-
 /// Access to the undecided rows of one database, for all its sessions.
 pub struct UndecidedRows {
     backend: Arc<Backend>,
     coordinator: Client,
     view: DatabaseView,
-    /// A record never changes, so an entry stays valid until it is evicted.
-    records: Cache<BranchId, Arc<UndoRecord>, RecordSize>,
-    /// The branches whose records are too large for that cache. They are not read again for each statement.
-    oversized: Cache<BranchId, ()>,
-    /// This proxy's own branches in that cache, oldest first.
-    own: Mutex<VecDeque<(Xid, BranchId)>>,
+    records: RecordCache,
 }
 
 /// The tables of a scope. `None` stands for all.
@@ -103,21 +75,7 @@ fn tables_of(scope: &Scope) -> Option<Vec<String>> {
 
 impl UndecidedRows {
     pub fn new(backend: Arc<Backend>, coordinator: Client) -> Self {
-        // A record must fit into its shard.
-        let options = OptionsBuilder::new()
-            .shards(1)
-            .estimated_items_capacity(EXPECTED_RECORDS)
-            .weight_capacity(CACHE_BYTES)
-            .build()
-            .expect("both capacities are set");
-        Self {
-            view: coordinator.view(backend.name()),
-            backend,
-            coordinator,
-            records: Cache::with_options(options, RecordSize, Default::default(), Default::default()),
-            oversized: Cache::new(EXPECTED_RECORDS),
-            own: Mutex::default(),
-        }
+        Self { view: coordinator.view(backend.name()), backend, coordinator, records: RecordCache::new() }
     }
 
     pub fn view(&self) -> &DatabaseView {
@@ -270,28 +228,39 @@ impl UndecidedRows {
 
     /// Keeps the record of one of this proxy's own branches, so that no statement has to read it from the database.
     pub fn remember(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
-        self.records.insert(branch, record);
-
         // Look at two older branches for each new one, so that the records of committed branches do not pile up.
-        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
-        for _ in 0..own.len().min(2) {
-            let Some((xid, branch)) = own.pop_front() else { break };
-            match self.view.peek(|view| (view.has_branch(xid, branch), view.has_ended_lately(xid))) {
-                Some((true, _)) => own.push_back((xid, branch)),
-                // A running statement may still ask what it had changed. The cache's bound removes it.
-                Some((false, true)) => {}
-                Some((false, false)) | None => drop(self.records.remove(&branch)),
+        self.prune_records(2);
+        self.records.insert(xid, branch, record);
+    }
+
+    /// Looks at up to `limit` cached records, and drops those whose branches the view has forgotten.
+    fn prune_records(&self, limit: usize) {
+        self.records.prune(limit, |xid, branch| {
+            // A running statement may still ask what an ended branch had changed.
+            self.view.peek(|view| view.has_branch(xid, branch) || view.has_ended_lately(xid)) == Some(true)
+        });
+    }
+
+    /// Caches the records that statements may ask for, and drops the others, forever.
+    pub(crate) async fn maintain_records(&self) {
+        let pruning = async {
+            loop {
+                tokio::time::sleep(PRUNE_INTERVAL).await;
+                self.prune_records(usize::MAX);
             }
+        };
+        tokio::select! {
+            () = self.keep_records_of_rollbacks() => {}
+            () = pruning => {}
         }
-        own.push_back((xid, branch));
     }
 
     /// The images of each of these branches. It takes one query if any are not cached.
     pub async fn images(&self, branches: &[UndecidedBranch]) -> Vec<Images> {
         let id = |branch: &UndecidedBranch| (branch.xid, branch.id);
-        let cached: Vec<_> = branches.iter().map(|branch| self.cached(branch.id)).collect();
+        let cached: Vec<_> = branches.iter().map(|branch| self.records.get(branch.id)).collect();
         let oversized = Vec::from_iter(
-            branches.iter().map(|branch| branch.id).filter(|id| self.oversized.contains_key(id)),
+            branches.iter().map(|branch| branch.id).filter(|id| self.records.is_oversized(*id)),
         );
         let is_oversized = |branch: &UndecidedBranch| oversized.contains(&branch.id);
         let missing =
@@ -314,7 +283,7 @@ impl UndecidedRows {
 
     /// Reads the record of each branch that begins to roll back, forever. The record is deleted about a second after its undo, but a
     /// session that has read the branch's rows may write only much later, and must then compare its reads with them.
-    pub(crate) async fn keep_records_of_rollbacks(&self) {
+    async fn keep_records_of_rollbacks(&self) {
         let mut rollbacks = self.view.rollbacks();
         loop {
             let mut begun = match rollbacks.recv().await {
@@ -324,7 +293,9 @@ impl UndecidedRows {
                 Err(RecvError::Closed) => return,
             };
             begun.extend(std::iter::from_fn(|| rollbacks.try_recv().ok()));
-            begun.retain(|one| *one.resource == *self.backend.name() && self.cached(one.branch.1).is_none());
+            begun.retain(|one| {
+                *one.resource == *self.backend.name() && self.records.get(one.branch.1).is_none()
+            });
             let branches = Vec::from_iter(
                 begun.iter().filter_map(|one| self.view.peek(|view| view.branch(one.branch))?),
             );
@@ -332,11 +303,6 @@ impl UndecidedRows {
                 self.images(&branches).await;
             }
         }
-    }
-
-    /// The record of a branch, if it was read earlier. The branch may have finished since.
-    fn cached(&self, branch: BranchId) -> Option<Arc<UndoRecord>> {
-        self.records.get(&branch)
     }
 
     fn decode(&self, branch: &UndecidedBranch, (status, parts): Stored) -> Images {
@@ -347,12 +313,8 @@ impl UndecidedRows {
         }
         // An undo keeps a record of one part. Releases before 0.5.0 erase it.
         let record = signer.decode(parts).ok().map(Arc::new);
-        match &record {
-            Some(record) if RecordSize.weight(&branch.id, record) > MAX_RECORD_BYTES => {
-                self.oversized.insert(branch.id, ())
-            }
-            Some(record) => self.records.insert(branch.id, record.clone()),
-            None => {}
+        if let Some(record) = &record {
+            self.records.insert_stored(branch.xid, branch.id, record.clone());
         }
         if status == "UNDONE" {
             Images::Undone(record)
