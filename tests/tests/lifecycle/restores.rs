@@ -19,7 +19,7 @@ impl Dump {
         if database.kind().is_postgres() {
             tool.args(["-Fc", "-nshop", "-natone", "-d", &database.url(), "-f"]);
         } else {
-            tool = std::process::Command::new(format!("{}-dump", database.client().get_program().display()));
+            tool = std::process::Command::new(install::program("mariadb-dump", &["mariadb-client"]).unwrap());
             tool.args(mysql_login(database.port())).args([
                 "--single-transaction",
                 "--databases",
