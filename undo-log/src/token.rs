@@ -135,17 +135,19 @@ impl Token {
     }
 
     /// Its bytes.
+    #[inline]
     pub fn text<'a>(&self, sql: &'a [u8]) -> &'a [u8] {
         &sql[self.start..self.end]
     }
 
     /// Whether it is this unquoted word, in any case.
-    #[inline]
+    #[inline(always)]
     pub fn is_word(&self, sql: &[u8], word: &str) -> bool {
         self.kind == Kind::Word && self.text(sql).eq_ignore_ascii_case(word.as_bytes())
     }
 
     /// Whether it is this punctuation byte.
+    #[inline]
     pub fn is_punct(&self, sql: &[u8], sign: u8) -> bool {
         self.kind == Kind::Punct && sql[self.start] == sign
     }

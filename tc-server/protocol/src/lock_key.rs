@@ -80,6 +80,7 @@ impl LockKey {
     }
 
     /// The table, the index and the value as bytes. That is cheaper than [`Self::table`] and [`Self::index`].
+    #[inline]
     pub fn identity(&self) -> (&[u8], &[u8], &[u8]) {
         let table = &self.bytes[..self.table_end as usize];
         let index = &self.bytes[self.table_end as usize + 1..self.index_end as usize];
@@ -94,6 +95,7 @@ impl LockKey {
     }
 
     /// What is compared. The offsets tell keys apart whose names contain a NUL.
+    #[inline]
     fn sort_key(&self) -> (&[u8], u32, u32) {
         (&self.bytes[..self.value_end as usize], self.table_end, self.index_end)
     }
@@ -110,6 +112,7 @@ pub fn is_fence(index: &str, value: &[u8]) -> bool {
 }
 
 impl PartialEq for LockKey {
+    #[inline]
     fn eq(&self, other: &Self) -> bool {
         self.sort_key() == other.sort_key()
     }
@@ -118,12 +121,14 @@ impl PartialEq for LockKey {
 impl Eq for LockKey {}
 
 impl PartialOrd for LockKey {
+    #[inline]
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
 impl Ord for LockKey {
+    #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.sort_key().cmp(&other.sort_key())
     }

@@ -95,7 +95,7 @@ impl Layout {
 
     /// The key values that the server must fold before the row is decoded.
     pub fn to_fold<'r>(&self, table: &Table, bytes: &'r [u8]) -> Vec<&'r [u8]> {
-        if !self.forms.contains(&Form::Folded) {
+        if !self.forms.iter().any(|form| matches!(form, Form::Folded)) {
             return Vec::new();
         }
         let columns = self.folds(table);

@@ -200,6 +200,7 @@ impl Packets {
     }
 
     /// Consumes buffered bytes.
+    #[inline]
     pub fn take(&mut self, length: usize) -> Bytes {
         self.buffer.split_to(length).freeze()
     }

@@ -17,8 +17,6 @@ use atone_proxy_base::{
     wire::postgres::{Bind, Fault, LIMIT, Message, build},
 };
 use atone_proxy_txn::{WriteLog, isolation::interrupt::InterruptGate, xa::PreparedWait};
-use bytes::BytesMut;
-use postgres_protocol::message::frontend;
 use std::{
     collections::VecDeque,
     io,
@@ -37,9 +35,6 @@ const PASS_ON: usize = 32 << 10;
 /// The buffer limit for a local write's reply, which only a failed commit would retract.
 const HOLD: usize = 1 << 20;
 
-/// The encoders reject only a name with a zero byte, which the protocol cannot have delivered.
-const VALID_NAME: &str = "a name without a zero byte";
-
 /// A new name for one of the proxy's statements or portals. After an error its Close is skipped, so no name is used twice.
 pub fn own_name() -> String {
     static USED: AtomicU64 = AtomicU64::new(1);
@@ -53,7 +48,7 @@ pub fn is_own_name(name: &[u8]) -> bool {
 /// Unsent messages and expected replies.
 #[derive(Default)]
 pub struct Pipeline {
-    out: BytesMut,
+    out: Vec<u8>,
     awaited: VecDeque<(Expected, ReplyAction)>,
     /// The most captured rows to keep. `None`: all.
     pub max_captured: Option<usize>,
@@ -134,7 +129,7 @@ impl Pipeline {
     }
 
     pub fn append(&mut self, later: Self) {
-        self.out.unsplit(later.out);
+        self.out.extend(later.out);
         self.awaited.extend(later.awaited);
     }
 
@@ -200,25 +195,25 @@ impl Pipeline {
 
     /// Describes a statement. That fails like a Bind if the statement is gone or its result has changed, but does not plan it.
     pub fn describe_statement(&mut self, name: &str, action: ReplyAction) {
-        frontend::describe(b'S', name, &mut self.out).expect(VALID_NAME);
+        build::describe(&mut self.out, b'S', name);
         self.awaited.push_back((Expected::DescribeStatement, action));
     }
 
     /// Describes a portal.
     pub fn describe(&mut self, portal: &str, action: ReplyAction) {
-        frontend::describe(b'P', portal, &mut self.out).expect(VALID_NAME);
+        build::describe(&mut self.out, b'P', portal);
         self.awaited.push_back((Expected::DescribePortal, action));
     }
 
     /// Executes a portal for at most `limit` rows; 0 means all.
     pub fn execute(&mut self, portal: &str, limit: usize, action: ReplyAction) {
-        frontend::execute(portal, i32::try_from(limit).unwrap_or_default(), &mut self.out).expect(VALID_NAME);
+        build::execute(&mut self.out, portal, i32::try_from(limit).unwrap_or_default());
         self.awaited.push_back((Expected::Execute, action));
     }
 
     /// Closes a statement (`S`) or portal (`P`).
     pub fn close(&mut self, kind: u8, name: &str) {
-        frontend::close(kind, name, &mut self.out).expect(VALID_NAME);
+        build::close(&mut self.out, kind, name);
         self.awaited.push_back((Expected::Close, ReplyAction::Drop));
     }
 
@@ -258,14 +253,14 @@ impl Pipeline {
 
     /// Queues a Sync. The client's ReadyForQuery is built separately.
     pub fn sync(&mut self) {
-        frontend::sync(&mut self.out);
+        build::sync(&mut self.out);
         self.awaited.push_back((Expected::Sync, ReplyAction::Drop));
     }
 
     /// An empty simple Query. PostgreSQL 18 treats a Sync after a Query differently from one after an
     /// Execute.
     pub fn query_nothing(&mut self) {
-        frontend::query("", &mut self.out).expect(VALID_NAME);
+        build::empty_query(&mut self.out);
         self.awaited.push_back((Expected::Nothing, ReplyAction::Drop));
     }
 
@@ -286,7 +281,7 @@ impl Pipeline {
         let Some((last, _)) = self.awaited.back() else { return Ok(RunResult::default()) };
         self.unsynced = *last != Expected::Sync;
         if self.unsynced {
-            frontend::flush(&mut self.out);
+            build::flush(&mut self.out);
         }
         let mut out = std::mem::take(&mut self.out);
         database.write_while_reading(&out).await?;

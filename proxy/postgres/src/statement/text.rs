@@ -322,6 +322,7 @@ impl Statement {
     }
 
     /// The statement's class, including the hidden side effects.
+    #[inline]
     pub fn class(&self) -> &Class {
         static LOCKS: Class = Class::Locking(None);
         static WRITES: Class = Class::Counted(Counted::Plain);

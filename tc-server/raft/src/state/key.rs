@@ -138,6 +138,7 @@ impl PartialOrd for Key {
 }
 
 impl Ord for Key {
+    #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         let spaces = if Arc::ptr_eq(&self.space, &other.space) {
             Ordering::Equal

@@ -102,7 +102,7 @@ impl Writers {
 
     /// Whether any view calls a function or locks rows.
     pub(crate) fn has_views(&self) -> bool {
-        self.all_views().next().is_some()
+        !self.views.is_empty() || !self.locking.is_empty()
     }
 
     /// Adds views that use a known writer, transitively.

@@ -109,6 +109,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A length-encoded integer.
+    #[inline]
     pub fn lenenc(&mut self) -> Option<u64> {
         match self.byte()? {
             small @ 0..=250 => Some(u64::from(small)),
@@ -120,6 +121,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A length-encoded string.
+    #[inline]
     pub fn lenenc_bytes(&mut self) -> Option<&'a [u8]> {
         let length = usize::try_from(self.lenenc()?).ok()?;
         self.take(length)

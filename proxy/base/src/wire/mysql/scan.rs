@@ -142,12 +142,12 @@ pub fn starts_with(text: &[u8], words: &[&str]) -> bool {
 
 /// Whether there is a semicolon before the end.
 pub fn may_be_multi_statement(text: &[u8]) -> bool {
-    text.strip_suffix(b";").unwrap_or(text).contains(&b';')
+    memchr::memchr(b';', text.strip_suffix(b";").unwrap_or(text)).is_some()
 }
 
 /// Whether it has the same tokens under every `sql_mode`.
 pub fn same_in_any_mode(text: &[u8]) -> bool {
-    !text.iter().any(|b| matches!(b, b'\\' | b'"'))
+    memchr::memchr2(b'\\', b'"', text).is_none()
 }
 
 /// Whether this statement preserves FOUND_ROWS() when it succeeds. On MySQL an UPDATE changes it.

@@ -1,13 +1,13 @@
-//! Encoders for the messages that `postgres_protocol` cannot build.
+//! Encoders for the messages that the relay writes.
 //!
-//! That crate has no backend messages. Its Parse and Bind take names and SQL as UTF-8, and a client's may be in any encoding.
+//! `postgres_protocol` has no backend messages. It takes names and SQL as UTF-8, and a client's may be in any encoding. It also
+//! writes only to a `BytesMut`, where each field costs two function calls.
 
 use super::message::Bind;
 use bytes::BufMut;
-use std::ops::DerefMut;
 
 /// Appends a message.
-fn message<B: BufMut + DerefMut<Target = [u8]>>(out: &mut B, tag: u8, body: impl FnOnce(&mut B)) {
+fn message(out: &mut Vec<u8>, tag: u8, body: impl FnOnce(&mut Vec<u8>)) {
     out.put_u8(tag);
     let at = out.len();
     out.put_u32(0);
@@ -16,19 +16,19 @@ fn message<B: BufMut + DerefMut<Target = [u8]>>(out: &mut B, tag: u8, body: impl
     out[at..at + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-fn text(out: &mut impl BufMut, text: &[u8]) {
+fn text(out: &mut Vec<u8>, text: &[u8]) {
     out.put_slice(text);
     out.put_u8(0);
 }
 
 /// A list of these numbers and then some `zeros`.
-fn shorts(out: &mut impl BufMut, numbers: &[u16], zeros: usize) {
+fn shorts(out: &mut Vec<u8>, numbers: &[u16], zeros: usize) {
     out.put_u16((numbers.len() + zeros) as u16);
     numbers.iter().for_each(|n| out.put_u16(*n));
     (0..zeros).for_each(|_| out.put_u16(0));
 }
 
-fn value(out: &mut impl BufMut, value: Option<&[u8]>) {
+fn value(out: &mut Vec<u8>, value: Option<&[u8]>) {
     out.put_i32(value.map_or(-1, |bytes| bytes.len() as i32));
     out.put_slice(value.unwrap_or_default());
 }
@@ -40,7 +40,7 @@ pub fn framed(tag: u8, body: &[u8]) -> Vec<u8> {
     out
 }
 
-pub fn parse(out: &mut (impl BufMut + DerefMut<Target = [u8]>), name: &str, sql: &[u8], types: &[u32]) {
+pub fn parse(out: &mut Vec<u8>, name: &str, sql: &[u8], types: &[u32]) {
     message(out, b'P', |out| {
         text(out, name.as_bytes());
         text(out, sql);
@@ -49,18 +49,12 @@ pub fn parse(out: &mut (impl BufMut + DerefMut<Target = [u8]>), name: &str, sql:
     });
 }
 
-pub fn bind(out: &mut (impl BufMut + DerefMut<Target = [u8]>), bind: &Bind) {
+pub fn bind(out: &mut Vec<u8>, bind: &Bind) {
     bind_as(out, &bind.portal, &bind.statement, bind, 0);
 }
 
 /// A Bind with the values of `bind` and other names. The statement has `added_columns` more columns of type text.
-pub fn bind_as(
-    out: &mut (impl BufMut + DerefMut<Target = [u8]>),
-    portal: &[u8],
-    statement: &[u8],
-    bind: &Bind,
-    added_columns: usize,
-) {
+pub fn bind_as(out: &mut Vec<u8>, portal: &[u8], statement: &[u8], bind: &Bind, added_columns: usize) {
     message(out, b'B', |out| {
         text(out, portal);
         text(out, statement);
@@ -70,6 +64,42 @@ pub fn bind_as(
         // One format applies to all columns. Text is the same in both formats.
         shorts(out, &bind.results, if bind.results.len() > 1 { added_columns } else { 0 });
     });
+}
+
+/// A Describe of a statement (kind `S`) or a portal (kind `P`).
+pub fn describe(out: &mut Vec<u8>, kind: u8, name: &str) {
+    message(out, b'D', |out| {
+        out.push(kind);
+        text(out, name.as_bytes());
+    });
+}
+
+/// A Close of a statement (kind `S`) or a portal (kind `P`).
+pub fn close(out: &mut Vec<u8>, kind: u8, name: &str) {
+    message(out, b'C', |out| {
+        out.push(kind);
+        text(out, name.as_bytes());
+    });
+}
+
+/// An Execute. A `max_rows` of 0 means no limit.
+pub fn execute(out: &mut Vec<u8>, portal: &str, max_rows: i32) {
+    message(out, b'E', |out| {
+        text(out, portal.as_bytes());
+        out.put_i32(max_rows);
+    });
+}
+
+pub fn sync(out: &mut Vec<u8>) {
+    message(out, b'S', |_| {});
+}
+
+pub fn flush(out: &mut Vec<u8>) {
+    message(out, b'H', |_| {});
+}
+
+pub fn empty_query(out: &mut Vec<u8>) {
+    message(out, b'Q', |out| text(out, b""));
 }
 
 /// ErrorResponse.

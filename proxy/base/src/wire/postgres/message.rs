@@ -18,12 +18,14 @@ pub struct Message {
 }
 
 impl Message {
+    #[inline]
     pub fn body(&self) -> &[u8] {
         &self.frame[HEADER..]
     }
 }
 
 /// The tag and total length of the next message, once its header has arrived. Fails on an invalid length.
+#[inline]
 pub fn header(bytes: &[u8]) -> Option<Result<(u8, usize), &'static str>> {
     let head = bytes.first_chunk::<HEADER>()?;
     let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;

@@ -130,3 +130,24 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_relay_encodes_requests_as_a_driver_does() {
+    use postgres_protocol::message::frontend;
+    let mut ours = Vec::new();
+    build::describe(&mut ours, b'S', "s1");
+    build::execute(&mut ours, "p1", 300);
+    build::close(&mut ours, b'P', "");
+    build::flush(&mut ours);
+    build::empty_query(&mut ours);
+    build::sync(&mut ours);
+
+    let mut expected = bytes::BytesMut::new();
+    frontend::describe(b'S', "s1", &mut expected).unwrap();
+    frontend::execute("p1", 300, &mut expected).unwrap();
+    frontend::close(b'P', "", &mut expected).unwrap();
+    frontend::flush(&mut expected);
+    frontend::query("", &mut expected).unwrap();
+    frontend::sync(&mut expected);
+    assert_eq!(ours, expected);
+}
