@@ -1,19 +1,45 @@
 //! The decoded undo records of one database, with which statements compare their conditions.
 //!
 //! A statement asks only for the records of branches that the view of the global locks has: the undecided ones, and those that have
-//! ended lately. So a record is dropped when the view forgets its branch. A decoded record of 100,000 narrow rows takes about 45 MiB.
+//! ended lately. So a record is dropped when the view forgets its branch.
+//!
+//! A quiet view remembers a branch for ever, and a decoded record of 100,000 narrow rows takes about 45 MiB. So a record of many rows
+//! is also dropped a minute after its branch's end. That is safe: without the record, any row of the branch counts as read.
 
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::record::UndoRecord;
 use quick_cache::{OptionsBuilder, Weighter, sync::Cache};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 /// The approximate size of the values in all cached records.
 const CACHE_BYTES: u64 = 64 << 20;
 /// The size of the largest record that is cached.
 const MAX_RECORD_BYTES: u64 = CACHE_BYTES / 8 * 7;
 const EXPECTED_RECORDS: usize = 1_000;
+/// A record with more rows than this is large.
+const LARGE_ROWS: usize = 10_000;
+/// How long a large record outlasts its branch.
+const LARGE_RETENTION: Duration = Duration::from_secs(60);
+
+/// What the view knows of a branch.
+#[derive(Clone, Copy)]
+pub(super) enum InView {
+    Undecided,
+    /// A running statement may still ask what it had changed.
+    Ended,
+    Forgotten,
+}
+
+/// A branch whose record is cached.
+struct Cached {
+    xid: Xid,
+    branch: BranchId,
+    is_large: bool,
+    /// For a large record, when its branch was first seen to have ended.
+    ended_at: Option<Instant>,
+}
 
 #[derive(Clone)]
 struct RecordSize;
@@ -36,7 +62,7 @@ pub(super) struct RecordCache {
     /// The branches whose records are too large for `records`. They are not read again for each statement.
     oversized: Cache<BranchId, ()>,
     /// The branches in `records`, in the order in which [`Self::prune`] looks at them.
-    queue: Mutex<VecDeque<(Xid, BranchId)>>,
+    queue: Mutex<VecDeque<Cached>>,
 }
 
 impl RecordCache {
@@ -55,7 +81,7 @@ impl RecordCache {
         }
     }
 
-    fn queue(&self) -> MutexGuard<'_, VecDeque<(Xid, BranchId)>> {
+    fn queue(&self) -> MutexGuard<'_, VecDeque<Cached>> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -69,8 +95,9 @@ impl RecordCache {
     }
 
     pub fn insert(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
+        let is_large = record.rows.len().max(record.changes.len()) > LARGE_ROWS;
         self.records.insert(branch, record);
-        self.queue().push_back((xid, branch));
+        self.queue().push_back(Cached { xid, branch, is_large, ended_at: None });
     }
 
     /// Adds a record that was read from the database, or notes that it is too large to be read again.
@@ -83,15 +110,22 @@ impl RecordCache {
     }
 
     /// Looks at up to `limit` records, each in its turn, and drops those that are no longer needed.
-    pub fn prune(&self, limit: usize, is_needed: impl Fn(Xid, BranchId) -> bool) {
+    pub fn prune(&self, limit: usize, now: Instant, in_view: impl Fn(Xid, BranchId) -> InView) {
         let count = self.queue().len().min(limit);
         for _ in 0..count {
             // The queue is not locked while a record is freed, which takes long for a large one.
-            let Some((xid, branch)) = self.queue().pop_front() else { break };
-            if !is_needed(xid, branch) {
-                self.records.remove(&branch);
-            } else if self.records.contains_key(&branch) {
-                self.queue().push_back((xid, branch));
+            let Some(mut cached) = self.queue().pop_front() else { break };
+            let is_needed = match in_view(cached.xid, cached.branch) {
+                InView::Ended if cached.is_large => {
+                    now < *cached.ended_at.get_or_insert(now) + LARGE_RETENTION
+                }
+                InView::Undecided | InView::Ended => true,
+                InView::Forgotten => false,
+            };
+            if !is_needed {
+                self.records.remove(&cached.branch);
+            } else if self.records.contains_key(&cached.branch) {
+                self.queue().push_back(cached);
             }
         }
     }
@@ -100,6 +134,32 @@ impl RecordCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use atone_undo_log::record::Change;
+
+    #[test]
+    fn only_a_large_record_expires_and_only_after_its_branch_has_ended() {
+        let cache = RecordCache::new();
+        let branches = [1, 2].map(BranchId::new);
+        for (branch, rows) in branches.into_iter().zip([LARGE_ROWS, LARGE_ROWS + 1]) {
+            let changes = vec![Change { row: 0, before: None, moved_to: None }; rows];
+            cache.insert(
+                Xid::from_u128(1),
+                branch,
+                Arc::new(UndoRecord { changes, ..UndoRecord::default() }),
+            );
+        }
+        let start = Instant::now();
+        let cached_at = |seconds, in_view| {
+            cache.prune(usize::MAX, start + Duration::from_secs(seconds), |_, _| in_view);
+            branches.map(|branch| cache.get(branch).is_some())
+        };
+
+        assert_eq!(cached_at(0, InView::Undecided), [true, true]);
+        assert_eq!(cached_at(100, InView::Undecided), [true, true]);
+        assert_eq!(cached_at(200, InView::Ended), [true, true]);
+        assert_eq!(cached_at(259, InView::Ended), [true, true]);
+        assert_eq!(cached_at(260, InView::Ended), [true, false]);
+    }
 
     #[test]
     fn a_record_is_kept_while_it_is_needed_and_then_freed() {
@@ -111,14 +171,17 @@ mod tests {
                 insert(&cache, Xid::from_u128(1), branch, record.clone());
             }
             let cached = || branches.map(|branch| cache.get(branch).is_some());
+            let has_only_first =
+                |_, branch| if branch == branches[0] { InView::Ended } else { InView::Forgotten };
+            let now = Instant::now();
 
             // A record that stays must not keep the later ones from their turn.
-            cache.prune(2, |_, branch| branch == branches[0]);
+            cache.prune(2, now, has_only_first);
             assert_eq!(cached(), [true, false, true]);
-            cache.prune(1, |_, branch| branch == branches[0]);
+            cache.prune(1, now, has_only_first);
             assert_eq!(cached(), [true, false, false]);
 
-            cache.prune(usize::MAX, |_, _| false);
+            cache.prune(usize::MAX, now, |_, _| InView::Forgotten);
             assert_eq!(Arc::strong_count(&record), 1);
             assert!(cache.queue().is_empty());
         }

@@ -4,7 +4,7 @@
 //! by their before images. The set is small, so statements can look at it and need not wait for whole tables. The
 //! proxy's view of the global locks lists the branches, and their undo records have the images.
 
-use super::record_cache::RecordCache;
+use super::record_cache::{InView, RecordCache};
 use atone_protocol::{
     BranchId, CallError, Client, LockKey, Xid,
     client::DatabaseView,
@@ -17,7 +17,11 @@ use atone_proxy_backend::{
 };
 use atone_undo_log::record::UndoRecord;
 use atone_undo_log::table::Datum;
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{
+    pin::pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tokio::sync::broadcast::error::RecvError;
 
 /// How often all cached records are compared with the view.
@@ -233,11 +237,19 @@ impl UndecidedRows {
         self.records.insert(xid, branch, record);
     }
 
-    /// Looks at up to `limit` cached records, and drops those whose branches the view has forgotten.
+    /// Looks at up to `limit` cached records, and drops those that are no longer needed.
     fn prune_records(&self, limit: usize) {
-        self.records.prune(limit, |xid, branch| {
-            // A running statement may still ask what an ended branch had changed.
-            self.view.peek(|view| view.has_branch(xid, branch) || view.has_ended_lately(xid)) == Some(true)
+        self.records.prune(limit, Instant::now(), |xid, branch| {
+            let in_view = self.view.peek(|view| {
+                if view.has_branch(xid, branch) {
+                    InView::Undecided
+                } else if view.has_ended_lately(xid) {
+                    InView::Ended
+                } else {
+                    InView::Forgotten
+                }
+            });
+            in_view.unwrap_or(InView::Forgotten)
         });
     }
 
