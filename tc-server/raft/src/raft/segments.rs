@@ -16,8 +16,9 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// A new segment starts once the current one exceeds this size.
-const SEGMENT: u64 = 64 << 20;
+/// A new segment starts once the current one exceeds this size. Segments are deleted whole, so the log on disk exceeds what is
+/// needed by up to this much.
+const SEGMENT: u64 = 16 << 20;
 /// Bytes of zeros written ahead at once. A sync within written space needs no metadata update.
 const AHEAD: u64 = 4 << 20;
 /// One write of zeros. It is small because Linux caches a large write in large groups of pages (folios), and ext4
