@@ -91,7 +91,6 @@ impl KeySet {
 
     /// Adds the keys of another set.
     #[inline]
-    #[inline(always)]
     pub(crate) fn add_all(&mut self, others: &Self) {
         // Most sets are empty, and cost no call.
         if !matches!(others.0, Keys::Empty) {
