@@ -97,6 +97,8 @@ impl Gateway {
         carriers::put_xid(request.headers_mut(), xid);
         let is_writing = !request.method().is_safe();
         match self.upstream.relay(request).await {
+            // The application may have failed halfway. Only its own acknowledgement shows that it has rolled back.
+            Ok(response) if response.status().is_server_error() => response,
             Ok(mut response) => {
                 response.headers_mut().insert(carriers::JOINED, HeaderValue::from_static("true"));
                 response

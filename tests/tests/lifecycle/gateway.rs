@@ -326,6 +326,10 @@ async fn requests_are_forwarded_with_only_the_xids_that_are_trusted() {
     let own = setup.api().begin("outer", 60_000).unwrap();
     let seen = call(setup.trusting, "POST /orders", &[("atone-xid", &own), ("write", "")]).await;
     assert_eq!((seen.outcome(), &seen.body["tracestate"]), ((200, "none"), &json!(format!("atone={own}"))));
+    for (status, is_acknowledged) in [("409", true), ("500", false), ("503", false)] {
+        let reply = call(setup.trusting, "POST /orders", &[("atone-xid", &own), ("then", status)]).await;
+        assert_eq!(reply.headers.contains_key("atone-joined"), is_acknowledged, "{status}");
+    }
     assert_eq!(setup.api().rollback(&own).unwrap().1["status"], "rolled_back");
     assert_eq!(setup.growth().await, 0);
     for wrong in [&[("atone-xid", "nonsense")][..], &[("atone-xid", &own), ("baggage", &baggage)]] {
