@@ -58,7 +58,7 @@ jobs:
           mkdir packages
           mvn --batch-mode --file clients/java/pom.xml package
           cp clients/java/*/target/atone-*-"$version".jar packages
-          for module in parent:. core:atone-core spring-boot-starter:atone-spring-boot-starter; do
+          for module in parent:. core:atone-core servlet-javax:atone-servlet-javax spring-boot-starter:atone-spring-boot-starter; do
             cp "clients/java/${module#*:}/pom.xml" "packages/atone-${module%:*}-$version.pom"
           done
           python3 -m pip wheel --no-deps --wheel-dir packages ./clients/python

@@ -1,10 +1,14 @@
 package atone
 
 import (
+	"bytes"
 	"context"
 	"database/sql/driver"
 	"errors"
 	"io"
+	"mime/multipart"
+	"net/http"
+	"net/http/httptest"
 	"net/url"
 	"os"
 	"slices"
@@ -143,4 +147,41 @@ func TestAPanicRollsBack(t *testing.T) {
 		}
 	}()
 	_ = withoutOwner(base).Transaction(context.Background(), Options{}, func(context.Context) error { panic("planned") })
+}
+
+func TestTheReadFunctionsAreThoseOfAllPackages(t *testing.T) {
+	file, err := os.ReadFile("../read-functions.txt")
+	if err != nil || !slices.Equal(strings.Fields(string(file)), readFunctions) {
+		t.Errorf("the lists differ: %v", err)
+	}
+}
+
+func TestUploadsAreComparedWithoutTheirBoundary(t *testing.T) {
+	upload := func(text string) string {
+		var call Call
+		call.SetContent("", func() ([]byte, error) {
+			var body bytes.Buffer
+			form := multipart.NewWriter(&body)
+			err := errors.Join(form.WriteField("file", text), form.Close())
+			return body.Bytes(), err
+		})
+		return call.content()
+	}
+	if first := upload("a"); first != upload("a") || first == upload("b") {
+		t.Errorf("got %q", first)
+	}
+}
+
+func TestAFailureThatIsAnsweredWith200RollsBack(t *testing.T) {
+	base := &recorder{}
+	handler := withoutOwner(base).Participant(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		Forward(r.Context())
+		Fail(r.Context())
+	}))
+	request := httptest.NewRequest("POST", "/", nil)
+	request.Header.Set(XidHeader, testXid)
+	handler.ServeHTTP(httptest.NewRecorder(), request)
+	if !slices.Contains(base.sent, "atone_rollback") {
+		t.Errorf("sent %q", base.sent)
+	}
 }

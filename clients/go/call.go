@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"slices"
+	"strings"
 )
 
 // Call is a call to another service within a global transaction. Until it is answered, it prevents the commit, because
@@ -13,9 +14,14 @@ import (
 type Call struct {
 	scope         *scope
 	host, request string
-	// Earlier attempts of the same request that got no answer.
+	// Earlier calls with the same request that got no answer. Their content may differ.
 	repeats   []*Call
 	hasFailed bool
+
+	idempotencyKey string
+	body           func() ([]byte, error)
+	// The content at the time of the failure.
+	failedContent string
 }
 
 // Answer is what a called service has replied.
@@ -25,8 +31,8 @@ type Answer struct {
 	HasJoined, HasConflict bool
 }
 
-// BeginCall returns nil outside a global transaction. Calls with the same request repeat each other. A call that only
-// reads needs no answer.
+// BeginCall returns nil outside a global transaction. Calls with the same request repeat each other, unless
+// [Call.SetContent] tells them apart. A call that only reads needs no answer.
 func BeginCall(ctx context.Context, host, request string, onlyReads bool) *Call {
 	s := current(ctx)
 	if s == nil {
@@ -47,6 +53,31 @@ func BeginCall(ctx context.Context, host, request string, onlyReads bool) *Call 
 	return call
 }
 
+// SetContent says what a repeat must have in common with this call: its key, or its body if the key is empty. The body
+// is read only after a failure. If that gives an error, no call repeats this one.
+func (c *Call) SetContent(idempotencyKey string, body func() ([]byte, error)) {
+	c.idempotencyKey = idempotencyKey
+	c.body = body
+}
+
+// content is empty if it is unknown.
+func (c *Call) content() string {
+	if c.idempotencyKey != "" || c.body == nil {
+		return "key " + c.idempotencyKey
+	}
+	bytes, err := c.body()
+	if err != nil {
+		return ""
+	}
+	// A multipart body starts and ends with its boundary, which is random.
+	body := string(bytes)
+	boundary, _, hasLines := strings.Cut(body, "\r\n")
+	if hasLines && strings.HasPrefix(boundary, "--") && strings.HasSuffix(strings.TrimSpace(body), boundary+"--") {
+		body = strings.ReplaceAll(body, boundary, "--")
+	}
+	return "body " + body
+}
+
 // Xid is what the call must carry in [XidHeader].
 func (c *Call) Xid() string { return c.scope.xid }
 
@@ -60,7 +91,11 @@ func (c *Call) Answered(answer Answer) error {
 	if !answer.IsSuccess {
 		return nil
 	}
-	c.forget(c.repeats...)
+	for _, earlier := range c.repeats {
+		if earlier.failedContent != "" && earlier.failedContent == c.content() {
+			c.forget(earlier)
+		}
+	}
 	if answer.HasJoined {
 		return nil
 	}
@@ -74,6 +109,7 @@ func (c *Call) Failed(err error) {
 	if network := (*net.OpError)(nil); errors.As(err, &network) && network.Op == "dial" {
 		c.forget(c)
 	}
+	c.failedContent = c.content()
 	c.scope.mutex.Lock()
 	defer c.scope.mutex.Unlock()
 	c.hasFailed = true

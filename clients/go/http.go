@@ -4,10 +4,12 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"net/url"
 	"regexp"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -21,6 +23,8 @@ const (
 	JoinedHeader = "Atone-Joined"
 	// ConflictHeader reports a deadlock or a lock timeout in a response.
 	ConflictHeader = "Atone-Conflict"
+	// IdempotencyHeader marks several requests as one operation.
+	IdempotencyHeader = "Idempotency-Key"
 
 	seataHeader = "TX_XID"
 )
@@ -59,18 +63,36 @@ func (c *Client) Participant(next http.Handler) http.Handler {
 // response holds the first byte back until a rollback is decided. The caller could otherwise commit.
 type response struct {
 	http.ResponseWriter
-	scope     *scope
-	rollback  func()
-	hasFailed bool
+	scope      *scope
+	rollback   func()
+	hasStarted bool
 }
 
 func (r *response) before(status int) {
-	r.hasFailed = r.hasFailed || status >= http.StatusInternalServerError
+	if status >= http.StatusInternalServerError || !r.hasStarted && isHandlingPanic() {
+		r.scope.hasFailed.Store(true)
+	}
+	r.hasStarted = true
 	if r.scope.hasConflict.Load() {
 		r.Header().Set(ConflictHeader, "true")
 	}
-	if r.hasFailed && r.scope.writes.Load() > 0 || r.scope.obstacle() != nil {
+	if r.scope.hasFailed.Load() && r.scope.writes.Load() > 0 || r.scope.obstacle() != nil {
 		r.rollback()
+	}
+}
+
+// isHandlingPanic reports whether a panic is running this goroutine's deferred functions. A framework's recovery
+// answers from there, possibly with 200. The panic's frame stays on the stack until that function returns.
+func isHandlingPanic() bool {
+	var callers [128]uintptr
+	frames := runtime.CallersFrames(callers[:runtime.Callers(0, callers[:])])
+	for {
+		frame, hasMore := frames.Next()
+		if frame.Function == "runtime.gopanic" {
+			return true
+		} else if !hasMore {
+			return false
+		}
 	}
 }
 
@@ -110,8 +132,6 @@ func Transport(base http.RoundTripper, forwardTo ...string) (http.RoundTripper, 
 var (
 	hostPattern = regexp.MustCompile(`^(?:(?:\*\.)?[\w.-]+|\[[0-9a-f:]+\])(?::\d+)?$`)
 	safeMethods = []string{"", http.MethodGet, http.MethodHead, http.MethodOptions}
-	// A load balancer answers so for a service that did not.
-	noAnswer = []int{http.StatusBadGateway, http.StatusGatewayTimeout}
 )
 
 type transport struct {
@@ -131,6 +151,7 @@ func (t transport) RoundTrip(request *http.Request) (*http.Response, error) {
 	}
 	// A redirect copies the headers of the caller's request.
 	request = request.Clone(ctx)
+	call.SetContent(request.Header.Get(IdempotencyHeader), func() ([]byte, error) { return bodyOf(request) })
 	request.Header.Set(XidHeader, call.Xid())
 	request.Header[seataHeader] = []string{call.Xid()}
 	response, err := t.base.RoundTrip(request)
@@ -143,12 +164,28 @@ func (t transport) RoundTrip(request *http.Request) (*http.Response, error) {
 		HasJoined:   response.Header.Get(JoinedHeader) != "",
 		HasConflict: response.Header.Get(ConflictHeader) != "",
 	}
-	if !answer.HasJoined && slices.Contains(noAnswer, response.StatusCode) {
+	// A load balancer answers so for a service that did not.
+	if !answer.HasJoined && response.StatusCode >= http.StatusInternalServerError {
 		call.Failed(nil)
 	} else if err := call.Answered(answer); err != nil {
 		return nil, errors.Join(err, response.Body.Close())
 	}
 	return response, nil
+}
+
+func bodyOf(request *http.Request) ([]byte, error) {
+	if request.Body == nil || request.Body == http.NoBody {
+		return nil, nil
+	}
+	if request.GetBody == nil {
+		return nil, errors.ErrUnsupported
+	}
+	body, err := request.GetBody()
+	if err != nil {
+		return nil, err
+	}
+	defer body.Close()
+	return io.ReadAll(body)
 }
 
 func (t transport) isListed(url *url.URL) bool {

@@ -14,7 +14,7 @@ func (c *Client) Join(ctx context.Context, xid string, work func(context.Context
 	}
 	hasSucceeded := false
 	defer func() {
-		if !hasSucceeded && s.writes.Load() > 0 || s.obstacle() != nil {
+		if (!hasSucceeded || s.hasFailed.Load()) && s.writes.Load() > 0 || s.obstacle() != nil {
 			s.isRolledBack.Store(true)
 			c.control.rollback(xid)
 		}
@@ -33,4 +33,12 @@ func (c *Client) Join(ctx context.Context, xid string, work func(context.Context
 func HasConflict(ctx context.Context) bool {
 	s := current(ctx)
 	return s != nil && s.hasConflict.Load()
+}
+
+// Fail records that a participant's handler has failed, although it will answer with a status below 500. If it has
+// written, the transaction is rolled back. Call it before the response is written.
+func Fail(ctx context.Context) {
+	if s := current(ctx); s != nil {
+		s.hasFailed.Store(true)
+	}
 }

@@ -25,6 +25,8 @@ type scope struct {
 	failure atomic.Pointer[error]
 	// The open local transactions that began before this scope and have written in it.
 	outerWriters atomic.Int64
+	// A participant's handler has failed, whatever status that is answered with.
+	hasFailed atomic.Bool
 
 	hasEnded, isRolledBack, isCommitted atomic.Bool
 

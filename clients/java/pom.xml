@@ -11,11 +11,13 @@
   </licenses>
   <modules>
     <module>atone-core</module>
+    <module>atone-servlet-javax</module>
     <module>atone-spring-boot-starter</module>
   </modules>
   <properties>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>8</maven.compiler.release>
+    <maven.compiler.testRelease>17</maven.compiler.testRelease>
     <maven.compiler.parameters>true</maven.compiler.parameters>
     <maven.compiler.failOnWarning>true</maven.compiler.failOnWarning>
   </properties>
@@ -44,7 +46,7 @@
         <version>3.14.1</version>
         <configuration>
           <compilerArgs>
-            <arg>-Xlint:all,-processing,-try</arg>
+            <arg>-Xlint:all,-processing,-try,-options,-classfile</arg>
           </compilerArgs>
         </configuration>
       </plugin>

@@ -4,7 +4,9 @@ package atonegrpc
 
 import (
 	"context"
+	"errors"
 	"slices"
+	"strings"
 
 	"atone.example/atone"
 	"google.golang.org/grpc"
@@ -12,6 +14,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 )
 
 var (
@@ -34,6 +37,13 @@ func forward(
 	if call == nil {
 		return invoke(ctx, method, request, reply, conn, options...)
 	}
+	sent, _ := metadata.FromOutgoingContext(ctx)
+	call.SetContent(strings.Join(sent.Get(atone.IdempotencyHeader), ","), func() ([]byte, error) {
+		if message, ok := request.(proto.Message); ok {
+			return proto.MarshalOptions{Deterministic: true}.Marshal(message)
+		}
+		return nil, errors.ErrUnsupported
+	})
 	var (
 		trailer metadata.MD
 		reached peer.Peer

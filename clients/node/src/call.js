@@ -1,18 +1,18 @@
 // A call to another service within a global transaction.
+const { Content } = require("./content.js");
 const { notCovered } = require("./coverage.js");
 
 const SAFE_METHODS = ["GET", "HEAD", "OPTIONS"];
 /** With these errors no connection was made, so the service has done nothing. */
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
-/** A load balancer answers so for a service that did not. */
-const NO_ANSWER = [502, 504];
 
 /** Until it is answered, it prevents the commit, because the service may have done half of its work. */
 class Call {
+  content = new Content();
   #scope;
   #host;
   #request;
-  /** Earlier attempts of the same request that got no answer. */
+  /** Earlier calls with the same method and URL that got no answer. */
   #repeats;
   #hasFailed = false;
 
@@ -39,8 +39,10 @@ class Call {
     const scope = this.#scope;
     const hasJoined = headers.includes("atone-joined");
     if (headers.includes("atone-conflict")) scope.hasConflict = true;
-    if (!hasJoined && NO_ANSWER.includes(status)) return this.failed(undefined);
-    for (const call of status < 400 ? [this, ...this.#repeats] : [this]) scope.unanswered.delete(call);
+    // A load balancer answers so for a service that did not.
+    if (!hasJoined && status >= 500) return this.failed(undefined);
+    const repeated = status < 400 ? this.#repeats.filter((call) => call.content.equals(this.content)) : [];
+    for (const call of [this, ...repeated]) scope.unanswered.delete(call);
     // An error may come from a load balancer, or from a handler outside the participant.
     if (hasJoined || status >= 400) return;
     notCovered(scope, `${this.#host} did not confirm that it joined the global transaction; make it a participant`);

@@ -7,6 +7,7 @@ const { current } = require("./scope.js");
 
 const ENTRY = /^(?:(?:\*\.)?[\w.-]+|\[[0-9a-f:]+\])(?::\d+)?$/;
 const XID_HEADERS = ["Atone-Xid", "TX_XID"];
+const IDEMPOTENCY_HEADER = "idempotency-key";
 
 /** @type {string[] | undefined} */
 let hosts;
@@ -38,13 +39,31 @@ function listed(address) {
   return hosts?.some(matches) ? url : undefined;
 }
 
+/** @param {string[] | string} headers names and values in turn, or lines in older releases */
+function idempotencyKeyIn(headers) {
+  const list = Array.isArray(headers) ? headers : headers.split("\r\n").flatMap((line) => line.split(/: (.*)/, 2));
+  return list.find((_, at) => at % 2 === 1 && String(list[at - 1]).toLowerCase() === IDEMPOTENCY_HEADER);
+}
+
 function watchFetch() {
   subscribe("undici:request:create", (/** @type {any} */ { request }) => {
     const scope = current();
     const url = scope && listed(`${String(request.origin).replace(/\/$/, "")}${request.path}`);
     if (!scope || !url) return;
     for (const name of XID_HEADERS) request.addHeader(name, scope.xid);
-    fetches.set(request, new Call(scope, request.method, url));
+    const call = new Call(scope, request.method, url);
+    fetches.set(request, call);
+    call.content.idempotencyKey = idempotencyKeyIn(request.headers);
+    // Node.js 20 has no channel for the parts of a body.
+    const { onBodySent } = request;
+    request.onBodySent = (/** @type {unknown} */ chunk) => {
+      call.content.append(chunk);
+      return onBodySent.call(request, chunk);
+    };
+  });
+  subscribe("undici:request:bodySent", (/** @type {any} */ { request }) => {
+    const call = fetches.get(request);
+    if (call) call.content.isComplete = true;
   });
   subscribe("undici:request:headers", (/** @type {any} */ { request, response }) => {
     const call = fetches.get(request);
@@ -86,6 +105,15 @@ function forward(scope, request, { port }) {
   }
   for (const name of XID_HEADERS) request.setHeader(name, scope.xid);
   const call = new Call(scope, request.method, url);
+  for (const name of ["write", "end"]) {
+    const send = request[name];
+    request[name] = function (/** @type {unknown[]} */ ...args) {
+      call.content.idempotencyKey = request.getHeader(IDEMPOTENCY_HEADER);
+      call.content.append(args[0], args[1]);
+      call.content.isComplete ||= name === "end";
+      return send.apply(this, args);
+    };
+  }
   // A listener would change what Node.js does with a response or an error that has no other.
   const { emit } = request;
   request.emit = function (/** @type {string} */ event, /** @type {any[]} */ ...args) {

@@ -77,8 +77,15 @@ export function instrumentHttp(forwardTo: readonly string[]): void;
 /** Another name of {@link instrumentHttp}. */
 export function instrumentFetch(forwardTo: readonly string[]): void;
 
-/** With `strict`, work that may not be covered makes its transaction fail. Otherwise it gives one warning. */
-export function configure(options: { strict?: boolean }): void;
+export interface Settings {
+  /** Whether work that may not be covered makes its transaction fail. By default it gives one warning. */
+  strict?: boolean;
+  /** Whether Sequelize's `afterCommit` waits for the global commit. The default is true. */
+  deferCommitHooks?: boolean;
+}
+
+/** Changes the settings that are given. */
+export function configure(options: Settings): void;
 
 /** The xid of this code's global transaction. Whoever knows it can decide the transaction. */
 export function current(): string | undefined;

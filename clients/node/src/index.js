@@ -1,5 +1,4 @@
 // One CommonJS module serves `import` too, so that both share the current transaction.
-const { configure } = require("./coverage.js");
 const { AtoneError, NotAtoneError, OutcomeUnknownError, RolledBackError } = require("./errors.js");
 const { instrumentHttp } = require("./http.js");
 const { instrumentMysql2 } = require("./mysql2.js");
@@ -7,6 +6,7 @@ const { instrumentPg } = require("./pg.js");
 const { instrumentPostgresJs } = require("./postgres.js");
 const { instrumentPrisma } = require("./prisma.js");
 const { carry, currentXid: current, detached, forward, isActive, onCommit } = require("./scope.js");
+const { configure } = require("./settings.js");
 const { Atone } = require("./transaction.js");
 
 const instrumentFetch = instrumentHttp;

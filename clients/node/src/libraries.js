@@ -1,12 +1,14 @@
 // Instruments the libraries that the application loads, without being told of them.
+const { AsyncResource } = require("node:async_hooks");
 const { onLoad } = require("./modules.js");
 const { patchMysql } = require("./mysql.js");
 const { patchConnection, patchPool: patchMysql2Pool } = require("./mysql2.js");
 const { patchClient, patchPool } = require("./pg.js");
 const { findPostgresJs } = require("./postgres.js");
 const { patchPrismaRuntime } = require("./prisma.js");
-const { current } = require("./scope.js");
+const { current, detached } = require("./scope.js");
 const { patch } = require("./session.js");
+const { settings } = require("./settings.js");
 
 /** @type {Promise<void> | undefined} */
 let ready;
@@ -46,8 +48,11 @@ function patchNest({ ExceptionsHandler }) {
 function patchSequelize(Transaction) {
   patch(Transaction.prototype, "afterCommit", (_, register, [hook]) => {
     const scope = current();
-    if (!scope || typeof hook !== "function") return register(hook);
-    return register((/** @type {unknown} */ transaction) => scope.afterCommit(() => hook(transaction)));
+    if (!scope || typeof hook !== "function" || !settings.deferCommitHooks) return register(hook);
+    // The hook gets back every AsyncLocalStorage of the local commit, such as the application's tenant.
+    return register((/** @type {unknown} */ transaction) =>
+      scope.afterCommit(AsyncResource.bind(() => detached(() => hook(transaction)))),
+    );
   });
 }
 

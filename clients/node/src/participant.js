@@ -55,6 +55,10 @@ function guard(control, scope, request, response) {
   /** @type {Promise<unknown> | undefined} */
   let rollback;
   let isHeld = false;
+  // What listens for the response's end, such as an access log, is outside the scope after a rollback too.
+  const emit = response.emit.bind(response);
+  response.emit = (/** @type {unknown[]} */ ...args) =>
+    scope.hasEnded ? enter(undefined, () => emit(...args)) : emit(...args);
   const writeHead = response.writeHead.bind(response);
   response.writeHead = (/** @type {unknown[]} */ ...args) => {
     if (scope.hasConflict) response.setHeader("Atone-Conflict", "true");

@@ -70,13 +70,14 @@ function patchQuery(Query) {
  * @param {Scope} scope
  */
 async function prepare(Query, query, scope) {
-  const probe = (/** @type {string} */ text) => new Query([text], [], query.handler, { simple: true, prepare: false });
-  if (!warned.has(scope) && !(await verify(scope, query.handler, probe))) warned.add(scope);
+  // This comes first, because a file's handler would run the file in place of the probe.
   if (query.strings.length === 0) {
     const error = notCovered(scope, "the files and batches of postgres.js are not covered by global transactions");
     if (error) throw error;
     return;
   }
+  const probe = (/** @type {string} */ text) => new Query([text], [], query.handler, { simple: true, prepare: false });
+  if (!warned.has(scope) && !(await verify(scope, query.handler, probe))) warned.add(scope);
   const built = query.build();
   const text = tag(scope, built.text);
   if (text !== built.text) {

@@ -3,8 +3,23 @@
 const FIRST_WORD = /^(?:[\s(]+|\/\*.*?\*\/|--[^\n]*)*(\w*)/s;
 const LATER_CONTROL = /;\s*(?:\/\*|--|(?:BEGIN|START|COMMIT|END|ROLLBACK|ABORT|SET)\b)/i;
 const CHANGE = /\b(?:INSERT|UPDATE|DELETE|MERGE)\b/i;
-const FUNCTION_CALL =
-  /^\s+(?:\*\s+FROM\s+)?(?!(?:COUNT|SUM|MIN|MAX|AVG|EXISTS|COALESCE|DISTINCT|VERSION|NOW)\b)[\w."]+\s*\(/i;
+const LEADING_CALL = /\s*(?:\*\s+FROM\s+)?([\w."]+)\s*\(/giy;
+/** The built-in functions and keywords that write nothing. All packages have the same list. */
+const READ_FUNCTIONS = new Set(
+  `ABS ADDDATE AGE ALL ANY_VALUE ARRAY ARRAY_AGG ARRAY_LENGTH ARRAY_TO_JSON ARRAY_TO_STRING AVG BIN_TO_UUID
+BIT_AND BIT_OR BOOL_AND BOOL_OR CARDINALITY CASE CAST CEIL CEILING CHAR_LENGTH COALESCE CONCAT CONCAT_WS
+CONVERT CONVERT_TZ COUNT CURDATE CURRENT_DATABASE CURRENT_DATE CURRENT_SCHEMA CURRENT_SETTING
+CURRENT_TIMESTAMP CURRVAL CURTIME DATABASE DATE DATEDIFF DATE_ADD DATE_FORMAT DATE_PART DATE_SUB DATE_TRUNC
+DAY DENSE_RANK DISTINCT ENCODE EXISTS EXTRACT FIND_IN_SET FIRST_VALUE FLOOR FORMAT FOUND_ROWS FROM_UNIXTIME
+GENERATE_SERIES GEN_RANDOM_UUID GREATEST GROUP_CONCAT HEX HOUR IF IFNULL INSTR ISNULL JSONB_AGG
+JSONB_BUILD_ARRAY JSONB_BUILD_OBJECT JSON_AGG JSON_ARRAY JSON_ARRAYAGG JSON_BUILD_ARRAY JSON_BUILD_OBJECT
+JSON_CONTAINS JSON_EXTRACT JSON_LENGTH JSON_OBJECT JSON_OBJECTAGG JSON_UNQUOTE JSON_VALUE LAG LASTVAL
+LAST_INSERT_ID LAST_VALUE LEAD LEAST LEFT LENGTH LOCATE LOWER LPAD LTRIM MAX MD5 MIN MOD MONTH NOT NOW NULLIF
+POSITION POWER RAND RANDOM RANK REGEXP_REPLACE REPLACE RIGHT ROUND ROW ROW_COUNT ROW_NUMBER ROW_TO_JSON RPAD
+RTRIM SELECT SIGN SPLIT_PART SQRT STDDEV STRING_AGG STR_TO_DATE SUBSTR SUBSTRING SUBSTRING_INDEX SUM SYSDATE
+TIMESTAMPDIFF TO_CHAR TO_DATE TO_JSON TO_JSONB TO_TIMESTAMP TRIM TRUNC TRUNCATE UNIX_TIMESTAMP UNNEST UPPER
+UTC_TIMESTAMP UUID VERSION WEEK YEAR`.split(/\s/),
+);
 
 /**
  * A `setting` or savepoint needs no xid. A `write` is anything that may write. A `mixed` text may write, and may also
@@ -47,7 +62,7 @@ function ofFirst(word, rest) {
     case "SET":
       return /autocommit/i.test(rest) ? "mixed" : rest.includes("(") ? "write" : "setting";
     case "SELECT":
-      return FUNCTION_CALL.test(rest) ? "write" : "read";
+      return startsWithUnknownCall(rest) ? "write" : "read";
     case "WITH":
       return CHANGE.test(rest) ? "write" : "read";
     case "SHOW":
@@ -55,6 +70,14 @@ function ofFirst(word, rest) {
     default:
       return "write";
   }
+}
+
+/**
+ * True for `take(1)` and for `IFNULL(take(1), 0)`.
+ * @param {string} selectList
+ */
+function startsWithUnknownCall(selectList) {
+  return [...selectList.matchAll(LEADING_CALL)].some(([, name = ""]) => !READ_FUNCTIONS.has(name.toUpperCase()));
 }
 
 /**
@@ -74,4 +97,4 @@ function end(text) {
   return at;
 }
 
-module.exports = { kindOf, tagged };
+module.exports = { READ_FUNCTIONS, kindOf, tagged };

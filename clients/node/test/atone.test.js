@@ -5,7 +5,7 @@ const { createServer } = require("node:http");
 const { test } = require("node:test");
 const { setImmediate: tick, setTimeout: sleep } = require("node:timers/promises");
 const { Atone, NotAtoneError, RolledBackError, instrumentFetch, instrumentPg, onCommit } = require("atone-client");
-const { kindOf, tagged } = require("../src/sql.js");
+const { READ_FUNCTIONS, kindOf, tagged } = require("../src/sql.js");
 
 const XID = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
 
@@ -112,4 +112,34 @@ test("wrong options are errors", async () => {
 
 test("import and require give the same module", async () => {
   assert.equal((await import("atone-client")).Atone, Atone);
+});
+
+test("the read functions are those of all packages", () => {
+  assert.deepEqual(
+    [...READ_FUNCTIONS],
+    readFileSync(`${__dirname}/../../read-functions.txt`, "utf8").trim().split(/\s/),
+  );
+});
+
+test("uploads are compared without their boundary", async (context) => {
+  let calls = 0;
+  const answer = (response) =>
+    (calls++ % 2 ? response.writeHead(200, { "Atone-Joined": "true" }) : response.writeHead(503)).end();
+  const server = createServer((request, response) => request.resume().on("end", () => answer(response))).listen(
+    0,
+    "127.0.0.1",
+  );
+  context.after(() => server.close().closeAllConnections());
+  await once(server, "listening");
+  instrumentFetch(["127.0.0.1"]);
+  const upload = (...texts) =>
+    setUp().atone.transaction("test", async () => {
+      for (const text of texts) {
+        const body = new FormData();
+        body.set("file", new Blob([text]));
+        await fetch(`http://127.0.0.1:${server.address().port}`, { method: "POST", body });
+      }
+    });
+  await upload("a", "a");
+  await assert.rejects(upload("a", "b"), /got no answer/);
 });

@@ -1,8 +1,12 @@
 import asyncio
 import http.client
+import importlib
 import pathlib
 
+import aiohttp
+import httpx
 import pytest
+import requests
 
 import atone
 from atone import _calls, _control, _session, _settings, _sql
@@ -146,3 +150,38 @@ def test_a_call_by_urllib_is_noticed(database, monkeypatch):
     monkeypatch.setattr(_settings, "is_strict", True)
     with pytest.raises(atone.AtoneError, match="has no xid"), atone.transaction():
         http.client.HTTPConnection("127.0.0.1", 9).putrequest("POST", "/")
+
+
+def test_the_read_functions_are_those_of_all_packages():
+    assert set((pathlib.Path(__file__).parents[2] / "read-functions.txt").read_text().split()) == _sql.READ_FUNCTIONS
+
+
+def by_requests(data):
+    return _hooks("requests")._body(requests.Request("POST", "http://stock", files={"file": data}).prepare())
+
+
+def by_httpx(data):
+    return _hooks("httpx")._body(httpx.Request("POST", "http://stock", files={"file": data}))
+
+
+def by_aiohttp(data):
+    form = aiohttp.FormData()
+    form.add_field("file", data, filename="file")
+    return _hooks("aiohttp")._body(form())
+
+
+def _hooks(library):
+    return importlib.import_module(f"atone._hooks.{library}")
+
+
+@pytest.mark.parametrize("upload", [by_requests, by_httpx, by_aiohttp])
+def test_uploads_are_compared_without_their_boundary(upload):
+    first, same, other = (_calls.without_boundary(upload(data)) for data in (b"a", b"a", b"b"))
+    assert first == same != other
+
+
+def test_a_participant_that_cannot_roll_back_raises(monkeypatch):
+    monkeypatch.setattr(_control, "databases", [])
+    with pytest.raises(atone.AtoneError, match="cannot roll back"), atone.join(XID):
+        atone.forward()
+        raise KeyError

@@ -3,19 +3,17 @@
 import contextlib
 import re
 import socket
-from collections.abc import Container, Iterable, Iterator, MutableMapping
+from collections.abc import Callable, Container, Iterable, Iterator, MutableMapping
 from contextvars import ContextVar
 from typing import Any
 from urllib.parse import urlsplit
 
 from ._errors import AtoneError
-from ._http import CONFLICT_HEADER, JOINED_HEADER, XID_HEADERS
+from ._http import CONFLICT_HEADER, IDEMPOTENCY_HEADER, JOINED_HEADER, XID_HEADERS
 from ._scope import Scope, current
 from ._settings import not_covered
 
 _SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
-_NO_ANSWER = frozenset({502, 504})
-"""A load balancer answers so for a service that did not."""
 _NOT_CONNECTED = frozenset({"ConnectError", "ConnectTimeout", "ClientConnectorError", "NewConnectionError"})
 """The names of the errors with which httpx, requests and aiohttp report that they made no connection."""
 
@@ -52,11 +50,25 @@ def is_listed(url: str) -> bool:
     return any(url in hosts for hosts in _lists.values())
 
 
+Body = Callable[[], bytes | None]
+"""Gives a request's body, or None if that cannot be read again. It is called only after a failure."""
+
+
+def without_boundary(body: bytes) -> bytes:
+    """A multipart body starts and ends with its boundary, which is random."""
+    boundary, newline, _ = body.partition(b"\r\n")
+    is_multipart = newline and boundary.startswith(b"--") and body.rstrip().endswith(boundary + b"--")
+    return body.replace(boundary, b"--") if is_multipart else body
+
+
 class Call:
     """Until it is answered, it prevents the commit, because the service may have done half of its work."""
 
-    def __init__(self, scope: Scope, method: str, url: str) -> None:
+    def __init__(self, scope: Scope, method: str, url: str, idempotency_key: object, body: Body) -> None:
         self._scope = scope
+        self._idempotency_key = idempotency_key
+        self._body = body
+        self._failed_content: object = None
         self._host = urlsplit(url).netloc.rpartition("@")[2]
         self._request = (method, url)
         self._has_failed = False
@@ -69,20 +81,34 @@ class Call:
     def answered(self, status: int, headers: Container[str]) -> None:
         scope, has_joined = self._scope, JOINED_HEADER in headers
         scope.has_conflict |= CONFLICT_HEADER in headers
-        if not has_joined and status in _NO_ANSWER:
-            self._has_failed = True
-            return
+        # A load balancer answers so for a service that did not.
+        if not has_joined and status >= 500:
+            return self.failed(None)
         scope.unanswered.pop(self, None)
         # An error may come from a load balancer, or from a handler outside the participant.
         if status >= 400:
             return
+        content = self._content() if self._repeats else None
         for call in self._repeats:
-            scope.unanswered.pop(call, None)
+            if content is not None and content == call._failed_content:
+                scope.unanswered.pop(call, None)
         if not has_joined:
             message = f"{self._host} did not confirm that it joined the global transaction; make it a participant"
             not_covered(scope, AtoneError(message))
 
+    def _content(self) -> object:
+        """What a repeat must have in common with this call. None if that is unknown."""
+        if self._idempotency_key is not None:
+            return ("key", self._idempotency_key)
+        try:
+            body = self._body()
+        except (OSError, ValueError):
+            # Its file is closed. No call then counts as a repeat, so the commit is prevented.
+            return None
+        return None if body is None else without_boundary(body)
+
     def failed(self, error: BaseException | None) -> None:
+        self._failed_content = self._content()
         self._has_failed = True
         # requests wraps the error of urllib3 twice.
         for _ in range(3):
@@ -96,13 +122,14 @@ class Call:
 
 
 @contextlib.contextmanager
-def calling(method: str, url: str, headers: MutableMapping[str, Any]) -> Iterator[Call | None]:
+def calling(method: str, url: str, headers: MutableMapping[str, Any], body: Body) -> Iterator[Call | None]:
     """Adds the xid to a request while it is sent, if its host is listed. Report the response with `Call.answered`."""
     scope = current()
     if scope is None or not is_listed(url):
         yield None
         return
-    call, token = Call(scope, method, url), is_forwarding.set(True)
+    call = Call(scope, method, url, headers.get(IDEMPOTENCY_HEADER), body)
+    token = is_forwarding.set(True)
     headers.update(dict.fromkeys(XID_HEADERS, scope.xid))
     try:
         yield call

@@ -15,6 +15,8 @@ def configure(
     max_concurrency: int | None = None,
     testing: bool | None = None,
     ownership: bool | None = None,
+    defer_commit_hooks: bool | None = None,
+    hook_contexts: Iterable[_settings.HookContext] | None = None,
 ) -> None:
     """Changes the settings that are given.
 
@@ -23,7 +25,16 @@ def configure(
     `max_concurrency`: the most global transactions that this process runs at once.
     `testing`: blocks run without a global transaction, so that a test suite needs no proxy.
     `ownership`: Atone rolls back the open transactions of this process when it ends. It is on by default.
+    `defer_commit_hooks`: Django's `on_commit` waits for the global commit. It is on by default.
+    `hook_contexts`: functions that are called at the local commit. Each returns a context manager for such a hook.
     """
+    if hook_contexts is not None:
+        contexts = list(hook_contexts)
+        if not all(map(callable, contexts)):
+            raise TypeError("hook_contexts is a list of functions")
+        _settings.hook_contexts = contexts
+    if defer_commit_hooks is not None:
+        _settings.defers_commit_hooks = defer_commit_hooks
     if max_concurrency is not None:
         if max_concurrency < 1:
             raise ValueError("max_concurrency must be at least 1")

@@ -8,6 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar, cast
 
 from . import _owner, _settings
@@ -23,7 +24,7 @@ from ._errors import (
     has_code,
 )
 from ._owner import Owner, OwnerConnection
-from ._scope import Scope, detached
+from ._scope import Scope, SpareCall, detached
 
 T = TypeVar("T")
 
@@ -31,6 +32,7 @@ REPEAT_SECONDS = 10.0
 REPEAT_PAUSE_SECONDS = 0.25
 OWNER_POLL_SECONDS = 0.005
 REFUSED = FINISHED | READ_UNDONE
+NO_DATABASE = 'no database: add "atone.django" to INSTALLED_APPS, or call atone.sqlalchemy.instrument'
 
 
 class Database(abc.ABC):
@@ -70,8 +72,12 @@ def complete(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class Control:
-    def __init__(self, *, is_async: bool) -> None:
+    def __init__(self, *, is_async: bool, spare_call: SpareCall | None = None) -> None:
         self.is_async = is_async
+        self._spare_call = spare_call
+
+    def can_reach_proxy(self) -> bool:
+        return bool(databases or self._spare_call)
 
     async def acquire_owner(self) -> Owner | None:
         """The owner that a new transaction may name. Release it after the decision."""
@@ -134,8 +140,13 @@ class Control:
             await self.pause(REPEAT_PAUSE_SECONDS)
 
     async def _call(self, function: str, *arguments: str) -> str:
+        if not databases and self._spare_call:
+            thread = ThreadPoolExecutor(1)
+            result = thread.submit(asyncio.run, self._spare_call(function, *arguments))
+            thread.shutdown(wait=False)
+            return await asyncio.wrap_future(result) if self.is_async else result.result()
         if not databases:
-            raise AtoneError('no database: add "atone.django" to INSTALLED_APPS, or call atone.sqlalchemy.instrument')
+            raise AtoneError(NO_DATABASE)
         try:
             with detached():
                 if self.is_async:

@@ -3,3 +3,7 @@
 XID_HEADERS = ("Atone-Xid", "TX_XID")
 CONFLICT_HEADER = "Atone-Conflict"
 JOINED_HEADER = "Atone-Joined"
+IDEMPOTENCY_HEADER = "Idempotency-Key"
+
+ASGI_HEADERS_KEY = "atone.error_headers"
+"""In an ASGI scope, the list of headers that an error handler outside the participant adds to its response."""

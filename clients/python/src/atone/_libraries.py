@@ -23,6 +23,7 @@ _HOOKS = {
     "sqlalchemy": "sqlalchemy",
     "sqlalchemy.orm": "sqlalchemy_orm",
     "starlette._exception_handler": "starlette",
+    "starlette.middleware.errors": "starlette_errors",
 }
 """For each library's module, the module in `_hooks` that patches it when it is imported."""
 

@@ -2,8 +2,8 @@
 
 import functools
 
-from ._control import Control, complete
-from ._errors import RolledBack
+from ._control import NO_DATABASE, Control, complete
+from ._errors import AtoneError, RolledBack
 from ._http import CONFLICT_HEADER, JOINED_HEADER
 from ._libraries import instrument_libraries
 from ._outcomes import await_commit
@@ -19,9 +19,12 @@ class Participant:
         self.scope = Scope(xid, decides=False)
         self.scope.await_commit = functools.partial(await_commit, xid)
         self._is_async = is_async
+        self._acknowledges = True
 
     def headers(self) -> list[tuple[str, str]]:
         """What the response must add."""
+        if not self._acknowledges:
+            return []
         names = (JOINED_HEADER, CONFLICT_HEADER) if self.scope.has_conflict else (JOINED_HEADER,)
         return [(name, "true") for name in names]
 
@@ -45,12 +48,23 @@ class Participant:
         self.scope.has_ended = True
         await self._roll_back_if_due()
 
+    def leave(self) -> None:
+        """Takes this task out of the scope after the response, so that an access log can follow a rollback."""
+        # A session's unsent changes belong to the request, and must fail with it.
+        if not any(unit.has_pending() for unit in list(self.scope.units.values())):
+            variable.set(None)
+
     async def _roll_back_if_due(self) -> None:
         scope = self.scope
         is_due = scope.has_failed and scope.writes > 0 or scope.obstacle() is not None
         if is_due and not scope.is_rolled_back:
             scope.is_rolled_back = True
-            await Control(is_async=self._is_async).rollback(scope.xid)
+            control = Control(is_async=self._is_async, spare_call=scope.spare_call)
+            if not control.can_reach_proxy():
+                # The server then answers with a 500 that has no acknowledgement, and so the caller cannot commit.
+                self._acknowledges = False
+                raise AtoneError(f"cannot roll back after a failure, since there is {NO_DATABASE}")
+            await control.rollback(scope.xid)
 
 
 class join:

@@ -6,9 +6,9 @@ import contextlib
 import functools
 import re
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from ._errors import AtoneError
 
@@ -16,6 +16,9 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _XID = re.compile(r"[0-7][0-9A-HJKMNP-TV-Za-hjkmnp-tv-z]{25}")
+
+SpareCall = Callable[..., Coroutine[Any, Any, str]]
+"""Opens a connection, runs one of Atone's functions there, and closes it. It gets a thread and an event loop."""
 
 
 def runner() -> object:
@@ -65,6 +68,8 @@ class Scope:
         """The ORM's sessions that were used."""
         self.await_commit: Callable[[Callable[[], object]], None] | None = None
         """A participant's way to run an action once the transaction has committed."""
+        self.spare_call: SpareCall | None = None
+        """Reaches the proxy as a connection of this scope has. A service that has named no database rolls back so."""
         self.has_failed = False
         """A participant's handler has raised, whatever status that is answered with."""
         self.has_ended = self.is_rolled_back = self.is_committed = False

@@ -5,9 +5,10 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from . import _control
 from ._control import complete
 from ._errors import CONFLICT, UNKNOWN_FUNCTION, NotAtone, has_code
-from ._scope import Scope, current, detached, runner
+from ._scope import Scope, SpareCall, current, detached, runner
 from ._settings import not_covered
 from ._sql import Kind, kind_of, tagged
 
@@ -77,6 +78,12 @@ class Session:
         if writes:
             scope.open_writers[self] = runner()
         return text
+
+    def offer_spare(self, make: Callable[[], SpareCall]) -> None:
+        """Lets a service that has named no database reach the proxy as this connection does."""
+        scope = current()
+        if scope and self._is_verified and not _control.databases and not scope.spare_call:
+            scope.spare_call = make()
 
     def end(self, *, undone: bool) -> None:
         """The local transaction commits or rolls back."""

@@ -2,10 +2,17 @@
 
 import logging
 import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 
 from ._errors import AtoneError
 from ._scope import Scope
 
+HookContext = Callable[[], AbstractContextManager[object]]
+"""Is called at a local commit. A commit hook later runs within its result."""
+
+hook_contexts: list[HookContext] = []
+defers_commit_hooks = True
 is_strict = False
 is_testing = False
 has_ownership = True

@@ -4,6 +4,8 @@ import sys
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
+from ._http import ASGI_HEADERS_KEY
+from ._libraries import instrument_libraries
 from ._participant import Participant
 from ._scope import entered
 
@@ -16,6 +18,7 @@ class ParticipantMiddleware:
     """Use it only for callers that you trust, and never at a public edge."""
 
     def __init__(self, app: Callable[[Message, Receive, Send], Awaitable[None]]) -> None:
+        instrument_libraries()
         self._app = app
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
@@ -38,11 +41,11 @@ class ParticipantMiddleware:
                 participant.scope.has_failed |= message["status"] >= 400 and sys.exc_info()[1] is not None
                 await participant.before_response(message["status"])
                 has_started = True
-                added = [(name.lower().encode(), value.encode()) for name, value in participant.headers()]
-                message["headers"] = [*message.get("headers", ()), *added]
+                message["headers"] = [*message.get("headers", ()), *_headers(participant)]
             elif not message.get("more_body"):
                 # Background tasks follow within the same call.
                 await participant.end()
+                participant.leave()
             await send(message)
 
         try:
@@ -51,12 +54,18 @@ class ParticipantMiddleware:
         except BaseException:
             if not participant.scope.has_ended:
                 await participant.before_response(500)
-            if participant.scope.has_conflict and not has_started:
+            if ASGI_HEADERS_KEY in scope:
+                scope[ASGI_HEADERS_KEY].extend(_headers(participant))
+            elif participant.scope.has_conflict and not has_started:
                 # The response of an outer error handler would lack the header.
                 await _respond(guarded, 500, "a deadlock or lock timeout; the transaction may be retried")
             raise
         finally:
             await participant.end()
+
+
+def _headers(participant: Participant) -> list[tuple[bytes, bytes]]:
+    return [(name.lower().encode(), value.encode()) for name, value in participant.headers()]
 
 
 async def _respond(send: Send, status: int, text: str) -> None:

@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from aiohttp import ClientRequest, ClientResponse, ClientSession
+from aiohttp import BytesIOPayload, BytesPayload, ClientRequest, ClientResponse, ClientSession, MultipartWriter
 
 from .._calls import calling, is_listed
 from .._errors import AtoneError
@@ -15,10 +15,19 @@ _request = ClientSession._request
 _HAS_MIDDLEWARES = "middlewares" in inspect.signature(_request).parameters
 
 
+def _body(payload: object) -> bytes | None:
+    if isinstance(payload, BytesPayload | BytesIOPayload):
+        return payload.decode("latin-1").encode("latin-1")
+    if isinstance(payload, MultipartWriter):
+        parts = [(dict(part.headers), _body(part)) for part, *_ in payload]
+        return None if any(body is None for _, body in parts) else repr(parts).encode()
+    return payload if isinstance(payload, bytes) else None
+
+
 async def _with_xid(
     request: ClientRequest, send: Callable[[ClientRequest], Awaitable[ClientResponse]]
 ) -> ClientResponse:
-    with calling(request.method, str(request.url), request.headers) as call:
+    with calling(request.method, str(request.url), request.headers, lambda: _body(request.body)) as call:
         response = await send(request)
     try:
         if call:

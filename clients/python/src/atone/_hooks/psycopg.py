@@ -12,6 +12,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
 from .._control import complete
+from .._scope import SpareCall
 from .._session import Session, followed
 
 _sessions: "weakref.WeakKeyDictionary[Any, Session]" = weakref.WeakKeyDictionary()
@@ -19,6 +20,20 @@ _sessions: "weakref.WeakKeyDictionary[Any, Session]" = weakref.WeakKeyDictionary
 
 def _session(connection: Any) -> Session:
     return _sessions.get(connection) or _sessions.setdefault(connection, Session())
+
+
+def _call_text(function: str, count: int) -> Any:
+    return f"SELECT {function}({', '.join(['%s'] * count)})"
+
+
+def _spare_call(like: Any) -> SpareCall:
+    settings = {**like.info.get_parameters(), "password": like.info.password or None}
+
+    async def call(function: str, *arguments: str) -> str:
+        with psycopg.connect(**settings, autocommit=True) as connection:
+            return str(connection.execute(_call_text(function, len(arguments)), arguments).fetchall()[0][0])
+
+    return call
 
 
 async def _prepare(cursor: Any, query: Any) -> Any:
@@ -35,7 +50,14 @@ async def _prepare(cursor: Any, query: Any) -> Any:
         return kind(connection, row_factory=tuple_row).execute(text, arguments or None)
 
     def call(function: str, *arguments: str) -> object:
-        return run(f"SELECT {function}({', '.join(['%s'] * len(arguments))})", arguments)
+        return run(_call_text(function, len(arguments)), arguments)
+
+    async def prepare(text: str) -> str:
+        # A pipeline does not show whether a local transaction is open. A tag is right in both cases.
+        may_be_outside = is_outside or bool(connection.pgconn.pipeline_status)
+        sent = await session.aprepare(text, may_be_outside and connection.autocommit, call, run)
+        session.offer_spare(lambda: _spare_call(connection))
+        return sent
 
     if isinstance(query, bytes):
         text = query.decode(connection.info.encoding)
@@ -47,9 +69,9 @@ async def _prepare(cursor: Any, query: Any) -> Any:
         # A template string keeps its parameters, and takes the tag as a further part.
         text = "?".join(query.strings)
         body = text.rstrip("; \t\r\n")
-        tag = (await session.aprepare(body, is_outside and connection.autocommit, call, run))[len(body) :]
+        tag = (await prepare(body))[len(body) :]
         return query + type(query)(tag)
-    return await session.aprepare(text, is_outside and connection.autocommit, call, run)
+    return await prepare(text)
 
 
 @contextlib.contextmanager
@@ -123,6 +145,8 @@ for _name in ("execute", "executemany", "copy", "stream"):
     _replace(psycopg.Cursor, _name, _wrap_execute)
 for _name in ("execute", "executemany"):
     _replace(psycopg.AsyncCursor, _name, _wrap_execute)
+_replace(psycopg.ServerCursor, "execute", _wrap_execute)
+_replace(psycopg.AsyncServerCursor, "execute", _wrap_execute)
 _replace(psycopg.AsyncCursor, "copy", lambda _: _copy)
 _replace(psycopg.AsyncCursor, "stream", lambda _: _stream)
 for _kind in (psycopg.Connection, psycopg.AsyncConnection):

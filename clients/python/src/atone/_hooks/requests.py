@@ -10,8 +10,15 @@ from .._calls import calling
 _send = HTTPAdapter.send
 
 
+def _body(request: PreparedRequest) -> bytes | None:
+    body = b"" if request.body is None else request.body
+    if isinstance(body, str):
+        return body.encode()
+    return body if isinstance(body, bytes) else None
+
+
 def _send_with_xid(adapter: HTTPAdapter, request: PreparedRequest, *args: Any, **kwargs: Any) -> Response:
-    with calling(request.method or "", request.url or "", request.headers) as call:
+    with calling(request.method or "", request.url or "", request.headers, lambda: _body(request)) as call:
         response = _send(adapter, request, *args, **kwargs)
     if call:
         call.answered(response.status_code, response.headers)

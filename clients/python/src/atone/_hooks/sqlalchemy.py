@@ -9,9 +9,10 @@ from sqlalchemy import Connection, Dialect, Engine, event, text
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.pool import Pool, PoolProxiedConnection
+from sqlalchemy.util import greenlet_spawn
 
 from .._errors import NotAtone
-from .._scope import current
+from .._scope import SpareCall, current
 from .._session import Session, followed
 from .._settings import not_covered
 from .._sql import Kind, kind_of
@@ -39,7 +40,23 @@ def _before_execute(conn: Connection, statement: str, parameters: Any, **_: Any)
         return statement, parameters
     call = functools.partial(call_function, conn.dialect, conn.connection)
     run = None if is_registered else functools.partial(_run, conn.connection)
-    return session.prepare(statement, _autocommits(conn.connection), call, run), parameters
+    sent = session.prepare(statement, _autocommits(conn.connection), call, run)
+    session.offer_spare(lambda: _spare_call(conn.engine))
+    return sent, parameters
+
+
+def _spare_call(engine: Engine) -> SpareCall:
+    def run(function: str, *arguments: str) -> str:
+        connection = engine.pool.recreate().connect()
+        try:
+            return call_function(engine.dialect, connection, function, *arguments)
+        finally:
+            connection.invalidate()
+
+    async def call(function: str, *arguments: str) -> str:
+        return await greenlet_spawn(run, function, *arguments) if engine.dialect.is_async else run(function, *arguments)
+
+    return call
 
 
 def _follow(driver_connection: object) -> None:

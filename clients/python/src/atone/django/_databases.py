@@ -1,9 +1,7 @@
 """Puts the statements of all Django's databases into their global transaction."""
 
-import asyncio
 import contextlib
 import functools
-import logging
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -17,8 +15,9 @@ from django.db.backends.utils import CursorWrapper
 from .._control import Database, databases
 from .._errors import AtoneError, NotAtone
 from .._owner import OwnerConnection, end_if_unused
-from .._scope import current, detached, is_active, runner
+from .._scope import detached, is_active
 from .._session import Session, followed
+from ._commit_hooks import check_routers, on_commit
 
 # What a driver's cursor can run without passing Django's execute wrappers.
 _UNWRAPPED = frozenset({"callproc", "copy", "copy_expert", "copy_from", "stream"})
@@ -46,6 +45,7 @@ def instrument(alias: str, excluded: Collection[str]) -> None:
     for connection in connections.all(initialized_only=True):
         connected(connection)
     databases.append(_Alias(alias))
+    check_routers()
     _end_owner_with_test_database()
 
 
@@ -71,30 +71,6 @@ def _call(connection: BaseDatabaseWrapper, function: str, *arguments: str) -> st
         return str(cursor.fetchone()[0])
 
 
-def _on_commit(register: Callable[..., None], func: Callable[[], object], robust: bool = False) -> None:
-    """Django's `transaction.on_commit`. A local commit is not final within a global transaction."""
-    scope = current()
-    if scope is None or not callable(func):
-        return register(func, robust)
-
-    def run() -> None:
-        try:
-            func()
-        except Exception:
-            if not robust:
-                raise
-            logging.getLogger("atone").exception("a commit hook failed")
-
-    def run_where_django_can() -> object:
-        """The block may be asynchronous, and Django's ORM refuses to run on an event loop."""
-        if isinstance(runner(), asyncio.Task):
-            return sync_to_async(run)()
-        run()
-        return None
-
-    register(lambda: scope.after_commit(run_where_django_can), robust)
-
-
 class _Wrapper:
     """The execute wrapper of one connection."""
 
@@ -105,7 +81,7 @@ class _Wrapper:
         connection.execute_wrappers.insert(0, self)
         for name in ("commit", "rollback"):
             setattr(connection, name, functools.partial(self._end, getattr(connection, name), name == "rollback"))
-        connection.on_commit = functools.partial(_on_commit, connection.on_commit)
+        connection.on_commit = functools.partial(on_commit, connection.alias, connection.on_commit)
         for name in ("make_cursor", "make_debug_cursor"):
             setattr(connection, name, functools.partial(self._make_cursor, getattr(connection, name)))
 

@@ -5,14 +5,17 @@ from typing import Any
 from django.apps import AppConfig
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 
 from .._configure import configure
 from ._databases import instrument
 
 _DEFAULTS: dict[str, Any] = {
     "DATABASE": "default",
+    "DEFER_COMMIT_HOOKS": None,
     "EXCLUDE": [],
     "FORWARD_TO": None,
+    "HOOK_CONTEXTS": [],
     "MAX_CONCURRENCY": None,
     "OWNERSHIP": None,
     "STRICT": None,
@@ -36,5 +39,7 @@ class AtoneConfig(AppConfig):
             max_concurrency=options["MAX_CONCURRENCY"],
             testing=options["TESTING"],
             ownership=options["OWNERSHIP"],
+            defer_commit_hooks=options["DEFER_COMMIT_HOOKS"],
+            hook_contexts=[import_string(path) for path in options["HOOK_CONTEXTS"]] or None,
         )
         instrument(options["DATABASE"], options["EXCLUDE"])

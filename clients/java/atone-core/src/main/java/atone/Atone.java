@@ -2,7 +2,6 @@ package atone;
 
 import java.time.Duration;
 import java.util.Optional;
-import java.util.concurrent.Semaphore;
 import java.util.function.Consumer;
 import java.util.function.Predicate;
 import java.util.function.Supplier;
@@ -24,7 +23,7 @@ public final class Atone {
 
   private final Control control;
   private final Ownership ownership;
-  private final Semaphore turns;
+  private final Admission admission;
 
   /** Code with a result. */
   @FunctionalInterface
@@ -56,7 +55,7 @@ public final class Atone {
     }
     control = new Control(decisions);
     ownership = new Ownership(decisions);
-    turns = new Semaphore(maxConcurrency, true);
+    admission = new Admission(control, ownership, maxConcurrency);
   }
 
   /**
@@ -73,6 +72,14 @@ public final class Atone {
    */
   public void setOwnerSource(DataSource unpooled) {
     ownership.dedicated = unpooled;
+  }
+
+  /**
+   * Applies this package's rules to the transactions that Seata's client begins in this process,
+   * until the result is closed. It does nothing without that client. The starter calls it.
+   */
+  public Entered superviseSeata() {
+    return SeataTransactions.install(control, admission);
   }
 
   /**
@@ -114,16 +121,16 @@ public final class Atone {
     if (retries < 0) {
       throw new IllegalArgumentException("retries must not be negative");
     }
-    var block = new Block<>(work, timeout, rollsBack);
+    Block<T, E> block = new Block<>(work, timeout, rollsBack);
     Scope current = Scope.current();
     if (current == null) {
-      return block.run(control, ownership, turns, name, retries);
-    } else if (!Scope.isLeftToSeata()) {
+      return block.run(control, admission, name, retries);
+    } else if (!current.isUnmanaged) {
       return block.runNested(current);
     }
-    try (var participant = new Participant(control, current);
-        var entered = participant.enter()) {
-      return block.runNested(current);
+    try (Participant participant = join(current.xid);
+        Entered entered = participant.enter()) {
+      return block.runNested(Scope.current());
     }
   }
 
@@ -141,8 +148,8 @@ public final class Atone {
    * it has written, that transaction is rolled back.
    */
   public <T, E extends Throwable> T join(String xid, Work<T, E> work) throws E {
-    try (var participant = join(xid);
-        var entered = participant.enter()) {
+    try (Participant participant = join(xid);
+        Entered entered = participant.enter()) {
       try {
         return work.run();
       } catch (Throwable error) {
@@ -160,11 +167,11 @@ public final class Atone {
   /**
    * Returns a way to run an action once the current transaction is decided, by whichever service.
    * The action learns whether it has committed. It is lost if the process dies first. Empty outside
-   * a transaction, and in one that Seata's client has begun.
+   * a transaction.
    */
   public static Optional<Consumer<Consumer<Boolean>>> afterDecision() {
-    Scope scope = Scope.isLeftToSeata() ? null : Scope.current();
-    if (scope == null) {
+    Scope scope = Scope.current();
+    if (scope == null || scope.isUnmanaged && scope.askForOutcome.get() == null) {
       return Optional.empty();
     }
     return Optional.of(
@@ -193,7 +200,7 @@ public final class Atone {
    * back. Whoever knows the xid can decide the transaction.
    */
   public static Optional<String> forward() {
-    var scope = Optional.ofNullable(Scope.current());
+    Optional<Scope> scope = Optional.ofNullable(Scope.current());
     scope.ifPresent(current -> current.writes.incrementAndGet());
     return scope.map(current -> current.xid);
   }
@@ -218,7 +225,7 @@ public final class Atone {
 
   /** Runs the work outside the global transaction. It needs a local transaction of its own. */
   public static <T, E extends Throwable> T detached(Work<T, E> work) throws E {
-    try (var outside = Scope.enter(null)) {
+    try (Entered outside = Scope.enter(null)) {
       return work.run();
     }
   }
@@ -227,7 +234,7 @@ public final class Atone {
   public static Runnable carry(Runnable task) {
     Scope scope = Scope.current();
     return () -> {
-      try (var entered = Scope.enter(scope)) {
+      try (Entered entered = Scope.enter(scope)) {
         task.run();
       }
     };

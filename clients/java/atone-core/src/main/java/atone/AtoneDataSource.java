@@ -10,6 +10,7 @@ import javax.sql.DataSource;
 /** Wraps a pool, and puts all its statements into the global transaction of their thread. */
 public final class AtoneDataSource implements DataSource {
   final DataSource pool;
+  private volatile ConnectionObserver observer = ConnectionObserver.NONE;
 
   public AtoneDataSource(DataSource pool) {
     this.pool = pool;
@@ -17,17 +18,27 @@ public final class AtoneDataSource implements DataSource {
 
   /** Wraps a connection that has just been borrowed. */
   public static Connection wrap(Connection connection) {
-    return new ConnectionHandler(connection).wrapper;
+    return wrap(connection, ConnectionObserver.NONE);
+  }
+
+  /** Like the shorter form, with an observer. */
+  public static Connection wrap(Connection connection, ConnectionObserver observer) {
+    return new ConnectionHandler(connection, observer).wrapper;
+  }
+
+  /** Sets the observer of the connections that are borrowed from now on. The starter calls it. */
+  public void setObserver(ConnectionObserver observer) {
+    this.observer = observer;
   }
 
   @Override
   public Connection getConnection() throws SQLException {
-    return wrap(pool.getConnection());
+    return wrap(pool.getConnection(), observer);
   }
 
   @Override
   public Connection getConnection(String user, String password) throws SQLException {
-    return wrap(pool.getConnection(user, password));
+    return wrap(pool.getConnection(user, password), observer);
   }
 
   @Override

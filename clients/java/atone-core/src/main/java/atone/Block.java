@@ -2,11 +2,8 @@ package atone;
 
 import java.time.Duration;
 import java.util.concurrent.CompletionStage;
-import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.ExecutionException;
-import java.util.concurrent.Flow;
 import java.util.concurrent.Future;
-import java.util.concurrent.Semaphore;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
@@ -16,9 +13,6 @@ import java.util.stream.Stream;
 /** Runs one piece of work in a global transaction, and decides that. */
 final class Block<T, E extends Throwable> {
   private static final long MAX_BACKOFF_MS = 100;
-  private static final String STILL_OPEN =
-      "a local transaction is still open at the end of the block, and the commit would wait for it;"
-          + " begin it inside the block";
 
   private final Atone.Work<T, E> work;
   private final Duration timeout;
@@ -46,27 +40,16 @@ final class Block<T, E extends Throwable> {
   }
 
   /** Runs it in a new transaction, and again after each conflict. */
-  T run(Control control, Ownership ownership, Semaphore turns, String name, int retries) throws E {
+  T run(Control control, Admission admission, String name, int retries) throws E {
     for (int attempt = 0; ; attempt++) {
       Scope scope;
       boolean mayRepeat;
-      Owner owner = null;
-      takeTurn(turns);
-      try {
-        owner = ownership.acquire();
-        scope = new Scope(control.create(name, timeout, owner), new ConcurrentLinkedQueue<>());
+      try (Admission.Admitted admitted = admission.begin(name, timeout)) {
+        scope = admitted.scope;
         mayRepeat = attempt(control, scope);
-      } finally {
-        if (owner != null) {
-          owner.release();
-        }
-        turns.release();
       }
       if (scope.isCommitted) {
-        if (scope.writes.get() == 0) {
-          Coverage.warnOnce(
-              "the global transaction " + name + " committed without a write that Atone saw");
-        }
+        Coverage.warnIfEmpty(scope, name);
         scope.outcome.complete(true);
         scope.onCommit.forEach(Runnable::run);
       }
@@ -80,7 +63,7 @@ final class Block<T, E extends Throwable> {
   /** Returns whether the attempt is wholly undone, and has met a conflict. */
   private boolean attempt(Control control, Scope scope) {
     Throwable failure;
-    try (var entered = Scope.enter(scope)) {
+    try (Atone.Entered entered = Scope.enter(scope)) {
       failure = runWork();
     }
     if (failure == null) {
@@ -104,10 +87,7 @@ final class Block<T, E extends Throwable> {
   }
 
   private static void commit(Control control, Scope scope) {
-    Throwable obstacle = scope.obstacle();
-    if (obstacle == null && scope.openWriters.containsValue(Thread.currentThread())) {
-      obstacle = new AtoneException(STILL_OPEN, null);
-    }
+    Throwable obstacle = scope.obstacleToOwnCommit();
     if (obstacle != null) {
       throw new AtoneException.RolledBack(obstacle);
     }
@@ -141,10 +121,12 @@ final class Block<T, E extends Throwable> {
 
   /** The work of a future or a publisher would otherwise come after the commit. */
   private void awaitResult() throws ExecutionException, InterruptedException, TimeoutException {
-    if (result instanceof Future<?> future) {
-      future.get(timeout.toMillis(), TimeUnit.MILLISECONDS);
-    } else if (result instanceof CompletionStage<?> stage) {
-      stage.toCompletableFuture().get(timeout.toMillis(), TimeUnit.MILLISECONDS);
+    if (result instanceof Future) {
+      ((Future<?>) result).get(timeout.toMillis(), TimeUnit.MILLISECONDS);
+    } else if (result instanceof CompletionStage) {
+      ((CompletionStage<?>) result)
+          .toCompletableFuture()
+          .get(timeout.toMillis(), TimeUnit.MILLISECONDS);
     } else if (result != null && isPublisher(result.getClass())) {
       throw new IllegalStateException(
           "the block returned a publisher, whose work would run after the commit; call block()"
@@ -154,22 +136,10 @@ final class Block<T, E extends Throwable> {
 
   private static boolean isPublisher(Class<?> type) {
     return type != null
-        && (type == Flow.Publisher.class
+        && (type.getName().equals("java.util.concurrent.Flow$Publisher")
             || type.getName().equals("org.reactivestreams.Publisher")
             || isPublisher(type.getSuperclass())
             || Stream.of(type.getInterfaces()).anyMatch(Block::isPublisher));
-  }
-
-  private void takeTurn(Semaphore turns) {
-    try {
-      if (turns.tryAcquire(timeout.toMillis(), TimeUnit.MILLISECONDS)) {
-        return;
-      }
-    } catch (InterruptedException interrupted) {
-      Thread.currentThread().interrupt();
-    }
-    throw new AtoneException(
-        "the transaction did not get its turn within its timeout; see max-concurrency", null);
   }
 
   /** The work can have thrown only an E or an unchecked exception. */

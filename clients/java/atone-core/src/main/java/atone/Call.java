@@ -2,9 +2,18 @@ package atone;
 
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
+import java.util.Arrays;
 
 /** A call to a JDBC object, which can be repeated on another. */
-record Call(Method method, Object[] arguments) {
+final class Call {
+  private final Method method;
+  private final Object[] arguments;
+
+  Call(Method method, Object[] arguments) {
+    this.method = method;
+    this.arguments = arguments;
+  }
+
   String name() {
     return method.getName();
   }
@@ -14,29 +23,41 @@ record Call(Method method, Object[] arguments) {
     return arguments != null && type.isInstance(arguments[0]) ? type.cast(arguments[0]) : null;
   }
 
-  /** The same call, with a tag in its first argument unless the xid is null. */
-  Call tagged(String xid) {
-    if (xid == null) {
-      return this;
-    }
+  boolean hasArgument(Object value) {
+    return arguments != null && Arrays.asList(arguments).contains(value);
+  }
+
+  /** The same call, with another text as its first argument. */
+  Call withText(String text) {
     Object[] changed = arguments.clone();
-    changed[0] = Sql.tag(first(String.class), xid);
+    changed[0] = text;
     return new Call(method, changed);
   }
 
   /** Calls the object that {@code wrapper} wraps, unless the call is about the wrapper itself. */
   Object through(Object wrapper, Object target) throws Throwable {
-    return switch (name()) {
-      case "equals" -> wrapper == arguments[0];
-      case "hashCode" -> System.identityHashCode(wrapper);
-      case "unwrap" -> ((Class<?>) arguments[0]).isInstance(wrapper) ? wrapper : on(target);
-      default -> on(target);
-    };
+    switch (name()) {
+      case "equals":
+        return wrapper == arguments[0];
+      case "hashCode":
+        return System.identityHashCode(wrapper);
+      case "unwrap":
+        return ((Class<?>) arguments[0]).isInstance(wrapper) ? wrapper : on(target);
+      default:
+        return on(target);
+    }
   }
 
   /** Another wrapper may lie below, as with a routing source and its targets. It must not act. */
   Object on(Object target) throws Throwable {
-    try (var outside = Scope.current() == null ? null : Scope.enter(null)) {
+    try (Atone.Entered outside = Scope.current() == null ? null : Scope.hide()) {
+      return directlyOn(target);
+    }
+  }
+
+  /** Like {@link #on}, for a call that runs no statement. */
+  Object directlyOn(Object target) throws Throwable {
+    try {
       return method.invoke(target, arguments);
     } catch (InvocationTargetException error) {
       throw error.getCause();

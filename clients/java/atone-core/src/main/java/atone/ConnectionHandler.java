@@ -4,14 +4,18 @@ import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
 import java.lang.reflect.Proxy;
 import java.sql.Connection;
+import java.sql.DatabaseMetaData;
+import java.sql.PreparedStatement;
 import java.sql.SQLException;
+import java.sql.Statement;
 import java.util.Collections;
 import java.util.Set;
 import java.util.WeakHashMap;
 
 /**
  * A borrowed connection. A local transaction joins before its first statement, so that texts stay
- * the same and drivers' caches keep working. An autocommit statement gets a tag instead.
+ * the same and drivers' caches keep working. An autocommit statement gets a tag instead. If it
+ * cannot have one, it runs in a local transaction of its own.
  */
 final class ConnectionHandler implements InvocationHandler {
   /** The physical connections that are known to lead to Atone. */
@@ -32,8 +36,17 @@ final class ConnectionHandler implements InvocationHandler {
   /** Null until a transaction uses it. See {@link #isSharded()}. */
   private Boolean isSharded;
 
-  ConnectionHandler(Connection target) {
+  /** Null until a transaction uses it in autocommit. See {@link DruidWall}. */
+  private Boolean hasWall;
+
+  /** The application has sent BEGIN as a text, which the driver's autocommit flag does not show. */
+  private boolean hasBegunByText;
+
+  private final ConnectionObserver observer;
+
+  ConnectionHandler(Connection target, ConnectionObserver observer) {
     this.target = target;
+    this.observer = observer;
   }
 
   static Object proxy(Class<?> type, InvocationHandler handler) {
@@ -42,33 +55,56 @@ final class ConnectionHandler implements InvocationHandler {
 
   @Override
   public Object invoke(Object proxy, Method method, Object[] arguments) throws Throwable {
-    var call = new Call(method, arguments);
-    Sql kind =
-        switch (call.name()) {
-          case "commit" -> Sql.COMMIT;
-          case "rollback" -> arguments == null ? Sql.ROLLBACK : null;
-          case "setAutoCommit" -> call.first(Boolean.class) ? Sql.COMMIT : null;
-          default -> null;
-        };
-    if (call.name().equals("close")) {
-      // A pool rolls back, but a routing source may commit later, below this wrapper.
-      end(0);
-    } else if (kind != null) {
-      return execute(Scope.current(), kind, () -> call.on(target));
+    Call call = new Call(method, arguments);
+    switch (call.name()) {
+      case "commit":
+        if (Scope.current() != null) {
+          observer.beforeCommit(target);
+        }
+        return endBy(call, Sql.COMMIT);
+      case "rollback":
+        return arguments == null ? endBy(call, Sql.ROLLBACK) : call.on(target);
+      case "setAutoCommit":
+        return call.first(Boolean.class) ? endBy(call, Sql.COMMIT) : call.on(target);
+      case "close":
+        // A pool rolls back, but a routing source may commit later, below this wrapper.
+        end(0);
+        return call.on(target);
+      case "createStatement":
+      case "prepareStatement":
+      case "prepareCall":
+        return proxy(method.getReturnType(), new StatementHandler(this, call));
+      case "getMetaData":
+        return proxy(DatabaseMetaData.class, new ResultHandler(this, null, call.on(target)));
+      default:
+        return call.through(proxy, target);
     }
-    return switch (call.name()) {
-      case "createStatement", "prepareStatement", "prepareCall" ->
-          proxy(method.getReturnType(), new StatementHandler(this, call));
-      default -> call.through(proxy, target);
-    };
   }
 
-  /** The xid that such a statement needs in its text, or null. */
-  String tagFor(Scope scope, Sql kind) throws SQLException {
+  private Object endBy(Call call, Sql kind) throws Throwable {
+    return execute(Scope.current(), kind, false, () -> call.on(target));
+  }
+
+  /** Whether such a statement is covered only if it carries the xid itself. */
+  private boolean needsTag(Scope scope, Sql kind) throws SQLException {
     boolean isData = kind == Sql.READ || kind == Sql.WRITE;
-    return scope != null && (kind == Sql.MIXED || isData && (target.getAutoCommit() || isSharded()))
-        ? scope.xid
-        : null;
+    return scope != null
+        && (kind == Sql.MIXED || isData && (target.getAutoCommit() || isSharded()));
+  }
+
+  /** The text to send. It has a tag if it needs one and can have one. */
+  String textFor(Scope scope, Sql kind, String text) throws SQLException {
+    if (!needsTag(scope, kind)) {
+      return text;
+    }
+    if (hasWall == null) {
+      hasWall = !isSharded() && DruidWall.rejectsComments(target);
+    }
+    if (!hasWall || kind == Sql.MIXED) {
+      return Sql.tag(text, scope.xid);
+    }
+    // The wall can be set to rewrite statements, so a write does not rely on a comment.
+    return kind == Sql.READ ? Sql.tagAfterSelect(text, scope.xid) : text;
   }
 
   /**
@@ -84,20 +120,28 @@ final class ConnectionHandler implements InvocationHandler {
     return isSharded;
   }
 
-  /** Runs a statement, which has the tag of {@link #tagFor}. */
-  Object execute(Scope scope, Sql kind, Atone.Work<Object, Throwable> statement) throws Throwable {
+  /** Runs a statement, whose text is that of {@link #textFor} if it has one. */
+  Object execute(Scope scope, Sql kind, boolean hasTag, Atone.Work<Object, Throwable> statement)
+      throws Throwable {
     // The join and the probe must pass a wrapper below unchanged.
-    try (var outside = Scope.enter(null)) {
-      switch (kind) {
-        case BEGIN, COMMIT, MIXED -> end(0);
-        case ROLLBACK -> end(uncommitted);
-        case READ, WRITE -> leave();
-        case SETTING -> {}
+    try (Atone.Entered outside = Scope.hide()) {
+      boolean isData = kind == Sql.READ || kind == Sql.WRITE;
+      if (scope != null && isData && !hasTag && !hasBegunByText && target.getAutoCommit()) {
+        return executeInOwnTransaction(scope, kind, statement);
       }
-      if (tagFor(scope, kind) != null) {
+      if (kind == Sql.WRITE || kind == Sql.MIXED) {
+        observer.beforeWrite(target);
+      }
+      if (isData) {
+        leave();
+      } else if (kind != Sql.SETTING) {
+        end(kind == Sql.ROLLBACK ? uncommitted : 0);
+        hasBegunByText = kind == Sql.BEGIN;
+      }
+      if (hasTag && needsTag(scope, kind)) {
         verify();
         scope.writes.addAndGet(kind == Sql.READ ? 0 : 1);
-      } else if (scope != null && (kind == Sql.READ || kind == Sql.WRITE)) {
+      } else if (scope != null && isData) {
         join(scope);
         uncommitted += kind == Sql.WRITE ? 1 : 0;
         joined.writes.addAndGet(kind == Sql.WRITE ? 1 : 0);
@@ -115,6 +159,18 @@ final class ConnectionHandler implements InvocationHandler {
     }
   }
 
+  private Object executeInOwnTransaction(
+      Scope scope, Sql kind, Atone.Work<Object, Throwable> statement) throws Throwable {
+    target.setAutoCommit(false);
+    // This commits after an error too, since autocommit would keep the earlier rows of a batch.
+    try (AutoCloseable mode = () -> target.setAutoCommit(true);
+        AutoCloseable transaction = target::commit) {
+      return execute(scope, kind, false, statement);
+    } finally {
+      end(0);
+    }
+  }
+
   private void end(int undone) {
     if (joined != null) {
       joined.writes.addAndGet(-undone);
@@ -127,7 +183,7 @@ final class ConnectionHandler implements InvocationHandler {
   /** Frees a local transaction that has only read in a block that has committed. */
   private void leave() throws SQLException {
     if (joined != null && joined.isCommitted && uncommitted == 0) {
-      try (var statement = target.createStatement()) {
+      try (Statement statement = target.createStatement()) {
         statement.execute("SELECT atone_leave()");
       }
       end(0);
@@ -139,7 +195,7 @@ final class ConnectionHandler implements InvocationHandler {
     if (isJoined && !mayHaveEnded) {
       return;
     }
-    try (var statement = target.prepareStatement("SELECT atone_join_local(?)")) {
+    try (PreparedStatement statement = target.prepareStatement("SELECT atone_join_local(?)")) {
       statement.setString(1, scope.xid);
       statement.execute();
     } catch (SQLException error) {
@@ -156,7 +212,7 @@ final class ConnectionHandler implements InvocationHandler {
   private void verify() throws SQLException {
     Connection physical = target.unwrap(Connection.class);
     if (physical == null || !VERIFIED.contains(physical)) {
-      try (var statement = target.createStatement()) {
+      try (Statement statement = target.createStatement()) {
         statement.execute("SELECT atone_xid()");
       } catch (SQLException error) {
         throw NotAtoneException.explain(error);

@@ -1,18 +1,23 @@
 package atone;
 
-import java.lang.System.Logger.Level;
+import java.sql.Connection;
+import java.sql.PreparedStatement;
+import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.Arrays;
 import java.util.Collections;
-import java.util.Set;
-import java.util.concurrent.Executors;
-import java.util.concurrent.ScheduledExecutorService;
+import java.util.List;
+import java.util.concurrent.Future;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.function.Supplier;
+import java.util.logging.Level;
+import java.util.logging.Logger;
 import javax.sql.DataSource;
 
 /** Begins and decides global transactions, with Atone's SQL functions. */
-record Control(Supplier<DataSource> source) {
+final class Control {
   private static final Duration REPEAT_FOR = Duration.ofSeconds(10);
   private static final long REPEAT_PAUSE_MS = 250;
   private static final long POLL_PAUSE_MS = 100;
@@ -20,11 +25,11 @@ record Control(Supplier<DataSource> source) {
   /** A transaction lasts for at most ten minutes. */
   private static final Duration POLL_FOR = Duration.ofMinutes(11);
 
-  private static final ScheduledExecutorService POLLER =
-      Executors.newScheduledThreadPool(
+  private static final ScheduledThreadPoolExecutor POLLER =
+      new ScheduledThreadPoolExecutor(
           2,
           task -> {
-            var thread = new Thread(task, "atone commit hooks");
+            Thread thread = new Thread(task, "atone commit hooks");
             thread.setDaemon(true);
             return thread;
           });
@@ -35,7 +40,21 @@ record Control(Supplier<DataSource> source) {
   private static final String READ_UNDONE = "40001";
 
   /** A proxy refuses an option that it does not know with these SQLSTATEs. */
-  private static final Set<String> INVALID_CALL = Set.of("25001", "55000");
+  private static final List<String> INVALID_CALL = Arrays.asList("25001", "55000");
+
+  static {
+    POLLER.setRemoveOnCancelPolicy(true);
+  }
+
+  private final Supplier<DataSource> source;
+
+  Control(Supplier<DataSource> source) {
+    this.source = source;
+  }
+
+  static Future<?> schedule(Runnable task, long delayMs) {
+    return POLLER.schedule(task, delayMs, TimeUnit.MILLISECONDS);
+  }
 
   /** Begins a transaction. The owner may be null. */
   String create(String name, Duration timeout, Owner owner) {
@@ -85,7 +104,7 @@ record Control(Supplier<DataSource> source) {
       return decide("atone_rollback", xid).equals("rolled_back");
     } catch (SQLException error) {
       // The message may contain the xid.
-      System.getLogger("atone")
+      Logger.getLogger("atone")
           .log(Level.WARNING, "a global rollback failed with SQLSTATE {0}", error.getSQLState());
       return false;
     }
@@ -105,18 +124,18 @@ record Control(Supplier<DataSource> source) {
           } catch (SQLException | RuntimeException unreachable) {
             status = System.nanoTime() - start < POLL_FOR.toNanos() ? "active" : "unknown";
           }
-          switch (status) {
-            case "active" -> poll(scope, start);
-            case "unknown" ->
-                System.getLogger("atone")
-                    .log(
-                        Level.WARNING,
-                        "commit hooks were dropped, because the outcome of their transaction is"
-                            + " unknown");
-            default -> scope.outcome.complete(status.equals("committed"));
+          if (status.equals("active")) {
+            poll(scope, start);
+          } else if (status.equals("unknown")) {
+            Logger.getLogger("atone")
+                .warning(
+                    "commit hooks were dropped, because the outcome of their transaction is"
+                        + " unknown");
+          } else {
+            scope.outcome.complete(status.equals("committed"));
           }
         };
-    POLLER.schedule(ask, POLL_PAUSE_MS, TimeUnit.MILLISECONDS);
+    schedule(ask, POLL_PAUSE_MS);
   }
 
   /** Both decisions are idempotent, so they are repeated until there is an answer. */
@@ -149,14 +168,15 @@ record Control(Supplier<DataSource> source) {
 
   private String call(String function, String... arguments) throws SQLException {
     String marks = String.join(", ", Collections.nCopies(arguments.length, "?"));
-    try (var outside = Scope.enter(null);
-        var connection = source.get().getConnection();
-        var statement = connection.prepareStatement("SELECT " + function + "(" + marks + ")")) {
+    try (Atone.Entered outside = Scope.enter(null);
+        Connection connection = source.get().getConnection();
+        PreparedStatement statement =
+            connection.prepareStatement("SELECT " + function + "(" + marks + ")")) {
       connection.setAutoCommit(true);
       for (int at = 0; at < arguments.length; at++) {
         statement.setString(at + 1, arguments[at]);
       }
-      try (var row = statement.executeQuery()) {
+      try (ResultSet row = statement.executeQuery()) {
         row.next();
         return row.getString(1);
       }

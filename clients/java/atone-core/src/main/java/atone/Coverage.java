@@ -1,8 +1,9 @@
 package atone;
 
-import java.lang.System.Logger.Level;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.logging.Level;
+import java.util.logging.Logger;
 
 /** Tells the user about work that a global transaction may not cover. */
 final class Coverage {
@@ -14,7 +15,13 @@ final class Coverage {
 
   static void warnOnce(String message) {
     if (WARNED.add(message)) {
-      System.getLogger("atone").log(Level.WARNING, message);
+      Logger.getLogger("atone").log(Level.WARNING, message);
+    }
+  }
+
+  static void warnIfEmpty(Scope committed, String name) {
+    if (committed.writes.get() == 0) {
+      warnOnce("the global transaction " + name + " committed without a write that Atone saw");
     }
   }
 
@@ -24,7 +31,7 @@ final class Coverage {
       warnOnce(message);
       return;
     }
-    var error = new AtoneException(message, null);
+    AtoneException error = new AtoneException(message, null);
     scope.failure = error;
     throw error;
   }

@@ -1,9 +1,10 @@
 package atone;
 
-import java.lang.System.Logger.Level;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.function.Consumer;
+import java.util.logging.Level;
+import java.util.logging.Logger;
 
 /**
  * Whether a transaction has committed, and the hooks that wait to learn it. They run in their
@@ -32,10 +33,10 @@ final class Outcome {
   }
 
   private void run(Consumer<Boolean> hook) {
-    try (var outside = Scope.enter(null)) {
+    try (Atone.Entered outside = Scope.enter(null)) {
       hook.accept(hasCommitted);
     } catch (RuntimeException error) {
-      System.getLogger("atone").log(Level.ERROR, "a commit hook failed", error);
+      Logger.getLogger("atone").log(Level.SEVERE, "a commit hook failed", error);
     }
   }
 }

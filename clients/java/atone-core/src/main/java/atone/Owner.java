@@ -1,19 +1,22 @@
 package atone;
 
+import java.io.BufferedReader;
 import java.io.IOException;
-import java.lang.System.Logger.Level;
+import java.lang.management.ManagementFactory;
 import java.nio.file.Files;
-import java.nio.file.Path;
+import java.nio.file.Paths;
 import java.security.SecureRandom;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.sql.Statement;
 import java.time.Duration;
-import java.util.HexFormat;
 import java.util.IdentityHashMap;
 import java.util.Map;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.logging.Level;
+import java.util.logging.Logger;
 import javax.sql.DataSource;
 
 /**
@@ -75,14 +78,13 @@ final class Owner {
   /** Returns the owner of this source. It is started if there is none. */
   static Owner running(OwnerSource source, boolean shouldWait) {
     synchronized (RUNNING) {
-      Owner owner = RUNNING.get(source.dataSource());
+      Owner owner = RUNNING.get(source.dataSource);
       if (owner == null || !owner.keepRunning()) {
         owner = new Owner(source, shouldWait);
-        var thread = new Thread(null, owner::run, "atone owner", 0, false);
-        thread.setContextClassLoader(Thread.currentThread().getContextClassLoader());
+        Thread thread = new Thread(owner::run, "atone owner");
         thread.setDaemon(true);
         thread.start();
-        RUNNING.put(source.dataSource(), owner);
+        RUNNING.put(source.dataSource, owner);
       }
       return owner;
     }
@@ -140,7 +142,7 @@ final class Owner {
         hasEnded = true;
       }
       synchronized (RUNNING) {
-        RUNNING.remove(source.dataSource(), this);
+        RUNNING.remove(source.dataSource, this);
       }
       close();
     }
@@ -160,7 +162,7 @@ final class Owner {
         connection.setNetworkTimeout(Runnable::run, ANSWER_TIMEOUT_MS);
         connection.setAutoCommit(true);
       }
-      try (var statement = connection.createStatement()) {
+      try (Statement statement = connection.createStatement()) {
         statement.execute("SELECT atone_own('" + id + "')");
       }
       return recordSuccess();
@@ -179,8 +181,8 @@ final class Owner {
 
   private synchronized Duration recordFailure(Exception error) {
     boolean isOld =
-        error instanceof SQLException sql
-            && NotAtoneException.explain(sql) instanceof NotAtoneException;
+        error instanceof SQLException
+            && NotAtoneException.explain((SQLException) error) instanceof NotAtoneException;
     failure = isOld ? OLD_PROXY : describe(error);
     validUntil = startTime;
     if (transactions > 0) {
@@ -205,23 +207,32 @@ final class Owner {
       return error.getMessage();
     }
     // A driver's message may contain the connection's URL.
-    String code = error instanceof SQLException sql ? sql.getSQLState() : null;
+    String code = error instanceof SQLException ? ((SQLException) error).getSQLState() : null;
     return "the announcement failed with " + (code == null ? error.getClass().getName() : code);
   }
 
   private static String newId() {
     String host = hostName().replaceAll("[^A-Za-z0-9._-]", "-");
     String shortHost = host.substring(0, Math.min(host.length(), MAX_HOST_LENGTH));
-    String random = HexFormat.of().toHexDigits(new SecureRandom().nextLong());
-    return ProcessHandle.current().pid() + "@" + shortHost + ":" + random;
+    String random = String.format("%016x", new SecureRandom().nextLong());
+    return processId() + "@" + shortHost + ":" + random;
+  }
+
+  private static Object processId() {
+    try {
+      Class<?> handle = Class.forName("java.lang.ProcessHandle");
+      return handle.getMethod("pid").invoke(handle.getMethod("current").invoke(null));
+    } catch (ReflectiveOperationException java8) {
+      return ManagementFactory.getRuntimeMXBean().getName().split("@")[0];
+    }
   }
 
   /** InetAddress would ask the DNS, which can take seconds. */
   private static String hostName() {
-    try (var file = Files.newBufferedReader(Path.of("/proc/sys/kernel/hostname"))) {
+    try (BufferedReader file = Files.newBufferedReader(Paths.get("/proc/sys/kernel/hostname"))) {
       return String.valueOf(file.readLine());
     } catch (IOException notLinux) {
-      var variables = System.getenv();
+      Map<String, String> variables = System.getenv();
       return variables.getOrDefault("HOSTNAME", variables.getOrDefault("COMPUTERNAME", "unknown"));
     }
   }
@@ -230,7 +241,7 @@ final class Owner {
     if (!HAS_WARNED.getAndSet(true)) {
       String message =
           "a global transaction has no owner, so a crash would leave its locks until its timeout: ";
-      System.getLogger("atone").log(Level.WARNING, message + cause);
+      Logger.getLogger("atone").log(Level.WARNING, message + cause);
     }
   }
 }

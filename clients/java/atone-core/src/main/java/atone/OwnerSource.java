@@ -1,30 +1,37 @@
 package atone;
 
+import java.lang.reflect.Method;
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.util.Set;
+import java.util.Arrays;
+import java.util.List;
 import javax.sql.DataSource;
 
 /**
  * Opens the owner's connection without taking a slot of a pool. JDBC has no call for that, and this
  * module has no dependencies, so it knows sources by the names of their classes.
- *
- * @param isDedicated whether the user has given this source for the owner's connection
  */
-record OwnerSource(DataSource dataSource, boolean isDedicated) {
+final class OwnerSource {
   private static final String HIKARI = "com.zaxxer.hikari.HikariDataSource";
-  private static final Set<String> UNPOOLED =
-      Set.of(
+  private static final List<String> UNPOOLED =
+      Arrays.asList(
           "com.mysql.cj.jdbc.MysqlDataSource",
           "org.mariadb.jdbc.MariaDbDataSource",
           "org.postgresql.ds.PGSimpleDataSource",
           "org.springframework.jdbc.datasource.DriverManagerDataSource",
           "org.springframework.jdbc.datasource.SimpleDriverDataSource");
 
-  OwnerSource {
-    while (dataSource instanceof AtoneDataSource wrapper) {
-      dataSource = wrapper.pool;
+  final DataSource dataSource;
+
+  /** Whether the user has given this source for the owner's connection. */
+  private final boolean isDedicated;
+
+  OwnerSource(DataSource dataSource, boolean isDedicated) {
+    while (dataSource instanceof AtoneDataSource) {
+      dataSource = ((AtoneDataSource) dataSource).pool;
     }
+    this.dataSource = dataSource;
+    this.isDedicated = isDedicated;
   }
 
   Connection connect() throws SQLException, ReflectiveOperationException {
@@ -53,15 +60,16 @@ record OwnerSource(DataSource dataSource, boolean isDedicated) {
   /** Connects as HikariCP itself does, and so with all the driver's properties. */
   private Connection connectBelow(Class<?> hikari)
       throws SQLException, ReflectiveOperationException {
-    var getPool = hikari.getMethod("getHikariPoolMXBean");
+    Method getPool = hikari.getMethod("getHikariPoolMXBean");
     if (getPool.invoke(dataSource) == null) {
       // The pool starts at its first use.
       dataSource.getConnection().close();
     }
     Object pool = getPool.invoke(dataSource);
-    var driver = (DataSource) pool.getClass().getMethod("getUnwrappedDataSource").invoke(pool);
-    var user = (String) hikari.getMethod("getUsername").invoke(dataSource);
-    var password = (String) hikari.getMethod("getPassword").invoke(dataSource);
+    DataSource driver =
+        (DataSource) pool.getClass().getMethod("getUnwrappedDataSource").invoke(pool);
+    String user = (String) hikari.getMethod("getUsername").invoke(dataSource);
+    String password = (String) hikari.getMethod("getPassword").invoke(dataSource);
     return user == null ? driver.getConnection() : driver.getConnection(user, password);
   }
 

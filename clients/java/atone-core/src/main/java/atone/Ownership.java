@@ -29,7 +29,7 @@ final class Ownership {
   private synchronized Owner running() {
     if (current == null || !current.keepRunning()) {
       boolean isDedicated = dedicated != null;
-      var source = new OwnerSource(isDedicated ? dedicated : decisions.get(), isDedicated);
+      OwnerSource source = new OwnerSource(isDedicated ? dedicated : decisions.get(), isDedicated);
       boolean shouldWait = current == null || !current.hasFailed();
       current = Owner.running(source, shouldWait);
     }

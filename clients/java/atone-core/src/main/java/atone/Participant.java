@@ -20,6 +20,15 @@ public final class Participant implements AutoCloseable {
     return Scope.enter(scope);
   }
 
+  /**
+   * Like {@link #enter}, for what follows the handler, such as an access log. After a rollback,
+   * that runs outside the transaction.
+   */
+  public Atone.Entered enterAfterHandler() {
+    beforeResponse();
+    return Scope.enter(scope.isRolledBack ? null : scope);
+  }
+
   /** Records an exception or a 5xx status. */
   public synchronized void fail() {
     hasFailed = true;

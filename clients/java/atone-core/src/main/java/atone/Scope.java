@@ -1,9 +1,10 @@
 package atone;
 
-import java.lang.reflect.Method;
 import java.sql.SQLException;
+import java.util.Arrays;
+import java.util.List;
 import java.util.Map;
-import java.util.Optional;
+import java.util.Objects;
 import java.util.Queue;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
@@ -14,15 +15,31 @@ import java.util.regex.Pattern;
 /**
  * This service's part in a global transaction. Threads that carry it share it until it ends. After
  * a rollback they stay in it, so that the proxy refuses their writes.
+ *
+ * <p>Seata's client has its own xid for each thread. Entering a scope sets that too. If Seata
+ * changes it afterwards, as for {@code REQUIRES_NEW}, then Seata's xid decides.
  */
 final class Scope {
   private static final Pattern XID = Pattern.compile("[0-7][0-9A-HJKMNP-TV-Za-hjkmnp-tv-z]{25}");
-  private static final Set<String> CONFLICTS = Set.of("40001", "40P01", "55P03");
+  private static final List<String> CONFLICTS = Arrays.asList("40001", "40P01", "55P03");
   private static final int MYSQL_LOCK_TIMEOUT = 1205;
-  private static final Method SEATA_XID = findSeata();
+  private static final String STILL_OPEN =
+      "a local transaction is still open at the end of the block, and the commit would wait for it;"
+          + " begin it inside the block";
 
-  /** Empty in detached code, which must not see Seata's xid either. */
-  private static final ThreadLocal<Optional<Scope>> CURRENT = new ThreadLocal<>();
+  private static final ThreadLocal<Frame> CURRENT = new ThreadLocal<>();
+
+  /** What a thread has entered last. Both fields may be null. */
+  private static final class Frame {
+    final Scope scope;
+
+    /** Seata's xid at the time of entering. */
+    final String seataXid = SeataContext.xid();
+
+    Frame(Scope scope) {
+      this.scope = scope;
+    }
+  }
 
   final String xid;
 
@@ -50,6 +67,9 @@ final class Scope {
   /** Null unless the transaction's outcome must be asked for, and nobody has done so yet. */
   final AtomicReference<Runnable> askForOutcome = new AtomicReference<>();
 
+  /** Only Seata's client has joined the transaction, so nobody looks at this scope's end. */
+  volatile boolean isUnmanaged;
+
   volatile boolean hasEnded;
   volatile boolean isRolledBack;
   volatile boolean isCommitted;
@@ -64,28 +84,47 @@ final class Scope {
 
   /** The scope of this thread's statements, or null. */
   static Scope current() {
-    var own = CURRENT.get();
-    if (own != null) {
-      return own.filter(scope -> !scope.hasEnded || scope.isRolledBack).orElse(null);
+    Frame frame = CURRENT.get();
+    String seataXid = SeataContext.xid();
+    if (frame != null && Objects.equals(frame.seataXid, seataXid)) {
+      return ifLive(frame.scope);
     }
-    try {
-      String xid = SEATA_XID == null ? null : (String) SEATA_XID.invoke(null);
-      return xid == null ? null : new Scope(xid, null);
-    } catch (ReflectiveOperationException error) {
-      throw new IllegalStateException("cannot read Seata's xid", error);
-    }
+    return seataXid == null ? null : ifLive(SeataTransactions.scopeOf(seataXid));
   }
 
-  /** Whether the current scope, if any, comes from Seata's {@code RootContext}. */
-  static boolean isLeftToSeata() {
-    return CURRENT.get() == null;
+  private static Scope ifLive(Scope scope) {
+    return scope != null && (!scope.hasEnded || scope.isRolledBack) ? scope : null;
   }
 
   /** Runs this thread in a scope, or with null outside all, until the result is closed. */
   static Atone.Entered enter(Scope scope) {
-    var before = CURRENT.get();
-    CURRENT.set(Optional.ofNullable(scope));
+    String seataXid = SeataContext.xid();
+    SeataContext.set(ifLive(scope) == null ? null : scope.xid);
+    Atone.Entered entered = push(scope);
+    return () -> {
+      entered.close();
+      SeataContext.set(seataXid);
+    };
+  }
+
+  /** Hides the scope from this package's own wrappers. Seata's client keeps its xid. */
+  static Atone.Entered hide() {
+    return push(null);
+  }
+
+  private static Atone.Entered push(Scope scope) {
+    Frame before = CURRENT.get();
+    CURRENT.set(new Frame(scope));
     return before == null ? CURRENT::remove : () -> CURRENT.set(before);
+  }
+
+  /** Why this thread must not commit the transaction, or null. */
+  Throwable obstacleToOwnCommit() {
+    Throwable obstacle = obstacle();
+    if (obstacle == null && openWriters.containsValue(Thread.currentThread())) {
+      return new AtoneException(STILL_OPEN, null);
+    }
+    return obstacle;
   }
 
   /** Why the transaction must not commit, or null. */
@@ -108,16 +147,5 @@ final class Scope {
         || error.getErrorCode() == MYSQL_LOCK_TIMEOUT) {
       hasConflict = true;
     }
-  }
-
-  private static Method findSeata() {
-    for (String prefix : new String[] {"org.apache.seata", "io.seata"}) {
-      try {
-        return Class.forName(prefix + ".core.context.RootContext").getMethod("getXID");
-      } catch (ReflectiveOperationException absent) {
-        // Try the older package.
-      }
-    }
-    return null;
   }
 }

@@ -2,13 +2,14 @@ package atone;
 
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
+import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.Objects;
 
 /**
  * A statement object. A prepared one has its tag in its text, so it is prepared again when the tag
@@ -28,7 +29,10 @@ final class StatementHandler implements InvocationHandler {
   private final List<Call> texts = new ArrayList<>();
 
   private volatile Statement target;
+
+  /** The xid in the prepared text, or null. */
   private String tag;
+
   private boolean hasBatch;
 
   StatementHandler(ConnectionHandler connection, Call creation) throws Throwable {
@@ -36,15 +40,24 @@ final class StatementHandler implements InvocationHandler {
     this.creation = creation;
     String text = creation.first(String.class);
     prepared = text == null ? null : Sql.of(text);
-    create(prepared == null ? null : connection.tagFor(Scope.current(), prepared));
+    if (prepared == null) {
+      target = (Statement) creation.on(connection.target);
+    } else {
+      Scope scope = Scope.current();
+      prepare(scope, connection.textFor(scope, prepared, text));
+    }
+  }
+
+  boolean isUpdatable() {
+    return creation.hasArgument(ResultSet.CONCUR_UPDATABLE);
   }
 
   @Override
   public Object invoke(Object proxy, Method method, Object[] arguments) throws Throwable {
-    var call = new Call(method, arguments);
+    Call call = new Call(method, arguments);
     String name = call.name();
     if (name.startsWith("execute")) {
-      return execute(call, Scope.current());
+      return ResultHandler.wrap(connection, proxy, execute(call, Scope.current()));
     } else if (name.equals("getConnection")) {
       return connection.wrapper;
     } else if (name.equals("addBatch") && prepared == null) {
@@ -59,38 +72,47 @@ final class StatementHandler implements InvocationHandler {
       (isParameter ? parameters : settings).put(key, call);
       return result;
     }
-    switch (name) {
-      case "addBatch" -> {
-        retag(Scope.current());
-        hasBatch = true;
+    if (name.equals("addBatch")) {
+      retag(Scope.current());
+      hasBatch = true;
+      // Some drivers let a prepared statement take further texts.
+      if (arguments != null) {
+        return call.withText(
+                connection.textFor(Scope.current(), prepared, call.first(String.class)))
+            .on(target);
       }
-      case "clearBatch" -> clearBatch();
-      case "clearParameters" -> parameters.clear();
-      default -> {}
+    } else if (name.equals("clearBatch")) {
+      clearBatch();
+    } else if (name.equals("clearParameters")) {
+      parameters.clear();
     }
-    return call.through(proxy, target);
+    Object result = call.through(proxy, target);
+    return name.equals("unwrap") ? result : ResultHandler.wrap(connection, proxy, result);
   }
 
   private Object execute(Call call, Scope scope) throws Throwable {
     String text = call.first(String.class);
     if (text != null) {
       Sql kind = Sql.of(text);
-      Call tagged = call.tagged(connection.tagFor(scope, kind));
-      return connection.execute(scope, kind, () -> tagged.on(target));
+      String sent = connection.textFor(scope, kind, text);
+      return connection.execute(
+          scope, kind, !sent.equals(text), () -> call.withText(sent).on(target));
     }
     try {
       if (prepared != null) {
         retag(scope);
-        return connection.execute(scope, prepared, () -> call.on(target));
+        return connection.execute(scope, prepared, tag != null, () -> call.on(target));
       }
       boolean isPlain =
           texts.stream().allMatch(added -> Sql.of(added.first(String.class)) == Sql.WRITE);
       Sql kind = isPlain ? Sql.WRITE : Sql.MIXED;
-      String xid = connection.tagFor(scope, kind);
+      boolean hasTags = false;
       for (Call added : texts) {
-        added.tagged(xid).on(target);
+        String sent = connection.textFor(scope, kind, added.first(String.class));
+        hasTags = !sent.equals(added.first(String.class));
+        added.withText(sent).on(target);
       }
-      return connection.execute(scope, kind, () -> call.on(target));
+      return connection.execute(scope, kind, hasTags, () -> call.on(target));
     } finally {
       if (call.name().endsWith("Batch") && !target.isClosed()) {
         target.clearBatch();
@@ -105,9 +127,12 @@ final class StatementHandler implements InvocationHandler {
   }
 
   private void retag(Scope scope) throws Throwable {
-    String wanted = connection.tagFor(scope, prepared);
-    boolean isCurrent = scope != null && scope.xid.equals(tag);
-    if (isCurrent || Objects.equals(wanted, tag) || target.isClosed()) {
+    if (scope != null && scope.xid.equals(tag)) {
+      return;
+    }
+    String text = creation.first(String.class);
+    String wanted = connection.textFor(scope, prepared, text);
+    if (tag == null && wanted.equals(text) || target.isClosed()) {
       return;
     }
     if (hasBatch) {
@@ -115,20 +140,20 @@ final class StatementHandler implements InvocationHandler {
           "an autocommit batch must be filled and executed in the same global transaction",
           "55000");
     }
-    try (var old = target) {
-      create(wanted);
+    try (Statement old = target) {
+      prepare(scope, wanted);
     }
-    for (var calls : List.of(settings, parameters)) {
+    for (Map<Object, Call> calls : Arrays.asList(settings, parameters)) {
       for (Call call : calls.values()) {
         call.on(target);
       }
     }
   }
 
-  private void create(String xid) throws Throwable {
-    target = (Statement) creation.tagged(xid).on(connection.target);
-    tag = xid;
-    if (xid != null) {
+  private void prepare(Scope scope, String text) throws Throwable {
+    target = (Statement) creation.withText(text).on(connection.target);
+    tag = text.equals(creation.first(String.class)) ? null : scope.xid;
+    if (tag != null) {
       try {
         // No later transaction has this text.
         target.setPoolable(false);

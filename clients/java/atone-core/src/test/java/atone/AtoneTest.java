@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import atone.dubbo.AtoneDubbo;
 import java.net.URI;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -12,12 +13,18 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.SubmissionPublisher;
 import java.util.concurrent.TimeUnit;
 import javax.sql.DataSource;
+import org.apache.dubbo.common.URL;
+import org.apache.dubbo.rpc.Invocation;
+import org.apache.dubbo.rpc.Invoker;
+import org.apache.dubbo.rpc.RpcException;
 import org.apache.seata.core.context.RootContext;
 import org.junit.jupiter.api.Test;
 
@@ -155,6 +162,64 @@ class AtoneTest {
       RootContext.XID.remove();
     }
     assertEquals(List.of("xid", "A @", "xid", "B @", "C"), sent);
+  }
+
+  @Test
+  void theReadFunctionsAreThoseOfAllPackages() throws Exception {
+    assertEquals(
+        Set.of(Files.readString(Path.of("../../read-functions.txt")).split("\\s")),
+        Sql.READ_FUNCTIONS);
+  }
+
+  @Test
+  void seatasContextFollowsABlockAndCanSuspendIt() throws Exception {
+    atone.transaction(
+        "test",
+        () -> {
+          assertEquals(null, Atone.detached(RootContext::getXID));
+          assertEquals(XID, RootContext.getXID());
+          RootContext.unbind();
+          run("A");
+          RootContext.bind(XID);
+          return run("B");
+        });
+    assertEquals(null, RootContext.getXID());
+    assertEquals(List.of("create", "A", "xid", "B @", "commit"), sent);
+  }
+
+  @Test
+  void dubboSendsAndReadsSeatasKey() {
+    var attachments = new HashMap<Object, Object>();
+    var invocation =
+        (Invocation)
+            ConnectionHandler.proxy(
+                Invocation.class,
+                (proxy, method, arguments) ->
+                    switch (method.getName()) {
+                      case "getObjectAttachments" -> attachments;
+                      case "getAttachment" -> attachments.get(arguments[0]);
+                      case "setObjectAttachment" -> attachments.put(arguments[0], arguments[1]);
+                      default -> null;
+                    });
+    var invoker =
+        (Invoker<?>)
+            ConnectionHandler.proxy(
+                Invoker.class,
+                (proxy, method, arguments) -> {
+                  if (method.getName().equals("getUrl")) {
+                    return new URL("dubbo", "127.0.0.1", 1, "shop.Stock");
+                  }
+                  throw new RpcException(Atone.current().orElse("outside"));
+                });
+    AtoneDubbo.configure(new Hosts(List.of("shop.Stock")), atone);
+    assertThrows(
+        RpcException.class,
+        () -> atone.join(XID, () -> new AtoneDubbo.Consumer().invoke(invoker, invocation)));
+    attachments.keySet().retainAll(Set.of("TX_XID"));
+    var seen =
+        assertThrows(
+            RpcException.class, () -> new AtoneDubbo.Provider().invoke(invoker, invocation));
+    assertEquals(XID, seen.getMessage());
   }
 
   @Test

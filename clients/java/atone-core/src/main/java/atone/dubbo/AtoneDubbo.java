@@ -4,9 +4,15 @@ import atone.Atone;
 import atone.Hosts;
 import atone.OutgoingCall;
 import atone.Participant;
+import java.io.ByteArrayOutputStream;
+import java.io.IOException;
+import java.io.ObjectOutputStream;
 import java.net.URI;
+import java.util.Arrays;
+import java.util.Collections;
 import java.util.List;
 import java.util.Locale;
+import java.util.Objects;
 import org.apache.dubbo.common.constants.CommonConstants;
 import org.apache.dubbo.common.extension.Activate;
 import org.apache.dubbo.rpc.Filter;
@@ -19,7 +25,13 @@ public final class AtoneDubbo {
   /** Dubbo's Triple protocol has only lowercase keys. */
   private static final String XID = key(Atone.XID_HEADER);
 
-  private static volatile Hosts forwardTo = new Hosts(List.of());
+  private static final List<String> XID_KEYS =
+      Arrays.asList(XID, Atone.SEATA_HEADER, key(Atone.SEATA_HEADER));
+
+  /** Both filters enclose those of Seata, whose order is 0 or 100. */
+  private static final int ORDER = -100;
+
+  private static volatile Hosts forwardTo = new Hosts(Collections.emptyList());
   private static volatile Atone participant;
 
   private AtoneDubbo() {}
@@ -40,24 +52,25 @@ public final class AtoneDubbo {
   }
 
   /** Adds the xid to a call. */
-  @Activate(group = CommonConstants.CONSUMER)
+  @Activate(group = CommonConstants.CONSUMER, order = ORDER)
   public static final class Consumer implements Filter {
     @Override
     public Result invoke(Invoker<?> invoker, Invocation invocation) {
       // Dubbo may pass the attachments of an incoming call on.
-      invocation.getObjectAttachments().remove(XID);
+      invocation.getObjectAttachments().keySet().removeAll(XID_KEYS);
       String service = invoker.getUrl().getServiceInterface();
-      boolean isListed =
-          Atone.isActive()
-              && (isListed(service.replace('$', '.')) || isListed(invoker.getUrl().getAddress()));
-      var call =
-          isListed
+      OutgoingCall call =
+          Atone.isActive() && getsXid(service, invoker.getUrl().getAddress())
               ? OutgoingCall.begin(service, invocation.getMethodName(), false).orElse(null)
               : null;
       if (call == null) {
         return invoker.invoke(invocation);
       }
       invocation.setObjectAttachment(XID, call.xid());
+      invocation.setObjectAttachment(Atone.SEATA_HEADER, call.xid());
+      call.setContent(
+          invocation.getAttachment(key(OutgoingCall.IDEMPOTENCY_HEADER)),
+          () -> serialize(invocation.getArguments()));
       Result sent;
       try {
         sent = invoker.invoke(invocation);
@@ -80,24 +93,45 @@ public final class AtoneDubbo {
           });
     }
 
-    private static boolean isListed(String name) {
-      return forwardTo.contains(URI.create("dubbo://" + name));
+    private static boolean getsXid(String service, String address) {
+      // Dubbo makes calls of its own, as for a provider's metadata.
+      if (service.startsWith("org.apache.dubbo.metadata.")) {
+        return false;
+      }
+      return address != null && forwardTo.contains(URI.create("dubbo://" + address))
+          || forwardTo.admitsService(URI.create("dubbo://" + service.replace('$', '.')), true);
+    }
+
+    /** Returns null if that is not possible, so that no call counts as a repeat. */
+    private static byte[] serialize(Object[] arguments) {
+      ByteArrayOutputStream bytes = new ByteArrayOutputStream();
+      try (ObjectOutputStream stream = new ObjectOutputStream(bytes)) {
+        stream.writeObject(arguments);
+      } catch (IOException notSerializable) {
+        return null;
+      }
+      return bytes.toByteArray();
     }
   }
 
   /** Runs a provider's method in its caller's transaction. */
-  @Activate(group = CommonConstants.PROVIDER)
+  @Activate(group = CommonConstants.PROVIDER, order = ORDER)
   public static final class Provider implements Filter {
     @Override
     public Result invoke(Invoker<?> invoker, Invocation invocation) {
-      String xid = invocation.getAttachment(XID);
+      String xid =
+          XID_KEYS.stream()
+              .map(invocation::getAttachment)
+              .filter(Objects::nonNull)
+              .findFirst()
+              .orElse(null);
       Atone atone = participant;
       if (xid == null || atone == null) {
         return invoker.invoke(invocation);
       }
       Participant joined = atone.join(xid);
       Result started;
-      try (var entered = joined.enter()) {
+      try (Atone.Entered entered = joined.enter()) {
         started = invoker.invoke(invocation);
       } catch (RuntimeException | Error error) {
         joined.fail();

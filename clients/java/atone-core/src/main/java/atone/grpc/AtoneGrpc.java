@@ -19,13 +19,18 @@ import io.grpc.ServerCallHandler;
 import io.grpc.ServerInterceptor;
 import io.grpc.Status;
 import io.grpc.Status.Code;
-import java.util.Set;
+import java.io.ByteArrayOutputStream;
+import java.io.IOException;
+import java.io.InputStream;
+import java.util.Arrays;
+import java.util.List;
 
 /** Carries global transactions over gRPC. */
 public final class AtoneGrpc {
   /** With these codes the service may still be working, or may have stopped halfway. */
-  private static final Set<Code> NO_ANSWER =
-      Set.of(Code.CANCELLED, Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE, Code.INTERNAL, Code.UNKNOWN);
+  private static final List<Code> NO_ANSWER =
+      Arrays.asList(
+          Code.CANCELLED, Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE, Code.INTERNAL, Code.UNKNOWN);
 
   private AtoneGrpc() {}
 
@@ -41,9 +46,9 @@ public final class AtoneGrpc {
       @Override
       public <Q, R> ClientCall<Q, R> interceptCall(
           MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
-        var plain = next.newCall(method, options);
+        ClientCall<Q, R> plain = next.newCall(method, options);
         return OutgoingCall.begin(next.authority(), method.getFullMethodName(), method.isSafe())
-            .<ClientCall<Q, R>>map(call -> new WithXid<>(plain, call))
+            .<ClientCall<Q, R>>map(call -> new WithXid<>(plain, method, call))
             .orElse(plain);
       }
     };
@@ -68,9 +73,9 @@ public final class AtoneGrpc {
         } catch (IllegalArgumentException malformed) {
           call.close(
               Status.INVALID_ARGUMENT.withDescription(malformed.getMessage()), new Metadata());
-          return new ServerCall.Listener<>() {};
+          return new ServerCall.Listener<Q>() {};
         }
-        try (var entered = participant.enter()) {
+        try (Atone.Entered entered = participant.enter()) {
           return new Joined<>(
               next.startCall(new Guarded<>(call, participant), headers), participant);
         }
@@ -80,17 +85,47 @@ public final class AtoneGrpc {
 
   private static final class WithXid<Q, R> extends SimpleForwardingClientCall<Q, R> {
     private final OutgoingCall call;
+    private final MethodDescriptor<Q, R> method;
 
-    WithXid(ClientCall<Q, R> plain, OutgoingCall call) {
+    /** The call's only message. It stays null for a stream. */
+    private volatile Q request;
+
+    WithXid(ClientCall<Q, R> plain, MethodDescriptor<Q, R> method, OutgoingCall call) {
       super(plain);
+      this.method = method;
       this.call = call;
+    }
+
+    @Override
+    public void sendMessage(Q message) {
+      if (method.getType().clientSendsOneMessage()) {
+        request = message;
+      }
+      super.sendMessage(message);
+    }
+
+    /** Returns null if the bytes are unknown, so that no call counts as a repeat. */
+    private byte[] serializeRequest() {
+      if (request == null) {
+        return null;
+      }
+      ByteArrayOutputStream bytes = new ByteArrayOutputStream();
+      try (InputStream stream = method.streamRequest(request)) {
+        for (int next = stream.read(); next >= 0; next = stream.read()) {
+          bytes.write(next);
+        }
+      } catch (IOException unreadable) {
+        return null;
+      }
+      return bytes.toByteArray();
     }
 
     @Override
     public void start(Listener<R> listener, Metadata headers) {
       headers.put(key(Atone.XID_HEADER), call.xid());
+      call.setContent(headers.get(key(OutgoingCall.IDEMPOTENCY_HEADER)), this::serializeRequest);
       super.start(
-          new SimpleForwardingClientCallListener<>(listener) {
+          new SimpleForwardingClientCallListener<R>(listener) {
             @Override
             public void onClose(Status status, Metadata trailers) {
               super.onClose(record(status, trailers), trailers);
@@ -162,7 +197,7 @@ public final class AtoneGrpc {
     }
 
     private void run(Runnable event) {
-      try (var entered = participant.enter()) {
+      try (Atone.Entered entered = participant.enter()) {
         event.run();
       } catch (RuntimeException | Error error) {
         participant.fail();

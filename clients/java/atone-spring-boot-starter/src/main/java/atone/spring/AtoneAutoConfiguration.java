@@ -1,31 +1,43 @@
 package atone.spring;
 
 import atone.Atone;
+import atone.ConnectionObserver;
 import atone.Hosts;
 import atone.dubbo.AtoneDubbo;
+import java.lang.annotation.Annotation;
+import java.lang.invoke.MethodHandle;
 import java.lang.invoke.MethodHandleProxies;
 import java.lang.invoke.MethodHandles;
 import java.lang.invoke.MethodType;
+import java.util.Arrays;
+import java.util.Collections;
 import java.util.List;
 import java.util.function.Consumer;
 import java.util.function.Predicate;
+import java.util.stream.Collectors;
 import javax.sql.DataSource;
+import org.aopalliance.aop.Advice;
 import org.springframework.aop.Advisor;
+import org.springframework.aop.ClassFilter;
 import org.springframework.aop.support.ComposablePointcut;
 import org.springframework.aop.support.DefaultPointcutAdvisor;
 import org.springframework.aop.support.annotation.AnnotationMatchingPointcut;
 import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.BeanFactoryPostProcessor;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Lazy;
 import org.springframework.context.annotation.Role;
 import org.springframework.core.env.Environment;
 import org.springframework.util.ClassUtils;
@@ -38,6 +50,12 @@ import org.springframework.util.function.SingletonSupplier;
 public class AtoneAutoConfiguration {
   /** Outside {@code @Transactional}, whose default order is the last. */
   private static final int ADVICE_ORDER = -100;
+
+  /** Inside Seata's own advice, whose order is 0, and outside {@code @Transactional}. */
+  private static final int SEATA_ADVICE_ORDER = 100;
+
+  private static final String SPRING_MVC = "org.springframework.web.servlet.DispatcherServlet";
+  private static final String DUBBO = "org.apache.dubbo.rpc.Filter";
 
   private static final String CIRCUIT_BREAKER_FACTORY =
       "org.springframework.cloud.client.circuitbreaker.CircuitBreakerFactory";
@@ -55,34 +73,70 @@ public class AtoneAutoConfiguration {
   @Bean
   @ConditionalOnMissingBean
   Atone atone(DecisionPool pool, AtoneProperties properties) {
-    var atone = new Atone(pool, properties.maxConcurrency());
+    Atone atone = new Atone(pool, properties.maxConcurrency());
     atone.setOwnership(properties.ownership());
     return atone;
   }
 
+  @Bean
+  @Lazy(false)
+  @ConditionalOnProperty(name = "seata.enabled", matchIfMissing = true)
+  SeataSupervision atoneSeataSupervision(Atone atone) {
+    return new SeataSupervision(atone);
+  }
+
+  /** It starts late, because Seata's classes read their configuration when they are first used. */
+  static final class SeataSupervision implements SmartInitializingSingleton, AutoCloseable {
+    private final Atone atone;
+    private Atone.Entered supervised = () -> {};
+
+    SeataSupervision(Atone atone) {
+      this.atone = atone;
+    }
+
+    @Override
+    public void afterSingletonsInstantiated() {
+      supervised = atone.superviseSeata();
+    }
+
+    @Override
+    public void close() {
+      supervised.close();
+    }
+  }
+
+  @Bean
+  @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+  static CommitHooks atoneCommitHooks(ObjectProvider<CommitHookContext> contexts) {
+    return new CommitHooks(
+        SingletonSupplier.of(() -> contexts.orderedStream().collect(Collectors.toList())));
+  }
+
   /** What depends on which libraries the application has. */
   @Bean
-  static BeanFactoryPostProcessor atoneLibraries(Environment environment) {
-    var properties = early(environment);
-    var hosts = new Hosts(properties.forwardTo());
+  static BeanFactoryPostProcessor atoneLibraries(Environment environment, CommitHooks hooks) {
+    AtoneProperties properties = early(environment);
+    Hosts hosts = properties.hosts();
     Atone.setStrict(properties.strict());
     return beans -> {
       Predicate<String> has = name -> ClassUtils.isPresent(name, beans.getBeanClassLoader());
-      if (has.test("org.springframework.transaction.TransactionExecutionListener")) {
-        beans.addBeanPostProcessor(new CommitHooks());
+      if (properties.participant() && !has.test(SPRING_MVC) && !has.test(DUBBO)) {
+        throw new IllegalStateException("atone.participant needs Spring MVC or Dubbo");
+      }
+      if (properties.deferCommitHooks()
+          && has.test("org.springframework.transaction.TransactionExecutionListener")) {
+        beans.addBeanPostProcessor(hooks.new OfOtherManagers());
       }
       if (has.test(CIRCUIT_BREAKER_FACTORY)) {
         beans.addBeanPostProcessor(
             new CircuitBreakers(
                 ClassUtils.resolveClassName(CIRCUIT_BREAKER_FACTORY, beans.getBeanClassLoader())));
       }
-      if (properties.forwardTo().isEmpty()) {
+      if (properties.forwardTo().isEmpty() && !has.test(LoadBalancers.PACKAGE + "LoadBalanced")) {
         return;
       }
-      if (has.test("org.springframework.web.client.RestClient")) {
+      if (has.test("org.springframework.web.client.RestTemplate")) {
         Rest.install(beans, hosts);
-      } else if (has.test("org.springframework.web.client.RestTemplate")) {
-        throw new IllegalStateException("atone.forward-to needs Spring Boot 3.4 or later");
       }
       if (has.test("org.springframework.web.reactive.function.client.WebClient")) {
         Reactive.install(beans, hosts);
@@ -91,28 +145,68 @@ public class AtoneAutoConfiguration {
   }
 
   @Bean
-  static DataSources atoneDataSources(Environment environment) {
-    return new DataSources(early(environment).excludedDataSources());
+  static DataSources atoneDataSources(Environment environment, CommitHooks hooks) {
+    AtoneProperties properties = early(environment);
+    return new DataSources(
+        properties.excludedDataSources(),
+        properties.deferCommitHooks() ? hooks::observe : source -> ConnectionObserver.NONE);
   }
 
   @Bean
   @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
   static Advisor atoneAdvisor(ObjectProvider<Atone> atone, Environment environment) {
-    var annotated =
-        new ComposablePointcut(new AnnotationMatchingPointcut(AtoneTransactional.class, true))
-            .union(new AnnotationMatchingPointcut(null, AtoneTransactional.class, true));
-    var advice = new TransactionAdvice(SingletonSupplier.of(atone::getObject), environment);
-    var advisor = new DefaultPointcutAdvisor(annotated, advice);
-    advisor.setOrder(ADVICE_ORDER);
+    Advice advice = new TransactionAdvice(SingletonSupplier.of(atone::getObject), environment);
+    return advisor(Collections.singletonList(AtoneTransactional.class), advice, ADVICE_ORDER);
+  }
+
+  @Bean
+  @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+  static Advisor atoneSeataAdvisor(ObjectProvider<Atone> atone) {
+    SeataAdvice advice = new SeataAdvice(SingletonSupplier.of(atone::getObject));
+    return advisor(advice.annotations, advice, SEATA_ADVICE_ORDER);
+  }
+
+  /** Advises the methods that have one of these annotations, or whose class has. */
+  private static Advisor advisor(
+      List<Class<? extends Annotation>> annotations, Advice advice, int order) {
+    ComposablePointcut annotated = new ComposablePointcut((ClassFilter) type -> false);
+    for (Class<? extends Annotation> annotation : annotations) {
+      annotated
+          .union(new AnnotationMatchingPointcut(annotation, true))
+          .union(new AnnotationMatchingPointcut(null, annotation, true));
+    }
+    DefaultPointcutAdvisor advisor = new DefaultPointcutAdvisor(annotated, advice);
+    advisor.setOrder(order);
     return advisor;
   }
 
   @Configuration(proxyBeanMethods = false)
   @ConditionalOnProperty("atone.participant")
+  @ConditionalOnClass(name = {SPRING_MVC, Statuses.OF_SPRING_6})
   static class Requests {
     @Bean
-    ParticipantFilter atoneParticipantFilter(Atone atone) {
-      return new ParticipantFilter(atone);
+    atone.spring.jakarta.ParticipantFilter atoneParticipantFilter(Atone transactions) {
+      return new atone.spring.jakarta.ParticipantFilter(transactions);
+    }
+  }
+
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnProperty("atone.participant")
+  @ConditionalOnClass(name = SPRING_MVC)
+  @ConditionalOnMissingClass(Statuses.OF_SPRING_6)
+  static class RequestsOnBoot2 {
+    @Bean
+    atone.spring.javax.ParticipantFilter atoneParticipantFilter(Atone transactions) {
+      return new atone.spring.javax.ParticipantFilter(transactions);
+    }
+  }
+
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnProperty("atone.participant")
+  @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.REACTIVE)
+  static class ReactiveRequests {
+    ReactiveRequests() {
+      throw new IllegalStateException("atone.participant does not support WebFlux");
     }
   }
 
@@ -121,25 +215,24 @@ public class AtoneAutoConfiguration {
   static class Feign {
     @Bean
     FeignClients atoneFeignClients(AtoneProperties properties) {
-      return new FeignClients(new Hosts(properties.forwardTo()));
+      return new FeignClients(properties.hosts());
     }
   }
 
   @Configuration(proxyBeanMethods = false)
-  @ConditionalOnClass(name = "org.apache.dubbo.rpc.Filter")
+  @ConditionalOnClass(name = DUBBO)
   static class Dubbo {
     Dubbo(AtoneProperties properties, Atone atone) {
-      AtoneDubbo.configure(
-          new Hosts(properties.forwardTo()), properties.participant() ? atone : null);
+      AtoneDubbo.configure(properties.hosts(), properties.participant() ? atone : null);
     }
   }
 
   /** A class of its own, so that it is loaded only with its library. */
   private static final class Rest {
     static void install(ConfigurableListableBeanFactory beans, Hosts hosts) {
-      var clients = new RestClients(hosts);
+      RestClients clients = new RestClients(hosts);
       beans.addBeanPostProcessor(clients);
-      for (String parent : List.of("web.client", "restclient")) {
+      for (String parent : Arrays.asList("web.client", "restclient")) {
         addCustomizer(beans, parent + ".RestTemplateCustomizer", clients::customize);
         addCustomizer(beans, parent + ".RestClientCustomizer", clients::customizeBuilder);
       }
@@ -148,9 +241,9 @@ public class AtoneAutoConfiguration {
 
   private static final class Reactive {
     static void install(ConfigurableListableBeanFactory beans, Hosts hosts) {
-      var clients = new WebClients(hosts);
+      WebClients clients = new WebClients(hosts);
       beans.addBeanPostProcessor(clients);
-      for (String parent : List.of("web.reactive.function.client", "webclient")) {
+      for (String parent : Arrays.asList("web.reactive.function.client", "webclient")) {
         addCustomizer(beans, parent + ".WebClientCustomizer", clients::customize);
       }
     }
@@ -167,9 +260,10 @@ public class AtoneAutoConfiguration {
       return;
     }
     try {
-      var signature = MethodType.methodType(void.class, Object.class);
-      var accept = MethodHandles.publicLookup().findVirtual(Consumer.class, "accept", signature);
-      var type = ClassUtils.resolveClassName(name, beans.getBeanClassLoader());
+      MethodType signature = MethodType.methodType(void.class, Object.class);
+      MethodHandle accept =
+          MethodHandles.publicLookup().findVirtual(Consumer.class, "accept", signature);
+      Class<?> type = ClassUtils.resolveClassName(name, beans.getBeanClassLoader());
       beans.registerSingleton(
           name, MethodHandleProxies.asInterfaceInstance(type, accept.bindTo(action)));
     } catch (ReflectiveOperationException error) {

@@ -22,6 +22,9 @@ public @interface AtoneTransactional {
   /** At most 10 minutes, such as {@code 30s} or {@code ${checkout.timeout}}. */
   String timeout() default "60s";
 
+  /** Whether the method joins, begins or suspends a global transaction. */
+  Propagation propagation() default Propagation.REQUIRED;
+
   /** How often the method runs again after a deadlock or a lock timeout. */
   int retries() default 0;
 

@@ -12,7 +12,13 @@ import org.springframework.beans.factory.config.BeanPostProcessor;
  * Carries the transaction to the thread on which one of Spring Cloud's circuit breakers runs a
  * call, such as Feign's.
  */
-record CircuitBreakers(Class<?> factoryType) implements BeanPostProcessor {
+final class CircuitBreakers implements BeanPostProcessor {
+  private final Class<?> factoryType;
+
+  CircuitBreakers(Class<?> factoryType) {
+    this.factoryType = factoryType;
+  }
+
   @Override
   public Object postProcessAfterInitialization(Object bean, String name) {
     if (!factoryType.isInstance(bean)) {
@@ -28,14 +34,15 @@ record CircuitBreakers(Class<?> factoryType) implements BeanPostProcessor {
 
   private static Object carry(MethodInvocation call) throws Throwable {
     Object[] arguments = call.getArguments();
-    var transaction = Atone.capture();
+    Supplier<Atone.Entered> transaction = Atone.capture();
     for (int at = 0; Atone.isActive() && at < arguments.length; at++) {
-      if (arguments[at] instanceof Supplier<?> work) {
+      if (arguments[at] instanceof Supplier) {
+        Supplier<?> work = (Supplier<?>) arguments[at];
         Supplier<Object> carried = () -> within(transaction, work);
         arguments[at] = carried;
-      } else if (arguments[at] instanceof Function<?, ?> given) {
+      } else if (arguments[at] instanceof Function) {
         @SuppressWarnings("unchecked")
-        var fallback = (Function<Object, ?>) given;
+        Function<Object, ?> fallback = (Function<Object, ?>) arguments[at];
         Function<Object, Object> carried =
             error -> within(transaction, () -> fallback.apply(error));
         arguments[at] = carried;
@@ -45,13 +52,13 @@ record CircuitBreakers(Class<?> factoryType) implements BeanPostProcessor {
   }
 
   private static Object within(Supplier<Atone.Entered> transaction, Supplier<?> work) {
-    try (var entered = transaction.get()) {
+    try (Atone.Entered entered = transaction.get()) {
       return work.get();
     }
   }
 
   private static Object advised(Object target, MethodInterceptor advice) {
-    var factory = new ProxyFactory(target);
+    ProxyFactory factory = new ProxyFactory(target);
     factory.setProxyTargetClass(true);
     factory.addAdvice(advice);
     return factory.getProxy(target.getClass().getClassLoader());

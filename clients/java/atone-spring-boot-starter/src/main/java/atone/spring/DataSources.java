@@ -1,9 +1,12 @@
 package atone.spring;
 
 import atone.AtoneDataSource;
+import atone.ConnectionObserver;
+import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.sql.Connection;
 import java.util.List;
+import java.util.function.Function;
 import javax.sql.DataSource;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.framework.ProxyFactory;
@@ -12,18 +15,29 @@ import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.util.ClassUtils;
 
 /** Wraps the connections of each DataSource bean. The bean keeps its class. */
-record DataSources(List<String> excluded) implements BeanPostProcessor {
+final class DataSources implements BeanPostProcessor {
+  private final List<String> excluded;
+  private final Function<DataSource, ConnectionObserver> observers;
+
+  DataSources(List<String> excluded, Function<DataSource, ConnectionObserver> observers) {
+    this.excluded = excluded;
+    this.observers = observers;
+  }
+
   @Override
   public Object postProcessAfterInitialization(Object bean, String name) {
-    if (!(bean instanceof DataSource)
-        || bean instanceof AtoneDataSource
-        || excluded.contains(name)) {
+    if (!(bean instanceof DataSource) || excluded.contains(name)) {
       return bean;
     }
-    var factory = new ProxyFactory(bean);
+    ConnectionObserver observer = observers.apply((DataSource) bean);
+    if (bean instanceof AtoneDataSource) {
+      ((AtoneDataSource) bean).setObserver(observer);
+      return bean;
+    }
+    ProxyFactory factory = new ProxyFactory(bean);
     // A subclass cannot intercept a final method.
     Class<?> type = AopUtils.getTargetClass(bean);
-    var borrow = ClassUtils.getMethod(type, "getConnection", new Class<?>[0]);
+    Method borrow = ClassUtils.getMethod(type, "getConnection", new Class<?>[0]);
     factory.setProxyTargetClass(
         !Modifier.isFinal(type.getModifiers() | borrow.getModifiers())
             && borrow.getReturnType() == Connection.class);
@@ -31,7 +45,7 @@ record DataSources(List<String> excluded) implements BeanPostProcessor {
         (MethodInterceptor)
             call ->
                 call.getMethod().getName().equals("getConnection")
-                    ? AtoneDataSource.wrap((Connection) call.proceed())
+                    ? AtoneDataSource.wrap((Connection) call.proceed(), observer)
                     : call.proceed());
     return factory.getProxy(bean.getClass().getClassLoader());
   }

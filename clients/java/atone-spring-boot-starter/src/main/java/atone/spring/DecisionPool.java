@@ -1,6 +1,7 @@
 package atone.spring;
 
 import com.zaxxer.hikari.HikariDataSource;
+import java.lang.reflect.Method;
 import java.util.function.Supplier;
 import javax.sql.DataSource;
 import org.springframework.aop.framework.AopProxyUtils;
@@ -52,17 +53,18 @@ final class DecisionPool implements Supplier<DataSource>, AutoCloseable {
     Object target = source == null ? null : AopProxyUtils.getSingletonTarget(source);
     if (target != null) {
       return like(target);
-    } else if (source instanceof AbstractRoutingDataSource routing) {
-      var any = routing.getResolvedDataSources().values().stream().findFirst().orElse(null);
-      var standard = routing.getResolvedDefaultDataSource();
+    } else if (source instanceof AbstractRoutingDataSource) {
+      AbstractRoutingDataSource routing = (AbstractRoutingDataSource) source;
+      DataSource any = routing.getResolvedDataSources().values().stream().findFirst().orElse(null);
+      DataSource standard = routing.getResolvedDefaultDataSource();
       return like(standard == null ? any : standard);
-    } else if (source instanceof DelegatingDataSource delegating) {
-      return like(delegating.getTargetDataSource());
+    } else if (source instanceof DelegatingDataSource) {
+      return like(((DelegatingDataSource) source).getTargetDataSource());
     } else if (source != null && source.getClass().getName().startsWith(DYNAMIC_DATASOURCE)) {
       return like(withinDynamic(source));
-    } else if (source instanceof HikariDataSource hikari) {
-      var copy = new HikariDataSource();
-      hikari.copyStateTo(copy);
+    } else if (source instanceof HikariDataSource) {
+      HikariDataSource copy = new HikariDataSource();
+      ((HikariDataSource) source).copyStateTo(copy);
       return copy;
     }
     try {
@@ -78,11 +80,11 @@ final class DecisionPool implements Supplier<DataSource>, AutoCloseable {
 
   /** The primary source of dynamic-datasource's routing source, or the pool of that. */
   private static Object withinDynamic(Object source) {
-    var primary = ReflectionUtils.findMethod(source.getClass(), "getDataSource", String.class);
+    Method primary = ReflectionUtils.findMethod(source.getClass(), "getDataSource", String.class);
     if (primary != null) {
       return ReflectionUtils.invokeMethod(primary, source, "");
     }
-    var pool = ReflectionUtils.findMethod(source.getClass(), "getRealDataSource");
+    Method pool = ReflectionUtils.findMethod(source.getClass(), "getRealDataSource");
     return pool == null ? null : ReflectionUtils.invokeMethod(pool, source);
   }
 

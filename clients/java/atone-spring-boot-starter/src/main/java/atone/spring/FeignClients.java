@@ -8,10 +8,14 @@ import feign.Capability;
 import feign.Client;
 import feign.Request;
 import feign.Response;
+import feign.Target;
 import java.io.IOException;
 import java.net.URI;
+import java.util.Arrays;
+import java.util.Collection;
 import java.util.LinkedHashMap;
 import java.util.List;
+import java.util.Map;
 
 /** Makes Feign's clients forward the xid. Feign needs the class to be public. */
 public final class FeignClients implements Capability {
@@ -24,11 +28,7 @@ public final class FeignClients implements Capability {
   @Override
   public Client enrich(Client client) {
     return (request, options) -> {
-      var call =
-          Atone.isActive()
-              ? OutgoingCall.begin(hosts, request.httpMethod().name(), URI.create(request.url()))
-                  .orElse(null)
-              : null;
+      OutgoingCall call = Atone.isActive() ? begin(request) : null;
       if (call == null) {
         return client.execute(request, options);
       }
@@ -40,7 +40,11 @@ public final class FeignClients implements Capability {
         throw error;
       }
       try {
-        call.answered(response.status(), response.headers()::containsKey);
+        if (isWithoutInstance(response)) {
+          call.notSent();
+        } else {
+          call.answered(response.status(), response.headers()::containsKey);
+        }
       } catch (AtoneException notJoined) {
         response.close();
         throw notJoined;
@@ -50,9 +54,38 @@ public final class FeignClients implements Capability {
     };
   }
 
+  private OutgoingCall begin(Request request) {
+    URI url = URI.create(request.url());
+    // Spring Cloud gives a client without a URL its service's name as the host.
+    Target<?> target =
+        request.requestTemplate() == null ? null : request.requestTemplate().feignTarget();
+    boolean isByName = target != null && target.name().equalsIgnoreCase(url.getRawAuthority());
+    OutgoingCall call =
+        OutgoingCall.begin(hosts, request.httpMethod().name(), url, isByName).orElse(null);
+    if (call != null) {
+      String key =
+          request.headers().entrySet().stream()
+              .filter(header -> header.getKey().equalsIgnoreCase(OutgoingCall.IDEMPOTENCY_HEADER))
+              .flatMap(header -> header.getValue().stream())
+              .findFirst()
+              .orElse(null);
+      call.setContent(key, () -> request.body() == null ? new byte[0] : request.body());
+    }
+    return call;
+  }
+
+  /** Spring Cloud's balancer makes up such a response, in this process, if it knows no instance. */
+  private static boolean isWithoutInstance(Response response) {
+    return response.status() == 503
+        && response.headers().isEmpty()
+        && response.reason() == null
+        && response.body() != null
+        && response.body().isRepeatable();
+  }
+
   private static Request withXid(Request request, OutgoingCall call) {
-    var headers = new LinkedHashMap<>(request.headers());
-    var xid = List.of(call.xid());
+    Map<String, Collection<String>> headers = new LinkedHashMap<>(request.headers());
+    List<String> xid = Arrays.asList(call.xid());
     headers.put(Atone.XID_HEADER, xid);
     headers.put(Atone.SEATA_HEADER, xid);
     return Request.create(

@@ -29,7 +29,7 @@ final class Redirects {
   @SuppressWarnings("unchecked")
   static <T> Object split(Object bean, String builderName, BiFunction<T, Supplier<T>, T> choose) {
     ClassLoader loader = bean.getClass().getClassLoader();
-    var builder =
+    Class<?> builder =
         ClassUtils.getAllInterfacesAsSet(bean).stream()
             .filter(type -> type.getName().equals(builderName))
             .findAny()
@@ -37,7 +37,7 @@ final class Redirects {
     if (builder == null) {
       return bean;
     }
-    var factory = new ProxyFactory(bean);
+    ProxyFactory factory = new ProxyFactory(bean);
     factory.setInterfaces(builder);
     factory.addAdvice(
         (MethodInterceptor)
@@ -63,7 +63,7 @@ final class Redirects {
         Stream.of(type.getMethods())
             .filter(method -> method.getName().equals("withRedirects"))
             .findAny()
-            .orElseThrow();
+            .orElseThrow(NoSuchMethodException::new);
     Object dontFollow = with.getParameterTypes()[0].getField("DONT_FOLLOW").get(null);
     return with.invoke(
         settings == null ? type.getMethod("defaults").invoke(null) : settings, dontFollow);

@@ -1,7 +1,10 @@
 package atone.spring;
 
 import atone.Atone;
-import java.util.List;
+import java.lang.annotation.Annotation;
+import java.lang.reflect.Method;
+import java.time.Duration;
+import java.util.Arrays;
 import java.util.function.Predicate;
 import java.util.function.Supplier;
 import org.aopalliance.intercept.MethodInterceptor;
@@ -12,28 +15,85 @@ import org.springframework.boot.convert.DurationStyle;
 import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.core.env.Environment;
 import org.springframework.transaction.IllegalTransactionStateException;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
+import org.springframework.transaction.interceptor.TransactionAttributeSource;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /** Carries out {@link AtoneTransactional}. */
-record TransactionAdvice(Supplier<Atone> atone, Environment environment)
-    implements MethodInterceptor {
+final class TransactionAdvice implements MethodInterceptor {
+  private final Supplier<Atone> atone;
+  private final Environment environment;
+  private final TransactionAttributeSource localTransactions =
+      new AnnotationTransactionAttributeSource(false);
+
+  TransactionAdvice(Supplier<Atone> atone, Environment environment) {
+    this.atone = atone;
+    this.environment = environment;
+  }
+
   @Override
   public Object invoke(MethodInvocation call) throws Throwable {
-    Class<?> type = AopUtils.getTargetClass(call.getThis());
-    var method = AopUtils.getMostSpecificMethod(call.getMethod(), type);
-    var block = AnnotatedElementUtils.findMergedAnnotation(method, AtoneTransactional.class);
-    if (block == null && method.getDeclaringClass() == Object.class) {
+    AtoneTransactional block = annotationOf(call, AtoneTransactional.class);
+    if (block == null) {
       return call.proceed();
-    } else if (block == null) {
-      block = AnnotatedElementUtils.findMergedAnnotation(type, AtoneTransactional.class);
     }
-    String name =
-        block.name().isEmpty() ? type.getSimpleName() + "." + method.getName() : block.name();
-    if (!Atone.isActive() && TransactionSynchronizationManager.isActualTransactionActive()) {
+    String method =
+        AopUtils.getTargetClass(call.getThis()).getSimpleName() + "." + call.getMethod().getName();
+    String name = block.name().isEmpty() ? method : block.name();
+    Propagation propagation = block.propagation();
+    boolean isActive = Atone.isActive();
+    if (propagation == (isActive ? Propagation.NEVER : Propagation.MANDATORY)) {
+      throw new IllegalTransactionStateException(
+          name
+              + " has the propagation "
+              + propagation
+              + ", but is called "
+              + (isActive ? "in" : "without")
+              + " a global transaction");
+    }
+    switch (propagation) {
+      case REQUIRED:
+        return run(call, name, block);
+      case REQUIRES_NEW:
+        return Atone.detached(() -> run(call, name, block));
+      case NOT_SUPPORTED:
+        return Atone.detached(call::proceed);
+      default:
+        return isActive ? run(call, name, block) : call.proceed();
+    }
+  }
+
+  /** The annotation of the method or else of its class. Null for a method such as toString. */
+  static <A extends Annotation> A annotationOf(MethodInvocation call, Class<A> annotation) {
+    Class<?> type = AopUtils.getTargetClass(call.getThis());
+    Method method = AopUtils.getMostSpecificMethod(call.getMethod(), type);
+    A own = AnnotatedElementUtils.findMergedAnnotation(method, annotation);
+    if (own != null || method.getDeclaringClass() == Object.class) {
+      return own;
+    }
+    return AnnotatedElementUtils.findMergedAnnotation(type, annotation);
+  }
+
+  /** Whether the method's own {@code @Transactional} sets the caller's local transaction aside. */
+  private boolean suspendsLocal(MethodInvocation call) {
+    TransactionDefinition local =
+        localTransactions.getTransactionAttribute(
+            call.getMethod(), AopUtils.getTargetClass(call.getThis()));
+    return local != null
+        && (local.getPropagationBehavior() == TransactionDefinition.PROPAGATION_REQUIRES_NEW
+            || local.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED);
+  }
+
+  private Object run(MethodInvocation call, String name, AtoneTransactional block)
+      throws Throwable {
+    if (!Atone.isActive()
+        && TransactionSynchronizationManager.isActualTransactionActive()
+        && !suspendsLocal(call)) {
       throw new IllegalTransactionStateException(
           name + " cannot begin a global transaction inside a local one, which would outlast it");
     }
-    var timeout =
+    Duration timeout =
         DurationStyle.detectAndParse(environment.resolveRequiredPlaceholders(block.timeout()));
     // Each attempt needs the rest of the interceptor chain anew.
     Atone.Work<Object, Throwable> work =
@@ -44,9 +104,9 @@ record TransactionAdvice(Supplier<Atone> atone, Environment environment)
   private static Predicate<Throwable> rollsBack(AtoneTransactional block) {
     return error -> {
       for (Class<?> type = error.getClass(); type != null; type = type.getSuperclass()) {
-        if (List.of(block.rollbackFor()).contains(type)) {
+        if (Arrays.asList(block.rollbackFor()).contains(type)) {
           return true;
-        } else if (List.of(block.noRollbackFor()).contains(type)) {
+        } else if (Arrays.asList(block.noRollbackFor()).contains(type)) {
           return false;
         }
       }

@@ -24,14 +24,19 @@ import reactor.util.context.ContextView;
  * Makes the beans of WebClient and WebClient.Builder forward the xid. A request belongs to the
  * transaction of the thread that subscribes to its chain, as {@code block()} does.
  */
-record WebClients(Hosts hosts) implements BeanPostProcessor, ExchangeFilterFunction {
+final class WebClients implements BeanPostProcessor {
   private static final String CONNECTOR_BUILDER =
       "org.springframework.boot.http.client.reactive.ClientHttpConnectorBuilder";
 
   /** The transaction, in Reactor's context. */
-  private record Captured(Supplier<Atone.Entered> enter) {}
+  private static final class Captured {
+    final Supplier<Atone.Entered> enter = Atone.capture();
+  }
 
-  WebClients {
+  private final Hosts hosts;
+
+  WebClients(Hosts hosts) {
+    this.hosts = hosts;
     Hooks.onLastOperator(WebClients.class.getName(), WebClients::withTransaction);
   }
 
@@ -43,45 +48,72 @@ record WebClients(Hosts hosts) implements BeanPostProcessor, ExchangeFilterFunct
     if (!Atone.isActive()) {
       return chain;
     }
-    var context = Context.of(Captured.class, new Captured(Atone.capture()));
-    if (chain instanceof Mono<Object> mono) {
-      return mono.contextWrite(context);
+    Context context = Context.of(Captured.class, new Captured());
+    if (chain instanceof Mono) {
+      return ((Mono<Object>) chain).contextWrite(context);
     }
-    return chain instanceof Flux<Object> flux ? flux.contextWrite(context) : chain;
+    return chain instanceof Flux ? ((Flux<Object>) chain).contextWrite(context) : chain;
   }
 
-  @Override
-  public Mono<ClientResponse> filter(ClientRequest request, ExchangeFunction next) {
+  private final class Forwarding implements ExchangeFilterFunction {
+    /** The builder's own list, to which Spring Cloud adds its balancer later. */
+    private final List<?> chain;
+
+    Forwarding(List<?> chain) {
+      this.chain = chain;
+    }
+
+    @Override
+    public Mono<ClientResponse> filter(ClientRequest request, ExchangeFunction next) {
+      return forward(request, next, LoadBalancers.isAmong(chain));
+    }
+  }
+
+  private Mono<ClientResponse> forward(
+      ClientRequest request, ExchangeFunction next, boolean isByName) {
     return Mono.deferContextual(
         context -> {
-          OutgoingCall call = begin(request, context);
+          OutgoingCall call = begin(request, context, isByName);
           if (call == null) {
             return next.exchange(request);
           }
-          var withXid =
+          SentBody body = new SentBody();
+          call.setContent(request.headers().getFirst(OutgoingCall.IDEMPOTENCY_HEADER), body::bytes);
+          ClientRequest withXid =
               ClientRequest.from(request)
                   .header(Atone.XID_HEADER, call.xid())
                   .header(Atone.SEATA_HEADER, call.xid())
+                  .body((message, codecs) -> request.body().insert(body.recording(message), codecs))
                   .build();
           return next.exchange(withXid)
               .doOnError(call::failed)
               .doOnCancel(() -> call.failed(null))
-              .flatMap(response -> record(call, response))
+              .flatMap(response -> record(call, response, body.hasStarted()))
               .contextWrite(Context.of(OutgoingCall.class, call));
         });
   }
 
-  private OutgoingCall begin(ClientRequest request, ContextView context) {
+  private OutgoingCall begin(ClientRequest request, ContextView context, boolean isByName) {
     Captured captured = context.getOrDefault(Captured.class, null);
-    try (var entered = captured == null ? null : captured.enter().get()) {
-      return OutgoingCall.begin(hosts, request.method().name(), request.url()).orElse(null);
+    try (Atone.Entered entered = captured == null ? null : captured.enter.get()) {
+      return OutgoingCall.begin(hosts, request.method().name(), request.url(), isByName)
+          .orElse(null);
     }
   }
 
-  private static Mono<ClientResponse> record(OutgoingCall call, ClientResponse response) {
+  private static Mono<ClientResponse> record(
+      OutgoingCall call, ClientResponse response, boolean wasSent) {
+    int status =
+        Statuses.IS_SPRING_5
+            ? (Integer) Reflection.call(response, "rawStatusCode")
+            : response.statusCode().value();
+    // Spring Cloud's balancer makes up such a response, in this process, if it knows no instance.
+    if (!wasSent && response.headers().asHttpHeaders().isEmpty() && status == 503) {
+      call.notSent();
+      return Mono.just(response);
+    }
     try {
-      call.answered(
-          response.statusCode().value(), name -> !response.headers().header(name).isEmpty());
+      call.answered(status, name -> !response.headers().header(name).isEmpty());
       return Mono.just(response);
     } catch (AtoneException notJoined) {
       return response.releaseBody().then(Mono.error(notJoined));
@@ -90,10 +122,10 @@ record WebClients(Hosts hosts) implements BeanPostProcessor, ExchangeFilterFunct
 
   @Override
   public Object postProcessBeforeInitialization(Object bean, String name) {
-    if (bean instanceof WebClient.Builder builder) {
-      customize(builder);
-    } else if (bean instanceof WebClient client) {
-      return client.mutate().filters(this::addTo).build();
+    if (bean instanceof WebClient.Builder) {
+      customize((WebClient.Builder) bean);
+    } else if (bean instanceof WebClient) {
+      return ((WebClient) bean).mutate().filters(this::addTo).build();
     }
     return bean;
   }
@@ -116,8 +148,7 @@ record WebClients(Hosts hosts) implements BeanPostProcessor, ExchangeFilterFunct
   }
 
   private void addTo(List<ExchangeFilterFunction> filters) {
-    if (!filters.contains(this)) {
-      filters.add(0, this);
-    }
+    filters.removeIf(Forwarding.class::isInstance);
+    filters.add(0, new Forwarding(filters));
   }
 }

@@ -3,6 +3,8 @@ package atone.spring;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import atone.Atone;
+import atone.spring.jakarta.ParticipantFilter;
 import com.zaxxer.hikari.HikariDataSource;
 import org.junit.jupiter.api.Test;
 import org.springframework.aop.support.AopUtils;
@@ -22,6 +24,21 @@ class AtoneAutoConfigurationTest {
   static class Orders {
     @AtoneTransactional
     public void place() {}
+
+    @AtoneTransactional(propagation = Propagation.SUPPORTS)
+    public boolean supports() {
+      return Atone.isActive();
+    }
+
+    @AtoneTransactional(propagation = Propagation.NEVER)
+    public boolean never() {
+      return Atone.isActive();
+    }
+
+    @AtoneTransactional(propagation = Propagation.MANDATORY)
+    public boolean mandatory() {
+      return Atone.isActive();
+    }
   }
 
   @Test
@@ -30,6 +47,27 @@ class AtoneAutoConfigurationTest {
     runner
         .withPropertyValues("atone.participant=true")
         .run(context -> assertThat(context).hasSingleBean(ParticipantFilter.class));
+  }
+
+  @Test
+  void threePropagationModesNeverBeginATransaction() {
+    runner
+        .withBean(Orders.class)
+        .run(
+            context -> {
+              var orders = context.getBean(Orders.class);
+              assertThat(orders.supports()).isFalse();
+              assertThat(orders.never()).isFalse();
+              assertThatThrownBy(orders::mandatory)
+                  .isInstanceOf(IllegalTransactionStateException.class);
+              try (var entered =
+                  context.getBean(Atone.class).join("01ARZ3NDEKTSV4RRFFQ69G5FAV").enter()) {
+                assertThat(orders.supports()).isTrue();
+                assertThat(orders.mandatory()).isTrue();
+                assertThatThrownBy(orders::never)
+                    .isInstanceOf(IllegalTransactionStateException.class);
+              }
+            });
   }
 
   @Test

@@ -1,7 +1,8 @@
-package atone.spring;
+package atone.spring.jakarta;
 
 import atone.Atone;
 import atone.Participant;
+import jakarta.servlet.DispatcherType;
 import jakarta.servlet.FilterChain;
 import jakarta.servlet.ServletException;
 import jakarta.servlet.ServletOutputStream;
@@ -12,21 +13,31 @@ import java.io.IOException;
 import java.io.PrintWriter;
 import java.util.concurrent.Callable;
 import org.springframework.core.Ordered;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.web.context.request.NativeWebRequest;
 import org.springframework.web.context.request.async.CallableProcessingInterceptor;
 import org.springframework.web.context.request.async.WebAsyncUtils;
 import org.springframework.web.filter.OncePerRequestFilter;
 import org.springframework.web.servlet.HandlerExceptionResolver;
+import org.springframework.web.servlet.HandlerInterceptor;
 import org.springframework.web.servlet.ModelAndView;
+import org.springframework.web.servlet.config.annotation.InterceptorRegistry;
+import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
 
-/** Joins the transaction of a request's header, until the response is complete. */
-final class ParticipantFilter extends OncePerRequestFilter
-    implements HandlerExceptionResolver, Ordered {
+/**
+ * Joins the transaction of a request's header, until the response is complete. The module
+ * atone-servlet-javax compiles this package again for Spring Boot 2.
+ */
+public final class ParticipantFilter extends OncePerRequestFilter
+    implements HandlerExceptionResolver, Ordered, WebMvcConfigurer {
   private static final String ATTRIBUTE = Participant.class.getName();
+
+  /** The thread that is within this filter for the request. */
+  private static final String THREAD = ATTRIBUTE + ".thread";
 
   private final Atone atone;
 
-  ParticipantFilter(Atone atone) {
+  public ParticipantFilter(Atone atone) {
     this.atone = atone;
   }
 
@@ -50,7 +61,7 @@ final class ParticipantFilter extends OncePerRequestFilter
       chain.doFilter(request, response);
       return;
     }
-    var participant = (Participant) request.getAttribute(ATTRIBUTE);
+    Participant participant = (Participant) request.getAttribute(ATTRIBUTE);
     if (participant == null) {
       try {
         participant = atone.join(xid);
@@ -63,13 +74,15 @@ final class ParticipantFilter extends OncePerRequestFilter
           .registerCallableInterceptor(ATTRIBUTE, new OnWorker(participant));
     }
     response.setHeader(Atone.JOINED_HEADER, "true");
-    var guarded = new GuardedResponse(response, participant);
-    try (var entered = participant.enter()) {
+    GuardedResponse guarded = new GuardedResponse(response, participant);
+    request.setAttribute(THREAD, Thread.currentThread());
+    try (Atone.Entered entered = participant.enter()) {
       chain.doFilter(request, guarded);
     } catch (Throwable error) {
       participant.fail();
       throw error;
     } finally {
+      request.removeAttribute(THREAD);
       if (!request.isAsyncStarted()) {
         guarded.before(response.getStatus());
         participant.close();
@@ -81,10 +94,39 @@ final class ParticipantFilter extends OncePerRequestFilter
   @Override
   public ModelAndView resolveException(
       HttpServletRequest request, HttpServletResponse response, Object handler, Exception error) {
-    if (request.getAttribute(ATTRIBUTE) instanceof Participant participant) {
+    Participant participant = (Participant) request.getAttribute(ATTRIBUTE);
+    if (participant != null) {
       participant.fail();
     }
     return null;
+  }
+
+  @Override
+  public void addInterceptors(InterceptorRegistry registry) {
+    registry.addInterceptor(new AfterHandler()).order(LOWEST_PRECEDENCE);
+    // Seata's interceptors take the xid from the thread in between.
+    registry.addInterceptor(new AfterHandler()).order(HIGHEST_PRECEDENCE);
+  }
+
+  /** Chooses the transaction of what follows the handler. The filter restores the thread later. */
+  private static final class AfterHandler implements HandlerInterceptor {
+    @Override
+    public void afterCompletion(
+        HttpServletRequest request, HttpServletResponse response, Object handler, Exception error) {
+      if (request.getAttribute(THREAD) != Thread.currentThread()) {
+        return;
+      }
+      Participant participant = (Participant) request.getAttribute(ATTRIBUTE);
+      DispatcherType dispatch = request.getDispatcherType();
+      // An outer handler, or a filter's local transaction, may still have writes of the request.
+      if (dispatch == DispatcherType.FORWARD
+          || dispatch == DispatcherType.INCLUDE
+          || TransactionSynchronizationManager.isActualTransactionActive()) {
+        participant.enter();
+      } else {
+        participant.enterAfterHandler();
+      }
+    }
   }
 
   /** Carries the transaction to the thread that runs a controller's {@code Callable}. */
