@@ -28,6 +28,12 @@ final class AtonePdo extends PDO
         parent::query('SELECT atone_xid()');
         $this->tag = "\n/*atone_xid='$xid'*/";
         header('Atone-Joined: true');
+        // This class does not roll back. A caller does not commit after a 5xx without the acknowledgement.
+        header_register_callback(static function (): void {
+            if (http_response_code() >= 500) {
+                header_remove('Atone-Joined');
+            }
+        });
     }
 
     /** @param array<int, mixed> $options */

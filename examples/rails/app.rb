@@ -5,6 +5,7 @@ require "rails"
 require "action_controller/railtie"
 require "active_record/railtie"
 require_relative "atone"
+require_relative "request_transaction"
 
 # A tag differs for each transaction, so Active Record must not keep the statements prepared.
 ENV["DATABASE_URL"] = "postgres://app:app-password@127.0.0.1:#{ENV.fetch('PROXY_PORT')}/shop?prepared_statements=false"
@@ -28,13 +29,29 @@ class Entry < ActiveRecord::Base
   self.table_name = "entry"
 end
 
-# It has no Atone code.
+# A row with a counter.
+class Account < ActiveRecord::Base
+  self.table_name = "account"
+end
+
+# Its action has no Atone code.
 class EntriesController < ActionController::API
+  around_action RequestTransaction if ENV.key?("ONE_TRANSACTION")
+
   def create
-    JSON.parse(request.raw_post).each do |step|
-      step["text"] == "local" ? Entry.create!(id: step["number"]) : Entry.insert!({ id: step["number"] })
-    end
+    JSON.parse(request.raw_post).each { |step| run(step) }
     head :ok
+  end
+
+  private
+
+  def run(step)
+    case step["op"]
+    when "add" then Account.update_counters(step["number"], n: 1)
+    when "try" then suppress(ActiveRecord::StatementInvalid) { step["steps"].each { |inner| run(inner) } }
+    when "throw" then raise "planned"
+    else step["text"] == "local" ? Entry.create!(id: step["number"]) : Entry.insert!({ id: step["number"] })
+    end
   end
 end
 

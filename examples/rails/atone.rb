@@ -25,7 +25,8 @@ module Atone
 
       Thread.current[:atone_xid] = xid
       status, headers, body = @app.call(env)
-      [status, headers.merge("atone-joined" => "true"), body]
+      # This hook does not roll back. A caller does not commit after a 5xx without the acknowledgement.
+      [status, status >= 500 ? headers : headers.merge("atone-joined" => "true"), body]
     ensure
       Thread.current[:atone_xid] = nil
     end

@@ -10,7 +10,7 @@ pub mod examples;
 mod missing;
 mod servers;
 
-pub use servers::{Installation, helm, patroni, pgbouncer, release, server};
+pub use servers::{Installation, helm, java_8, patroni, pgbouncer, release, server};
 
 use crate::{Context, Failure, Result};
 use std::fs::{self, File};

@@ -128,9 +128,12 @@ func write(ctx context.Context, db *sql.DB, way string, id int) (err error) {
 	return err
 }
 
-func call(ctx context.Context, url string, steps []step) error {
+func call(ctx context.Context, url string, key int, steps []step) error {
 	request := must(http.NewRequestWithContext(ctx, "POST", url, bytes.NewReader(must(json.Marshal(steps)))))
 	request.Header.Set("Content-Type", "application/json")
+	if key != 0 {
+		request.Header.Set(atone.IdempotencyHeader, strconv.Itoa(key))
+	}
 	response, err := client.Do(request)
 	if err != nil {
 		return err
@@ -178,13 +181,20 @@ func run(ctx context.Context, steps []step, status *int) (err error) {
 		case "try":
 			_ = rest(ctx)
 		case "call":
-			err = call(ctx, strings.Fields(one.Text)[1], one.Steps)
+			err = call(ctx, strings.Fields(one.Text)[1], one.Number, one.Steps)
 		case "sleep":
 			log.Printf("sleeping for %d ms", one.Number)
 			time.Sleep(time.Duration(one.Number) * time.Millisecond)
 		case "status":
 			*status = one.Number
+		case "read":
+			_, err = proxy.DB.ExecContext(ctx, one.Text)
+		case "after_response":
+			*ctx.Value(logKey{}).(*[]step) = one.Steps
 		default:
+			if one.Text == "handled" {
+				panic("planned")
+			}
 			err = errors.New("planned")
 		}
 		if err != nil {
@@ -207,6 +217,16 @@ func kindOf(err error) string {
 	return "other"
 }
 
+type logKey struct{}
+
+func withAccessLog(next http.Handler) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		var steps []step
+		next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), logKey{}, &steps)))
+		must(0, run(r.Context(), steps, nil))
+	}
+}
+
 func main() {
 	atone.SetStrict(true)
 	dialect := mysql.New(mysql.Config{Conn: proxy.DB})
@@ -215,6 +235,11 @@ func main() {
 	}
 	orm = must(gorm.Open(dialect, &gorm.Config{Logger: logger.Discard}))
 	http.HandleFunc("POST /run", func(w http.ResponseWriter, r *http.Request) {
+		defer func() {
+			if recover() != nil {
+				w.WriteHeader(http.StatusOK)
+			}
+		}()
 		var steps []step
 		status := http.StatusOK
 		err := json.NewDecoder(r.Body).Decode(&steps)
@@ -224,5 +249,5 @@ func main() {
 		}
 		w.WriteHeader(status)
 	})
-	log.Fatal(http.ListenAndServe("127.0.0.1:"+os.Getenv("PORT"), proxy.Participant(http.DefaultServeMux)))
+	log.Fatal(http.ListenAndServe("127.0.0.1:"+os.Getenv("PORT"), withAccessLog(proxy.Participant(http.DefaultServeMux))))
 }

@@ -1,4 +1,5 @@
 // Express and Sequelize, as CommonJS.
+const { AsyncLocalStorage } = require("node:async_hooks");
 const express = require("express");
 const { DataTypes, Sequelize, Transaction } = require("sequelize");
 const { describe, directUrl, poolSize, proxyUrl, run, transactions } = require("./steps.cjs");
@@ -13,7 +14,10 @@ const [sequelize, direct] = [proxyUrl, directUrl].map((url) => {
   return source;
 });
 
+const schema = new AsyncLocalStorage();
+
 function insert(source, isLocal, id) {
+  if (schema.getStore()) return source.query(`INSERT INTO ${schema.getStore()}.entry (id) VALUES (${id})`);
   const create = (transaction) => source.models.entry.create({ id }, { transaction });
   return isLocal
     ? source.transaction({ isolationLevel: Transaction.ISOLATION_LEVELS.READ_COMMITTED }, create)
@@ -24,6 +28,7 @@ const database = {
   write: (way, id) => insert(sequelize, way === "orm", id),
   bypass: (way, id) => insert(direct, way === "local", id),
   afterCommit: (hook) => sequelize.transaction(async (transaction) => transaction.afterCommit(hook)),
+  tenant: (work) => schema.run("shop_tenant", work),
   async abort(_, id) {
     const transaction = await sequelize.transaction();
     await sequelize.models.entry.create({ id }, { transaction });

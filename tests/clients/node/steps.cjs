@@ -10,7 +10,7 @@ const pg = require("pg");
 atone.instrumentPg(pg);
 atone.instrumentMysql2(mysql);
 atone.instrumentHttp(["127.0.0.1"]);
-atone.configure({ strict: true });
+atone.configure({ strict: true, deferCommitHooks: process.env.DEFER_HOOKS !== "0" });
 
 const isPostgres = process.env.FAMILY === "postgres";
 const query = isPostgres ? "" : "?allowPublicKeyRetrieval=true";
@@ -106,10 +106,14 @@ async function run(steps, database, response) {
       async call() {
         const [client, url] = text.split(" ");
         const options = { method: "POST", headers: { "Content-Type": "application/json" } };
+        if (number) options.headers["Idempotency-Key"] = String(number);
         const [status, body] = await clients[client](url, options, JSON.stringify(inner));
         if (status >= 400) throw new Error(body);
       },
       after_commit: () => database.afterCommit(rest),
+      after_response: () => void (response.raw ?? response).on("finish", rest),
+      tenant: () => database.tenant(rest),
+      read: () => (pool.promise?.() ?? pool).query(text),
       reuse: () =>
         inLocal(async (send) => {
           await block(() => send("SELECT id FROM entry"));

@@ -1,6 +1,9 @@
 """Django, with two databases behind the proxy."""
 
+import contextlib
 import json
+import os
+import threading
 
 import pymysql
 from django.conf import settings
@@ -28,13 +31,54 @@ def database(port):
     }
 
 
+def tenant_database():
+    usual = database(PROXY_PORT)
+    if IS_POSTGRES:
+        return {**usual, "OPTIONS": {**usual["OPTIONS"], "options": "-c search_path=shop_tenant"}}
+    return {**usual, "NAME": "shop_tenant"}
+
+
+class Router(threading.local):
+    """Commit hooks get `route` back, but not `lost_route`."""
+
+    route = lost_route = None
+
+    def db_for_write(self, model, **hints):
+        return self.route or self.lost_route
+
+
+router = Router()
+
+
+@contextlib.contextmanager
+def routed(name, alias):
+    setattr(router, name, alias)
+    try:
+        yield
+    finally:
+        setattr(router, name, None)
+
+
+def current_route():
+    return routed("route", router.route)
+
+
+RECIPE = ["request_transaction.request_transaction"] if "ONE_TRANSACTION" in os.environ else []
+
 settings.configure(
+    ATONE={"HOOK_CONTEXTS": [f"{__name__}.current_route"], "DEFER_COMMIT_HOOKS": "DEFER_HOOKS" not in os.environ},
+    DATABASE_ROUTERS=[router],
     ALLOWED_HOSTS=["127.0.0.1"],
     ROOT_URLCONF=__name__,
     SECRET_KEY="only for tests",
     INSTALLED_APPS=["atone.django"],
-    MIDDLEWARE=["atone.django.ParticipantMiddleware"],
-    DATABASES={"default": database(PROXY_PORT), "second": database(PROXY_PORT), "direct": database(DIRECT_PORT)},
+    MIDDLEWARE=["atone.django.ParticipantMiddleware", *RECIPE],
+    DATABASES={
+        "default": database(PROXY_PORT),
+        "second": database(PROXY_PORT),
+        "tenant": tenant_database(),
+        "direct": database(DIRECT_PORT),
+    },
 )
 application = get_wsgi_application()
 
@@ -62,6 +106,24 @@ class DjangoScript(Script):
             case "batch":
                 with connections["default"].cursor() as cursor:
                     cursor.executemany("INSERT INTO entry (id) VALUES (%s);", [[number]])
+
+    def read(self, text, _):
+        with connections["default"].cursor() as cursor:
+            cursor.execute(text)
+
+    @contextlib.contextmanager
+    def tenant(self):
+        self.read("SET search_path = shop_tenant" if IS_POSTGRES else "USE shop_tenant", 0)
+        try:
+            yield
+        finally:
+            self.read("RESET search_path" if IS_POSTGRES else "USE shop", 0)
+
+    def route(self):
+        return routed("route", "tenant")
+
+    def lost_route(self):
+        return routed("lost_route", "tenant")
 
     def abort(self, _, number):
         with transaction.atomic():
@@ -94,7 +156,9 @@ def run(request):
         raise
     except Exception as error:
         return HttpResponse(describe(error), status=500)
-    return HttpResponse(status=script.status)
+    response = HttpResponse(status=script.status)
+    response._resource_closers.append(script.after_response)
+    return response
 
 
 urlpatterns = [path("run", run)]

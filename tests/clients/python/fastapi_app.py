@@ -11,7 +11,7 @@ import uvicorn
 from fastapi import BackgroundTasks, FastAPI, HTTPException, Request
 from fastapi.responses import PlainTextResponse
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from steps import DIRECT_PORT, IS_POSTGRES, PORT, PROXY_PORT, describe
+from steps import DIRECT_PORT, IS_POSTGRES, PORT, PROXY_PORT, describe, key_header
 from tables import ADD, INSERT, POOL, Entry
 
 DRIVER, QUERY = ("postgresql+asyncpg", "ssl=disable") if IS_POSTGRES else ("mysql+aiomysql", "")
@@ -50,6 +50,11 @@ class Script:
                     (engine if op == "write" else direct).execution_options(isolation_level=level).begin() as one
                 ):
                     await one.execute(INSERT, {"id": number})
+            case "read":
+                async with engine.begin() as connection:
+                    await connection.exec_driver_sql(text)
+            case "after_response":
+                self.background.add_task(self.run, steps)
             case "abort":
                 async with engine.connect() as connection:
                     await connection.execute(INSERT, {"id": number})
@@ -92,7 +97,7 @@ class Script:
                 with contextlib.suppress(Exception):
                     await self.run(steps)
             case "call":
-                (await client.post(text.split()[1], json=steps)).raise_for_status()
+                (await client.post(text.split()[1], json=steps, headers=key_header(number))).raise_for_status()
             case "sleep":
                 print(f"sleeping for {number} ms", flush=True)
                 await asyncio.sleep(number / 1000)

@@ -36,6 +36,10 @@ class FlaskScript(Script):
             session.add(Entry(id=number))
             session.commit()
 
+    def read(self, text, _):
+        with engine.begin() as connection:
+            connection.exec_driver_sql(text)
+
     def abort(self, _, number):
         with engine.connect() as connection:
             connection.execute(INSERT, {"id": number})
@@ -67,7 +71,9 @@ class FlaskScript(Script):
 def run():
     script = FlaskScript()
     script.run(request.json)
-    return "", script.status
+    response = app.make_response(("", script.status))
+    response.call_on_close(script.after_response)
+    return response
 
 
 app.register_error_handler(Conflict, lambda _: ("", 409))

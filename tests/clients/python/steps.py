@@ -26,6 +26,10 @@ clients = {"requests": requests, "httpx": httpx.Client(follow_redirects=True)}
 workers = ThreadPoolExecutor(2)
 
 
+def key_header(number):
+    return {"Idempotency-Key": str(number)} if number else {}
+
+
 def describe(error):
     return f"{KINDS.get(type(error), 'other')} {error!r} {error.__cause__!r}"
 
@@ -41,7 +45,7 @@ class Script:
 
     def step(self, op, text, number, steps):
         match op:
-            case "write" | "abort" | "bypass" | "add" | "reuse" | "unfinished":
+            case "write" | "read" | "abort" | "bypass" | "add" | "reuse" | "unfinished":
                 getattr(self, op)(text, number)
             case "transaction" if number:
                 atone.transaction("conformance", retries=number)(self.run)(steps)
@@ -50,6 +54,11 @@ class Script:
                     self.run(steps)
             case "after_commit":
                 self.after_commit(lambda: self.run(steps))
+            case "after_response":
+                self.after_response = lambda: self.run(steps)
+            case "tenant" | "route" | "lost_route":
+                with getattr(self, op)():
+                    self.run(steps)
             case "rejoin":
                 xid = atone.current()
                 with atone.detached(), atone.join(xid):
@@ -68,7 +77,7 @@ class Script:
                     self.run(steps)
             case "call":
                 client, url = text.split()
-                clients[client].post(url, json=steps, timeout=60).raise_for_status()
+                clients[client].post(url, json=steps, headers=key_header(number), timeout=60).raise_for_status()
             case "sleep":
                 print(f"sleeping for {number} ms", flush=True)
                 time.sleep(number / 1000)
@@ -76,6 +85,9 @@ class Script:
                 self.status = number
             case _:
                 raise self.failure(text)
+
+    def after_response(self):
+        pass
 
     def failure(self, text):
         return RuntimeError("planned")

@@ -38,7 +38,12 @@ const CLIENTS: [(&str, &str); 4] = [
 
 /// Copies a directory of the repository into the cache and builds it there, once for each version of its files. The
 /// client packages that it depends on keep their place beside it. `build` gets the directory, and the root of the copy.
-fn built_in_tree(from: &Path, build: impl FnOnce(&Path, &Path) -> Result<()>) -> Result<PathBuf> {
+/// Each `variant` has a copy of its own.
+fn built_in_tree(
+    from: &Path,
+    variant: &str,
+    build: impl FnOnce(&Path, &Path) -> Result<()>,
+) -> Result<PathBuf> {
     let (root, mut files, mut hasher) = (workspace(), Vec::new(), DefaultHasher::new());
     sources(from, &mut files)?;
     let texts: String = files.iter().filter_map(|file| std::fs::read_to_string(file).ok()).collect();
@@ -51,7 +56,7 @@ fn built_in_tree(from: &Path, build: impl FnOnce(&Path, &Path) -> Result<()>) ->
         (relative(file), std::fs::read(file).or_fail(file.display())?).hash(&mut hasher);
     }
     let name = from.file_name().or_fail("a directory has a name")?.to_string_lossy();
-    let copy = once(&format!("example-{name}-{:016x}", hasher.finish()), |dir| {
+    let copy = once(&format!("example-{name}{variant}-{:016x}", hasher.finish()), |dir| {
         step(&format!("building {}", from.display()));
         for file in &files {
             let copy = dir.join(relative(file));
@@ -65,7 +70,7 @@ fn built_in_tree(from: &Path, build: impl FnOnce(&Path, &Path) -> Result<()>) ->
 
 /// Copies a directory of the repository into the cache and builds it there, once for each version of its files.
 fn built(from: &Path, build: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
-    built_in_tree(from, |dir, _| build(dir))
+    built_in_tree(from, "", |dir, _| build(dir))
 }
 
 /// The command that runs a Python example.
@@ -142,27 +147,46 @@ pub fn go(example: &str) -> Result<Command> {
     Ok(Command::new(dir.join("app")))
 }
 
-/// The command that runs a jar of a Maven example. With `agent`, it runs under the OpenTelemetry agent.
-pub fn java(example: &str, jar: &str, agent: bool) -> Result<Command> {
-    let (java, maven) = (program("java", &["default-jdk-headless"])?, program("mvn", &["maven"])?);
-    let build = |dir: &Path, goal| {
+/// Builds a Maven example, with this profile unless it is empty. Returns its directory.
+fn maven_project(example: &str, profile: &str) -> Result<PathBuf> {
+    program("javac", &["default-jdk-headless"])?;
+    let maven = program("mvn", &["maven"])?;
+    let build = |dir: &Path, goal, profile: &str| {
         let mut command = Command::new(&maven);
         command.args(["--quiet", "--batch-mode", "-Dmaven.test.skip", goal]);
+        if !profile.is_empty() {
+            command.args(["--activate-profiles", profile]);
+        }
         // Keep the downloads out of the user's own Maven repository.
         command.arg(format!("-Dmaven.repo.local={}", cache().join("maven").display()));
         run(command.current_dir(dir)).map(drop)
     };
-    let dir = built_in_tree(&folder(example), |dir, root| {
+    built_in_tree(&folder(example), profile, |dir, root| {
         // Keep two builds out of each other's downloads.
         let (_lock, client) = (super::lock("maven")?, root.join("clients/java"));
         if client.exists() {
-            build(&client, "install")?;
+            build(&client, "install", "")?;
         }
-        build(dir, "package")
-    })?;
+        build(dir, "package", profile)
+    })
+}
+
+/// The Maven profile of the examples that run on Java 8.
+pub const BOOT_2: &str = "boot-2.7";
+
+/// A JVM in the directory of a Maven example that is built with this profile.
+pub fn jvm(example: &str, profile: &str) -> Result<Command> {
+    let dir = maven_project(example, profile)?;
+    let java = if profile == BOOT_2 { super::java_8()? } else { program("java", &["default-jdk-headless"])? };
     let mut command = Command::new(java);
     // A short run gains nothing from the optimising compiler.
     command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]).current_dir(dir);
+    Ok(command)
+}
+
+/// The command that runs a jar of a Maven example. With `agent`, it runs under the OpenTelemetry agent.
+pub fn java(example: &str, jar: &str, agent: bool) -> Result<Command> {
+    let mut command = jvm(example, "")?;
     if agent {
         command.args([
             "-javaagent:target/opentelemetry-javaagent.jar",

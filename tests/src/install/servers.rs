@@ -145,6 +145,11 @@ pub fn helm() -> Result<PathBuf> {
     Ok(conda_forge("helm", "ATONE_HELM_BIN", &["kubernetes-helm"])?.join("helm"))
 }
 
+/// Finds or installs Java 8, the oldest release that the Java package supports.
+pub fn java_8() -> Result<PathBuf> {
+    Ok(conda_forge("java-8", "ATONE_JAVA8_BIN", &["openjdk=8"])?.join("java"))
+}
+
 /// The program directory that `variable` names, or else that of a conda environment in the cache.
 fn conda_forge(name: &str, variable: &str, packages: &[&str]) -> Result<PathBuf> {
     if let Some(bin) = env::var_os(variable) {

@@ -75,6 +75,17 @@ func write(ctx context.Context, way string, id int) (err error) {
 		err = pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error { return tx.SendBatch(ctx, &batch).Close() })
 	case "grpc":
 		_, err = remote.Check(ctx, &health.HealthCheckRequest{Service: strconv.Itoa(id)})
+	case "every-method":
+		err = writeByAnyMethod(ctx, id)
+	case "gin-panic":
+		// The handler writes another entry and panics, and Gin answers with 200.
+		err = client.Transaction(atone.Detached(ctx), atone.Options{}, func(ctx context.Context) error {
+			return write(ctx, "gin", -id)
+		})
+		if !errors.Is(err, atone.ErrRolledBack) {
+			return fmt.Errorf("the panic was missed: %v", err)
+		}
+		err = write(ctx, "gin", id)
 	case "gin":
 		var response *http.Response
 		response, err = caller.Do(must(http.NewRequestWithContext(ctx, "POST", fmt.Sprint("http://", self, "/add/", id), nil)))
@@ -106,10 +117,13 @@ func main() {
 	atone.SetStrict(true)
 	gin.SetMode(gin.ReleaseMode)
 	router := gin.New()
+	router.Use(gin.CustomRecoveryWithWriter(nil, func(c *gin.Context, _ any) { c.JSON(http.StatusOK, "failed") }))
 	router.POST("/add/:id", func(c *gin.Context) {
 		// This is Gin's own context, and not that of its request.
 		if _, err := client.DB.ExecContext(c, insert, c.Param("id")); err != nil {
 			c.String(http.StatusInternalServerError, "%v", err)
+		} else if c.Param("id")[0] == '-' {
+			panic("after the write")
 		}
 	})
 	router.POST("/run", func(c *gin.Context) {

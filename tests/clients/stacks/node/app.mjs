@@ -17,6 +17,8 @@ import pg from "pg";
 import postgres from "postgres";
 import secondMysql2 from "second-mysql2/promise";
 import secondPg from "second-pg";
+import { mysqlWriters, postgresWriters } from "./methods.mjs";
+import { enqueue } from "./queue.mjs";
 
 const isPostgres = process.env.FAMILY === "postgres";
 const account = {
@@ -83,7 +85,12 @@ const [otherPg, otherMysql2, oldMysql] = [
 /** Requests that read together go on in the same tick, so that Prisma would send their writes together. */
 const afterRead = (write) => (id) => prisma.entry.findUnique({ where: { id } }).then(() => write(id));
 
+const writers = isPostgres ? postgresWriters(atone, pool, sql) : mysqlWriters(pool);
+
 const ways = {
+  // Three numbers in a row use one method: outside a transaction, with a commit, and with a rollback.
+  "every-method": (id) => writers[Math.floor(id / 3) % writers.length](id),
+  queue: (id) => enqueue(() => pool.query(INSERT, [id])),
   prisma: afterRead((id) => prisma.entry.create({ data: { id } })),
   "prisma-batch": afterRead((id) => prisma.$transaction([prisma.entry.create({ data: { id } }), prisma.entry.count()])),
   "prisma-interactive": afterRead((id) => prisma.$transaction((local) => local.entry.create({ data: { id } }))),

@@ -12,6 +12,7 @@ import asyncpg
 import atone
 import atone.asgi
 import atone.sqlalchemy
+import methods
 import psycopg_pool
 import uvicorn
 from django.conf import settings
@@ -128,6 +129,8 @@ async def write(way, number):
         case "asyncpg":
             async with state.asyncpg.acquire() as one, one.transaction() if is_local else contextlib.nullcontext():
                 await one.execute(INSERT.replace("%s", "$1"), number)
+        case "every-method":
+            await methods.write(state, number)
         case "rest-framework":
             await state.http.post(f"http://127.0.0.1:{django_server.server_port}/{number}")
         case "aiohttp" | "session":

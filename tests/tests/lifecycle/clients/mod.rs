@@ -1,17 +1,22 @@
 //! The conformance suite of the client packages. `tests/clients/README.md` describes the services that it drives.
 
+mod from_seata;
 mod full_pools;
+mod one_transaction;
 mod owners;
 mod peers;
 mod rules;
 mod service;
 mod stacks;
 
+use atone_tests::install::examples::BOOT_2;
 use atone_tests::load;
 use atone_tests::servers::Kind;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::Value;
-use service::{DJANGO, FASTAPI, FLASK, GO, Package, SEQUELIZE, SPRING, Stack, TYPEORM, block, leaf, nest};
+use service::{
+    DJANGO, FASTAPI, FLASK, GO, Package, SEQUELIZE, SPRING, Stack, TYPEORM, block, leaf, nest, spring_on,
+};
 use std::collections::BTreeSet;
 
 const FAMILIES: [Kind; 2] = [Kind::MySql, Kind::Pg18];
@@ -29,6 +34,27 @@ async fn conforms(package: &'static Package) {
 #[ignore = "full tier"]
 async fn spring() {
     conforms(&SPRING).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn spring_boot_2_7_on_java_8() {
+    static OLDER: Package = Package { command: || spring_on(BOOT_2), ..SPRING };
+    conforms(&OLDER).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn spring_boot_3_0() {
+    static OLDER: Package = Package { command: || spring_on("boot-3.0"), ..SPRING };
+    conforms(&OLDER).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn spring_boot_3_2() {
+    static OLDER: Package = Package { command: || spring_on("boot-3.2"), ..SPRING };
+    conforms(&OLDER).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,9 +21,13 @@ pub async fn check(stack: &mut Stack, service: Service) {
     suite.a_bypass_is_an_error().await;
     suite.the_xid_goes_only_to_listed_hosts().await;
     suite.a_call_needs_an_acknowledgement_and_an_answer().await;
+    suite.only_the_same_operation_repeats_a_call().await;
     suite.a_block_without_a_write_is_logged_once();
     suite.work_that_outlives_a_rollback_fails().await;
     suite.commit_hooks_wait_for_the_global_commit().await;
+    suite.commit_hooks_keep_their_tenant().await;
+    suite.commit_hooks_can_run_at_the_local_commit().await;
+    suite.an_access_log_follows_a_rollback().await;
     suite.a_read_joins_nothing_for_good().await;
     suite.an_xid_can_be_carried_by_hand().await;
     suite.a_commit_is_repeated().await;
@@ -182,8 +186,7 @@ impl Suite<'_> {
 
     async fn a_failure_cannot_be_swallowed(&mut self) {
         let package = self.service.package;
-        let mut failures = vec![throw(), leaf("status", "", 503)];
-        failures.extend(package.sees_handled_errors.then(|| leaf("throw", "handled", 0)));
+        let failures = [throw(), leaf("status", "", 503), leaf("throw", "handled", 0)];
         let downstream = self.call_self(package.clients[0], vec![write(1)]);
         let writes = package.ways().map(|way| leaf("write", way, 1)).chain([downstream]);
         for (written, failure) in
@@ -195,8 +198,13 @@ impl Suite<'_> {
         let fallback = |steps| nest("try", vec![self.call_self(package.clients[0], steps)]);
         assert_fails(self.run(&[block(0, vec![write(2), fallback(vec![add(1), throw()])])]), "rolled_back");
         // Nothing is half-done here, so the fallback may commit.
-        let harmless =
-            [vec![throw()], vec![leaf("abort", "", 4), throw()], vec![write(5), leaf("status", "", 404)]];
+        let read = leaf("read", "SELECT ROUND(ABS(SUM(n))) FROM account", 0);
+        let harmless = [
+            vec![throw()],
+            vec![read, throw()],
+            vec![leaf("abort", "", 4), throw()],
+            vec![write(5), leaf("status", "", 404)],
+        ];
         assert_ok(&[self.run(&[block(0, harmless.map(fallback).into_iter().chain([write(3)]).collect())])]);
         self.expect("fallbacks", [3, 5], 0).await;
     }
@@ -239,7 +247,8 @@ impl Suite<'_> {
             let to =
                 |peer: &str, path: &str| nest("try", vec![call(client, &format!("{peer}{path}"), vec![])]);
             let listed = &self.peers.listed;
-            for unsure in [to(listed, "/silent"), to(listed, "/flaky"), to(&self.peers.broken, "/")] {
+            let unanswered = ["/silent", "/flaky", "/status/500", "/status/503"].map(|path| to(listed, path));
+            for unsure in unanswered.into_iter().chain([to(&self.peers.broken, "/")]) {
                 self.peers.take();
                 assert_fails(self.run(&[block(0, vec![write(1), unsure])]), "rolled_back");
             }
@@ -252,6 +261,25 @@ impl Suite<'_> {
             let (xid, _) = self.run_joined(&[write(4), to(&self.peers.broken, "/")]);
             assert_eq!(self.stack.api.commit(&xid).unwrap().0, 409, "{client}");
             self.expect(client, [2, 3], 0).await;
+        }
+    }
+
+    async fn only_the_same_operation_repeats_a_call(&mut self) {
+        for client in self.service.package.clients {
+            // The key 0 stands for none.
+            let attempt = |body: usize, key: usize| {
+                let mut step = call(client, &format!("{}/flaky", self.peers.listed), vec![write(body)]);
+                step["number"] = key.into();
+                nest("try", vec![step])
+            };
+            let run = |id, first, second| {
+                self.peers.take();
+                self.run(&[block(0, vec![write(id), first, second])])
+            };
+            assert_fails(run(1, attempt(1, 0), attempt(2, 0)), "rolled_back");
+            assert_fails(run(2, attempt(1, 7), attempt(1, 8)), "rolled_back");
+            assert_ok(&[run(3, attempt(1, 0), attempt(1, 0)), run(4, attempt(1, 7), attempt(2, 7))]);
+            self.expect(client, [3, 4], 0).await;
         }
     }
 
@@ -284,6 +312,53 @@ impl Suite<'_> {
         self.stack.api.commit(&kept.0).unwrap();
         self.until_written(6).await;
         self.expect("the framework's hooks", [1, 2, 6], 0).await;
+    }
+
+    async fn commit_hooks_keep_their_tenant(&mut self) {
+        if !self.service.package.has_commit_hooks {
+            return;
+        }
+        let hook = |step| nest("after_commit", vec![step]);
+        let within = |op, step| nest(op, vec![step]);
+        assert_ok(&[self.run(&[block(0, vec![within("tenant", hook(write(1)))])])]);
+        let mut steps = vec![within("tenant", hook(write(2))), hook(within("tenant", write(3)))];
+        if self.service.package.has_routers {
+            steps.extend([within("route", hook(write(4))), within("lost_route", hook(write(5)))]);
+        }
+        // The hooks run in their order, and this one has no tenant.
+        steps.push(hook(write(6)));
+        let (xid, reply) = self.run_joined(&steps);
+        assert_ok(&[reply]);
+        self.stack.api.commit(&xid).unwrap();
+        self.until_written(6).await;
+
+        let log = self.service.process.log();
+        let mut expected = BTreeSet::from([1, 2, 3]);
+        if self.service.package.has_routers {
+            expected.insert(4);
+            assert!(log.contains("than at its local commit"), "{log}");
+        }
+        assert_eq!(self.stack.ids_in(self.service.kind, "shop_tenant.entry").await, expected, "{log}");
+        self.expect("hooks of a tenant", [6], 0).await;
+    }
+
+    async fn commit_hooks_can_run_at_the_local_commit(&mut self) {
+        // The setting does not depend on the family, and needs a further process.
+        if !self.service.package.has_commit_hooks || self.service.kind.is_postgres() {
+            return;
+        }
+        let eager = self.stack.serve_with(self.service.package, self.service.kind, &[("DEFER_HOOKS", 0)]);
+        let hook = nest("after_commit", vec![nest("detached", vec![write(1)])]);
+        assert_fails(eager.send(None, &[block(0, vec![write(2), hook, throw()])]), "other");
+        self.expect("a hook at the local commit", [1], 0).await;
+    }
+
+    async fn an_access_log_follows_a_rollback(&mut self) {
+        let (xid, _) =
+            self.run_joined(&[nest("after_response", vec![write(1)]), write(2), leaf("status", "", 500)]);
+        assert_eq!(self.stack.api.commit(&xid).unwrap().0, 409);
+        self.until_written(1).await;
+        self.expect("an access log", [1], 0).await;
     }
 
     async fn a_read_joins_nothing_for_good(&mut self) {

@@ -4,10 +4,10 @@ use super::peers::Relay;
 use crate::deployment::{admin, run};
 use atone_tests::api::Api;
 use atone_tests::install::examples;
-use atone_tests::servers::binaries::{Profile, workspace};
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy, ports};
+use atone_tests::servers::{atone::Section, binaries::workspace};
 use atone_tests::session::Session;
 use atone_tests::{Result, wait};
 use serde_json::{Value, json};
@@ -28,12 +28,12 @@ pub struct Package {
     pub local: &'static [&'static str],
     pub autocommit: &'static [&'static str],
     pub clients: &'static [&'static str],
-    /// The package sees an error that the framework answers with a status below 500.
-    pub sees_handled_errors: bool,
     /// WSGI servers drop headers with an underscore.
     pub takes_seata_header: bool,
     /// Its framework has hooks that run after a local commit.
     pub has_commit_hooks: bool,
+    /// Its hooks can lose the state by which a router chooses their database.
+    pub has_routers: bool,
     /// A local transaction can stay open around blocks. Django refuses that.
     pub keeps_local_transactions: bool,
 }
@@ -42,14 +42,21 @@ pub fn folder(language: &str) -> String {
     workspace().join("tests/clients").join(language).display().to_string()
 }
 
+/// The command that runs the Spring service, built with this Maven profile.
+pub fn spring_on(profile: &str) -> Result<Command> {
+    let mut command = examples::jvm(&folder("spring"), profile)?;
+    command.args(["-jar", "target/app.jar"]);
+    Ok(command)
+}
+
 pub static SPRING: Package = Package {
-    command: || examples::java(&folder("spring"), "target/app.jar", false),
+    command: || spring_on("boot-3.5"),
     local: &["jpa", "mybatis", "local", "second"],
     autocommit: &["autocommit", "mybatis-autocommit", "batch", "texts", "reused"],
     clients: &["feign", "template", "built", "client"],
-    sees_handled_errors: true,
     takes_seata_header: true,
     has_commit_hooks: true,
+    has_routers: true,
     keeps_local_transactions: true,
 };
 pub static DJANGO: Package = Package {
@@ -57,9 +64,9 @@ pub static DJANGO: Package = Package {
     local: &["orm", "second"],
     autocommit: &["autocommit", "batch"],
     clients: &["requests", "httpx"],
-    sees_handled_errors: true,
     takes_seata_header: false,
     has_commit_hooks: true,
+    has_routers: true,
     keeps_local_transactions: false,
 };
 pub static FLASK: Package = Package {
@@ -81,6 +88,7 @@ pub static SEQUELIZE: Package = Package {
     local: &["orm", "prepared"],
     autocommit: &["autocommit", "callbacks", "reused"],
     clients: &["fetch", "http"],
+    has_routers: false,
     ..SPRING
 };
 pub static TYPEORM: Package = Package {
@@ -93,7 +101,6 @@ pub static GO: Package = Package {
     local: &["orm", "local"],
     autocommit: &["autocommit", "reused"],
     clients: &["client"],
-    sees_handled_errors: false,
     ..FASTAPI
 };
 
@@ -140,24 +147,32 @@ impl Stack {
 
     /// Starts a proxy that uses this coordinator, or else its embedded one.
     pub async fn start_with(kinds: &[Kind], coordinator: Option<&Coordinator>) -> Self {
+        Self::launch(kinds, coordinator, "").await
+    }
+
+    /// Like [`Self::start_with`]. `keys` holds further lines for each database's section.
+    pub async fn launch(kinds: &[Kind], coordinator: Option<&Coordinator>, keys: &str) -> Self {
         let databases: Vec<_> = kinds.iter().map(|kind| Database::lease(*kind).unwrap()).collect();
         let accounts = Vec::from_iter((1..=80).map(|id| format!("({id}, 0)"))).join(", ");
         let tables = format!(
             "CREATE TABLE entry (id BIGINT PRIMARY KEY, tenant_id INT); \
+             CREATE SCHEMA shop_tenant; CREATE TABLE shop_tenant.entry (id BIGINT PRIMARY KEY, tenant_id INT); \
              CREATE TABLE account (id INT PRIMARY KEY, n INT); INSERT INTO account VALUES {accounts}"
         );
         let mut direct = Vec::new();
         for database in &databases {
             let script = match database.kind().is_postgres() {
-                true => format!("{tables}; GRANT ALL ON entry, account TO app"),
+                true => format!(
+                    "{tables}; GRANT USAGE ON SCHEMA shop_tenant TO app; GRANT ALL ON entry, shop_tenant.entry, account TO app"
+                ),
                 false => format!("CREATE DATABASE shop; USE shop; {tables}"),
             };
             let mut session = admin(database).await;
             run(&mut session, &script).await;
             direct.push(session);
         }
-        let address = coordinator.map(Coordinator::grpc);
-        let proxy = Proxy::start(Profile::Debug, address.as_deref(), &Vec::from_iter(&databases)).unwrap();
+        let sections = Vec::from_iter(databases.iter().map(|database| Section::read_checked(database, keys)));
+        let proxy = Proxy::serving(coordinator, &sections).unwrap();
         let api = coordinator.map_or_else(|| proxy.coordinator_api(), Coordinator::api);
         Self { api, direct, proxy, databases }
     }
@@ -170,6 +185,10 @@ impl Stack {
         self.proxy.port(kind)
     }
 
+    pub fn database(&self, kind: Kind) -> &Database {
+        &self.databases[self.index(kind)]
+    }
+
     pub fn serve(&self, package: &'static Package, kind: Kind) -> Service {
         self.serve_with(package, kind, &[])
     }
@@ -177,7 +196,9 @@ impl Stack {
     /// Starts a service with these environment variables in place of the usual ones.
     pub fn serve_with(&self, package: &'static Package, kind: Kind, variables: &[(&str, u16)]) -> Service {
         let (mut command, logs) = ((package.command)().unwrap(), TempDir::new("service").unwrap());
-        let (port, relay) = (ports::free(), Relay::start(kind, self.proxy.port(kind)));
+        let given_port = variables.iter().find(|(name, _)| *name == "PORT");
+        let port = given_port.map_or_else(ports::free, |(_, port)| *port);
+        let relay = Relay::start(kind, self.proxy.port(kind));
         let direct = self.databases[self.index(kind)].port();
         command.env("FAMILY", if kind.is_postgres() { "postgres" } else { "mysql" });
         let usual = [
@@ -200,8 +221,12 @@ impl Stack {
     }
 
     pub async fn entries(&mut self, kind: Kind) -> BTreeSet<usize> {
+        self.ids_in(kind, "entry").await
+    }
+
+    pub async fn ids_in(&mut self, kind: Kind, table: &str) -> BTreeSet<usize> {
         let at = self.index(kind);
-        let rows = self.direct[at].query("SELECT id FROM entry").await.unwrap();
+        let rows = self.direct[at].query(&format!("SELECT id FROM {table}")).await.unwrap();
         rows.concat().iter().map(|id| id.parse().unwrap()).collect()
     }
 

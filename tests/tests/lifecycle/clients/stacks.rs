@@ -17,8 +17,8 @@ static PYTHON_STACKS: Package =
 static JAVA_STACKS: Package =
     Package { command: || examples::java(&folder("stacks/java"), "target/app.jar", false), ..GO };
 static GO_STACKS: Package = Package { command: || examples::go(&folder("stacks/go")), ..GO };
-static RAILS: Package = Package { command: || examples::rails("rails"), ..GO };
-static PDO: Package = Package { command: || examples::php("php-pdo"), ..GO };
+pub static RAILS: Package = Package { command: || examples::rails("rails"), ..GO };
+pub static PDO: Package = Package { command: || examples::php("php-pdo"), ..GO };
 
 /// For each way: a write that is undone, one that is kept, and concurrent requests that end in their own transactions.
 async fn covered(package: &'static Package, kind: Kind, ways: &[&str]) {
@@ -68,17 +68,26 @@ async fn joins(package: &'static Package, kind: Kind) {
 #[ignore = "full tier"]
 async fn node() {
     let prisma = ["prisma", "prisma-batch", "prisma-interactive"];
-    let postgres = ["postgres.js", "postgres.js-begin", "second-pg", "axios", "got", "nest"];
+    let postgres =
+        ["postgres.js", "postgres.js-begin", "second-pg", "axios", "got", "nest", "queue", "every-method"];
     covered(&NODE_STACKS, Kind::Pg18, &[&prisma[..], &postgres].concat()).await;
-    covered(&NODE_STACKS, Kind::MySql, &[&prisma[..], &["second-mysql2"]].concat()).await;
+    covered(&NODE_STACKS, Kind::MySql, &[&prisma[..], &["second-mysql2", "every-method"]].concat()).await;
     covered(&NODE_STACKS, Kind::Maria, &["mysql"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn python() {
-    let ways =
-        ["second-engine", "session", "psycopg", "psycopg-async", "asyncpg", "aiohttp", "rest-framework"];
+    let ways = [
+        "second-engine",
+        "session",
+        "psycopg",
+        "psycopg-async",
+        "asyncpg",
+        "aiohttp",
+        "rest-framework",
+        "every-method",
+    ];
     covered(&PYTHON_STACKS, Kind::Pg18, &ways).await;
 }
 
@@ -94,6 +103,9 @@ async fn java() {
         "grpc",
         "dubbo",
         "no-rollback-for",
+        "every-method",
+        "every-method-behind-wall",
+        "repeats",
     ];
     covered(&JAVA_STACKS, Kind::Pg18, &ways).await;
 }
@@ -101,7 +113,12 @@ async fn java() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn go() {
-    covered(&GO_STACKS, Kind::Pg18, &["pgxpool", "pgxpool-batch", "gin", "grpc"]).await;
+    covered(
+        &GO_STACKS,
+        Kind::Pg18,
+        &["pgxpool", "pgxpool-batch", "gin", "gin-panic", "grpc", "every-method"],
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -115,4 +132,24 @@ async fn rails() {
 async fn pdo() {
     joins(&PDO, Kind::Pg18).await;
     joins(&PDO, Kind::Maria).await;
+}
+
+/// The service has named no database to the package, and must roll back all the same.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn python_participant_on_a_plain_driver() {
+    static PLAIN: Package =
+        Package { command: || examples::python_script(&folder("stacks/python"), "plain_app.py"), ..GO };
+    let _alone = load::run_alone();
+    let mut stack = Stack::start(&[Kind::Pg18]).await;
+    let service = stack.serve(&PLAIN, Kind::Pg18);
+    for way in ["psycopg", "asyncpg", "engine", "async-engine"] {
+        let xid = stack.api.begin("plain", 120_000).unwrap();
+        assert_eq!(
+            service.send(Some(("Atone-Xid", &xid)), &[leaf("write", way, 1), leaf("throw", "", 0)]).0,
+            500
+        );
+        assert_eq!(stack.api.commit(&xid).unwrap().0, 409, "{way}: {}", service.process.log());
+        assert_eq!(stack.take_books(Kind::Pg18).await.entries, BTreeSet::new(), "{way}");
+    }
 }

@@ -1,12 +1,15 @@
 package conformance;
 
 import atone.Atone;
+import atone.spring.CommitHookContext;
 import com.baomidou.mybatisplus.extension.plugins.MybatisPlusInterceptor;
 import com.baomidou.mybatisplus.extension.plugins.inner.TenantLineInnerInterceptor;
 import com.zaxxer.hikari.HikariDataSource;
+import java.lang.management.ManagementFactory;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.util.List;
+import java.util.Arrays;
+import java.util.HashMap;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import net.sf.jsqlparser.expression.LongValue;
@@ -27,6 +30,9 @@ import org.springframework.web.client.RestTemplate;
 public class App {
   static final ThreadLocal<String> ROUTE = new ThreadLocal<>();
 
+  /** A route that commit hooks do not get back. */
+  static final ThreadLocal<String> LOST_ROUTE = new ThreadLocal<>();
+
   public static void main(String[] args) throws SQLException {
     if (!System.getenv("DECISION_PORT").equals(System.getenv("PROXY_PORT"))) {
       System.setProperty("atone.datasource.url", pool("DECISION_PORT").getJdbcUrl());
@@ -36,7 +42,7 @@ public class App {
     if ("0".equals(System.getenv("OWNERSHIP"))) {
       System.setProperty("atone.ownership", "false");
     }
-    if (List.of(args).contains("abandon")) {
+    if (Arrays.asList(args).contains("abandon")) {
       abandon();
     } else {
       SpringApplication.run(App.class, args);
@@ -45,24 +51,26 @@ public class App {
 
   /** Returns while a daemon thread has an open transaction. It uses atone-core alone. */
   private static void abandon() throws SQLException {
-    var decisions = pool("PROXY_PORT");
+    HikariDataSource decisions = pool("PROXY_PORT");
     // A pool of one shows that the owner takes no slot.
     decisions.setMaximumPoolSize(1);
     // Loading the driver could take longer than the first block waits for the announcement.
     decisions.getConnection().close();
-    var atone = new Atone(() -> decisions);
+    Atone atone = new Atone(() -> decisions);
     // The owner's thread must not inherit its daemon status, so the main thread starts it.
     atone.transaction("first", () -> null);
-    var xid = new CompletableFuture<String>();
+    CompletableFuture<String> xid = new CompletableFuture<String>();
     Atone.Work<Object, RuntimeException> work =
         () -> {
-          xid.complete(Atone.current().orElseThrow());
+          xid.complete(Atone.current().get());
           return new CompletableFuture<>();
         };
-    var thread = new Thread(() -> atone.transaction("abandoned", Duration.ofSeconds(600), 0, work));
+    Thread thread =
+        new Thread(() -> atone.transaction("abandoned", Duration.ofSeconds(600), 0, work));
     thread.setDaemon(true);
     thread.start();
-    System.out.println("began " + ProcessHandle.current().pid() + " " + xid.join());
+    System.out.println(
+        "began " + ManagementFactory.getRuntimeMXBean().getName().split("@")[0] + " " + xid.join());
   }
 
   private static HikariDataSource pool(String port) {
@@ -72,8 +80,8 @@ public class App {
             : "jdbc:mysql://127.0.0.1:%s/shop?sslMode=DISABLED&allowPublicKeyRetrieval=true"
                 + "&useServerPrepStmts=true&cachePrepStmts=true&rewriteBatchedStatements=true"
                 + "&useLocalSessionState=true&useLocalTransactionState=true";
-    var pool = new HikariDataSource();
-    pool.setJdbcUrl(url.formatted(System.getenv(port)));
+    HikariDataSource pool = new HikariDataSource();
+    pool.setJdbcUrl(String.format(url, System.getenv(port)));
     pool.setUsername("app");
     pool.setPassword("app-password");
     pool.setMaximumPoolSize(Integer.parseInt(System.getenv("POOL_SIZE")));
@@ -89,24 +97,35 @@ public class App {
   @Bean
   @Primary
   AbstractRoutingDataSource routing(HikariDataSource standard) {
-    var routing =
+    AbstractRoutingDataSource routing =
         new AbstractRoutingDataSource() {
           @Override
           protected Object determineCurrentLookupKey() {
-            return ROUTE.get();
+            return ROUTE.get() == null ? LOST_ROUTE.get() : ROUTE.get();
           }
         };
     routing.setDefaultTargetDataSource(standard);
-    routing.setTargetDataSources(
-        Map.of("second", pool("PROXY_PORT"), "direct", pool("DIRECT_PORT")));
+    HikariDataSource tenant = pool("PROXY_PORT");
+    tenant.setCatalog("shop_tenant");
+    tenant.setSchema("shop_tenant");
+    Map<Object, Object> targets = new HashMap<>();
+    targets.put("second", pool("PROXY_PORT"));
+    targets.put("direct", pool("DIRECT_PORT"));
+    targets.put("tenant", tenant);
+    routing.setTargetDataSources(targets);
     return routing;
   }
 
   @Bean
   MybatisPlusInterceptor tenants() {
-    var interceptor = new MybatisPlusInterceptor();
+    MybatisPlusInterceptor interceptor = new MybatisPlusInterceptor();
     interceptor.addInnerInterceptor(new TenantLineInnerInterceptor(() -> new LongValue(7)));
     return interceptor;
+  }
+
+  @Bean
+  CommitHookContext route() {
+    return CommitHookContext.of(ROUTE::get, ROUTE::set);
   }
 
   @Bean

@@ -1,9 +1,9 @@
 package conformance;
 
-import jakarta.persistence.EntityManager;
+import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
-import java.util.List;
+import java.util.Collections;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.SingleConnectionDataSource;
 import org.springframework.stereotype.Component;
@@ -18,40 +18,66 @@ class Database {
 
   private final Blocks blocks;
   private final JdbcTemplate jdbc;
-  private final EntityManager jpa;
+  private final Entry.Store store;
   private final Entries mybatis;
   private PreparedStatement reused;
 
-  Database(Blocks blocks, JdbcTemplate jdbc, EntityManager jpa, Entries mybatis) {
+  Database(Blocks blocks, JdbcTemplate jdbc, Entry.Store store, Entries mybatis) {
     this.blocks = blocks;
     this.jdbc = jdbc;
-    this.jpa = jpa;
+    this.store = store;
     this.mybatis = mybatis;
   }
 
   void write(String way, long id) {
     switch (way) {
-      case "jpa" -> blocks.local(() -> jpa.persist(new Entry(id)));
-      case "mybatis" -> blocks.local(() -> write("mybatis-autocommit", id));
-      case "mybatis-autocommit" -> mybatis.insert(new Entry(id));
-      case "local" -> blocks.local(() -> jdbc.update(INSERT, id));
-      case "second" -> routed("second", "local", id);
-      case "autocommit" -> jdbc.update(INSERT, id);
-      case "batch" -> jdbc.batchUpdate(INSERT + ";", List.<Object[]>of(new Object[] {id}));
-      case "texts" ->
-          jdbc.batchUpdate(INSERT.replace("?", "" + id), "DELETE FROM entry WHERE id = 0");
-      case "reused" -> reuse(id);
-      default -> throw new IllegalArgumentException(way);
+      case "jpa":
+        blocks.local(() -> store.jpa.persist(new Entry(id)));
+        break;
+      case "mybatis":
+        blocks.local(() -> write("mybatis-autocommit", id));
+        break;
+      case "mybatis-autocommit":
+        mybatis.insert(new Entry(id));
+        break;
+      case "local":
+        blocks.local(() -> jdbc.update(INSERT, id));
+        break;
+      case "second":
+        routed("second", "local", id);
+        break;
+      case "autocommit":
+        jdbc.update(INSERT, id);
+        break;
+      case "batch":
+        jdbc.batchUpdate(INSERT + ";", Collections.singletonList(new Object[] {id}));
+        break;
+      case "texts":
+        jdbc.batchUpdate(INSERT.replace("?", "" + id), "DELETE FROM entry WHERE id = 0");
+        break;
+      case "reused":
+        reuse(id);
+        break;
+      default:
+        throw new IllegalArgumentException(way);
     }
   }
 
   void routed(String target, String way, long id) {
-    App.ROUTE.set(target);
+    within(App.ROUTE, target, () -> write(way, id));
+  }
+
+  static void within(ThreadLocal<String> route, String target, Runnable work) {
+    route.set(target);
     try {
-      write(way, id);
+      work.run();
     } finally {
-      App.ROUTE.remove();
+      route.remove();
     }
+  }
+
+  void read(String text) {
+    jdbc.queryForList(text);
   }
 
   void abort(long id) {
@@ -67,7 +93,7 @@ class Database {
   }
 
   void afterCommit(Runnable hook) {
-    var synchronization =
+    TransactionSynchronization synchronization =
         new TransactionSynchronization() {
           @Override
           public void afterCommit() {
@@ -79,19 +105,19 @@ class Database {
 
   /** Keeps one local transaction open around blocks, as the steps reuse and unfinished describe. */
   void aroundBlocks(Script.Step step) {
-    try (var connection = jdbc.getDataSource().getConnection()) {
+    try (Connection connection = jdbc.getDataSource().getConnection()) {
       connection.setAutoCommit(false);
-      var local = new JdbcTemplate(new SingleConnectionDataSource(connection, true));
-      if (step.op().equals("unfinished")) {
-        blocks.global(() -> local.update(INSERT, step.number()));
+      JdbcTemplate local = new JdbcTemplate(new SingleConnectionDataSource(connection, true));
+      if (step.op.equals("unfinished")) {
+        blocks.global(() -> local.update(INSERT, step.number));
       }
       blocks.global(() -> local.execute("SELECT id FROM entry"));
       Runnable finish =
           () -> {
-            local.update(INSERT, step.number());
+            local.update(INSERT, step.number);
             local.execute("COMMIT");
           };
-      if (step.text().equals("block")) {
+      if (step.text.equals("block")) {
         blocks.global(finish);
       } else {
         finish.run();
@@ -105,7 +131,7 @@ class Database {
   private synchronized void reuse(long id) {
     try {
       if (reused == null) {
-        var connection = jdbc.getDataSource().getConnection();
+        Connection connection = jdbc.getDataSource().getConnection();
         reused = connection.prepareStatement("INSERT INTO entry (id, tenant_id) VALUES (?, ?)");
         reused.setInt(2, 7);
       }

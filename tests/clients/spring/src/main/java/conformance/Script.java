@@ -5,17 +5,27 @@ import java.net.URI;
 import java.util.List;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.springframework.boot.web.client.RestTemplateBuilder;
+import org.springframework.context.event.EventListener;
+import org.springframework.http.HttpEntity;
+import org.springframework.http.HttpHeaders;
 import org.springframework.http.ResponseEntity;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RestController;
-import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
+import org.springframework.web.context.support.RequestHandledEvent;
 
 /** Runs a request's steps. */
 @RestController
 public class Script {
-  public record Step(String op, String text, int number, List<Step> steps) {}
+  public static class Step {
+    public String op;
+    public String text;
+    public int number;
+    public List<Step> steps;
+  }
+
+  private static final ThreadLocal<Runnable> AFTER_RESPONSE = new ThreadLocal<>();
 
   private final Atone atone;
   private final Database database;
@@ -23,7 +33,7 @@ public class Script {
   private final Peer feign;
   private final RestTemplate template;
   private final RestTemplate built;
-  private final RestClient client;
+  private final FourthClient client;
 
   Script(
       Atone atone,
@@ -32,45 +42,82 @@ public class Script {
       Peer feign,
       RestTemplate template,
       RestTemplateBuilder templates,
-      RestClient.Builder clients) {
+      FourthClient client) {
     this.atone = atone;
     this.database = database;
     this.blocks = blocks;
     this.feign = feign;
     this.template = template;
     built = templates.build();
-    client = clients.build();
+    this.client = client;
   }
 
   @PostMapping("/run")
   ResponseEntity<String> respond(@RequestBody List<Step> steps) {
-    var status = new AtomicInteger(200);
+    AtomicInteger status = new AtomicInteger(200);
     run(steps, status);
     return ResponseEntity.status(status.get()).body("done");
   }
 
+  @EventListener(RequestHandledEvent.class)
+  void logAccess() {
+    Runnable log = AFTER_RESPONSE.get();
+    AFTER_RESPONSE.remove();
+    if (log != null) {
+      log.run();
+    }
+  }
+
   private void run(List<Step> steps, AtomicInteger status) {
     for (Step step : steps) {
-      Runnable rest = () -> run(step.steps(), status);
-      switch (step.op()) {
-        case "write" -> database.write(step.text(), step.number());
-        case "bypass" -> database.routed("direct", step.text(), step.number());
-        case "abort" -> database.abort(step.number());
-        case "add" -> database.add(step.number());
-        case "transaction" -> {
-          if (step.text().equals("long")) {
+      Runnable rest = () -> run(step.steps, status);
+      switch (step.op) {
+        case "write":
+          database.write(step.text, step.number);
+          break;
+        case "bypass":
+          database.routed("direct", step.text, step.number);
+          break;
+        case "read":
+          database.read(step.text);
+          break;
+        case "tenant":
+        case "route":
+          Database.within(App.ROUTE, "tenant", rest);
+          break;
+        case "lost_route":
+          Database.within(App.LOST_ROUTE, "tenant", rest);
+          break;
+        case "after_response":
+          AFTER_RESPONSE.set(rest);
+          break;
+        case "abort":
+          database.abort(step.number);
+          break;
+        case "add":
+          database.add(step.number);
+          break;
+        case "transaction":
+          if (step.text.equals("long")) {
             blocks.longLived(rest);
-          } else if (step.number() == 0) {
+          } else if (step.number == 0) {
             blocks.global(rest);
           } else {
             blocks.repeated(rest);
           }
-        }
-        case "detached" -> Atone.detached(() -> blocks.async(rest).join());
-        case "after_commit" -> database.afterCommit(rest);
-        case "reuse", "unfinished" -> database.aroundBlocks(step);
-        case "rejoin" -> {
-          String xid = Atone.current().orElseThrow();
+          break;
+        case "detached":
+          Atone.detached(() -> blocks.async(rest).join());
+          break;
+        case "after_commit":
+          database.afterCommit(rest);
+          break;
+        case "reuse":
+        case "unfinished":
+          database.aroundBlocks(step);
+          break;
+        case "rejoin":
+          String xid = Atone.current().get();
           Atone.detached(
               () ->
                   atone.join(
@@ -79,37 +126,61 @@ public class Script {
                         rest.run();
                         return null;
                       }));
-        }
-        case "on_commit" -> Atone.onCommit(rest);
-        case "carried" -> blocks.async(rest).join();
-        case "later" ->
-            blocks.async(
-                () -> {
-                  sleep(300);
-                  rest.run();
-                });
-        case "try" -> {
+          break;
+        case "on_commit":
+          Atone.onCommit(rest);
+          break;
+        case "carried":
+          blocks.async(rest).join();
+          break;
+        case "later":
+          blocks.async(
+              () -> {
+                sleep(300);
+                rest.run();
+              });
+          break;
+        case "try":
           try {
             rest.run();
           } catch (RuntimeException ignored) {
             // The fallback.
           }
-        }
-        case "call" -> call(step.text().split(" "), step.steps());
-        case "sleep" -> sleep(step.number());
-        case "status" -> status.set(step.number());
-        default -> throw new IllegalStateException(step.text());
+          break;
+        case "call":
+          call(step.text.split(" "), step.number, step.steps);
+          break;
+        case "sleep":
+          sleep(step.number);
+          break;
+        case "status":
+          status.set(step.number);
+          break;
+        default:
+          throw new IllegalStateException(step.text);
       }
     }
   }
 
-  private void call(String[] clientAndUrl, List<Step> steps) {
-    var url = URI.create(clientAndUrl[1]);
+  private void call(String[] clientAndUrl, int key, List<Step> steps) {
+    HttpHeaders headers = new HttpHeaders();
+    if (key != 0) {
+      headers.set("Idempotency-Key", String.valueOf(key));
+    }
+    HttpEntity<List<Step>> request = new HttpEntity<>(steps, headers);
+    URI url = URI.create(clientAndUrl[1]);
     switch (clientAndUrl[0]) {
-      case "feign" -> feign.run(url, steps);
-      case "template" -> template.postForObject(url, steps, String.class);
-      case "built" -> built.postForObject(url, steps, String.class);
-      default -> client.post().uri(url).body(steps).retrieve().toBodilessEntity();
+      case "feign":
+        feign.run(url, headers.toSingleValueMap(), steps);
+        break;
+      case "template":
+        template.postForObject(url, request, String.class);
+        break;
+      case "built":
+        built.postForObject(url, request, String.class);
+        break;
+      default:
+        client.post(url, request);
     }
   }
 

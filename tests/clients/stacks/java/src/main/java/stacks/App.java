@@ -6,6 +6,7 @@ import com.baomidou.dynamic.datasource.toolkit.DynamicDataSourceContextHolder;
 import com.zaxxer.hikari.HikariDataSource;
 import java.io.IOException;
 import java.nio.file.Files;
+import java.sql.SQLException;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;
@@ -76,7 +77,7 @@ public class App {
       Stock feign,
       WebClient.Builder web,
       RestClient.Builder rest)
-      throws IOException {
+      throws IOException, SQLException {
     this.jdbc = jdbc;
     this.blocks = blocks;
     var client = web.baseUrl(SELF).build();
@@ -96,6 +97,15 @@ public class App {
     ways.put("dubbo", Remote.overDubbo(this::add)::add);
     ways.put("dynamic", id -> blocks.dynamic(() -> addToSecond(id)));
     ways.put("no-rollback-for", this::addLeniently);
+    ways.put("every-method", new Methods(jdbc.getDataSource())::write);
+    ways.put("every-method-behind-wall", Methods.behindWall()::write);
+    var repeats = new Repeats(atone, client);
+    ways.put(
+        "repeats",
+        id -> {
+          repeats.check();
+          add(id);
+        });
     var shards = new AtoneDataSource(shards());
     var local = new TransactionTemplate(new JdbcTransactionManager(shards));
     ways.put(
