@@ -42,6 +42,9 @@ final class ConnectionHandler implements InvocationHandler {
   /** The application has sent BEGIN as a text, which the driver's autocommit flag does not show. */
   private boolean hasBegunByText;
 
+  /** An autocommit statement is running in a local transaction of its own. */
+  boolean isInOwnTransaction;
+
   private final ConnectionObserver observer;
 
   ConnectionHandler(Connection target, ConnectionObserver observer) {
@@ -104,7 +107,9 @@ final class ConnectionHandler implements InvocationHandler {
       return Sql.tag(text, scope.xid);
     }
     // The wall can be set to rewrite statements, so a write does not rely on a comment.
-    return kind == Sql.READ ? Sql.tagAfterSelect(text, scope.xid) : text;
+    boolean takesTag =
+        kind == Sql.READ && !"PostgreSQL".equals(target.getMetaData().getDatabaseProductName());
+    return takesTag ? Sql.tagAfterSelect(text, scope.xid) : text;
   }
 
   /**
@@ -162,11 +167,13 @@ final class ConnectionHandler implements InvocationHandler {
   private Object executeInOwnTransaction(
       Scope scope, Sql kind, Atone.Work<Object, Throwable> statement) throws Throwable {
     target.setAutoCommit(false);
+    isInOwnTransaction = true;
     // This commits after an error too, since autocommit would keep the earlier rows of a batch.
     try (AutoCloseable mode = () -> target.setAutoCommit(true);
         AutoCloseable transaction = target::commit) {
       return execute(scope, kind, false, statement);
     } finally {
+      isInOwnTransaction = false;
       end(0);
     }
   }

@@ -7,8 +7,8 @@ import java.sql.Connection;
 import java.sql.SQLException;
 
 /**
- * Druid's filter against SQL injection. By default it rejects a comment such as the tag, unless
- * that directly follows the statement's keyword.
+ * Druid's filter against SQL injection. By default it rejects a comment such as the tag. Only on
+ * MySQL it accepts one directly after the statement's keyword.
  */
 final class DruidWall {
   private static final boolean HAS_DRUID = hasDruid();

@@ -95,13 +95,12 @@ final class StatementHandler implements InvocationHandler {
     if (text != null) {
       Sql kind = Sql.of(text);
       String sent = connection.textFor(scope, kind, text);
-      return connection.execute(
-          scope, kind, !sent.equals(text), () -> call.withText(sent).on(target));
+      return connection.execute(scope, kind, !sent.equals(text), () -> send(call.withText(sent)));
     }
     try {
       if (prepared != null) {
         retag(scope);
-        return connection.execute(scope, prepared, tag != null, () -> call.on(target));
+        return connection.execute(scope, prepared, tag != null, () -> send(call));
       }
       boolean isPlain =
           texts.stream().allMatch(added -> Sql.of(added.first(String.class)) == Sql.WRITE);
@@ -118,6 +117,20 @@ final class StatementHandler implements InvocationHandler {
         target.clearBatch();
         clearBatch();
       }
+    }
+  }
+
+  /**
+   * The commit of a statement's own transaction would close its cursor, so all rows are fetched.
+   */
+  private Object send(Call call) throws Throwable {
+    int fetchSize = connection.isInOwnTransaction ? target.getFetchSize() : 0;
+    if (fetchSize == 0) {
+      return call.on(target);
+    }
+    target.setFetchSize(0);
+    try (AutoCloseable restored = () -> target.setFetchSize(fetchSize)) {
+      return call.on(target);
     }
   }
 

@@ -51,6 +51,14 @@ final class Methods {
             rows.updateLong(1, id);
             rows.insertRow();
           },
+          (c, insert, id) -> {
+            var statement = c.createStatement();
+            statement.setFetchSize(1);
+            var rows = statement.executeQuery("SELECT id FROM account");
+            if (rows.next() && rows.next()) {
+              statement.execute(insert);
+            }
+          },
           // Outside the transaction, these two would wait for its lock.
           (c, insert, id) -> {
             c.createStatement().execute(insert);
