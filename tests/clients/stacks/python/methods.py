@@ -38,6 +38,8 @@ async def by_copy(one, number):
 async def by_stream(one, number):
     rows = one.cursor().stream(insert(number))
     await drain(rows) if hasattr(rows, "__aiter__") else list(rows)
+    # libpq stays in single-row mode until the next plain query, which breaks a later pipeline on any server.
+    await finish(one.execute("SELECT 1"))
 
 
 async def by_pipeline(one, number):
