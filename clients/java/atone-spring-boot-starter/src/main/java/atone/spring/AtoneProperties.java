@@ -49,6 +49,26 @@ public final class AtoneProperties {
   /** Where transactions are begun and decided. */
   private Datasource datasource = new Datasource();
 
+  public AtoneProperties() {}
+
+  /** For programs that make the settings themselves. */
+  public AtoneProperties(
+      boolean enabled,
+      boolean participant,
+      boolean strict,
+      int maxConcurrency,
+      List<String> forwardTo,
+      List<String> excludedDataSources,
+      Datasource datasource) {
+    this.enabled = enabled;
+    this.participant = participant;
+    this.strict = strict;
+    this.maxConcurrency = maxConcurrency;
+    this.forwardTo = forwardTo;
+    this.excludedDataSources = excludedDataSources;
+    this.datasource = datasource;
+  }
+
   public boolean enabled() {
     return enabled;
   }
@@ -155,6 +175,15 @@ public final class AtoneProperties {
 
     /** Its password. */
     private String password;
+
+    public Datasource() {}
+
+    /** For programs that make the settings themselves. */
+    public Datasource(String url, String username, String password) {
+      this.url = url;
+      this.username = username;
+      this.password = password;
+    }
 
     public String url() {
       return url;
