@@ -476,8 +476,8 @@ fn segments_before_the_purge_point_go_and_vote_and_purge_point_stay() {
     let vote = Vote::new_committed(3, 1);
     append(&mut log, &Record::Vote(vote));
     log.note_vote(vote);
-    // 3 segments of 64 MiB.
-    let reason = "x".repeat(30 << 20);
+    // A segment ends once it exceeds 16 MiB, so it takes three of these entries.
+    let reason = "x".repeat(7 << 20);
     let entries = vec![Entry::Rollback { xid: Xid::new(T0, 1), reason }];
     for index in 1..=7 {
         let payload = EntryPayload::Normal(Command { at: T0, entries: entries.clone() });
