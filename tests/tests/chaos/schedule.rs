@@ -69,7 +69,10 @@ impl Schedule {
                 }
                 Step::Lasting(sickness) => {
                     let orders = orders.as_ref().or_fail("a sickness needs the orders")?;
-                    let episode = Box::pin(sickness.run(cluster, orders, random)).await.or_fail(sickness)?;
+                    let earlier =
+                        report.healthy.episodes.iter().filter(|episode| episode.sickness == sickness).count();
+                    let episode =
+                        Box::pin(sickness.run(cluster, orders, earlier, random)).await.or_fail(sickness)?;
                     report.healthy.episodes.push(episode);
                     // The next fault must not be charged with this one's gap between commits.
                     if let Some(clients) = &clients {

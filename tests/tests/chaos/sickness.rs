@@ -32,6 +32,8 @@ const MAX_ROWS: usize = 100_000;
 const MAX_TIMEOUT_MS: u32 = 600_000;
 /// The time for the undo of the largest branch, in a debug build on a busy machine.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(300);
+/// For each database, a proxy keeps the keys of this many undone branches of the largest size.
+const ROLLBACKS_TO_FILL_CACHE: usize = 2;
 const ROWS_PER_INSERT: usize = 5_000;
 
 /// Lets the process `$1` run for 20 ms in each of `$2` periods of 100 ms, as a container's CPU limit does.
@@ -84,8 +86,15 @@ impl Sickness {
     pub const OF_OTHERS: [Self; 4] =
         [Self::FrozenFollower, Self::ThrottledLeader, Self::KilledApplication, Self::LargestWrite];
 
-    /// Waits for a healthy cluster, leaves it alone for a while, and then injects this fault and ends it.
-    pub async fn run(self, cluster: &mut Cluster, orders: &Orders, random: &mut StdRng) -> Result<Episode> {
+    /// Waits for a healthy cluster, leaves it alone for a while, and then injects this fault and ends it. `earlier` is the number of
+    /// times that the run has injected it before.
+    pub async fn run(
+        self,
+        cluster: &mut Cluster,
+        orders: &Orders,
+        earlier: usize,
+        random: &mut StdRng,
+    ) -> Result<Episode> {
         if self == Self::SlowLink {
             cluster.connect_sick_proxy_by_link().await?;
         }
@@ -97,7 +106,7 @@ impl Sickness {
 
         let losses_before = cluster.leadership_losses();
         let begun = Instant::now();
-        self.inject(cluster, random).await?;
+        self.inject(cluster, earlier, random).await?;
         let ended = Instant::now();
         let leadership_losses = cluster.leadership_losses() - losses_before;
         println!(
@@ -115,7 +124,7 @@ impl Sickness {
         })
     }
 
-    async fn inject(self, cluster: &mut Cluster, random: &mut StdRng) -> Result<()> {
+    async fn inject(self, cluster: &mut Cluster, earlier: usize, random: &mut StdRng) -> Result<()> {
         let side = random.random_range(0..KINDS.len());
         match self {
             Self::SlowLink => {
@@ -143,7 +152,12 @@ impl Sickness {
                 throttle(cluster.coordinators[leader].pid()?).await
             }
             Self::KilledApplication => kill_application(cluster, side, random.random()).await,
-            Self::LargestWrite => write_at_the_limits(cluster, side, random.random()).await,
+            Self::LargestWrite => {
+                // The first writes are rolled back, and take the databases in turn. That fills the proxies' bounded caches early,
+                // so that later growth is a leak.
+                let commits = earlier >= ROLLBACKS_TO_FILL_CACHE * KINDS.len() && random.random();
+                write_at_the_limits(cluster, earlier % KINDS.len(), commits).await
+            }
         }
     }
 }
@@ -198,7 +212,8 @@ async fn write_at_the_limits(cluster: &Cluster, side: usize, commits: bool) -> R
     let xid = value(&mut session, &Form::Tags.begin("batch", MAX_TIMEOUT_MS)).await?;
     value(&mut session, &tagged("UPDATE batch SET n = n + 1", &xid)).await?;
     value(&mut session, &Form::Tags.decide(commits, &xid)).await?;
-    await_end(cluster, &xid, UNDO_TIMEOUT).await?;
+    let page = await_end(cluster, &xid, UNDO_TIMEOUT).await?;
+    println!("{MAX_ROWS} rows in {:?}: {}", KINDS[side], page["status"]);
 
     let expected = (before + u32::from(commits)).to_string();
     let found = values().await?.concat();
