@@ -26,7 +26,7 @@ pub mod parts {
     pub use atone_tc_server_node::leader::{Delivery, LeaderRef, Saga, SessionId};
     pub use atone_tc_server_raft::clock::Clock;
     pub use atone_tc_server_raft::raft::Environment;
-    pub use atone_tc_server_raft::raft::{Disk, Peers, Writer};
+    pub use atone_tc_server_raft::raft::{Disk, Peers, Replies, Transport as PeerTransport, Writer};
     pub use atone_tc_server_targets::{Call, Failure, Receipt, Target, Targets, Transport};
 }
 

@@ -17,8 +17,8 @@ use atone_protocol::wire::{self, peers_server::Peers};
 use atone_tc_server_raft::raft::{BUSY_LIMIT, MAX_PEER_MESSAGE, is_heartbeat};
 use axum::body::HttpBody;
 use axum::http;
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use futures_util::stream::{BoxStream, StreamExt};
 use http_body_util::{BodyExt, StreamBody};
 use std::convert::Infallible;
 use std::io;
@@ -33,7 +33,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 use tonic::server::NamedService;
 use tonic::service::interceptor::InterceptedService;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 use tower::{Service, ServiceExt};
 
 /// The largest frame a proxy may send.
@@ -60,9 +60,14 @@ pub fn serve_grpc(
         .max_decoding_message_size(MAX_FRAME)
         .max_encoding_message_size(MAX_FRAME);
     let proxies = OnWorkers { service: proxies, workers: workers.clone() };
-    let peers = PeersServer::new(PeerDispatcher { service: Arc::new(peers), workers })
-        .max_decoding_message_size(MAX_PEER_MESSAGE)
-        .max_encoding_message_size(MAX_PEER_MESSAGE);
+    let peers = PeersServer::new(PeerDispatcher {
+        service: Arc::new(peers),
+        cluster: Arc::clone(cluster),
+        spawner: spawner.clone(),
+        workers,
+    })
+    .max_decoding_message_size(MAX_PEER_MESSAGE)
+    .max_encoding_message_size(MAX_PEER_MESSAGE);
     let server = tonic::transport::Server::builder()
         // Large windows, so that a branch with many keys does not need a round trip per 64 kB.
         .initial_stream_window_size(4 << 20)
@@ -125,11 +130,28 @@ async fn run_on<T: Send + 'static>(
 /// The service for other nodes. It answers heartbeats in place, and runs other requests on the workers.
 struct PeerDispatcher {
     service: Arc<PeerService>,
+    cluster: Arc<Cluster>,
+    spawner: Spawner,
     workers: Handle,
 }
 
 #[tonic::async_trait]
 impl Peers for PeerDispatcher {
+    type ReplicateStream = BoxStream<'static, Result<wire::PeerMessage, Status>>;
+
+    async fn replicate(
+        &self,
+        request: Request<Streaming<wire::PeerMessage>>,
+    ) -> Result<Response<Self::ReplicateStream>, Status> {
+        // After a transport error, the leader opens another stream.
+        let bodies =
+            tokio_stream::StreamExt::map_while(request.into_inner(), |message| Some(message.ok()?.body));
+        // openraft spawns the task that reads and decodes the requests on the current runtime.
+        let _entered = self.workers.enter();
+        let replies = self.cluster.answer_appends(bodies.boxed()).take_until(self.spawner.stopped());
+        Ok(Response::new(replies.map(|body| Ok(wire::PeerMessage { body })).boxed()))
+    }
+
     async fn ask(&self, request: Request<wire::PeerMessage>) -> Result<Response<wire::PeerMessage>, Status> {
         if is_heartbeat(&request.get_ref().body) {
             return self.service.ask(request).await;

@@ -14,7 +14,6 @@ use atone_protocol::feed::Event;
 use atone_protocol::messages::{Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
-use atone_protocol::wire::peers_server::Peers;
 use atone_protocol::wire::{self, CoordinatorMessage};
 use atone_protocol::{BLOCKED, LEADER, LOG, Refusal, convert};
 use atone_tc_server_raft::raft::{
@@ -100,11 +99,12 @@ impl PeerService {
             (_, message) => self.0.answer(message).await,
         }
     }
-}
 
-#[tonic::async_trait]
-impl Peers for PeerService {
-    async fn ask(&self, request: Request<wire::PeerMessage>) -> Result<Response<wire::PeerMessage>, Status> {
+    /// Answers one encoded request.
+    pub(crate) async fn ask(
+        &self,
+        request: Request<wire::PeerMessage>,
+    ) -> Result<Response<wire::PeerMessage>, Status> {
         let reply = match decode(&request.into_inner().body) {
             Ok(message) => self.answer(message).await,
             Err(error) => PeerReply::Refused(error.to_string()),

@@ -1,6 +1,6 @@
 //! Raft: openraft on Atone's own segmented log, hidden behind [`Node`] and [`Proposer`].
 //!
-//! openraft 0.9 needs one fsync per proposal, so a batcher combines all waiting entries into one command.
+//! A batcher combines all waiting entries into one command. The leader flushes it while its followers do.
 //! This module does not interpret entries (`state`) or act as the leader (`leader`, `cluster`).
 
 mod acknowledged;
@@ -11,17 +11,20 @@ mod environment;
 mod frame;
 mod heartbeats;
 mod identity;
+mod inbound;
 mod log_store;
 mod machine;
 mod members;
 mod message;
+mod network;
 mod node;
 mod peers;
-mod read_barrier;
 mod rebuild;
 mod recover;
+mod replication;
 mod segments;
 mod snapshot;
+mod snapshot_transfer;
 mod startup;
 mod writer;
 
@@ -33,10 +36,11 @@ pub use heartbeats::BUSY_LIMIT;
 pub use identity::{ClusterId, Identity};
 pub use members::{ChangeError, Member, Role};
 pub use message::{
-    ApiRequest, ApiResponse, Description, PeerMessage, PeerReply, PeerRequest, decode, encode, is_heartbeat,
+    ApiRequest, ApiResponse, AppendReply, AppendRequest, Description, PeerMessage, PeerReply, PeerRequest,
+    decode, encode, is_heartbeat,
 };
 pub use node::{Node, NodeError, Options};
-pub use peers::{MAX_PEER_MESSAGE, PeerError, Peers};
+pub use peers::{MAX_PEER_MESSAGE, PeerError, Peers, Replies, Transport};
 pub use rebuild::{Rebuild, predecessors};
 #[doc(hidden)]
 pub use recover::{LogError, Recovered};
@@ -48,8 +52,9 @@ pub use startup::LoadedNode;
 pub use writer::{Disk, Threads, Writer};
 
 use crate::state::{Command, Effects, Reply};
+use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
-use std::io::Cursor;
+use std::fmt;
 
 /// The replies to a command's entries, in order. Empty for Raft's own entries.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -62,15 +67,38 @@ openraft::declare_raft_types!(
         R = Applied,
 );
 
+/// The term, leader and index of a log entry.
+pub type LogId = alias::LogIdOf<TypeConfig>;
+/// A term, the node that was voted for, and whether that node has won.
+pub type Vote = alias::VoteOf<TypeConfig>;
+type LogEntry = alias::EntryOf<TypeConfig>;
+type Membership = alias::StoredMembershipOf<TypeConfig>;
+type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+/// A snapshot, with the bytes of its file.
+type Snapshot = alias::SnapshotOf<TypeConfig, Vec<u8>>;
+type Raft = openraft::Raft<TypeConfig, machine::Machine>;
+
+/// The id of the entry that the node `leader` has written at `index` in `term`.
+pub fn log_id(term: u64, leader: u64, index: u64) -> LogId {
+    LogId::new(Vote::new(term, leader).leader_id, index)
+}
+
+/// For openraft's log messages, which must not show keys or payloads.
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} entries", self.entries.len())
+    }
+}
+
 /// One record of the log on disk. Votes and entries share the log, in the order they were written.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Record {
     /// The latest vote.
-    Vote(openraft::Vote<u64>),
+    Vote(Vote),
     /// An entry at the end of the log.
-    Append(openraft::Entry<TypeConfig>),
+    Append(LogEntry),
     /// Removes the entries from this index on, which a new leader has overwritten.
     Truncate(u64),
     /// Entries up to this one are in the snapshot.
-    Purged(openraft::LogId<u64>),
+    Purged(LogId),
 }

@@ -41,6 +41,7 @@ impl From<ChangeError> for ApiError {
             | ChangeError::TransferFailed(..)
             | ChangeError::OtherNodeElected { .. }
             | ChangeError::Peer(PeerError::Unreachable { .. })
+            | ChangeError::NoneElected(_)
             | ChangeError::Raft(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(code, error)

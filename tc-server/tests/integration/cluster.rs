@@ -5,8 +5,7 @@ use crate::common::process::{Coordinator, atone, printed, refused};
 use crate::common::*;
 use atone_protocol::wire::{self, peers_client::PeersClient};
 use atone_tc_server::raft::{Directory, PeerMessage, PeerReply, PeerRequest, decode, encode};
-use openraft::Vote;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use atone_tc_server_raft::raft::{AppendReply, AppendRequest, Vote};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
@@ -94,12 +93,11 @@ impl Nodes {
 pub async fn term_of(data_dir: &Path, grpc: &str) -> u64 {
     let me = Directory::read_identity(data_dir).unwrap().unwrap();
     let (vote, entries) = (Vote::new_committed(0, 0), Vec::new());
-    let ask =
-        PeerRequest::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });
+    let ask = PeerRequest::Append(AppendRequest { vote, entries, prev_log_id: None, leader_commit: None });
     let body = encode(&PeerMessage { cluster: me.cluster, from: 9, to: me.node, request: ask });
     let mut peer = PeersClient::connect(format!("http://{grpc}")).await.unwrap();
     match decode(&peer.ask(wire::PeerMessage { body }).await.unwrap().into_inner().body).unwrap() {
-        PeerReply::Append(Ok(AppendEntriesResponse::HigherVote(vote))) => vote.leader_id.term,
+        PeerReply::Append(Ok(AppendReply::HigherVote(vote))) => vote.leader_id.term,
         other => panic!("{other:?}"),
     }
 }
@@ -379,8 +377,7 @@ async fn a_cluster_begins_though_its_founder_is_elected_anew() {
     let me = Directory::read_identity(&directories[0].path().join("data")).unwrap().unwrap();
     // It sees a later term, and wins the next election.
     let (vote, entries) = (Vote::new_committed(5, 9), Vec::new());
-    let ask =
-        PeerRequest::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });
+    let ask = PeerRequest::Append(AppendRequest { vote, entries, prev_log_id: None, leader_commit: None });
     let body = encode(&PeerMessage { cluster: me.cluster, from: 9, to: me.node, request: ask });
     peer.ask(wire::PeerMessage { body }).await.unwrap();
     other.signal("CONT");

@@ -6,7 +6,8 @@
 use atone_protocol::{BranchId, Lineage, LockKey, UndoKey, Xid};
 use atone_tc_server::raft::{Image, LogError, Record, Recovered, Segments};
 use atone_tc_server::state::{Callback, Command, Entry, Kind, NewSaga, Resolution, SagaId, State};
-use openraft::{CommittedLeaderId, EntryPayload, LogId, Vote};
+use atone_tc_server_raft::raft::{LogId, Vote, log_id};
+use openraft::EntryPayload;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -141,8 +142,8 @@ pub fn signed() -> Command {
     Command { at: T0, entries }
 }
 
-fn id(index: u64) -> LogId<u64> {
-    LogId::new(CommittedLeaderId::new(1, 1), index)
+fn id(index: u64) -> LogId {
+    log_id(1, 1, index)
 }
 
 fn record_of(index: u64, command: Command) -> Record {

@@ -1,15 +1,17 @@
 //! The real coordinators, each with a simulated clock, disk and network.
 
+mod network;
+
 use crate::checker::Checker;
 use crate::disk::{SimulatedDisk, cut, reboot};
-use crate::environment::{Env, MAX_START_SKEW_MS, Place, while_alive};
+use crate::environment::{Env, MAX_START_SKEW_MS, while_alive};
 use crate::targets::{self, Targets};
 use atone_tc_server::Config;
 use atone_tc_server::parts::{
     Addresses, Clock, Cluster, Drain, Environment, LeaderRef, Peers, Spawner, drain,
 };
-use atone_tc_server::raft::{ChangeError, PeerMessage, decode, encode};
-use futures_util::FutureExt;
+use atone_tc_server::raft::ChangeError;
+use network::Network;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -134,19 +136,7 @@ impl Coordinators {
                 false => env.time().saturating_add_signed(skew.clamp(-MAX_START_SKEW_MS, MAX_START_SKEW_MS)),
             }
         });
-        let (me, alive) = (Arc::downgrade(self), alive.clone());
-        let peers = Peers::by(move |address: String, bytes: Vec<u8>| {
-            let (me, alive) = (me.clone(), alive.clone());
-            async move {
-                let gone = || "nobody answers".to_owned();
-                let all = me.upgrade().ok_or_else(gone)?;
-                if alive.is_cancelled() {
-                    return Err(gone());
-                }
-                all.exchange(node, &address, bytes).await.ok_or_else(gone)
-            }
-            .boxed()
-        });
+        let peers = Peers::by(Network { all: Arc::downgrade(self), from: node, alive: alive.clone() });
         let rng = Arc::clone(&self.env);
         Environment {
             clock: Arc::new(clock),
@@ -154,33 +144,6 @@ impl Coordinators {
             disk,
             rng: Arc::new(move || rng.random(0..=u64::MAX)),
         }
-    }
-
-    /// Sends a peer message and returns the reply.
-    async fn exchange(self: &Arc<Self>, from: usize, address: &str, bytes: Vec<u8>) -> Option<Vec<u8>> {
-        let to = address.strip_prefix("node-")?.parse::<usize>().ok()? - 1;
-        let (there, back) = ((Place::Node(from), Place::Node(to)), (Place::Node(to), Place::Node(from)));
-        let faulty = !self.env.faults_stopped();
-        // Deliver a late duplicate, as after a reconnect and retry.
-        if faulty && self.env.with_percent(1) {
-            let (me, again) = (Arc::clone(self), bytes.clone());
-            tokio::spawn(async move {
-                sleep(me.env.ms(1..1_500)).await;
-                me.deliver(to, again).await;
-            });
-        }
-        if !self.env.travel(there.0, there.1).await || (faulty && self.env.random(0..500) == 0) {
-            return None;
-        }
-        let said = self.deliver(to, bytes).await?;
-        let lost = faulty && self.env.random(0..500) == 0;
-        (self.env.travel(back.0, back.1).await && !lost).then_some(said)
-    }
-
-    async fn deliver(&self, to: usize, bytes: Vec<u8>) -> Option<Vec<u8>> {
-        let there = self.running(to)?;
-        let letter: PeerMessage = decode(&bytes).ok()?;
-        while_alive(&there.alive, there.cluster.answer(letter)).await.map(|said| encode(&said))
     }
 
     /// Starts a coordinator. The first node bootstraps the cluster, and the others wait to join.

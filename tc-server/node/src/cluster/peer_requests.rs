@@ -1,7 +1,12 @@
 //! Handles requests from other nodes.
 
 use super::Cluster;
-use atone_tc_server_raft::raft::{ClusterId, Description, Identity, PeerMessage, PeerReply, PeerRequest};
+use atone_tc_server_raft::raft::{
+    ClusterId, Description, Identity, PeerMessage, PeerReply, PeerRequest, decode, encode,
+};
+use futures_util::stream::{self, BoxStream};
+use std::sync::Arc;
+use tokio_stream::StreamExt;
 
 impl Cluster {
     /// Whether a message is meant for this node.
@@ -31,11 +36,28 @@ impl Cluster {
             | PeerRequest::Vote(_)
             | PeerRequest::Snapshot(_)
             | PeerRequest::Heartbeat(_)
+            | PeerRequest::Transfer(_)
+            | PeerRequest::TransferVote(..)
             | PeerRequest::TimeoutNow) => match self.node() {
                 Some(node) => node.answer(request).await,
                 None => PeerReply::Refused("the node is starting".to_owned()),
             },
         }
+    }
+
+    /// Answers a leader's stream of encoded AppendEntries requests. It ends at a message that this node cannot take. The leader then
+    /// repeats that in a single call, whose reply gives the reason.
+    pub fn answer_appends(
+        self: &Arc<Self>,
+        bodies: BoxStream<'static, Vec<u8>>,
+    ) -> BoxStream<'static, Vec<u8>> {
+        let Some(node) = self.node() else { return Box::pin(stream::empty()) };
+        let cluster = Arc::clone(self);
+        let requests = bodies.map_while(move |body| {
+            let message = decode(&body).ok().filter(|message| cluster.is_recipient_of(message))?;
+            if let PeerRequest::Append(request) = message.request { Some(request) } else { None }
+        });
+        Box::pin(node.answer_appends(Box::pin(requests)).map(|reply| encode(&reply)))
     }
 
     /// What this node says about itself.

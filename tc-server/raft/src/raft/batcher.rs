@@ -1,20 +1,24 @@
-//! Group commit: one task combines all waiting entries into one Raft command, with one command in flight.
+//! Group commit: one task combines all waiting entries into one Raft command.
 //!
-//! openraft 0.9 syncs once per proposal and gains nothing from several in flight. Effects reach the leader
-//! before any caller gets its reply.
+//! In a cluster a few commands are in flight, so that a proposal need not wait for an earlier one's round trip. Entries reach the log
+//! in the order of their proposals. Effects reach the leader in that order too, and before any caller gets its reply.
 
-use super::TypeConfig;
-use super::node::leadership_lost;
+use super::node::{has_others, leadership_lost};
+use super::{Raft, TypeConfig};
 use crate::clock::Clock;
 use crate::metrics::NodeMetrics;
 use crate::state::{Command, Effects, Entry, Reply, SeataReport};
 use atone_protocol::failpoint;
-use openraft::Raft;
-use openraft::error::{ClientWriteError, RaftError};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, ForwardReason};
+use openraft::impls::ProgressResponder;
+use openraft::raft::ClientWriteResponse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 /// Capacity of the proposal queue.
@@ -25,6 +29,15 @@ const BATCH: usize = 1_024;
 const BATCH_KEYS: usize = 32_768;
 /// How long an entry that no caller waits for may wait to share a write.
 const MAX_DELAY: Duration = Duration::from_millis(10);
+/// Maximum commands that are in the log and not yet applied.
+pub(super) const MAX_IN_FLIGHT: u32 = 8;
+/// The pause before a command is offered again to a Raft that has not lately heard from a majority.
+const QUORUM_POLL: Duration = Duration::from_millis(50);
+
+/// Receives a command's log index, and the replies to one proposal.
+type ReplySender = oneshot::Sender<Result<(u64, Vec<Reply>), ProposeError>>;
+/// Ends when a command is applied.
+type Written = BoxFuture<'static, Result<ClientWriteResponse<TypeConfig>, ProposeError>>;
 
 /// Why a proposal has no reply. It may still have been applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,8 +57,7 @@ pub(super) struct Proposal {
     entries: Vec<Entry>,
     /// It needs no write of its own before this time.
     due: Option<Instant>,
-    /// Receives the command's log index and the replies.
-    replies: oneshot::Sender<Result<(u64, Vec<Reply>), ProposeError>>,
+    replies: ReplySender,
 }
 
 /// Proposes entries as the leader of one term; cheap to clone.
@@ -124,55 +136,78 @@ impl Proposer {
     }
 }
 
+/// A command that Raft has taken or refused, and whose callers have no reply yet.
+struct InFlight {
+    term: u64,
+    written: Written,
+    /// For each proposal, the number of its entries.
+    callers: Vec<(usize, ReplySender)>,
+    _permit: OwnedSemaphorePermit,
+}
+
 /// The receiving end of all [`Proposer`]s.
 pub(super) struct Batcher {
-    pub raft: Raft<TypeConfig>,
+    pub raft: Raft,
     pub clock: Arc<Clock>,
     pub absorb: Box<dyn Fn(Effects) + Send + Sync>,
-    /// Held while a command is in flight, and during a leadership transfer.
+    /// Each command in flight holds a permit, and a leadership transfer holds all.
     pub proposal_gate: Arc<Semaphore>,
     /// The number of commands committed so far.
     pub commands: Arc<AtomicU64>,
-    queue: mpsc::Receiver<Proposal>,
 }
 
 impl Batcher {
-    pub(super) fn new(
-        raft: Raft<TypeConfig>,
-        clock: Arc<Clock>,
-        absorb: Box<dyn Fn(Effects) + Send + Sync>,
-    ) -> (Self, mpsc::Sender<Proposal>) {
-        let (sender, queue) = mpsc::channel(QUEUE);
-        let (proposal_gate, commands) = (Arc::new(Semaphore::new(1)), Arc::default());
-        (Self { raft, clock, absorb, proposal_gate, commands, queue }, sender)
+    pub(super) fn new(raft: Raft, clock: Arc<Clock>, absorb: Box<dyn Fn(Effects) + Send + Sync>) -> Self {
+        let proposal_gate = Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize));
+        Self { raft, clock, absorb, proposal_gate, commands: Arc::default() }
     }
 
-    /// Runs until every proposer is gone.
-    pub(super) async fn run(mut self) {
+    /// Returns the queue of proposals, and the task that serves it until every proposer is gone.
+    pub(super) fn start(self) -> (mpsc::Sender<Proposal>, BoxFuture<'static, ()>) {
+        let (proposals, queue) = mpsc::channel(QUEUE);
+        let (submitted, mut in_flight) = mpsc::channel(MAX_IN_FLIGHT as usize);
+        let task = async move {
+            let finish_all = async {
+                while let Some(command) = in_flight.recv().await {
+                    self.finish(command).await;
+                }
+            };
+            tokio::join!(biased; self.submit_all(queue, submitted), finish_all);
+        };
+        (proposals, task.boxed())
+    }
+
+    async fn submit_all(&self, mut queue: mpsc::Receiver<Proposal>, submitted: mpsc::Sender<InFlight>) {
         let mut previous_size = 0;
-        while let Some(first) = self.queue.recv().await {
+        while let Some(first) = queue.recv().await {
             let mut batch = vec![first];
             while let Some(due) = batch.last().and_then(|last| last.due).and(batch[0].due)
                 && batch.len() < BATCH
-                && let Ok(Some(next)) = timeout_at(due, self.queue.recv()).await
+                && let Ok(Some(next)) = timeout_at(due, queue.recv()).await
             {
                 batch.push(next);
             }
+
+            // A sole voter has no round trip to overlap, and fewer commands cost less.
+            let permits = if has_others(&self.raft.metrics().borrow_watched()) { 1 } else { MAX_IN_FLIGHT };
+            let Ok(permit) = Arc::clone(&self.proposal_gate).acquire_many_owned(permits).await else {
+                return;
+            };
             // Several callers got their replies together. Yield, so that their next proposals join this
             // batch.
             if previous_size > 1 {
                 tokio::task::yield_now().await;
             }
-            let batch = self.gather(batch);
+            let batch = Self::gather(&mut queue, batch);
             previous_size = batch.iter().filter(|proposal| proposal.due.is_none()).count();
-            let proposal_gate = Arc::clone(&self.proposal_gate);
-            let Ok(_permit) = proposal_gate.acquire().await else { return };
             failpoint::reach("tc.before_log_write").await;
-            self.write(batch).await;
+            if submitted.send(self.submit(batch, permit).await).await.is_err() {
+                return;
+            }
         }
     }
 
-    fn gather(&mut self, mut batch: Vec<Proposal>) -> Vec<Proposal> {
+    fn gather(queue: &mut mpsc::Receiver<Proposal>, mut batch: Vec<Proposal>) -> Vec<Proposal> {
         let weigh = |proposal: &Proposal| -> (usize, usize) {
             let keys = |entry: &Entry| match entry {
                 Entry::Register { keys, .. } => keys.len(),
@@ -199,7 +234,7 @@ impl Batcher {
         let (mut entries, mut keys) =
             batch.iter().map(weigh).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
         while entries < BATCH && keys < BATCH_KEYS {
-            let Ok(next) = self.queue.try_recv() else { break };
+            let Ok(next) = queue.try_recv() else { break };
             let (more, more_keys) = weigh(&next);
             (entries, keys) = (entries + more, keys + more_keys);
             batch.push(next);
@@ -209,10 +244,11 @@ impl Batcher {
 
     /// A command belongs to one term: that of its latest proposal. Proposals of older terms come from a
     /// deposed leader and are refused.
-    async fn write(&mut self, batch: Vec<Proposal>) {
+    async fn submit(&self, batch: Vec<Proposal>, permit: OwnedSemaphorePermit) -> InFlight {
         let term = batch.iter().map(|proposal| proposal.term).max().unwrap_or_default();
         let mut entries = vec![Entry::Led { term }];
         let mut callers = Vec::new();
+        let mut leadership = None;
         for mut proposal in batch {
             if proposal.term < term || proposal.leadership.has_changed().is_err() {
                 let _ = proposal.replies.send(Err(deposed()));
@@ -220,16 +256,58 @@ impl Batcher {
             }
             callers.push((proposal.entries.len(), proposal.replies));
             entries.append(&mut proposal.entries);
+            leadership = Some(proposal.leadership);
         }
         let command = Command { at: self.clock.now(), entries };
+        let appended = match leadership {
+            Some(leadership) => self.append(command, &leadership).await,
+            None => Err(deposed()),
+        };
+        let written = appended.unwrap_or_else(|error| std::future::ready(Err(error)).boxed());
+        InFlight { term, written, callers, _permit: permit }
+    }
+
+    /// Returns once the command has its place in the log.
+    ///
+    /// openraft refuses writes while it has not lately heard from a majority, which a busy follower can cause. The command is then
+    /// offered again for as long as its leader stays, and no later one may pass it.
+    async fn append(
+        &self,
+        command: Command,
+        leadership: &watch::Receiver<()>,
+    ) -> Result<Written, ProposeError> {
+        let fatal = |error: openraft::errors::Fatal<TypeConfig>| ProposeError::Stopped(error.to_string());
+        while leadership.has_changed().is_ok() {
+            let (responder, mut result) = ProgressResponder::complete_only();
+            self.raft.client_write_ff(command.clone(), Some(responder)).await.map_err(fatal)?;
+            // Raft handles its calls in order, so any refusal has arrived when this one returns.
+            self.raft.with_raft_state(|_| ()).await.map_err(fatal)?;
+            match result.try_recv() {
+                Ok(Err(ClientWriteError::ForwardToLeader(refusal)))
+                    if refusal.reason == ForwardReason::LeaseExpired =>
+                {
+                    tokio::time::sleep(QUORUM_POLL).await;
+                }
+                Ok(result) => return Ok(std::future::ready(result.map_err(propose_error)).boxed()),
+                Err(oneshot::error::TryRecvError::Closed) => return Err(stopped()),
+                Err(oneshot::error::TryRecvError::Empty) => {
+                    return Ok(async { result.await.map_err(|_| stopped())?.map_err(propose_error) }.boxed());
+                }
+            }
+        }
+        Err(deposed())
+    }
+
+    /// Waits until a command is applied, and answers its callers.
+    async fn finish(&self, InFlight { term, written, callers, _permit }: InFlight) {
         let replies = tokio::select! {
             biased;
-            written = self.raft.client_write(command) => match written {
+            written = written => match written {
                 Ok(response) => {
                     failpoint::reach("tc.before_effects").await;
                     self.applied(response.data.0).map(|replies| (response.log_id.index, replies))
                 }
-                Err(error) => Err(propose_error(error)),
+                Err(error) => Err(error),
             },
             // The caller retries with the new leader, which knows the outcome.
             () = leadership_lost(&self.raft, term) => Err(deposed()),
@@ -275,12 +353,11 @@ fn deposed() -> ProposeError {
     ProposeError::NotLeader(String::new())
 }
 
-fn propose_error(error: RaftError<u64, ClientWriteError<u64, openraft::BasicNode>>) -> ProposeError {
+fn propose_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => {
+        ClientWriteError::ForwardToLeader(to) | ClientWriteError::LogEntryDiscarded(to) => {
             ProposeError::NotLeader(to.leader_node.map(|node| node.addr).unwrap_or_default())
         }
-        RaftError::APIError(error) => ProposeError::Stopped(error.to_string()),
-        RaftError::Fatal(error) => ProposeError::Stopped(error.to_string()),
+        error => ProposeError::Stopped(error.to_string()),
     }
 }

@@ -1,15 +1,14 @@
 //! The election timer, which replaces openraft's.
 //!
-//! openraft picks its random timeout once per process, so the same two nodes keep splitting the vote. It
-//! checks the time only every 1.5 heartbeats. And a node that once lost because of a shorter log waits twice
-//! as long in a later election, even if no other node can win. With it, a leader's crash stalled commits for
-//! up to four seconds.
+//! openraft's timer hears only Raft's own messages, and would replace a leader that is merely busy. This one also hears
+//! `heartbeats`. It lets a node that has applied its log stand before one that has not, because only the first can serve at once.
 
-use super::message::PeerRequest;
+use super::Vote;
+use super::message::{PeerReply, VoteReply, VoteRequest};
 use super::node::{Metrics, Node, has_others};
 use atone_protocol::dyn_future;
 use openraft::ServerState;
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::async_runtime::WatchReceiver;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -45,7 +44,7 @@ pub(super) struct Signals {
 
 impl Signals {
     /// Records this node's reply to a vote request.
-    pub(super) fn record_vote(&self, candidate: &VoteRequest<u64>, reply: &VoteResponse<u64>) {
+    fn record_vote(&self, candidate: &VoteRequest, reply: &VoteReply) {
         let heard = if reply.vote_granted { &self.leader } else { &self.shorter_log };
         if reply.vote_granted || reply.last_log_id > candidate.last_log_id {
             heard.store(true, Ordering::Relaxed);
@@ -89,8 +88,12 @@ impl Node {
             tokio::time::sleep(STEP).await;
             match self.observe() {
                 Observation::Stable => {
-                    (silent, due, lost, has_longer_log) =
-                        (0, random(ELECTION_TIMEOUT) + lag_penalty(&self.metrics().borrow()), 0, false)
+                    (silent, due, lost, has_longer_log) = (
+                        0,
+                        random(ELECTION_TIMEOUT) + lag_penalty(&self.metrics().borrow_watched()),
+                        0,
+                        false,
+                    )
                 }
                 Observation::NoLeader => silent += 1,
                 Observation::SoleVoter => silent = if lost == 0 { due } else { silent + 1 },
@@ -100,7 +103,7 @@ impl Node {
             }
             if silent >= due {
                 // An error means that Raft has stopped, which is reported elsewhere.
-                let _ = self.raft.trigger().elect().await;
+                let _ = self.raft.trigger().elect(false).await;
                 due = silent
                     + (random(if has_longer_log { QUICK_RETRY_TIMEOUT } else { RETRY_TIMEOUT }) << lost);
                 lost = (lost + 1).min(MAX_DOUBLINGS);
@@ -110,7 +113,7 @@ impl Node {
 
     fn observe(&self) -> Observation {
         let metrics = self.metrics();
-        let now = metrics.borrow();
+        let now = metrics.borrow_watched();
         match now.state {
             ServerState::Leader | ServerState::Learner | ServerState::Shutdown => Observation::Stable,
             _ if take(&self.signals.leader) => Observation::Stable,
@@ -119,16 +122,27 @@ impl Node {
         }
     }
 
-    /// Resets the timer if the request comes from a leader.
-    pub(super) fn observe_request(&self, request: &PeerRequest) {
-        let vote = match request {
-            PeerRequest::Append(entries) => entries.vote,
-            PeerRequest::Snapshot(piece) => piece.vote,
-            PeerRequest::Heartbeat(vote) => *vote,
-            _ => return,
+    /// Answers a candidate. `named_by` is the leader that transfers its leadership to that node.
+    pub(super) async fn answer_vote(&self, candidate: VoteRequest, named_by: Option<Vote>) -> PeerReply {
+        let request = openraft::raft::VoteRequest {
+            vote: candidate.vote,
+            last_log_id: candidate.last_log_id,
+            leadership_transfer_from: named_by,
         };
+        match self.raft.vote(request).await {
+            Ok(openraft::raft::VoteResponse { vote, vote_granted, last_log_id }) => {
+                let reply = VoteReply { vote, vote_granted, last_log_id };
+                self.signals.record_vote(&candidate, &reply);
+                PeerReply::Vote(Ok(reply))
+            }
+            Err(stopped) => PeerReply::Refused(stopped.to_string()),
+        }
+    }
+
+    /// Resets the timer, for a request of the leader with this vote.
+    pub(super) fn observe_leader(&self, vote: Vote) {
         // Ignore a leader of an earlier term.
-        if vote >= self.metrics().borrow().vote {
+        if vote >= self.metrics().borrow_watched().vote {
             self.signals.leader.store(true, Ordering::Relaxed);
         }
     }
@@ -137,12 +151,12 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::{ELECTION_TIMEOUT, Metrics, lag_penalty};
-    use openraft::{CommittedLeaderId, LogId};
+    use crate::raft::log_id;
 
     fn follower(log: u64, applied: u64) -> Metrics {
         let mut metrics = Metrics::new_initial(2);
         metrics.last_log_index = Some(log);
-        metrics.last_applied = Some(LogId::new(CommittedLeaderId::new(1, 1), applied));
+        metrics.last_applied = Some(log_id(1, 1, applied));
         metrics
     }
 

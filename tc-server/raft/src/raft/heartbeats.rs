@@ -1,8 +1,7 @@
 //! Heartbeats that wait for no other work, so that a busy node is not taken for a dead one.
 //!
-//! openraft's own heartbeat is an empty AppendEntries. It is not sent while entries are in flight, and the follower answers it
-//! only after it has stored those. Both nodes also need a free worker thread, and all workers may be waiting for the state's
-//! lock. One entry with 100,000 keys can therefore silence a node for longer than the election timeout.
+//! openraft's own heartbeat is an empty AppendEntries. It needs Raft's task and a free worker thread on both nodes, and all workers
+//! may be waiting for the state's lock. One entry with 100,000 keys can therefore silence a node for longer than the election timeout.
 //!
 //! The heartbeats here have their own connection. The network threads send and answer them, without the log, the state or
 //! openraft's task. They have two effects:
@@ -15,11 +14,13 @@
 //! A leader that cannot work must still be replaced. So it sends none while a write of its log is overdue, or when Raft itself
 //! has not reached a majority for [`BUSY_LIMIT`]. A node of release 0.5 refuses them, and only Raft's messages count for it.
 
+use super::Vote;
 use super::message::{PeerMessage, PeerReply, PeerRequest};
-use super::node::{Metrics, Node, QUORUM_TIMEOUT};
+use super::node::{Metrics, Node, QUORUM_TIMEOUT, lacks_quorum};
 use atone_protocol::dyn_future;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use openraft::{ServerState, Vote};
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -60,7 +61,7 @@ impl Node {
     /// Sends heartbeats whenever this node leads, forever. It belongs on [`super::Peers::runtime`].
     #[dyn_future]
     pub async fn send_heartbeats(&self) {
-        let mut metrics = self.metrics();
+        let metrics = self.metrics();
         let mut last_progress = Instant::now();
         let mut in_flight = FuturesUnordered::new();
         let mut ticks = tokio::time::interval(INTERVAL);
@@ -71,16 +72,14 @@ impl Node {
                 Some(()) = in_flight.next() => continue,
                 _ = ticks.tick() => {}
             }
-            let now = metrics.borrow_and_update();
+            let now = metrics.borrow_watched();
             if now.state != ServerState::Leader {
                 last_progress = Instant::now();
                 self.heartbeats.accepted().clear();
                 continue;
             }
 
-            // The metrics of a stuck Raft keep their last value, so only new ones count.
-            let since_majority = now.millis_since_quorum_ack.map(Duration::from_millis);
-            if now.has_changed() && since_majority.is_some_and(|since| since <= QUORUM_TIMEOUT) {
+            if !lacks_quorum(&now) {
                 last_progress = Instant::now();
             }
             let is_stuck = last_progress.elapsed() > BUSY_LIMIT || self.write_deadline.has_passed();
@@ -94,7 +93,7 @@ impl Node {
         }
     }
 
-    async fn send_heartbeat(&self, to: u64, address: String, vote: Vote<u64>) {
+    async fn send_heartbeat(&self, to: u64, address: String, vote: Vote) {
         let request = PeerRequest::Heartbeat(vote);
         let message = PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to, request };
         let sent = Instant::now();
@@ -107,18 +106,18 @@ impl Node {
     }
 
     /// Accepts the heartbeat of a leader, unless this node knows of a later election.
-    pub(super) fn answer_heartbeat(&self, vote: Vote<u64>) -> PeerReply {
-        if vote >= self.metrics().borrow().vote {
+    pub(super) fn answer_heartbeat(&self, vote: Vote) -> PeerReply {
+        self.observe_leader(vote);
+        if vote >= self.metrics().borrow_watched().vote {
             PeerReply::Done
         } else {
             PeerReply::Refused("the sender's term has ended".to_owned())
         }
     }
 
-    /// Stops or resumes these heartbeats and openraft's.
+    /// Stops or resumes these heartbeats.
     pub(super) fn pause_heartbeats(&self, is_paused: bool) {
         self.heartbeats.is_paused.store(is_paused, Ordering::Relaxed);
-        self.raft.runtime_config().heartbeat(!is_paused);
     }
 }
 
@@ -132,7 +131,8 @@ mod tests {
     async fn each_set_of_voters_needs_a_recent_majority() {
         let voters = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 4, 5])];
         let mut metrics = Metrics::new_initial(1);
-        metrics.membership_config = Arc::new(StoredMembership::new(None, Membership::new(voters, ())));
+        metrics.membership_config =
+            Arc::new(StoredMembership::new(None, Membership::new_with_defaults(voters, [])));
         let heartbeats = Heartbeats::default();
 
         heartbeats.accepted().insert(2, Instant::now());

@@ -3,9 +3,9 @@
 use super::frame::encode_record;
 use super::recover::Recovered;
 use super::writer::{Done, Job};
-use super::{Record, TypeConfig};
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote};
+use super::{LogEntry, LogId, Record, TypeConfig, Vote};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogIdOptionExt, LogState, OptionalSend, RaftLogReader};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
@@ -13,10 +13,9 @@ use std::ops::RangeBounds;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
-/// Approximate maximum bytes sent to a follower at once. Its reply must arrive before the next heartbeat is
-/// due.
+/// Approximate maximum bytes sent to a follower at once.
 const MESSAGE: usize = 1 << 20;
 
 /// Most encoded entries fit into this many bytes.
@@ -25,25 +24,25 @@ const USUAL_RECORD: usize = 2 << 10;
 const LARGE_RECORD: usize = 256 << 10;
 
 struct Memory {
-    vote: Option<Vote<u64>>,
-    purged: Option<LogId<u64>>,
+    vote: Option<Vote>,
+    purged: Option<LogId>,
     entries: BTreeMap<u64, StoredEntry>,
     /// The entry that was appended last, as it came. Its first reader takes it, and need not decode it.
-    newest: Option<Entry<TypeConfig>>,
-    /// The large entry that was appended or read last. openraft reads an entry again every 250 ms until a follower has stored
-    /// it, and decoding it each time would take all of the leader's CPU.
-    large: Option<Arc<Entry<TypeConfig>>>,
+    newest: Option<LogEntry>,
+    /// The large entry that was appended or read last. openraft reads an entry again for each attempt to reach a
+    /// follower, and decoding it each time would take all of the leader's CPU.
+    large: Option<Arc<LogEntry>>,
 }
 
 /// An entry in encoded form, which is much smaller than the decoded one.
 #[derive(Clone)]
 struct StoredEntry {
-    id: LogId<u64>,
+    id: LogId,
     record: Arc<[u8]>,
 }
 
 impl StoredEntry {
-    fn entry(&self) -> io::Result<Entry<TypeConfig>> {
+    fn entry(&self) -> io::Result<LogEntry> {
         match postcard::from_bytes(&self.record) {
             Ok(Record::Append(entry)) => Ok(entry),
             Ok(_) | Err(_) => Err(io::Error::other("cannot decode a log entry")),
@@ -60,36 +59,29 @@ pub(super) struct LogStore {
     pub written: Arc<AtomicU64>,
     /// The last entry that the state has applied.
     pub applied: Arc<AtomicU64>,
-    /// The last entry that the snapshot on disk covers.
-    pub covered: watch::Receiver<u64>,
     /// The data directory.
     pub directory: Arc<Path>,
 }
 
-type Result<T, E = StorageError<u64>> = std::result::Result<T, E>;
-
-fn failed(error: io::Error) -> StorageError<u64> {
-    StorageError::IO { source: StorageIOError::write_logs(openraft::AnyError::new(&error)) }
-}
-
 impl LogStore {
+    /// `covered` is the index of the last entry in the snapshot.
     pub(super) fn new(
         recovered: Recovered,
         jobs: mpsc::Sender<Job>,
-        covered: watch::Receiver<u64>,
+        covered: u64,
         directory: &Path,
     ) -> Result<Self, postcard::Error> {
         let Recovered { vote, purged, entries } = recovered;
-        let kept = |(index, entry): (u64, Entry<TypeConfig>)| {
+        let kept = |(index, entry): (u64, LogEntry)| {
             let id = entry.log_id;
             let record = encode_record(&Record::Append(entry), Vec::new())?.into();
             Ok((index, StoredEntry { id, record }))
         };
         let entries = entries.into_iter().map(kept).collect::<Result<BTreeMap<_, _>, postcard::Error>>()?;
-        let behind = entries.range(*covered.borrow() + 1..).map(|(_, entry)| entry.record.len() as u64).sum();
+        let behind = entries.range(covered + 1..).map(|(_, entry)| entry.record.len() as u64).sum();
         let memory = Arc::new(Mutex::new(Memory { vote, purged, entries, newest: None, large: None }));
         let (written, applied) = (Arc::new(AtomicU64::new(behind)), Arc::default());
-        Ok(Self { memory, jobs, written, applied, covered, directory: directory.into() })
+        Ok(Self { memory, jobs, written, applied, directory: directory.into() })
     }
 
     /// The newest entry that can be purged while `kept` bytes of later entries remain.
@@ -117,13 +109,13 @@ impl LogStore {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn decode(&self, stored: &StoredEntry) -> io::Result<Entry<TypeConfig>> {
+    fn decode(&self, stored: &StoredEntry) -> io::Result<LogEntry> {
         if stored.record.len() < LARGE_RECORD {
             return stored.entry();
         }
         let cached = self.memory().large.clone();
         if let Some(entry) = cached.filter(|entry| entry.log_id == stored.id) {
-            return Ok(Entry::clone(&entry));
+            return Ok(LogEntry::clone(&entry));
         }
         let entry = stored.entry()?;
         self.memory().large = Some(Arc::new(entry.clone()));
@@ -135,17 +127,17 @@ impl LogStore {
         self.jobs.send(job).await.map_err(|_| io::Error::other("the log writer has stopped"))
     }
 
-    async fn durable(&self, record: Record) -> Result<()> {
-        let (job, durable) = Job::of(&record).map_err(failed)?;
-        self.queue(job).await.map_err(failed)?;
+    async fn durable(&self, record: Record) -> io::Result<()> {
+        let (job, durable) = Job::of(&record)?;
+        self.queue(job).await?;
         let ended = |_| io::Error::other("the log writer has stopped");
-        durable.await.map_err(ended).and_then(|written| written).map_err(failed)
+        durable.await.map_err(ended).and_then(|written| written)
     }
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
     /// Returns as many entries as fit into one message, and at least one.
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry<TypeConfig>>> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let fitting = {
             let memory = self.memory();
             let mut bytes = 0;
@@ -168,7 +160,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry<TypeConfig>>> {
+    ) -> io::Result<Vec<LogEntry>> {
         let kept: Vec<StoredEntry> = {
             let mut memory = self.memory();
             let kept: Vec<_> = memory.entries.range(range).map(|(_, kept)| kept.clone()).collect();
@@ -179,17 +171,18 @@ impl RaftLogReader<TypeConfig> for LogStore {
             }
             kept
         };
-        let entries = kept.iter().map(|stored| self.decode(stored));
-        let unreadable =
-            |error| StorageError::IO { source: StorageIOError::read_logs(openraft::AnyError::new(&error)) };
-        entries.collect::<io::Result<_>>().map_err(unreadable)
+        kept.iter().map(|stored| self.decode(stored)).collect()
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.memory().vote)
     }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let memory = self.memory();
         let last = memory.entries.last_key_value().map(|(_, kept)| kept.id);
         Ok(LogState { last_purged_log_id: memory.purged, last_log_id: last.or(memory.purged) })
@@ -199,19 +192,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<()> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.durable(Record::Vote(*vote)).await?;
         self.memory().vote = Some(*vote);
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>> {
-        Ok(self.memory().vote)
-    }
-
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut records = Vec::with_capacity(USUAL_RECORD);
@@ -220,7 +209,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let id = entry.log_id;
             let begins = records.len();
             let record = Record::Append(entry);
-            records = encode_record(&record, records).map_err(|error| failed(io::Error::other(error)))?;
+            records = encode_record(&record, records).map_err(io::Error::other)?;
             max_index = max_index.max(id.index);
             let mut memory = self.memory();
             memory.entries.insert(id.index, StoredEntry { id, record: records[begins..].into() });
@@ -233,28 +222,25 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
         }
         let done = Done::Entries(callback);
-        self.queue(Job { records, max_index, vote: None, purge: None, done }).await.map_err(failed)
+        self.queue(Job { records, max_index, vote: None, purge: None, done }).await
     }
 
-    async fn truncate(&mut self, from: LogId<u64>) -> Result<()> {
+    async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
+        let from = last_kept.next_index();
         // Raft never truncates committed entries. If it tries, one of the two nodes has lost its log.
-        if from.index <= self.applied.load(Ordering::Relaxed) {
+        if from <= self.applied.load(Ordering::Relaxed) {
             let why = format!(
-                "the leader's log does not have entry {}, which this node has applied: one of the two data directories was \
-                 restored from an old backup",
-                from.index
+                "the leader's log does not have entry {from}, which this node has applied: one of the two data directories was \
+                 restored from an old backup"
             );
-            return Err(failed(io::Error::other(why)));
+            return Err(io::Error::other(why));
         }
-        drop(self.memory().entries.split_off(&from.index));
-        self.durable(Record::Truncate(from.index)).await
+        drop(self.memory().entries.split_off(&from));
+        self.durable(Record::Truncate(from)).await
     }
 
-    /// openraft purges without waiting for a received snapshot to reach the disk. Wait here, or a crash would
-    /// leave neither snapshot nor log.
-    async fn purge(&mut self, upto: LogId<u64>) -> Result<()> {
-        let lost = |_| failed(io::Error::other("the received snapshot could not be stored"));
-        self.covered.clone().wait_for(|covered| *covered >= upto.index).await.map_err(lost)?;
+    /// openraft calls this only once a snapshot with these entries is on disk.
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         {
             let mut memory = self.memory();
             memory.entries = memory.entries.split_off(&(upto.index + 1));
@@ -267,8 +253,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
 #[cfg(test)]
 mod tests {
-    use super::{LogStore, Recovered, mpsc, watch};
-    use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId};
+    use super::{LogStore, Recovered, mpsc};
+    use crate::raft::log_id;
+    use openraft::{Entry, EntryPayload};
     use std::path::Path;
     use std::sync::atomic::Ordering;
 
@@ -276,13 +263,10 @@ mod tests {
     #[test]
     fn a_node_that_starts_counts_only_what_it_has_to_apply() {
         let written = |covered| {
-            let entry = |index| Entry {
-                log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
-                payload: EntryPayload::Blank,
-            };
+            let entry = |index| Entry { log_id: log_id(1, 1, index), payload: EntryPayload::Blank };
             let entries = (1..=100).map(|index| (index, entry(index))).collect();
             let recovered = Recovered { entries, ..Recovered::default() };
-            let log = LogStore::new(recovered, mpsc::channel(1).0, watch::channel(covered).1, Path::new("."));
+            let log = LogStore::new(recovered, mpsc::channel(1).0, covered, Path::new("."));
             log.unwrap().written.load(Ordering::Relaxed)
         };
         assert_eq!((written(0), written(90), written(100)), (10 * written(90), written(90), 0));

@@ -2,30 +2,23 @@
 
 use super::snapshot::{self, Image};
 use super::writer::{Disk, run_blocking};
-use super::{Applied, TypeConfig};
+use super::{Applied, LogId, Membership, Snapshot, SnapshotMeta, TypeConfig};
 use crate::state::State;
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, BasicNode, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot,
-    SnapshotMeta, StorageError, StorageIOError, StoredMembership,
-};
-use std::io::Cursor;
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
-
-type Result<T, E = StorageError<u64>> = std::result::Result<T, E>;
-type Membership = StoredMembership<u64, BasicNode>;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// Holds the state; readers share it through the lock.
 pub(super) struct Machine {
     state: Arc<RwLock<State>>,
-    applied: Option<LogId<u64>>,
+    applied: Option<LogId>,
     /// The applied index, for the log, which must not truncate applied entries.
     applied_index: Arc<AtomicU64>,
-    /// The index of the snapshot on disk, for the log, which must not purge beyond it.
-    covered: Arc<watch::Sender<u64>>,
     membership: Membership,
     directory: PathBuf,
     disk: Arc<dyn Disk>,
@@ -36,19 +29,9 @@ pub(super) struct Machine {
 /// Builds a snapshot from a copy of the state.
 pub(super) struct Builder {
     image: Image,
-    covered: Arc<watch::Sender<u64>>,
     directory: PathBuf,
     disk: Arc<dyn Disk>,
     building: Option<OwnedMutexGuard<()>>,
-}
-
-fn failed(error: impl std::error::Error + 'static) -> StorageError<u64> {
-    StorageError::IO { source: StorageIOError::write_snapshot(None, AnyError::new(&error)) }
-}
-
-/// Announces that a snapshot is on disk.
-fn covers(covered: &watch::Sender<u64>, meta: &SnapshotMeta<u64, BasicNode>) {
-    covered.send_replace(meta.last_log_id.map_or(0, |id| id.index));
 }
 
 impl Machine {
@@ -56,7 +39,7 @@ impl Machine {
     pub(super) fn new(
         image: Option<Image>,
         directory: PathBuf,
-        (applied_index, covered): (Arc<AtomicU64>, Arc<watch::Sender<u64>>),
+        applied_index: Arc<AtomicU64>,
         disk: Arc<dyn Disk>,
     ) -> (Self, Arc<RwLock<State>>) {
         let (meta, state) = image.map(|image| (image.meta, image.state)).unwrap_or_default();
@@ -65,10 +48,7 @@ impl Machine {
         applied_index.store(applied.map_or(0, |id| id.index), Ordering::Relaxed);
         let building = Arc::default();
         let shared = Arc::clone(&state);
-        (
-            Self { state: shared, applied, applied_index, covered, membership, directory, disk, building },
-            state,
-        )
+        (Self { state: shared, applied, applied_index, membership, directory, disk, building }, state)
     }
 
     /// A lock that is held while a snapshot is built.
@@ -77,46 +57,42 @@ impl Machine {
     }
 
     fn image(&self) -> Image {
-        let id =
-            self.applied.map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id, id.index));
-        let meta = SnapshotMeta {
-            last_log_id: self.applied,
-            last_membership: self.membership.clone(),
-            snapshot_id: id,
-        };
+        let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         Image { meta, state: self.state.read().unwrap_or_else(PoisonError::into_inner).image() }
     }
 }
 
 impl RaftStateMachine<TypeConfig> for Machine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId<u64>>, Membership)> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut replies = Vec::new();
-        for entry in entries {
+        while let Some((entry, responder)) = entries.try_next().await? {
             self.applied = Some(entry.log_id);
             self.applied_index.store(entry.log_id.index, Ordering::Relaxed);
-            replies.push(match entry.payload {
+            let applied = match entry.payload {
                 EntryPayload::Blank => Applied::default(),
                 EntryPayload::Membership(membership) => {
-                    self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                    self.membership = Membership::new(Some(entry.log_id), membership);
                     Applied::default()
                 }
                 EntryPayload::Normal(command) => {
                     let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
                     Applied(state.command(entry.log_id.leader_id.term, command))
                 }
-            });
+            };
+            if let Some(responder) = responder {
+                responder.send(applied);
+            }
         }
-        Ok(replies)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
@@ -124,29 +100,18 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let building = Arc::clone(&self.building).try_lock_owned().ok();
         Builder {
             image: self.image(),
-            covered: Arc::clone(&self.covered),
             directory: self.directory.clone(),
             disk: Arc::clone(&self.disk),
             building,
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>> {
-        Ok(Box::new(Cursor::new(Vec::new())))
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<u64, BasicNode>,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<()> {
-        let bytes = snapshot.into_inner();
-        let image = Image::decode(&bytes).map_err(failed)?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, bytes: Vec<u8>) -> io::Result<()> {
+        let image = Image::decode(&bytes).map_err(io::Error::other)?;
         // A local snapshot that is being written is older, and must not replace this one.
         let building = self.building.lock().await;
-        snapshot::store(&self.directory, &bytes).map_err(failed)?;
+        snapshot::store(&self.directory, &bytes)?;
         drop(building);
-        covers(&self.covered, meta);
         (self.applied, self.membership) = (meta.last_log_id, meta.last_membership.clone());
         self.applied_index.store(meta.last_log_id.map_or(0, |id| id.index), Ordering::Relaxed);
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
@@ -156,29 +121,30 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         // Sent as stored, because the receiver reads older versions too. Applying entries pauses meanwhile.
         let directory = self.directory.clone();
-        let stored = run_blocking(&*self.disk, move || snapshot::stored(&directory)).await.map_err(failed)?;
-        let Some((meta, bytes)) = stored.map_err(failed)? else { return Ok(None) };
-        Ok(Some(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) }))
+        let stored = run_blocking(&*self.disk, move || snapshot::stored(&directory)).await?;
+        let Some((meta, bytes)) = stored.map_err(io::Error::other)? else { return Ok(None) };
+        Ok(Some(Snapshot { meta, snapshot: bytes }))
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (image, directory) = (std::mem::take(&mut self.image), self.directory.clone());
-        let (building, covered) = (self.building.take(), Arc::clone(&self.covered));
+        let building = self.building.take();
         let built = run_blocking(&*self.disk, move || {
             let _building = building;
-            let bytes = image.encode().map_err(std::io::Error::other)?;
+            let bytes = image.encode().map_err(io::Error::other)?;
             snapshot::store(&directory, &bytes)?;
-            covers(&covered, &image.meta);
             tracing::info!(bytes = bytes.len(), "stored a snapshot");
-            std::io::Result::Ok((image.meta, bytes))
+            io::Result::Ok((image.meta, bytes))
         });
-        let (meta, bytes) = built.await.map_err(failed)?.map_err(failed)?;
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) })
+        let (meta, bytes) = built.await??;
+        Ok(Snapshot { meta, snapshot: bytes })
     }
 }
 

@@ -3,13 +3,15 @@
 //! A new node catches up as a learner before it becomes a voter, so adding a node never costs the majority.
 //! Every step is idempotent and can be repeated after a crash.
 
-use super::batcher::{ProposeError, Proposer};
+use super::batcher::{MAX_IN_FLIGHT, ProposeError, Proposer};
 use super::message::{Description, PeerMessage, PeerReply, PeerRequest};
 use super::node::{Metrics, Node, has_others, leadership_lost};
 use super::peers::PeerError;
+use super::{LogId, TypeConfig};
 use crate::state::{Entry, Reply};
 use atone_protocol::dyn_future;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::{BasicNode, ChangeMembers};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +26,6 @@ const SHORT_ROUND: Duration = Duration::from_millis(500);
 const CATCH_UP_POLL: Duration = Duration::from_millis(20);
 /// Timeout of a leadership transfer. Nothing commits during it.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A member's role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,6 +85,8 @@ pub enum ChangeError {
     TransferFailed(u64, u64, u64),
     #[error("leadership transfer to node {to} failed, because node {winner} has won the election")]
     OtherNodeElected { to: u64, winner: u64 },
+    #[error("leadership transfer to node {0} timed out; the cluster is electing a leader")]
+    NoneElected(u64),
     #[error("{0}")]
     Raft(String),
 }
@@ -94,7 +97,7 @@ impl From<ProposeError> for ChangeError {
     }
 }
 
-fn raft(error: RaftError<u64, ClientWriteError<u64, BasicNode>>) -> ChangeError {
+fn raft(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
     ChangeError::Raft(error.to_string())
 }
 
@@ -118,7 +121,7 @@ fn members(metrics: &Metrics) -> Vec<Member> {
 impl Node {
     /// All members, ordered by id.
     pub fn members(&self) -> Vec<Member> {
-        members(&self.metrics().borrow())
+        members(&self.metrics().borrow_watched())
     }
 
     fn member(&self, node: u64) -> Option<Member> {
@@ -177,7 +180,7 @@ impl Node {
     }
 
     async fn change(&self, change: ChangeMembers<u64, BasicNode>, retain: bool) -> Result<(), ChangeError> {
-        let term = self.metrics().borrow().current_term;
+        let term = self.metrics().borrow_watched().current_term;
         tokio::select! {
             biased;
             changed = self.raft.change_membership(change, retain) => changed.map(drop).map_err(raft),
@@ -194,12 +197,13 @@ impl Node {
     #[dyn_future]
     pub async fn repair_membership(&self, address: &str, advertised: bool) -> Result<(), ChangeError> {
         let me = self.identity.node;
-        let knows = advertised || !has_others(&self.metrics().borrow());
+        let knows = advertised || !has_others(&self.metrics().borrow_watched());
         if knows && self.member(me).is_some_and(|member| member.address != address) {
             let here = BTreeMap::from([(me, BasicNode::new(address))]);
             self.change(ChangeMembers::SetNodes(here), true).await?;
         }
-        let joint = self.metrics().borrow().membership_config.membership().get_joint_config().len() > 1;
+        let joint =
+            self.metrics().borrow_watched().membership_config.membership().get_joint_config().len() > 1;
         if joint {
             self.change(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await?;
         }
@@ -330,8 +334,7 @@ impl Node {
         voters.min_by_key(|member| member.behind).map(|member| member.node)
     }
 
-    /// Transfers leadership to another voter. openraft 0.9 has no such operation, so proposals and heartbeats
-    /// stop until the followers' leases expire and they can vote for the successor.
+    /// Transfers leadership to another voter. Once that has the whole log, the followers end their leases and it starts an election.
     #[dyn_future]
     pub async fn transfer_leadership(&self, to: u64) -> Result<(), ChangeError> {
         let successor = self.member(to).filter(|member| member.role == Role::Voter);
@@ -339,64 +342,57 @@ impl Node {
         if to == self.identity.node {
             return Err(ChangeError::Leads(to));
         }
-        let term = self.metrics().borrow().current_term;
+        let term = self.metrics().borrow_watched().current_term;
         self.describe(&successor.address).await?;
-        let Ok(Ok(_quiet)) = tokio::time::timeout(TRANSFER_TIMEOUT, self.proposal_gate.acquire()).await
+        let Ok(Ok(_quiet)) =
+            tokio::time::timeout(TRANSFER_TIMEOUT, self.proposal_gate.acquire_many(MAX_IN_FLIGHT)).await
         else {
             return Err(ChangeError::Raft("timed out waiting for pending proposals; try again".to_owned()));
         };
-        self.pause_heartbeats(true);
-        let winner = tokio::select! {
-            biased;
-            winner = tokio::time::timeout(TRANSFER_TIMEOUT, self.leader_after(term)) => winner.ok().flatten(),
-            never = self.request_elections(&successor, term) => match never {},
+
+        // A transfer cannot be taken back, so it begins only when the successor can win.
+        let has_whole_log = async {
+            while self.member(to).is_none_or(|member| member.behind != Some(0)) {
+                tokio::time::sleep(CATCH_UP_POLL).await;
+            }
         };
+        if tokio::time::timeout(TRANSFER_TIMEOUT, has_whole_log).await.is_err() {
+            return Err(ChangeError::TransferFailed(to, TRANSFER_TIMEOUT.as_secs(), self.identity.node));
+        }
+
+        // A last heartbeat restarts the election timers, so that no other node stands before the successor.
+        self.linearize().await.map_err(ChangeError::Raft)?;
+        let stopped = |error: Fatal<TypeConfig>| ChangeError::Raft(error.to_string());
+        self.pause_heartbeats(true);
+        self.raft.trigger().transfer_leader(to).await.map_err(stopped)?;
+        let winner = tokio::time::timeout(TRANSFER_TIMEOUT, self.leader_after(term)).await.ok().flatten();
         self.pause_heartbeats(false);
         match winner {
             Some(winner) if winner == to => Ok(()),
             Some(winner) => Err(ChangeError::OtherNodeElected { to, winner }),
-            None => Err(ChangeError::TransferFailed(to, TRANSFER_TIMEOUT.as_secs(), self.identity.node)),
+            None => {
+                // This node can write no more in this term.
+                if self.leads(term) {
+                    self.raft.trigger().elect(false).await.map_err(stopped)?;
+                }
+                Err(ChangeError::NoneElected(to))
+            }
         }
     }
 
     /// Waits until a later term has a leader, and returns that node. `None`: Raft has stopped.
-    ///
-    /// A transfer must end then, whichever node has won. The winner accepts begins before it logs them, and one more election
-    /// would lose those.
     async fn leader_after(&self, term: u64) -> Option<u64> {
         let mut metrics = self.metrics();
-        let elected = metrics.wait_for(|now| now.current_term > term && now.current_leader.is_some()).await;
+        let elected = metrics.wait_until(|now| now.current_term > term && now.current_leader.is_some()).await;
         elected.ok()?.current_leader
-    }
-
-    /// Once the successor has the whole log, asks it again and again to start an election. It loses as long as the voters' leases last.
-    async fn request_elections(&self, successor: &Member, term: u64) -> std::convert::Infallible {
-        while self.member(successor.node).is_none_or(|member| member.behind != Some(0)) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        let mut pause = POLL_INTERVAL;
-        loop {
-            // A request that fails is repeated like one whose election is lost.
-            let _ = self.ask(&successor.address, successor.node, PeerRequest::TimeoutNow).await;
-            tokio::time::sleep(pause).await;
-
-            // Even a lost election deposes this node, as soon as a linearizable read meets the candidate's term. So the requests
-            // go on, but more slowly, because each cancels an election that may only be waiting for a disk.
-            if !self.leads(term) {
-                tokio::time::sleep(pause).await;
-                pause *= 2;
-            }
-        }
     }
 
     /// The last committed index that each node has acknowledged; `None` unless this node is the leader.
     pub fn reached(&self) -> Option<BTreeMap<u64, u64>> {
         let metrics = self.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let applied = metrics.last_applied.map_or(0, |id| id.index);
-        let of = |(node, id): (&u64, &Option<openraft::LogId<u64>>)| {
-            (*node, id.map_or(0, |id| id.index).min(applied))
-        };
+        let of = |(node, id): (&u64, &Option<LogId>)| (*node, id.map_or(0, |id| id.index).min(applied));
         Some(metrics.replication.as_ref()?.iter().map(of).collect())
     }
 }

@@ -1,15 +1,11 @@
 //! Messages between the nodes of a cluster, encoded as a version byte and postcard. The order of fields and
 //! variants must not change.
 //!
-//! `peers` transports them, and `Node::answer` and `cluster` handle them.
+//! Raft's requests and replies have types of their own here, because openraft's change between its releases. `peers` transports
+//! them, and `Node::answer` and `cluster` handle them.
 
-use super::TypeConfig;
 use super::identity::ClusterId;
-use openraft::error::{InstallSnapshotError, RaftError};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
-};
+use super::{LogEntry, LogId, Membership, Vote};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -37,18 +33,18 @@ pub struct PeerMessage {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PeerRequest {
     /// Raft's AppendEntries. Without entries it is a heartbeat.
-    Append(AppendEntriesRequest<TypeConfig>),
+    Append(AppendRequest),
     /// Raft's RequestVote.
-    Vote(VoteRequest<u64>),
+    Vote(VoteRequest),
     /// A chunk of Raft's InstallSnapshot.
-    Snapshot(InstallSnapshotRequest<TypeConfig>),
+    Snapshot(SnapshotChunk),
     /// Asks a node to describe itself. `cluster`, `from` and `to` are ignored.
     Describe,
     /// Tells a node without an identity to become node `to` of `cluster`.
     Join,
     /// Tells a node that it was removed.
     Leave,
-    /// Tells a node to start an election now, for a leadership transfer.
+    /// Tells a node to start an election now. That is how leadership is transferred from or to release 0.5.
     TimeoutNow,
     /// The last committed index that each node has acknowledged.
     Acknowledged(BTreeMap<u64, u64>),
@@ -57,8 +53,80 @@ pub enum PeerRequest {
     /// A request that concerns Seata's clients. `seata` encodes it.
     Seata(Vec<u8>),
     /// The leader with this vote is alive. See `heartbeats`.
-    Heartbeat(openraft::Vote<u64>),
+    Heartbeat(Vote),
+    /// The leader ends its followers' leases, and names its successor.
+    Transfer(TransferRequest),
+    /// The RequestVote of such a successor, with the vote of the leader that has named it.
+    TransferVote(VoteRequest, Vote),
 }
+
+/// Raft's AppendEntries.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AppendRequest {
+    /// The leader's vote.
+    pub vote: Vote,
+    /// The entry before `entries`.
+    pub prev_log_id: Option<LogId>,
+    /// The entries to store.
+    pub entries: Vec<LogEntry>,
+    /// The last committed entry.
+    pub leader_commit: Option<LogId>,
+}
+
+/// The reply to an [`AppendRequest`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum AppendReply {
+    /// All entries are durable.
+    Success,
+    /// No release sends this. It keeps the numbers of the later variants.
+    Unused,
+    /// The follower lacks the previous entry.
+    Conflict,
+    /// The follower knows of this later election.
+    HigherVote(Vote),
+}
+
+/// Raft's RequestVote.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct VoteRequest {
+    pub vote: Vote,
+    pub last_log_id: Option<LogId>,
+}
+
+/// The reply to a [`VoteRequest`], with the voter's own vote and last entry.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct VoteReply {
+    pub vote: Vote,
+    pub vote_granted: bool,
+    pub last_log_id: Option<LogId>,
+}
+
+/// A leadership transfer.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TransferRequest {
+    pub leader: Vote,
+    pub successor: u64,
+    /// The successor starts its election once it has this entry.
+    pub last_log_id: Option<LogId>,
+}
+
+/// A part of a snapshot's file.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SnapshotChunk {
+    pub vote: Vote,
+    pub last_log_id: Option<LogId>,
+    pub last_membership: Membership,
+    /// Tells the snapshots of one leader apart.
+    pub snapshot_id: String,
+    pub offset: u64,
+    pub data: Vec<u8>,
+    pub is_last: bool,
+}
+
+/// An error of Raft on a node of release 0.5 or earlier. Its details follow in the message, and are not read. Later releases reply
+/// with [`PeerReply::Refused`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RaftFailure;
 
 /// A request to the HTTP API that a node passes on.
 #[derive(Serialize, Deserialize)]
@@ -95,11 +163,11 @@ pub struct ApiResponse {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PeerReply {
     /// To `Append`.
-    Append(Result<AppendEntriesResponse<u64>, RaftError<u64>>),
+    Append(Result<AppendReply, RaftFailure>),
     /// To `Vote`.
-    Vote(Result<VoteResponse<u64>, RaftError<u64>>),
-    /// To `Snapshot`.
-    Snapshot(Result<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>>),
+    Vote(Result<VoteReply, RaftFailure>),
+    /// To `Snapshot`: the follower's vote.
+    Snapshot(Result<Vote, RaftFailure>),
     /// To `Describe`.
     Node(Description),
     /// The request succeeded.
@@ -187,9 +255,14 @@ mod tests {
     fn the_longest_heartbeat_is_recognized() {
         let cluster = ClusterId::try_from("f".repeat(16)).unwrap();
         let message = |request| encode(&PeerMessage { cluster, from: u64::MAX, to: u64::MAX, request });
-        let vote = openraft::Vote::new_committed(u64::MAX, u64::MAX);
+        let vote = Vote::new_committed(u64::MAX, u64::MAX);
         assert!(is_heartbeat(&message(PeerRequest::Heartbeat(vote))));
         assert!(!is_heartbeat(&message(PeerRequest::TimeoutNow)));
+    }
+
+    #[test]
+    fn a_raft_error_of_release_0_5_is_read_as_a_failure() {
+        assert!(matches!(decode(&[VERSION, 0, 1, 1, 2]), Ok(PeerReply::Append(Err(RaftFailure)))));
     }
 
     /// During a rolling upgrade, nodes of two releases exchange these bytes.
@@ -204,7 +277,26 @@ mod tests {
             applied: 300,
             reached: BTreeMap::from([(1, 7)]),
         };
-        let vote = || VoteRequest { vote: openraft::Vote::new(5, 1), last_log_id: None };
+        let vote = || VoteRequest { vote: Vote::new(5, 1), last_log_id: None };
+        let leader = Vote::new_committed(5, 1);
+        let id = |index| crate::raft::log_id(4, 2, index);
+        let members = openraft::Membership::from(BTreeMap::from([(1, openraft::BasicNode::new("a:1"))]));
+        let entry = LogEntry { log_id: id(8), payload: openraft::EntryPayload::Membership(members.clone()) };
+        let append = AppendRequest {
+            vote: leader,
+            prev_log_id: Some(id(7)),
+            entries: vec![entry],
+            leader_commit: Some(id(6)),
+        };
+        let chunk = SnapshotChunk {
+            vote: leader,
+            last_log_id: Some(id(9)),
+            last_membership: Membership::new(Some(id(8)), members),
+            snapshot_id: "id".into(),
+            offset: 300,
+            data: vec![1, 2],
+            is_last: true,
+        };
         let bytes = [
             message(PeerRequest::Vote(vote())),
             message(PeerRequest::Describe),
@@ -215,7 +307,18 @@ mod tests {
             encode(&PeerReply::Node(node)),
             encode(&PeerReply::Done),
             encode(&PeerReply::Refused("why".into())),
-            message(PeerRequest::Heartbeat(openraft::Vote::new_committed(5, 1))),
+            message(PeerRequest::Heartbeat(leader)),
+            encode(&PeerRequest::Append(append)),
+            encode(&PeerRequest::Snapshot(chunk)),
+            encode(&PeerReply::Append(Ok(AppendReply::Success))),
+            encode(&PeerReply::Append(Ok(AppendReply::Conflict))),
+            encode(&PeerReply::Append(Ok(AppendReply::HigherVote(leader)))),
+            encode(&PeerReply::Vote(Ok(VoteReply {
+                vote: leader,
+                vote_granted: false,
+                last_log_id: Some(id(7)),
+            }))),
+            encode(&PeerReply::Snapshot(Ok(leader))),
         ];
         let hex = |bytes: &Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let decoded: Vec<String> = bytes.iter().map(hex).collect();

@@ -1,9 +1,7 @@
-//! A running Raft node: startup, leadership checks, peer requests, compaction and shutdown.
+//! A running Raft node: startup, leadership checks, compaction and shutdown.
 //!
 //! `cluster` reacts to changes of leader, and `members` changes the membership.
 
-use super::Environment;
-use super::TypeConfig;
 use super::batcher::{Batcher, Proposal, Proposer};
 use super::directory::{Directory, DirectoryError};
 use super::elections::{LEASE, Signals, lags};
@@ -11,20 +9,23 @@ use super::heartbeats::Heartbeats;
 use super::identity::{ClusterId, Identity};
 use super::log_store::LogStore;
 use super::machine::Machine;
-use super::message::{PeerReply, PeerRequest};
-use super::peers::{Network, Peers};
-use super::read_barrier::ReadBarrier;
+use super::network::Network;
+use super::peers::Peers;
 use super::recover::{LogError, REPLACE_NODE};
 use super::snapshot::{self, SnapshotError};
+use super::snapshot_transfer::IncomingSnapshot;
 use super::startup::LoadedNode;
 use super::writer::{WriteDeadline, Writer};
+use super::{Environment, Raft, TypeConfig};
 use crate::metrics::NodeMetrics;
 use crate::state::{Effects, State};
 use atone_protocol::dyn_future;
-use futures_util::{FutureExt, future::BoxFuture};
-use openraft::error::{InitializeError, RaftError};
+use futures_util::future::BoxFuture;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{InitializeError, RaftError};
 use openraft::metrics::RaftMetrics;
-use openraft::{BasicNode, Raft, ServerState, SnapshotPolicy};
+use openraft::type_config::alias::WatchReceiverOf;
+use openraft::{BasicNode, Instant as _, ReadPolicy, ServerState, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -77,7 +78,7 @@ pub enum NodeError {
     Raft(String),
 }
 
-pub(super) type Metrics = RaftMetrics<u64, BasicNode>;
+pub(super) type Metrics = RaftMetrics<TypeConfig>;
 
 /// A running node.
 pub struct Node {
@@ -86,9 +87,9 @@ pub struct Node {
     /// This node's Prometheus metrics.
     pub metrics: Arc<NodeMetrics>,
     pub(super) identity: Identity,
-    pub(super) raft: Raft<TypeConfig>,
+    pub(super) raft: Raft,
     pub(super) peers: Arc<Peers>,
-    /// Held while a command is in flight, and during a leadership transfer.
+    /// Each command in flight holds a permit, and a leadership transfer holds all.
     pub(super) proposal_gate: Arc<Semaphore>,
     pub(super) signals: Signals,
     pub(super) heartbeats: Heartbeats,
@@ -99,7 +100,7 @@ pub struct Node {
     /// Held while a snapshot is built.
     building: Arc<Mutex<()>>,
     snapshot_after: u64,
-    read_barrier: ReadBarrier,
+    pub(super) incoming_snapshot: IncomingSnapshot,
 }
 
 /// Bytes of log kept before the snapshot point, for lagging followers and new nodes.
@@ -107,13 +108,14 @@ const KEPT: usize = 64 << 20;
 /// The same on a single-node cluster.
 const KEPT_SINGLE_NODE: usize = 1 << 20;
 
-/// Elections are timed by `elections`. openraft sends a heartbeat every 1.5 intervals, and times out
-/// AppendEntries after one.
-fn config() -> openraft::Config {
+/// Elections are timed by `elections`.
+fn config(is_sole_voter: bool) -> openraft::Config {
     let lease = LEASE.as_millis() as u64;
     openraft::Config {
         cluster_name: "atone".to_owned(),
-        heartbeat_interval: 250,
+        heartbeat_interval: 200,
+        // A restarted leader has its log to apply, so any other voter can serve sooner.
+        enable_leader_restore: Some(is_sole_voter),
         enable_elect: false,
         // openraft uses the maximum as the lease.
         election_timeout_min: lease - 1,
@@ -134,7 +136,7 @@ impl Node {
     /// the batcher. `absorb` receives the effects of applied entries.
     #[dyn_future]
     pub async fn start(
-        mut loaded: LoadedNode,
+        loaded: LoadedNode,
         directory: &Directory,
         options: Options,
         absorb: Box<dyn Fn(Effects) + Send + Sync>,
@@ -143,30 +145,26 @@ impl Node {
         let (clock, peers) = (Arc::clone(&environment.clock), Arc::clone(&environment.peers));
         let path = directory.path().to_owned();
         let raft_error = |error: &dyn std::fmt::Display| NodeError::Raft(error.to_string());
-        loaded.resign(identity.node);
+        let is_sole_voter = loaded.voters().len() == 1;
         let (writer, jobs) = Writer::new(loaded.segments);
         let write_deadline = Arc::clone(&writer.deadline);
         let failed = |source| DirectoryError::Io { path: path.clone(), source };
         environment.disk.write(writer).map_err(failed)?;
         let covered = loaded.image.as_ref().and_then(|image| image.meta.last_log_id);
-        // The state machine owns the sender, so the log notices if the state machine fails.
-        let (covers, covered) = watch::channel(covered.map_or(0, |id| id.index));
+        let covered = covered.map_or(0, |id| id.index);
         let log =
             LogStore::new(loaded.recovered, jobs, covered, &path).map_err(|error| raft_error(&error))?;
-        let (machine, state) = Machine::new(
-            loaded.image,
-            path,
-            (Arc::clone(&log.applied), Arc::new(covers)),
-            Arc::clone(&environment.disk),
-        );
+        let (machine, state) =
+            Machine::new(loaded.image, path, Arc::clone(&log.applied), Arc::clone(&environment.disk));
         let building = machine.building();
-        let config = Arc::new(config().validate().map_err(|error| raft_error(&error))?);
+        let config = Arc::new(config(is_sole_voter).validate().map_err(|error| raft_error(&error))?);
         let network = Network { identity, peers: Arc::clone(&peers) };
         let raft = Raft::new(identity.node, config, network, log.clone(), machine)
             .await
             .map_err(|error| raft_error(&error))?;
-        let (batcher, proposals) = Batcher::new(raft.clone(), clock, absorb);
+        let batcher = Batcher::new(raft.clone(), clock, absorb);
         let (proposal_gate, commands) = (Arc::clone(&batcher.proposal_gate), Arc::clone(&batcher.commands));
+        let (proposals, batcher) = batcher.start();
         let (metrics, signals) = (Arc::default(), Signals::default());
         let node = Self {
             state,
@@ -182,10 +180,10 @@ impl Node {
             commands,
             log,
             building,
-            read_barrier: ReadBarrier::default(),
+            incoming_snapshot: IncomingSnapshot::default(),
             snapshot_after,
         };
-        Ok((node, batcher.run().boxed()))
+        Ok((node, batcher))
     }
 
     /// Bootstraps a single-node cluster, if the log is empty.
@@ -234,19 +232,19 @@ impl Node {
 
     /// The same, if it was proposed in this term.
     pub fn applied_in(&self, term: u64) -> Option<u64> {
-        let applied = self.raft.metrics().borrow().last_applied;
+        let applied = self.raft.metrics().borrow_watched().last_applied;
         applied.filter(|last| last.leader_id.term == term).map(|last| last.index)
     }
 
     /// openraft's metrics.
-    pub(super) fn metrics(&self) -> watch::Receiver<Metrics> {
+    pub(super) fn metrics(&self) -> WatchReceiverOf<TypeConfig, Metrics> {
         self.raft.metrics()
     }
 
     /// The leader's id and address, as far as this node knows.
     pub fn leader(&self) -> Option<(u64, String)> {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader?;
         let node = metrics.membership_config.membership().get_node(&leader)?;
         Some((leader, node.addr.clone()))
@@ -255,9 +253,8 @@ impl Node {
     /// Waits until this node is the leader, is confirmed by a majority and has applied its whole log. Returns
     /// the term.
     ///
-    /// A linearizable read is not enough. A restarted single node continues in its old term, where openraft
-    /// waits only for the term's first entry and the snapshot. Entries applied later would never reach the
-    /// leader's memory, so a rollback among them would never resume.
+    /// A linearizable read is not enough. A node that has regained its majority leads again in the same term, and may have entries
+    /// in flight. Those would never reach the new leader's memory, so a rollback among them would never resume.
     #[dyn_future]
     pub async fn elected(&self) -> u64 {
         let mut metrics = self.raft.metrics();
@@ -282,25 +279,20 @@ impl Node {
 
     fn has_applied_all(&self) -> bool {
         let metrics = self.raft.metrics();
-        let now = metrics.borrow();
+        let now = metrics.borrow_watched();
         now.last_applied.map(|id| id.index) >= now.last_log_index
     }
 
-    /// Waits until this node is no longer the leader of this term, has lost the majority, or is stuck on its
-    /// disk. In the last case Raft's metrics stop changing. A node that is only busy stays, because its heartbeats go on.
+    /// Waits until this node is no longer the leader of this term, or has lost the majority, as it also does when it is stuck.
+    /// A node that is only busy stays, because its heartbeats go on.
     #[dyn_future]
     pub async fn deposed(&self, term: u64) {
-        let mut metrics = self.raft.metrics();
+        let metrics = self.raft.metrics();
         let mut no_quorum_since = None;
         while self.leads(term) {
-            let silent = tokio::time::timeout(QUORUM_TIMEOUT, metrics.changed()).await.is_err();
             let lacks_quorum = {
-                let now = metrics.borrow_and_update();
-                let is_followed = self.heartbeats.reach_majority(&now);
-                if silent && has_others(&now) && !is_followed {
-                    return;
-                }
-                lacks_quorum(&now) && !is_followed
+                let now = metrics.borrow_watched();
+                lacks_quorum(&now) && !self.heartbeats.reach_majority(&now)
             };
             // Not at once: a new voter counts before its first reply arrives.
             let since = lacks_quorum.then(|| *no_quorum_since.get_or_insert_with(Instant::now));
@@ -320,50 +312,27 @@ impl Node {
     /// Whether this node believes that it leads in this term.
     pub fn leads(&self, term: u64) -> bool {
         let metrics = self.raft.metrics();
-        let now = metrics.borrow();
+        let now = metrics.borrow_watched();
         now.state == ServerState::Leader && now.current_term == term
     }
 
     /// Returns once every entry acknowledged before the call is applied here (ReadIndex; no lease).
-    pub async fn linearize(&self) -> Result<(), String> {
-        let confirm =
-            async { self.raft.ensure_linearizable().await.map(drop).map_err(|error| error.to_string()) };
-        Box::pin(self.read_barrier.pass(confirm)).await
-    }
-
-    /// Handles a Raft request from another node.
     #[dyn_future]
-    pub async fn answer(&self, request: PeerRequest) -> PeerReply {
-        self.observe_request(&request);
-        match request {
-            PeerRequest::Append(entries) => PeerReply::Append(self.raft.append_entries(entries).await),
-            PeerRequest::Vote(vote) => {
-                let reply = self.raft.vote(vote.clone()).await;
-                reply.iter().for_each(|reply| self.signals.record_vote(&vote, reply));
-                PeerReply::Vote(reply)
-            }
-            PeerRequest::Snapshot(piece) => PeerReply::Snapshot(self.raft.install_snapshot(piece).await),
-            PeerRequest::Heartbeat(vote) => self.answer_heartbeat(vote),
-            PeerRequest::TimeoutNow => match self.raft.trigger().elect().await {
-                Ok(()) => PeerReply::Done,
-                Err(error) => PeerReply::Refused(error.to_string()),
-            },
-            PeerRequest::Describe
-            | PeerRequest::Join
-            | PeerRequest::Leave
-            | PeerRequest::Acknowledged(_)
-            | PeerRequest::Seata(_)
-            | PeerRequest::Api(_) => PeerReply::Refused("not a Raft request".to_owned()),
-        }
+    pub async fn linearize(&self) -> Result<(), String> {
+        self.raft
+            .ensure_linearizable(ReadPolicy::ReadIndex)
+            .await
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 
     /// Waits for a fatal error and returns it.
     #[dyn_future]
     pub async fn failed(&self) -> String {
         // This channel closes when Raft stops. Unlike the full metrics, it does not change with each write.
-        let _ = self.raft.server_metrics().wait_for(|_| false).await;
+        let _ = self.raft.server_metrics().wait_until(|_| false).await;
         let mut metrics = self.raft.metrics();
-        match metrics.wait_for(|metrics| metrics.running_state.is_err()).await {
+        match metrics.wait_until(|metrics| metrics.running_state.is_err()).await {
             Ok(now) => now.running_state.as_ref().err().map(ToString::to_string).unwrap_or_default(),
             Err(_) => "Raft has stopped".to_owned(),
         }
@@ -375,7 +344,7 @@ impl Node {
     pub async fn compact(&self) {
         let due = self.snapshot_after.max(snapshot::size(&self.log.directory) / 2);
         // Right after a restart, a snapshot would not cover the entries still being applied.
-        if self.log.written.load(Ordering::Relaxed) >= due && !lags(&self.raft.metrics().borrow()) {
+        if self.log.written.load(Ordering::Relaxed) >= due && !lags(&self.raft.metrics().borrow_watched()) {
             self.log.written.store(0, Ordering::Relaxed);
             if let Err(error) = self.raft.trigger().snapshot().await {
                 tracing::error!("cannot start a snapshot: {error}");
@@ -383,7 +352,7 @@ impl Node {
         }
         let (covered, kept) = {
             let metrics = self.raft.metrics();
-            let now = metrics.borrow();
+            let now = metrics.borrow_watched();
             (
                 now.snapshot.filter(|id| now.purged.is_none_or(|purged| purged.index < id.index)),
                 has_others(&now),
@@ -410,8 +379,8 @@ impl Node {
 }
 
 /// Whether this leader has lost contact with the majority. A sole voter never has.
-fn lacks_quorum(metrics: &Metrics) -> bool {
-    let heard = metrics.millis_since_quorum_ack.map(Duration::from_millis);
+pub(super) fn lacks_quorum(metrics: &Metrics) -> bool {
+    let heard = metrics.last_quorum_acked.map(|sent| sent.elapsed());
     has_others(metrics) && heard.is_none_or(|heard| heard > QUORUM_TIMEOUT)
 }
 
@@ -419,11 +388,11 @@ pub(super) fn has_others(metrics: &Metrics) -> bool {
     metrics.membership_config.membership().voter_ids().any(|id| id != metrics.id)
 }
 
-/// Waits until this node is no longer the leader of this term. Pending writes may then never get a reply:
-/// openraft forgets callers whose entries a snapshot has overtaken.
-pub(super) async fn leadership_lost(raft: &Raft<TypeConfig>, term: u64) {
+/// Waits until this node is no longer the leader of this term. A pending write then gets no reply until this node
+/// hears from the next leader.
+pub(super) async fn leadership_lost(raft: &Raft, term: u64) {
     // Unlike the full metrics, these do not change with each write. An error means that Raft has stopped.
     let mut server = raft.server_metrics();
     let _ =
-        server.wait_for(|now| now.state != ServerState::Leader || now.vote.leader_id().term != term).await;
+        server.wait_until(|now| now.state != ServerState::Leader || now.vote.leader_id().term != term).await;
 }

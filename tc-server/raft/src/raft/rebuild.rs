@@ -4,9 +4,9 @@
 //! which lets proxies and databases accept the new one.
 
 use super::frame::encode_record;
-use super::{ClusterId, Directory, Identity, LoadedNode, Record};
+use super::{ClusterId, Directory, Identity, LoadedNode, Record, Vote, log_id};
 use crate::state::{Command, Entry, FORMAT, State};
-use openraft::{BasicNode, CommittedLeaderId, EntryPayload, LogId, Membership, Vote};
+use openraft::{BasicNode, EntryPayload, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fs::{self, File};
@@ -83,7 +83,7 @@ impl Rebuild {
         let members = Membership::new(
             vec![BTreeSet::from([me.node])],
             BTreeMap::from([(me.node, BasicNode::new(&self.voters[&me.node]))]),
-        );
+        )?;
         let mut records = encode_record(&Record::Vote(Vote::new(term, me.node)), Vec::new())?;
         // A snapshot may be ahead of the log.
         let covered = self.loaded.image.as_ref().and_then(|image| image.meta.last_log_id);
@@ -93,7 +93,7 @@ impl Rebuild {
         for (payload, index) in
             [EntryPayload::Membership(members), EntryPayload::Normal(command())].into_iter().zip(last + 1..)
         {
-            let log_id = LogId::new(CommittedLeaderId::new(term, me.node), index);
+            let log_id = log_id(term, me.node, index);
             records = encode_record(&Record::Append(openraft::Entry { log_id, payload }), records)?;
         }
         self.loaded.segments.append(&records, last + 2)?;

@@ -1,8 +1,7 @@
 //! Log recovery at startup: reads the segments, and tells a torn tail from corruption.
 
 use super::frame::{self, Damage};
-use super::{Record, TypeConfig};
-use openraft::{Entry, LogId, Vote};
+use super::{LogEntry, LogId, Record, Vote};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -61,11 +60,11 @@ pub enum LogError {
 #[derive(Debug, Default)]
 pub struct Recovered {
     /// The latest vote.
-    pub vote: Option<Vote<u64>>,
+    pub vote: Option<Vote>,
     /// Entries up to this one are in a snapshot.
-    pub purged: Option<LogId<u64>>,
+    pub purged: Option<LogId>,
     /// The entries after `purged`, without gaps.
-    pub entries: BTreeMap<u64, Entry<TypeConfig>>,
+    pub entries: BTreeMap<u64, LogEntry>,
 }
 
 /// A closed segment.

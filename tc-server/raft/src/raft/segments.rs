@@ -7,9 +7,8 @@
 //! be missing.
 
 use super::recover::{LogError, Old, Recovered, head, io_at, recover};
-use super::{Record, frame};
+use super::{LogId, Record, Vote, frame};
 use atone_protocol::failpoint;
-use openraft::{LogId, Vote};
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::ops::Range;
@@ -38,8 +37,8 @@ pub struct Segments {
     /// The largest index in the open segment.
     max_index: u64,
     /// Repeated at the start of each new segment.
-    vote: Option<Vote<u64>>,
-    purged: Option<LogId<u64>>,
+    vote: Option<Vote>,
+    purged: Option<LogId>,
     buffer: Vec<u8>,
 }
 
@@ -91,8 +90,8 @@ impl Segments {
         directory: &Path,
         old: Vec<Old>,
         first: u64,
-        vote: Option<Vote<u64>>,
-        purged: Option<LogId<u64>>,
+        vote: Option<Vote>,
+        purged: Option<LogId>,
     ) -> io::Result<Self> {
         let path = directory.join(format!("{first:020}.log"));
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
@@ -145,12 +144,12 @@ impl Segments {
     }
 
     /// The vote to repeat at the head of the next segment.
-    pub fn note_vote(&mut self, vote: Vote<u64>) {
+    pub fn note_vote(&mut self, vote: Vote) {
         self.vote = Some(vote);
     }
 
     /// Deletes the segments that lie wholly before the purge point. Call it once that point is durable.
-    pub fn purge(&mut self, upto: LogId<u64>) -> io::Result<()> {
+    pub fn purge(&mut self, upto: LogId) -> io::Result<()> {
         self.purged = Some(upto);
         let gone = self.old.iter().take_while(|old| old.max_index <= upto.index).count();
         for old in self.old.drain(..gone) {

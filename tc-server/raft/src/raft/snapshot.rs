@@ -1,9 +1,9 @@
 //! The snapshot file, replaced atomically: `version 1 | "ATONESN" 7 | crc32 4 | length 8 | image` (sizes in
 //! bytes). The checksum covers version and image; before version 3, only the image.
 
+use super::SnapshotMeta;
 use crate::raft::recover::REPLACE_NODE;
 use crate::state::{CallbackData, FORMAT, State, StateV1, StateV2, StateV3, StoredKinds, Topology};
-use openraft::{BasicNode, SnapshotMeta};
 use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -25,7 +25,7 @@ const HEAD: usize = 20;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Image {
     /// The last included entry and the membership.
-    pub meta: SnapshotMeta<u64, BasicNode>,
+    pub meta: SnapshotMeta,
     /// The state.
     pub state: State,
 }
@@ -33,7 +33,7 @@ pub struct Image {
 /// An image in an older format.
 #[derive(Deserialize)]
 struct Old<S> {
-    meta: SnapshotMeta<u64, BasicNode>,
+    meta: SnapshotMeta,
     state: S,
 }
 
@@ -236,7 +236,7 @@ pub(super) fn load(directory: &Path) -> Result<Option<Image>, SnapshotError> {
 }
 
 /// A snapshot's metadata and its encoded bytes.
-type Stored = (SnapshotMeta<u64, BasicNode>, Vec<u8>);
+type Stored = (SnapshotMeta, Vec<u8>);
 
 /// Reads the snapshot, if any, without decoding its state.
 pub(super) fn stored(directory: &Path) -> Result<Option<Stored>, SnapshotError> {

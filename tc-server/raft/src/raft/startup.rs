@@ -59,21 +59,6 @@ impl LoadedNode {
         nodes.map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
-    /// Forgets that this node won its last election, if there are other voters. Its vote for itself stays.
-    ///
-    /// Otherwise it would continue in its old term. Its heartbeats would prevent an election while it applies
-    /// its log and serves no requests.
-    pub(super) fn resign(&mut self, me: u64) {
-        let voters = self.voters();
-        if let Some(vote) = &mut self.recovered.vote
-            && vote.leader_id.node_id == me
-            && voters.contains_key(&me)
-            && voters.len() > 1
-        {
-            vote.committed = false;
-        }
-    }
-
     /// The last index in the log or the snapshot.
     pub(super) fn last(&self) -> u64 {
         let logged = self.recovered.entries.keys().next_back().copied();

@@ -5,9 +5,8 @@
 
 use super::frame;
 use super::segments::Segments;
-use super::{Record, TypeConfig};
-use openraft::storage::LogFlushed;
-use openraft::{LogId, Vote};
+use super::{LogId, Record, TypeConfig, Vote};
+use openraft::storage::IOFlushed;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -39,7 +38,7 @@ impl WriteDeadline {
 }
 
 pub(super) enum Done {
-    Entries(LogFlushed<TypeConfig>),
+    Entries(IOFlushed<TypeConfig>),
     Other(oneshot::Sender<io::Result<()>>),
     /// Stops the writer and closes the files.
     Stop(oneshot::Sender<()>),
@@ -50,8 +49,8 @@ pub(super) struct Job {
     pub records: Vec<u8>,
     /// The largest index among them, 0 for none.
     pub max_index: u64,
-    pub vote: Option<Vote<u64>>,
-    pub purge: Option<LogId<u64>>,
+    pub vote: Option<Vote>,
+    pub purge: Option<LogId>,
     pub done: Done,
 }
 
@@ -183,7 +182,7 @@ impl Writer {
                 Some((kind, why)) => Err(io::Error::new(*kind, why.clone())),
             };
             match job.done {
-                Done::Entries(flushed) => flushed.log_io_completed(result),
+                Done::Entries(flushed) => flushed.io_completed(result),
                 Done::Other(done) => drop(done.send(result)),
                 Done::Stop(done) => stopped = Some(done),
             }

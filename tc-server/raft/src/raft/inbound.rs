@@ -1,0 +1,76 @@
+//! Answers the Raft requests of other nodes.
+
+use super::message::{AppendRequest, PeerReply, PeerRequest, SnapshotChunk};
+use super::node::Node;
+use super::replication::append_reply;
+use super::snapshot_transfer::Received;
+use atone_protocol::dyn_future;
+use futures_util::stream::{BoxStream, StreamExt};
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::TransferLeaderRequest;
+use std::fmt::Display;
+use std::sync::Arc;
+
+fn refused(why: impl Display) -> PeerReply {
+    PeerReply::Refused(why.to_string())
+}
+
+impl Node {
+    /// Handles a Raft request from another node.
+    #[dyn_future]
+    pub async fn answer(&self, request: PeerRequest) -> PeerReply {
+        match request {
+            PeerRequest::Append(request) => {
+                self.observe_leader(request.vote);
+                append_reply(self.raft.append_entries(request.into()).await)
+            }
+            PeerRequest::Vote(candidate) => self.answer_vote(candidate, None).await,
+            PeerRequest::TransferVote(candidate, leader) => self.answer_vote(candidate, Some(leader)).await,
+            PeerRequest::Snapshot(chunk) => self.answer_chunk(chunk).await,
+            PeerRequest::Heartbeat(vote) => self.answer_heartbeat(vote),
+            PeerRequest::Transfer(transfer) => {
+                let request =
+                    TransferLeaderRequest::new(transfer.leader, transfer.successor, transfer.last_log_id);
+                // The leader watches for the next term. If this node cannot take over, an ordinary election follows.
+                self.raft.handle_transfer_leader(request).await.map_or_else(refused, |_| PeerReply::Done)
+            }
+            PeerRequest::TimeoutNow => {
+                self.raft.trigger().elect(false).await.map_or_else(refused, |()| PeerReply::Done)
+            }
+            PeerRequest::Describe
+            | PeerRequest::Join
+            | PeerRequest::Leave
+            | PeerRequest::Acknowledged(_)
+            | PeerRequest::Seata(_)
+            | PeerRequest::Api(_) => refused("not a Raft request"),
+        }
+    }
+
+    /// Handles AppendEntries requests in order, each without waiting for the flush of the previous one. The replies end after the
+    /// first that is no success.
+    pub fn answer_appends(
+        self: &Arc<Self>,
+        requests: BoxStream<'static, AppendRequest>,
+    ) -> BoxStream<'static, PeerReply> {
+        let node = Arc::clone(self);
+        let requests = requests.inspect(move |request| node.observe_leader(request.vote));
+        self.raft.stream_append(requests.map(Into::into)).map(append_reply).boxed()
+    }
+
+    async fn answer_chunk(&self, chunk: SnapshotChunk) -> PeerReply {
+        let leader = chunk.vote;
+        let own_vote = self.metrics().borrow_watched().vote;
+        if leader < own_vote {
+            return PeerReply::Snapshot(Ok(own_vote));
+        }
+        self.observe_leader(leader);
+        match self.incoming_snapshot.add(chunk) {
+            Received::Part => PeerReply::Snapshot(Ok(own_vote)),
+            Received::Gap => refused("an earlier chunk of the snapshot is missing"),
+            Received::Whole(snapshot) => {
+                let installed = self.raft.install_full_snapshot(leader, snapshot).await;
+                installed.map_or_else(refused, |reply| PeerReply::Snapshot(Ok(reply.vote)))
+            }
+        }
+    }
+}

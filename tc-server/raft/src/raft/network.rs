@@ -1,0 +1,114 @@
+//! openraft's view of another node, and the requests of elections. `replication` sends entries, and `snapshot_transfer` snapshots.
+
+use super::TypeConfig;
+use super::elections::LEASE;
+use super::identity::Identity;
+use super::message::{PeerMessage, PeerReply, PeerRequest, TransferRequest, VoteRequest};
+use super::peers::{PeerError, Peers};
+use openraft::BasicNode;
+use openraft::errors::{RPCError, Unreachable};
+use openraft::network::{Backoff, NetBackoff, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory};
+use openraft::raft::{self, TransferLeaderRequest, TransferLeaderResponse, VoteResponse};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The pause before an unreachable node is tried again. It is short, so that a node catches up quickly after a brief outage.
+const BACKOFF: Duration = Duration::from_millis(150);
+/// Allows for a heartbeat that has arrived after the start of a transfer.
+const LEASE_MARGIN: Duration = Duration::from_millis(50);
+
+/// Why a request has no usable reply.
+pub(super) type NoReply = Unreachable<TypeConfig>;
+
+/// openraft's network.
+pub(super) struct Network {
+    pub identity: Identity,
+    pub peers: Arc<Peers>,
+}
+
+/// One other node.
+pub(super) struct Peer {
+    identity: Identity,
+    node: u64,
+    pub peers: Arc<Peers>,
+    pub address: String,
+}
+
+impl Peer {
+    pub fn message(&self, request: PeerRequest) -> PeerMessage {
+        PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to: self.node, request }
+    }
+
+    pub async fn ask(&self, request: PeerRequest, limit: Duration) -> Result<PeerReply, NoReply> {
+        self.check_reachable(self.peers.ask(&self.address, &self.message(request), limit).await)
+    }
+
+    pub fn check_reachable<T>(&self, reply: Result<T, PeerError>) -> Result<T, NoReply> {
+        self.peers.log_reachability(self.node, &self.address, reply.as_ref().err().map(ToString::to_string));
+        reply.map_err(|error| Unreachable::new(&error))
+    }
+
+    pub fn unexpected_reply(&self) -> NoReply {
+        Unreachable::from_string(format!("unexpected reply from node {}", self.node))
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Peer;
+
+    async fn new_client(&mut self, node: u64, at: &BasicNode) -> Peer {
+        Peer { identity: self.identity, node, peers: Arc::clone(&self.peers), address: at.addr.clone() }
+    }
+}
+
+impl NetBackoff<TypeConfig> for Peer {
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(BACKOFF)))
+    }
+}
+
+impl NetVote<TypeConfig> for Peer {
+    async fn vote(
+        &mut self,
+        rpc: raft::VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let candidate = VoteRequest { vote: rpc.vote, last_log_id: rpc.last_log_id };
+        let request = match rpc.leadership_transfer_from {
+            Some(leader) => PeerRequest::TransferVote(candidate, leader),
+            None => PeerRequest::Vote(candidate),
+        };
+        match self.ask(request, option.hard_ttl()).await? {
+            PeerReply::Vote(Ok(reply)) => {
+                Ok(VoteResponse::new(reply.vote, reply.last_log_id, reply.vote_granted))
+            }
+            _ => Err(self.unexpected_reply().into()),
+        }
+    }
+}
+
+impl NetTransferLeader<TypeConfig> for Peer {
+    async fn transfer_leader(
+        &mut self,
+        rpc: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let successor = *rpc.to_node_id();
+        let transfer = TransferRequest {
+            leader: *rpc.from_leader(),
+            successor,
+            last_log_id: rpc.last_log_id().copied(),
+        };
+        let message = self.message(PeerRequest::Transfer(transfer));
+        match self.peers.ask(&self.address, &message, option.hard_ttl()).await {
+            // A node of release 0.5 does not know the request. It can win an ordinary election once the voters' leases have ended.
+            Err(PeerError::Refused(_)) if successor == self.node => {
+                tokio::time::sleep(LEASE + LEASE_MARGIN).await;
+                self.ask(PeerRequest::TimeoutNow, option.hard_ttl()).await?;
+            }
+            Err(PeerError::Refused(_)) => {}
+            reply => drop(self.check_reachable(reply)?),
+        }
+        Ok(Ok(()))
+    }
+}

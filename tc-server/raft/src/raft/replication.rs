@@ -1,0 +1,200 @@
+//! Pipelined replication: the leader sends entries to a follower without waiting for the replies to earlier ones.
+//!
+//! openraft hands over a stream of AppendEntries requests. For a heartbeat, or a probe for the end of the follower's log, that has
+//! only one. So the first request is an ordinary call, and a second one opens a gRPC stream. A node of release 0.5 has no such
+//! stream, and gets one call after another.
+//!
+//! The follower must handle the requests in order. Otherwise it would deny an entry that it has acknowledged, and the leader would
+//! take that for a lost log.
+
+use super::message::{AppendReply, AppendRequest, PeerReply, PeerRequest, encode};
+use super::network::{NoReply, Peer};
+use super::peers::{PeerError, TIMED_OUT, read_reply};
+use super::{LogId, TypeConfig};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use openraft::errors::RPCError;
+use openraft::network::{NetStreamAppend, RPCOption};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
+use std::collections::VecDeque;
+use std::fmt::Display;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+
+/// The maximum of unanswered requests on a stream.
+const WINDOW: usize = 32;
+/// The timeout of a request, from the reply to the previous one. Each full MiB of entries adds as much again, because a second copy
+/// would only slow down a follower that is still busy with the first.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the notice of a commit waits for entries that can carry it. No client waits for a follower to apply an entry.
+const NOTICE_DELAY: Duration = Duration::from_millis(10);
+
+type Request = AppendEntriesRequest<TypeConfig>;
+type Outcome = AppendResult<TypeConfig>;
+
+impl From<AppendRequest> for Request {
+    fn from(AppendRequest { vote, prev_log_id, entries, leader_commit }: AppendRequest) -> Self {
+        Self { vote, prev_log_id, entries, leader_commit }
+    }
+}
+
+/// A follower's reply, for what its Raft has returned.
+pub(super) fn append_reply(result: Result<Outcome, impl Display>) -> PeerReply {
+    PeerReply::Append(Ok(match result {
+        Ok(Ok(_)) => AppendReply::Success,
+        Ok(Err(AppendError::Conflict { .. })) => AppendReply::Conflict,
+        Ok(Err(AppendError::HigherVote(vote))) => AppendReply::HigherVote(vote),
+        Err(stopped) => return PeerReply::Refused(stopped.to_string()),
+    }))
+}
+
+/// A request without a reply.
+struct Sent {
+    previous: Option<LogId>,
+    last: Option<LogId>,
+    timeout: Duration,
+}
+
+/// The leader's side of one stream of requests.
+struct Pipeline<'p> {
+    peer: &'p Peer,
+    input: stream::Fuse<BoxStream<'static, Request>>,
+    /// Its capacity is the maximum of unanswered requests.
+    requests: mpsc::Sender<Vec<u8>>,
+    replies: BoxStream<'p, Result<Vec<u8>, String>>,
+    requests_sent: u64,
+    in_flight: VecDeque<Sent>,
+    /// When the first of `in_flight` became the first.
+    waiting_since: Instant,
+    /// A request that only announces a commit, and when it is due. Any later request replaces it.
+    notice: Option<(Request, Instant)>,
+}
+
+impl<'p> Pipeline<'p> {
+    fn new(peer: &'p Peer, input: BoxStream<'static, Request>) -> Self {
+        let (requests, queued) = mpsc::channel(1);
+        let replies = ReceiverStream::new(queued).then(|body| peer.peers.transport.ask(&peer.address, body));
+        Self {
+            peer,
+            input: input.fuse(),
+            requests,
+            replies: replies.boxed(),
+            requests_sent: 0,
+            in_flight: VecDeque::new(),
+            waiting_since: Instant::now(),
+            notice: None,
+        }
+    }
+
+    /// Sends requests until a reply arrives. `None`: the input has ended, and all of it is answered.
+    async fn next_outcome(&mut self) -> Result<Option<Outcome>, NoReply> {
+        while !(self.input.is_done() && self.in_flight.is_empty() && self.notice.is_none()) {
+            let has_room = self.in_flight.len() < self.requests.max_capacity();
+            let deadline = self.in_flight.front().map(|sent| self.waiting_since + sent.timeout);
+            let notice_due = self.notice.as_ref().map(|(_, due)| *due);
+            tokio::select! {
+                biased;
+                answer = self.replies.next() => {
+                    let answer = answer.unwrap_or_else(|| Err("the node has closed the stream".to_owned()));
+                    return self.receive(answer).map(Some);
+                }
+                request = self.input.next(), if has_room && !self.input.is_done() => match request {
+                    Some(notice) if notice.entries.is_empty() && self.requests_sent > 0 => {
+                        self.notice = Some((notice, notice_due.unwrap_or(Instant::now() + NOTICE_DELAY)));
+                    }
+                    Some(request) => {
+                        self.notice = None;
+                        self.send(request).await?;
+                    }
+                    None => {}
+                },
+                () = reach(notice_due) => {
+                    // It was taken when there was room, and nothing has been sent since.
+                    if let Some((notice, _)) = self.notice.take() {
+                        self.send(notice).await?;
+                    }
+                }
+                () = reach(deadline) => return self.receive(Err(TIMED_OUT.to_owned())).map(Some),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn send(&mut self, request: Request) -> Result<(), NoReply> {
+        if self.requests_sent == 1 {
+            self.open_stream().await?;
+        }
+        let last = request.last_log_id();
+        let Request { vote, prev_log_id, entries, leader_commit } = request;
+        let request = PeerRequest::Append(AppendRequest { vote, prev_log_id, entries, leader_commit });
+        let body = encode(&self.peer.message(request));
+
+        if self.in_flight.is_empty() {
+            self.waiting_since = Instant::now();
+        }
+        let timeout = APPEND_TIMEOUT * (1 + (body.len() >> 20) as u32);
+        self.in_flight.push_back(Sent { previous: prev_log_id, last, timeout });
+        self.requests_sent += 1;
+        self.requests.try_send(body).map_err(|closed| NoReply::new(&closed))
+    }
+
+    /// Changes from single calls to a stream, if the follower has streams. No request may be in flight.
+    async fn open_stream(&mut self) -> Result<(), NoReply> {
+        let address = &self.peer.address;
+        let (requests, queued) = mpsc::channel(WINDOW);
+        let opened = timeout(APPEND_TIMEOUT, self.peer.peers.transport.replicate(address, queued))
+            .await
+            .unwrap_or_else(|_| Err(TIMED_OUT.to_owned()))
+            .map_err(|why| PeerError::Unreachable { address: address.clone(), why });
+        if let Some(replies) = self.peer.check_reachable(opened)? {
+            self.requests = requests;
+            self.replies = replies;
+        }
+        Ok(())
+    }
+
+    /// Matches a reply with the oldest request.
+    fn receive(&mut self, answer: Result<Vec<u8>, String>) -> Result<Outcome, NoReply> {
+        let reply = self.peer.check_reachable(read_reply(&self.peer.address, answer))?;
+        let (PeerReply::Append(Ok(reply)), Some(sent)) = (reply, self.in_flight.pop_front()) else {
+            return Err(self.peer.unexpected_reply());
+        };
+        self.waiting_since = Instant::now();
+        match (reply, sent.previous) {
+            (AppendReply::Success, _) => Ok(Ok(sent.last)),
+            (AppendReply::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
+            (AppendReply::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            (AppendReply::Conflict, None) | (AppendReply::Unused, _) => Err(self.peer.unexpected_reply()),
+        }
+    }
+}
+
+/// Waits until a time, or forever without one.
+async fn reach(time: Option<Instant>) {
+    match time {
+        Some(time) => sleep_until(time).await,
+        None => std::future::pending().await,
+    }
+}
+
+impl NetStreamAppend<TypeConfig> for Peer {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<Outcome, RPCError<TypeConfig>>>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = Request> + Send + Unpin + 'static,
+    {
+        let outcomes = stream::unfold(Some(Pipeline::new(self, input.boxed())), |pipeline| async move {
+            let mut pipeline = pipeline?;
+            let outcome = pipeline.next_outcome().await.transpose()?;
+            // The requests after a failed one cannot succeed.
+            let goes_on = matches!(outcome, Ok(Ok(_)));
+            Some((outcome.map_err(RPCError::from), goes_on.then_some(pipeline)))
+        });
+        Box::pin(std::future::ready(Ok(outcomes.boxed())))
+    }
+}
