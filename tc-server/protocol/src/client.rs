@@ -402,7 +402,16 @@ impl Client {
 
     /// The status of a transaction and its reason; `None` if the coordinator does not know it.
     pub async fn status(&self, xid: Xid) -> Result<Option<(TxStatus, String)>, CallError> {
-        match self.call(Request::StatusOf { xid }, TIMEOUT).await {
+        self.ask_status(Request::StatusOf { xid }).await
+    }
+
+    /// Like [`Self::status`], but `Active` is only advice: a leader that has just been replaced may give it.
+    pub async fn status_for_join(&self, xid: Xid) -> Result<Option<(TxStatus, String)>, CallError> {
+        self.ask_status(Request::StatusForJoin { xid }).await
+    }
+
+    async fn ask_status(&self, request: Request) -> Result<Option<(TxStatus, String)>, CallError> {
+        match self.call(request, TIMEOUT).await {
             Ok(Answer::Status(status, reason)) => Ok(Some((status, reason))),
             Ok(answer) => Err(self.unexpected(&answer)),
             Err(CallError::Refused(Refusal::Unknown)) => Ok(None),

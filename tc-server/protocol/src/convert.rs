@@ -174,6 +174,7 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
             Body::Rollback(wire::Rollback { xid: xid.to_string(), reason, by, wait_ms: ms(wait) })
         }
         Request::Target(request) => Body::Target(request.into()),
+        Request::StatusForJoin { xid } => Body::StatusForJoin(wire::StatusOf { xid: xid.to_string() }),
         Request::StatusOf { xid } => Body::StatusOf(wire::StatusOf { xid: xid.to_string() }),
     }
 }
@@ -405,6 +406,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             wait: Duration::from_millis(r.wait_ms),
         },
         Body::Target(request) => Request::Target(targets::request(request)?),
+        Body::StatusForJoin(s) => Request::StatusForJoin { xid: xid(&s.xid)? },
         Body::StatusOf(s) => Request::StatusOf { xid: xid(&s.xid)? },
     };
     Ok(FromProxy::Request(message.id, request))

@@ -303,6 +303,11 @@ pub enum Request {
     },
     /// Concerns a TCC branch or a message.
     Target(TargetRequest),
+    /// Like [`Self::StatusOf`], but "active" comes from the leader's memory, and is only advice. Register decides.
+    StatusForJoin {
+        /// The transaction.
+        xid: Xid,
+    },
     /// Queries the status.
     StatusOf {
         /// The transaction.

@@ -1,9 +1,12 @@
 //! Tags that come late: after their transaction's commit, after their statement, or after a locking read.
 
-use crate::{lock_waits::Tagged, shop::Shop};
+use crate::{
+    lock_waits::Tagged,
+    shop::{Shop, run},
+};
 use atone_tests::postgres::Raw;
 use atone_tests::postgres::message::{bind, execute, line, message, parse};
-use atone_tests::servers::{Kind, database::APP, postgres::SHOP};
+use atone_tests::servers::{Kind, database::APP, postgres::SHOP, round_trips::RoundTripCounter};
 
 const BUMP: &str = "UPDATE t SET v = v + 1 WHERE id = 1";
 
@@ -122,5 +125,73 @@ async fn a_job_learns_that_its_request_was_rolled_back() {
             shop.proxy.release();
         };
         assert_eq!(tokio::join!(job.run(&write), rollback).0.unwrap_err().0, finished, "{kind:?}");
+    }
+}
+
+/// A session that has captured a table tries such a write as a branch first.
+#[tokio::test]
+async fn a_late_write_that_could_be_no_branch_runs_once_as_a_local_write() {
+    for kind in Kind::postgres_versions() {
+        let mut shop = Shop::start(kind).await;
+        let config = std::fs::read_to_string(shop.proxy.config()).unwrap();
+        std::fs::write(shop.proxy.config(), format!("max_rows = 1\n{config}")).unwrap();
+        shop.proxy.restart().unwrap();
+        let mut raw = Raw::connect(shop.proxy.port(kind), APP, SHOP, &[("options", "-c search_path=shop")])
+            .await
+            .unwrap();
+        let mut send = async |sql: String, is_simple: bool| {
+            let messages = if is_simple {
+                message(b'Q', format!("{sql}\0").as_bytes())
+            } else {
+                [parse("", &sql, &[]), bind("", "", &[], &[]), execute("", 0), message(b'S', b"")].concat()
+            };
+            raw.send(&messages).await.unwrap();
+            line(&raw.until(b'Z').await.unwrap())
+        };
+        let too_large = "UPDATE t SET v = v + 1";
+        for is_simple in [true, false] {
+            // The write is refused while its transaction is active, and has the reply of an untagged one afterwards.
+            let mut request = Tagged::open(&shop, true).await;
+            let tag = trace(&request.xid);
+            let untagged = send(too_large.to_owned(), is_simple).await;
+            let one_row = send(format!("{BUMP} {tag}"), is_simple).await;
+            assert_ne!(send(format!("{too_large} {tag}"), is_simple).await, untagged, "{kind:?}");
+            send(format!("{BUMP} {tag}"), is_simple).await;
+            request.decide("commit").await;
+            assert_eq!(send(format!("{too_large} {tag}"), is_simple).await, untagged, "{kind:?}");
+
+            // A committed transaction cannot queue for a global lock.
+            let mut request = Tagged::open(&shop, true).await;
+            let write = format!("{BUMP} {}", trace(&request.xid));
+            send(write.clone(), is_simple).await;
+            request.decide("commit").await;
+            let mut holder = Tagged::holding(&shop, BUMP).await;
+            let (reply, ()) = tokio::join!(send(write, is_simple), holder.roll_back_under_waiter(&shop));
+            assert_eq!(reply, one_row, "{kind:?}");
+        }
+        assert_eq!(shop.totals().await, "2 46", "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_join_in_a_block_needs_no_round_trip_to_the_database() {
+    for kind in Kind::postgres_versions() {
+        let mut shop = Shop::start(kind).await;
+        let counter = RoundTripCounter::to(shop.database().port()).unwrap();
+        shop.restart_at(counter.port(), "");
+        let mut request = Tagged::open(&shop, true).await;
+        let join = format!("SELECT atone_join_local('{}')", request.xid);
+        let (connection, mut app) = counter.open_session(async || shop.app().await).await;
+        app.query("BEGIN").await.unwrap();
+        let before = counter.of_connection(connection);
+        app.query(&join).await.unwrap();
+        assert_eq!(counter.of_connection(connection), before, "{kind:?}");
+        run(&mut app, &format!("{BUMP}; COMMIT; BEGIN")).await;
+        request.decide("rollback").await;
+        assert_eq!(shop.totals().await, "2 30", "{kind:?}");
+
+        // A refused join still fails the block.
+        assert_eq!(app.query(&join).await.unwrap_err().0, "25006", "{kind:?}");
+        assert_eq!(app.query(BUMP).await.unwrap_err().0, "25P02", "{kind:?}");
     }
 }

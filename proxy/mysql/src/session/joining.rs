@@ -66,7 +66,8 @@ impl Session {
             || role == Role::Other
             || role == Role::Read && (self.reads.are_checked() || plan.may_lock());
         let requires_xid = unbound && enters && missing_xid(&mut self.link, statement).await?.is_some();
-        tag::follow(self, tag, enters, requires_xid).await?;
+        let access = if enters { tag::Access::Enters } else { tag::Access::Reads };
+        tag::follow(self, tag, access, requires_xid).await?;
         self.may_have_written |= role >= Role::Other && !self.tx.binding.is_bound();
         Ok(role)
     }

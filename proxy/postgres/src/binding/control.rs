@@ -5,7 +5,7 @@
 
 use super::control_call::ControlCall;
 use crate::{
-    link::{Delivery, IDLE, Link, Stop},
+    link::{Delivery, Link, OPEN, Stop},
     round_trip::{check_counters, send},
     statement::{Execution, Statement},
     transaction::Transaction,
@@ -84,12 +84,17 @@ fn read_argument(
     }
 }
 
-/// Whether the server need not hear of this control statement, because no transaction is open there.
+/// Whether the server need not hear of this control statement, because no transaction is open there, or it is a join that
+/// leaves the open one as it is.
 fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
+    let keeps_status = if link.block.is_explicit() {
+        control.function == Function::JoinLocal && link.block.status() == OPEN
+    } else {
+        link.block.is_idle()
+    };
     control.function != Function::SetXid
         && !control.function.carries_data()
-        && link.block.is_idle()
-        && !link.block.is_explicit()
+        && keeps_status
         && !link.batch.has_begun()
         && !txn.writes.counters.known()
         && link.pipeline.is_empty()
@@ -163,7 +168,7 @@ pub async fn run_control(
     build::data_row(&mut link.reply.bytes, &[answer.as_deref().map(str::as_bytes)]);
     build::complete(&mut link.reply.bytes, "SELECT 1");
     if is_local && link.pipeline.is_empty() {
-        link.batch.sync_answered(Some(IDLE));
+        link.batch.sync_answered(Some(link.block.status()));
     }
     Ok(())
 }

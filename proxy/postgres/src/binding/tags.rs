@@ -14,7 +14,7 @@ use atone_proxy_base::wire::{
 use atone_proxy_txn::{
     ClientError,
     control::NOT_OPEN,
-    tag::{self, Comments, Tag},
+    tag::{self, Access, Comments, Tag},
 };
 use atone_undo_log::{
     carrier::Carried,
@@ -41,7 +41,7 @@ pub async fn join_by_tag(
         (_, Subject::Query(query)) => return join_query(link, txn, query, isolated).await,
         (_, Subject::Bind(Some(statement))) => join_bind(link, txn, statement, body, isolated).await?,
         // The statement of the Bind was prepared in SQL, or does not exist.
-        (_, Subject::Bind(None)) | (b'F', _) => follow_tag(link, txn, None, true).await?,
+        (_, Subject::Bind(None)) | (b'F', _) => follow_tag(link, txn, None, Access::Enters).await?,
         (_, Subject::Parse(parsed))
             if !parsed.statement.is_utf8() && !parsed.statement.carried().tags.is_empty() =>
         {
@@ -96,10 +96,10 @@ async fn follow_tag(
     link: &mut Link,
     txn: &mut Transaction,
     tag: Option<Tag>,
-    enters: bool,
+    access: Access,
 ) -> Result<(), Stop> {
     let requires_xid = link.settings.requires_xid;
-    Ok(tag::follow(&mut ControlCall { link, txn }, tag, enters, requires_xid).await?)
+    Ok(tag::follow(&mut ControlCall { link, txn }, tag, access, requires_xid).await?)
 }
 
 async fn join_bind(
@@ -133,8 +133,17 @@ async fn join_bind(
     if !assigned.is_empty() && !link.block.is_explicit() {
         return Err(ClientError::misuse(NOT_OPEN).into());
     }
-    let enters = enters(link, statement, isolated);
-    follow_tag(link, txn, tag::read(carried, &assigned)?, enters).await
+    let access = if !carried.explicit
+        && is_repeatable_write(link, txn, statement)
+        && link.replay.will_keep(link.client.arrived())
+    {
+        Access::RepeatableWrite
+    } else if enters(link, statement, isolated) {
+        Access::Enters
+    } else {
+        Access::Reads
+    };
+    follow_tag(link, txn, tag::read(carried, &assigned)?, access).await
 }
 
 async fn join_query(
@@ -172,9 +181,27 @@ async fn join_query(
             return Err(ClientError::misuse(NOT_OPEN).into());
         }
     }
-    follow_tag(link, txn, xid, !entering.is_empty()).await?;
+    let access = match &statements[..] {
+        [only] if !carried.explicit && is_repeatable_write(link, txn, only) => Access::RepeatableWrite,
+        _ if entering.is_empty() => Access::Reads,
+        _ => Access::Enters,
+    };
+    follow_tag(link, txn, xid, access).await?;
     // A comment tags the whole text, and so any transaction that it begins.
     Ok(end.is_some() && carried.tags.is_empty())
+}
+
+/// Whether an autocommit write can be tried as a branch, and run again as a local write, without the client noticing.
+///
+/// Returned rows might reach the client before a refusal. The session must have captured the table before, so that the attempt
+/// neither enlists it nor lacks a privilege.
+fn is_repeatable_write(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+    let (Class::Write(write), [table]) = (statement.class(), statement.tables()) else { return false };
+    !write.returning
+        && link.replay.could_repeat(statement, &link.resource)
+        && !link.batch.awaits_sync()
+        && !link.resource.backend.mode().may_prepare()
+        && txn.targets.written.contains_key(table)
 }
 
 /// Whether a statement must enter the global transaction, because it may write, or lock rows or advisory keys. So must a read under `read_committed`,

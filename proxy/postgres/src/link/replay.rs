@@ -1,7 +1,7 @@
 //! Keeps the messages of an implicit transaction that is one write, so that it can run again after a lock conflict.
 
 use crate::{catalog::backend_of, statement::Statement};
-use atone_proxy_base::wire::postgres::Message;
+use atone_proxy_base::wire::postgres::{Message, messages};
 use atone_proxy_txn::resource::Resource;
 use atone_undo_log::postgres::{Class, Counted};
 use std::collections::VecDeque;
@@ -20,6 +20,21 @@ pub struct Replay {
     queued: VecDeque<Message>,
     /// The batch that begins next comes from `queued`.
     again: bool,
+}
+
+/// Functions may have effects that a rollback leaves, so they are repeated only if they lock rows, as those do that claim a job.
+fn is_repeatable(statement: &Statement, resource: &Resource) -> bool {
+    let claims = || statement.plan.effects(&backend_of(resource).side_effects()).reached.leads_to_claim;
+    let repeatable = match statement.class() {
+        Class::Write(_) => !statement.calls(),
+        Class::Locking(Some(locking)) => locking.waits && !statement.calls(),
+        Class::Locking(None) | Class::Counted(Counted::Plain) => {
+            statement.locks_within() || statement.locks_in_routine() || claims()
+        }
+        _ => false,
+    };
+    let traits = &statement.plan.traits;
+    repeatable && !traits.takes_advisory_locks && !traits.reaches_other_server && !traits.is_nowait
 }
 
 impl Replay {
@@ -49,24 +64,21 @@ impl Replay {
         if repeatable && seen.len() < MAX_MESSAGES { seen.push(message.clone()) } else { self.forbid() }
     }
 
-    /// A statement is about to run. Functions may have effects that a rollback leaves, so they are repeated only if they lock rows,
-    /// as those do that claim a job.
+    /// Whether the batch so far is kept, and this statement could run again.
+    pub fn could_repeat(&self, statement: &Statement, resource: &Resource) -> bool {
+        self.seen.is_some() && is_repeatable(statement, resource)
+    }
+
+    /// Whether these bytes after a Bind end the batch, so that all of it will be kept.
+    pub fn will_keep(&self, rest: &[u8]) -> bool {
+        let tags = Vec::from_iter(messages(rest).take(3).map(|(tag, _)| tag));
+        matches!(tags[..], [b'E', b'S', ..] | [b'D', b'E', b'S'])
+            && self.seen.as_ref().is_some_and(|seen| seen.len() + 3 <= MAX_MESSAGES)
+    }
+
+    /// A statement is about to run.
     pub fn statement_received(&mut self, statement: &Statement, resource: &Resource) {
-        let claims = || statement.plan.effects(&backend_of(resource).side_effects()).reached.leads_to_claim;
-        let repeatable = match statement.class() {
-            Class::Write(_) => !statement.calls(),
-            Class::Locking(Some(locking)) => locking.waits && !statement.calls(),
-            Class::Locking(None) | Class::Counted(Counted::Plain) => {
-                statement.locks_within() || statement.locks_in_routine() || claims()
-            }
-            _ => false,
-        };
-        let traits = &statement.plan.traits;
-        if repeatable && !traits.takes_advisory_locks && !traits.reaches_other_server && !traits.is_nowait {
-            self.repeatable = true
-        } else {
-            self.forbid()
-        }
+        if is_repeatable(statement, resource) { self.repeatable = true } else { self.forbid() }
     }
 
     /// The client has got a part of the reply, or a statement has effects that a rollback leaves.
@@ -77,6 +89,11 @@ impl Replay {
     /// The batch has failed. Returns its messages if they can be repeated.
     pub fn batch_failed(&mut self) -> Option<Vec<Message>> {
         self.seen.take().filter(|_| self.repeatable)
+    }
+
+    /// Like [`Self::batch_failed`], after [`Self::could_repeat`]. The statement may have been refused before it was about to run.
+    pub fn batch_refused(&mut self) -> Option<Vec<Message>> {
+        self.seen.take()
     }
 
     /// Queues those messages again.

@@ -172,23 +172,36 @@ impl Session {
         link.flush_reply().await
     }
 
-    /// After a lock conflict in autocommit, waits for the key and queues the batch again. Returns false if it is not to be retried.
+    /// Queues a failed autocommit batch again: a late write at once, and after a lock conflict when the key is free. Returns false if
+    /// it is not to be retried.
     async fn replay(&mut self, status: Option<u8>) -> Result<bool, End> {
         let Self { link, txn, .. } = self;
-        let Some((messages, (locks, begun))) =
-            link.replay.batch_failed().zip(txn.binding.retry.due(link.lock_wait()))
-        else {
-            return Ok(false);
+        let due = if txn.binding.has_refused_late_write().await {
+            link.replay.batch_refused().map(|messages| (messages, None))
+        } else {
+            link.replay.batch_failed().zip(txn.binding.retry.due(link.lock_wait()).map(Some))
         };
+        let Some((messages, conflict)) = due else { return Ok(false) };
         txn.reservations.release();
         link.pipeline.synchronized();
-        match Box::pin(await_keys(link, txn, txn.binding.xid(), locks, begun, |timeout| timeout, Place::Idle))
+        if let Some((locks, begun)) = conflict {
+            match Box::pin(await_keys(
+                link,
+                txn,
+                txn.binding.xid(),
+                locks,
+                begun,
+                |timeout| timeout,
+                Place::Idle,
+            ))
             .await
-        {
-            Ok(_) => link.replay.repeat(messages),
-            Err(Stop::Skipped | Stop::Refused(_) | Stop::Server(_)) => return Ok(false),
-            Err(Stop::End(end)) => return Err(end),
+            {
+                Ok(_) => {}
+                Err(Stop::Skipped | Stop::Refused(_) | Stop::Server(_)) => return Ok(false),
+                Err(Stop::End(end)) => return Err(end),
+            }
         }
+        link.replay.repeat(messages);
         txn.binding.write_log.retrying();
         txn.reads.batch_discarded();
         link.synchronized(status);

@@ -31,6 +31,8 @@ pub struct Binding {
     tag: Option<Tag>,
     /// The binding comes only from a trace. If its transaction commits first, its writes are local ones.
     pub inherited: bool,
+    /// The coordinator was not asked whether that transaction has committed already.
+    pub(super) is_presumed_active: bool,
     /// The last inherited xid that was found committed.
     committed: Option<Xid>,
     /// The targets and lanes of the messages that the open local transaction has published.
@@ -78,6 +80,7 @@ impl Binding {
             bound: None,
             tag: None,
             inherited: false,
+            is_presumed_active: false,
             is_stranded: false,
             poll_timer: ReusableTimer::default(),
             committed: None,
@@ -169,11 +172,28 @@ impl Binding {
     /// Whether a transaction is known to have committed.
     pub(super) async fn has_committed(&mut self, xid: Xid) -> bool {
         if self.committed != Some(xid)
-            && matches!(self.resource.coordinator.status(xid).await, Ok(Some((TxStatus::Committed, _))))
+            && matches!(
+                self.resource.coordinator.status_for_join(xid).await,
+                Ok(Some((TxStatus::Committed, _)))
+            )
         {
             self.committed = Some(xid);
         }
         self.committed == Some(xid)
+    }
+
+    /// Whether an earlier question has shown that this transaction has committed.
+    pub(super) fn knows_commit_of(&self, xid: Xid) -> bool {
+        self.committed == Some(xid)
+    }
+
+    /// Whether Atone has failed a write under a trace's xid, although that transaction has committed. The write must then run again,
+    /// and will be a local one.
+    pub async fn has_refused_late_write(&mut self) -> bool {
+        let Some(xid) = self.xid() else { return false };
+        std::mem::take(&mut self.is_presumed_active)
+            && self.write_log.has_failed()
+            && Box::pin(self.has_committed(xid)).await
     }
 
     /// Drops a recorded tag. A binding stays.
@@ -198,6 +218,7 @@ impl Binding {
     /// Binds the session.
     pub(super) fn bind(&mut self, xid: Xid, scope: Scope) {
         (self.tag, self.inherited) = (None, false);
+        self.is_presumed_active = false;
         let _registration = self.resource.monitor.enter(self.connection, xid);
         let rollback = self.resource.rollback_signals.subscribe(xid);
         self.bound = Some(Bound { xid, scope, rollback, _registration });

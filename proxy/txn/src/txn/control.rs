@@ -224,7 +224,7 @@ async fn join<S: ControlSession>(
     }
     session.prepare_to_enter().await?;
     let binding = session.binding();
-    let error = match binding.resource().coordinator.status(xid).await {
+    let error = match binding.resource().coordinator.status_for_join(xid).await {
         Ok(Some((TxStatus::Active, _))) => {
             binding.bind(xid, scope);
             return Ok(xid);

@@ -132,7 +132,7 @@ pub(super) async fn publish<S: ControlSession>(
     if let Some(xid) = xid {
         if session.in_local_transaction() {
             // Like any write, it makes the local transaction an open branch.
-            super::tag::follow(session, None, true, false).await?;
+            super::tag::follow(session, None, super::tag::Access::Enters, false).await?;
         }
         // The branch keeps the outcome at the coordinator until the outbox has learned it.
         let branch = TargetRequest::Messages {

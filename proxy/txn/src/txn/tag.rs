@@ -4,7 +4,8 @@
 //! the first statement that may write or lock. Register refuses a finished xid.
 //!
 //! Background work may inherit the trace of a request, and outlast it. The coordinator is therefore asked about an xid
-//! that comes only with a trace. If it has committed, the statement is a local one.
+//! that comes only with a trace. If it has committed, the statement is a local one. A write that can run again unnoticed
+//! leaves that question to its Register.
 
 use super::{
     Binding, ClientError, Scope,
@@ -71,14 +72,26 @@ fn resolve<'a>(tags: impl IntoIterator<Item = &'a String>) -> Result<Option<Xid>
     Ok(found)
 }
 
-/// Applies a statement's tag, or that of an earlier statement of its local transaction. `enters`: the statement
-/// may write or lock rows. `requires_xid`: the account may not write outside a global transaction.
+/// What a statement does, as far as its tag is concerned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// The statement need not enter the global transaction.
+    Reads,
+    /// The statement may write or lock rows.
+    Enters,
+    /// An autocommit write that its session runs again after [`Binding::has_refused_late_write`].
+    RepeatableWrite,
+}
+
+/// Applies a statement's tag, or that of an earlier statement of its local transaction.
+/// `requires_xid`: the account may not write outside a global transaction.
 pub async fn follow<S: ControlSession>(
     session: &mut S,
     tag: Option<Tag>,
-    enters: bool,
+    access: Access,
     requires_xid: bool,
 ) -> Result<(), ControlError<S::End>> {
+    let enters = access != Access::Reads;
     let binding = session.binding();
     let joined = binding.joined();
     let recorded = binding.recorded_tag();
@@ -91,6 +104,24 @@ pub async fn follow<S: ControlSession>(
     tag.inherited &= !requires_xid
         && !binding.resource().rules.refuses_late_writes
         && recorded.is_none_or(|recorded| recorded.inherited || recorded.xid != tag.xid);
+    if tag.inherited
+        && access == Access::RepeatableWrite
+        && joined.is_none()
+        && !binding.knows_commit_of(tag.xid)
+    {
+        match Box::pin(session.prepare_to_enter()).await {
+            Ok(()) => {
+                let binding = session.binding();
+                binding.bind(tag.xid, Scope::LocalTransaction);
+                binding.inherited = true;
+                binding.is_presumed_active = true;
+                return Ok(());
+            }
+            // The steps below repeat the refusal, unless the write is a late one.
+            Err(ControlError::Refused(_)) => {}
+            Err(end @ ControlError::End(_)) => return Err(end),
+        }
+    }
     let checked = match same {
         Ok(()) if !enters && joined.is_none() => session.check_unwritten().await,
         same => same.map_err(ControlError::from),
@@ -99,7 +130,7 @@ pub async fn follow<S: ControlSession>(
         checked.as_ref().map_or_else(|error| matches!(error, ControlError::Refused(_)), |()| enters);
     if tag.inherited && is_decisive && session.binding().has_committed(tag.xid).await {
         if joined.is_some_and(|joined| joined != tag.xid) {
-            return Box::pin(follow(session, None, enters, requires_xid)).await;
+            return Box::pin(follow(session, None, access, requires_xid)).await;
         }
         session.binding().forget_tag();
         session.binding().resource().backend.metrics().late_writes.inc_by(enters.into());

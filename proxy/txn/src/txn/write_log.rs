@@ -47,6 +47,8 @@ struct State {
     /// The statement's shape, if it has begun to write in a global transaction.
     writing: Option<Arc<Shape>>,
     read: Read,
+    /// Atone has failed the current statement.
+    has_failed: bool,
     /// What the coordinator must know before the client gets its error.
     unreported: Option<WritesFailed>,
     /// The distinct writes and locking reads of the local transaction.
@@ -122,6 +124,7 @@ impl WriteLog {
         state.running = Some(statement);
         state.writing = None;
         state.read = Read::None;
+        state.has_failed = false;
     }
 
     /// The current statement is about to run. If it repeats a failed read with the same `values`, that failure is withdrawn. A second
@@ -215,6 +218,7 @@ impl WriteLog {
     /// The client is to get this error. It gets nothing more before the coordinator knows.
     pub fn failed(&self, error: &ClientError) {
         let (Some(cause), mut state) = (cause_of(error.kind()), self.state()) else { return };
+        state.has_failed = true;
         if let Read::Running(xid, id) = state.read
             && (cause.is_contention() || error.kind() == ErrorKind::Unavailable)
         {
@@ -243,6 +247,11 @@ impl WriteLog {
         if !writes.is_empty() {
             state.unreported.get_or_insert(WritesFailed { xid, branch: None, writes });
         }
+    }
+
+    /// Whether the current statement has an error that neither the client nor the server has caused.
+    pub(super) fn has_failed(&self) -> bool {
+        self.state().has_failed
     }
 
     /// The proxy runs the statement again, and the client does not get its error.

@@ -195,6 +195,10 @@ impl Leader {
             Request::Commit { xid, by, .. } => self.commit(xid, &by).await,
             Request::Rollback { xid, reason, by, wait } => self.rollback(xid, reason, &by, wait).await,
             Request::Target(request) => self.answer_target("", request).await,
+            Request::StatusForJoin { xid } => match self.known_status(xid) {
+                Some((TxStatus::Active, reason)) => Answer::Status(TxStatus::Active, reason),
+                Some(_) | None => self.status_of(xid).await,
+            },
             Request::StatusOf { xid } => self.status_of(xid).await,
         }
     }
@@ -203,18 +207,23 @@ impl Leader {
         self.proposer.propose(entry).await.map_or_else(unavailable, plain)
     }
 
+    /// The status of a transaction as this node knows it, which a later leader may have changed.
+    fn known_status(&self, xid: Xid) -> Option<(TxStatus, String)> {
+        let accepted = || self.accepted.tenant_of(xid).map(|_| (TxStatus::Active, String::new()));
+        self.node.read(|state| state.status(xid).or_else(accepted))
+    }
+
     /// The status of a transaction. A final outcome never changes; any other status needs a linearizable
     /// read.
     pub async fn status_of(&self, xid: Xid) -> Answer {
-        let accepted = || self.accepted.tenant_of(xid).map(|_| (TxStatus::Active, String::new()));
-        let look = || self.node.read(|state| state.status(xid).or_else(accepted));
-        if let Some((status @ (TxStatus::Committed | TxStatus::RolledBack), reason)) = look() {
+        if let Some((status @ (TxStatus::Committed | TxStatus::RolledBack), reason)) = self.known_status(xid)
+        {
             return Answer::Status(status, reason);
         }
         if let Err(why) = self.node.linearize().await {
             return Answer::Unavailable(why);
         }
-        match look() {
+        match self.known_status(xid) {
             Some((status, reason)) => Answer::Status(status, reason),
             None => Answer::Refused(Refusal::Unknown),
         }

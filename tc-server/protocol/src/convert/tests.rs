@@ -205,6 +205,7 @@ fn message() -> impl Strategy<Value = FromProxy> {
             wait
         }),
         ids().prop_map(|(xid, _)| Request::StatusOf { xid }),
+        ids().prop_map(|(xid, _)| Request::StatusForJoin { xid }),
         list_undecided().prop_map(Request::ListUndecided),
         dependencies().prop_map(Request::Depend),
         (dependencies(), any::<u64>()).prop_map(|(reads, wait_ms)| Request::DependFirmly(reads, wait_ms)),

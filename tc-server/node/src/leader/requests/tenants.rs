@@ -145,6 +145,7 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         | Request::HasBranches { xid }
         | Request::Commit { xid, .. }
         | Request::Rollback { xid, .. }
+        | Request::StatusForJoin { xid }
         | Request::StatusOf { xid } => Some(*xid),
     }
 }
