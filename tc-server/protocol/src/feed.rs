@@ -80,6 +80,10 @@ pub enum Change {
     Unreserved(u64),
     /// Part of the snapshot: how many branches had released their locks by then.
     Counted(Releases),
+    /// An XA branch is about to be prepared. The bytes describe its writes, and are empty if those are not known.
+    XaRegistered((Xid, BranchId), Vec<u8>),
+    /// A transaction with such branches is decided.
+    XaDecided(Xid),
 }
 
 /// Counts the branches of one database that have released their locks. The counts are replicated, so those of different leaders can

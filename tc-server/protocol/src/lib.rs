@@ -69,6 +69,9 @@ pub const VERSION: u32 = 14;
 /// The first protocol version whose proxies read undo record 9, and compare the columns that triggers set after an undo.
 pub const CHECKED_UNDO: u32 = 14;
 
+/// The first protocol version whose proxies get the XA branches of their tenant in the [`feed`].
+pub const FED_XA: u32 = 14;
+
 /// The first protocol version whose proxies answer pings.
 pub const PINGS: u32 = 14;
 

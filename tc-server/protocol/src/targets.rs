@@ -59,6 +59,7 @@ pub enum TargetRequest {
         writes: Vec<u8>,
     },
     /// Asks what the XA branches of a transaction have written in one resource. The answer holds for [`XA_WRITES_LEASE`].
+    /// Only proxies before [`crate::FED_XA`] send it.
     XaWrites {
         /// The transaction.
         xid: Xid,

@@ -6,6 +6,8 @@ use atone_protocol::client::{DatabaseView, Reserving};
 use atone_protocol::feed::{Releases, Subscription};
 use atone_protocol::primaries::Progress;
 use atone_protocol::reservations::Reserve;
+use atone_protocol::targets::TargetRequest;
+use atone_protocol::view::Database;
 use atone_protocol::{Client, Xid};
 use atone_tc_server::raft::Image;
 use atone_tc_server::state::{Command, Entry};
@@ -49,6 +51,44 @@ async fn a_register_is_answered_only_when_every_leased_view_has_the_branch() {
     reader.kill();
     let xid = begin(&writer.client).await;
     assert_eq!(writer.client.register(register(xid, branch(), &[99], Duration::ZERO)).await, Ok(1));
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn the_views_of_its_tenant_have_an_xa_branch_from_its_registration_to_the_decision() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start(directory.path()).await;
+    let proxy = |tenant| Proxy::for_tenant(&running.grpc.to_string(), None, tenant);
+    let [writer, reader, stranger] = ["acme", "acme", "rival"].map(proxy);
+    let view = leased(&reader.client).await;
+    let strangers_view = leased(&stranger.client).await;
+    let xid = begin(&writer.client).await;
+    let known = |view: &Database| view.xa_writes(xid).filter(|writes| *writes == b"rows").count();
+    for count in 1..=30 {
+        let request = TargetRequest::Xa {
+            xid,
+            branch: branch(),
+            resource: "orders".into(),
+            lineage: None,
+            session: 1,
+            writes: b"rows".into(),
+        };
+        writer.client.add_branch(request).await.unwrap();
+        assert!(view.read_leased(known).is_none_or(|known| known == count), "branch {count}");
+    }
+    assert_eq!(view.read_confirmed(known).await, Ok(30));
+    assert_eq!(strangers_view.read_confirmed(known).await, Ok(0));
+
+    // A new stream has them in its snapshot, and a proxy of release 0.5 asks for them.
+    let newcomer = proxy("acme").client.view("orders");
+    assert_eq!(newcomer.read_confirmed(known).await, Ok(30));
+    assert_eq!(proxy("rival").client.view("orders").read_confirmed(known).await, Ok(0));
+    assert_eq!(reader.client.xa_writes(xid, "orders".into(), 2).await.unwrap().len(), 30);
+
+    writer.client.rollback(xid, "", Duration::ZERO).await.unwrap();
+    for view in [view, newcomer] {
+        assert_eq!(view.read_confirmed(known).await, Ok(0));
+    }
     running.stop().await;
 }
 

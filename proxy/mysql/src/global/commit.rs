@@ -135,7 +135,6 @@ pub async fn commit_branch(
     // The name of the XA transaction holds the branch's id.
     branch.id = link.server.xa().map_or(branch.id, |xa| xa.branch);
     binding.set_paused(true);
-    binding.prepared.forget();
     link.server.close_gate().await?;
 
     // Gather what phase one needs from the session.

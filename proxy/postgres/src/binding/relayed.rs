@@ -63,7 +63,7 @@ pub fn relaying(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject, 
     let fits =
         xid.is_none() || (xid.map(|tag| tag.xid) == joined || may_join) && relay.pending.readies() == 0;
     let own = xid.map(|tag| tag.xid).or(joined);
-    let may_miss_own_writes = own.is_some_and(|own| txn.binding.prepared.may_exist(&link.resource, own));
+    let may_miss_own_writes = own.is_some_and(|own| txn.binding.may_miss_writes_of(own));
     if reads && fits && !may_miss_own_writes && link.resource.ddl.closed.is_empty() {
         Relaying::Pass(xid)
     } else {

@@ -75,7 +75,6 @@ pub async fn commit_branch(
     commit: Option<&[u8]>,
 ) -> Result<Committed, End> {
     txn.binding.set_paused(true);
-    txn.binding.prepared.forget();
     let resource = link.resource.clone();
     let primary = link.server.identity.clone();
     let session = link.server.id;

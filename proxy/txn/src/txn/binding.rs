@@ -3,7 +3,7 @@
 use super::announced_owners::AnnouncedOwners;
 use super::reusable_timer::ReusableTimer;
 use super::{ClientError, Retry, WriteLog, open_branch::OpenBranch, tag::Tag};
-use super::{WrittenRows, prepared_writes::PreparedWrites};
+use super::{WrittenRows, prepared_writes};
 use crate::{isolation::deadlock, resource::Resource};
 use atone_protocol::{TxStatus, Xid, open_branches::BranchEnd};
 use atone_proxy_backend::{Lane, MAX_SIGNALLED, phase_two::Subscription};
@@ -43,7 +43,6 @@ pub struct Binding {
     pub retry: Retry,
     pub open_branch: OpenBranch,
     pub owners: AnnouncedOwners,
-    pub prepared: PreparedWrites,
     pub write_log: Arc<WriteLog>,
     /// The timer of [`Self::rolled_back`], which begins anew before each statement.
     poll_timer: ReusableTimer,
@@ -86,7 +85,6 @@ impl Binding {
             committed: None,
             published: Mutex::default(),
             retry: Retry::default(),
-            prepared: PreparedWrites::default(),
         }
     }
 
@@ -136,13 +134,18 @@ impl Binding {
 
     /// Whether [`Self::prepared_writes`] may find any. It sends no request.
     pub fn may_miss_own_writes(&self) -> bool {
-        self.joined().is_some_and(|xid| self.prepared.may_exist(&self.resource, xid))
+        self.joined().is_some_and(|xid| self.may_miss_writes_of(xid))
+    }
+
+    /// The same for a transaction that the session is about to join.
+    pub fn may_miss_writes_of(&self, xid: Xid) -> bool {
+        prepared_writes::may_exist(&self.resource, xid)
     }
 
     /// What the prepared XA branches of the joined transaction have written in this database. `None` if no statement can miss that.
-    pub async fn prepared_writes(&mut self) -> Result<Option<Arc<WrittenRows>>, ClientError> {
+    pub async fn prepared_writes(&mut self) -> Result<Option<WrittenRows>, ClientError> {
         match self.joined() {
-            Some(xid) => self.prepared.get(&self.resource, xid, self.connection).await,
+            Some(xid) => prepared_writes::of(&self.resource, xid).await,
             None => Ok(None),
         }
     }

@@ -1,59 +1,30 @@
-//! What a session knows of the prepared XA branches of its own global transaction.
+//! What the view knows of the prepared XA branches of a session's own global transaction.
 
 use super::{ClientError, WrittenRows};
 use crate::resource::Resource;
-use atone_protocol::{Xid, targets::XA_WRITES_LEASE};
-use std::{sync::Arc, time::Instant};
+use atone_protocol::{Xid, view::Database};
 
-/// The coordinator's last answer. It holds for a few milliseconds, during which no other session can prepare a branch of that xid.
-#[derive(Default)]
-pub struct PreparedWrites(Option<Answer>);
-
-struct Answer {
-    xid: Xid,
-    asked: Instant,
-    written: Arc<WrittenRows>,
+/// Whether a statement of this transaction must be compared with its prepared writes, as far as is known without a request.
+pub(super) fn may_exist(resource: &Resource, xid: Xid) -> bool {
+    resource.checks_own_writes()
+        && resource.undecided.view().read_leased(|view| view.xa_writes(xid).next().is_none()) != Some(true)
 }
 
-impl PreparedWrites {
-    fn current(&self, xid: Xid) -> Option<&Arc<WrittenRows>> {
-        let answer =
-            self.0.as_ref().filter(|answer| answer.xid == xid && answer.asked.elapsed() < XA_WRITES_LEASE)?;
-        Some(&answer.written)
+/// What the prepared branches of `xid` have written in this database. `None` if that is nothing, or if the check is turned off.
+pub(super) async fn of(resource: &Resource, xid: Xid) -> Result<Option<WrittenRows>, ClientError> {
+    if !resource.checks_own_writes() {
+        return Ok(None);
     }
-
-    /// Whether a statement of this transaction must be compared with its prepared writes, as far as is known without a request.
-    pub fn may_exist(&self, resource: &Resource, xid: Xid) -> bool {
-        resource.checks_own_writes() && self.current(xid).is_none_or(|written| !written.is_empty())
-    }
-
-    /// What the prepared branches of `xid` have written in this database. `None` if that is nothing, or if the check is turned off.
-    pub(super) async fn get(
-        &mut self,
-        resource: &Resource,
-        xid: Xid,
-        session: u64,
-    ) -> Result<Option<Arc<WrittenRows>>, ClientError> {
-        if !self.may_exist(resource, xid) {
-            return Ok(None);
-        }
-        if let Some(written) = self.current(xid) {
-            return Ok(Some(written.clone()));
-        }
-        let asked = Instant::now();
-        let answer =
-            Box::pin(resource.coordinator.xa_writes(xid, resource.backend.name().to_owned(), session)).await;
-        let written = Arc::new(WrittenRows::decode(
-            &answer.map_err(|error| ClientError::before_statement(Some(xid), &error))?,
-        ));
-        self.0 = Some(Answer { xid, asked, written: written.clone() });
-        Ok((!written.is_empty()).then_some(written))
-    }
-
-    /// The session itself is about to prepare a branch.
-    pub fn forget(&mut self) {
-        self.0 = None;
-    }
+    let view = resource.undecided.view();
+    let look = |view: &Database| Vec::from_iter(view.xa_writes(xid).cloned());
+    let descriptions = match view.read_leased(look) {
+        Some(descriptions) => descriptions,
+        None => Box::pin(view.read_confirmed(look))
+            .await
+            .map_err(|error| ClientError::before_statement(Some(xid), &error))?,
+    };
+    let written = WrittenRows::decode(&descriptions);
+    Ok((!written.is_empty()).then_some(written))
 }
 
 impl ClientError {

@@ -66,9 +66,11 @@ impl<L: Local> PhaseOne<'_, L> {
             self.session,
             self.lock_wait,
         );
-        tokio::select! {
-            checked = self.coordinator.check(check) => checked.map_err(|error| CommitError::Call(Box::new(error)))?,
-            () = self.local.client_gone() => return Err(CommitError::Lost),
+        if self.undecided.view().read_leased(|view| view.is_free(&check)) != Some(true) {
+            tokio::select! {
+                checked = self.coordinator.check(check) => checked.map_err(|error| CommitError::Call(Box::new(error)))?,
+                () = self.local.client_gone() => return Err(CommitError::Lost),
+            }
         }
         failpoint::reach("proxy.before_register").await;
         let begun = Instant::now();

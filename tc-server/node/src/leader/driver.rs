@@ -284,6 +284,8 @@ fn handle_outcome(
     };
     memory.jobs.reported(key, Instant::now());
     memory.reports.push((entry, key));
+    // A commit may be waiting for this XA branch.
+    memory.notify(xid);
 }
 
 /// Merges the `Done` entries of each transaction into one.

@@ -26,6 +26,7 @@ impl Leader {
                 state,
                 proxies: &memory.proxies,
                 changes: &memory.changes,
+                xa_writes: &memory.xa_writes,
                 reservations: &memory.waiters.reservations,
             };
             memory.feed.subscribe(stream, subscription, feed, sink, delivery, &sources);

@@ -74,9 +74,10 @@ impl Leader {
         if let Request::Feed(request) = request {
             return self.answer_feed(stream, request).await;
         }
-        let locking = branch_with_row_keys(&request);
+        let fed = fed_branch(&request);
         let branch = registration(&request);
-        let is_fence = matches!(&request, Request::Register(register) if register.undo_key.is_none() && locking.is_none());
+        let is_fence =
+            matches!(&request, Request::Register(register) if register.undo_key.is_none() && fed.is_none());
         if let Some(Registration { resource, .. }) = &branch
             && !(is_fence && self.awaits_end_of_restore(stream, resource))
             && let Err(refusal) = self.require_primary(stream, resource).await
@@ -103,7 +104,7 @@ impl Leader {
             if let Some(session) = session {
                 self.memory().open.set_registered(xid, &resource, session);
             }
-            if let Some(id) = locking {
+            if let Some(id) = fed {
                 self.announce_branch(stream, &resource, xid, id, session.unwrap_or(0)).await;
             }
         }
@@ -142,8 +143,11 @@ fn registration(request: &Request) -> Option<Registration> {
     }
 }
 
-/// The branch of a Register that locks more than fences.
-fn branch_with_row_keys(request: &Request) -> Option<BranchId> {
+/// The branch that the views must have before this request is answered: an XA branch, or one that locks more than fences.
+fn fed_branch(request: &Request) -> Option<BranchId> {
+    if let Request::Target(TargetRequest::Xa { branch, .. }) = request {
+        return Some(*branch);
+    }
     let Request::Register(register) = request else { return None };
     register.keys.iter().chain(&register.shared).any(|key| !key.is_fence()).then_some(register.branch)
 }

@@ -1,7 +1,7 @@
 //! Conversion of the feed's messages.
 
 use super::undecided::{self, all};
-use super::{WireError, missing, open_branches, shown, some_xid, status, wire_status};
+use super::{WireError, missing, open_branches, shown, some_xid, status, wire_status, xid};
 use crate::feed::{Change, Event, EventKind, FeedRequest, Outcome, Position, Releases, Reservation};
 use crate::undecided::BranchChanges;
 use crate::wire::{self, Done, feed_event::Body, feed_request};
@@ -69,6 +69,10 @@ fn change_to_wire(change: Change) -> Body {
         Change::Reserved(Reservation { id, xid, keys, shared }) => {
             Body::Reserved(wire::FedReservation { id, xid: shown(xid), keys: all(keys), shared: all(shared) })
         }
+        Change::XaRegistered(branch, writes) => {
+            Body::XaRegistered(wire::XaRegistered { branch: Some(branch.into()), writes })
+        }
+        Change::XaDecided(xid) => Body::XaDecided(xid.to_string()),
         Change::Unreserved(id) => Body::Unreserved(id),
         Change::Counted(Releases { all, undone }) => Body::Counted(wire::Releases { all, undone }),
     }
@@ -101,6 +105,10 @@ pub(super) fn event(event: wire::FeedEvent) -> Result<Event, WireError> {
                 shared: all(shared),
             }))
         }
+        Body::XaRegistered(wire::XaRegistered { branch, writes }) => {
+            changed(Change::XaRegistered(open_branches::key(branch)?, writes))
+        }
+        Body::XaDecided(text) => changed(Change::XaDecided(xid(&text)?)),
         Body::Unreserved(id) => changed(Change::Unreserved(id)),
         Body::Counted(wire::Releases { all, undone }) => changed(Change::Counted(Releases { all, undone })),
     };

@@ -34,6 +34,8 @@ pub struct Database {
     tables: HashMap<String, TableIndex, RandomState>,
     reservations: BTreeMap<u64, Reservation>,
     reserved: KeyIndex<(u64, Option<Xid>)>,
+    /// What the XA branches of undecided transactions have written.
+    xa_writes: BTreeMap<Xid, BTreeMap<BranchId, Vec<u8>>>,
 
     undone: History,
     /// The committed branches of transactions that had several here. A read may have seen only some of them.
@@ -215,6 +217,10 @@ impl Database {
             }
             Change::Released(branch, outcome) => self.release(branch, outcome, now),
             Change::Counted(releases) => self.releases = Some(releases),
+            Change::XaRegistered((xid, id), writes) => {
+                drop(self.xa_writes.entry(xid).or_default().insert(id, writes))
+            }
+            Change::XaDecided(xid) => drop(self.xa_writes.remove(&xid)),
             Change::Reserved(new) => {
                 self.reserved.insert((new.id, new.xid), with_modes(&new.keys, &new.shared));
                 self.reservations.insert(new.id, new);
@@ -403,6 +409,11 @@ impl Database {
         let keys = self.holders_in(table, xid).flat_map(|branch| keys_in(&branch.keys, table));
         let held: Vec<_> = keys.filter(|key| is_meant(key)).cloned().collect();
         if held.is_empty() { KeyHolders::Nobody } else { KeyHolders::Undecided(held) }
+    }
+
+    /// The descriptions of what the XA branches of an undecided transaction have written.
+    pub fn xa_writes(&self, xid: Xid) -> impl Iterator<Item = &Vec<u8>> {
+        self.xa_writes.get(&xid).into_iter().flat_map(BTreeMap::values)
     }
 
     /// Whether this branch is undecided.

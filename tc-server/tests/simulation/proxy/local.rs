@@ -36,6 +36,11 @@ impl Proxy {
         if let (Request::Check(check), true) = (&mut request, is_counter_update) {
             check.shared.append(&mut check.keys);
         }
+        self.passes(request).await
+    }
+
+    /// Whether a lock check passes, by the view if possible.
+    pub(super) async fn passes(&self, request: Request) -> bool {
         // A wait for a lock always happens at the leader.
         if let (Request::Check(check), true) = (&request, self.env.mix.views)
             && self.client.look(&check.resource, |view| view.is_free(check)).await == Some(true)

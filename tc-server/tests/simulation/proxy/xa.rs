@@ -26,7 +26,7 @@ impl Proxy {
     ) -> Ended {
         let rows: Vec<usize> = images.iter().map(|image| image.row).collect();
         let check = self.check(Some(of.0), database, &rows);
-        if !self.env.has(Bug::XaWithoutCheck) && self.call(check, BUDGET).await != Some(Answer::Done) {
+        if !self.env.has(Bug::XaWithoutCheck) && !self.passes(check).await {
             connection.roll_back().await;
             return Ended::Failed;
         }

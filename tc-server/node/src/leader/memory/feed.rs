@@ -4,12 +4,13 @@
 //! state and sends the difference. So it does not matter which log entry has caused a change, or how often it is noticed.
 
 use super::changes::Changes;
+use super::xa_writes::XaWrites;
 use crate::leader::locks::reservations::{Reservation, Reservations};
 use crate::leader::proxies::{Proxies, SessionId};
 use atone_protocol::feed::{self, Change, Event, EventKind, Outcome, Position, Sink, Subscription};
 use atone_protocol::undecided::{TableColumns, UndecidedBranch};
-use atone_protocol::{BranchId, LockKey, TxStatus, Xid};
-use atone_tc_server_raft::state::{Branch, Decision, Key, Keys, State, Transaction};
+use atone_protocol::{BranchId, FED_XA, LockKey, TxStatus, Xid};
+use atone_tc_server_raft::state::{Branch, Decision, Key, Keys, Kind, State, Transaction};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -42,6 +43,9 @@ pub(in crate::leader) struct Subscriber {
     pub delivery: Delivery,
     pub resources: BTreeSet<String>,
     tenant: Arc<str>,
+    version: u32,
+    /// The resources in which it knows of XA branches, by transaction.
+    xa_resources: BTreeMap<Xid, BTreeSet<Arc<str>>>,
     /// `None` once it has refused an event. Its stream is then about to end.
     sink: Option<Sink>,
     newest: Position,
@@ -58,7 +62,7 @@ pub(in crate::leader) struct Subscriber {
 impl Subscriber {
     fn send(&mut self, kind: EventKind) {
         self.newest.number += 1;
-        if matches!(kind, EventKind::Changed(_, Change::Registered(_))) {
+        if matches!(kind, EventKind::Changed(_, Change::Registered(_) | Change::XaRegistered(..))) {
             self.last_registered = self.newest.number;
         }
         let event = Event { number: self.newest.number, kind };
@@ -129,6 +133,25 @@ impl Subscriber {
         }
     }
 
+    /// Announces a branch of an undecided transaction, if it is an XA branch. The description quotes values, so no other tenant gets it.
+    fn send_xa_branch(&mut self, xid: Xid, tx: &Transaction, id: BranchId, writes: &XaWrites) {
+        let Some(branch) = tx.branch(id).filter(|branch| branch.kind == Kind::Xa) else { return };
+        if self.version >= FED_XA && *tx.tenant == *self.tenant && self.serves(&branch.resource) {
+            let resource = Arc::<str>::from(branch.resource.as_str());
+            self.xa_resources.entry(xid).or_default().insert(Arc::clone(&resource));
+            self.send(EventKind::Changed(
+                resource,
+                Change::XaRegistered((xid, id), writes.of(xid, id).to_vec()),
+            ));
+        }
+    }
+
+    fn send_xa_decision(&mut self, xid: Xid) {
+        for resource in self.xa_resources.remove(&xid).into_iter().flatten() {
+            self.send(EventKind::Changed(resource, Change::XaDecided(xid)));
+        }
+    }
+
     fn send_reservation(&mut self, id: u64, reservation: &Reservation) {
         let keys = |shared: bool| {
             let wants = reservation.wants.iter().filter(|want| want.shared == shared);
@@ -178,6 +201,7 @@ pub(in crate::leader) struct Sources<'a> {
     pub state: &'a State,
     pub proxies: &'a Proxies,
     pub changes: &'a Changes,
+    pub xa_writes: &'a XaWrites,
     pub reservations: &'a Reservations,
 }
 
@@ -200,13 +224,15 @@ impl Feed {
         delivery: Delivery,
         sources: &Sources<'_>,
     ) {
-        let Sources { state, proxies, changes, reservations } = *sources;
+        let Sources { state, proxies, changes, xa_writes, reservations } = *sources;
         let Some(session) = proxies.sessions.get(&stream) else { return };
         let mut new = Subscriber {
             subscription,
             delivery,
             resources: session.resources.keys().cloned().collect(),
             tenant: Arc::clone(&session.tenant),
+            version: session.version,
+            xa_resources: BTreeMap::new(),
             sink: Some(sink),
             newest: Position { feed, number: 0 },
             has_peers: false,
@@ -235,6 +261,9 @@ impl Feed {
                 new.send_branch(announced, *xid, tx, *id, changes.of(*xid, *id));
             }
         }
+        for (xid, tx) in state.active() {
+            tx.branches.keys().for_each(|id| new.send_xa_branch(xid, tx, *id, xa_writes));
+        }
         for (id, reservation) in reservations.iter() {
             if reservation.stream != stream && new.serves(&reservation.connection.resource) {
                 new.send_reservation(id, reservation);
@@ -262,6 +291,9 @@ impl Feed {
     /// Sends whatever has changed about a transaction's branches since the last call.
     pub fn sync(&mut self, state: &State, changes: &Changes, xid: Xid) {
         let tx = state.transaction(xid);
+        if tx.is_none_or(|tx| tx.decision.is_some()) {
+            self.subscribers.values_mut().for_each(|subscriber| subscriber.send_xa_decision(xid));
+        }
 
         // Releases, and the start of a rollback.
         let mut released = Vec::new();
@@ -302,6 +334,11 @@ impl Feed {
         {
             self.announce(changes, xid, tx, id, session);
         }
+    }
+
+    /// An XA branch of this undecided transaction has just been registered.
+    pub fn xa_registered(&mut self, xid: Xid, tx: &Transaction, id: BranchId, writes: &XaWrites) {
+        self.subscribers.values_mut().for_each(|subscriber| subscriber.send_xa_branch(xid, tx, id, writes));
     }
 
     fn announce(&mut self, changes: &Changes, xid: Xid, tx: &Transaction, id: BranchId, session: u64) {

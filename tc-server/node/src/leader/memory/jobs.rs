@@ -230,6 +230,11 @@ impl Jobs {
         self.set(key, Phase::Reported, Some(now + RESEND));
     }
 
+    /// Whether a task of this kind has an outcome that is being logged.
+    pub fn is_reported(&self, key: Key, kind: TaskKind) -> bool {
+        self.table.get(&key).is_some_and(|job| job.kind == kind && job.phase == Phase::Reported)
+    }
+
     pub fn requeue(&mut self, key: Key) {
         self.set(key, Phase::Queued, None);
     }

@@ -4,7 +4,7 @@
 use super::{Watch, plain, unavailable};
 use crate::leader::{Leader, proxies::TaskTarget};
 use atone_protocol::messages::Answer;
-use atone_protocol::{BranchId, Refusal, TxStatus, Xid, failpoint};
+use atone_protocol::{BranchId, Refusal, TaskKind, TxStatus, Xid, failpoint};
 use atone_tc_server_raft::state::{Branch, Entry, Kind, Reply, SeataMode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,10 +124,13 @@ impl Leader {
     }
 
     fn has_awaited_branch(&self, xid: Xid) -> bool {
-        let is_awaited =
-            |b: &Branch| b.kind == Kind::Xa || b.seata().is_some_and(|b| b.mode != SeataMode::At);
         self.node.read(|state| {
-            state.transaction(xid).is_some_and(|tx| tx.registered().any(|(_, b)| is_awaited(b)))
+            // The rows are visible as soon as a proxy reports the commit. If that report is never logged, the task only runs again.
+            let is_awaited = |(id, branch): (BranchId, &Branch)| {
+                branch.kind == Kind::Xa && !self.memory().jobs.is_reported((xid, id), TaskKind::CommitXa)
+                    || branch.seata().is_some_and(|seata| seata.mode != SeataMode::At)
+            };
+            state.transaction(xid).is_some_and(|tx| tx.registered().any(is_awaited))
         })
     }
 

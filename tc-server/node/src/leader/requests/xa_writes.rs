@@ -5,7 +5,8 @@ use atone_protocol::{BranchId, Xid, messages::Answer, targets::MAX_XA_WRITES};
 use atone_tc_server_raft::state::Kind;
 
 impl Leader {
-    /// Keeps the description of a branch that has just been registered. Returns when no other session relies on an answer without it.
+    /// Keeps and feeds the description of a branch that has just been registered. Returns when no session of an older proxy relies
+    /// on an answer without it.
     pub(super) async fn publish_xa_writes(
         &self,
         xid: Xid,
@@ -15,11 +16,12 @@ impl Leader {
         writes: Vec<u8>,
     ) {
         let lease_end = self.with(|state, memory| {
-            let is_active =
-                state.transaction(xid).is_some_and(|tx| tx.decision.is_none() && tx.branch(branch).is_some());
-            if is_active && writes.len() <= MAX_XA_WRITES {
+            let tx =
+                state.transaction(xid).filter(|tx| tx.decision.is_none() && tx.branch(branch).is_some())?;
+            if writes.len() <= MAX_XA_WRITES {
                 memory.xa_writes.insert(xid, branch, writes);
             }
+            memory.feed.xa_registered(xid, tx, branch, &memory.xa_writes);
             memory.xa_writes.last_lease_end(xid, resource, session)
         });
         if let Some(end) = lease_end {
@@ -27,6 +29,7 @@ impl Leader {
         }
     }
 
+    /// Answers a proxy of release 0.5, whose feed has no XA branches.
     pub(super) async fn list_xa_writes(&self, xid: Xid, resource: String, session: u64) -> Answer {
         if let Err(why) = self.node.linearize().await {
             return Answer::Unavailable(why);
