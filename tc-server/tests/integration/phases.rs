@@ -313,3 +313,26 @@ async fn a_task_on_a_former_primary_is_repeated() {
     assert_eq!(client.status(xid).await.unwrap().unwrap().0, TxStatus::RolledBack);
     running.stop().await;
 }
+
+#[tokio::test]
+async fn a_task_goes_to_the_proxy_that_has_registered_the_branch_and_its_retry_to_another() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start(directory.path()).await;
+    let mut proxies = [(); 2].map(|()| Proxy::new(&running.grpc.to_string(), &["orders"], "p1"));
+    let xids = [begin(&proxies[0].client).await, begin(&proxies[1].client).await];
+    for xid in xids {
+        let [own, other] = &mut proxies;
+        own.client.register(register(xid, branch(), &[1], Duration::ZERO)).await.unwrap();
+        other.client.rollback(xid, "", Duration::ZERO).await.unwrap();
+        let task = tokio::select! {
+            task = own.task() => task,
+            task = other.task() => panic!("the other proxy has got {task:?}"),
+        };
+        own.client.report(task.id, TaskOutcome::Retry("busy".into()), "p1");
+        let task = other.task().await;
+        other.client.report(task.id, TaskOutcome::Done, "p1");
+        assert_eq!(other.client.rollback(xid, "", LONG).await, Ok(TxStatus::RolledBack));
+        proxies.reverse();
+    }
+    running.stop().await;
+}

@@ -16,6 +16,7 @@ use atone_tc_server_raft::{
     metrics::RetryReason,
     state::{Decision, Effects, Entry, Lock, State},
 };
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,28 +58,37 @@ impl Leader {
         }
     }
 
-    /// Proposes the proxies' task reports in batches, forever.
+    /// Proposes the proxies' task reports in batches, forever. A batch does not wait for the previous one, because the reports of
+    /// one rollback arrive moments apart. The outstanding tasks bound their number.
     pub async fn propose_reports(&self) {
+        let mut in_flight = FuturesUnordered::new();
         loop {
-            let (deferred, reports) = {
-                let mut memory = self.memory();
-                (memory.only_forgets(), std::mem::take(&mut memory.reports))
-            };
-            if reports.is_empty() {
-                self.reported.notified().await;
-                continue;
+            tokio::select! {
+                biased;
+                Some(()) = in_flight.next() => {}
+                () = self.reported.notified() => in_flight.push(self.propose_waiting_reports()),
             }
-            let (entries, keys): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
-            // No caller waits for the deletion of undo records.
-            let logged = match deferred {
-                true => self.proposer.propose_deferred(gather(entries)).await,
-                false => self.proposer.propose_all(gather(entries)).await,
-            };
-            if let Err(error) = logged {
-                tracing::warn!("cannot log task reports; the tasks will be retried: {error}");
-                let mut memory = self.memory();
-                keys.into_iter().for_each(|key| memory.jobs.requeue(key));
-            }
+        }
+    }
+
+    async fn propose_waiting_reports(&self) {
+        let (deferred, reports) = {
+            let mut memory = self.memory();
+            (memory.only_forgets(), std::mem::take(&mut memory.reports))
+        };
+        if reports.is_empty() {
+            return;
+        }
+        let (entries, keys): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
+        // No caller waits for the deletion of undo records.
+        let logged = match deferred {
+            true => self.proposer.propose_deferred(gather(entries)).await,
+            false => self.proposer.propose_all(gather(entries)).await,
+        };
+        if let Err(error) = logged {
+            tracing::warn!("cannot log task reports; the tasks will be retried: {error}");
+            let mut memory = self.memory();
+            keys.into_iter().for_each(|key| memory.jobs.requeue(key));
         }
     }
 

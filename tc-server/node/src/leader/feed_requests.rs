@@ -53,6 +53,9 @@ impl Leader {
         session: u64,
     ) {
         let mut awaited = self.with(|state, memory| {
+            if state.transaction(xid).is_some_and(|tx| tx.decision.is_none()) {
+                memory.proxies.record_registrant(stream, xid, branch);
+            }
             memory.feed.registered(state, &memory.changes, xid, branch, session);
             memory.view_leases.request_acknowledgements(&mut memory.feed, stream, resource, Instant::now())
         });

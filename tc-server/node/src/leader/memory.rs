@@ -20,7 +20,7 @@ use super::{
         wait::{LockRequest, LockTable},
         waiters::Waiters,
     },
-    proxies::{Proxies, SessionId, TaskTarget},
+    proxies::{Preference, Proxies, SessionId, TaskTarget},
 };
 use atone_protocol::{DeadlockRequest, FENCE, Task, TaskId, TaskKind, TxStatus, UndoKey, Xid};
 use atone_protocol::{
@@ -153,7 +153,8 @@ impl Memory {
 
     /// Reconciles a transaction's tasks with its state.
     pub fn refresh(&mut self, state: &State, xid: Xid) {
-        let tasks = match state.transaction(xid) {
+        let tx = state.transaction(xid);
+        let tasks = match tx {
             Some(tx) => {
                 if !tx.steps().is_empty() {
                     self.calling.insert(xid);
@@ -163,6 +164,9 @@ impl Memory {
             }
             None => BTreeMap::new(),
         };
+        if tasks.is_empty() && tx.is_none_or(|tx| tx.decision.is_some()) {
+            self.proxies.forget_registrants(xid);
+        }
         for (session, task) in self.jobs.reconcile(xid, tasks) {
             self.release(session, task);
         }
@@ -234,7 +238,8 @@ impl Memory {
         else {
             return false;
         };
-        let Some(chosen) = self.proxies.choose(target, job.kind, job.last) else { return false };
+        let preference = job.last.map_or_else(|| self.proxies.first_choice(key), Preference::After);
+        let Some(chosen) = self.proxies.choose(target, job.kind, preference) else { return false };
         let Some(session) = self.proxies.sessions.get_mut(&chosen) else { return false };
         let task = Task {
             id: job.id,

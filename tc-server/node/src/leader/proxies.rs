@@ -140,6 +140,19 @@ pub(super) struct Proxies {
     branch_reports: BTreeMap<(Xid, BranchId), u64>,
     /// The branches that are between their Register and their report, each with the stream of its proxy.
     in_phase_one: BTreeMap<(Xid, BranchId), SessionId>,
+    /// The streams that have registered the branches of unfinished transactions.
+    registrants: BTreeMap<Xid, BTreeMap<BranchId, SessionId>>,
+}
+
+/// What counts before their load, when one of the healthiest proxies is chosen for a task.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Preference {
+    None,
+    /// The proxy that has registered the branch. It has the definitions of the branch's tables.
+    Registrant(SessionId),
+    /// Another than this one, which had the task before. Retries rotate through the proxies, because a session on any one of them
+    /// may be blocking the task.
+    After(SessionId),
 }
 
 /// Who has opened a stream.
@@ -311,6 +324,24 @@ impl Proxies {
         }
     }
 
+    /// This stream has registered a branch of an undecided transaction.
+    pub fn record_registrant(&mut self, stream: SessionId, xid: Xid, branch: BranchId) {
+        if self.sessions.len() > 1 {
+            self.registrants.entry(xid).or_default().insert(branch, stream);
+        }
+    }
+
+    /// A transaction needs no more tasks.
+    pub fn forget_registrants(&mut self, xid: Xid) {
+        self.registrants.remove(&xid);
+    }
+
+    /// Which proxy should make the first attempt at a branch's task.
+    pub fn first_choice(&self, (xid, branch): (Xid, BranchId)) -> Preference {
+        let registrant = self.registrants.get(&xid).and_then(|branches| branches.get(&branch));
+        registrant.map_or(Preference::None, |stream| Preference::Registrant(*stream))
+    }
+
     /// The healthiest of the proxies that can run a task.
     fn candidates(
         &self,
@@ -337,9 +368,8 @@ impl Proxies {
         own >= Fitness::Slow && self.candidates(target, kind).any(|(_, other)| fitness(other) < own)
     }
 
-    /// Chooses the proxy for a task: the least busy of the healthiest, avoiding `last`, which had it before. Retries rotate
-    /// through the proxies, because a session on any one of them may be blocking the task.
-    pub fn choose(&self, target: &TaskTarget, kind: TaskKind, last: Option<SessionId>) -> Option<SessionId> {
+    /// Chooses the proxy for a task among the healthiest: the preferred one, or else the least busy.
+    pub fn choose(&self, target: &TaskTarget, kind: TaskKind, preference: Preference) -> Option<SessionId> {
         // No outcome counts during a round.
         if self.databases.get(&target.resource).is_some_and(|database| !database.is_settled()) {
             return None;
@@ -347,7 +377,12 @@ impl Proxies {
         self.candidates(target, kind)
             .filter(|(_, session)| session.outstanding.has_room_for(kind) && !session.outbox.is_closed())
             .min_by_key(|(id, session)| {
-                (Some(**id) == last, session.outstanding.len(), last.is_some_and(|last| **id < last))
+                let load = session.outstanding.len();
+                match preference {
+                    Preference::None => (false, load, false),
+                    Preference::Registrant(registrant) => (**id != registrant, load, false),
+                    Preference::After(last) => (**id == last, load, **id < last),
+                }
             })
             .map(|(id, _)| *id)
     }

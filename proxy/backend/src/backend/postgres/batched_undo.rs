@@ -16,7 +16,12 @@ use tokio_postgres::{Row, types::Type};
 impl Postgres {
     /// The entry that this name had last, if the service account may write its table.
     pub async fn entry_named(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
-        let Some(oid) = self.catalog.oid_of(schema, table) else { return Ok(None) };
+        let oid = match self.catalog.oid_of(schema, table) {
+            // Only other proxies have written the table so far.
+            None => self.query_connection().await?.0.number(schema, table).await?,
+            known => known,
+        };
+        let Some(oid) = oid else { return Ok(None) };
         Ok(self.entry(oid).await?.filter(|entry| entry.postgres.runs_as_service))
     }
 }

@@ -287,7 +287,7 @@ impl Jobs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::leader::proxies::Proxies;
+    use crate::leader::proxies::{Preference, Proxies};
     use atone_protocol::{CHECKED_UNDO, Resource, SIGNED_UNDO};
     use atone_tc_server_raft::state::{Entry, State};
 
@@ -322,7 +322,7 @@ mod tests {
                 )
                 .unwrap();
             assert_eq!(
-                proxies.choose(target, TaskKind::RollBackXa, None),
+                proxies.choose(target, TaskKind::RollBackXa, Preference::None),
                 (version == SIGNED_UNDO).then_some(id)
             );
         }
@@ -341,8 +341,9 @@ mod tests {
                 crate::leader::proxies::ProxyIdentity { name: String::new(), tenant: "".into(), version };
             let served = Resource { name: "db".into(), ..Resource::default() };
             let id = proxies.connect(identity, vec![served], outbox.clone(), state.topology(), 0).unwrap();
-            for last in [None, Some(id)] {
-                assert_eq!(proxies.choose(&target, TaskKind::RollBack, last), Some(id));
+            for preference in [Preference::None, Preference::After(id), Preference::Registrant(SessionId(0))]
+            {
+                assert_eq!(proxies.choose(&target, TaskKind::RollBack, preference), Some(id));
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Inspection of a branch's rows for an operator. The request goes to one proxy, is not retried, and its
 //! result is not stored.
 
+use crate::leader::proxies::Preference;
 use crate::leader::{Leader, proxies::TaskTarget};
 use atone_protocol::dyn_future;
 use atone_protocol::{BranchId, Inspection, Task, TaskId, TaskKind, TaskOutcome, Xid};
@@ -92,7 +93,7 @@ impl Leader {
             return Err(InspectError(format!("cannot read rows on '{resource}': {why}")));
         }
         let busy = || InspectError(format!("all proxies for '{resource}' are busy; try again"));
-        let chosen = memory.proxies.choose(target, task.kind, None).ok_or_else(busy)?;
+        let chosen = memory.proxies.choose(target, task.kind, Preference::None).ok_or_else(busy)?;
         let session = memory.proxies.sessions.get(&chosen).ok_or_else(busy)?;
         session.outbox.try_send(task.clone().into()).map_err(|_| busy())?;
         memory.inspections.add(task.id, chosen, task.resource, reply);
