@@ -3,6 +3,7 @@
 //! in the same process.
 
 mod embedded;
+mod outgoing;
 mod stream;
 
 use crate::cluster::Cluster;
@@ -22,6 +23,7 @@ use atone_tc_server_raft::raft::{
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt, TryStreamExt};
+use outgoing::Outgoing;
 use prost::Message;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -164,6 +166,7 @@ impl Service {
         let session = Session {
             event_queue: Some(event_queue),
             events,
+            outgoing: Outgoing::default(),
             members: Vec::new(),
             stream,
             pending: FuturesUnordered::new(),
@@ -196,6 +199,7 @@ struct Session {
     /// The other end of `events`, until the proxy subscribes to the feed.
     event_queue: Option<mpsc::Sender<Event>>,
     events: mpsc::Receiver<Event>,
+    outgoing: Outgoing,
     frames: mpsc::Sender<Result<wire::ToProxy, Status>>,
 }
 
@@ -208,7 +212,6 @@ impl Session {
         }
         let mut member_check = tokio::time::interval(MEMBER_CHECK);
         loop {
-            let mut first_event = None;
             let first = tokio::select! {
                 _ = member_check.tick() => {
                     if self.send_members().await.is_err() {
@@ -231,12 +234,16 @@ impl Session {
                     // The request was cancelled.
                     Err(_) => continue,
                 },
-                Some(reply) = self.pushed.recv() => Some(convert::push_to_wire(reply)),
+                () = self.outgoing.ready() => None,
+                Some(message) = self.pushed.recv() => {
+                    self.outgoing.add_pushed(message);
+                    continue;
+                }
                 event = self.events.recv() => {
                     // The leader drops its end when the backlog is too long.
                     let Some(event) = event else { return };
-                    first_event = Some(event);
-                    None
+                    self.outgoing.add_event(event);
+                    continue;
                 }
                 () = self.frames.closed() => return,
                 // Close the stream. The proxy sends its state to the next leader.
@@ -246,19 +253,16 @@ impl Session {
             for message in &messages {
                 self.handles.remove(&message.id);
             }
-            if self.send_after_events(first_event, messages).await.is_err() {
+            if self.send_after_events(messages).await.is_err() {
                 return;
             }
         }
     }
 
-    /// Sends the feed's events so far, and then these messages. The answers among them were given after those events.
-    async fn send_after_events(
-        &mut self,
-        first: Option<Event>,
-        mut messages: Vec<CoordinatorMessage>,
-    ) -> Result<(), ()> {
-        let mut events = Vec::from_iter(first);
+    /// Sends the feed's events so far, then these answers, and then the pushed messages. The answers were given after those events.
+    async fn send_after_events(&mut self, mut messages: Vec<CoordinatorMessage>) -> Result<(), ()> {
+        let (mut events, pushed) = self.outgoing.take();
+        messages.extend(pushed.into_iter().map(convert::push_to_wire));
         for _ in 0..self.events.len() {
             events.extend(self.events.try_recv());
         }
@@ -341,7 +345,7 @@ impl Session {
         Ok(())
     }
 
-    /// Collects the answers and tasks that are ready, for one frame.
+    /// Returns the answers that are ready, and adds the tasks that fit into their frame to `outgoing`.
     async fn gather(&mut self, first: Option<CoordinatorMessage>) -> Vec<CoordinatorMessage> {
         // One applied command answers many requests. Yield, so that they all make this frame.
         if self.handles.len() > usize::from(first.is_some()) {
@@ -353,10 +357,9 @@ impl Session {
         {
             messages.extend(answer);
         }
-        while messages.len() < FRAME
-            && let Ok(reply) = self.pushed.try_recv()
-        {
-            messages.push(convert::push_to_wire(reply));
+        for _ in messages.len()..FRAME {
+            let Ok(message) = self.pushed.try_recv() else { break };
+            self.outgoing.add_pushed(message);
         }
         messages
     }
