@@ -1,6 +1,7 @@
 //! The events and pushed messages that a proxy has not been sent yet.
 //!
-//! Only what somebody waits for starts a frame. The rest keeps its order, and goes with the next frame or after [`MAX_DELAY`]. A view
+//! An event that a session may be waiting for is sent at once.
+//! The others keep their order, and go with the next frame or after [`MAX_DELAY`]. A view
 //! that lacks such events only sees too many locks. Its session then asks the leader, and the events precede the answer.
 
 use atone_protocol::TaskKind;
