@@ -1,4 +1,5 @@
-//! What the benches share: database servers with a schema, and the tables of TPC-C.
+//! What the benches share: database servers with a schema, a byte relay, and the tables of TPC-C.
 
 pub mod lab;
+pub mod relay;
 pub mod tpcc;

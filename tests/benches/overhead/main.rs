@@ -17,11 +17,11 @@ mod mysql;
 mod paths;
 mod pgbench;
 mod postgres;
-mod relay;
 mod report;
 mod rounds;
 mod statement_size;
 
+use atone_tests::bench::relay;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::{Context, Result};
 use std::{path::PathBuf, process::ExitCode, sync::OnceLock};

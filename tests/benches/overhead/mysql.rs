@@ -2,9 +2,10 @@
 
 use crate::Size;
 use crate::cpu::Cpu;
-use crate::paths::{BULK, Paths, ROWS, Relay};
+use crate::paths::{BULK, Paths, ROWS};
 use crate::report::Report;
 use crate::rounds::{Clock, rounds};
+use atone_tests::bench::relay::Relay;
 use atone_tests::fixture::Fixture;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Durability, Kind};

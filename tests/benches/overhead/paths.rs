@@ -4,37 +4,14 @@ use crate::Size;
 use crate::cpu::Cpu;
 use crate::report::Report;
 use crate::rounds::{Clock, rounds};
-use atone_tests::servers::process::Process;
-use atone_tests::servers::temp_dir::TempDir;
+use atone_tests::bench::relay::Relay;
 use atone_tests::{Context, Result};
-use std::net::{TcpListener, TcpStream};
-use std::process::Command;
 
 /// Rows of the table that is written.
 pub const ROWS: u32 = 1000;
 
 /// Rows that a bulk read returns.
 pub const BULK: u32 = 20_000;
-
-/// The relay process.
-pub struct Relay {
-    process: Process,
-    pub port: u16,
-    _dir: TempDir,
-}
-
-impl Relay {
-    /// Starts a relay to this port.
-    pub fn start(target: u16) -> Result<Self> {
-        let dir = TempDir::new("relay")?;
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).or_fail("a port")?.port();
-        let mut command = Command::new(std::env::current_exe().or_fail("finding this program")?);
-        command.arg("relay").args([port, target].map(|port| port.to_string()));
-        let mut process = Process::start("relay", &mut command, &dir.join("log"))?;
-        process.until("listening", || TcpStream::connect(("127.0.0.1", port)).ok())?;
-        Ok(Self { process, port, _dir: dir })
-    }
-}
 
 /// The direct, relayed and proxied paths to one database, with CPU clocks for the last two.
 pub struct Paths<C> {
@@ -55,8 +32,8 @@ impl<C> Paths<C> {
     ) -> Result<Self> {
         Ok(Self {
             database,
-            connections: [connect(direct).await?, connect(relay.port).await?, connect(proxied).await?],
-            relay: Cpu::of(relay.process.pid())?,
+            connections: [connect(direct).await?, connect(relay.port()).await?, connect(proxied).await?],
+            relay: Cpu::of(relay.pid())?,
             proxy: Cpu::of(proxy)?,
         })
     }

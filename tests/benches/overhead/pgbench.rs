@@ -1,8 +1,8 @@
 //! pgbench with its built-in scripts: direct, through the relay, and through the proxy.
 
 use crate::Size;
-use crate::paths::Relay;
 use crate::report::Report;
+use atone_tests::bench::relay::Relay;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Database, Proxy};
@@ -24,7 +24,7 @@ const PROTOCOLS: [&str; 3] = ["simple", "extended", "prepared"];
 pub async fn measure(database: &Database, proxy: &Proxy, size: Size, report: &mut Report) -> Result<()> {
     let rounds = if size.rounds > 1 { 3 } else { 1 };
     let (kind, relay) = (database.kind(), Relay::start(database.port())?);
-    let paths = [database.port(), relay.port, proxy.port(kind)];
+    let paths = [database.port(), relay.port(), proxy.port(kind)];
     run(database, database.port(), &["--initialize", "--quiet", "--scale", SCALE])?;
     let mut compare = |script: &str, label: &str| -> Result<()> {
         for protocol in PROTOCOLS {

@@ -1,10 +1,11 @@
 //! PostgreSQL 15 for local work, with PostgreSQL 18 for global work.
 
 use crate::cpu::Cpu;
-use crate::paths::{BULK, Paths, ROWS, Relay};
+use crate::paths::{BULK, Paths, ROWS};
 use crate::report::Report;
 use crate::rounds::{Clock, rounds};
 use crate::{Size, pgbench};
+use atone_tests::bench::relay::Relay;
 use atone_tests::postgres::sql;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::postgres::SHOP;
