@@ -12,8 +12,16 @@ use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-const SOURCES: [&str; 5] =
-    ["client/pom.xml", "client/Bench.java", "client/Tpcc.java", "client/Transaction.java", "server/pom.xml"];
+const SOURCES: [&str; 6] = [
+    "client/pom.xml",
+    "client/Bench.java",
+    "client/Tpcc.java",
+    "client/Transaction.java",
+    "package/PackageBench.java",
+    "server/pom.xml",
+];
+/// The sources of `atone-core`, which compile against the Druid of Seata's client.
+const PACKAGE_SOURCES: &str = "clients/java/atone-core/src/main/java/atone";
 /// On a busy machine Seata's server needs longer than the harness waits.
 const LONGEST_START: Duration = Duration::from_secs(300);
 
@@ -31,6 +39,10 @@ impl Java {
         for file in SOURCES {
             fs::read(sources.join(file)).or_fail(file)?.hash(&mut hasher);
         }
+        let package = package_files()?;
+        for file in &package {
+            fs::read(file).or_fail(file.display())?.hash(&mut hasher);
+        }
         let dir = install::once(&format!("seata-{:x}", hasher.finish()), |dir| {
             install::step("installing Seata and compiling the load generator");
             for part in ["client", "server"] {
@@ -38,9 +50,14 @@ impl Java {
             }
             let jars = fs::read_to_string(dir.join("client")).or_fail("the client's class path")?;
             let mut compile = Command::new(javac);
-            compile.args(["-proc:none", "-cp", &jars, "-d"]).arg(dir.join("classes"));
-            run(compile.arg("-sourcepath").arg(sources.join("client")).arg(sources.join("client/Bench.java")))
-                .map(drop)
+            compile.args(["-proc:none", "-encoding", "UTF-8", "-cp", &jars, "-d"]).arg(dir.join("classes"));
+            compile.arg("-sourcepath").arg(sources.join("client"));
+            run(compile.args(&package).arg(sources.join("package/PackageBench.java")))?;
+
+            // The package does extra work if it finds Seata's client or Druid, which that client depends on.
+            let is_of_seata = |jar: &str| jar.contains("/io/seata/") || jar.contains("/com/alibaba/");
+            let others = Vec::from_iter(jars.split(':').filter(|jar| !is_of_seata(jar)));
+            fs::write(dir.join("package"), others.join(":")).or_fail("the package's class path")
         })?;
         Ok(Self { java, dir })
     }
@@ -55,15 +72,15 @@ impl Java {
         Ok(command)
     }
 
-    /// Starts Seata's server. By default it answers before its log is on the disk.
-    pub fn server(&self, flushes: bool) -> Result<SeataServer> {
+    /// Starts Seata's server. Each setting has the form `name=value`.
+    pub fn server(&self, settings: &[String]) -> Result<SeataServer> {
         let (dir, port) = (TempDir::new("seata")?, ports::free());
         let mut command = self.command("server", &dir)?;
         command.args([format!("-Dserver.servicePort={port}"), format!("-Dserver.port={}", ports::free())]);
         command.args(["-Dserver.address=127.0.0.1", "-Dlog.home=logs", "-Dstore.file.dir=store"]);
         // By default it logs every step and every lock conflict.
         command.args(["-Dlogging.level.root=WARN", "-Dlogging.level.io.seata.core.exception=OFF"]);
-        command.args(flushes.then_some("-Dstore.file.flushDiskMode=sync"));
+        command.args(settings.iter().map(|setting| format!("-D{setting}")));
         let mut process =
             Process::start("seata", command.arg("io.seata.server.ServerApplication"), &dir.join("log"))?;
         let begun = Instant::now();
@@ -87,14 +104,34 @@ impl Java {
             fs::write(dir.join("registry.conf"), registry).or_fail("registry.conf")?;
             fs::write(dir.join("file.conf"), service).or_fail("file.conf")?;
         }
-        let mut command = self.command("client", &dir)?;
-        command.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "Bench"]).args(args);
+        self.start_generator("client", "Bench", args, dir)
+    }
+
+    /// Starts a load generator that uses Atone's Java package.
+    pub fn package_generator(&self, args: &[String]) -> Result<Generator> {
+        self.start_generator("package", "PackageBench", args, TempDir::new("generator")?)
+    }
+
+    fn start_generator(&self, part: &str, class: &str, args: &[String], dir: TempDir) -> Result<Generator> {
+        let mut command = self.command(part, &dir)?;
+        command.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", class]).args(args);
         let log = File::create(dir.join("log")).or_fail("the load generator's log")?;
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn();
         let mut child = child.or_fail("cannot start the load generator")?;
         let answers = BufReader::new(child.stdout.take().expect("stdout is piped"));
         Ok(Generator { child, answers, dir })
     }
+}
+
+/// The Java package's source files. Its subdirectories, for gRPC and Dubbo, are left out.
+fn package_files() -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(workspace().join(PACKAGE_SOURCES)).or_fail(PACKAGE_SOURCES)? {
+        files.push(entry.or_fail(PACKAGE_SOURCES)?.path());
+    }
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "java"));
+    files.sort();
+    Ok(files)
 }
 
 pub struct SeataServer {

@@ -1,7 +1,10 @@
 //! Delays on the links between the programs, and a cluster of three coordinators behind them.
 
-use atone_tests::servers::{Coordinator, binaries::Profile};
-use atone_tests::{Context, Result, api::atone};
+use atone_tests::servers::{
+    Coordinator,
+    binaries::{Profile, binaries},
+};
+use atone_tests::{Context, Result, api::run_cli};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
@@ -52,8 +55,11 @@ impl Delay {
         let nodes: Vec<_> = (0..3)
             .map(|_| Coordinator::joining_behind(profile, |port| self.before(port)))
             .collect::<Result<_>>()?;
-        let (code, _, error) =
-            atone(&nodes[0].url(), &["cluster", "init", &nodes[1].grpc(), &nodes[2].grpc()])?;
+        let (code, _, error) = run_cli(
+            &binaries(profile)?.atone,
+            &nodes[0].url(),
+            &["cluster", "init", &nodes[1].grpc(), &nodes[2].grpc()],
+        )?;
         (code == 0).then_some(nodes).or_fail(error)
     }
 }

@@ -6,11 +6,15 @@ mod backlog;
 mod branch_cpu;
 mod java;
 mod links;
+mod middle;
 mod modes;
 mod options;
 mod rollback;
 mod seata;
+mod setup;
+mod store;
 
+use atone_tests::bench::relay;
 use atone_tests::servers::{Kind, binaries::binaries, network, temp_dir};
 use atone_tests::{Failure, Result, install};
 use options::{Options, Part, USAGE};
@@ -22,7 +26,11 @@ fn main() -> ExitCode {
         println!("{USAGE}");
         return ExitCode::SUCCESS;
     }
-    match Options::parse(&args).and_then(|options| measure(&options)) {
+    let result = match &args[..] {
+        [command, port, target] if command == "relay" => runtime().block_on(relay::run(port, target)),
+        _ => Options::parse(&args).and_then(|options| measure(&options)),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             eprintln!("{failure}");
@@ -31,11 +39,16 @@ fn main() -> ExitCode {
     }
 }
 
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime")
+}
+
 fn measure(options: &Options) -> Result<()> {
     // The private network cannot download, so everything is installed first.
     binaries(options.profile)?;
     install::server(Kind::MySql)?;
     install::server(Kind::Pg18)?;
+    install::server(options.store())?;
     let java = options.parts.contains(&Part::Seata).then(java::Java::install).transpose()?;
     if options.starts_seata() && !network::enter()? {
         return Err(Failure::new(
@@ -44,8 +57,7 @@ fn measure(options: &Options) -> Result<()> {
     }
     // Flushes are part of what is measured.
     temp_dir::use_disk();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.expect("a runtime").block_on(async {
+    runtime().block_on(async {
         if let Some(java) = &java {
             seata::measure(options, java).await?;
         }

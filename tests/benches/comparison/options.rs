@@ -1,6 +1,7 @@
 //! The command line.
 
 use crate::links::Delay;
+use crate::setup::{AtoneClient, BESIDE, SeataStore, Setup, System};
 use atone_tests::servers::{Kind, binaries::Profile};
 use atone_tests::{Context, Failure, Result};
 use std::{fmt, str::FromStr, time::Duration};
@@ -20,24 +21,39 @@ options
                   workloads: tpcc, update, order (SELECT, UPDATE, INSERT), prepared (order, prepared on a MySQL server),
                   hot (one row), rollback, call (order on one row, with 20 ms between the branches), counter (call, on a counter)
   --delay MS      for seata: added to each round trip on every link; Atone then has three coordinators
-  --modes LIST    for seata: local, xa, seata, seata-sync (flushes its log), atone (tagged statements),
-                  atone-session (atone_join; in tpcc, atone_join_local), seata-on-atone (Seata's client and one atone-tc); default: all of these.
-                  atone-xa (tagged statements, mode = \"xa\") cannot run together with atone or atone-session
+  --modes LIST    for seata: see below; default: all but atone-xa, and with --delay also
+                  xa-relay-beside, atone-beside and atone-java-beside
+  --store SERVER  for the mode seata-db: the kind of server that holds Seata's tables; default: that of the first cell
   --servers LIST  for cpu, rollback, modes and backlog: mysql, mariadb, postgres, postgres15; default: mysql,postgres
   --seconds N     length of one measurement (3)
   --rounds N      interleaved rounds (3)
   --warm FACTOR   scales the JVMs' warm-up (1)
   --tables N      for tables (10000)
   --rows N        for rollback (90000)
-  --binaries DIR  use atone-proxy, atone-tc and atone from DIR, and build nothing";
+  --binaries DIR  use atone-proxy, atone-tc and atone from DIR, and build nothing
+
+modes
+  local           local transactions only
+  xa              plain XA, without a proxy or a log
+  xa-relay        plain XA through a relay that only copies bytes
+  seata           Seata with its file store, which does not wait for the disk
+  seata-sync      Seata with its file store, flushed at each write
+  seata-db        Seata with its database store, on a further database server
+  seata-on-atone  Seata's client and one atone-tc
+  atone           tagged statements
+  atone-session   atone_join; in tpcc, atone_join_local
+  atone-java      the Java package's AtoneDataSource
+  atone-xa        tagged statements with mode = \"xa\"; cannot run together with the three modes above
+  MODE-beside     with --delay, for xa-relay and the four modes above: no delay between the application and the relay or proxy";
 
 const CELLS: &str = "mysql:tpcc:8,postgres:tpcc:8,mysql:update:1,mysql:update:16,mysql:order:16,mysql:prepared:16,mysql:hot:64,mysql:rollback:16,\
     mysql:call:32,mysql:counter:32,postgres:update:16,postgres:order:16,postgres:rollback:16,postgres15:order:16";
 const SERVERS: [(&str, Kind); 4] =
     [("mysql", Kind::MySql), ("mariadb", Kind::Maria), ("postgres", Kind::Pg18), ("postgres15", Kind::Pg15)];
-const MODES: [&str; 7] = ["local", "xa", "seata", "seata-sync", "seata-on-atone", "atone", "atone-session"];
-/// It needs a proxy with another configuration than the other modes of Atone.
-pub const ATONE_XA: &str = "atone-xa";
+const MODES: &str =
+    "local,xa,xa-relay,seata,seata-sync,seata-db,seata-on-atone,atone,atone-session,atone-java";
+/// The further default modes with `--delay`.
+const MODES_BESIDE: &str = "xa-relay-beside,atone-beside,atone-java-beside";
 const WORKLOADS: [(&str, Workload); 8] = [
     ("tpcc", Workload::Tpcc),
     ("prepared", Workload::Prepared),
@@ -115,7 +131,8 @@ impl fmt::Display for Cell {
 pub struct Options {
     pub parts: Vec<Part>,
     pub cells: Vec<Cell>,
-    pub modes: Vec<&'static str>,
+    pub modes: Vec<Setup>,
+    store: Option<Kind>,
     pub servers: Vec<Kind>,
     pub seconds: f64,
     pub rounds: usize,
@@ -131,7 +148,8 @@ impl Options {
         let mut options = Self {
             parts: Vec::new(),
             cells: list(CELLS, Cell::parse)?,
-            modes: MODES.to_vec(),
+            modes: Vec::new(),
+            store: None,
             servers: vec![Kind::MySql, Kind::Pg18],
             seconds: 3.0,
             rounds: 3,
@@ -149,14 +167,8 @@ impl Options {
             match arg {
                 "--bench" => {}
                 "--cells" => options.cells = list(value()?, Cell::parse)?,
-                "--modes" => {
-                    let known = Vec::from_iter(MODES.into_iter().chain([ATONE_XA]).map(|name| (name, name)));
-                    options.modes = list(value()?, |mode| one_of(&known, mode))?;
-                    let through_proxy = options.modes.iter().filter(|mode| mode.starts_with("atone")).count();
-                    if options.modes.contains(&ATONE_XA) && through_proxy > 1 {
-                        return Err(Failure::new("atone-xa cannot run together with atone or atone-session"));
-                    }
-                }
+                "--modes" => options.modes = list(value()?, parse_mode)?,
+                "--store" => options.store = Some(one_of(&SERVERS, value()?)?),
                 "--servers" => options.servers = list(value()?, |server| one_of(&SERVERS, server))?,
                 "--seconds" => options.seconds = positive(value()?)?,
                 "--rounds" => options.rounds = positive(value()?)?,
@@ -181,12 +193,57 @@ impl Options {
         if options.parts.is_empty() {
             options.parts = PARTS.map(|(_, part)| part).to_vec();
         }
+        if options.modes.is_empty() {
+            options.modes = list(MODES, parse_mode)?;
+            if !options.delay.0.is_zero() {
+                options.modes.extend(list(MODES_BESIDE, parse_mode)?);
+            }
+        }
+        options.check_modes()?;
         Ok(options)
     }
 
-    pub fn starts_seata(&self) -> bool {
-        self.parts.contains(&Part::Seata) && self.modes.iter().any(|mode| mode.starts_with("seata"))
+    fn check_modes(&self) -> Result<()> {
+        for (at, mode) in self.modes.iter().enumerate() {
+            if self.modes[..at].contains(mode) {
+                return Err(Failure::new(format!("--modes lists {mode} twice")));
+            }
+            if mode.is_beside && self.delay.0.is_zero() {
+                return Err(Failure::new(format!("{mode} needs --delay")));
+            }
+            let needs_at_mode = matches!(mode.system, System::Atone(client) if client != AtoneClient::XaTags);
+            if needs_at_mode && self.runs(System::Atone(AtoneClient::XaTags)) {
+                return Err(Failure::new(format!("atone-xa cannot run together with {mode}")));
+            }
+        }
+        if self.store.is_some() && !self.runs(System::Seata(SeataStore::Database)) {
+            return Err(Failure::new("--store needs the mode seata-db"));
+        }
+        Ok(())
     }
+
+    pub fn runs(&self, system: System) -> bool {
+        self.modes.iter().any(|mode| mode.system == system)
+    }
+
+    /// The kind of server that holds Seata's database store.
+    pub fn store(&self) -> Kind {
+        self.store.unwrap_or(self.cells[0].kind)
+    }
+
+    pub fn starts_seata(&self) -> bool {
+        self.parts.contains(&Part::Seata) && self.modes.iter().any(|mode| mode.system.uses_seata_client())
+    }
+}
+
+fn parse_mode(text: &str) -> Result<Setup> {
+    let name = text.strip_suffix(BESIDE).unwrap_or(text);
+    let system = one_of(&System::ALL.map(|system| (system.name(), system)), name)?;
+    let is_beside = text.ends_with(BESIDE);
+    if is_beside && !system.is_proxied() {
+        return Err(Failure::new(format!("{text} is not a mode: {name} has no proxy or relay")));
+    }
+    Ok(Setup { system, is_beside })
 }
 
 fn list<T>(text: &str, parse: impl Fn(&str) -> Result<T>) -> Result<Vec<T>> {

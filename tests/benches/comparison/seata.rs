@@ -1,23 +1,21 @@
 //! Transactions over two servers, with the same JDBC statements in each mode. The modes take turns in every round.
 
-use crate::java::{Generator, Java, SeataServer};
+use crate::java::{Generator, Java};
+use crate::middle::Middle;
 use crate::options::{Cell, Options, Workload};
+use crate::setup::{AtoneClient, SeataStore, Setup, System};
 use atone_tests::bench::lab::{ACCOUNTS, Server, cpu_seconds, median, number, run};
 use atone_tests::bench::tpcc::{self, Books, History};
 use atone_tests::servers::database::{APP, Durability};
-use atone_tests::servers::{Coordinator, Database, Kind, Proxy, atone::Section, ports};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy, atone::Section};
 use atone_tests::{Context, Failure, Result};
 use std::cmp::Reverse;
 
 /// One way to run the transactions, with its own JVM.
 struct Mode {
-    name: &'static str,
+    setup: Setup,
     generator: Generator,
-    /// The process between client and databases: the proxy, or the coordinator of Seata's client.
-    middle: Option<u32>,
-    /// Where it keeps undo records.
-    undo: Option<&'static str>,
-    _servers: (Option<SeataServer>, Option<Coordinator>),
+    middle: Middle,
 }
 
 /// One measurement.
@@ -39,7 +37,7 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
             servers.extend(pair);
         }
     }
-    let keys = if options.modes.contains(&crate::options::ATONE_XA) {
+    let keys = if options.runs(System::Atone(AtoneClient::XaTags)) {
         "mode = 'xa'"
     } else {
         "[[database.counter]]\ntable = 'stock'\ncolumn = 'v'\nshared = 'increase'"
@@ -48,7 +46,8 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
         let url = Database::url_at(server.database.kind(), options.delay.before(server.database.port()));
         Section::new(&server.name(), &url, keys)
     };
-    let coordinators = options.delay.coordinators(options.profile)?;
+    let mut coordinators = options.delay.coordinators(options.profile)?;
+    let cluster_pids = coordinators.iter_mut().map(Coordinator::pid).collect::<Result<Vec<_>>>()?;
     let addresses = coordinators.iter().map(Coordinator::grpc).reduce(|all, one| format!("{all},{one}"));
     let mut proxy = Proxy::launch(
         options.profile,
@@ -57,8 +56,9 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
         "",
     )?;
     let mut modes = Vec::new();
-    for name in &options.modes {
-        let mut mode = Mode::start(name, options, java, &servers, &mut proxy)?;
+    for &setup in &options.modes {
+        let middle = Middle::start(setup.system, options, java, &servers, &mut proxy, &cluster_pids).await?;
+        let mut mode = Mode::start(setup, middle, options, java, &servers)?;
         mode.warm_up(options, &mut servers).await?;
         modes.push(mode);
     }
@@ -78,7 +78,10 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
         }
     }
     report(options, &results);
-    for (name, pid) in modes.iter().filter_map(|mode| Some((mode.name, mode.middle?))) {
+    if options.runs(System::Seata(SeataStore::Database)) {
+        println!("\nThe store of seata-db is on {:?}. Its CPU time counts as the middle's.", options.store());
+    }
+    for (name, pid) in modes.iter().filter_map(|mode| Some((mode.setup, mode.middle.main_pid?))) {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).or_fail(name)?;
         println!(
             "\npeak memory of {name}: {}",
@@ -112,56 +115,49 @@ async fn start_server(kind: Kind) -> Result<Server> {
 
 impl Mode {
     fn start(
-        name: &'static str,
+        setup: Setup,
+        middle: Middle,
         options: &Options,
         java: &Java,
         servers: &[Server],
-        proxy: &mut Proxy,
     ) -> Result<Self> {
-        let seata =
-            matches!(name, "seata" | "seata-sync").then(|| java.server(name == "seata-sync")).transpose()?;
-        let port = seata.as_ref().map_or_else(ports::free, |seata| seata.port);
-        let start = || Coordinator::start_with(options.profile, &format!("[seata]\nlisten = {port}"));
-        let mut coordinator = (name == "seata-on-atone").then(start).transpose()?;
-        let pid = coordinator
-            .as_mut()
-            .map(Coordinator::pid)
-            .transpose()?
-            .or(seata.as_ref().map(|seata| seata.process.pid()));
-        let proxied = name.starts_with("atone");
-        let (middle, undo) = match pid {
-            Some(_) => (pid, Some("shop.undo_log WHERE log_status = 0")),
-            None if proxied => (Some(proxy.pid()?), Some("atone.undo_log")),
-            None => (None, None),
-        };
-        let mut args = vec![name.to_owned(), APP.0.to_owned(), APP.1.to_owned()];
+        let mut args = vec![setup.system.name().to_owned(), APP.0.to_owned(), APP.1.to_owned()];
         let mut cells = options.cells.clone();
         cells.sort_by_key(|cell| (cell.pools(), Reverse(cell.clients)));
         cells.dedup_by_key(|cell| cell.pools());
         for cell in cells {
             args.extend([cell.pools(), (cell.clients + 8).to_string()]);
-            args.extend(servers.iter().filter(|server| server.database.kind() == cell.kind).map(|server| {
-                jdbc_url(
-                    &cell,
-                    options.delay.before(if proxied {
-                        proxy.port_of(&server.name())
-                    } else {
-                        server.database.port()
-                    }),
-                )
-            }));
+            for (server, &port) in servers.iter().zip(&middle.sql_ports) {
+                if server.database.kind() == cell.kind {
+                    let port = if setup.is_beside { port } else { options.delay.before(port) };
+                    args.push(jdbc_url(&cell, port));
+                }
+            }
         }
-        let generator = java.generator(&args, pid.map(|_| options.delay.before(port)))?;
-        Ok(Self { name, generator, middle, undo, _servers: (seata, coordinator) })
+        let generator = if setup.system == System::Atone(AtoneClient::JavaPackage) {
+            java.package_generator(&args)?
+        } else {
+            java.generator(&args, middle.seata_port.map(|port| options.delay.before(port)))?
+        };
+        Ok(Self { setup, generator, middle })
+    }
+
+    /// Where the mode keeps undo records.
+    fn undo(&self) -> Option<&'static str> {
+        match self.setup.system {
+            System::Local | System::Xa | System::XaRelay => None,
+            System::Seata(_) | System::SeataOnAtone => Some("shop.undo_log WHERE log_status = 0"),
+            System::Atone(_) => Some("atone.undo_log"),
+        }
     }
 
     fn runs(&self, cell: &Cell) -> bool {
-        self.name != "local" || cell.workload != Workload::Rollback
+        self.setup.system != System::Local || cell.workload != Workload::Rollback
     }
 
     /// Uses few clients, so that the JIT compilers get a core. Seata has far more code to compile, and gets more time.
     async fn warm_up(&mut self, options: &Options, servers: &mut [Server]) -> Result<()> {
-        let (first, further) = if self.name.starts_with("seata") { (72.0, 10.0) } else { (16.0, 4.0) };
+        let (first, further) = if self.setup.system.uses_seata_client() { (72.0, 10.0) } else { (16.0, 4.0) };
         for (at, cell) in options.cells.iter().enumerate() {
             if self.runs(cell) {
                 let seconds = options.warm * if at == 0 { first } else { further };
@@ -175,11 +171,8 @@ impl Mode {
     async fn run(&mut self, servers: &mut [Server], cell: &Cell, ramp: f64, seconds: f64) -> Result<Run> {
         let pair =
             servers.chunks_mut(2).find(|pair| pair[0].database.kind() == cell.kind).or_fail("servers")?;
-        let pids = [
-            vec![self.generator.pid()],
-            Vec::from_iter(self.middle),
-            pair.iter().map(|s| s.database.pid()).collect(),
-        ];
+        let pids =
+            [vec![self.generator.pid()], self.middle.pids(), pair.iter().map(|s| s.database.pid()).collect()];
         let used = || pids.each_ref().map(|pids| cpu_seconds(pids));
         let books = if cell.workload == Workload::Tpcc { Some(Books::read(pair).await?) } else { None };
         let (before, cpu_before) = (totals(pair).await?, used());
@@ -189,7 +182,10 @@ impl Mode {
             cell.workload,
             cell.clients
         ))?;
-        if let Some(undo) = self.undo {
+        if let Some(store) = &mut self.middle.store {
+            store.drain().await?;
+        }
+        if let Some(undo) = self.undo() {
             for server in pair.iter_mut() {
                 server.drain(undo).await?;
             }
@@ -197,15 +193,15 @@ impl Mode {
         let cpu_after = used();
         let figure = |name: &str| answer[name].as_f64().unwrap_or(f64::NAN);
         let rate = figure("measured") / seconds;
-        eprintln!("{cell}, {}: {rate:.0} per second; errors: {}", self.name, answer["errors"]);
+        eprintln!("{cell}, {}: {rate:.0} per second; errors: {}", self.setup, answer["errors"]);
 
         let done = answer["done"].as_u64().or_fail("the number of transactions")?;
         if let Some(books) = books {
             let orders = answer["orders"].as_u64().or_fail("the number of orders")?;
             for fault in Books::read(pair).await?.faults_since(&books, orders) {
-                let fault = format!("{cell}, {}: {fault}", self.name);
+                let fault = format!("{cell}, {}: {fault}", self.setup);
                 // Seata's client lets a Delivery pass an order whose delivery is then undone.
-                if !self.name.starts_with("seata") {
+                if !self.setup.system.uses_seata_client() {
                     return Err(Failure::new(fault));
                 }
                 println!("{fault}");
@@ -220,7 +216,7 @@ impl Mode {
         if found != expected {
             return Err(Failure::new(format!(
                 "{cell}, {}: the totals are {found:?}, not {expected:?}",
-                self.name
+                self.setup
             )));
         }
         Ok(Run {
@@ -258,30 +254,35 @@ async fn totals(pair: &mut [Server]) -> Result<Vec<u64>> {
 
 /// Prints the medians of the rounds. `results` has the runs by cell and mode.
 fn report(options: &Options, results: &[Vec<Vec<Run>>]) {
+    let baselines = Vec::from_iter(options.modes.iter().copied().filter(|mode| mode.system.is_baseline()));
+    let plain_xa = Setup { system: System::Xa, is_beside: false };
+    let headings = Vec::from_iter(baselines.iter().map(|baseline| format!(" / {baseline} |"))).concat();
     println!(
-        "\n| cell | mode | per second | / seata | p50, ms | p99, ms | failed | CPU, ms: client | middle | databases | / xa | with the middle |"
+        "\n| cell | mode | per second |{headings} p50, ms | p99, ms | failed | CPU, ms: client | middle | databases | / xa | with the middle |"
     );
-    println!("{}|", "|---".repeat(12));
+    println!("{}|", "|---".repeat(11 + baselines.len()));
     for (cell, by_mode) in options.cells.iter().zip(results) {
         for (mode, runs) in options.modes.iter().zip(by_mode).filter(|(_, runs)| !runs.is_empty()) {
             let of = |figure: &dyn Fn(&Run) -> f64| median(runs.iter().map(figure));
             // Each round gives its own ratio, because the machine's other load varies between rounds.
-            let against = |other: &str, ratio: &dyn Fn(&Run, &Run) -> f64| {
+            let against = |other: Setup, ratio: &dyn Fn(&Run, &Run) -> f64| {
                 let others = options.modes.iter().position(|mode| *mode == other).map(|at| &by_mode[at]);
                 let ratio = others
                     .map(|others| median(runs.iter().zip(others).map(|(own, other)| ratio(own, other))));
                 ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default()
             };
+            let ratios =
+                baselines.iter().map(|&baseline| against(baseline, &|own, other| own.rate / other.rate));
             let [client, middle, databases] = [0, 1, 2].map(|at| of(&|run| run.cpu[at]));
             println!(
-                "| {cell} | {mode} | {:.0} | {} | {:.1} | {:.1} | {:.1}% | {client:.2} | {middle:.2} | {databases:.2} | {} | {} |",
+                "| {cell} | {mode} | {:.0} |{} {:.1} | {:.1} | {:.1}% | {client:.2} | {middle:.2} | {databases:.2} | {} | {} |",
                 of(&|run| run.rate),
-                against("seata", &|own, seata| own.rate / seata.rate),
+                Vec::from_iter(ratios.map(|ratio| format!(" {ratio} |"))).concat(),
                 of(&|run| run.p50_ms),
                 of(&|run| run.p99_ms),
                 of(&|run| run.failed) * 100.0,
-                against("xa", &|own, xa| own.cpu[2] / xa.cpu[2]),
-                against("xa", &|own, xa| (own.cpu[1] + own.cpu[2]) / xa.cpu[2]),
+                against(plain_xa, &|own, xa| own.cpu[2] / xa.cpu[2]),
+                against(plain_xa, &|own, xa| (own.cpu[1] + own.cpu[2]) / xa.cpu[2]),
             );
         }
     }

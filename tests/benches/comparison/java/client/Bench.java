@@ -408,22 +408,28 @@ public final class Bench {
     return switch (name) {
       case "local" ->
           withTpcc(w -> branches(db, w), () -> new Transaction.Held(db, false, postgres));
-      case "xa" -> withTpcc(xa(db, postgres), () -> new Transaction.Held(db, true, postgres));
+      case "xa", "xa-relay" ->
+          withTpcc(xa(db, postgres), () -> new Transaction.Held(db, true, postgres));
       case "atone", "atone-xa" -> withTpcc(tagged(db), () -> new Transaction.Global(db, true));
       case "atone-session" -> withTpcc(bound(db), () -> new Transaction.Global(db, false));
-      case "seata", "seata-sync", "seata-on-atone" -> Seata.mode(db);
+      case "seata", "seata-sync", "seata-db", "seata-on-atone" -> Seata.mode(db);
       default -> throw new IllegalArgumentException(name);
     };
   }
 
-  static void serve(String[] args, PrintStream answers) throws Exception {
+  /** Creates the mode of this name for one pair of pools. */
+  interface ModeFactory {
+    Mode create(String name, DataSource[] db, boolean postgres);
+  }
+
+  static void serve(String[] args, ModeFactory modes, PrintStream answers) throws Exception {
     Map<String, Mode> pairs = new HashMap<>();
     for (int i = 3; i < args.length; i += 4) {
       int size = Integer.parseInt(args[i + 1]);
       DataSource[] db = {
         pool(args[i + 2], args[1], args[2], size), pool(args[i + 3], args[1], args[2], size)
       };
-      pairs.put(args[i], mode(args[0], db, args[i + 2].startsWith("jdbc:postgresql")));
+      pairs.put(args[i], modes.create(args[0], db, args[i + 2].startsWith("jdbc:postgresql")));
     }
     BufferedReader in = new BufferedReader(new InputStreamReader(System.in));
     for (String line; (line = in.readLine()) != null; ) {
@@ -440,11 +446,15 @@ public final class Bench {
   }
 
   public static void main(String[] args) {
+    serveAndExit(args, Bench::mode);
+  }
+
+  static void serveAndExit(String[] args, ModeFactory modes) {
     PrintStream answers = System.out;
     System.setOut(System.err);
     // Seata's threads would keep the JVM running after the end of this one.
     try {
-      serve(args, answers);
+      serve(args, modes, answers);
     } catch (Throwable e) {
       e.printStackTrace();
       Runtime.getRuntime().halt(1);

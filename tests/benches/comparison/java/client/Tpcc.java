@@ -35,23 +35,38 @@ final class Tpcc {
     this.t = t;
   }
 
-  /** Runs one transaction of the standard mix. A tenth is rolled back after its work. */
+  /** How a transaction is to end. */
+  record Decision(boolean commits, boolean isNewOrder) {
+    /** Counts the transaction, once it has ended in this way. */
+    void count() {
+      if (commits && isNewOrder) NEW_ORDERS.incrementAndGet();
+    }
+  }
+
+  /** Runs one transaction of the standard mix, and ends it. */
   static void transact(Transaction t) throws Exception {
-    Tpcc terminal = new Tpcc(t);
-    int kind = random(1, 100);
-    boolean commits = random(1, 10) > 1;
+    Decision decision;
     try {
-      if (kind <= 45) commits &= terminal.newOrder();
-      else if (kind <= 88) terminal.payment();
-      else if (kind <= 92) terminal.orderStatus();
-      else if (kind <= 96) terminal.delivery();
-      else terminal.stockLevel();
+      decision = work(t);
     } catch (SQLException e) {
       t.end(false);
       throw e;
     }
-    t.end(commits);
-    if (commits && kind <= 45) NEW_ORDERS.incrementAndGet();
+    t.end(decision.commits());
+    decision.count();
+  }
+
+  /** Runs the statements of one transaction. A tenth is to be rolled back after its work. */
+  static Decision work(Transaction t) throws SQLException {
+    Tpcc terminal = new Tpcc(t);
+    int kind = random(1, 100);
+    boolean commits = random(1, 10) > 1;
+    if (kind <= 45) commits &= terminal.newOrder();
+    else if (kind <= 88) terminal.payment();
+    else if (kind <= 92) terminal.orderStatus();
+    else if (kind <= 96) terminal.delivery();
+    else terminal.stockLevel();
+    return new Decision(commits, kind <= 45);
   }
 
   private static int random(int low, int high) {
